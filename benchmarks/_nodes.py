@@ -21,7 +21,7 @@ from urllib.error import URLError
 from urllib.request import urlopen
 
 from p2pfl.lan.certificates import Credentials
-from p2pfl.lan.keys import RunKey
+from p2pfl.lan.keys import SwarmKey
 
 _pause = Event().wait
 
@@ -71,10 +71,12 @@ class Running:
 class Nodes:
     """Starts nodes; `prefix` goes in front of their command (`ip netns exec ...`).
 
-    With `key` they are in a run that has one, and so are we.
+    With `key` they are in a swarm that has one, and so are we.
     """
 
-    def __init__(self, folder: Path, prefix: Sequence[str] = (), key: RunKey | None = None) -> None:
+    def __init__(
+        self, folder: Path, prefix: Sequence[str] = (), key: SwarmKey | None = None
+    ) -> None:
         self.folder = folder
         self.running: list[Running] = []
         self._prefix = tuple(prefix)
@@ -82,7 +84,7 @@ class Nodes:
         self._keyed: tuple[str, ...] = ()
         if key is not None:
             self._observer = Credentials.observer(key).client_context()
-            file = folder / "run.key"
+            file = folder / "swarm.key"
             file.touch(0o600)
             file.write_text(key.text)
             self._keyed = ("--key-file", str(file))
@@ -110,7 +112,7 @@ class Nodes:
 
 
 @contextmanager
-def nodes(prefix: Sequence[str] = (), key: RunKey | None = None) -> Iterator[Nodes]:
+def nodes(prefix: Sequence[str] = (), key: SwarmKey | None = None) -> Iterator[Nodes]:
     """Nodes in a folder of their own; all gone when the context is left."""
     with tempfile.TemporaryDirectory(prefix="p2pfl-bench-") as folder:
         group = Nodes(Path(folder), prefix, key)

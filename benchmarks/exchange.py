@@ -1,6 +1,6 @@
 """One exchange of 1M, 10M and 100M float32 weights between two processes on loopback.
 
-The reference is a plain-socket echo of the same bytes, measured in the same run, exchange by
+The reference is a plain-socket echo of the same bytes, measured in the same swarm, exchange by
 exchange in turn: send the model, get as many bytes back. `ratio` compares with an echo that
 receives into memory of its own for each message, as a program does that cannot know what comes;
 `ratio_warm` with one whose buffers exist already and are never read or written otherwise, which is
@@ -11,11 +11,11 @@ Reported: MB/s (both directions added), the two ratios, peak extra memory of bot
 multiples of the model, from before the first exchange on, and the longest time the event loop of
 either process was blocked.
 
-With --tls the same two processes hold a second pair of nodes, of a run with a key: mutual TLS 1.3,
-and every snapshot signed and checked. Open exchange, keyed exchange and a bare echo of the same
-bytes through aiohttp under the same TLS (read into a buffer that exists, answered from it in pieces
-of 1 MiB; no node, no arithmetic, no signature) are measured in turn: `of_open` is the keyed rate
-over the open one, `of_bare` over that of the echo.
+With --tls the same two processes hold a second pair of nodes, of a swarm with a key: mutual TLS
+1.3, and every snapshot signed and checked. Open exchange, keyed exchange and a bare echo of the
+same bytes through aiohttp under the same TLS (read into a buffer that exists, answered from it in
+pieces of 1 MiB; no node, no arithmetic, no signature) are measured in turn: `of_open` is the keyed
+rate over the open one, `of_bare` over that of the echo.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from p2pfl.core.parameters import Entry, Layout
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.certificates import Credentials
 from p2pfl.lan.http import HttpTransport
-from p2pfl.lan.keys import NodeKey, RunKey
+from p2pfl.lan.keys import NodeKey, SwarmKey
 from p2pfl.lan.worker import Worker
 from p2pfl.node import Node
 from p2pfl.ports import Evaluation, Update
@@ -120,7 +120,7 @@ def _node(
     credentials: Credentials | None = None,
 ) -> Node:
     config = NodeConfig.model_validate(
-        {"run": "bench", "train": TrainConfig(momentum=0), "gossip": {"codec": codec}}
+        {"swarm": "bench", "train": TrainConfig(momentum=0), "gossip": {"codec": codec}}
     )
     return Node(
         node_id=f"{seed:032x}" if credentials is None else credentials.node,
@@ -132,7 +132,7 @@ def _node(
         journal=Silent(),
         store=None,
         clock=time.monotonic,
-        run=Worker(),
+        executor=Worker(),
         rng=np.random.default_rng(seed),
         signer=credentials,
     )
@@ -231,7 +231,7 @@ async def keyed_answerer(size: int, codec: str, key: str) -> None:
 
 async def keyed_asker(size: int, codec: str, repeats: int) -> None:
     """The other process: open and keyed exchanges, and bare echoes, in turn."""
-    key = RunKey.new().text
+    key = SwarmKey.new().text
     other = subprocess.Popen(
         [
             *(sys.executable, __file__, "--role=answerer", f"--size={size}", f"--codec={codec}"),
@@ -290,7 +290,7 @@ async def keyed_asker(size: int, codec: str, repeats: int) -> None:
 
 
 def _member(key: str) -> Credentials:
-    return Credentials.member(NodeKey.new(), RunKey.parse(key))
+    return Credentials.member(NodeKey.new(), SwarmKey.parse(key))
 
 
 @asynccontextmanager
@@ -411,7 +411,7 @@ def main() -> None:
         asyncio.run(measure(args.size, args.codec, args.repeats))
     rows = []
     for name in args.sizes:
-        run = subprocess.run(
+        swarm = subprocess.run(
             [
                 *(sys.executable, __file__, "--role=asker", f"--size={SIZES[name]}"),
                 *(f"--codec={args.codec}", f"--repeats={REPEATS[name]}"),
@@ -420,7 +420,7 @@ def main() -> None:
             stdout=subprocess.PIPE,
             check=True,
         )
-        rows.append(json.loads(run.stdout))
+        rows.append(json.loads(swarm.stdout))
     print(table(rows))
     finish({"exchanges": rows}, as_json=args.json, packages=["aiohttp", "numpy", "msgpack"])
 

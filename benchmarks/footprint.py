@@ -1,6 +1,6 @@
 """What a node costs a small device: import, memory, start, and idling with ten neighbours.
 
-References, measured in the same run: a bare interpreter, `import numpy`, `import torch`, and for
+References, measured in the same swarm: a bare interpreter, `import numpy`, `import torch`, and for
 the start to the first exchange `import torch` alone. Idle nodes train one cycle and then wait, so
 that only membership and discovery remain; their traffic is what crosses loopback in a network
 namespace of their own (TCP, HTTP and multicast DNS included), which needs root.
@@ -50,9 +50,9 @@ def start(task: str, repeats: int) -> dict[str, float]:
     seconds, memory = [], []
     for _ in range(repeats):
         with nodes() as group:
-            first = group.start(task, "--mdns", "--interface", "lo", "--run", "footprint")
+            first = group.start(task, "--mdns", "--interface", "lo", "--swarm", "footprint")
             first.until(lambda now: now["cycles"] > 5)
-            second = group.start(task, "--mdns", "--interface", "lo", "--run", "footprint")
+            second = group.start(task, "--mdns", "--interface", "lo", "--swarm", "footprint")
             seconds.append(second.until(_has_exchanged))
             second.until(lambda now: now["cycles"] > 30)
             memory.append(second.rss_bytes() / 1e6)
@@ -60,8 +60,8 @@ def start(task: str, repeats: int) -> dict[str, float]:
 
 
 def _has_exchanged(now: Any) -> bool:
-    ends = [*now["exchanges"]["asked"].items(), *now["exchanges"]["answered"].items()]
-    return any(count for outcome, count in ends if outcome in ("flow", "adopt", "adopted"))
+    ends = [*now["exchanges"]["initiator"].items(), *now["exchanges"]["responder"].items()]
+    return any(count for outcome, count in ends if outcome in ("flow", "catch-up", "caught-up"))
 
 
 def idle() -> dict[str, float] | None:
@@ -74,7 +74,7 @@ def idle() -> dict[str, float] | None:
     try:
         _ip("-n", name, "link", "set", "lo", "up")
         with nodes(inside) as group:
-            options = ("--mdns", "--interface", "lo", "--run", "idle", *_IDLE)
+            options = ("--mdns", "--interface", "lo", "--swarm", "idle", *_IDLE)
             for index in range(_NEIGHBOURS + 1):
                 group.start("digits-numpy", *options, port=20_000 + index)
             _pause(_SETTLE_S)

@@ -4,15 +4,15 @@ Each attack lasts some seconds, from an address of its own (127.0.0.66: on Linux
 loopback), by up to a hundred workers that together try at most a thousand times a second; the
 attacker's processor time is taken from the same cores. Anna is the victim; the exchanges that took
 effect at boris, who exchanges with nobody but her, are the honest ones. `kept` is their rate during
-an attack over their rate undisturbed, measured in the same run before and after each attack.
+an attack over their rate undisturbed, measured in the same swarm before and after each attack.
 
 `extra_mb` is what anna's resident memory grew by at most; it must stay below `budget_mb`, which is
 
     limits.connections x lan.http.STALLED_BYTES      whatever connections make her keep
-    + max(limits.done_bytes, 2 models)                answers kept for RESOLVE, payloads arriving
-    + limits.peers x 8 KiB                            what is known and counted of others
+    + max(limits.reply_cache_bytes, 2 models)       answers kept for QueryOutcome, payloads arriving
+    + limits.max_peers x 8 KiB                            what is known and counted of others
 
-`complaint` is what she counted most often meanwhile, and `counted` how often. With --tls the run
+`complaint` is what she counted most often meanwhile, and `counted` how often. With --tls the swarm
 has a key; `stranger` attacks are then those of somebody without it, and `member` attacks those of
 somebody who has it.
 """
@@ -43,11 +43,11 @@ from _report import finish, table
 from p2pfl.config import LimitsConfig
 from p2pfl.core import wire
 from p2pfl.core.codecs import Encoded
-from p2pfl.core.messages import Body, Exchange, Packet, Probe, Pull, Statement
+from p2pfl.core.messages import Body, Exchange, Packet, Probe, Pull, SignedDigest
 from p2pfl.core.trust import statement_bytes
 from p2pfl.lan.certificates import Credentials
 from p2pfl.lan.http import STALLED_BYTES
-from p2pfl.lan.keys import RunKey
+from p2pfl.lan.keys import SwarmKey
 
 ATTACKER = "127.0.0.66"
 WORKERS, TRIES_PER_S = 100, 1000
@@ -62,7 +62,7 @@ class Aim:
 
     host: str
     port: int
-    run: str
+    swarm: str
     layout: str
     parameters: int
     age: int
@@ -73,14 +73,14 @@ class Aim:
 
     def __post_init__(self) -> None:
         if self.key:
-            self.credentials = Credentials.observer(RunKey.parse(self.key))
+            self.credentials = Credentials.observer(SwarmKey.parse(self.key))
             self.context, self.id = self.credentials.client_context(), self.credentials.node
 
     @asynccontextmanager
     async def connected(
         self, *, plain: bool = False
     ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
-        """A connection from the attacker's address, through TLS where the run has a key."""
+        """A connection from the attacker's address, through TLS where the swarm has a key."""
         reader, writer = await asyncio.open_connection(
             self.host,
             self.port,
@@ -95,7 +95,7 @@ class Aim:
 
     def packet(self, body: Body) -> bytes:
         """A valid packet."""
-        packet = Packet(self.run, self.layout, self.id, "127.0.0.1:1", 1, body)
+        packet = Packet(self.swarm, self.layout, self.id, "127.0.0.1:1", 1, body)
         return wire.encode(packet)
 
     def exchange(self, seq: int) -> bytes:
@@ -106,8 +106,8 @@ class Aim:
         digest = proof = b""
         if self.credentials is not None:
             digest = hashlib.sha256(payload.data).digest()
-            said = Statement(self.id, 1, seq, self.age, digest, b"")
-            proof = self.credentials.sign(statement_bytes(self.run, said))
+            said = SignedDigest(self.id, 1, seq, self.age, digest, b"")
+            proof = self.credentials.sign(statement_bytes(self.swarm, said))
         ask = Exchange(seq, self.age, self.age, 10, 0.0, 0.0, 0.5, payload, 0.0, digest, proof)
         return self.packet(ask)
 
@@ -244,7 +244,7 @@ BOMB = gzip.compress(bytes(64 << 20))
 class Attack:
     """Attributes:
     does: what one worker does.
-    who: "stranger" knows what anybody can see, "member" also the run's key.
+    who: "stranger" knows what anybody can see, "member" also the swarm's key.
     workers: at once.
     """
 
@@ -317,18 +317,18 @@ def budget_bytes(limits: LimitsConfig, parameters: int) -> int:
     """What an attacked node may grow by."""
     return (
         limits.connections * STALLED_BYTES
-        + max(limits.done_bytes, 2 * 4 * parameters)
-        + limits.peers * _KNOWN_BYTES
+        + max(limits.reply_cache_bytes, 2 * 4 * parameters)
+        + limits.max_peers * _KNOWN_BYTES
     )
 
 
 def besieged(
-    name: str, anna: Running, boris: Running, seconds: float, key: RunKey | None
+    name: str, anna: Running, boris: Running, seconds: float, key: SwarmKey | None
 ) -> dict[str, Any]:
     """One attack, between two quiet times."""
     quiet, rest = honest_rate(anna, boris, seconds)
     now = anna.status()
-    aim = {key: now[key] for key in ("run", "layout", "parameters", "age")}
+    aim = {key: now[key] for key in ("swarm", "layout", "parameters", "age")}
     aim |= {"host": "127.0.0.1", "port": anna.port, "id": secrets.token_hex(16)}
     if key is not None and ATTACKS[name].who == "member":
         aim["key"] = key.text
@@ -361,7 +361,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--attacks", nargs="+", choices=ATTACKS, default=list(ATTACKS))
     parser.add_argument("--seconds", type=float, default=10.0, help="of each of the three times")
-    parser.add_argument("--tls", action="store_true", help="the run has a key")
+    parser.add_argument("--tls", action="store_true", help="the swarm has a key")
     parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
     parser.add_argument("--attack", help=argparse.SUPPRESS)
     parser.add_argument("aim", nargs="?", help=argparse.SUPPRESS)
@@ -369,7 +369,7 @@ def main() -> None:
     if args.attack:
         asyncio.run(attack(args.attack, Aim(**json.loads(args.aim))))
     rows = []
-    key = RunKey.new() if args.tls else None
+    key = SwarmKey.new() if args.tls else None
     with nodes(key=key) as group:
         anna = group.start("digits-numpy", *_NODE, "--name", "anna", "--shard", "1/2")
         peer = ("--peer", f"127.0.0.1:{anna.port}")

@@ -30,7 +30,7 @@ STEPS = 1500
 
 def centralised(task: str) -> float:
     """Accuracy of one model on all data."""
-    learner = build_learner(find_task(task), run="centralised", seed=0)
+    learner = build_learner(find_task(task), swarm="centralised", seed=0)
     weights = learner.initial()
     weights = weights + learner.step(weights, STEPS, None).delta
     return learner.evaluate(weights).accuracy or 0.0

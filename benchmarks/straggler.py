@@ -25,7 +25,7 @@ _pause = Event().wait
 def measure(*, with_slow: bool, seconds: float) -> dict[str, float]:
     """Run the swarm for a while and read its nodes."""
     with nodes() as group:
-        run = ("--mdns", "--interface", "lo", "--run", "straggler")
+        run = ("--mdns", "--interface", "lo", "--swarm", "straggler")
         fast = [
             group.start(str(TASK), *run, env=_device(index, _FAST_STEP_S)) for index in range(_FAST)
         ]

@@ -6,7 +6,7 @@ this one, or wherever the environment variable IMAGES_NPZ says; the constants be
 it. No images at hand?
 
     python examples/make_digits_npz.py
-    p2pfl node examples/convnet_npz.py --run convnet
+    p2pfl node examples/convnet_npz.py --swarm convnet
 """
 
 import os

@@ -1,6 +1,6 @@
 """Softmax regression in numpy, for devices without torch: is a tumour malignant?
 
-    p2pfl node examples/softmax_numpy.py --run tumours
+    p2pfl node examples/softmax_numpy.py --swarm tumours
 
 The data come with p2pfl, 30 features per sample; for your own, see `load_npz`.
 """

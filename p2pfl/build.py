@@ -73,7 +73,7 @@ class Prepared:
     Attributes:
         seed: of this node's choices.
         announcement: as it will be, but for the node's id.
-        access: what lets us into the run.
+        access: what lets us into the swarm.
         denied: node ids that are denied here.
         chosen: why its state directory is not the one of its name, or why there are others.
     """
@@ -94,7 +94,7 @@ class Assembled:
     Attributes:
         journal: writes down what happens.
         scalars: for TensorBoard; None where nobody wants them.
-        credentials: of a run with a key.
+        credentials: of a swarm with a key.
     """
 
     node: Node
@@ -114,7 +114,7 @@ def prepared(
 
     Args:
         config: of the node.
-        key: the run's key, where it was given as text.
+        key: the swarm's key, where it was given as text.
         join: an invitation, as text or the path of its file.
         allow_code: whether the task may be a Python file, which runs here.
 
@@ -124,7 +124,9 @@ def prepared(
     """
     parse_rule(config.topology)
     aggregation.check(config)
-    ours = Access.of(key=key, key_file=config.key_file, cert=config.cert, run_cert=config.run_cert)
+    ours = Access.of(
+        key=key, key_file=config.key_file, cert=config.cert, swarm_cert=config.swarm_cert
+    )
     invitation = None if join is None else Invitation.parse(join)
     if invitation is not None:
         config, ours = invitation.completed(config), invitation.access(ours)
@@ -136,7 +138,7 @@ def prepared(
         _checked_advertise(config.advertise)
     if config.tensorboard is not None:
         tensorboard.check()
-    device.psutil_for(config.courtesy)
+    device.psutil_for(config.throttle)
     partition, shard = parse_partition(config.partition), None
     if config.shard is None and "partition" in config.model_fields_set:
         raise ConfigError(
@@ -150,16 +152,20 @@ def prepared(
         learning_rate=config.learning_rate,
         batch_size=config.batch_size,
     )
-    learner = build_learner(task, run=config.run, seed=seed, shard=shard, threads=config.threads)
+    learner = build_learner(
+        task, swarm=config.swarm, seed=seed, shard=shard, threads=config.threads
+    )
     if invitation is not None:
         invitation.check_model(learner.layout)
     if config.step_s is not None:
         learner = SlowDevice(learner, config.step_s)
-    run = config.run if ours.tag is None else tagged(ours.tag)
-    announcement = Announcement(_NOBODY, config.name, run, learner.layout.digest, str(wire.VERSION))
+    swarm = config.swarm if ours.tag is None else tagged(ours.tag)
+    announcement = Announcement(
+        _NOBODY, config.name, swarm, learner.layout.digest, str(wire.VERSION)
+    )
     chosen = ""
     if config.state_dir is None and "name" not in config.model_fields_set:
-        path, chosen = device_path(config.run, config.name, learner.layout)
+        path, chosen = device_path(config.swarm, config.name, learner.layout)
         config = config.model_copy(update={"state_dir": str(path)})
     return Prepared(config, learner, seed, announcement, ours, denied, chosen)
 
@@ -182,7 +188,7 @@ def state_path(config: DeviceConfig) -> Path:
     """The state directory of a node."""
     if config.state_dir:
         return Path(config.state_dir)
-    return default_path(config.run, config.name)
+    return default_path(config.swarm, config.name)
 
 
 @asynccontextmanager
@@ -202,7 +208,7 @@ async def assembled(ready: Prepared, around: Around | None = None) -> AsyncItera
     path = state_path(config)
     credentials: Credentials | None = None
     if ready.access.tag is not None:
-        credentials = ready.access.credentials(node_key(path, run=config.run))
+        credentials = ready.access.credentials(node_key(path, swarm=config.swarm))
     deny_list = revocations.DenyFiles(
         path / revocations.DENIALS,
         _no_admissions if credentials is None else credentials.is_admissions,
@@ -215,13 +221,15 @@ async def assembled(ready: Prepared, around: Around | None = None) -> AsyncItera
         page = DashboardServer(shown, is_shown=config.page, bind=config.bind)
         transport = _listening(config, path / _PORT, credentials, page)
         closing.callback(transport.close)
-        state = closing.enter_context(StateDir.open(path, run=config.run, layout=learner.layout))
+        state = closing.enter_context(
+            StateDir.open(path, swarm=config.swarm, layout=learner.layout)
+        )
         with suppress(OSError), atomic_write(path / _PORT, private=True) as file:
             file.write(f"{transport.port}\n".encode())
         reached = _reached(*parse(transport.address), config)
-        Invitation.to(config.run, learner.layout, ready.access, reached).keep(path)
+        Invitation.to(config.swarm, learner.layout, ready.access, reached).keep(path)
         checkpoints = Checkpoints(
-            path, learner.layout, run=config.run, node=state.node, incarnation=state.incarnation
+            path, learner.layout, swarm=config.swarm, node=state.node, incarnation=state.incarnation
         )
         saved = checkpoints.load()
         closing.callback(journal.close)
@@ -235,7 +243,7 @@ async def assembled(ready: Prepared, around: Around | None = None) -> AsyncItera
         if config.mdns:
             ours = replace(ready.announcement, node=state.node)
             mdns = Mdns(ours, lambda: transport.address, interfaces=config.interfaces)
-        evidence = EvidenceFiles(path / EVIDENCE, config.run)
+        evidence = EvidenceFiles(path / EVIDENCE, config.swarm)
         worker = Worker()
         closing.callback(worker.close)
         node = Node(
@@ -248,13 +256,13 @@ async def assembled(ready: Prepared, around: Around | None = None) -> AsyncItera
             journal=told,
             store=checkpoints,
             clock=time.monotonic,
-            run=worker,
+            executor=worker,
             rng=np.random.default_rng([seed, state.incarnation]),
             saved=saved,
             signer=credentials,
             revocations=deny_list,
             evidence=evidence,
-            monitor=device.Device(config.courtesy),
+            monitor=device.Device(config.throttle),
             first_seq=secrets.randbits(31) * LIFE,
             home=str(path / IDENTITY),
         )
@@ -316,7 +324,7 @@ class RunningNode:
 
 @asynccontextmanager
 async def start_node(
-    run: str | None = None,
+    swarm: str | None = None,
     *,
     task: str,
     key: str | None = None,
@@ -329,9 +337,9 @@ async def start_node(
             print(await node.stopped(), node.status()["accuracy"])
 
     Args:
-        run: nodes of one run find each other and mix; "default" if None.
+        swarm: nodes of one swarm find each other and mix; "default" if None.
         task: a built-in name, or the path of a Python task file, which runs here.
-        key: of a run that has one, as text; `key_file` names a file.
+        key: of a swarm that has one, as text; `key_file` names a file.
         join: what `p2pfl invite` printed on another device; then nothing else is needed.
         options: those of `p2pfl node`, with `_` for `-` (`shard="1/3"`, `codec="int8"`), and all
             keys of its configuration file. `--peer`, `--interface` and `--rate` are called
@@ -342,7 +350,7 @@ async def start_node(
         StateError: the state directory cannot be used, or another node runs in it.
         NetworkError: the port is taken.
     """
-    given = {"run": run, "task": task, **options}
+    given = {"swarm": swarm, "task": task, **options}
     config = configured_by(given, where="start_node")
     ready = await asyncio.to_thread(prepared, config, key, join=join, allow_code=True)
     async with running(ready) as node:
@@ -450,5 +458,5 @@ async def _renewing(credentials: Credentials) -> None:
 
 
 def _no_admissions(message: bytes, proof: bytes) -> bool:
-    """Nobody admits anybody to an open run."""
+    """Nobody admits anybody to an open swarm."""
     return False

@@ -6,10 +6,10 @@ its unit in its name. Nothing here reads files or the environment: `configuring`
 what the command line or a TOML file says.
 
 Relations that must hold (checked where both are known):
-    gossip.weight * gossip.outstanding <= 1      two-sided averaging diverges beyond it
+    gossip.mixing_weight * gossip.max_in_flight <= 1      two-sided averaging diverges beyond it
     membership.probe_timeout_s < membership.probe_interval_s
-    limits.pending >= gossip.outstanding         what is in flight must not be given up
-    trust = "byzantine"  =>  train.momentum = 0  it would gather an attacker's bias
+    limits.max_unresolved >= gossip.max_in_flight         what is in flight must not be given up
+    fault_model = "byzantine"  =>  train.momentum = 0  it would gather an attacker's bias
 """
 
 from __future__ import annotations
@@ -67,17 +67,17 @@ class GossipConfig(_Frozen):
     """How a node exchanges models (PROTOCOL sections 2, 4 and 5)."""
 
     codec: CodecName = Field("float32", description="how weights travel")
-    weight: float = Field(0.5, gt=0, le=1, description="c0, mixing weight of a fresh model")
-    outstanding: Count = Field(2, description="exchanges this node may have in flight")
+    mixing_weight: float = Field(0.5, gt=0, le=1, description="c0, mixing weight of a fresh model")
+    max_in_flight: Count = Field(2, description="exchanges this node may have in flight")
     exchanges_per_cycle: Count = Field(2, description="exchanges started after each cycle")
     fresh_cycles: Positive = Field(1.0, description="staleness up to which a model counts in full")
     staleness_exponent: NonNegative = Field(
         0.5, description="a in s(tau) = (tau / fresh_cycles)^-a beyond `fresh_cycles`; 0 ignores it"
     )
-    adopt_ratio: float = Field(
+    catch_up_ratio: float = Field(
         0.1, ge=0, lt=1, description="a model younger than this share of the other's age adopts it"
     )
-    retry_horizon_s: Positive = Field(
+    dedup_window_s: Positive = Field(
         120.0,
         description="how long an unanswered exchange is resolved, and its answer kept for that",
     )
@@ -87,9 +87,10 @@ class GossipConfig(_Frozen):
 
     @model_validator(mode="after")
     def _bounded(self) -> GossipConfig:
-        if self.weight * self.outstanding > 1:
+        if self.mixing_weight * self.max_in_flight > 1:
             raise ValueError(
-                f"weight x outstanding is {self.weight * self.outstanding:g}, must be <= 1 "
+                f"mixing_weight x max_in_flight is "
+                f"{self.mixing_weight * self.max_in_flight:g}, must be <= 1 "
                 "(more diverges); lower one of them"
             )
         return self
@@ -139,9 +140,13 @@ class LimitsConfig(_Frozen):
     """What strangers may cost us; each bound with its reason."""
 
     header_bytes: int = Field(65_536, ge=16_384, description="a message header is plain fields")
-    peers: Count = Field(1024, description="peers remembered; a flood of made-up ids stops here")
-    pending: Count = Field(64, description="unanswered exchanges remembered for RESOLVE")
-    done_bytes: int = Field(
+    max_peers: Count = Field(
+        1024, description="peers remembered; a flood of made-up ids stops here"
+    )
+    max_unresolved: Count = Field(
+        64, description="unanswered exchanges remembered for QueryOutcome"
+    )
+    reply_cache_bytes: int = Field(
         64 * 2**20,
         ge=0,
         description="kept answers; beyond it, and beyond two of our own models, we answer BUSY",
@@ -150,7 +155,7 @@ class LimitsConfig(_Frozen):
         100.0, description="sustained requests of one address; a burst of twice as many passes"
     )
     connections: Count = Field(256, description="open inbound connections")
-    first_byte_s: Positive = Field(
+    idle_timeout_s: Positive = Field(
         10.0, description="a connection that asks nothing for so long is closed"
     )
     body_min_bytes_per_s: Positive = Field(
@@ -159,27 +164,27 @@ class LimitsConfig(_Frozen):
 
 
 class RobustConfig(_Frozen):
-    """How models of members that may be hostile are mixed; only with `trust = "byzantine"`."""
+    """How models of members that may be hostile are mixed; only with `fault_model =
+    "byzantine"`."""
 
     rule: str = Field(
         "clip",
         description="`clip`: two-sided exchanges behind a distance gate, clipped (PROTOCOL section "
-        "4); `median`, `trimmed-mean`, `krum`, `multi-krum`, `geometric-median`, `centred-clip`, "
+        "4); `median`, `trimmed-mean`, `krum`, `multi-krum`, "
+        "`geometric-median`, `centered-clipping`, "
         "`clipped-gossip`: fresh models are aggregated together, one-sided (core/aggregation.py)",
     )
-    nearest: bool = Field(
-        False, description="nearest-neighbour mixing before the rule (not with clip)"
-    )
-    hostile: float = Field(
+    nnm: bool = Field(False, description="nearest-neighbour mixing before the rule (not with clip)")
+    byzantine_fraction: float = Field(
         0.25,
         ge=0,
         lt=0.5,
         description="share of the others' models that may be hostile; their number is rounded up",
     )
-    models: int = Field(
+    window: int = Field(
         5, ge=2, le=64, description="fresh models, our own included, that a rule judges together"
     )
-    reach: Positive = Field(
+    max_distance: Positive = Field(
         0.3, description="clip: a model farther away than this share of our own norm is refused"
     )
     quantile: float = Field(
@@ -192,14 +197,14 @@ class RobustConfig(_Frozen):
     rescue_after: Count = Field(
         3, description="clip: refused by so many peers in a row, a node pulls several models"
     )
-    pulls: int = Field(
+    bootstrap_models: int = Field(
         5, ge=1, le=32, description="models whose median a newcomer, or a rescued node, adopts"
     )
 
     @model_validator(mode="after")
     def _fits(self) -> RobustConfig:
-        if self.nearest and self.rule == "clip":
-            raise ValueError("nearest needs a rule that judges several models; clip judges one")
+        if self.nnm and self.rule == "clip":
+            raise ValueError("nnm needs a rule that judges several models; clip judges one")
         return self
 
 
@@ -237,7 +242,7 @@ RATE_LEAST_BYTES_PER_S = 65_536
 """Below it, peers that wait for a body at `limits.body_min_bytes_per_s` would give us up."""
 
 
-class CourtesyConfig(_Frozen):
+class ThrottleConfig(_Frozen):
     """What a node leaves to others: of the LAN, and of the device it runs on."""
 
     rate_bytes_per_s: Annotated[NonNegative, BeforeValidator(bytes_per_s)] = Field(
@@ -246,7 +251,7 @@ class CourtesyConfig(_Frozen):
         "average over a few seconds; 0: no bound, else 65536 at least. Models wait for it; the "
         "small messages that keep the node a member count, and never wait",
     )
-    quiet: tuple[Annotated[str, AfterValidator(written_hours)], ...] = Field(
+    quiet_hours: tuple[Annotated[str, AfterValidator(written_hours)], ...] = Field(
         (),
         description="hours of local time at which the node rests, as in 22:00-07:00, Sat "
         "00:00-24:00 or Mon-Fri 08:00-18:00: it neither trains nor mixes, and stays a member",
@@ -279,7 +284,7 @@ class CourtesyConfig(_Frozen):
     @property
     def needs_looking(self) -> bool:
         """Whether what the node may do depends on the time of day or on the device."""
-        return bool(self.quiet) or self.only_on_ac or self.only_when_load_below is not None
+        return bool(self.quiet_hours) or self.only_on_ac or self.only_when_load_below is not None
 
 
 class StopConfig(_Frozen):
@@ -297,8 +302,8 @@ class StopConfig(_Frozen):
 class NodeConfig(_Frozen):
     """Everything the `Node` itself needs."""
 
-    run: Name = Field(
-        "default", min_length=1, max_length=64, description="only nodes of one run mix"
+    swarm: Name = Field(
+        "default", min_length=1, max_length=64, description="only nodes of one swarm mix"
     )
     name: Name = Field(
         "node", min_length=1, max_length=64, description="a label, never an identity"
@@ -320,9 +325,9 @@ class NodeConfig(_Frozen):
     checkpoint_share: float = Field(
         0.05, gt=0, le=1, description="share of the time that writing checkpoints may take"
     )
-    trust: Literal["cooperative", "byzantine"] = Field(
-        "cooperative",
-        description="cooperative: members may fail, not lie; byzantine: up to a fifth may be "
+    fault_model: Literal["crash", "byzantine"] = Field(
+        "crash",
+        description="crash: members may fail, not lie; byzantine: up to a fifth may be "
         "hostile, at some cost in accuracy, and without momentum",
     )
     train: TrainConfig = TrainConfig()
@@ -332,30 +337,30 @@ class NodeConfig(_Frozen):
     membership: MembershipConfig = MembershipConfig()
     limits: LimitsConfig = LimitsConfig()
     status: StatusConfig = StatusConfig()
-    courtesy: CourtesyConfig = CourtesyConfig()
+    throttle: ThrottleConfig = ThrottleConfig()
     stop: StopConfig = StopConfig()
 
     @model_validator(mode="after")
     def _fits_together(self) -> NodeConfig:
-        if self.trust == "cooperative" and self.robust != RobustConfig():
-            raise ValueError('[robust] does nothing without trust = "byzantine"')
+        if self.fault_model == "crash" and self.robust != RobustConfig():
+            raise ValueError('[robust] does nothing without fault_model = "byzantine"')
         has_momentum = "momentum" in self.train.model_fields_set and self.train.momentum > 0
-        if self.trust == "byzantine" and has_momentum:
+        if self.fault_model == "byzantine" and has_momentum:
             raise ValueError(
-                f"train.momentum is {self.train.momentum:g}, must be 0 with trust = "
+                f"train.momentum is {self.train.momentum:g}, must be 0 with fault_model = "
                 '"byzantine": momentum gathers whatever bias the clip lets through'
             )
-        if self.limits.pending < self.gossip.outstanding:
+        if self.limits.max_unresolved < self.gossip.max_in_flight:
             raise ValueError(
-                f"limits.pending is {self.limits.pending}, "
-                f"must be at least gossip.outstanding = {self.gossip.outstanding}"
+                f"limits.max_unresolved is {self.limits.max_unresolved}, "
+                f"must be at least gossip.max_in_flight = {self.gossip.max_in_flight}"
             )
         return self
 
     @property
     def momentum(self) -> float:
         """beta of quasi-global momentum, as it is used."""
-        return 0.0 if self.trust == "byzantine" else self.train.momentum
+        return 0.0 if self.fault_model == "byzantine" else self.train.momentum
 
 
 class DeviceConfig(NodeConfig):
@@ -377,15 +382,16 @@ class DeviceConfig(NodeConfig):
     key_file: str | None = Field(
         None,
         min_length=1,
-        description="file with the run's key; without it, or cert, anybody on the network may join",
+        description="file with the swarm's key; without it, or cert, anybody on "
+        "the network may join",
     )
     cert: str | None = Field(
         None,
         min_length=1,
-        description="file with this node's certificate, of `p2pfl cert issue`: for a strict run",
+        description="file with this node's certificate, of `p2pfl cert issue`: for a strict swarm",
     )
-    run_cert: str | None = Field(
-        None, min_length=1, description="the strict run's run.crt, which `cert` must be of"
+    swarm_cert: str | None = Field(
+        None, min_length=1, description="the strict swarm's swarm.crt, which `cert` must be of"
     )
     deny: tuple[str, ...] = Field(
         (), description="node ids that may not take part, as far as this node is concerned"
@@ -430,13 +436,13 @@ class DeviceConfig(NodeConfig):
     )
 
     @model_validator(mode="after")
-    def _of_one_run(self) -> DeviceConfig:
+    def _of_one_swarm(self) -> DeviceConfig:
         if self.key_file is not None and self.cert is not None:
             raise ValueError(
-                "key_file and cert exclude each other: members of a strict run have no key"
+                "key_file and cert exclude each other: members of a strict swarm have no key"
             )
-        if self.run_cert is not None and self.cert is None:
-            raise ValueError("run_cert does nothing without cert, what `p2pfl cert issue` made")
+        if self.swarm_cert is not None and self.cert is None:
+            raise ValueError("swarm_cert does nothing without cert, what `p2pfl cert issue` made")
         return self
 
 
@@ -445,10 +451,10 @@ OPTIONS_IN_TABLES: Mapping[str, str] = {
     "minutes": "stop.minutes",
     "target_accuracy": "stop.target_accuracy",
     "codec": "gossip.codec",
-    "rate_bytes_per_s": "courtesy.rate_bytes_per_s",
-    "quiet_hours": "courtesy.quiet",
-    "only_on_ac": "courtesy.only_on_ac",
-    "only_when_load_below": "courtesy.only_when_load_below",
+    "rate_bytes_per_s": "throttle.rate_bytes_per_s",
+    "quiet_hours": "throttle.quiet_hours",
+    "only_on_ac": "throttle.only_on_ac",
+    "only_when_load_below": "throttle.only_when_load_below",
 }
 """Options of `p2pfl node` and `start_node` that are keys of a table."""
 

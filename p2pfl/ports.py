@@ -13,7 +13,7 @@ from typing import Any, Protocol, TypeAlias, TypeVar
 
 from p2pfl.core.codecs import Bytes
 from p2pfl.core.events import Event
-from p2pfl.core.messages import Denial, Packet
+from p2pfl.core.messages import Packet, Revocation
 from p2pfl.core.mixing import Mixing
 from p2pfl.core.parameters import Layout, Vector
 
@@ -70,7 +70,7 @@ class Learner(Protocol):
         ...
 
     def initial(self) -> Vector:
-        """The weights all nodes of the run start from: (d,) float32, from the run's seed."""
+        """The weights all nodes of the swarm start from: (d,) float32, from the swarm's seed."""
         ...
 
     def step(self, weights: Vector, steps: int, momentum: Vector | None) -> Update:
@@ -237,14 +237,14 @@ class PeerAnnouncement:
     Attributes:
         addresses: `host:port`, best first.
         node: its id, None where only an address is known (a static peer).
-        run, layout, version, name: what it announces of itself; None where not known.
+        swarm, layout, version, name: what it announces of itself; None where not known.
         gone: it said goodbye (or its record expired, which proves nothing).
-        is_keyed: its run has a key, and `run` is that key's tag; None where not known.
+        is_keyed: its swarm has a key, and `swarm` is that key's tag; None where not known.
     """
 
     addresses: tuple[str, ...]
     node: str | None = None
-    run: str | None = None
+    swarm: str | None = None
     layout: str | None = None
     version: str | None = None
     name: str | None = None
@@ -283,7 +283,7 @@ class Signer(Protocol):
         ...
 
     def is_admissions(self, message: bytes, proof: bytes) -> bool:
-        """Whether `proof` (64 bytes) is the signature of the run's admission key.
+        """Whether `proof` (64 bytes) is the signature of the swarm's admission key.
 
         False wherever every member holds that key: whoever can deny all must be trusted by all.
         """
@@ -293,14 +293,14 @@ class Signer(Protocol):
 class RevocationList(Protocol):
     """Who may not take part, across restarts."""
 
-    def fresh(self) -> tuple[Denial, ...]:
+    def fresh(self) -> tuple[Revocation, ...]:
         """Denials that came to the list since this was last asked; all of them at first.
 
-        A denial without a proof is this node's own opinion: it is obeyed and not passed on.
+        A revocation without a proof is this node's own opinion: it is obeyed and not passed on.
         """
         ...
 
-    def keep(self, denial: Denial) -> None:
+    def keep(self, revocation: Revocation) -> None:
         """Remember what a peer told; it was found to be signed."""
         ...
 

@@ -2,7 +2,7 @@
 
     p2pfl run scenarios/custom_model.py                               in the simulator
     p2pfl run scenarios/custom_model.py --engine processes            with real nodes
-    p2pfl node scenarios/custom_model.py --run mine --shard 1/3       on a real device
+    p2pfl node scenarios/custom_model.py --swarm mine --shard 1/3       on a real device
 
 The model is a small convnet on the 8x8 digits; any `torch.nn.Module` will do. In the simulator
 models without buffers, dropout or an optimizer of their own are trained many at a time.

@@ -24,7 +24,7 @@ PAGE = Path(__file__).parent.parent / "docs" / "robustness.md"
 FOLDER = Path("sweeps", "robust-table")
 BEGIN, END = "<!-- table: scenarios/robust_table.py -->", "<!-- end of table -->"
 
-COOPERATIVE = "cooperative"
+COOPERATIVE = "crash"
 SEEDS: Mapping[str, int] = {COOPERATIVE: 3, "clip": 3, "median": 3, "trimmed-mean": 3}
 """Of the rows that promises are made of, and of the best known rules; one of every other."""
 RULES: Mapping[str, str] = {
@@ -34,9 +34,9 @@ RULES: Mapping[str, str] = {
     "krum": '{rule="krum"}',
     "multi-krum": '{rule="multi-krum"}',
     "geometric-median": '{rule="geometric-median"}',
-    "centred-clip": '{rule="centred-clip"}',
+    "centered-clipping": '{rule="centered-clipping"}',
     "clipped-gossip": '{rule="clipped-gossip"}',
-    "nearest, then trimmed-mean": '{rule="trimmed-mean",nearest=true}',
+    "nearest, then trimmed-mean": '{rule="trimmed-mean",nnm=true}',
 }
 ATTACKS: Mapping[str, str] = {
     "nobody": '{attack="none"}',
@@ -84,7 +84,7 @@ def swept(rule: str, seeds: int, jobs: int | None) -> Mapping[str, Any] | None:
     asked += ["--over", "adversary=" + ",".join(ATTACKS.values())]
     asked += ["--over", "churn=" + ",".join(CHURN.values()), "--set", "node.checkpoint_every_s=2"]
     changes = RULES.get(rule)
-    asked += ["--set", f"node.robust={changes}" if changes else "trust=cooperative"]
+    asked += ["--set", f"node.robust={changes}" if changes else "fault_model=crash"]
     done = subprocess.run(asked, stdout=subprocess.PIPE, check=False)  # noqa: S603
     if not done.stdout.strip():
         return None

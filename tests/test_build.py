@@ -9,13 +9,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.lan.test_evidence import LIAR, caught
 
 import p2pfl
 from p2pfl.build import assembled, prepared
 from p2pfl.config import DeviceConfig
 from p2pfl.lan.http import HttpTransport
 from p2pfl.lan.revocations import EVIDENCE, EvidenceFiles
+from tests.lan.test_revocations import LIAR, caught
 
 HERE: dict[str, Any] = {"task": "digits-numpy", "bind": "127.0.0.1", "mdns": False}
 
@@ -31,7 +31,7 @@ async def test_a_script_runs_a_node_until_it_stops_by_itself(tmp_path: Path) -> 
     async with p2pfl.start_node("kitchen", **HERE, state_dir=str(tmp_path), cycles=3) as node:
         assert await node.stopped() == "3 cycles are done"
         assert node.status()["cycles"] == 3
-        assert node.status()["run"] == "kitchen"
+        assert node.status()["swarm"] == "kitchen"
         assert next(iter(node.weights().values())).shape == (64, 32)
         assert node.address.startswith("127.0.0.1:")
 
@@ -76,7 +76,7 @@ def test_an_interface_that_does_not_exist_yet_keeps_no_node_from_starting() -> N
 async def test_a_conviction_outlives_a_restart(tmp_path: Path) -> None:
     EvidenceFiles(tmp_path / EVIDENCE, "kitchen")(caught())
     config = DeviceConfig(
-        task="digits-numpy", run="kitchen", bind="127.0.0.1", mdns=False, state_dir=str(tmp_path)
+        task="digits-numpy", swarm="kitchen", bind="127.0.0.1", mdns=False, state_dir=str(tmp_path)
     )
     async with assembled(prepared(config)) as being:
         assert being.node.trust.is_banned(LIAR.node)

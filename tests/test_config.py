@@ -36,9 +36,9 @@ def mistake(values: dict, kind: type[BaseModel] = NodeConfig) -> str:
 
 def test_defaults_are_those_of_the_protocol():
     config = NodeConfig()
-    assert (config.gossip.weight, config.gossip.outstanding) == (0.5, 2)
+    assert (config.gossip.mixing_weight, config.gossip.max_in_flight) == (0.5, 2)
     assert (config.gossip.fresh_cycles, config.gossip.staleness_exponent) == (1.0, 0.5)
-    assert config.gossip.adopt_ratio == 0.1
+    assert config.gossip.catch_up_ratio == 0.1
     assert (config.train.momentum, config.train.steps_max) == (0.9, 20)
     assert config.train.cycle_min_s == 0.1
     assert config.membership.probe_interval_s == 1.0
@@ -78,18 +78,18 @@ def test_nothing_can_be_changed_afterwards(part):
 
 
 @given(st.floats(0.01, 1), st.integers(1, 200))
-def test_weight_times_outstanding_never_exceeds_one(weight, outstanding):
-    values = {"weight": weight, "outstanding": outstanding}
-    if weight * outstanding <= 1:
-        assert from_mapping(values, GossipConfig).outstanding == outstanding
+def test_weight_times_outstanding_never_exceeds_one(weight, max_in_flight):
+    values = {"mixing_weight": weight, "max_in_flight": max_in_flight}
+    if weight * max_in_flight <= 1:
+        assert from_mapping(values, GossipConfig).max_in_flight == max_in_flight
     else:
         assert "must be <= 1" in mistake(values, GossipConfig)
 
 
 def test_too_much_outstanding_is_told_with_the_product_and_the_bound():
-    text = mistake({"gossip": {"outstanding": 16}})
+    text = mistake({"gossip": {"max_in_flight": 16}})
     assert text == (
-        "node.toml: gossip: weight x outstanding is 8, must be <= 1 (more diverges); "
+        "node.toml: gossip: mixing_weight x max_in_flight is 8, must be <= 1 (more diverges); "
         "lower one of them"
     )
 
@@ -106,10 +106,14 @@ def test_a_probe_must_time_out_before_the_next_one():
 
 
 def test_what_is_in_flight_must_fit_what_is_remembered():
-    text = mistake({"limits": {"pending": 1}})
-    assert text == "node.toml: limits.pending is 1, must be at least gossip.outstanding = 2"
-    config = from_mapping({"limits": {"pending": 1}, "gossip": {"outstanding": 1}}, NodeConfig)
-    assert config.limits.pending == 1
+    text = mistake({"limits": {"max_unresolved": 1}})
+    assert (
+        text == "node.toml: limits.max_unresolved is 1, must be at least gossip.max_in_flight = 2"
+    )
+    config = from_mapping(
+        {"limits": {"max_unresolved": 1}, "gossip": {"max_in_flight": 1}}, NodeConfig
+    )
+    assert config.limits.max_unresolved == 1
 
 
 # --- bounds -------------------------------------------------------------------------------------
@@ -122,19 +126,19 @@ def test_what_is_in_flight_must_fit_what_is_remembered():
         ("train.momentum", -0.1),
         ("train.steps_max", 0),
         ("train.cycle_target_s", 0.0),
-        ("gossip.weight", 0.0),
-        ("gossip.weight", 1.5),
-        ("gossip.outstanding", 0),
-        ("gossip.adopt_ratio", 1.0),
-        ("gossip.retry_horizon_s", -1.0),
+        ("gossip.mixing_weight", 0.0),
+        ("gossip.mixing_weight", 1.5),
+        ("gossip.max_in_flight", 0),
+        ("gossip.catch_up_ratio", 1.0),
+        ("gossip.dedup_window_s", -1.0),
         ("membership.rumours_per_message", 65),
         ("limits.header_bytes", 10),
-        ("limits.done_bytes", -1),
-        ("limits.peers", 0),
+        ("limits.reply_cache_bytes", -1),
+        ("limits.max_peers", 0),
         ("stop.target_accuracy", 1.01),
         ("stop.cycles", 0),
-        ("run", ""),
-        ("run", "x" * 65),
+        ("swarm", ""),
+        ("swarm", "x" * 65),
     ],
 )
 def test_a_value_out_of_bounds_is_named_with_its_value(key, value):
@@ -175,7 +179,10 @@ def test_a_wrong_type_is_named_with_its_key_and_value(values, words):
     ("values", "sentence"),
     [
         ({"topologie": "ring"}, "unknown key 'topologie', did you mean 'topology'?"),
-        ({"gossip": {"wieght": 1}}, "unknown key 'gossip.wieght', did you mean 'weight'?"),
+        (
+            {"gossip": {"mixing_wieght": 1}},
+            "unknown key 'gossip.mixing_wieght', did you mean 'mixing_weight'?",
+        ),
         ({"train": {"cycle_min": 0}}, "unknown key 'train.cycle_min', did you mean 'cycle_min_s'?"),
         ({"stop": {"zzz": 1}}, "unknown key 'stop.zzz'; known: cycles, minutes, target_accuracy"),
     ],
@@ -185,11 +192,11 @@ def test_an_unknown_key_is_told_with_the_nearest_known_one(values, sentence):
 
 
 def test_every_mistake_is_told_in_one_go():
-    text = mistake({"gossip": {"outstanding": 0}, "trian": {}, "limits": {"peers": -1}})
+    text = mistake({"gossip": {"max_in_flight": 0}, "trian": {}, "limits": {"max_peers": -1}})
     assert text.count("node.toml: ") == 3
-    assert "'gossip.outstanding' is 0" in text
+    assert "'gossip.max_in_flight' is 0" in text
     assert "did you mean 'train'?" in text
-    assert "'limits.peers' is -1" in text
+    assert "'limits.max_peers' is -1" in text
 
 
 def test_a_missing_task_is_named():
@@ -198,7 +205,7 @@ def test_a_missing_task_is_named():
 
 def test_what_is_no_table_at_all_is_one_sentence_too():
     with pytest.raises(ConfigError, match=r"^node\.toml: "):
-        from_mapping(["run"], NodeConfig, where="node.toml")
+        from_mapping(["swarm"], NodeConfig, where="node.toml")
 
 
 def test_a_device_takes_lists_of_peers_as_tuples():
@@ -223,12 +230,12 @@ def test_whatever_stands_in_the_file_gives_a_configuration_or_a_sentence(values)
     except ConfigError as error:
         assert str(error)
     else:
-        assert config.gossip.weight * config.gossip.outstanding <= 1
+        assert config.gossip.mixing_weight * config.gossip.max_in_flight <= 1
 
 
 def test_names_are_equal_however_a_keyboard_or_file_system_writes_them():
     composed, apart = "k\u00fcche", "ku\u0308che"
-    assert NodeConfig(run=apart, name=apart) == NodeConfig(run=composed, name=composed)
+    assert NodeConfig(swarm=apart, name=apart) == NodeConfig(swarm=composed, name=composed)
 
 
 def test_of_a_value_that_is_far_too_long_the_beginning_is_shown():

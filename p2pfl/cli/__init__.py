@@ -29,7 +29,7 @@ _COMMANDS = {
     "invite": ("p2pfl.cli.trust", "Print the one text with which another device joins."),
     "key": ("p2pfl.cli.trust", "Make the key of a run: who has it, takes part."),
     "id": ("p2pfl.cli.trust:identify", "Show this node's id, and ask for a certificate."),
-    "cert": ("p2pfl.cli.trust", "Admit nodes to a strict run, and shut them out again."),
+    "cert": ("p2pfl.cli.trust", "Admit nodes to a strict swarm, and shut them out again."),
     "evidence": ("p2pfl.cli.trust", "Show, and verify, who was caught signing two models."),
     "init": ("p2pfl.cli.files", "Write a task file to start from."),
     "peers": ("p2pfl.cli.inspect", "List the nodes that mDNS sees on this LAN now."),

@@ -83,9 +83,9 @@ def runs(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[Co
 
 
 def labels(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
-    """The names that nodes of this user have had here, in the run that was given if any was."""
-    run = ctx.params.get("run")
-    among = [run] if run else _folders(_states())
+    """The names that nodes of this user have had here, in the swarm that was given if any was."""
+    swarm = ctx.params.get("swarm")
+    among = [swarm] if swarm else _folders(_states())
     return _items((name for each in among for name in _folders(_states() / each)), incomplete)
 
 
@@ -107,7 +107,9 @@ def state_dirs(ctx: click.Context, param: click.Parameter, incomplete: str) -> l
     if incomplete:
         return [CompletionItem(incomplete, type="dir")]
     root = _states()
-    found = [str(root / run / name) for run in _folders(root) for name in _folders(root / run)]
+    found = [
+        str(root / swarm / name) for swarm in _folders(root) for name in _folders(root / swarm)
+    ]
     return _items(found, incomplete) or [CompletionItem(incomplete, type="dir")]
 
 

@@ -69,11 +69,11 @@ def export(state_dir: Path, out: Path, overwrite: bool, as_json: bool, quiet: bo
 
     with working("exporting the model", quiet=quiet or _size(state_dir) < _LARGE_BYTES):
         found = save(state_dir, out, overwrite=overwrite)
-    values, run, age = found.saved.weights.size, found.about["run"], found.saved.age
+    values, swarm, age = found.saved.weights.size, found.about["swarm"], found.saved.age
     if as_json:
-        say(json.dumps({"file": str(out), "parameters": values, "run": run, "age": age}))
+        say(json.dumps({"file": str(out), "parameters": values, "swarm": swarm, "age": age}))
     elif not quiet:
-        say(f"wrote {out}: {values:,} weights of run '{printable(run)}', age {age}")
+        say(f"wrote {out}: {values:,} weights of swarm '{printable(swarm)}', age {age}")
 
 
 def _size(state_dir: Path) -> int:

@@ -33,11 +33,11 @@ def _comparing(least_s: float, default_s: float) -> Callable[[_F], _F]:
     """The options of a command that listens to mDNS for some time, and says who fits."""
     options = (
         click.option(
-            "--run",
+            "--swarm",
             metavar="NAME",
             type=composed,
             shell_complete=runs,
-            help="Say whether they fit this run.",
+            help="Say whether they fit this swarm.",
         ),
         click.option(
             "--task",
@@ -64,23 +64,23 @@ def _comparing(least_s: float, default_s: float) -> Callable[[_F], _F]:
     return add
 
 
-def _layout(task: str | None, run: str | None) -> str | None:
+def _layout(task: str | None, swarm: str | None) -> str | None:
     if task is None:
         return None
     from p2pfl.learning.task import build_learner, find_task
 
-    learner = build_learner(find_task(task, allow_code=True), run=run or "default", seed=0)
+    learner = build_learner(find_task(task, allow_code=True), swarm=swarm or "default", seed=0)
     return learner.layout.digest
 
 
 @click.command(
-    epilog="\b\nExamples:\n  p2pfl peers --run kitchen --task digits\n"
-    "  p2pfl peers --key-file run.key"
+    epilog="\b\nExamples:\n  p2pfl peers --swarm kitchen --task digits\n"
+    "  p2pfl peers --key-file swarm.key"
 )
 @_comparing(0.2, 2.0)
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON list.")
 def peers(
-    run: str | None,
+    swarm: str | None,
     task: str | None,
     interfaces: tuple[str, ...],
     seconds: float,
@@ -89,14 +89,14 @@ def peers(
 ) -> None:
     """List the nodes that mDNS sees on this LAN now, and whether they fit.
 
-    A run with a key does not tell its name here: with a key, nodes fit whose run has the same.
+    A swarm with a key does not tell its name here: with a key, nodes fit whose swarm has the same.
     """
     from p2pfl.lan.mdns import browse, tagged
 
-    layout = _layout(task, run)
+    layout = _layout(task, swarm)
     credentials = observer(**keys)
-    run = run if credentials is None else tagged(credentials.tag)
-    rows = [_peer(seen, run, layout) for seen in asyncio.run(browse(seconds, interfaces))]
+    swarm = swarm if credentials is None else tagged(credentials.tag)
+    rows = [_peer(seen, swarm, layout) for seen in asyncio.run(browse(seconds, interfaces))]
     if as_json:
         say(json.dumps(rows))
     elif rows:
@@ -108,18 +108,18 @@ def peers(
         )
 
 
-def _peer(seen: PeerAnnouncement, run: str | None, layout: str | None) -> dict[str, str]:
+def _peer(seen: PeerAnnouncement, swarm: str | None, layout: str | None) -> dict[str, str]:
     from p2pfl.core import wire
     from p2pfl.lan.mdns import compatible, is_keyed
 
-    why_not = compatible(seen, run, layout, str(wire.VERSION))
-    if why_not is None and run is None and is_keyed(seen.run):
-        why_not = "its run has a key; give it with --key-file, in a strict run with --cert"
+    why_not = compatible(seen, swarm, layout, str(wire.VERSION))
+    if why_not is None and swarm is None and is_keyed(seen.swarm):
+        why_not = "its swarm has a key; give it with --key-file, in a strict swarm with --cert"
     return {
         "name": seen.name or "?",
         "node": (seen.node or "?")[:8],
         "address": seen.addresses[0] if seen.addresses else "?",
-        "run": seen.run or "?",
+        "swarm": seen.swarm or "?",
         "model": seen.layout or "?",
         "protocol": seen.version or "?",
         "compatible": "yes" if why_not is None else f"no: {why_not}",
@@ -128,7 +128,7 @@ def _peer(seen: PeerAnnouncement, run: str | None, layout: str | None) -> dict[s
 
 @click.command(
     epilog="\b\nExample, on each of two devices that do not see each other:\n"
-    "  p2pfl doctor --run kitchen"
+    "  p2pfl doctor --swarm kitchen"
 )
 @_comparing(0.5, 3.0)
 @click.option(
@@ -148,7 +148,7 @@ def doctor(task: str | None, as_json: bool, **options: Any) -> None:
     from p2pfl.lan.diagnostics import diagnose, exit_code, render
 
     keys = {name: options.pop(name) for name in ("key", "key_file", "cert", "state_dir")}
-    layout, version = _layout(task, options["run"]), str(wire.VERSION)
+    layout, version = _layout(task, options["swarm"]), str(wire.VERSION)
     looked = diagnose(**options, layout=layout, version=version, credentials=observer(**keys))
     findings = asyncio.run(looked)
     say(json.dumps([asdict(finding) for finding in findings]) if as_json else render(findings))
@@ -157,7 +157,7 @@ def doctor(task: str | None, as_json: bool, **options: Any) -> None:
 
 @click.command(
     epilog="\b\nExamples:\n  p2pfl status\n  p2pfl status http://192.168.1.5:4000\n"
-    "  p2pfl status --json | jq .accuracy\n  p2pfl status --key-file run.key"
+    "  p2pfl status --json | jq .accuracy\n  p2pfl status --key-file swarm.key"
 )
 @click.argument("url", required=False)
 @looking
@@ -165,7 +165,7 @@ def doctor(task: str | None, as_json: bool, **options: Any) -> None:
 def status(url: str | None, interfaces: tuple[str, ...], as_json: bool, **keys: str | None) -> None:
     """Show what one node is doing; without URL, every node that mDNS finds.
 
-    Nodes of a run with a key tell only who has it.
+    Nodes of a swarm with a key tell only who has it.
     """
     from p2pfl.cli.resolve import address_of, nearby
     from p2pfl.lan.status_request import ask_all
@@ -206,16 +206,16 @@ def readable(found: Mapping[str, Any]) -> str:
 def _lines(found: Mapping[str, Any]) -> Iterator[str]:
     from p2pfl.lan.keys import grouped
 
-    asked, answered = found["exchanges"]["asked"], found["exchanges"]["answered"]
+    asked, answered = found["exchanges"]["initiator"], found["exchanges"]["responder"]
     accuracy = "" if found["accuracy"] is None else f"accuracy {found['accuracy']:.3f}, "
     loss = "not trained yet" if found["loss"] is None else f"loss {found['loss']:.4g}"
     access = "only members, over TLS" if found["is_keyed"] else "open: anybody may join"
     yield (
-        f"node       {found['name']} ({found['node'][:8]}), run '{found['run']}', p2pfl "
+        f"node       {found['name']} ({found['node'][:8]}), swarm '{found['swarm']}', p2pfl "
         f"{found['version']}, up {found['uptime_s']:.0f} s, start {found['incarnation']}"
     )
     yield f"id         {grouped(found['node'])}"
-    yield f"trust      {access}; {found['trust']}"
+    yield f"trust      {access}; {found['fault_model']}"
     yield (
         f"model      {found['parameters']:,} weights, layout {found['layout']}, age {found['age']}"
     )
@@ -229,13 +229,13 @@ def _lines(found: Mapping[str, Any]) -> Iterator[str]:
     )
     yield f"traffic    {size_text(found['bytes_in'])} in, {size_text(found['bytes_out'])} out"
     yield from (f"warning    {sentence}" for sentence in found.get("warnings", ()))
-    yield from (f"holding    {sentence}" for sentence in found.get("holding", ()))
+    yield from (f"throttled    {sentence}" for sentence in found.get("throttled", ()))
     if found.get("energy_j") is not None:
         yield f"energy     {found['energy_j']:,.0f} J by this whole machine"
     if found["members"]:
         yield ""
         yield from _table([_member(member, found["neighbours"]) for member in found["members"]])
-    others = list(found["others"].items())
+    others = list(found["incompatible"].items())
     yield from (f"left out   {address}: {why}" for address, why in others[-_SHOWN:])
     if len(others) > _SHOWN:
         yield f"left out   and {len(others) - _SHOWN} more; --json lists all"

@@ -33,17 +33,17 @@ _HUNG_UP = 128 + signal.SIGHUP
 
 # (option, metavar, what it says besides the description of its field)
 _OPTIONS = (
-    ("--run", "NAME", ""),
+    ("--swarm", "NAME", ""),
     ("--name", "TEXT", "Default: this device's host name."),
     ("--bind", "ADDRESS", ""),
     ("--port", "N", ""),
     ("--peer", "HOST:PORT", ""),
     ("--mdns/--no-mdns", "", ""),
     ("--interface", "NAME", ""),
-    ("--trust", "", ""),
+    ("--fault-model", "", ""),
     ("--key-file", "FILE", ""),
     ("--cert", "FILE", ""),
-    ("--run-cert", "FILE", ""),
+    ("--swarm-cert", "FILE", ""),
     ("--deny", "NODE-ID", ""),
     ("--deny-list", "FILE", ""),
     ("--page/--no-page", "", ""),
@@ -70,7 +70,7 @@ _OPTIONS = (
     ("--advertise", "HOST:PORT", ""),
 )
 _KEYWORDS = {"peer": "peers", "interface": "interfaces", "rate": "rate_bytes_per_s"}
-_COMPLETE = {"run": runs, "topology": rules, "codec": codecs, "partition": partitions}
+_COMPLETE = {"swarm": runs, "topology": rules, "codec": codecs, "partition": partitions}
 
 
 def _configurable(command: Callable[..., None]) -> Callable[..., None]:
@@ -102,12 +102,12 @@ def _sentence(text: str | None) -> str:
 @click.command(
     epilog="""\b
 Examples:
-  p2pfl node digits --run kitchen --shard 1/3         on the first laptop
-  p2pfl node digits --run kitchen --shard 2/3         on the second
+  p2pfl node digits --swarm kitchen --shard 1/3         on the first laptop
+  p2pfl node digits --swarm kitchen --shard 2/3         on the second
   p2pfl node my_task.py --join p2pfl-invite-...       of `p2pfl invite`
   p2pfl node my_task.py --peer 192.168.1.5:4000       if mDNS does not reach
   p2pfl node digits --config node.toml --set gossip.codec=int8
-  p2pfl node digits --run kitchen --key-file run.key  only who has the key
+  p2pfl node digits --swarm kitchen --key-file swarm.key  only who has the key
   p2pfl node digits --rate 1MB --quiet-hours 22:00-07:00 --only-on-ac
 """
 )
@@ -116,7 +116,8 @@ Examples:
 @click.option(
     "--join",
     metavar="TEXT",
-    help="What `p2pfl invite` printed on another device, or a file with it: the run, its key if it "
+    help="What `p2pfl invite` printed on another device, or a file with it: the "
+    "swarm, its key if it "
     "has one, and where its nodes are.",
 )
 @_configurable
@@ -150,7 +151,7 @@ def node(
 
     TASK says what is learnt: `digits`, `digits-numpy`, `breast-cancer`, `mnist5k`, or the path of
     your own Python file (make one with `p2pfl init my_task.py`). The node finds others of the same
-    --run on this network by itself, trains on its own data, and mixes models with them. Ctrl-C
+    --swarm on this network by itself, trains on its own data, and mixes models with them. Ctrl-C
     stops it cleanly; started again, it goes on where it was.
     """
     from p2pfl.build import prepared
@@ -281,20 +282,20 @@ def _introduction(being: RunningNode, ready: Prepared) -> str:
     here = f"localhost:{port}" if host in ("[::]", "0.0.0.0") else being.address  # noqa: S104
     if access.tag is None:
         trust = (
-            "OPEN: anybody on this network can read this run's models and join it, under any id; "
+            "OPEN: anybody on this network can read this swarm's models and join it, under any id; "
             "`p2pfl key new` makes a key"
         )
         whose = "anybody on this network"
         page, asking = "  ".join(pages(being.address, config)), f"http://{here}/v1/status"
     else:
-        is_strict = access.run_key is None
+        is_strict = access.swarm_key is None
         who = "nodes that were admitted by the key of" if is_strict else "who has the key"
-        trust, whose = f"only {who} {access.tag}, over TLS", "every member of this run"
+        trust, whose = f"only {who} {access.tag}, over TLS", "every member of this swarm"
         key = "--cert ... --state-dir ..." if is_strict else "--key-file ..."
         page, asking = (f"p2pfl {command} https://{here} {key}" for command in ("page", "status"))
     again = f", continuing at age {status['age']}" if status["age"] else ""
     lines = {
-        f"node {being.id[:8]}": f"'{config.name}' of run '{config.run}': "
+        f"node {being.id[:8]}": f"'{config.name}' of swarm '{config.swarm}': "
         f"{status['parameters']:,} weights{again}",
         "id:    ": grouped(being.id),
         "trust: ": trust,
@@ -314,7 +315,7 @@ def _progress(status: Mapping[str, Any]) -> str:
     return (
         f"cycle {status['cycles']}  age {status['age']}  {accuracy}  peers {alive}  "
         f"{_exchanged(status['exchanges'])}  staleness {status['staleness_cycles']:.2f}"
-        + "".join(f"\n  {sentence}" for sentence in status["holding"])
+        + "".join(f"\n  {sentence}" for sentence in status["throttled"])
     )
 
 
@@ -322,7 +323,7 @@ def _exchanged(exchanges: Mapping[str, Mapping[str, int]]) -> str:
     """How many exchanges took effect; where none did, how many failed, and mostly of what."""
     from p2pfl.core.events import ACCEPTED
 
-    ended = Counter(exchanges["asked"]) + Counter(exchanges["answered"])
+    ended = Counter(exchanges["initiator"]) + Counter(exchanges["responder"])
     took_effect = sum(ended[outcome] for outcome in ACCEPTED)
     if took_effect or not ended:
         return f"exchanges {took_effect}"

@@ -1,4 +1,4 @@
-"""`p2pfl page`: where nodes show the swarm, and a proxy that shows it of a run with a key."""
+"""`p2pfl page`: where nodes show the swarm, and a proxy that shows it of a swarm with a key."""
 
 from __future__ import annotations
 
@@ -30,11 +30,13 @@ if TYPE_CHECKING:
 
 _TIMEOUT_S = 5.0
 _OUT_MISSING = (
-    "--prometheus in a run with a key needs --out FILE: a certificate with which Prometheus reads "
+    "--prometheus in a swarm with a key needs --out FILE: a certificate with "
+    "which Prometheus reads "
     "the nodes is written there"
 )
 _OUT_USELESS = (
-    "--out is for the certificate that --prometheus needs in a run with a run key; leave it out, "
+    "--out is for the certificate that --prometheus needs in a swarm with a "
+    "swarm key; leave it out, "
     "or add --prometheus and --key-file FILE"
 )
 
@@ -45,9 +47,9 @@ Examples:
   p2pfl page                                 of every node that mDNS finds
   p2pfl page laptop --open                   of the node with that name, in a browser
   p2pfl page 192.168.1.5:4000
-  p2pfl page --key-file run.key              until Ctrl-C, for this device alone
+  p2pfl page --key-file swarm.key              until Ctrl-C, for this device alone
   p2pfl page --prometheus                    what Prometheus needs to know
-  p2pfl page --prometheus --key-file run.key --out prometheus.pem
+  p2pfl page --prometheus --key-file swarm.key --out prometheus.pem
 """
 )
 @click.argument("which", metavar="[ADDRESS|STATE_DIR|NAME]", required=False)
@@ -56,7 +58,8 @@ Examples:
     "--port",
     metavar="PORT",
     type=click.IntRange(0, 65_535),
-    help="In a run with a key: port of this device to show the page at; any free one if not given.",
+    help="In a swarm with a key: port of this device to show the page at; any "
+    "free one if not given.",
 )
 @click.option("--open", "opens", is_flag=True, help="Open the first one in a browser.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON list.")
@@ -67,7 +70,7 @@ Examples:
     "--out",
     metavar="FILE",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="With --prometheus and a run's key: new file for the certificate that Prometheus shows.",
+    help="With --prometheus and a swarm's key: new file for the certificate that Prometheus shows.",
 )
 def page(
     which: str | None,
@@ -81,8 +84,10 @@ def page(
 ) -> None:
     """Print where a running node's page is.
 
-    Any node shows the whole swarm. Nodes of a run with a key show it only to who has a certificate
-    of the run: there this command shows the page itself, to browsers on this device, until Ctrl-C.
+    Any node shows the whole swarm. Nodes of a swarm with a key show it only to who has a
+    certificate
+    of the swarm: there this command shows the page itself, to browsers on this device, until
+        Ctrl-C.
     """
     if scrapes and (opens or as_json):
         raise ConfigError("--prometheus excludes --open and --json; give one of them")
@@ -91,7 +96,7 @@ def page(
     if is_out_needed != (out is not None):
         raise ConfigError(_OUT_MISSING if is_out_needed else _OUT_USELESS)
     if port is not None and (credentials is None or scrapes):
-        raise ConfigError(f"--port is where a page of a run with a key is shown; give {KEY_FIX}")
+        raise ConfigError(f"--port is where a page of a swarm with a key is shown; give {KEY_FIX}")
     asked = _nodes(which, interfaces, credentials, is_page_needed=not scrapes)
     found, errors = asyncio.run(asked)
     if not found:
@@ -124,7 +129,7 @@ def page(
 
 def _tell(found: Sequence[Answer], pages: Sequence[str], *, is_one: bool, as_json: bool) -> None:
     """Print where the pages are, and whose where none was asked for."""
-    keys = ("node", "name", "run")
+    keys = ("node", "name", "swarm")
     rows = [
         {"page": where, "address": answer.address}
         | {key: printable(str(answer.status.get(key))) for key in keys}
@@ -134,7 +139,7 @@ def _tell(found: Sequence[Answer], pages: Sequence[str], *, is_one: bool, as_jso
         say(json.dumps(rows))
         return
     for row in rows:
-        about = "" if is_one else f"   {row['name']} ({row['node'][:8]}), run '{row['run']}'"
+        about = "" if is_one else f"   {row['name']} ({row['node'][:8]}), swarm '{row['swarm']}'"
         say(f"{row['page']}{about}")
 
 
@@ -230,9 +235,9 @@ def _address_in(state_dir: Path) -> str:
 
 
 def _tls_config(credentials: Credentials, state_dir: str | None, out: Path | None) -> list[str]:
-    """How Prometheus shows that it may read a run with a key, as lines of its configuration.
+    """How Prometheus shows that it may read a swarm with a key, as lines of its configuration.
 
-    In a strict run it shows the certificate that was given, of the key in `state_dir`; else a new
+    In a strict swarm it shows the certificate that was given, of the key in `state_dir`; else a new
     one, written to `out`.
 
     Raises:
@@ -242,8 +247,8 @@ def _tls_config(credentials: Credentials, state_dir: str | None, out: Path | Non
     from p2pfl.lan.certificates import SERVER_NAME, Credentials, said
     from p2pfl.lan.keys import NODE_KEY
 
-    if credentials.run_key is not None and out is not None:
-        credentials, cert, key = Credentials.reader(credentials.run_key, time.time()), out, out
+    if credentials.swarm_key is not None and out is not None:
+        credentials, cert, key = Credentials.reader(credentials.swarm_key, time.time()), out, out
         write_secret(out, (credentials.key.pem() + credentials.chain.pem).decode())
     else:
         assert credentials.file is not None and state_dir is not None
@@ -263,7 +268,7 @@ def _tls_config(credentials: Credentials, state_dir: str | None, out: Path | Non
 
 def _scrape_configs(found: Sequence[Answer], tls: Sequence[str]) -> str:
     """The part of prometheus.yml that reads these nodes; JSON's strings are YAML's too."""
-    job = f"p2pfl {printable(str(found[0].says('run')))}" if tls else "p2pfl"
+    job = f"p2pfl {printable(str(found[0].says('swarm')))}" if tls else "p2pfl"
     lines = [
         "scrape_configs:",
         f"  - job_name: {_quoted(job)}",

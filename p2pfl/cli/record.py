@@ -140,7 +140,7 @@ def record(
     if not state_dirs:
         raise ConfigError(
             "no STATE_DIR given; try the folder of a run, as in p2pfl record runs/demo-1, or "
-            "~/.local/state/p2pfl/RUN"
+            "~/.local/state/p2pfl/SWARM"
         )
     if since is not None and until is not None and until <= since:
         raise ConfigError(f"--until must be after --from: {until:.0f} is not after {since:.0f}")
@@ -164,7 +164,7 @@ def record(
         doubts.append("neighbours are as by default, as journals do not tell; see --config")
     found = replace(found, notes=(*found.notes, *doubts))
     path = write_scenario(
-        found, out, name or _name(found.run), task=task, partition=split, overwrite=overwrite
+        found, out, name or _name(found.swarm), task=task, partition=split, overwrite=overwrite
     )
     command = shlex.join(["p2pfl", "run", str(path)])
     command += " --allow-code" * (task_file(task) is not None)
@@ -212,12 +212,12 @@ def _layout(task: str) -> str:
     """The digest of a task's model."""
     from p2pfl.learning.task import build_learner, find_task
 
-    return build_learner(find_task(task, allow_code=True), run="default", seed=0).layout.digest
+    return build_learner(find_task(task, allow_code=True), swarm="default", seed=0).layout.digest
 
 
-def _name(run: str) -> str:
+def _name(swarm: str) -> str:
     """A scenario's name made of a run's."""
-    plain = "".join(c if c.isascii() and (c.isalnum() or c in "_.-") else "-" for c in run)
+    plain = "".join(c if c.isascii() and (c.isalnum() or c in "_.-") else "-" for c in swarm)
     return plain.strip("-._")[:_NAME_MAX] or "recorded"
 
 
@@ -227,7 +227,8 @@ def _readable(found: Recording, path: Path, command: str) -> str:
     cells = [list(rows[0]), *(list(row.values()) for row in rows)]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     text = [
-        f"run '{found.run}': {len(rows)} node{'s' * (len(rows) != 1)} for {found.seconds:.1f} s",
+        f"swarm '{found.swarm}': {len(rows)} node{'s' * (len(rows) != 1)} for "
+        f"{found.seconds:.1f} s",
         "",
         *("  ".join(map(str.ljust, line, widths)).rstrip() for line in cells),
         "",
@@ -258,7 +259,7 @@ def _object(found: Recording, path: Path, command: str) -> dict[str, Any]:
     return {
         "scenario": str(path),
         "command": command,
-        "run": found.run,
+        "swarm": found.swarm,
         "layout": found.layout,
         "zero": found.zero,
         "seconds": found.seconds,

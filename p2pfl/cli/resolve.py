@@ -29,7 +29,7 @@ def address_of(text: str, credentials: Credentials | None) -> str:
     scheme, colons, rest = text.partition("://")
     if colons and scheme == "https" and credentials is None:
         raise ConfigError(
-            f"'{text}': a node that speaks https is in a run with a key; give its key: {KEY_FIX}"
+            f"'{text}': a node that speaks https is in a swarm with a key; give its key: {KEY_FIX}"
         )
     if colons and scheme not in ("http", "https"):
         raise ConfigError(f"'{text}': nodes speak http, with a key https; give HOST:PORT")
@@ -40,15 +40,15 @@ async def nearby(
     interfaces: Sequence[str],
     credentials: Credentials | None,
     *,
-    run: str | None = None,
+    swarm: str | None = None,
     name: str | None = None,
 ) -> list[PeerAnnouncement]:
     """The nodes that mDNS sees now, with an address each, of those that are meant.
 
     Args:
         interfaces: what `--interface` says.
-        credentials: of a run with a key, which alone says which run that is.
-        run: name of an open run; None: any.
+        credentials: of a swarm with a key, which alone says which run that is.
+        swarm: name of an open swarm; None: any.
         name: of one node, or its id or the beginning of that; None: any.
 
     Raises:
@@ -67,17 +67,17 @@ async def nearby(
             f"no node '{name}' was seen, but {', '.join(names)}; give one of these, an address "
             "HOST:PORT, or a state directory"
         )
-    wanted = run if credentials is None else tagged(credentials.tag)
-    fits = [one for one in called if (one.run == wanted if wanted else not is_keyed(one.run))]
+    wanted = swarm if credentials is None else tagged(credentials.tag)
+    fits = [one for one in called if (one.swarm == wanted if wanted else not is_keyed(one.swarm))]
     if fits:
         return fits
-    runs = sorted({one.run or "?" for one in called})
+    runs = sorted({one.swarm or "?" for one in called})
     others = ", ".join(one if is_keyed(one) else f"'{one}'" for one in runs)
     if wanted is None:
-        why = f"only nodes of runs with a key were seen ({others}); give its key: {KEY_FIX}"
+        why = f"only nodes of swarms with a key were seen ({others}); give its key: {KEY_FIX}"
     else:
-        why = f"no node of this run was seen, but of {others}"
+        why = f"no node of this swarm was seen, but of {others}"
     if credentials is not None:
-        why += "; `p2pfl key show` tells whether two devices have the same key; in a strict run "
+        why += "; `p2pfl key show` tells whether two devices have the same key; in a strict swarm "
         why += "give the --cert of that run"
     raise NetworkError(why)

@@ -29,11 +29,11 @@ if TYPE_CHECKING:
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 KEY_HELP = (
-    "The run's key, as `p2pfl key new` prints it; others on this device can read it with `ps`, "
+    "The swarm's key, as `p2pfl key new` prints it; others on this device can read it with `ps`, "
     "which --key-file avoids."
 )
-KEY_FIX = "--key-file FILE, or in a strict run --cert FILE --state-dir DIR"
-"""What lets somebody look at a run with a key; from outside nobody can tell which kind it is."""
+KEY_FIX = "--key-file FILE, or in a strict swarm --cert FILE --state-dir DIR"
+"""What lets somebody look at a swarm with a key; from outside nobody can tell which kind it is."""
 
 _PATH = click.Path(path_type=Path)
 _OUT = click.Path(dir_okay=False, path_type=Path)
@@ -64,8 +64,8 @@ looking = _together(
         help="Interface or address to look at (repeatable); all real ones if not given.",
     ),
     click.option("--key", metavar="TEXT", help=KEY_HELP),
-    click.option("--key-file", metavar="FILE", help="File with the run's key."),
-    click.option("--cert", metavar="FILE", help="Strict run: certificate of a node here."),
+    click.option("--key-file", metavar="FILE", help="File with the swarm's key."),
+    click.option("--cert", metavar="FILE", help="Strict swarm: certificate of a node here."),
     click.option("--state-dir", metavar="DIR", help="State directory of that node, for --cert."),
 )
 """The options with which somebody looks at nodes: where, and what `observer` takes."""
@@ -74,7 +74,7 @@ looking = _together(
 def observer(
     *, key: str | None, key_file: str | None, cert: str | None, state_dir: str | None
 ) -> Credentials | None:
-    """Of somebody who looks at a run; None if it is an open one.
+    """Of somebody who looks at a swarm; None if it is an open one.
 
     Raises:
         ConfigError: what was given cannot be used, or does not suffice.
@@ -101,13 +101,13 @@ def observer(
 
 _of_a_node = _together(
     click.option(
-        "--run",
+        "--swarm",
         default="default",
         show_default=True,
         metavar="NAME",
         type=composed,
         shell_complete=runs,
-        help="Its run.",
+        help="Its swarm.",
     ),
     click.option(
         "--name",
@@ -127,7 +127,7 @@ _of_a_node = _together(
 """The options that say which node of this device is meant, as `p2pfl node` takes them."""
 
 
-def _state(run: str, name: str | None, state_dir: Path | None) -> Path:
+def _state(swarm: str, name: str | None, state_dir: Path | None) -> Path:
     """As for `p2pfl node` with the same options.
 
     Raises:
@@ -136,11 +136,11 @@ def _state(run: str, name: str | None, state_dir: Path | None) -> Path:
     from p2pfl.build import host_name
     from p2pfl.lan.identity import default_path, device_path
 
-    for option, text in (("--run", run), ("--name", name)):
+    for option, text in (("--swarm", swarm), ("--name", name)):
         if text == "":
             raise ConfigError(f"{option} is empty; give the one that `p2pfl node` gets")
     if state_dir is None:
-        return default_path(run, name) if name else device_path(run, host_name())[0]
+        return default_path(swarm, name) if name else device_path(swarm, host_name())[0]
     return state_dir
 
 
@@ -175,30 +175,30 @@ def _write(path: Path, data: bytes, *, private: bool = False) -> None:
 @click.group(
     epilog="""\b
 Examples:
-  p2pfl key new --out run.key             every device that has it takes part
-  p2pfl key show --key-file run.key       compare two devices
+  p2pfl key new --out swarm.key           every device that has it takes part
+  p2pfl key show --key-file swarm.key       compare two devices
   p2pfl key new --strict --out kitchen    nodes are admitted one by one
 """,
 )
 def key() -> None:
-    """Make the key of a run: who has it, takes part, and nobody else connects."""
+    """Make the key of a swarm: who has it, takes part, and nobody else connects."""
 
 
 @key.command(
     epilog="""\b
 Examples:
-  p2pfl key new --out run.key
-  p2pfl node digits --key-file run.key                     then `p2pfl invite`
+  p2pfl key new --out swarm.key
+  p2pfl node digits --key-file swarm.key                   then `p2pfl invite`
   p2pfl key new --strict --out attic
-  p2pfl id --run attic                                     on each device
+  p2pfl id --swarm attic                                     on each device
   p2pfl cert issue p2pfl-request-... --key-file attic/admission.key
-  p2pfl node digits --run attic --cert 3f2a91c0.crt        there
+  p2pfl node digits --swarm attic --cert 3f2a91c0.crt        there
 """
 )
 @click.option(
     "--strict",
     is_flag=True,
-    help="A key that stays offline and admits nodes one by one; with it comes run.crt for them.",
+    help="A key that stays offline and admits nodes one by one; with it comes swarm.crt for them.",
 )
 @click.option(
     "--out", type=_PATH, help="New file for it, which is not printed then; --strict: new folder."
@@ -206,12 +206,12 @@ Examples:
 @_JSON
 def new(strict: bool, out: Path | None, as_json: bool) -> None:
     """Draw a new key, and say how to use it."""
-    from p2pfl.lan.keys import RunKey
+    from p2pfl.lan.keys import SwarmKey
 
     if strict:
         _begin_strict(out, as_json)
         return
-    drawn = RunKey.new()
+    drawn = SwarmKey.new()
     use, where = f"--key {drawn.text}", {"key": drawn.text}
     if out is not None:
         write_secret(out, f"{drawn.text}\n")
@@ -219,7 +219,7 @@ def new(strict: bool, out: Path | None, as_json: bool) -> None:
     text = (
         f"{drawn.text if out is None else f'wrote {out}'}\n"
         f"tag {drawn.tag}\n"
-        "Whoever has this key takes part in the run. Carry it to every device, and start there:\n"
+        "Whoever has this key takes part in the swarm. Carry it to every device, and start there:\n"
         f"  p2pfl node TASK {use}"
     )
     if out is None:
@@ -234,17 +234,21 @@ def _begin_strict(out: Path | None, as_json: bool) -> None:
         ConfigError: none was given, something is in it, or it cannot be written.
     """
     from p2pfl.lan.certificates import authority_certificate, pem
-    from p2pfl.lan.keys import ADMISSION, RunKey
+    from p2pfl.lan.keys import ADMISSION, SwarmKey
 
     if out is None:
-        raise ConfigError("--strict needs --out FOLDER: admission.key and run.crt go there")
-    drawn, secret, public = RunKey.new(ADMISSION), vacant(out) / "admission.key", out / "run.crt"
+        raise ConfigError("--strict needs --out FOLDER: admission.key and swarm.crt go there")
+    drawn, secret, public = (
+        SwarmKey.new(ADMISSION),
+        vacant(out) / "admission.key",
+        out / "swarm.crt",
+    )
     try:
         out.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:
         raise ConfigError(f"--out {out}: {error.strerror}; give another folder") from None
     _write(public, pem(authority_certificate(drawn)))
-    write_secret(secret, f"# admits nodes to run {drawn.tag}; keep it offline\n{drawn.text}\n")
+    write_secret(secret, f"# admits nodes to swarm {drawn.tag}; keep it offline\n{drawn.text}\n")
     _tell(
         as_json,
         f"wrote {secret}   admits and denies nodes: keep it offline, on no node\n"
@@ -253,25 +257,25 @@ def _begin_strict(out: Path | None, as_json: bool) -> None:
         "For each node: `p2pfl id` there, then here\n"
         f"  p2pfl cert issue REQUEST --key-file {secret} --out me.crt\n"
         "and there, with both files:\n"
-        "  p2pfl node TASK --run-cert run.crt --cert me.crt",
+        "  p2pfl node TASK --swarm-cert swarm.crt --cert me.crt",
         admission_key=str(secret),
-        run_certificate=str(public),
+        swarm_certificate=str(public),
         tag=drawn.tag,
     )
 
 
 @key.command()
 @click.option("--key", "text", metavar="TEXT", help=KEY_HELP)
-@click.option("--key-file", metavar="FILE", help="File with the run's key, or admission.key.")
+@click.option("--key-file", metavar="FILE", help="File with the swarm's key, or admission.key.")
 @_JSON
 def show(text: str | None, key_file: str | None, as_json: bool) -> None:
     """Show the tag that a key is known by; not the key itself."""
-    from p2pfl.lan.keys import ADMISSION, RUN, RunKey, kind_of, text_in
+    from p2pfl.lan.keys import ADMISSION, SWARM, SwarmKey, kind_of, text_in
 
     if (text is None) == (key_file is None):
         raise ConfigError("give either --key TEXT or --key-file FILE")
     text = text if text is not None else text_in(Path(str(key_file)))
-    found = RunKey.parse(text, ADMISSION if kind_of(text) is ADMISSION else RUN)
+    found = SwarmKey.parse(text, ADMISSION if kind_of(text) is ADMISSION else SWARM)
     _tell(as_json, f"{found.kind.what}, tag {found.tag}", kind=found.kind.what, tag=found.tag)
 
 
@@ -281,7 +285,7 @@ def show(text: str | None, key_file: str | None, as_json: bool) -> None:
 @click.command(
     epilog="""\b
 Examples:
-  p2pfl invite --run kitchen
+  p2pfl invite --swarm kitchen
   p2pfl node my_task.py --join p2pfl-invite-...      on another device
 """,
 )
@@ -291,31 +295,34 @@ Examples:
 )
 @_JSON
 def invite(
-    run: str, name: str | None, state_dir: Path | None, qr: bool | None, as_json: bool
+    swarm: str, name: str | None, state_dir: Path | None, qr: bool | None, as_json: bool
 ) -> None:
-    """Print the one text that another device needs to join the run of this device's node.
+    """Print the one text that another device needs to join the swarm of this device's node.
 
-    It holds the run's name, its key if it has one, which model it trains, and where this node is.
+    It holds the swarm's name, its key if it has one, which model it trains, and where this node is.
     Options as you give them to `p2pfl node`, which must have been started once.
     """
     from p2pfl.lan.invitation import INVITATION_FILE, Invitation
 
-    file = _state(run, name, state_dir) / INVITATION_FILE
+    file = _state(swarm, name, state_dir) / INVITATION_FILE
     if not file.is_file():
         raise ConfigError(
             f"there is no {file}; start a node here with `p2pfl node TASK`, and give this command "
-            "the same --run, --name and --state-dir"
+            "the same --swarm, --name and --state-dir"
         )
     found = Invitation.parse(str(file))
     access = "open"
-    who = f"Anybody on this network can join run '{found.run}', with or without this text"
+    who = f"Anybody on this network can join swarm '{found.swarm}', with or without this text"
     if found.key is not None:
         access = "keyed"
-        who = f"WHOEVER HAS THIS TEXT CAN JOIN run '{found.run}' and read its models"
+        who = f"WHOEVER HAS THIS TEXT CAN JOIN swarm '{found.swarm}' and read its models"
     elif found.tag is not None:
         access = "strict"
-        who = f"It lets nobody in: each node of run '{found.run}' is admitted by `p2pfl cert issue`"
-    about = {"run": found.run, "access": access, "addresses": found.addresses}
+        who = (
+            f"It lets nobody in: each node of swarm '{found.swarm}' is "
+            f"admitted by `p2pfl cert issue`"
+        )
+    about = {"swarm": found.swarm, "access": access, "addresses": found.addresses}
     _tell(as_json, found.text, invitation=found.text, **about)
     if as_json:
         return
@@ -334,13 +341,13 @@ def invite(
     "id",
     epilog="""\b
 Examples:
-  p2pfl id --run kitchen
+  p2pfl id --swarm kitchen
   p2pfl id --state-dir runs/demo/n1 --json
 """,
 )
 @_of_a_node
 @_JSON
-def identify(run: str, name: str | None, state_dir: Path | None, as_json: bool) -> None:
+def identify(swarm: str, name: str | None, state_dir: Path | None, as_json: bool) -> None:
     """Show this node's id, and the request that `p2pfl cert issue` makes a certificate of.
 
     Options as you give them to `p2pfl node`. A node that never ran gets its key now.
@@ -348,8 +355,8 @@ def identify(run: str, name: str | None, state_dir: Path | None, as_json: bool) 
     from p2pfl.lan.identity import node_key
     from p2pfl.lan.keys import grouped
 
-    path = _state(run, name, state_dir)
-    own = node_key(path, run=run)
+    path = _state(swarm, name, state_dir)
+    own = node_key(path, swarm=swarm)
     text = f"node     {grouped(own.node)}\nstate    {path}\nrequest  {own.request}"
     _tell(as_json, text, node=own.node, request=own.request, state_dir=str(path))
 
@@ -359,11 +366,11 @@ def identify(run: str, name: str | None, state_dir: Path | None, as_json: bool) 
 Examples:
   p2pfl cert issue p2pfl-request-... --key-file admission.key --out laptop.crt
   p2pfl cert revoke 3f2a91c05be17d440a96c1f328ee6b02 --key-file admission.key
-  p2pfl node digits --run attic --cert me.crt --deny-list denied.jsonl
+  p2pfl node digits --swarm attic --cert me.crt --deny-list denied.jsonl
 """,
 )
 def cert() -> None:
-    """Admit nodes to a strict run, one by one, and shut them out again."""
+    """Admit nodes to a strict swarm, one by one, and shut them out again."""
 
 
 @cert.command()
@@ -391,10 +398,10 @@ def issue(
     node is replaced; a running node picks the new one up.
     """
     from p2pfl.lan import certificates
-    from p2pfl.lan.keys import ADMISSION, RunKey, fingerprint, grouped, parse_request
+    from p2pfl.lan.keys import ADMISSION, SwarmKey, fingerprint, grouped, parse_request
 
     public = parse_request(request)
-    admission, node = RunKey.load(Path(key_file), ADMISSION), fingerprint(public)
+    admission, node = SwarmKey.load(Path(key_file), ADMISSION), fingerprint(public)
     out = out or Path(f"{node[:8]}.crt")
     _check_replaceable(out, node)
     now = time.time()
@@ -451,19 +458,19 @@ def revoke(node_id: str, key_file: str, out: Path, as_json: bool) -> None:
     """
     from p2pfl.files import contents
     from p2pfl.lan import revocations
-    from p2pfl.lan.keys import ADMISSION, RunKey, grouped, parse_node
+    from p2pfl.lan.keys import ADMISSION, SwarmKey, grouped, parse_node
 
-    node, admission = parse_node(node_id), RunKey.load(Path(key_file), ADMISSION)
+    node, admission = parse_node(node_id), SwarmKey.load(Path(key_file), ADMISSION)
     known, before = (revocations.read(out), contents(out)) if out.exists() else ({}, b"")
     if before and not before.endswith(b"\n"):
         before += b"\n"
-    denial = revocations.signed(admission, node, int(time.time()))
-    _write(out, before + revocations.line(denial))
+    revocation = revocations.signed(admission, node, int(time.time()))
+    _write(out, before + revocations.line(revocation))
     count = len(known.keys() | {node})
     _tell(
         as_json,
         f"denied {grouped(node)}\n"
-        f"wrote {out} ({count} in all); any node of the run spreads it:\n"
+        f"wrote {out} ({count} in all); any node of the swarm spreads it:\n"
         f"  p2pfl node TASK --cert ... --deny-list {out}",
         node=node,
         file=str(out),
@@ -477,7 +484,7 @@ def revoke(node_id: str, key_file: str, out: Path, as_json: bool) -> None:
 @click.command(
     epilog="""\b
 Examples:
-  p2pfl evidence --run kitchen
+  p2pfl evidence --swarm kitchen
   p2pfl evidence ~/.local/state/p2pfl/kitchen/laptop --json
   p2pfl evidence 3f2a91c05be17d440a96c1f328ee6b02.json
 """
@@ -489,7 +496,7 @@ Examples:
 def evidence(
     ctx: click.Context,
     path: Path | None,
-    run: str,
+    swarm: str,
     name: str | None,
     state_dir: Path | None,
     as_json: bool,
@@ -503,7 +510,7 @@ def evidence(
 
     if path is not None and state_dir is not None:
         raise ConfigError("PATH and --state-dir are the same thing twice; give one of them")
-    rows = [_verdict(file) for file in cases(path or _state(run, name, state_dir))]
+    rows = [_verdict(file) for file in cases(path or _state(swarm, name, state_dir))]
     if as_json:
         say(json.dumps(rows))
     else:
@@ -527,10 +534,10 @@ def _verdict(file: Path) -> dict[str, Any]:
     return {
         "file": str(file),
         "node": first.node,
-        "run": case.run,
+        "swarm": case.swarm,
         "incarnation": first.incarnation,
         "seq": first.seq,
-        "text": f"{grouped(first.node)} signed, in run '{printable(case.run)}', for exchange "
+        "text": f"{grouped(first.node)} signed, in swarm '{printable(case.swarm)}', for exchange "
         f"{first.seq} of start {first.incarnation}:\n{''.join(said)}"
         f"  verified: {printable(str(file))}",
     }

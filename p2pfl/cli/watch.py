@@ -61,11 +61,11 @@ Search: TypeAlias = Callable[[], Awaitable[list[str]]]
 
 @click.command(
     epilog="\b\nExamples:\n  p2pfl watch\n  p2pfl watch 192.168.1.5:4000\n"
-    "  p2pfl watch --run kitchen --key-file run.key\n"
+    "  p2pfl watch --swarm kitchen --key-file swarm.key\n"
     "  p2pfl watch --json | jq '.nodes[] | [.name, .accuracy]'"
 )
 @click.argument("addresses", nargs=-1, metavar="[ADDRESS]...")
-@click.option("--run", metavar="NAME", type=composed, help="Watch only nodes of this run.")
+@click.option("--swarm", metavar="NAME", type=composed, help="Watch only nodes of this swarm.")
 @looking
 @click.option("--once", is_flag=True, help="Print one table and end.")
 @click.option("--json", "as_json", is_flag=True, help="Print what is known as one JSON object.")
@@ -80,7 +80,7 @@ Search: TypeAlias = Callable[[], Awaitable[list[str]]]
 )
 def watch(
     addresses: tuple[str, ...],
-    run: str | None,
+    swarm: str | None,
     interfaces: tuple[str, ...],
     once: bool,
     as_json: bool,
@@ -91,7 +91,7 @@ def watch(
 
     One node tells what it knows of all, the first that answers; if it dies, another member does.
     Where the output is no terminal it is one line every few seconds. Keys: q quits, ? explains.
-    Nodes of a run with a key tell only who has it.
+    Nodes of a swarm with a key tell only who has it.
     """
     credentials = observer(**keys)
     asked = [address_of(address, credentials) for address in addresses]
@@ -100,10 +100,12 @@ def watch(
         needs("the screen (--once prints a table instead)", "textual", "plotext")
 
     async def search() -> list[str]:
-        return await _discovered(run, interfaces, credentials)
+        return await _discovered(swarm, interfaces, credentials)
 
     first = asked or (asyncio.run(search()) if once or as_json else [])
-    snapshots = follow(first, run=run, credentials=credentials, search=None if asked else search)
+    snapshots = follow(
+        first, swarm=swarm, credentials=credentials, search=None if asked else search
+    )
     try:
         if once or as_json:
             view, source = asyncio.run(_first(snapshots, len(set(first))))
@@ -126,25 +128,25 @@ def _is_terminal() -> bool:
 
 
 async def _discovered(
-    run: str | None, interfaces: Sequence[str], credentials: Credentials | None
+    swarm: str | None, interfaces: Sequence[str], credentials: Credentials | None
 ) -> list[str]:
-    """Addresses of the nodes of one run that mDNS sees now.
+    """Addresses of the nodes of one swarm that mDNS sees now.
 
     Raises:
         NetworkError: there is none, or there are several runs to choose from.
     """
-    ours = await nearby(interfaces, credentials, run=run)
-    runs = sorted({one.run for one in ours if one.run})
+    ours = await nearby(interfaces, credentials, swarm=swarm)
+    runs = sorted({one.swarm for one in ours if one.swarm})
     if len(runs) > 1:
         names = ", ".join(f"'{name}'" for name in runs)
-        raise NetworkError(f"nodes of {len(runs)} runs were seen: {names}; choose one with --run")
+        raise NetworkError(f"nodes of {len(runs)} runs were seen: {names}; choose one with --swarm")
     return [address for one in ours for address in one.addresses]
 
 
 async def follow(
     addresses: Sequence[str],
     *,
-    run: str | None = None,
+    swarm: str | None = None,
     credentials: Credentials | None = None,
     search: Search | None = None,
     silent_s: float = SILENT_S,
@@ -153,8 +155,8 @@ async def follow(
 
     Args:
         addresses: `host:port` of nodes to begin with, asked in this order.
-        run: name of the run; None: that of the first node that answers.
-        credentials: of a run with a key.
+        swarm: name of the swarm; None: that of the first node that answers.
+        credentials: of a swarm with a key.
         search: finds more addresses when nobody answers.
         silent_s: who says nothing for longer is gone.
     """
@@ -168,7 +170,9 @@ async def follow(
             for address in asked:
                 before = view
                 try:
-                    async with aclosing(_views(asker, address, run, credentials, silent_s)) as told:
+                    async with aclosing(
+                        _views(asker, address, swarm, credentials, silent_s)
+                    ) as told:
                         async for view in told:
                             source = f"following {view.label()} ({address}){lost}"
                             yield Snapshot(view, source, is_live=True)
@@ -177,7 +181,7 @@ async def follow(
                 if view is None or view is before:
                     yield Snapshot(view, f"cannot follow {address}: {why}", is_live=False)
                     continue
-                run, gone = view.run, f"{view.label()} ({address}) is gone: {why}"
+                swarm, gone = view.swarm, f"{view.label()} ({address}) is gone: {why}"
                 lost = f", since {gone}"
                 yield Snapshot(view, gone, is_live=False)
                 break
@@ -192,7 +196,7 @@ async def follow(
 async def _views(
     asker: aiohttp.ClientSession,
     address: str,
-    run: str | None,
+    swarm: str | None,
     credentials: Credentials | None,
     silent_s: float,
 ) -> AsyncGenerator[View, None]:
@@ -214,8 +218,8 @@ async def _views(
         ) as response:
             if response.status != 200:
                 said = (await response.content.read(_SAID_BYTES)).decode(errors="replace").strip()
-                if "run with a key" in said:
-                    raise NetworkError(f"it is in a run with a key; give its key: {KEY_FIX}")
+                if "swarm with a key" in said:
+                    raise NetworkError(f"it is in a swarm with a key; give its key: {KEY_FIX}")
                 raise NetworkError(f"it answers {response.status}: {printable(said)}")
             try:
                 kind = b""
@@ -225,8 +229,8 @@ async def _views(
                         kind = value
                     elif (name, kind) == (b"data", b"view"):
                         latest = View(json.loads(value), view)
-                        if run is not None and latest.run != run:
-                            raise NetworkError(f"it is in run '{latest.run}'")
+                        if swarm is not None and latest.swarm != swarm:
+                            raise NetworkError(f"it is in swarm '{latest.swarm}'")
                         view = latest
                         yield view
             finally:

@@ -38,7 +38,7 @@ _EVENTS = {"happened": "what happened", "merged": "latest exchanges"}
 _COLOURS = {
     "training": "green",
     "alone": "yellow",
-    "holding": "cyan",
+    "throttled": "cyan",
     "suspect": "bold yellow",
     "dead": "bold red",
 }
@@ -208,7 +208,7 @@ class WatchApp(App[None]):
 
     def _show(self, snapshot: Snapshot) -> None:
         view, source, is_live = snapshot
-        text = Text(f"run '{view.run}'  {view.counted}\n" if view else "", "bold")
+        text = Text(f"swarm '{view.swarm}'  {view.counted}\n" if view else "", "bold")
         text.append(source, "not bold green" if is_live else "red")
         if view is not None:
             text.append("".join(f"\n{notice}" for notice in view.notices), "yellow")
@@ -216,7 +216,7 @@ class WatchApp(App[None]):
             for name, lines in (("happened", view.events), ("merged", view.exchanges)):
                 told = "\n".join(f"{clock(at)}  {what}" for at, what in lines)
                 self.query_one(f"#{name} > Static", Static).update(Text(told))
-            distance = [(at, value) for at, *_, value in view.swarm]
+            distance = [(at, value) for at, *_, value in view.overall]
             self.query_one("#distance", Plot).curves = [(distance, "cyan", None)]
             stale, (edges, counts) = self.query_one(Sparkline), view.staleness
             stale.data = counts
@@ -247,8 +247,8 @@ class WatchApp(App[None]):
         curves: list[Curve] = [
             (points, "blue", None) for points in list(view.accuracy.values())[:CURVES_MAX]
         ]
-        curves.append(([(at, worst) for at, _, worst, _ in view.swarm], "orange", "worst tenth"))
-        curves.append(([(at, mean) for at, mean, *_ in view.swarm], "green", "mean"))
+        curves.append(([(at, worst) for at, _, worst, _ in view.overall], "orange", "worst tenth"))
+        curves.append(([(at, mean) for at, mean, *_ in view.overall], "green", "mean"))
         if marked is not None:
             curves.append((view.accuracy[marked], "magenta", view.label(marked)))
         self.query_one("#accuracy", Plot).curves = curves

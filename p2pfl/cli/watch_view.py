@@ -37,7 +37,7 @@ class View:
     Attributes:
         told: as given.
         at: Unix seconds by the clock of the node that tells.
-        node, run: its id, and the run that it is in.
+        node, swarm: its id, and the swarm that it is in.
         fields: the columns; so many `columns` of them are those of a plain table.
         states: what became of each node, by its id.
         addresses: of some that are there, the latest heard of first; its own come last.
@@ -46,7 +46,7 @@ class View:
         notices: what is wrong at the node that tells, and why it holds back.
         events, exchanges: time and sentence of each, the newest first.
         accuracy: time and accuracy of each point, by the id of the node.
-        swarm: time, mean accuracy, that of the worst tenth, and consensus distance of each point.
+        overall: time, mean accuracy, that of the worst tenth, and consensus distance of each point.
         staleness: edges, and how many exchanges lie between them.
 
     Raises:
@@ -65,7 +65,7 @@ class View:
             raise ValueError(f"no view: {error!r}") from None
 
     def _read_nodes(self, nodes: Sequence[Any], fields: Sequence[Any]) -> None:
-        self.node, self.run = str(self.told["node"]), printable(self.told["run"])
+        self.node, self.swarm = str(self.told["node"]), printable(self.told["swarm"])
         schema = [[printable(one[key]) for key in Field._fields[:4]] for one in fields]
         self.fields = [Field(*texts) for texts in schema]
         self.columns = 1 + [field.key for field in self.fields].index("remarks")
@@ -93,7 +93,7 @@ class View:
         counts = ", ".join(f"{count:,} {state}" for state, count in states.items())
         self.counted = f"{states.total()} node{'s' * (states.total() != 1)}: {counts}"
         self.counted += f", and {written(heard_of, 'count')} {HEARD_OF}" * bool(heard_of)
-        figures, rates = told["swarm"] or {}, told["rates"]
+        figures, rates = told["overall"] or {}, told["rates"]
         # how many nodes there are was said
         shown = [(field.title, figures.get(field.key), field.format) for field in SWARM[2:]]
         self.figures = ", ".join(f"{title} {written(value, form)}" for title, value, form in shown)
@@ -104,9 +104,11 @@ class View:
         )
         kind = "only members, over TLS" if told["is_keyed"] else "open"
         weights = written(told["parameters"], "count")
-        self._about = f"{kind}, {told['trust']}, topology {told['topology']}, {weights} weights"
-        self._left_out = [f"{address}: {why}" for address, why in told["others"].items()]
-        self.notices = [printable(text) for text in (*told["warnings"], *told["holding"])]
+        self._about = (
+            f"{kind}, {told['fault_model']}, topology {told['topology']}, {weights} weights"
+        )
+        self._left_out = [f"{address}: {why}" for address, why in told["incompatible"].items()]
+        self.notices = [printable(text) for text in (*told["warnings"], *told["throttled"])]
         self.at = _time(told["at"])
         self.events = [
             (_time(one["at"]), printable(f"{self.label(one['node'])} {one['kind']}{detail}"))
@@ -124,7 +126,7 @@ class View:
             node: _joined(known.get(node, []), curves["nodes"].get(node, ()), 1)
             for node in self.states
         }
-        self.swarm: list[Any] = _joined(before.swarm if before else [], curves["swarm"], 3)
+        self.overall: list[Any] = _joined(before.overall if before else [], curves["overall"], 3)
         edges, counts = (self.told["staleness"][key] for key in ("edges", "counts"))
         self.staleness = [number(edge) for edge in edges], [number(count) or 0 for count in counts]
 
@@ -161,14 +163,14 @@ class View:
 
     def line(self) -> str:
         """How it stands, in one line."""
-        return "  ".join([self.run, self.counted, self.figures, self.traffic, *self.notices])
+        return "  ".join([self.swarm, self.counted, self.figures, self.traffic, *self.notices])
 
     def table(self) -> str:
         """All of it in lines."""
         shown = [[field.title for field in self.fields], *self.rows().values()]
         widths = [max(map(cell_len, column)) for column in zip(*shown, strict=True)]
         lines = [
-            f"run '{self.run}'  {self.counted}",
+            f"swarm '{self.swarm}'  {self.counted}",
             self._about,
             "",
             *("  ".join(map(set_cell_size, row, widths[: self.columns])).rstrip() for row in shown),

@@ -156,24 +156,24 @@ def check(config: NodeConfig) -> None:
     Raises:
         ConfigError: `robust.rule` names no rule, or one that is to aggregate too few models.
     """
-    robust, others = config.robust, config.robust.models - 1
+    robust, others = config.robust, config.robust.window - 1
     if robust.rule == CLIP:
         return
     RULES.find(robust.rule, written=[CLIP, *RULES])
-    if config.trust == "byzantine" and not is_enough(robust, others):
+    if config.fault_model == "byzantine" and not is_enough(robust, others):
         raise ConfigError(
-            f"robust.models is {robust.models}; {robust.rule} with {_byzantine(robust, others)} of "
+            f"robust.window is {robust.window}; {robust.rule} with {_byzantine(robust, others)} of "
             f"{others} others hostile needs at least {_needed(robust, others)}: raise it, or lower "
-            "robust.hostile"
+            "robust.byzantine_fraction"
         )
 
 
 def _byzantine(config: RobustConfig, others: int) -> int:
-    return math.ceil(config.hostile * others)
+    return math.ceil(config.byzantine_fraction * others)
 
 
 def _needed(config: RobustConfig, others: int) -> int:
-    return models_needed(config.rule, _byzantine(config, others), nnm=config.nearest)
+    return models_needed(config.rule, _byzantine(config, others), nnm=config.nnm)
 
 
 # --- rules that see the values ------------------------------------------------------------------
@@ -244,8 +244,8 @@ def geometric_median(points: Floats, f: int, clip: float) -> Floats:
     return pull
 
 
-@rule("centred-clip", min_models=lambda f: 2 * f + 1, by_distance=True, from_own=True)
-def centred_clip(points: Floats, f: int, clip: float) -> Floats:
+@rule("centered-clipping", min_models=lambda f: 2 * f + 1, by_distance=True, from_own=True)
+def centered_clipping(points: Floats, f: int, clip: float) -> Floats:
     """Move a centre to the mean of the models as seen from it, each shortened to the clip radius.
 
     v <- v + 1/n sum_i (x_i - v) min(1, clip / |x_i - v|),    v = our own model at first

@@ -3,12 +3,12 @@
 Members that may fail but do not lie: a model so far away that it can only be broken is stopped
 (`DistanceFilter.farthest`).
 
-Members that may lie (`trust = "byzantine"`, PROTOCOL section 4), with the rule `clip`: a model
-farther than `reach` times our own norm is refused (BALANCE without its decay, Fang et al., CCS
-2024, arXiv:2406.10416), and of what passes the difference is shortened to a clip radius that both
-ends agree on, a quantile of the distances this node has measured itself (self-centred clipping: He,
-Karimireddy & Jaggi 2022, arXiv:2202.01545). With the other rules a model waits until there are
-enough to be aggregated together (`aggregation.py`).
+Members that may lie (`fault_model = "byzantine"`, PROTOCOL section 4), with the rule `clip`: a
+model farther than `reach` times our own norm is refused (BALANCE without its decay, Fang et al.,
+CCS 2024, arXiv:2406.10416), and of what passes the difference is shortened to a clip radius that
+both ends agree on, a quantile of the distances this node has measured itself (self-centred
+clipping: He, Karimireddy & Jaggi 2022, arXiv:2202.01545). With the other rules a model waits until
+there are enough to be aggregated together (`aggregation.py`).
 
 Rule of the file: models are judged by numbers measured here, never by a peer's word alone; of each
 peer the newest counts, so however often the Byzantine speak, they are a fifth of the quantile's
@@ -24,7 +24,7 @@ from p2pfl.core.aggregation import CLIP, is_enough
 from p2pfl.core.codecs import Encoded
 from p2pfl.core.events import REJECTED
 from p2pfl.core.limits import smoothed
-from p2pfl.core.messages import Adopt, Adopted, Answer, Exchange, Flow, Reason, Swap
+from p2pfl.core.messages import Answer, CatchUp, CaughtUp, Exchange, Flow, ModelReply, Reason
 from p2pfl.core.mixing import FlowNorm, Mixed, squared
 from p2pfl.core.parameters import Vector, chunks
 from p2pfl.core.reply_cache import OpenExchange
@@ -109,7 +109,7 @@ class DistanceFilter:
 
         When learning begins a few cycles take honest models farther apart than their norm says.
         """
-        return max(self._config.reach * self.norm, STRIDES * self.trained)
+        return max(self._config.max_distance * self.norm, STRIDES * self.trained)
 
     def clip(self) -> float:
         """A difference counts for so much at most; > 0 once our own norm is known."""
@@ -165,9 +165,9 @@ class ByzantineFilter:
                 if distance <= reach:
                     return None
                 return Mixed(f"{REJECTED}{Reason.CLIP}", distance=distance, reach=reach)
-            case Swap() if not self.clips:
+            case ModelReply() if not self.clips:
                 return None
-            case Flow() | Swap() | Adopt() | Adopted():
+            case Flow() | ModelReply() | CatchUp() | CaughtUp():
                 return Mixed("ignored")  # a member in another mode
         return None
 
@@ -197,7 +197,7 @@ class ByzantineFilter:
             return Mixed(f"{REJECTED}{Reason.NORM}", distance=distance, reach=farthest)
         self._distances.passed(peer, distance, age)
         self.arrived.pop(peer, None)
-        if len(self.arrived) >= self.config.models - 1:
+        if len(self.arrived) >= self.config.window - 1:
             del self.arrived[next(iter(self.arrived))]
         self.arrived[peer] = model.values()
         return Mixed("swap")
@@ -209,7 +209,7 @@ class ByzantineFilter:
             neighbours: that could have sent one: where they are few, no more are waited for than
                 there are, as long as the rule holds with those.
         """
-        wanted = min(self.config.models - 1, neighbours)
+        wanted = min(self.config.window - 1, neighbours)
         if len(self.arrived) < max(wanted, 1) or not is_enough(self.config, len(self.arrived)):
             return None
         arrived, self.arrived = self.arrived, {}

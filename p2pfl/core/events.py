@@ -21,7 +21,7 @@ REFUSED = "refused: "
 REJECTED = "rejected: "
 """Begins the outcome of what we did not take from a peer; its reason follows."""
 
-ACCEPTED = ("flow", "swap", "adopt", "adopted")
+ACCEPTED = ("flow", "swap", "catch-up", "caught-up")
 """Outcomes after which a model had, or will have, an effect at one end."""
 
 STALENESS_EDGES = (0.0, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, math.inf)
@@ -41,7 +41,7 @@ class Started:
     at: float
     node: str
     name: str
-    run: str
+    swarm: str
     layout: str
     address: str
     incarnation: int
@@ -75,7 +75,7 @@ class Exchanged:
     """One exchange at one end.
 
     Attributes:
-        role: "asked" or "answered".
+        role: "initiator" or "responder".
         outcome: flow, adopt, adopted, cancelled, busy, refused, unreachable, timeout, wire.
         weight: the mixing weight that was applied, 0 where nothing was mixed.
         staleness: tau in cycles, as the responder measured it.
@@ -113,7 +113,16 @@ class MemberChanged:
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """Something went wrong and was survived; `peer` is None where it was our own fault."""
+    """An error of this node that it survived, such as a checkpoint that could not be written."""
+
+    at: float
+    kind: str
+    detail: str
+
+
+@dataclass(frozen=True, slots=True)
+class Notice:
+    """A change that is no error of this node: it is throttled, or `peer` is incompatible."""
 
     at: float
     kind: str
@@ -122,7 +131,7 @@ class Fault:
 
 
 @dataclass(frozen=True, slots=True)
-class Measured:
+class Evaluated:
     """The model as it was evaluated: `accuracy` is None where the task has none."""
 
     at: float
@@ -134,7 +143,9 @@ class Measured:
     metrics: Mapping[str, float] = field(default_factory=dict)
 
 
-Event: TypeAlias = Started | Stopped | Cycle | Exchanged | MemberChanged | Fault | Measured
+Event: TypeAlias = (
+    Started | Stopped | Cycle | Exchanged | MemberChanged | Fault | Notice | Evaluated
+)
 
 
 @dataclass(slots=True)
@@ -142,7 +153,7 @@ class Counters:
     """Counts of one node; `limit` bounds the peers that are told apart.
 
     Attributes:
-        asked, answered: exchanges by outcome, at either end.
+        initiator, responder: exchanges by outcome, at either end.
         faults: our own, by kind.
         by_peer: faults of others, by reason.
         staleness, distance: moving averages over exchanges that moved something.
@@ -151,8 +162,8 @@ class Counters:
     """
 
     limit: int
-    asked: Counter[str] = field(default_factory=Counter)
-    answered: Counter[str] = field(default_factory=Counter)
+    initiator: Counter[str] = field(default_factory=Counter)
+    responder: Counter[str] = field(default_factory=Counter)
     faults: Counter[str] = field(default_factory=Counter)
     by_peer: dict[str, Counter[str]] = field(default_factory=dict)
     staleness: float = 0.0
@@ -163,9 +174,11 @@ class Counters:
     @property
     def is_in_vain(self) -> bool:
         """Whether exchanges were tried and only ever timed out, though others are there."""
-        if self.asked["timeout"] < _LOST_LEAST:
+        if self.initiator["timeout"] < _LOST_LEAST:
             return False
-        return not any(ended[done] for ended in (self.asked, self.answered) for done in ACCEPTED)
+        return not any(
+            ended[done] for ended in (self.initiator, self.responder) for done in ACCEPTED
+        )
 
     def exchange(self, role: str, outcome: str, staleness: float, distance: float | None) -> None:
         """Count one end of an exchange; `distance` is None where nothing flowed.
@@ -173,7 +186,7 @@ class Counters:
         A distance that is not a number (weights so huge that their squares overflow) would stay in
         the mean for ever: it is left out.
         """
-        (self.asked if role == "asked" else self.answered)[outcome] += 1
+        (self.initiator if role == "initiator" else self.responder)[outcome] += 1
         if distance is not None and math.isfinite(distance):
             self.staleness = smoothed(self.staleness, staleness)
             self.staleness_sum += staleness

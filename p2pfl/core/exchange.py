@@ -28,18 +28,18 @@ from p2pfl.core.limits import PeerTimes, smoothed
 from p2pfl.core.messages import (
     AGE_MAX,
     Ack,
-    Adopt,
-    Adopted,
     Answer,
     Busy,
     Cancelled,
+    CatchUp,
+    CaughtUp,
     Exchange,
     Flow,
     Model,
+    ModelReply,
+    QueryOutcome,
     Reason,
     Refused,
-    Resolve,
-    Swap,
 )
 from p2pfl.core.mixing import (
     FlowNorm,
@@ -105,24 +105,24 @@ class GossipState:
         self.is_behind = False
         self.momentum = momentum
         self.snapshots = Snapshots(rng)
-        self.times = PeerTimes(limits.peers)
-        self.gate = DistanceFilter(robust or RobustConfig(), limits.peers)
+        self.times = PeerTimes(limits.max_peers)
+        self.gate = DistanceFilter(robust or RobustConfig(), limits.max_peers)
         self.judging = ByzantineFilter(robust, self.gate) if robust is not None else None
         self._has_scale = robust is not None or weights.size >= _SCALE_SIZE
         if self._has_scale:
             self.gate.measured(math.sqrt(squared(weights)))
         self.open_exchanges = OpenExchanges(
-            horizon_s=config.retry_horizon_s, limit=limits.pending, first=first_seq
+            horizon_s=config.dedup_window_s, limit=limits.max_unresolved, first=first_seq
         )
         self.reply_cache = ReplyCache(
-            horizon_s=config.retry_horizon_s,
-            limit_bytes=max(limits.done_bytes, 2 * largest_nbytes(weights.size)),
-            limit_peers=limits.peers,
+            horizon_s=config.dedup_window_s,
+            limit_bytes=max(limits.reply_cache_bytes, 2 * largest_nbytes(weights.size)),
+            limit_peers=limits.max_peers,
         )
         self._config = config
         self._rng = rng
         self._version = 0
-        self._budget = MixingBudget(config.weight)
+        self._budget = MixingBudget(config.mixing_weight)
         self._mixes_at_start = 0
         self._mixes_at_end = 0
         self._next_expiry = -math.inf
@@ -247,7 +247,7 @@ class GossipState:
 
     def should_adopt(self, others_age: int) -> bool:
         """Whether our history is next to nothing beside another's of `others_age` steps."""
-        return self.age < (1 if self.is_behind else self._config.adopt_ratio) * others_age
+        return self.age < (1 if self.is_behind else self._config.catch_up_ratio) * others_age
 
     def _grow_older(self, age: int) -> None:
         """Our lineage is as long as the longest that was mixed into it, as far as that is sure."""
@@ -262,7 +262,7 @@ class GossipState:
         """Whether one more exchange may be in flight."""
         if self.is_behind:
             return False
-        return self._share() > 0 and len(self.open_exchanges.in_flight) < self._config.outstanding
+        return self._share() > 0 and len(self.open_exchanges.in_flight) < self._config.max_in_flight
 
     def open(self, peer: str, now: float) -> OpenExchange:
         """Set a share aside for an exchange with `peer`; the caller has checked `can_ask`."""
@@ -301,7 +301,7 @@ class GossipState:
         )
 
     def settle(self, exchange: OpenExchange, answer: Answer) -> tuple[Mixed, Mixing | None]:
-        """Finish an exchange with whatever was answered, to it or to its RESOLVE.
+        """Finish an exchange with whatever was answered, to it or to its QueryOutcome.
 
         Returns:
             What it did, and the arithmetic that is left to do.
@@ -310,7 +310,7 @@ class GossipState:
             return Mixed("repeated"), None
         if isinstance(answer, Busy) and exchange.unresolved:
             return Mixed("busy"), None
-        if isinstance(answer, Flow | Adopt | Adopted | Cancelled) and answer.seq != exchange.seq:
+        if isinstance(answer, Flow | CatchUp | CaughtUp | Cancelled) and answer.seq != exchange.seq:
             self.unanswered(exchange, exchange.next_attempt)
             return Mixed("mismatched"), None
         if isinstance(answer, Ack | Model):
@@ -318,7 +318,7 @@ class GossipState:
             self.unanswered(exchange, exchange.next_attempt)
             return Mixed(f"{REJECTED}{Reason.MALFORMED}"), None
         if isinstance(answer, Refused) and answer.reason in (Reason.STALE_SEQ, Reason.RATE):
-            # a copy of our question came before, or may come later; RESOLVE will tell what became
+            # a copy of our question came before, or may come later; QueryOutcome tells what became
             # of it
             self.unanswered(exchange, exchange.next_attempt)
             return Mixed(f"{REFUSED}{answer.reason}"), None
@@ -342,11 +342,11 @@ class GossipState:
         match answer:
             case Flow():
                 return Mixed("replaced"), None
-            case Adopt() if self.should_adopt(answer.age):
-                return Mixed("adopt"), self._replace(answer.payload, answer.age)
-            case Swap() if self.judging is not None:
+            case CatchUp() if self.should_adopt(answer.age):
+                return Mixed("catch-up"), self._replace(answer.payload, answer.age)
+            case ModelReply() if self.judging is not None:
                 return self._keep(self.judging, exchange.peer, answer.payload, answer.age), None
-            case Swap():
+            case ModelReply():
                 return Mixed("ignored"), None  # a member in another mode
             case Refused():
                 if answer.reason is Reason.DISTANCE:
@@ -356,7 +356,8 @@ class GossipState:
                 return Mixed(type(answer).__name__.lower()), None
 
     def _subtract(self, exchange: OpenExchange, flow: Flow, norm: FlowNorm) -> Mixing | None:
-        """Closed before its end, the rest is left to RESOLVE; of two at the same time one works."""
+        """Closed before its end, the rest is left to QueryOutcome; of two at the same time one
+        works."""
         if exchange.is_settling:
             return None
         x, subtract = self.x, subtracts_flow(self.x, flow.payload, norm)
@@ -378,7 +379,7 @@ class GossipState:
         return Mixing(flow.payload, step, ended, done=exchange.settled)
 
     def unanswered(self, exchange: OpenExchange, now: float) -> None:
-        """No answer came in time: the slot is free again, RESOLVE will tell."""
+        """No answer came in time: the slot is free again, QueryOutcome will tell."""
         since = max(now, exchange.started)
         self.open_exchanges.left_to_resolve(exchange, since)
         exchange.attempts += 1
@@ -437,15 +438,15 @@ class GossipState:
             return Busy(_BUSY_RETRY_S), Mixed("busy"), None
         if self.judging is not None:
             return self._answer_robustly(self.judging, peer, incarnation, ask, newest_steps, now)
-        if ask.age < self._config.adopt_ratio * self.age:
+        if ask.age < self._config.catch_up_ratio * self.age:
             # nothing is mixed, so asked again we say just that; our model goes over the question
             cache.keep(peer, incarnation, Cancelled(ask.seq), now)
-            offer = Adopt(ask.seq, self.age, ask.payload)
-            return offer, Mixed("adopt"), self._encoding(ask.payload)
+            offer = CatchUp(ask.seq, self.age, ask.payload)
+            return offer, Mixed("catch-up"), self._encoding(ask.payload)
         if self.should_adopt(ask.age):
-            adopted = Adopted(ask.seq)
+            adopted = CaughtUp(ask.seq)
             cache.keep(peer, incarnation, adopted, now)
-            return adopted, Mixed("adopted"), self._replace(ask.payload, ask.age)
+            return adopted, Mixed("caught-up"), self._replace(ask.payload, ask.age)
         farthest = min(self.gate.farthest(), ask.clip or math.inf)
         return self._flow(peer, incarnation, ask, newest_steps, now, farthest=farthest)
 
@@ -477,7 +478,7 @@ class GossipState:
         )
         weight = mixing_weight(
             tau,
-            weight=self._config.weight,
+            weight=self._config.mixing_weight,
             fresh_cycles=self._config.fresh_cycles,
             exponent=self._config.staleness_exponent,
         )
@@ -530,7 +531,7 @@ class GossipState:
             if kept.outcome != "swap":
                 return Refused(Reason.NORM, "broken"), kept, None
             mine = self.snapshots.blank(ask.payload.codec, self.x.size)
-            return Swap(ask.seq, self.age, self.own_steps, mine), kept, self._encoding(mine)
+            return ModelReply(ask.seq, self.age, self.own_steps, mine), kept, self._encoding(mine)
         shortened = judging.shortened(peer, self.x, ask)
         if isinstance(shortened, Mixed):
             self.reply_cache.keep(peer, incarnation, cancelled, now)
@@ -554,7 +555,7 @@ class GossipState:
 
         return Mixing(encoded, step)
 
-    def answer_resolve(self, peer: str, incarnation: int, ask: Resolve, now: float) -> Answer:
+    def answer_resolve(self, peer: str, incarnation: int, ask: QueryOutcome, now: float) -> Answer:
         """The answer that was given to `ask.seq`, or from now on CANCELLED."""
         cache = self.reply_cache
         kept = cache.find(peer, ask.seq)
@@ -578,6 +579,6 @@ class GossipState:
         """Let go of what is past the horizon; returns exchanges whose end was never learnt."""
         if now < self._next_expiry:
             return []
-        self._next_expiry = now + self._config.retry_horizon_s / _EXPIRIES_PER_HORIZON
+        self._next_expiry = now + self._config.dedup_window_s / _EXPIRIES_PER_HORIZON
         self.reply_cache.expire(now)
         return self.open_exchanges.expire(now)

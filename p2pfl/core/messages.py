@@ -3,14 +3,14 @@
     initiator i                                        responder j
     Exchange(seq, age, own_steps, payload x_i)  ──►    f = c (x_i - x_j);  x_j += f
     x_i -= f                                    ◄──    Flow(f)              the usual answer
-    x_i = x_j                                   ◄──    Adopt(x_j)           i has next to no history
-    nothing to do                               ◄──    Adopted              j had none, took x_i
+    x_i = x_j                                 ◄──    CatchUp(x_j)           i has next to no history
+    nothing to do                               ◄──    CaughtUp              j had none, took x_i
     try later                                   ◄──    Busy                 j keeps too many answers
-    nothing changed at j                        ◄──    Refused(reason)      other run, layout, ...
-    x_j waits to be judged with others          ◄──    Swap(x_j)            and x_i waits at j
+    nothing changed at j                        ◄──    Refused(reason)      other swarm, layout, ...
+    x_j waits to be judged with others          ◄──    ModelReply(x_j)            and x_i waits at j
 
     no answer in time:
-    Resolve(seq)                                ──►    the stored answer, or from now on Cancelled
+    QueryOutcome(seq)                             ──►    the stored answer, or from now on Cancelled
 
     Probe()                                     ──►    Ack                  are you there?
     Probe(target=k)                             ──►    j asks k for us and passes its Ack on
@@ -61,7 +61,7 @@ class Reason(StrEnum):
     """Why a packet was refused; every value is explained by `p2pfl peers` and `/v1/status`."""
 
     VERSION = "version"
-    RUN = "run"
+    SWARM = "swarm"
     LAYOUT = "layout"
     MALFORMED = "malformed"
     SHAPE = "shape"
@@ -112,7 +112,7 @@ class Rumour:
 
 
 @dataclass(frozen=True, slots=True)
-class Statement:
+class SignedDigest:
     """What a node signed of one snapshot: two that differ for one seq convict it.
 
     Attributes:
@@ -131,13 +131,13 @@ class Statement:
 
 
 @dataclass(frozen=True, slots=True)
-class Denial:
-    """A node that may not take part any more, says whoever admits nodes to the run.
+class Revocation:
+    """A node that may not take part any more, says whoever admits nodes to the swarm.
 
     Attributes:
         node: who is denied.
         at: since when, Unix seconds; for people to read.
-        proof: (64 bytes) signature of the run's admission key; see `core.trust`.
+        proof: (64 bytes) signature of the swarm's admission key; see `core.trust`.
     """
 
     node: NodeId
@@ -182,7 +182,7 @@ class Exchange:
             is at most that.
         clip: the sender takes no flow of a model farther away than this: in robust mode the
             difference is shortened to it, else nothing more flows; 0 is no bound.
-        digest, proof: what makes it a `Statement`; empty where nothing is signed.
+        digest, proof: what makes it a `SignedDigest`; empty where nothing is signed.
     """
 
     seq: Count
@@ -199,7 +199,7 @@ class Exchange:
 
 
 @dataclass(frozen=True, slots=True)
-class Resolve:
+class QueryOutcome:
     """What became of my exchange `seq`?"""
 
     seq: Count
@@ -231,7 +231,7 @@ class Flow:
 
 
 @dataclass(frozen=True, slots=True)
-class Swap:
+class ModelReply:
     """Nothing flowed: I keep your model to judge it with others; here is mine for the same."""
 
     seq: Count
@@ -241,7 +241,7 @@ class Swap:
 
 
 @dataclass(frozen=True, slots=True)
-class Adopt:
+class CatchUp:
     """You have next to no history: take my weights, I did not mix yours."""
 
     seq: Count
@@ -250,7 +250,7 @@ class Adopt:
 
 
 @dataclass(frozen=True, slots=True)
-class Adopted:
+class CaughtUp:
     """I had next to no history: I took your weights; nothing for you to do."""
 
     seq: Count
@@ -294,8 +294,10 @@ class Model:
     payload: Encoded | None
 
 
-Request: TypeAlias = Exchange | Resolve | Probe | Pull
-Answer: TypeAlias = Flow | Swap | Adopt | Adopted | Cancelled | Busy | Refused | Ack | Model
+Request: TypeAlias = Exchange | QueryOutcome | Probe | Pull
+Answer: TypeAlias = (
+    Flow | ModelReply | CatchUp | CaughtUp | Cancelled | Busy | Refused | Ack | Model
+)
 Body: TypeAlias = Request | Answer
 
 
@@ -304,7 +306,7 @@ class Packet:
     """One message on its way.
 
     Attributes:
-        run: name of the run; only nodes of one run mix.
+        swarm: name of the swarm; only nodes of one swarm mix.
         layout: digest of the model's layout.
         sender: the speaker's node id.
         recipient: the node id it is meant for, "" for whoever is there: addresses change hands.
@@ -319,7 +321,7 @@ class Packet:
         told: what nodes say of themselves, the sender included.
     """
 
-    run: Annotated[str, text(64)]
+    swarm: Annotated[str, text(64)]
     layout: Annotated[str, matches("[0-9a-f]{16}")]
     sender: NodeId
     address: Annotated[str, address]
@@ -331,8 +333,8 @@ class Packet:
     floor: Count = 0
     own_steps: Count = 0
     rumours: Annotated[tuple[Rumour, ...], many(parsed(Rumour), 64)] = ()
-    statements: Annotated[tuple[Statement, ...], many(parsed(Statement), 16)] = ()
-    denials: Annotated[tuple[Denial, ...], many(parsed(Denial), 16)] = ()
+    statements: Annotated[tuple[SignedDigest, ...], many(parsed(SignedDigest), 16)] = ()
+    denials: Annotated[tuple[Revocation, ...], many(parsed(Revocation), 16)] = ()
     told: tuple[NodeStatus, ...] = ()
 
 
@@ -342,11 +344,12 @@ def payload_of(body: Body | None) -> Encoded | None:
 
 
 def mismatch(
-    run: str, layout: str, their_run: str | None, their_layout: str | None
+    swarm: str, layout: str, their_swarm: str | None, their_layout: str | None
 ) -> Refused | None:
-    """Why a node of `their_run` and `their_layout` cannot mix with ours; None is not known yet."""
-    if their_run is not None and their_run != run:
-        return Refused(Reason.RUN, f"other run '{their_run}' instead of '{run}'")
+    """Why a node of `their_swarm` and `their_layout` cannot mix with ours; None is not known
+    yet."""
+    if their_swarm is not None and their_swarm != swarm:
+        return Refused(Reason.SWARM, f"other swarm '{their_swarm}' instead of '{swarm}'")
     if their_layout is not None and their_layout != layout:
         return Refused(Reason.LAYOUT, f"other model (layout {their_layout} instead of {layout})")
     return None

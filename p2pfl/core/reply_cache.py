@@ -4,7 +4,7 @@ An exchange must take effect at both ends or at neither, over a network that los
 delays. The initiator numbers its exchanges (`seq`, within its incarnation) and never forgets one
 until it knows its end. The responder keeps its reply until the initiator says it has finished with
 it: each packet carries a cumulative *floor*, as TCP acknowledges. What was neither answered nor
-cancelled is settled by RESOLVE, where a seq never seen is cancelled for good.
+cancelled is settled by QueryOutcome, where a seq never seen is cancelled for good.
 
 Rule of the file: bookkeeping only; time is `now`; everything is bounded, and the responder forgets
 later than the initiator does, because both count the same horizon and the initiator began first.
@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
-from p2pfl.core.messages import Adopted, Cancelled, Flow, payload_of
+from p2pfl.core.messages import Cancelled, CaughtUp, Flow, payload_of
 
 LIFE = 2**32
 """Exchanges that one start can number."""
@@ -34,7 +34,7 @@ class OpenExchange:
         lineage: which lineage of weights it spoke for; a flow for a replaced one means nothing.
         weight: share of our model set aside for it.
         clip: the bound on distance that was sent with it, 0 for none.
-        unresolved: no answer came in time; RESOLVE asks.
+        unresolved: no answer came in time; QueryOutcome asks.
         settled: values of the flow that were subtracted before its answer broke off.
         is_settling: a flow is being subtracted; a repeated answer must not do the same.
     """
@@ -58,7 +58,7 @@ class OpenExchanges:
     """Numbers the exchanges that this node begins, and remembers the open ones.
 
     Args:
-        horizon_s: an exchange that is left to RESOLVE for longer is given up.
+        horizon_s: an exchange that is left to QueryOutcome for longer is given up.
         limit: open exchanges at most.
         first: number of the first exchange, a multiple of `LIFE`. Drawn by chance at each start, it
             keeps apart what two devices say that hold copies of one state: neither is given an
@@ -142,11 +142,11 @@ class OpenExchanges:
         return min(self._open.get(peer, ()), default=self._next_seq)
 
     def overdue(self, now: float) -> list[OpenExchange]:
-        """Unresolved exchanges whose next RESOLVE is due."""
+        """Unresolved exchanges whose next QueryOutcome is due."""
         return [e for e in self if e.unresolved and e.next_attempt <= now]
 
     def expire(self, now: float) -> list[OpenExchange]:
-        """Give up, and return, what was left to RESOLVE for longer than the horizon."""
+        """Give up, and return, what was left to QueryOutcome for longer than the horizon."""
         late = [e for e in self if e.unresolved and now - e.unresolved_since > self._horizon_s]
         for exchange in late:
             self.close(exchange)
@@ -161,7 +161,7 @@ class CachedReply:
         is_mixing: its arithmetic still runs; only then the reply is whole.
     """
 
-    answer: Flow | Adopted | Cancelled
+    answer: Flow | CaughtUp | Cancelled
     nbytes: int
     since: float
     is_mixing: bool = False
@@ -241,7 +241,7 @@ class ReplyCache:
         return initiator is not None and seq < initiator.ack_floor
 
     def keep(
-        self, peer: str, incarnation: int, answer: Flow | Adopted | Cancelled, now: float
+        self, peer: str, incarnation: int, answer: Flow | CaughtUp | Cancelled, now: float
     ) -> CachedReply:
         """Exchange `answer.seq` ends like this, whenever it is asked about again.
 

@@ -2,12 +2,13 @@
 
     bucket b of S(x) = sum of sign(c) x[c] over the coordinates c with c mod 32 = b
 
-The signs are coin flips from a generator that is seeded by the run and the layout, so all nodes of
-a run make the same. S is linear and keeps lengths: E|S(x) - S(y)|^2 = |x - y|^2, with a relative
-standard deviation of about sqrt(2/32) = 25 %, and less where several differences are averaged. It
-is the count sketch of Charikar, Chen & Farach-Colton (ICALP 2002) with a fixed bucket for each
-coordinate: the signs alone make it unbiased, and neighbouring coordinates never share a bucket.
-That lengths survive random projections: Johnson & Lindenstrauss 1984; Achlioptas, JCSS 66(4), 2003.
+The signs are coin flips from a generator that is seeded by the swarm and the layout, so all nodes
+of a swarm make the same. S is linear and keeps lengths: E|S(x) - S(y)|^2 = |x - y|^2, with a
+relative standard deviation of about sqrt(2/32) = 25 %, and less where several differences are
+averaged. It is the count sketch of Charikar, Chen & Farach-Colton (ICALP 2002) with a fixed bucket
+for each coordinate: the signs alone make it unbiased, and neighbouring coordinates never share a
+bucket. That lengths survive random projections: Johnson & Lindenstrauss 1984; Achlioptas, JCSS
+66(4), 2003.
 
 Rule of the file: the same bits on every device and with every numpy: raw output of PCG64, whose
 stream numpy promises never to change. One pass over x, piece by piece; no sign is kept; sums are
@@ -31,9 +32,9 @@ _SHIFTS = np.arange(BUCKETS - 1, -1, -1, dtype=np.uint32)
 """Bit b of a word is the sign of the coordinate in bucket b."""
 
 
-def sketch_seed(run: str, layout: str) -> int:
-    """What all nodes of a run whose model has this layout seed their signs with."""
-    text = f"p2pfl-sketch-1\n{layout}\n{run}"
+def sketch_seed(swarm: str, layout: str) -> int:
+    """What all nodes of a swarm whose model has this layout seed their signs with."""
+    text = f"p2pfl-sketch-1\n{layout}\n{swarm}"
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:16], "big")
 
 

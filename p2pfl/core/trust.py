@@ -5,14 +5,14 @@ whoever can ruin a reputation by words needs no other attack (bad-mouthing; Hoff
 Rotaru, ACM Computing Surveys 42(1), 2009). One fault proves nothing: after a partition honest
 models are refused for their distance.
 
-Equivocation is proved for good. Every EXCHANGE carries (run, node, incarnation, seq, age, digest of
-its payload), signed by the sender's key, and an honest node never uses a number twice. Whoever
+Equivocation is proved for good. Every EXCHANGE carries (swarm, node, incarnation, seq, age, digest
+of its payload), signed by the sender's key, and an honest node never uses a number twice. Whoever
 signs two statements for one (incarnation, seq) that differ is caught by anyone who sees both, and
 everybody can check the two: the node's id is the fingerprint of the key that signed them. Nodes
 therefore pass on a few of the statements they heard, as Certificate Transparency's logs do (RFC
 9162; fork consistency: Li, Krohn, Mazieres, Shasha, SUNDR, OSDI 2004). A node hears only statements
-of members that spoke to it and of whoever asks it, whose certificate the run accepts; so each
-conviction costs an attacker a key that the run admitted.
+of members that spoke to it and of whoever asks it, whose certificate the swarm accepts; so each
+conviction costs an attacker a key that the swarm admitted.
 
 Rule of the file: bounded, because strangers choose the keys, and what is proved is never pushed out
 by what is not; time is `now`; signatures are checked by the caller (`ports.Signer`).
@@ -30,7 +30,7 @@ import numpy as np
 from blake3 import blake3
 
 from p2pfl.config import ReputationConfig
-from p2pfl.core.messages import Denial, Reason, Statement
+from p2pfl.core.messages import Reason, Revocation, SignedDigest
 
 POINTS: Mapping[str, float] = {
     Reason.MALFORMED: 1.0,
@@ -150,17 +150,20 @@ def new_digest() -> blake3:
     return blake3()
 
 
-def statement_bytes(run: str, statement: Statement) -> bytes:
-    """What the node signs: every field but the proof, for one run and for nothing else."""
+def statement_bytes(swarm: str, statement: SignedDigest) -> bytes:
+    """What the node signs: every field but the proof, for one swarm and for nothing else."""
     said = statement
-    fields = (run, said.node, said.incarnation, said.seq, said.age, said.digest)
+    fields = (swarm, said.node, said.incarnation, said.seq, said.age, said.digest)
     packed: bytes = msgpack.packb(("p2pfl-snapshot-1", *fields), use_bin_type=True)
     return packed
 
 
-def denial_bytes(denial: Denial) -> bytes:
-    """What the admission key signs; the key is of one run only, so the run need not be named."""
-    packed: bytes = msgpack.packb(("p2pfl-denial-1", denial.node, denial.at), use_bin_type=True)
+def revocation_bytes(revocation: Revocation) -> bytes:
+    """What the admission key signs; the key is of one swarm only, so the swarm need not be
+    named."""
+    packed: bytes = msgpack.packb(
+        ("p2pfl-revocation-1", revocation.node, revocation.at), use_bin_type=True
+    )
     return packed
 
 
@@ -168,11 +171,11 @@ def denial_bytes(denial: Denial) -> bytes:
 class EquivocationProof:
     """Two statements of one node for one seq: no honest node makes them."""
 
-    first: Statement
-    second: Statement
+    first: SignedDigest
+    second: SignedDigest
 
 
-def contradict(first: Statement, second: Statement) -> bool:
+def contradict(first: SignedDigest, second: SignedDigest) -> bool:
     """Whether both are about the same snapshot and say different things of it."""
     about = first.node == second.node and _about(first) == _about(second)
     return about and (first.age, first.digest) != (second.age, second.digest)
@@ -192,14 +195,14 @@ class EquivocationDetector:
 
     def __init__(self, nodes: int, each: int = 32) -> None:
         self._nodes, self._each = nodes, each
-        self._heard: OrderedDict[str, dict[tuple[int, int], Statement]] = OrderedDict()
+        self._heard: OrderedDict[str, dict[tuple[int, int], SignedDigest]] = OrderedDict()
         self._forgotten: dict[str, tuple[int, int]] = {}
-        self._recent: tuple[Statement, ...] | None = None
+        self._recent: tuple[SignedDigest, ...] | None = None
 
     def __len__(self) -> int:
         return sum(map(len, self._heard.values()))
 
-    def known(self, statement: Statement) -> bool:
+    def known(self, statement: SignedDigest) -> bool:
         """Whether exactly this was heard before: then its signature need not be checked again."""
         return self._heard.get(statement.node, {}).get(_about(statement)) == statement
 
@@ -208,7 +211,7 @@ class EquivocationDetector:
         forgotten = self._forgotten.get(node)
         return forgotten is not None and (incarnation, seq) <= forgotten
 
-    def hear(self, statement: Statement) -> EquivocationProof | None:
+    def hear(self, statement: SignedDigest) -> EquivocationProof | None:
         """Take in a statement whose signature was checked; a proof if it contradicts another."""
         heard = self._heard.get(statement.node)
         if heard is None:
@@ -230,7 +233,9 @@ class EquivocationDetector:
         self._recent = None
         return None
 
-    def some(self, count: int, rng: np.random.Generator, *, not_of: str) -> tuple[Statement, ...]:
+    def some(
+        self, count: int, rng: np.random.Generator, *, not_of: str
+    ) -> tuple[SignedDigest, ...]:
         """Up to `count` of those heard, by chance, to pass on to another than `not_of`."""
         if self._recent is None:
             self._recent = tuple([s for heard in self._heard.values() for s in heard.values()])
@@ -241,5 +246,5 @@ class EquivocationDetector:
         return tuple(s for _, s in sorted(chosen.items()) if s.node != not_of)
 
 
-def _about(statement: Statement) -> tuple[int, int]:
+def _about(statement: SignedDigest) -> tuple[int, int]:
     return statement.incarnation, statement.seq

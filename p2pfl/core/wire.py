@@ -28,19 +28,19 @@ from p2pfl.core.codecs import CODECS, Bytes, Encoded
 from p2pfl.core.fields import checks_of, codec_name, count, many, parsed, record, shown
 from p2pfl.core.messages import (
     STATUS_BYTES_MAX,
-    Adopt,
     Answer,
     Body,
-    Denial,
+    CatchUp,
     Exchange,
     Flow,
     Model,
+    ModelReply,
     NodeStatus,
     Packet,
     Request,
+    Revocation,
     Rumour,
-    Statement,
-    Swap,
+    SignedDigest,
     payload_of,
 )
 from p2pfl.errors import WireError
@@ -76,7 +76,10 @@ def _taken(names: Iterable[str]) -> Callable[[Any], tuple[Any, ...]]:
 
 _fields_of_packet, _fields_of_rumour = _taken(_PACKET), _taken(checks_of(Rumour))
 _fields_of_body = {kind: _taken(checks) for kind, (_, checks) in _BODIES.items()}
-_fields_of_statement, _fields_of_denial = _taken(checks_of(Statement)), _taken(checks_of(Denial))
+_fields_of_statement, _fields_of_revocation = (
+    _taken(checks_of(SignedDigest)),
+    _taken(checks_of(Revocation)),
+)
 _fields_of_status = _taken(checks_of(NodeStatus))
 assert list(_PACKET)[-3:] == ["rumours", "statements", "denials"]
 _NAMES = {kind: name for name, kind in _KINDS.items()}
@@ -98,7 +101,10 @@ class Head:
     def with_payload(self, data: Bytes) -> Packet:
         """The whole packet: `data` is (payload_bytes,) uint8, was checked, and is not copied."""
         body = self.packet.body
-        if not isinstance(body, Exchange | Flow | Swap | Adopt | Model) or body.payload is None:
+        if (
+            not isinstance(body, Exchange | Flow | ModelReply | CatchUp | Model)
+            or body.payload is None
+        ):
             return self.packet
         encoded = replace(body.payload, data=data)
         return replace(self.packet, body=replace(body, payload=encoded))
@@ -121,7 +127,7 @@ def header(packet: Packet) -> bytes:
             *fields,
             [_fields_of_rumour(rumour) for rumour in rumours],
             [_fields_of_statement(statement) for statement in statements],
-            [_fields_of_denial(denial) for denial in denials],
+            [_fields_of_revocation(revocation) for revocation in denials],
         ),
         _fields_of_body[kind](packet.body),
         (payload.codec, payload.size) if payload is not None else None,

@@ -6,7 +6,7 @@
     state     remembers what happened, tells those who watch
     metrics   `/metrics`, for Prometheus
     server    all of it at a node's port, with the page itself: assets/*
-    proxy     the page of a run with a key, for browsers on this device
+    proxy     the page of a swarm with a key, for browsers on this device
 
 Rule of the room: reading only. Whatever a browser does, the node neither waits for it nor pays with
 memory for it; while nobody watches, next to nothing is done.

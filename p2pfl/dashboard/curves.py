@@ -81,7 +81,7 @@ class Curves:
         limit = max(_LEAST, min(POINTS - 1, BUDGET // len(self._nodes)))
         curve.add(self.serial, _point(at, accuracy, loss), limit)
 
-    def swarm(self, at: float, *figures: float | None) -> None:
+    def overall(self, at: float, *figures: float | None) -> None:
         """The swarm was estimated; the same figures again are no new point."""
         if figures != self._figures:
             self._figures = figures
@@ -100,7 +100,7 @@ class Curves:
             for node, curve in self._nodes.items()
             if (points := curve.json(since))
         )
-        return b'{"nodes":{%s},"swarm":[%s]}' % (nodes, self._swarm.json(since))
+        return b'{"nodes":{%s},"overall":[%s]}' % (nodes, self._swarm.json(since))
 
 
 def _point(at: float, *values: object) -> bytes:

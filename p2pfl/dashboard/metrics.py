@@ -41,13 +41,13 @@ _FRESH_S = 0.5
 _UNITS = {"ratio": "_ratio", "seconds": "_seconds", "bytes": "_bytes"}
 
 _OUTCOMES = (
-    *("flow", "swap", "adopt", "adopted", "busy", "cancelled", "replaced", "mismatched"),
+    *("flow", "swap", "catch-up", "caught-up", "busy", "cancelled", "replaced", "mismatched"),
     *("ignored", "repeated", "unreachable", "timeout", "wire", "malformed", "refused", "rejected"),
 )
 _REASONS = (*Reason, "timeout", "unreachable", "wire")
 _FAULTS = (
     *("training", "evaluation", "checkpoint", "unresolved", "too-few", "bug", "journal"),
-    *("evidence", "held"),
+    *("evidence", "throttled"),
 )
 
 
@@ -77,14 +77,14 @@ class Metrics:
         for field in (*view.FIELDS, *view.OWN):
             yield from _figure("p2pfl_", field, status.get(field.key))
         for field in view.SWARM:
-            yield from _figure("p2pfl_swarm_", field, (status.get("swarm") or {}).get(field.key))
+            yield from _figure("p2pfl_swarm_", field, (status.get("overall") or {}).get(field.key))
         yield _labelled(
             "p2pfl_build_info",
             "Version of p2pfl and of Python; the value is always 1",
             ("version", "python"),
             {(status["version"], platform.python_version()): 1},
         )
-        started_as = ("name", "run", "trust", "topology", "codec")
+        started_as = ("name", "swarm", "fault_model", "topology", "codec")
         yield _labelled(
             "p2pfl_node_info",
             "What this node was started as; the value is always 1",
@@ -108,7 +108,7 @@ class Metrics:
         members = Counter(member["status"] for member in status["members"])
         yield _labelled(
             "p2pfl_members",
-            "Other nodes of the run by what this node believes of them",
+            "Other nodes of the swarm by what this node believes of them",
             ("status",),
             {(state,): members[state] for state in Status},
         )

@@ -1,6 +1,6 @@
-"""`p2pfl page` for a run with a key: a local proxy that holds the key, as `kubectl proxy` does.
+"""`p2pfl page` for a swarm with a key: a local proxy that holds the key, as `kubectl proxy` does.
 
-    browser  -- HTTP, on this device only -->  proxy  -- mutual TLS -->  nodes of the run
+    browser  -- HTTP, on this device only -->  proxy  -- mutual TLS -->  nodes of the swarm
 
     GET /SECRET/HOST:PORT/           the page of one node; its files are ours
     GET /SECRET/HOST:PORT/v1/...     what that node tells
@@ -42,10 +42,10 @@ _SILENT_S = 12.0
 
 
 class Proxy:
-    """Shows nodes of one run with a key to browsers on this device.
+    """Shows nodes of one swarm with a key to browsers on this device.
 
     Args:
-        credentials: of somebody who may look at the run.
+        credentials: of somebody who may look at the swarm.
         port: of this device; 0 takes any free one.
 
     Attributes:

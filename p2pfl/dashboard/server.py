@@ -10,11 +10,11 @@ A stream begins with a whole view. Then one comes every second, the curves with 
 between them each exchange (`merge`) and each entry of the timeline (`timeline`), as it happens.
 https://html.spec.whatwg.org/multipage/server-sent-events.html
 
-In an open run whoever reaches the port may ask, but for a page of another site in somebody's
+In an open swarm whoever reaches the port may ask, but for a page of another site in somebody's
 browser: it cannot name us (see `lan.browsers`), and what we serve loads nothing from elsewhere
-(Content Security Policy). In a run with a key it takes a certificate of the run, which no browser
-has: `p2pfl page` shows the page there (see `proxy`). With `--no-page` the first two are not there;
-programs may ask all the same.
+(Content Security Policy). In a swarm with a key it takes a certificate of the swarm, which no
+browser has: `p2pfl page` shows the page there (see `proxy`). With `--no-page` the first two are not
+there; programs may ask all the same.
 
 Rule of the file: reading only, nothing here changes what the node does. Nothing of one connection
 waits in memory beyond about `_PIECE_BYTES`; who reads nothing is cut off by `lan.listener`.

@@ -23,11 +23,12 @@ from p2pfl.core.events import (
     ACCEPTED,
     REFUSED,
     REJECTED,
+    Evaluated,
     Event,
     Exchanged,
     Fault,
-    Measured,
     MemberChanged,
+    Notice,
     Started,
     Stopped,
 )
@@ -142,14 +143,14 @@ class DashboardState:
                 self._exchanged(event)
             case MemberChanged():
                 self._changed(event)
-            case Fault(kind="kept-out"):
+            case Notice(kind="incompatible"):
                 host = (event.peer or "").rpartition(":")[0]
                 self._refusal(host, event.detail, None, f"{event.peer}: {event.detail}")
-            case Fault(kind="suspended" | "denied" | "rescued" | "held"):
+            case Notice():
                 self._note(event.kind, event.peer, event.detail)
             case Fault():
-                self._note("fault", event.peer, f"{event.kind}: {event.detail}")
-            case Measured():
+                self._note("fault", None, f"{event.kind}: {event.detail}")
+            case Evaluated():
                 self._curves.node(self._node, self._wall(), event.accuracy, event.loss)
             case Started():
                 self._node, self._started = event.node, self._wall()
@@ -269,10 +270,10 @@ class DashboardState:
             accuracy, loss = number(report["accuracy"]), number(report["loss"])
             if accuracy is not None or loss is not None:
                 self._curves.node(node, now - report["told_ago_s"], accuracy, loss)
-        swarm = status.get("swarm")
+        swarm = status.get("overall")
         if swarm:
             keys = ("mean_accuracy", "worst_tenth_accuracy", "consensus_distance")
-            self._curves.swarm(now, *(number(swarm.get(key)) for key in keys))
+            self._curves.overall(now, *(number(swarm.get(key)) for key in keys))
         self._curves.forget_all_but(known)
         for node in self._versions.keys() - known:
             del self._versions[node]

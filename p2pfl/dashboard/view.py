@@ -4,7 +4,7 @@
 shown everywhere; what `node/status.py` says under its key is its value. `view` makes `/v1/view`:
 the whole swarm, as one node knows it, as plain JSON values.
 
-Whoever is in an open run can make up members. So of those that this node only heard of, no more
+Whoever is in an open swarm can make up members. So of those that this node only heard of, no more
 are listed than of those that spoke to it (or `HEARD_OF_LEAST`), and it is said how many there are
 besides. In a large swarm of honest nodes it takes minutes until all have spoken.
 
@@ -108,8 +108,10 @@ OWN = (
     Field("neighbours", "neighbours", "members that the topology makes it talk to", "count"),
     Field("suspended", "suspended", "peers that it has suspended", "count", "suspended_peers"),
     Field("denied", "denied", "nodes that may not take part", "count", "denied_nodes"),
-    Field("others", "left out", "addresses that do not mix", "count", "left_out_addresses"),
-    Field("holding", "holding", "reasons to hold itself back now", "count", "holding_reasons"),
+    Field("incompatible", "left out", "addresses that do not mix", "count", "left_out_addresses"),
+    Field(
+        "throttled", "throttled", "reasons to hold itself back now", "count", "throttled_reasons"
+    ),
     Field("streams", "streams", "pages and terminals that watch it", "count", "live_streams"),
 )
 """What only the node itself tells, in `/metrics`; of a list its length counts."""
@@ -156,8 +158,8 @@ _REFUSALS = frozenset(Reason) - {Reason.MALFORMED, Reason.UNREACHABLE}
 """Reasons for which this node refused something; all others are faults, where nobody refused."""
 
 _ABOUT = (
-    *("node", "name", "run", "is_keyed", "version", "trust", "topology", "parameters"),
-    *("uptime_s", "incarnation", "others"),
+    *("node", "name", "swarm", "is_keyed", "version", "fault_model", "topology", "parameters"),
+    *("uptime_s", "incarnation", "incompatible"),
 )
 """What the view has of the status as it is."""
 
@@ -216,7 +218,7 @@ def view(
     told = reports(status)
     members = listed(status, told)
     shown = _nodes(status, told, members)
-    figures = status.get("swarm")
+    figures = status.get("overall")
     return {
         "format": FORMAT,
         "at": round(now, 3),
@@ -227,14 +229,14 @@ def view(
         # members that were only heard of, besides those in `nodes`
         "unlisted": len(status["members"]) - len(members),
         "links": _links(shown, told, {peer: now - at for peer, at in exchanged_at.items()}),
-        "swarm": figures
+        "overall": figures
         and {
             **{field.key: number(figures.get(field.key)) for field in SWARM},
             "histogram": _histogram(figures.get("histogram"), "share"),
         },
         "staleness": _histogram(status["staleness_histogram"], "counts"),
         "warnings": list(status.get("warnings") or ()),
-        "holding": list(status.get("holding") or ()),
+        "throttled": list(status.get("throttled") or ()),
     }
 
 
@@ -249,7 +251,7 @@ def _nodes(
     """
     me = {key: status[key] for key in ("node", "name", "incarnation", "own_steps")}
     me |= {"addresses": [status["address"]], "heard_ago_s": 0.0}
-    own = {**status, "holding": "; ".join(status.get("holding") or ()), "told_ago_s": 0.0}
+    own = {**status, "throttled": "; ".join(status.get("throttled") or ()), "told_ago_s": 0.0}
     known = {status["node"], *(member["node"] for member in status["members"])}
     convicted = [node for node, why in status["suspended"].items() if Reason.EQUIVOCATION in why]
     banned = [node for node in (*status["denied"], *convicted) if node not in known]
@@ -274,7 +276,7 @@ def _node(
     elif state == Status.DEAD and member["left"]:
         state = LEFT
     steps = [count for count in (said["own_steps"], member["own_steps"]) if count is not None]
-    holding = told.get("holding")
+    throttled = told.get("throttled")
     found = said | {
         "node": node,
         "name": member["name"] or said["name"] or None,
@@ -284,7 +286,7 @@ def _node(
         "addresses": member["addresses"],
         "address": next(iter(member["addresses"]), None),
         "own_steps": max(steps, default=None),
-        "holding": holding if isinstance(holding, str) else "",
+        "throttled": throttled if isinstance(throttled, str) else "",
         "heard_ago_s": member["heard_ago_s"],
         "refusals": status["refusals"].get(node, {}),
         "suspended": status["suspended"].get(node),
@@ -302,7 +304,7 @@ def remarks(node: Mapping[str, Any]) -> str:
     parts += [f"suspended: {_counted(node['suspended'])}"] if node["suspended"] else []
     parts += [f"refused: {_counted(refused)}"] if refused else []
     parts += [f"faults: {_counted(faults)}"] if faults else []
-    parts += [f"holds back: {node['holding']}"] if node["holding"] else []
+    parts += [f"holds back: {node['throttled']}"] if node["throttled"] else []
     return "; ".join(parts)
 
 

@@ -38,7 +38,7 @@ SEALED_PIECE_BYTES = 1 << 18
 _HELD_BYTES = 2 << 20
 
 PACED_PIECE_BYTES = 1 << 16
-"""A second of the lowest bound on what a node takes of the network (`config.CourtesyConfig`)."""
+"""A second of the lowest bound on what a node takes of the network (`config.ThrottleConfig`)."""
 
 _PAUSE_MOST_S = 1.0
 """A longer pause is taken in parts: others may have moved something meanwhile, and whoever reads is

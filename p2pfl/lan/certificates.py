@@ -1,16 +1,16 @@
-"""Certificates of a run's members (X.509, RFC 5280), and mutual TLS 1.3 with them (RFC 8446).
+"""Certificates of a swarm's members (X.509, RFC 5280), and mutual TLS 1.3 with them (RFC 8446).
 
     authority     Ed25519, self-signed, the same bytes on every device, valid for ever
     certificate   Ed25519, of one node: CN = node id = fingerprint of its own key
 
-    keyed run     every member has the run key, is the authority, and makes its own certificate;
+    keyed swarm     every member has the swarm key, is the authority, and makes its own certificate;
                   that never ends, because whoever has the key could make another
-    strict run    a node has a certificate that `p2pfl cert issue` made, and only the authority's
+    strict swarm    a node has a certificate that `p2pfl cert issue` made, and only the authority's
                   certificate; a new file on the disk is picked up while it runs
 
-Host names and the certificates that this device trusts otherwise play no part: only the run's
+Host names and the certificates that this device trusts otherwise play no part: only the swarm's
 authority counts, and a peer is whoever holds the key in its certificate. Rule of the file: fail
-closed. What is missing, damaged, ended or of another run is an error with its fix, and never a
+closed. What is missing, damaged, ended or of another swarm is an error with its fix, and never a
 weaker connection.
 """
 
@@ -34,7 +34,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from p2pfl.errors import ConfigError, PeerError
 from p2pfl.files import given
 from p2pfl.lan.atomic_write import FileWatch
-from p2pfl.lan.keys import OFFLINE, NodeKey, RunKey, fingerprint, is_signature, tag_of
+from p2pfl.lan.keys import OFFLINE, NodeKey, SwarmKey, fingerprint, is_signature, tag_of
 
 log = logging.getLogger(__name__)
 
@@ -71,8 +71,8 @@ _UNFIT = (
 # --- issuing -------------------------------------------------------------------------------------
 
 
-def authority_certificate(key: RunKey) -> x509.Certificate:
-    """The self-signed certificate of a run's authority; of one key always the same."""
+def authority_certificate(key: SwarmKey) -> x509.Certificate:
+    """The self-signed certificate of a swarm's authority; of one key always the same."""
     public = key.authority.public_key()
     serial = hashlib.sha256(b"p2pfl serial 1" + public.public_bytes_raw()).digest()[:16]
     return _signed(
@@ -87,7 +87,7 @@ def authority_certificate(key: RunKey) -> x509.Certificate:
 
 
 def issue(
-    key: RunKey,
+    key: SwarmKey,
     public: bytes,
     since: float = ALWAYS[0],
     until: float = ALWAYS[1],
@@ -97,7 +97,7 @@ def issue(
     """A certificate for one node.
 
     Args:
-        key: run key or admission key.
+        key: swarm key or admission key.
         public: (32 bytes) raw public key of the node.
         since, until: when it is valid, Unix seconds; what X.509 cannot say is cut off.
         takes_part: False: its holder may look at nodes, and is none.
@@ -118,14 +118,14 @@ def issue(
 
 
 def _signed(
-    key: RunKey,
+    key: SwarmKey,
     public: Ed25519PublicKey,
     subject: str,
     serial: int,
     valid: tuple[float, float],
     *extensions: tuple[x509.ExtensionType, bool],
 ) -> x509.Certificate:
-    """A certificate by the run's authority; of the extensions it is said which are critical."""
+    """A certificate by the swarm's authority; of the extensions it is said which are critical."""
     signer = key.authority.public_key()
     since, until = (_date(min(max(wall, ALWAYS[0]), ALWAYS[1])) for wall in valid)
     builder = (
@@ -227,7 +227,7 @@ class Chain:
     Attributes:
         leaf, authority: the two.
         owner: whose it is.
-        tag: of the run.
+        tag: of the swarm.
     """
 
     leaf: x509.Certificate
@@ -324,13 +324,13 @@ class Credentials:
     Attributes:
         key: the node's.
         chain: its certificate now, and the authority's.
-        run_key: of a keyed run; None in a strict one.
-        file: where the certificate of a strict run lies.
+        swarm_key: of a keyed swarm; None in a strict one.
+        file: where the certificate of a strict swarm lies.
     """
 
     key: NodeKey = field(repr=False)
     chain: Chain = field(repr=False)
-    run_key: RunKey | None = field(default=None, repr=False)
+    swarm_key: SwarmKey | None = field(default=None, repr=False)
     file: FileWatch | None = None
     _warn_s: float = WARN_S
     _server: ssl.SSLContext = field(init=False, repr=False)
@@ -344,41 +344,41 @@ class Credentials:
         self._load(self.chain)
 
     @classmethod
-    def member(cls, key: NodeKey, run_key: RunKey) -> Credentials:
-        """Of a node that has the run key.
+    def member(cls, key: NodeKey, swarm_key: SwarmKey) -> Credentials:
+        """Of a node that has the swarm key.
 
         Raises:
             ConfigError: it is an admission key, which no member may have.
         """
-        if run_key.is_admission:
+        if swarm_key.is_admission:
             raise ConfigError(OFFLINE)
-        return cls(key=key, chain=issue(run_key, key.public), run_key=run_key)
+        return cls(key=key, chain=issue(swarm_key, key.public), swarm_key=swarm_key)
 
     @classmethod
-    def observer(cls, run_key: RunKey) -> Credentials:
-        """Of somebody who only looks at a run, under a key that is nowhere kept."""
-        return cls.member(NodeKey.new(), run_key)
+    def observer(cls, swarm_key: SwarmKey) -> Credentials:
+        """Of somebody who only looks at a swarm, under a key that is nowhere kept."""
+        return cls.member(NodeKey.new(), swarm_key)
 
     @classmethod
-    def reader(cls, run_key: RunKey, now_wall: float) -> Credentials:
-        """Of a program that reads nodes without having the run key, as Prometheus, for a year."""
+    def reader(cls, swarm_key: SwarmKey, now_wall: float) -> Credentials:
+        """Of a program that reads nodes without having the swarm key, as Prometheus, for a year."""
         key, valid = NodeKey.new(), (now_wall - BACK_S, now_wall + READER_S)
-        return cls(key=key, chain=issue(run_key, key.public, *valid, takes_part=False))
+        return cls(key=key, chain=issue(swarm_key, key.public, *valid, takes_part=False))
 
     @classmethod
     def issued(
         cls, key: NodeKey, file: Path, now_wall: float, tag: str | None = None
     ) -> Credentials:
-        """Of whom a strict run's admission key made a certificate for.
+        """Of whom a strict swarm's admission key made a certificate for.
 
         Args:
             key: the node's.
             file: its certificate, as `p2pfl cert issue` wrote it.
             now_wall: Unix seconds.
-            tag: of the run that it must be of, if that is known.
+            tag: of the swarm that it must be of, if that is known.
 
         Raises:
-            ConfigError: the file cannot be read, or is another run's, another node's, not valid
+            ConfigError: the file cannot be read, or is another swarm's, another node's, not valid
                 yet, or not any more.
         """
         watched = FileWatch(file)
@@ -391,13 +391,13 @@ class Credentials:
 
     @property
     def tag(self) -> str:
-        """Of the run, 16 hex digits."""
+        """Of the swarm, 16 hex digits."""
         return self.chain.tag
 
     @property
     def is_strict(self) -> bool:
         """Whether only the admission key lets nodes take part, and can deny it to them."""
-        return self.run_key is None
+        return self.swarm_key is None
 
     def sign(self, message: bytes) -> bytes:
         """(96 bytes): this node's public key, and its signature of the message."""
@@ -408,9 +408,9 @@ class Credentials:
         return NodeKey.is_signed(node, message, proof)
 
     def is_admissions(self, message: bytes, proof: bytes) -> bool:
-        """Whether `proof` (64 bytes) is the signature of the run's admission key.
+        """Whether `proof` (64 bytes) is the signature of the swarm's admission key.
 
-        False in a keyed run: there every member holds the key.
+        False in a keyed swarm: there every member holds the key.
         """
         return self.is_strict and is_signature(_raw_key(self.chain.authority), message, proof)
 
@@ -490,7 +490,7 @@ def _own(file: Path, node: str, now_wall: float, tag: str | None) -> Chain:
     """
     found = Chain.read(file)
     if tag is not None and found.tag != tag:
-        raise ConfigError(f"certificate {file} is of another run; restart the node to join it")
+        raise ConfigError(f"certificate {file} is of another swarm; restart the node to join it")
     if found.owner.node != node:
         raise ConfigError(
             f"certificate {file} is for node {found.owner.node}, but this node is {node}; have one "

@@ -65,7 +65,7 @@ class CheckpointFile:
         path: where it lay.
         layout: names and shapes; every dtype is float32, as the file has it.
         saved: the node's state; without momentum and previous where only the model was asked for.
-        about: format, run, layout, node, incarnation, age, own_steps, cycles, peers (JSON),
+        about: format, swarm, layout, node, incarnation, age, own_steps, cycles, peers (JSON),
             saved_at (ISO 8601), p2pfl (version), blake2b (checksum).
     """
 
@@ -83,7 +83,7 @@ class Checkpoints:
     Args:
         directory: exists, and nobody else writes to it.
         layout: of the model.
-        run, node, incarnation: of this node, for the metadata.
+        swarm, node, incarnation: of this node, for the metadata.
         wall: seconds since 1970.
 
     Raises:
@@ -95,7 +95,7 @@ class Checkpoints:
         directory: Path,
         layout: Layout,
         *,
-        run: str,
+        swarm: str,
         node: str,
         incarnation: int,
         wall: Callable[[], float] = time.time,
@@ -105,7 +105,7 @@ class Checkpoints:
                 raise ConfigError(f"parameter name {name!r} cannot be saved; rename it")
         self._newest, self._previous = directory / NEWEST, directory / PREVIOUS
         self._layout = layout
-        self._about = {"format": FORMAT, "run": run, "layout": layout.digest, "node": node}
+        self._about = {"format": FORMAT, "swarm": swarm, "layout": layout.digest, "node": node}
         self._about |= {"incarnation": str(incarnation), "p2pfl": __version__}
         self._wall = wall
         # a save that was cancelled at shutdown may still run in its thread when the last one comes
@@ -116,16 +116,17 @@ class Checkpoints:
         """The newest state that can be read, or None if none was ever saved.
 
         Raises:
-            StateError: every file there is damaged, or the newest is of another run or model.
+            StateError: every file there is damaged, or the newest is of another swarm or model.
         """
         found = newest(self._newest.parent)
         self._is_newest_good = found is not None and found.path == self._newest
         if found is None:
             return None
-        theirs, ours = ((who["run"], who["layout"]) for who in (found.about, self._about))
+        theirs, ours = ((who["swarm"], who["layout"]) for who in (found.about, self._about))
         if theirs != ours or found.layout.size != self._layout.size:
             raise StateError(
-                f"{found.path} is of run '{theirs[0]}', model {theirs[1]}, but this node is of run "
+                f"{found.path} is of swarm '{theirs[0]}', model {theirs[1]}, "
+                f"but this node is of swarm "
                 f"'{ours[0]}', model {ours[1]}; give another --state-dir, or delete that file"
             )
         return found.saved
@@ -273,7 +274,7 @@ def _read(path: Path, file: BinaryIO, total: int, *, training: bool) -> Checkpoi
     fields = from_json(header[8:])
     about = {str(name): str(text) for name, text in fields.pop(METADATA).items()}
     shapes = {name: tuple(map(int, tensor["shape"])) for name, tensor in fields.items()}
-    if missing := {"blake2b", "format", "run", "layout", *_COUNTS} - about.keys():
+    if missing := {"blake2b", "format", "swarm", "layout", *_COUNTS} - about.keys():
         raise ValueError(f"its header does not tell {min(missing)}")
     # no header is believed that a node would not write with the same words
     header = header[: _SEAL.start] + _NO_SEAL + header[_SEAL.stop :]
@@ -325,7 +326,7 @@ def export(state_dir: Path, out: Path, *, overwrite: bool = False) -> Checkpoint
     """Write the newest good checkpoint's model to a file with its parameter names and shapes.
 
     The state directory is only read, so a node may be running in it; the output appears whole or
-    not at all. Values are float32, as nodes mix them. The metadata (run, layout, age, ...) is
+    not at all. Values are float32, as nodes mix them. The metadata (swarm, layout, age, ...) is
     safetensors' own, and in an `.npz` the JSON text of the array `__metadata__`.
 
     Args:

@@ -20,7 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from p2pfl.config import CourtesyConfig
+from p2pfl.config import ThrottleConfig
 from p2pfl.errors import ConfigError
 from p2pfl.ports import DeviceState
 from p2pfl.units import DAY_MIN
@@ -28,7 +28,7 @@ from p2pfl.units import DAY_MIN
 POWERCAP = Path("/sys/class/powercap")
 
 
-def psutil_for(config: CourtesyConfig) -> Any:
+def psutil_for(config: ThrottleConfig) -> Any:
     """The package psutil, where something is asked for that it tells; else None.
 
     Raises:
@@ -41,7 +41,7 @@ def psutil_for(config: CourtesyConfig) -> Any:
     except ModuleNotFoundError:
         needed_by = "only_on_ac" if config.only_on_ac else "only_when_load_below"
         raise ConfigError(
-            f"courtesy.{needed_by} needs the package psutil: pip install psutil"
+            f"throttle.{needed_by} needs the package psutil: pip install psutil"
         ) from None
 
 
@@ -65,7 +65,7 @@ class Device:
 
     def __init__(
         self,
-        config: CourtesyConfig,
+        config: ThrottleConfig,
         *,
         powercap: Path = POWERCAP,
         local_time: Callable[[], time.struct_time] = _local_time,

@@ -1,9 +1,10 @@
 """Explains why two nodes do not see each other, and what to do about it: `p2pfl doctor`.
 
 From the inside out: the interfaces of this device, multicast on them, whether our own announcement
-comes back, whether our port takes connections, and who else is there: of another run, of another
-model, of a run with another key, or visible and yet unreachable. Nodes never compare their clocks;
-only certificates do, so a wrong one is found where it keeps two nodes of a run with a key apart.
+comes back, whether our port takes connections, and who else is there: of another swarm, of another
+model, of a swarm with another key, or visible and yet unreachable. Nodes never compare their
+clocks; only certificates do, so a wrong one is found where it keeps two nodes of a swarm with a key
+apart.
 
 Rule of the file: a check never fails, it finds; and every `wrong` finding comes with its fix.
 """
@@ -44,7 +45,7 @@ SETTLED_S = 20.0
 
 _MDNS_PORT, _GROUP, _GROUP6 = 5353, "224.0.0.251", "ff02::fb"
 _PROBE = "_p2pfl-probe._tcp.local."
-_KEY = "--key-file, in a strict run --cert and --state-dir"
+_KEY = "--key-file, in a strict swarm --cert and --state-dir"
 
 FINDINGS = """
 used | ok | interface | {it} is used
@@ -84,19 +85,19 @@ copied | wrong | identity | the state of this device's node was copied to anothe
     → stop it (of two copies, one), delete identity.json in its state directory, and start it
     again: it keeps its model
 time | info | clock | this device's clock says {now}
-    → a day off keeps nodes of a strict run apart
+    → a day off keeps nodes of a strict swarm apart
 
 nobody | info | peers | no other node was seen within {seconds:g} s
     → if one runs: start both with the same --interface network; switch off 'client isolation' (also
     'AP isolation', guest network) in the router; allow UDP 5353 in the other device's firewall; or
     name it with --peer HOST:PORT, which needs no multicast
-other run | info | peer | {who} is of another run, '{theirs}'
-    → if it should learn with this one, start both with --run {run}
-open run | info | peer | {who} is of an open run, '{theirs}'
+other swarm | info | peer | {who} is of another swarm, '{theirs}'
+    → if it should learn with this one, start both with --swarm {swarm}
+open swarm | info | peer | {who} is of an open swarm, '{theirs}'
     → if it should learn with this one, give it the key too
-keyed run | info | peer | {who} is of a run with a key ({theirs}), looked at without one
+keyed swarm | info | peer | {who} is of a swarm with a key ({theirs}), looked at without one
     → if it should learn with this one, start both, and this command, with that key ({key})
-other key | info | peer | {who} is of a run with another key ({theirs})
+other key | info | peer | {who} is of a swarm with another key ({theirs})
     → if it should learn with this one, give both devices the same key: `p2pfl key show`
 other version | wrong | peer | {who}: {why}
     → install the same version of p2pfl on both devices
@@ -105,10 +106,10 @@ other model | wrong | peer | {who}: {why}
 answers | ok | {topic} | {who} answers at {where}
 
 clock | wrong | {topic} | {why}
-    → set the clocks of both devices (`timedatectl set-ntp true`); in a strict run the certificate
+    → set the clocks of both devices (`timedatectl set-ntp true`); in a strict swarm the certificate
     may also have ended: `p2pfl id` there, then `p2pfl cert issue`
 keyed | wrong | {topic} | {why}
-    → it is in a run with a key: give the same to this command ({key})
+    → it is in a swarm with a key: give the same to this command ({key})
 foreign | wrong | {topic} | {why}
     → give both devices the same key; `p2pfl key show` tells whether they have it
 cut | wrong | {topic} | {why}
@@ -184,7 +185,7 @@ async def diagnose(
     *,
     interfaces: Sequence[str] = (),
     port: int | None = None,
-    run: str | None = None,
+    swarm: str | None = None,
     layout: str | None = None,
     version: str | None = None,
     seconds: float = BROWSE_S,
@@ -195,11 +196,11 @@ async def diagnose(
     Args:
         interfaces: what `--interface` says; empty looks at the default choice.
         port: where the local node serves; None looks for a local node by mDNS.
-        run, layout, version: what peers are compared with; None takes it from a local node.
+        swarm, layout, version: what peers are compared with; None takes it from a local node.
         seconds: how long peers are listened for.
-        credentials: of a run with a key; peers are then compared with its tag, not with `run`.
+        credentials: of a swarm with a key; peers are then compared with its tag, not with `swarm`.
     """
-    run = run if credentials is None else tagged(credentials.tag)
+    swarm = swarm if credentials is None else tagged(credentials.tag)
     try:
         found = survey(interfaces)
     except NetworkError as error:
@@ -223,23 +224,23 @@ async def diagnose(
     for peer in listening.result():
         # a copy of its state on another device is announced under the same name
         here = tuple(address for address in peer.addresses if parse(address)[0] in mine)
-        is_local = bool(here) and run in (None, peer.run)
+        is_local = bool(here) and swarm in (None, peer.swarm)
         (local if is_local else others).append(replace(peer, addresses=here) if is_local else peer)
     if port is not None:
         local = [PeerAnnouncement(tuple(join(host, port) for host in hosts))]
     answers = await ask_all([a for peer in local for a in peer.addresses], credentials)
     ours = next((answer for answer in answers if answer.outcome == "node"), None)
     if port is not None and ours is not None:
-        told = ours.says("node"), run or ours.says("run"), layout or ours.says("layout")
+        told = ours.says("node"), swarm or ours.says("swarm"), layout or ours.says("layout")
         local = [PeerAnnouncement(local[0].addresses, *told, name=ours.says("name"))]
     findings += [reached(peer, answers, "this device's node") for peer in local]
     if not local:
         findings += [await listener_finding(host) for host in hosts]
-    if len({(peer.run, peer.layout, peer.version) for peer in local}) == 1:
+    if len({(peer.swarm, peer.layout, peer.version) for peer in local}) == 1:
         # Nodes of several kinds on this device would leave open whom to compare with.
-        run, layout = run or local[0].run, layout or local[0].layout
+        swarm, layout = swarm or local[0].swarm, layout or local[0].layout
         version = version or local[0].version
-    findings += await peer_findings(others, run, layout, version, seconds, credentials, ours)
+    findings += await peer_findings(others, swarm, layout, version, seconds, credentials, ours)
     if credentials is not None and credentials.is_strict:
         findings.append(_found("time", now=said(time.time())))
     return findings
@@ -351,7 +352,7 @@ def own_findings(ours: Answer, theirs: Iterable[Answer]) -> list[Finding]:
     findings = [_found("copied")] * ("copied" in _inside(ours, "faults"))
     uptime_s = ours.status.get("uptime_s")
     is_settled = isinstance(uptime_s, int | float) and uptime_s >= SETTLED_S
-    if is_settled and not _inside(ours, "exchanges", "answered"):
+    if is_settled and not _inside(ours, "exchanges", "responder"):
         node, failed = ours.says("node") or "", {"unreachable", "timeout"}
         barred = [a.address for a in theirs if failed & _inside(a, "refusals", node).keys()]
         if barred:
@@ -381,7 +382,7 @@ async def _seen(seconds: float, interfaces: Sequence[str]) -> list[PeerAnnouncem
 
 async def peer_findings(
     others: Sequence[PeerAnnouncement],
-    run: str | None,
+    swarm: str | None,
     layout: str | None,
     version: str | None,
     seconds: float,
@@ -394,7 +395,7 @@ async def peer_findings(
         ours: what the node of this device answered.
     """
     findings: list[Finding] = []
-    asked = [peer for peer in others if run is None or peer.run in (None, run)]
+    asked = [peer for peer in others if swarm is None or peer.swarm in (None, swarm)]
     answers = await ask_all([a for peer in asked for a in peer.addresses], credentials)
     answers = [
         replace(a, outcome="cut") if a.outcome == "silent" and await _says_little(a.address) else a
@@ -403,11 +404,14 @@ async def peer_findings(
     for peer in others:
         who = _named(peer)
         if peer not in asked:
-            is_open, key = not is_keyed(peer.run), "keyed run" if not credentials else "other key"
-            check = ("open run" if is_keyed(run) else "other run") if is_open else key
-            findings.append(_found(check, who=who, theirs=peer.run, run=run))
+            is_open, key = (
+                not is_keyed(peer.swarm),
+                "keyed swarm" if not credentials else "other key",
+            )
+            check = ("open swarm" if is_keyed(swarm) else "other swarm") if is_open else key
+            findings.append(_found(check, who=who, theirs=peer.swarm, swarm=swarm))
             continue
-        if why_not := compatible(peer, run, layout, version):
+        if why_not := compatible(peer, swarm, layout, version):
             is_version = version is not None and peer.version != version
             check = "other version" if is_version else "other model"
             findings.append(_found(check, who=who, why=why_not))

@@ -1,13 +1,13 @@
 """The LAN transport: HTTP/1.1 over kept-alive connections, PROTOCOL section 8.
 
-    POST /v1/exchange | resolve | probe | pull    one packet there, one packet back
+    POST /v1/exchange | queryoutcome | probe | pull    one packet there, one packet back
     GET  /v1/status                               JSON for people and tools
 
 What else a node serves (its page) is mounted by whoever makes the transport.
 
 A header is small and read whole; a payload is received straight into a buffer that the node
-provides, and sent from views of one, in pieces; no model-sized body is ever built. In a run with a
-key all of it goes through mutual TLS 1.3, and nobody speaks for another: a packet's sender is the
+provides, and sent from views of one, in pieces; no model-sized body is ever built. In a swarm with
+a key all of it goes through mutual TLS 1.3, and nobody speaks for another: a packet's sender is the
 node whose certificate the connection showed.
 
 Rules of the file: every length is checked before a byte behind it is read; bytes that are not a
@@ -105,7 +105,7 @@ class HttpTransport:
         port: 0 takes any free one.
         limits: what strangers may cost us.
         advertised: `host:port` at which others reach it, where that is another address.
-        credentials: of a run with a key; None serves, and asks, whoever is there.
+        credentials: of a swarm with a key; None serves, and asks, whoever is there.
         mounts: what is served beside the protocol.
         wall: Unix seconds, to measure certificates by.
 
@@ -161,7 +161,7 @@ class HttpTransport:
         trust = self.credentials, self._wall, self.is_banned
         listener = Listener(service, self.limits, *trust)
         answering = _Answering(service, self, listener)
-        app.router.add_post("/v1/{kind:exchange|resolve|probe|pull}", answering.message)
+        app.router.add_post("/v1/{kind:exchange|queryoutcome|probe|pull}", answering.message)
         app.router.add_get("/v1/status", answering.status)
         for mount in self._mounts:
             mount(app, service, listener)
@@ -340,7 +340,7 @@ class _Answering:
         """Count a fault, of `node` where that is sure, say which, and close the connection."""
         self._service.faulty(join(_remote(request), 0), fault, node)
         if response.prepared or request.protocol.writing_paused:
-            # too late for words: the asker finds out by RESOLVE
+            # too late for words: the asker finds out by QueryOutcome
             abort(request.protocol)
             return response
         refusal = web.Response(status=status, text=f"{fault}\n")

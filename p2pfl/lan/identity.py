@@ -1,7 +1,7 @@
 """The state directory of one node: who it is, and that it runs only once.
 
     node.key                          keys.py: the key whose fingerprint is the node id
-    identity.json                     node id, incarnation, and the run and model it belongs to
+    identity.json                     node id, incarnation, and the swarm and model it belongs to
     lock                              held (flock) while a node runs; says which process holds it
     checkpoint.safetensors            checkpoint.py
     checkpoint.previous.safetensors
@@ -43,7 +43,7 @@ LOCK = "lock"
 JOURNAL = "journal.sqlite"
 
 NAME_BYTES_MAX = 200
-"""Longest file name made of a run's or node's name; file systems end at 255."""
+"""Longest file name made of a swarm's or node's name; file systems end at 255."""
 
 _NEW = "delete {0}: the node then starts as a new one and keeps the model of its checkpoint"
 _PERMISSION = "no permission; change its owner, or give another with --state-dir"
@@ -64,7 +64,7 @@ class Identity(BaseModel):
         format: 1 had an id that no key stands for; no node uses it any more.
         node: fingerprint of the node's key, 32 hex digits.
         incarnation: how often the node was started; 0 where it only has a key yet.
-        run, layout, values: the run, and digest and length of the model, it was made for; no
+        swarm, layout, values: the swarm, and digest and length of the model, it was made for; no
             layout where it only has a key yet.
     """
 
@@ -73,7 +73,7 @@ class Identity(BaseModel):
     format: Literal[2] = 2
     node: Annotated[str, Field(pattern=r"^[0-9a-f]{32}$")]
     incarnation: Annotated[int, Field(ge=0, lt=2**53)]
-    run: str
+    swarm: str
     layout: str = ""
     values: Annotated[int, Field(ge=0)] = 0
 
@@ -94,33 +94,33 @@ class StateDir:
     _lock: IO[str] = field(repr=False)
 
     @classmethod
-    def open(cls, path: Path, *, run: str, layout: Layout) -> StateDir:
+    def open(cls, path: Path, *, swarm: str, layout: Layout) -> StateDir:
         """Take the directory, making it if there is none, and count this start durably.
 
         Args:
             path: the directory; its parents are made too.
-            run: name of the run.
+            swarm: name of the swarm.
             layout: of the model this node trains.
 
         Raises:
-            StateError: another process holds it, it belongs to another run or model, its identity
+            StateError: another process holds it, it belongs to another swarm or model, its identity
                 or key is damaged or gone, or it cannot be written. Incarnation and files are as
                 they were.
         """
         with _explained(path):
             # looked at before anything is touched: another's directory keeps even its lock file
-            _check_owner(_identity(path), path, run, layout)
+            _check_owner(_identity(path), path, swarm, layout)
             lock = _locked(path)
             try:
                 known = _identity(path)
-                _check_owner(known, path, run, layout)
+                _check_owner(known, path, swarm, layout)
                 _tidy(path)
                 key = NodeKey.create(path / NODE_KEY) if known is None else _key(path, known)
                 starts = 1 if known is None else known.incarnation + 1
                 now = Identity(
                     node=key.node,
                     incarnation=starts,
-                    run=run,
+                    swarm=swarm,
                     layout=layout.digest,
                     values=layout.size,
                 )
@@ -146,14 +146,14 @@ class StateDir:
         self.close()
 
 
-def node_key(path: Path, *, run: str) -> NodeKey:
+def node_key(path: Path, *, swarm: str) -> NodeKey:
     """The key of the node whose state directory this is; made if there is none.
 
     Safe while the node runs there.
 
     Args:
         path: the directory; made, with its parents, if there is none.
-        run: name of the run, for a new one.
+        swarm: name of the swarm, for a new one.
 
     Raises:
         StateError: its identity or key is damaged or gone, or it cannot be read or written.
@@ -164,15 +164,16 @@ def node_key(path: Path, *, run: str) -> NodeKey:
             return _key(path, known)
         with _locked(path):
             key = NodeKey.create(path / NODE_KEY)
-            _write(path, Identity(node=key.node, incarnation=0, run=run))
+            _write(path, Identity(node=key.node, incarnation=0, swarm=swarm))
     return key
 
 
 # --- where ---------------------------------------------------------------------------------------
 
 
-def default_path(run: str, name: str) -> Path:
-    """Where a node keeps its state unless told otherwise: the user's state directory / run / name.
+def default_path(swarm: str, name: str) -> Path:
+    """Where a node keeps its state unless told otherwise: the user's state directory / swarm /
+    name.
 
     Characters that could leave the directory or trouble a file system are percent-encoded.
 
@@ -188,11 +189,11 @@ def default_path(run: str, name: str) -> Path:
             "this user has no home directory to keep a node's state in; give --state-dir DIR, or "
             "set HOME"
         )
-    return states / _file_name(run) / _file_name(name)
+    return states / _file_name(swarm) / _file_name(name)
 
 
-def device_path(run: str, host: str, layout: Layout | None = None) -> tuple[Path, str]:
-    """Where this device keeps its node of a run, if nobody has named it: host names change.
+def device_path(swarm: str, host: str, layout: Layout | None = None) -> tuple[Path, str]:
+    """Where this device keeps its node of a swarm, if nobody has named it: host names change.
 
     Args:
         host: this device's name now.
@@ -200,28 +201,28 @@ def device_path(run: str, host: str, layout: Layout | None = None) -> tuple[Path
 
     Returns:
         The directory: that of `host`, or where there is none yet, that of the one other node of the
-        run, unless it runs now and another is to start. And what people should know of that
+        swarm, unless it runs now and another is to start. And what people should know of that
         choice, or nothing.
 
     Raises:
         StateError: this user has no home directory.
     """
-    path = default_path(run, host)
+    path = default_path(swarm, host)
     others = sorted(file.parent for file in path.parent.glob(f"*/{LOCK}"))
     if not others or path in others:
         return path, ""
-    if len(others) == 1 and _can_go_on(others[0], run, layout):
+    if len(others) == 1 and _can_go_on(others[0], swarm, layout):
         return others[0], "of this device under another host name; --name begins a new node"
     names = ", ".join(f"'{other.name}'" for other in others)
-    return path, f"a new node; {names} had this run before: --state-dir or --name continues one"
+    return path, f"a new node; {names} had this swarm before: --state-dir or --name continues one"
 
 
-def _can_go_on(path: Path, run: str, layout: Layout | None) -> bool:
+def _can_go_on(path: Path, swarm: str, layout: Layout | None) -> bool:
     """Whether the node whose state this is could be started now, with that model."""
     try:
         known = _identity(path)
         if layout is not None:
-            _check_owner(known, path, run, layout)
+            _check_owner(known, path, swarm, layout)
             with (path / LOCK).open("rb") as file:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except (OSError, StateError):
@@ -315,18 +316,19 @@ def _rendered(identity: Identity) -> bytes:
     return json.dumps({**fields, "checksum": checksum}, indent=2).encode() + b"\n"
 
 
-def _check_owner(known: Identity | None, path: Path, run: str, layout: Layout) -> None:
-    """See that a directory is of this run and model.
+def _check_owner(known: Identity | None, path: Path, swarm: str, layout: Layout) -> None:
+    """See that a directory is of this swarm and model.
 
     Raises:
         StateError: it is of another.
     """
-    if known is None or (known.run, known.layout or layout.digest) == (run, layout.digest):
+    if known is None or (known.swarm, known.layout or layout.digest) == (swarm, layout.digest):
         return
     model = f", model {known.layout} ({known.values:,} values)" if known.layout else ""
     raise StateError(
-        f"state directory {path} belongs to run '{known.run}'{model}, but this node is of run "
-        f"'{run}', model {layout.digest} ({layout.size:,} values); give this node another "
+        f"state directory {path} belongs to swarm '{known.swarm}'{model}, but "
+        f"this node is of swarm "
+        f"'{swarm}', model {layout.digest} ({layout.size:,} values); give this node another "
         "--state-dir, or delete that one"
     )
 

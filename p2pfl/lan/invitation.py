@@ -1,9 +1,10 @@
-"""What lets a device into a run: a key, a certificate, or an invitation, which holds all it needs.
+"""What lets a device into a swarm: a key, a certificate, or an invitation, which holds all it
+needs.
 
-An invitation is one text, `p2pfl-invite-...`: the run's name, its model's digest and size, where to
-ask first, and the key of a keyed run (so who has the text can join) or the tag of a strict one,
-which admits each node by hand. Every node keeps the one of its run in its state directory, in a
-file for its owner alone; `p2pfl invite` prints it.
+An invitation is one text, `p2pfl-invite-...`: the swarm's name, its model's digest and size, where
+to ask first, and the key of a keyed swarm (so who has the text can join) or the tag of a strict
+one, which admits each node by hand. Every node keeps the one of its swarm in its state directory,
+in a file for its owner alone; `p2pfl invite` prints it.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from p2pfl.core.parameters import Layout
 from p2pfl.errors import ConfigError
 from p2pfl.lan.atomic_write import atomic_write
 from p2pfl.lan.certificates import Chain, Credentials, read_pem
-from p2pfl.lan.keys import INVITATION, NodeKey, RunKey, decode, encode, kind_of, text_in
+from p2pfl.lan.keys import INVITATION, NodeKey, SwarmKey, decode, encode, kind_of, text_in
 
 log = logging.getLogger(__name__)
 
@@ -50,12 +51,12 @@ class Access:
     """What was given, read and checked as far as it can be without a node's key.
 
     Attributes:
-        run_key: of a keyed run.
+        swarm_key: of a keyed swarm.
         cert: file of a strict one.
-        tag: of the run; None: it is open.
+        tag: of the swarm; None: it is open.
     """
 
-    run_key: RunKey | None = None
+    swarm_key: SwarmKey | None = None
     cert: Path | None = None
     tag: str | None = None
 
@@ -66,9 +67,9 @@ class Access:
         key: str | None = None,
         key_file: str | None = None,
         cert: str | None = None,
-        run_cert: str | None = None,
+        swarm_cert: str | None = None,
     ) -> Access:
-        """A key as text or in a file, or files of a strict run.
+        """A key as text or in a file, or files of a strict swarm.
 
         Raises:
             ConfigError: they exclude each other, cannot be read, or have a typo.
@@ -78,19 +79,24 @@ class Access:
         if key is not None or key_file is not None:
             if cert is not None:
                 raise ConfigError(
-                    "--cert and a key exclude each other: members of a strict run have no key"
+                    "--cert and a key exclude each other: members of a strict swarm have no key"
                 )
-            run_key = RunKey.parse(key) if key is not None else RunKey.load(Path(str(key_file)))
-            return cls(run_key, tag=run_key.tag)
+            swarm_key = (
+                SwarmKey.parse(key) if key is not None else SwarmKey.load(Path(str(key_file)))
+            )
+            return cls(swarm_key, tag=swarm_key.tag)
         if cert is None:
             return cls()
         found = Chain.read(Path(cert))
-        if run_cert is not None:
-            (run,) = read_pem(Path(run_cert), 1, "run.crt that `p2pfl key new --strict` wrote")
-            if run != found.authority:
+        if swarm_cert is not None:
+            (swarm,) = read_pem(
+                Path(swarm_cert), 1, "swarm.crt that `p2pfl key new --strict` wrote"
+            )
+            if swarm != found.authority:
                 raise ConfigError(
-                    f"certificate {cert} is not of the run of {run_cert}; have it issued with that "
-                    "run's admission key, or give the run.crt that fits"
+                    f"certificate {cert} is not of the swarm of {swarm_cert}; "
+                    f"have it issued with that "
+                    "swarm's admission key, or give the swarm.crt that fits"
                 )
         return cls(None, Path(cert), found.tag)
 
@@ -104,9 +110,9 @@ class Access:
         Raises:
             ConfigError: the certificate is another node's, no node's, or not valid now.
         """
-        if self.run_key is not None:
-            return Credentials.member(key, self.run_key)
-        assert self.cert is not None, "an open run has no credentials"
+        if self.swarm_key is not None:
+            return Credentials.member(key, self.swarm_key)
+        assert self.cert is not None, "an open swarm has no credentials"
         found = Credentials.issued(key, self.cert, time.time(), self.tag)
         if not to_look and not found.chain.owner.takes_part:
             raise ConfigError(
@@ -121,33 +127,33 @@ class Invitation:
     """What a device needs to know to join.
 
     Attributes:
-        run: its name.
+        swarm: its name.
         layout, values: digest and length of the model that is trained.
-        key: of a keyed run.
-        tag: of a strict run; None in others.
+        key: of a keyed swarm.
+        tag: of a strict swarm; None in others.
         addresses: `host:port` of nodes, best first.
     """
 
-    run: str
+    swarm: str
     layout: str
     values: int
-    key: RunKey | None = field(default=None, repr=False)
+    key: SwarmKey | None = field(default=None, repr=False)
     tag: str | None = None
     addresses: tuple[str, ...] = ()
 
     @classmethod
-    def to(cls, run: str, layout: Layout, access: Access, addresses: Iterable[str]) -> Invitation:
-        """To the run of a node.
+    def to(cls, swarm: str, layout: Layout, access: Access, addresses: Iterable[str]) -> Invitation:
+        """To the swarm of a node.
 
         Args:
-            run: its name.
+            swarm: its name.
             layout: of its model.
             access: what let the node in.
             addresses: where it is reached, best first.
         """
-        tag = access.tag if access.run_key is None else None
+        tag = access.tag if access.swarm_key is None else None
         known = tuple(addresses)[:ADDRESSES_MAX]
-        return cls(run, layout.digest, layout.size, access.run_key, tag, known)
+        return cls(swarm, layout.digest, layout.size, access.swarm_key, tag, known)
 
     @classmethod
     def parse(cls, given: str) -> Invitation:
@@ -162,20 +168,20 @@ class Invitation:
         data = decode(INVITATION, given)
         try:
             fields = msgpack.unpackb(data, use_list=False)
-            run, layout, values, secret, addresses = _FIELDS.validate_python(fields, strict=True)
+            swarm, layout, values, secret, addresses = _FIELDS.validate_python(fields, strict=True)
         except ValueError:
             raise ConfigError(
                 "this invitation was made by another version of p2pfl; install the same on both"
             ) from None
-        key = RunKey(secret) if len(secret) == 16 else None
+        key = SwarmKey(secret) if len(secret) == 16 else None
         tag = secret.hex() if len(secret) == 8 else None
-        return cls(run, layout.hex(), values, key, tag, addresses)
+        return cls(swarm, layout.hex(), values, key, tag, addresses)
 
     @property
     def text(self) -> str:
         """As it is carried to other devices."""
         secret = bytes.fromhex(self.tag or "") if self.key is None else self.key.secret
-        fields = self.run, bytes.fromhex(self.layout), self.values, secret, self.addresses
+        fields = self.swarm, bytes.fromhex(self.layout), self.values, secret, self.addresses
         return encode(INVITATION, msgpack.packb(fields))
 
     def keep(self, state_dir: Path) -> None:
@@ -184,20 +190,21 @@ class Invitation:
             with atomic_write(state_dir / INVITATION_FILE, private=True) as file:
                 file.write(f"{self.text}\n".encode())
         except OSError as error:
-            log.warning("`p2pfl invite` cannot invite to this run: %s", error)
+            log.warning("`p2pfl invite` cannot invite to this swarm: %s", error)
 
     def completed(self, config: DeviceConfig) -> DeviceConfig:
         """The configuration of a node that joins.
 
         Raises:
-            ConfigError: it is of another run.
+            ConfigError: it is of another swarm.
         """
-        if "run" in config.model_fields_set and config.run != self.run:
+        if "swarm" in config.model_fields_set and config.swarm != self.swarm:
             raise ConfigError(
-                f"the invitation is to run '{self.run}', but run is '{config.run}'; leave --run out"
+                f"the invitation is to swarm '{self.swarm}', but swarm is "
+                f"'{config.swarm}'; leave --swarm out"
             )
         peers = (*config.peers, *self.addresses)
-        return config.model_copy(update={"run": self.run, "peers": peers})
+        return config.model_copy(update={"swarm": self.swarm, "peers": peers})
 
     def access(self, given: Access) -> Access:
         """What lets a node in that joins.
@@ -206,30 +213,32 @@ class Invitation:
             given: a key or certificate besides.
 
         Raises:
-            ConfigError: it is of another run, or a certificate is missing.
+            ConfigError: it is of another swarm, or a certificate is missing.
         """
         if self.tag is not None and given.tag is None:
             raise ConfigError(
-                f"run '{self.run}' admits each node by hand: have `p2pfl cert issue` make a "
-                f"certificate of what `p2pfl id --run {self.run}` prints here, and add --cert FILE"
+                f"swarm '{self.swarm}' admits each node by hand: have `p2pfl cert issue` make a "
+                f"certificate of what `p2pfl id --swarm {self.swarm}` prints "
+                f"here, and add --cert FILE"
             )
         ours = Access() if self.key is None else Access(self.key, tag=self.key.tag)
         if given.tag not in (None, self.tag or ours.tag):
             raise ConfigError(
-                f"the invitation to run '{self.run}' and the key or certificate beside it are of "
+                f"the invitation to swarm '{self.swarm}' and the key or "
+                f"certificate beside it are of "
                 "two runs; give the invitation alone, or have another certificate issued"
             )
         return ours if given.tag is None else given
 
     def check_model(self, layout: Layout) -> None:
-        """See that a task trains the model of the run.
+        """See that a task trains the model of the swarm.
 
         Raises:
             ConfigError: it is another.
         """
         if layout.digest != self.layout:
             raise ConfigError(
-                f"run '{self.run}' trains another model, of {self.values:,} values (layout "
+                f"swarm '{self.swarm}' trains another model, of {self.values:,} values (layout "
                 f"{self.layout}), than this task, of {layout.size:,} values (layout "
                 f"{layout.digest}); give the task file of whoever invited you"
             )

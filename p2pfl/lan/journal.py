@@ -45,7 +45,7 @@ log = logging.getLogger(__name__)
 
 E = TypeVar("E", bound=Event)
 
-SCHEMA = 1
+SCHEMA = 2
 ROWS = 200_000  # of each table that are kept, and read
 CELL_BYTES, TEXT_MAX, READ_S = 2**20, 2**28, 60.0  # bounds on reading one table of a stranger's
 WAL_BYTES = 4 * 2**20  # the write-ahead log is cut back to this after a burst

@@ -1,7 +1,7 @@
 """Keys of runs and nodes (Ed25519, RFC 8032), and the text in which people carry them.
 
-    run key         p2pfl-run-...       16 random bytes: every member has it, and is the authority
-    admission key   p2pfl-admit-...     the same for a strict run: kept offline, it admits nodes
+    swarm key         p2pfl-run-...       16 random bytes: every member has it, and is the authority
+    admission key   p2pfl-admit-...     the same for a strict swarm: kept offline, it admits nodes
     node key        node.key            its fingerprint is the node id; it never leaves its device
     request         p2pfl-request-...   a node's public key, of which a certificate is made
 
@@ -67,11 +67,11 @@ class Kind:
     nbytes: int = 0
 
 
-RUN = Kind("p2pfl-run", "run key", 16)
+SWARM = Kind("p2pfl-run", "swarm key", 16)
 ADMISSION = Kind("p2pfl-admit", "admission key", 16)
 REQUEST = Kind("p2pfl-request", "certificate request", PUBLIC_BYTES)
 INVITATION = Kind("p2pfl-invite", "invitation")
-KINDS = (RUN, ADMISSION, REQUEST, INVITATION)
+KINDS = (SWARM, ADMISSION, REQUEST, INVITATION)
 
 OFFLINE = (
     "this is an admission key, which stays offline, on no node; a node takes --cert with what "
@@ -157,38 +157,38 @@ def text_in(path: Path) -> str:
 
 
 @dataclass(frozen=True)
-class RunKey:
-    """A run key or an admission key: the private key of the run's certificate authority.
+class SwarmKey:
+    """A swarm key or an admission key: the private key of the swarm's certificate authority.
 
     HKDF-SHA256 (RFC 5869) makes an Ed25519 key of it, for each of the two kinds another one, so
-    that neither opens a run of the other kind.
+    that neither opens a swarm of the other kind.
 
     Attributes:
         secret: (16 bytes).
-        kind: `RUN` or `ADMISSION`.
+        kind: `SWARM` or `ADMISSION`.
     """
 
     secret: bytes = field(repr=False)
-    kind: Kind = RUN
+    kind: Kind = SWARM
 
     @classmethod
-    def new(cls, kind: Kind = RUN) -> RunKey:
+    def new(cls, kind: Kind = SWARM) -> SwarmKey:
         """Draw one."""
         return cls(secrets.token_bytes(kind.nbytes), kind)
 
     @classmethod
-    def parse(cls, text: str, kind: Kind = RUN) -> RunKey:
+    def parse(cls, text: str, kind: Kind = SWARM) -> SwarmKey:
         """Read one that a person typed.
 
         Raises:
             ConfigError: it is of another kind, or has a typo.
         """
-        if kind is RUN and kind_of(text) is ADMISSION:
+        if kind is SWARM and kind_of(text) is ADMISSION:
             raise ConfigError(OFFLINE)
         return cls(decode(kind, text), kind)
 
     @classmethod
-    def load(cls, path: Path, kind: Kind = RUN) -> RunKey:
+    def load(cls, path: Path, kind: Kind = SWARM) -> SwarmKey:
         """Read one from a file.
 
         Raises:
@@ -219,12 +219,12 @@ class RunKey:
 
     @property
     def tag(self) -> str:
-        """What a run is known by where its key must not be, 16 hex digits."""
+        """What a swarm is known by where its key must not be, 16 hex digits."""
         return tag_of(self.authority.public_key().public_bytes_raw())
 
 
 def tag_of(authority: bytes) -> str:
-    """The tag of a run whose authority has this raw public key, 16 hex digits."""
+    """The tag of a swarm whose authority has this raw public key, 16 hex digits."""
     return hashlib.sha256(b"p2pfl tag 1" + authority).hexdigest()[:16]
 
 

@@ -1,6 +1,6 @@
 """The listening side of HTTP: who is let in, and what the connections of strangers may cost.
 
-A connection is accepted, counted and, where the run has a key, passes a TLS handshake before HTTP
+A connection is accepted, counted and, where the swarm has a key, passes a TLS handshake before HTTP
 sees a byte of it. One whose owner has asked nothing yet (it may be half open, in a handshake, or
 mute) is one of few, and the oldest of those goes when there are too many: an honest peer asks
 within a round trip, so what is dropped is what waited longest. An address whose packets the service
@@ -90,7 +90,8 @@ _EVERYWHERE = "0.0.0.0"  # noqa: S104 (a node is meant to be reached; --bind nar
 HAS_ENDED = "its certificate has ended since it connected"
 _MAY_LOOK = "has a certificate that lets it look at nodes, not take part"
 _KEYED = (
-    "this node is in a run with a key: start yours with --key or --key-file, in a strict run with "
+    "this node is in a swarm with a key: start yours with --key or --key-file, "
+    "in a strict swarm with "
     "--cert"
 )
 _NOT_HTTPS = (
@@ -185,7 +186,7 @@ class Listener:
     Args:
         service: counts the faults.
         limits: how many connections there may be, and how long one may be silent.
-        credentials: of a run with a key: each begins with a TLS handshake.
+        credentials: of a swarm with a key: each begins with a TLS handshake.
         wall: Unix seconds.
         is_banned: asked for the owner of each certificate, again and again.
     """
@@ -202,16 +203,16 @@ class Listener:
         self._wall = wall
         self._is_banned = is_banned
         self._context = None if credentials is None else credentials.server_context()
-        self._patience_s = limits.first_byte_s
+        self._patience_s = limits.idle_timeout_s
         # of a body, whoever sends it finds out first
         self._unread_s = 2 * patience_s(PIECE_BYTES, limits)
         self._most = limits.connections
         self._most_silent = min(max(limits.connections // 4, _SILENT_MIN), limits.connections)
         self._accepts_per_s = ACCEPTS_PER_S if credentials is None else HANDSHAKES_PER_S
-        self._rates = RateLimiter(self._accepts_per_s, limits.peers)
+        self._rates = RateLimiter(self._accepts_per_s, limits.max_peers)
         self._crowd = RateLimiter(CROWD * self._accepts_per_s, 1)
         self._known: dict[str, float] = {}  # addresses that have spoken, and since when
-        self._most_known = limits.peers
+        self._most_known = limits.max_peers
         self._asks_per_s = PEERS_PER_ADDRESS * limits.requests_per_peer_per_s
         self._turns: dict[str, float] = {}
         self._connections: dict[web.RequestHandler, Connection] = {}

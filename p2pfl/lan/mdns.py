@@ -1,9 +1,9 @@
 """Multicast DNS: the nodes of a LAN find each other (RFC 6762 and RFC 6763; sockets: zeroconf).
 
-A node is one instance of `_p2pfl._tcp.local.`; its TXT record says protocol version, node id, run,
-layout digest and name. Nodes of another run or layout are sighted too: the node lists them with
-the reason and never mixes with them (PROTOCOL section 6). Of a run with a key only the key's tag is
-announced; whoever announces ours is sighted without a run's name, and asked for it.
+A node is one instance of `_p2pfl._tcp.local.`; its TXT record says protocol version, node id,
+swarm, layout digest and name. Nodes of another swarm or layout are sighted too: the node lists them
+with the reason and never mixes with them (PROTOCOL section 6). Of a swarm with a key only the key's
+tag is announced; whoever announces ours is sighted without a swarm's name, and asked for it.
 
 Rules of the file: what strangers announce is checked before it becomes a `PeerAnnouncement`;
 discovery never says that somebody is alive; and no state of the network ends it, it waits for a
@@ -58,7 +58,7 @@ _FIELDS = {
     "v": r"[A-Za-z0-9.]{1,16}",
     "node": r"[0-9a-f]{8,57}",
     "layout": r"[0-9a-f]{8,64}",
-    "run": _TEXT,
+    "swarm": _TEXT,
     "name": _TEXT,
 }
 _KEYED = re.compile(r"key-[0-9a-f]{16}")
@@ -74,7 +74,7 @@ class Announcement:
     Attributes:
         node: its id: 8 to 57 hex digits, so that `p2pfl-<id>` is a host name of at most 63.
         name: a label for people; two nodes may have the same.
-        run: name of its run, or `tagged` if it has a key.
+        swarm: name of its swarm, or `tagged` if it has a key.
         layout: digest of its model's layout.
         version: of the protocol it speaks.
 
@@ -84,7 +84,7 @@ class Announcement:
 
     node: str
     name: str
-    run: str
+    swarm: str
     layout: str
     version: str
 
@@ -95,7 +95,7 @@ class Announcement:
 
     def record(self) -> dict[str, str]:
         """The TXT record."""
-        who = {"v": self.version, "node": self.node, "run": self.run}
+        who = {"v": self.version, "node": self.node, "swarm": self.swarm}
         return who | {"layout": self.layout, "name": self.name}
 
     def service(self, addresses: Sequence[str], port: int) -> AsyncServiceInfo:
@@ -128,9 +128,9 @@ def sighting(record: Mapping[str, str | None], addresses: Sequence[str]) -> Peer
     told = {key: record[key] or "" for key in _FIELDS if key in record}
     if not ({"v", "node"} <= told.keys() and all(_is_sound(*field) for field in told.items())):
         return None
-    run = told.get("run")
-    about = told["node"], run, told.get("layout"), told["v"], told.get("name")
-    return PeerAnnouncement(tuple(addresses), *about, is_keyed=is_keyed(run))
+    swarm = told.get("swarm")
+    about = told["node"], swarm, told.get("layout"), told["v"], told.get("name")
+    return PeerAnnouncement(tuple(addresses), *about, is_keyed=is_keyed(swarm))
 
 
 def _is_sound(key: str, value: str) -> bool:
@@ -142,30 +142,30 @@ def _is_sound(key: str, value: str) -> bool:
 
 
 def tagged(tag: str) -> str:
-    """What is announced instead of the name of a run that has a key."""
+    """What is announced instead of the name of a swarm that has a key."""
     return f"key-{tag}"
 
 
-def is_keyed(run: str | None) -> bool:
-    """Whether what is announced as a run's name is the tag of a key."""
-    return run is not None and _KEYED.fullmatch(run) is not None
+def is_keyed(swarm: str | None) -> bool:
+    """Whether what is announced as a swarm's name is the tag of a key."""
+    return swarm is not None and _KEYED.fullmatch(swarm) is not None
 
 
 def compatible(
-    seen: PeerAnnouncement, run: str | None, layout: str | None, version: str | None
+    seen: PeerAnnouncement, swarm: str | None, layout: str | None, version: str | None
 ) -> str | None:
     """Why a peer cannot be mixed with; None if it can, or if nothing speaks against it.
 
     Args:
         seen: the peer; what it did not say (a static peer says nothing) is not held against it.
-        run, layout, version: ours; None is not compared.
+        swarm, layout, version: ours; None is not compared.
     """
     if version and seen.version and seen.version != version:
         return f"other protocol version {seen.version} (this is {version})"
-    if run and seen.run and seen.run != run:
-        if is_keyed(seen.run):
-            return f"a run with {'another' if is_keyed(run) else 'a'} key ({seen.run})"
-        return f"other run '{seen.run}'"
+    if swarm and seen.swarm and seen.swarm != swarm:
+        if is_keyed(seen.swarm):
+            return f"a swarm with {'another' if is_keyed(swarm) else 'a'} key ({seen.swarm})"
+        return f"other swarm '{seen.swarm}'"
     if layout and seen.layout and seen.layout != layout:
         return f"other model (layout {seen.layout[:8]} instead of {layout[:8]})"
     return None
@@ -377,8 +377,8 @@ class Mdns:
             at = _served(self._address())[1]
             own = {join(scoped(a), at) for used in self._used for a in used.addresses}
             seen = replace(seen, addresses=tuple(a for a in seen.addresses if a not in own))
-        if ours and is_keyed(seen.run) and seen.run == ours.run:
-            seen = replace(seen, run=None)
+        if ours and is_keyed(seen.swarm) and seen.swarm == ours.swarm:
+            seen = replace(seen, swarm=None)
         if not seen.addresses or self._seen.get(info.name) == seen:
             return None
         if info.name not in self._seen and len(self._seen) >= self._known:
@@ -388,7 +388,7 @@ class Mdns:
 
 
 async def browse(seconds: float, interfaces: Sequence[str] = ()) -> list[PeerAnnouncement]:
-    """Listen for some seconds and give the nodes that are there, of any run and layout.
+    """Listen for some seconds and give the nodes that are there, of any swarm and layout.
 
     Raises:
         NetworkError: a wanted interface does not exist, or none is usable.

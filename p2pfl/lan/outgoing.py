@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 MOST_PER_PEER = 8
 """Connections that are open to one address at once."""
 
-IS_BANNED = "may not take part in this run"
+IS_BANNED = "may not take part in this swarm"
 _KEPT_IDLE_S = 30.0
 _OF_PLAIN_HTTP = ("WRONG_VERSION_NUMBER", "PACKET_LENGTH_TOO_LONG", "RECORD_LAYER_FAILURE")
 # of X509_verify_cert_error_string(3)
@@ -33,13 +33,13 @@ _NOT_YET_VALID, _EXPIRED = 9, 10
 
 
 class Outgoing(aiohttp.TCPConnector):
-    """Connections to peers; in a run with a key none is used past the certificates it began with.
+    """Connections to peers; in a swarm with a key none is used past the certificates it began with.
 
     One that showed a certificate of ours which was replaced since, or one of the peer's which has
     ended, is closed when it would be used again, and a new one shows the new certificates.
 
     Args:
-        credentials: of a run with a key.
+        credentials: of a swarm with a key.
         wall: Unix seconds.
         is_banned: nothing is said to whoever shows the certificate of such a node.
     """
@@ -112,7 +112,7 @@ def failure(
         is_dated = cause.verify_code in (_NOT_YET_VALID, _EXPIRED)
         return (PeerUntimely if is_dated else PeerForeign)(why_refused(cause))
     if isinstance(cause, ssl.SSLError) and cause.reason in _OF_PLAIN_HTTP:
-        return PeerForeign("it is not in a run with a key (it speaks plain HTTP)")
+        return PeerForeign("it is not in a swarm with a key (it speaks plain HTTP)")
     if isinstance(cause, ssl.SSLError):
         return PeerForeign(why_refused(cause))
     if isinstance(error.os_error, ConnectionRefusedError):
@@ -128,14 +128,14 @@ def why_refused(error: OSError) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         dated = {_NOT_YET_VALID: "not yet valid", _EXPIRED: "expired"}.get(error.verify_code)
         why = (
-            "of another run's key"
+            "of another swarm's key"
             if dated is None
             else f"{dated}: check the clocks of both devices"
         )
         return f"its certificate is {why}"
     if isinstance(error, ssl.SSLError):
         if error.reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
-            return "showed no certificate of this run"
+            return "showed no certificate of this swarm"
         reason = (error.reason or type(error).__name__).replace("_", " ").lower()
         return f"no TLS 1.3 handshake: {reason}"
     return "broke off its handshake"

@@ -23,12 +23,12 @@ from typing import Annotated
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from p2pfl.configuring import explain
-from p2pfl.core.messages import Denial, Statement
-from p2pfl.core.trust import EquivocationProof, contradict, denial_bytes, statement_bytes
+from p2pfl.core.messages import Revocation, SignedDigest
+from p2pfl.core.trust import EquivocationProof, contradict, revocation_bytes, statement_bytes
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.files import given
 from p2pfl.lan.atomic_write import FileWatch, atomic_write
-from p2pfl.lan.keys import NODE_DIGITS, SIGNATURE_BYTES, NodeKey, RunKey, parse_node
+from p2pfl.lan.keys import NODE_DIGITS, SIGNATURE_BYTES, NodeKey, SwarmKey, parse_node
 
 log = logging.getLogger(__name__)
 
@@ -53,50 +53,50 @@ class _Line(BaseModel):
     proof: Annotated[bytes, Field(min_length=SIGNATURE_BYTES, max_length=SIGNATURE_BYTES)]
 
 
-def signed(key: RunKey, node: str, at: int) -> Denial:
-    """A revocation for everybody in the run.
+def signed(key: SwarmKey, node: str, at: int) -> Revocation:
+    """A revocation for everybody in the swarm.
 
     Args:
         key: the admission key.
         node: who is denied.
         at: since when, Unix seconds.
     """
-    return Denial(node, at, key.authority.sign(denial_bytes(Denial(node, at, b""))))
+    return Revocation(node, at, key.authority.sign(revocation_bytes(Revocation(node, at, b""))))
 
 
-def line(denial: Denial) -> bytes:
+def line(revocation: Revocation) -> bytes:
     """As it stands in a list."""
-    text = denial.node
-    if denial.proof:
-        text = _Line(node=text, at=denial.at, proof=denial.proof).model_dump_json()
+    text = revocation.node
+    if revocation.proof:
+        text = _Line(node=text, at=revocation.at, proof=revocation.proof).model_dump_json()
     return f"{text}\n".encode()
 
 
-def read(path: Path) -> dict[str, Denial]:
+def read(path: Path) -> dict[str, Revocation]:
     """What a list says, by node; of two of one node the signed one, else the first.
 
     Raises:
         ConfigError: it cannot be read, or a line of it is neither a revocation nor a node id.
     """
-    found: dict[str, Denial] = {}
+    found: dict[str, Revocation] = {}
     for number, raw in enumerate(given(path, "deny list", _LIST_MAX).split(b"\n"), start=1):
         try:
             text = raw.decode().strip()
             if not text or text.startswith("#"):
                 continue
             if text.startswith("{"):
-                denial = Denial(**_Line.model_validate_json(text).model_dump())
+                revocation = Revocation(**_Line.model_validate_json(text).model_dump())
             else:
-                denial = Denial(parse_node(text), 0, b"")
+                revocation = Revocation(parse_node(text), 0, b"")
         except ValueError as error:
             what = error if isinstance(error, ConfigError) else "not text"
             if isinstance(error, ValidationError):
-                what = explain(error, _Line, "not a denial")
+                what = explain(error, _Line, "not a revocation")
             raise ConfigError(
                 f"deny list {path}, line {number}: {what}; copy it again, or take the line out"
             ) from None
-        if denial.proof or denial.node not in found:
-            found[denial.node] = denial
+        if revocation.proof or revocation.node not in found:
+            found[revocation.node] = revocation
     return found
 
 
@@ -110,7 +110,7 @@ class DenyFiles:
         shared: a deny list to watch.
 
     Raises:
-        ConfigError: the shared list cannot be read, is damaged or of another run.
+        ConfigError: the shared list cannot be read, is damaged or of another swarm.
         StateError: what was remembered is damaged.
     """
 
@@ -125,65 +125,71 @@ class DenyFiles:
         self._file = remembered
         self._is_admissions = is_admissions
         self._shared = None if shared is None else FileWatch(shared)
-        self._known: dict[str, Denial] = {}
-        self._new = {node: Denial(node, 0, b"") for node in own}
+        self._known: dict[str, Revocation] = {}
+        self._new = {node: Revocation(node, 0, b"") for node in own}
         if shared is not None:
-            self._take(self._of_this_run(shared))
+            self._take(self._of_this_swarm(shared))
         try:
             kept = read(remembered) if remembered.exists() else {}
         except ConfigError as error:
             raise StateError(f"{error}; or delete it: peers tell it again") from None
-        # of a run whose key was another, what peers said has no weight any more
-        self._kept = {node: denial for node, denial in kept.items() if self._is_signed(denial)}
+        # of a swarm whose key was another, what peers said has no weight any more
+        self._kept = {
+            node: revocation for node, revocation in kept.items() if self._is_signed(revocation)
+        }
         self._take(self._kept)
 
-    def fresh(self) -> tuple[Denial, ...]:
+    def fresh(self) -> tuple[Revocation, ...]:
         """Denials that came to the list since this was last asked; all of them at first."""
         if self._shared is not None and self._shared.has_changed():
             try:
-                self._take(self._of_this_run(self._shared.path))
+                self._take(self._of_this_swarm(self._shared.path))
             except ConfigError as error:
                 log.warning("the last good deny list stays in force: %s", error)
         new, self._new = self._new, {}
         self._known |= new
         return tuple(new.values())
 
-    def keep(self, denial: Denial) -> None:
+    def keep(self, revocation: Revocation) -> None:
         """Remember what a peer told; it was found to be signed."""
-        if denial.node in self._kept:
+        if revocation.node in self._kept:
             return
-        self._kept[denial.node] = self._known[denial.node] = denial
+        self._kept[revocation.node] = self._known[revocation.node] = revocation
         try:
             with atomic_write(self._file, private=True) as file:
                 file.writelines(map(line, self._kept.values()))
         except OSError as error:
-            log.warning("the denial of %s is forgotten at the next start: %s", denial.node, error)
+            log.warning(
+                "the revocation of %s is forgotten at the next start: %s", revocation.node, error
+            )
 
-    def _take(self, denials: Mapping[str, Denial]) -> None:
+    def _take(self, denials: Mapping[str, Revocation]) -> None:
         """An own opinion that turns out to be signed is news again."""
-        for node, denial in denials.items():
+        for node, revocation in denials.items():
             known = self._new.get(node) or self._known.get(node)
-            if known is None or (denial.proof and not known.proof):
-                self._new[node] = denial
+            if known is None or (revocation.proof and not known.proof):
+                self._new[node] = revocation
 
-    def _of_this_run(self, shared: Path) -> Mapping[str, Denial]:
+    def _of_this_swarm(self, shared: Path) -> Mapping[str, Revocation]:
         """What a shared list says.
 
         Raises:
-            ConfigError: as `read`; or a line is signed, and not by this run's admission key.
+            ConfigError: as `read`; or a line is signed, and not by this swarm's admission key.
         """
         found = read(shared)
-        for denial in found.values():
-            if denial.proof and not self._is_signed(denial):
+        for revocation in found.values():
+            if revocation.proof and not self._is_signed(revocation):
                 raise ConfigError(
-                    f"deny list {shared}: the denial of {denial.node} is not signed by this run's "
-                    "admission key; only a strict run has one. A line that is only the node id is "
+                    f"deny list {shared}: the revocation of {revocation.node} "
+                    f"is not signed by this swarm's "
+                    "admission key; only a strict swarm has one. A line that is "
+                    "only the node id is "
                     "obeyed by this node alone"
                 )
         return found
 
-    def _is_signed(self, denial: Denial) -> bool:
-        return self._is_admissions(denial_bytes(denial), denial.proof)
+    def _is_signed(self, revocation: Revocation) -> bool:
+        return self._is_admissions(revocation_bytes(revocation), revocation.proof)
 
 
 # --- evidence ------------------------------------------------------------------------------------
@@ -193,14 +199,14 @@ class Case(BaseModel):
     """A file that convicts a node.
 
     Attributes:
-        run: in which it was said.
+        swarm: in which it was said.
         statements: the two that contradict each other.
     """
 
     model_config = _HEX
 
-    run: Annotated[str, Field(min_length=1, max_length=64)]
-    statements: tuple[Statement, Statement]
+    swarm: Annotated[str, Field(min_length=1, max_length=64)]
+    statements: tuple[SignedDigest, SignedDigest]
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,11 +217,11 @@ class EvidenceFiles:
 
     Attributes:
         folder: where; made when it is needed.
-        run: name of the run, which is signed too.
+        swarm: name of the swarm, which is signed too.
     """
 
     folder: Path
-    run: str
+    swarm: str
 
     def __call__(self, evidence: EquivocationProof) -> None:
         """Write one case; a disk that is full costs the proof and nothing else."""
@@ -228,7 +234,7 @@ class EvidenceFiles:
             if len(list(self.folder.glob(_CASES))) >= CASES_MAX:
                 log.warning("%s holds %d cases, no more are kept", self.folder, CASES_MAX)
                 return
-            case = Case(run=self.run, statements=(evidence.first, evidence.second))
+            case = Case(swarm=self.swarm, statements=(evidence.first, evidence.second))
             with atomic_write(path, private=True) as file:
                 file.write(case.model_dump_json(indent=2).encode() + b"\n")
         except (OSError, ValueError) as error:
@@ -244,7 +250,7 @@ class EvidenceFiles:
             except ConfigError as error:
                 log.warning("%s", error)
                 continue
-            if case.run == self.run:
+            if case.swarm == self.swarm:
                 yield case.statements[0].node
 
 
@@ -262,7 +268,7 @@ def verified(path: Path) -> Case:
             f"{explain(error, Case, f'evidence {path}')}; it convicts nobody"
         ) from None
     for number, statement in enumerate(case.statements, start=1):
-        if not _is_signed(case.run, statement):
+        if not _is_signed(case.swarm, statement):
             raise ConfigError(
                 f"evidence {path}: statement {number} is not signed by the key of "
                 f"{statement.node[:NODE_DIGITS]}; it convicts nobody"
@@ -272,9 +278,9 @@ def verified(path: Path) -> Case:
     return case
 
 
-def _is_signed(run: str, statement: Statement) -> bool:
+def _is_signed(swarm: str, statement: SignedDigest) -> bool:
     try:
-        said = statement_bytes(run, statement)
+        said = statement_bytes(swarm, statement)
     except OverflowError:  # a number that no node can say
         return False
     return NodeKey.is_signed(statement.node, said, statement.proof)

@@ -30,8 +30,8 @@ STATUS_BYTES = 1 << 20
 HOW: Mapping[Outcome, str] = {
     "node": "answers as another node",
     "clock": "has a certificate that is not valid by this device's clock",
-    "keyed": "answers only who has its run's key",
-    "foreign": "answers, but not with this run's key",
+    "keyed": "answers only who has its swarm's key",
+    "foreign": "answers, but not with this swarm's key",
     "cut": "sends small answers only, large ones do not arrive",
     "silent": "does not answer in time",
     "refused": "refuses the connection",
@@ -40,7 +40,7 @@ HOW: Mapping[Outcome, str] = {
 }
 """What came of asking an address, to be read after it."""
 
-_DECLINED = b"in a run with a key"
+_DECLINED = b"in a swarm with a key"
 """Of the sentence, which is no JSON, with which a node that has a key declines plain HTTP."""
 _SAID_BYTES = 200
 _OUTCOMES: Mapping[type[PeerUnreachable], Outcome]
@@ -73,7 +73,7 @@ class Answer:
 
 
 def session(credentials: Credentials | None, seconds: float) -> aiohttp.ClientSession:
-    """For asking nodes of an open run, or of the run that the credentials are of.
+    """For asking nodes of an open swarm, or of the swarm that the credentials are of.
 
     Nodes compress nothing; what a stranger compressed could become a thousand times as long here.
     """

@@ -22,7 +22,7 @@ from pathlib import Path
 from threading import Lock
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.core.events import Cycle, Event, Exchanged, Measured
+from p2pfl.core.events import Cycle, Evaluated, Event, Exchanged
 from p2pfl.errors import ConfigError
 from p2pfl.ports import Journal
 
@@ -79,7 +79,7 @@ class Scalars:
             self._cycle = event.cycle
             self._keep("train/loss", event.loss)
             self._keep("train/age_steps", event.age)
-        elif isinstance(event, Measured):
+        elif isinstance(event, Evaluated):
             self._keep("test/loss", event.loss)
             self._keep("test/accuracy", event.accuracy)
         elif isinstance(event, Exchanged) and len(self._exchanges) < WAITING:
@@ -108,7 +108,7 @@ class Scalars:
                 ("distance", [event.distance for event in mixed]),
             ):
                 self._keep(f"exchanges/{name}", sum(values) / len(mixed))
-        swarm = status.get("swarm") or {}
+        swarm = status.get("overall") or {}
         for key in _SWARM:
             self._keep(f"swarm/{key}", swarm.get(key))
 

@@ -6,8 +6,8 @@ here, torch modules in `torch_stack.py`. Models that cannot be stacked (with buf
 optimizer of their own, or more than `LARGE` values) are trained by learners of their own.
 
 Rule of the file: which jobs share a batch follows from the order of calls, never from the clock, so
-that the same seed gives the same run. A stacked learner sees the same samples as one alone with its
-seed, and takes the same steps up to rounding.
+that the same seed gives the same swarm. A stacked learner sees the same samples as one alone with
+its seed, and takes the same steps up to rounding.
 """
 
 from __future__ import annotations
@@ -166,7 +166,7 @@ class BatchedTrainer:
 
     Args:
         task: what to learn.
-        run: name of the run; its hash seeds the initial weights.
+        swarm: name of the swarm; its hash seeds the initial weights.
         nodes: how many learners there will be at once.
 
     Attributes:
@@ -179,8 +179,8 @@ class BatchedTrainer:
         TaskError: as `build_learner`.
     """
 
-    def __init__(self, task: Task, *, run: str, nodes: int) -> None:
-        parts = prepare(task, run, test_rows=TEST_ROWS)
+    def __init__(self, task: Task, *, swarm: str, nodes: int) -> None:
+        parts = prepare(task, swarm, test_rows=TEST_ROWS)
         self._parts = replace(parts, train=_copied(parts.train), test=_copied(parts.test))
         self.task, self.train = task, self._parts.train
         self._alone = self._parts.learner(self.train, 0, parts.model)
@@ -198,7 +198,7 @@ class BatchedTrainer:
             self.size = 1
 
     def initial(self) -> Vector:
-        """The weights all nodes of the run start from: (d,) float32, new."""
+        """The weights all nodes of the swarm start from: (d,) float32, new."""
         return self._initial.copy()
 
     def learner(self, *, seed: int, rows: NDArray[np.intp]) -> Learner:

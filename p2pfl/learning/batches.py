@@ -1,7 +1,7 @@
-"""In which order a learner sees its samples, and where the run's common start comes from.
+"""In which order a learner sees its samples, and where the swarm's common start comes from.
 
 Rule of the file: chance is a seed. The order belongs to one node (`seed`); the initial weights
-belong to the run (`run_seed`), so that all nodes of a run start equal without talking.
+belong to the swarm (`swarm_seed`), so that all nodes of a swarm start equal without talking.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 
-def run_seed(run: str) -> int:
-    """A seed from the run's name: the same on every device, 0 .. 2**63 - 1."""
-    digest = hashlib.sha256(f"p2pfl initial weights {run}".encode()).digest()
+def swarm_seed(swarm: str) -> int:
+    """A seed from the swarm's name: the same on every device, 0 .. 2**63 - 1."""
+    digest = hashlib.sha256(f"p2pfl initial weights {swarm}".encode()).digest()
     return int.from_bytes(digest[:8], "big") >> 1
 
 

@@ -193,7 +193,7 @@ class NumpyLearner:
     """
 
     def __init__(self, parts: Prepared, train: Arrays, seed: int) -> None:
-        self._task, self._model, self._run_seed = parts.task, parts.model, parts.run_seed
+        self._task, self._model, self._swarm_seed = parts.task, parts.model, parts.swarm_seed
         self.layout: Layout = self._model.layout
         self._train = self._fitting(train, "train_data()")
         self._test = self._fitting(parts.test, "test_data()")
@@ -201,12 +201,12 @@ class NumpyLearner:
         self._batches = Batches(len(train[1]), self._task.batch_size, rng)
 
     def initial(self) -> Vector:
-        """The weights all nodes of the run start from: (d,) float32, new.
+        """The weights all nodes of the swarm start from: (d,) float32, new.
 
         Raises:
             TaskError: the model gives something else.
         """
-        vector: Vector = self._model.initial(np.random.default_rng(self._run_seed))
+        vector: Vector = self._model.initial(np.random.default_rng(self._swarm_seed))
         if vector.shape != (self.layout.size,) or vector.dtype != np.float32:
             raise TaskError(
                 f"initial() of {type(self._model).__name__} gives shape {vector.shape} "

@@ -28,7 +28,7 @@ class Quadratic:
 
     Args:
         target: (d,) float32, this node's optimum, d >= 1.
-        initial: (d,) float32, the run's common start.
+        initial: (d,) float32, the swarm's common start.
         learning_rate: eta, >= 0; 0 for averaging alone.
 
     Raises:
@@ -48,7 +48,7 @@ class Quadratic:
         self._learning_rate = learning_rate
 
     def initial(self) -> Vector:
-        """The weights all nodes of the run start from: (d,) float32, new."""
+        """The weights all nodes of the swarm start from: (d,) float32, new."""
         return self._initial.copy()
 
     def step(self, weights: Vector, steps: int, momentum: Vector | None) -> Update:

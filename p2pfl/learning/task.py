@@ -6,7 +6,7 @@
     loss(outputs, targets)      optional, torch: a scalar tensor
     optimizer(parameters)       optional, torch: a torch.optim.Optimizer
     metrics(outputs, targets)   optional: numpy arrays -> dict of numbers
-    learner(model, train, test, run_seed, seed)   optional: a `Learner` for another framework
+    learner(model, train, test, swarm_seed, seed)   optional: a `Learner` for another framework
 
 and, if the defaults do not suit, the constants `batch_size`, `learning_rate`, `weight_decay` and
 `buffers`. What `model()` returns decides which learner runs it.
@@ -34,7 +34,7 @@ import numpy as np
 
 from p2pfl.errors import CodeError, TaskError
 from p2pfl.learning import datasets
-from p2pfl.learning.batches import run_seed
+from p2pfl.learning.batches import swarm_seed
 from p2pfl.learning.numpy_learner import MLP, NumpyLearner, NumpyModel
 from p2pfl.learning.partition import Shard, shards, shifted
 from p2pfl.learning.user_code import UserLearner, calling
@@ -240,13 +240,13 @@ def _load(path: Path) -> Task:
 
 
 def build_learner(
-    task: Task, *, run: str, seed: int, shard: Shard | None = None, threads: int | None = 1
+    task: Task, *, swarm: str, seed: int, shard: Shard | None = None, threads: int | None = 1
 ) -> Learner:
     """The learner of a task: model and data checked, and tried on a few samples.
 
     Args:
         task: what to learn.
-        run: name of the run; its hash seeds the initial weights, so all nodes start equal.
+        swarm: name of the swarm; its hash seeds the initial weights, so all nodes start equal.
         seed: of this node's batch order, >= 0.
         shard: the part of the training data that is this node's; all of it if None.
         threads: of torch, for the whole process; None leaves torch's own choice.
@@ -254,7 +254,7 @@ def build_learner(
     Raises:
         TaskError: the user's code raised, or what it gives cannot be used; one sentence.
     """
-    parts = prepare(task, run, threads)
+    parts = prepare(task, swarm, threads)
     x, y = parts.train
     if shard is not None:
         mine = shards(y, shard.count, shard.partition, shard.seed)[shard.index]
@@ -270,13 +270,13 @@ class Prepared:
 
     Attributes:
         task: what to learn.
-        run_seed: of the initial weights, equal at all nodes of a run.
+        swarm_seed: of the initial weights, equal at all nodes of a swarm.
         model: what `model()` gave: a numpy model, a torch module, or what `learner()` trains.
         train, test: (x, y), all samples.
     """
 
     task: Task
-    run_seed: int
+    swarm_seed: int
     model: Any
     train: Arrays
     test: Arrays
@@ -301,8 +301,8 @@ class Prepared:
         learner: Learner
         if task.learner is not None:
             with calling("learner()", task.path):
-                model = _model(task, self.run_seed) if model is None else model
-                learner = task.learner(model, train, self.test, self.run_seed, seed)
+                model = _model(task, self.swarm_seed) if model is None else model
+                learner = task.learner(model, train, self.test, self.swarm_seed, seed)
             for name in ("layout", "initial", "step", "evaluate"):
                 if not hasattr(learner, name):
                     told = _told(learner)
@@ -322,12 +322,12 @@ class Prepared:
 
 
 def prepare(
-    task: Task, run: str, threads: int | None = 1, test_rows: int | None = None
+    task: Task, swarm: str, threads: int | None = 1, test_rows: int | None = None
 ) -> Prepared:
     """Model and data of a task, checked.
 
     Args:
-        task, run, threads: as those of `build_learner`.
+        task, swarm, threads: as those of `build_learner`.
         test_rows: of more test samples, so many are drawn, always the same; all if None.
 
     Raises:
@@ -337,7 +337,7 @@ def prepare(
     if test_rows is not None and len(test[1]) > test_rows:
         few = np.random.default_rng(0).choice(len(test[1]), test_rows, replace=False)
         test = test[0][few], test[1][few]
-    start = run_seed(run)
+    start = swarm_seed(swarm)
     with calling("model()", task.path):
         model = _model(task, start)
     if task.learner is None and not _is_module(model):
@@ -364,7 +364,7 @@ def _data(task: Task, name: str) -> Arrays:
 
 
 def _model(task: Task, start: int) -> Any:
-    """What `model()` gives, drawn from the run's seed if it draws from torch."""
+    """What `model()` gives, drawn from the swarm's seed if it draws from torch."""
     if "torch" not in sys.modules:
         model = task.model()
         if "torch" not in sys.modules:

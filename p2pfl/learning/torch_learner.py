@@ -52,7 +52,7 @@ class TorchLearner:
         parts: the task and its test data.
         train: (x, y), this node's samples, n >= 1 along the first dimension.
         seed: of their order, and of what the model draws while it trains (dropout).
-        module: what `model()` gave under the run's seed; drawn anew if None.
+        module: what `model()` gave under the swarm's seed; drawn anew if None.
 
     Attributes:
         layout: names and shapes of the parameters, then of the buffers that are averaged.
@@ -64,7 +64,7 @@ class TorchLearner:
     def __init__(
         self, parts: Prepared, train: Arrays, seed: int, module: nn.Module | None = None
     ) -> None:
-        self._task, self._run_seed = parts.task, parts.run_seed
+        self._task, self._swarm_seed = parts.task, parts.swarm_seed
         self._module = (self._drawn() if module is None else module).train()
         self.layout, self._flat, self._buffers = laid_flat(self._module, self._task.buffers)
         self._trained = _trained_parts(self._module)
@@ -78,7 +78,7 @@ class TorchLearner:
         self._batches = Batches(len(train[1]), self._task.batch_size, rng)
 
     def initial(self) -> Vector:
-        """The weights all nodes of the run start from: (d,) float32, new."""
+        """The weights all nodes of the swarm start from: (d,) float32, new."""
         if self._is_initial:
             return self._flat.copy()
         return laid_flat(self._drawn(), self._task.buffers)[1]
@@ -156,7 +156,7 @@ class TorchLearner:
             self._module.train()
 
     def _drawn(self) -> nn.Module:
-        module: nn.Module = drawn(self._task.model, self._run_seed)
+        module: nn.Module = drawn(self._task.model, self._swarm_seed)
         return module
 
     def _load(self, weights: Vector) -> None:
@@ -246,9 +246,9 @@ def seeded(seed: int) -> Iterator[None]:
         torch.default_generator.set_state(state)
 
 
-def drawn(model: Callable[[], T], run_seed: int) -> T:
-    """What `model()` gives under the run's seed: equal at all nodes of a run."""
-    with seeded(run_seed):
+def drawn(model: Callable[[], T], swarm_seed: int) -> T:
+    """What `model()` gives under the swarm's seed: equal at all nodes of a swarm."""
+    with seeded(swarm_seed):
         return model()
 
 

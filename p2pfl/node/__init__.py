@@ -4,7 +4,7 @@ It never knows where it runs: transport, discovery, clock, worker and chance are
 on a LAN and in the simulator.
 
     node.py       Node: its parts, its loops in one TaskGroup, and its farewell
-    initiator.py  exchanges that it begins, and their RESOLVE
+    initiator.py  exchanges that it begins, and their QueryOutcome
     responder.py  everything it answers: one synchronous handler
     rpc.py        one request to a peer, and what became of it
     trainer.py    the training cycle, evaluation, and what happens when they go wrong

@@ -33,9 +33,9 @@ FIXES: Mapping[Reason, str] = {
     Reason.VERSION: "install the newer p2pfl on both devices",
     Reason.UNREACHABLE: "`{doctor}` tells what is in the way, such as a firewall",
     Reason.KEY: "if they belong together, start both with the same --key-file",
-    Reason.RUN: "if they belong together, start both with the same --run",
+    Reason.SWARM: "if they belong together, start both with the same --swarm",
 }
-"""The first that anybody is left out for is told: those of our run come first."""
+"""The first that anybody is left out for is told: those of our swarm come first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,12 +44,12 @@ class Other:
 
     Attributes:
         text: why, for people.
-        run: the name of its run, where that is known.
+        swarm: the name of its swarm, where that is known.
     """
 
     reason: Reason
     text: str
-    run: str = ""
+    swarm: str = ""
 
 
 @dataclass(kw_only=True)
@@ -58,8 +58,8 @@ class Incompatible:
 
     Attributes:
         me: own id.
-        run, layout: ours; others do not mix with us.
-        is_keyed: our run has a key.
+        swarm, layout: ours; others do not mix with us.
+        is_keyed: our swarm has a key.
         limit: addresses kept.
         first_seq: number of our first exchange, by which a copy of this node is told from it.
         home: the file that makes this node who it is, for people.
@@ -68,7 +68,7 @@ class Incompatible:
     """
 
     me: str
-    run: str
+    swarm: str
     layout: str
     is_keyed: bool
     limit: int
@@ -85,22 +85,22 @@ class Incompatible:
         """What a person should mend now, a sentence each."""
         return [sentence for sentence in (self.copy, self.alone.why) if sentence]
 
-    def mark(self, address: str, why: Refused, run: str | None = None) -> None:
-        """Somebody of another run or model: listed with the reason, never mixed with."""
+    def mark(self, address: str, why: Refused, swarm: str | None = None) -> None:
+        """Somebody of another swarm or model: listed with the reason, never mixed with."""
         known = self.others.get(address)
-        other = Other(why.reason, printable(why.detail) or why.reason.value, printable(run or ""))
+        other = Other(why.reason, printable(why.detail) or why.reason.value, printable(swarm or ""))
         if known == other or (known is not None and other.reason is Reason.UNREACHABLE):
             return  # silence is no news of somebody that is left out
         if known is None and len(self.others) >= self.limit:
             del self.others[next(iter(self.others))]
         self.others[address] = other
-        # another run is its own business; our run with another model is somebody's mistake
+        # another swarm is its own business; our swarm with another model is somebody's mistake
         if why.reason is Reason.LAYOUT:
             fix, self.alone.told = FIXES[why.reason], why.reason
             log.warning("%s does not mix with us: %s; %s", address, other.text, fix)
         else:
             log.info("%s does not mix with us: %s", address, other.text)
-        self.recorder.notice("kept-out", other.text, address)
+        self.recorder.notice("incompatible", other.text, address)
 
     def unmark(self, addresses: Iterable[str]) -> None:
         """Nobody is left out at these addresses any more."""
@@ -109,17 +109,17 @@ class Incompatible:
 
     def why_not(self, seen: PeerAnnouncement) -> Refused | None:
         """Why a node cannot mix with ours, by what it announces; None if it may."""
-        if seen.is_keyed and seen.run is not None:
+        if seen.is_keyed and seen.swarm is not None:
             keys = "another key" if self.is_keyed else "a key, and this node has none"
-            return Refused(Reason.KEY, f"its run has {keys} ({seen.run})")
-        if self.is_keyed and seen.is_keyed is False and seen.run == self.run:
-            return Refused(Reason.KEY, f"run '{self.run}' has no key there, and has one here")
-        other = mismatch(self.run, self.layout, seen.run, None)
+            return Refused(Reason.KEY, f"its swarm has {keys} ({seen.swarm})")
+        if self.is_keyed and seen.is_keyed is False and seen.swarm == self.swarm:
+            return Refused(Reason.KEY, f"swarm '{self.swarm}' has no key there, and has one here")
+        other = mismatch(self.swarm, self.layout, seen.swarm, None)
         if other is None and seen.version not in (None, str(VERSION)):
             is_newer = not seen.version.isdecimal() or int(seen.version) > VERSION
             than = f"{'newer' if is_newer else 'older'} than {VERSION} here"
             return Refused(Reason.VERSION, f"it speaks protocol version {seen.version}, {than}")
-        return other or mismatch(self.run, self.layout, None, seen.layout)
+        return other or mismatch(self.swarm, self.layout, None, seen.layout)
 
     def tell_if_alone(self) -> None:
         """One line for people where nobody that is seen takes part with us."""
@@ -130,7 +130,7 @@ class Incompatible:
             others = {self.members.addresses(peer)[0]: lost}
         is_news = self.alone.look(
             others,
-            self.run,
+            self.swarm,
             self.clock(),
             is_alone=len(members) == 1 or others is not self.others,
             is_keyed=self.is_keyed,
@@ -148,7 +148,7 @@ class Incompatible:
         return is_copy
 
     def copied(self, how: str, stop: str) -> None:
-        """Tell people, once: in an open run anybody can say so, and nothing else comes of it.
+        """Tell people, once: in an open swarm anybody can say so, and nothing else comes of it.
 
         Args:
             how: it was found.
@@ -175,15 +175,15 @@ class Alone:
         self._reason: Reason | None = None
 
     def look(
-        self, others: Mapping[str, Other], run: str, now: float, *, is_alone: bool, is_keyed: bool
+        self, others: Mapping[str, Other], swarm: str, now: float, *, is_alone: bool, is_keyed: bool
     ) -> bool:
         """Whether `why` is news that people should be told now.
 
         Args:
             others: who is left out, by address.
-            run: name of ours.
+            swarm: name of ours.
             is_alone: no member is there that has ever spoken to us.
-            is_keyed: our run has a key.
+            is_keyed: our swarm has a key.
         """
         reasons = {other.reason for other in others.values()} if is_alone else set()
         reason = next((reason for reason in FIXES if reason in reasons), None)
@@ -194,26 +194,28 @@ class Alone:
         if now - self._since < ALONE_S or reason is self._reason:
             return False
         self._since, self._reason = now, reason
-        self.why = _said(reason, others, run, is_keyed=is_keyed)
+        self.why = _said(reason, others, swarm, is_keyed=is_keyed)
         is_news, self.told = reason is not self.told, reason
         return is_news
 
 
-def _said(reason: Reason, others: Mapping[str, Other], run: str, *, is_keyed: bool) -> str:
-    doctor = f"p2pfl doctor --run {shlex.quote(run)}" + " --key-file FILE" * is_keyed
+def _said(reason: Reason, others: Mapping[str, Other], swarm: str, *, is_keyed: bool) -> str:
+    doctor = f"p2pfl doctor --swarm {shlex.quote(swarm)}" + " --key-file FILE" * is_keyed
     fix = FIXES[reason].format(doctor=doctor)
-    if reason is Reason.RUN:
-        return f"no other node is in run '{run}'; other runs here: {_near(others, run)}; {fix}"
+    if reason is Reason.SWARM:
+        return (
+            f"no other node is in swarm '{swarm}'; other runs here: {_near(others, swarm)}; {fix}"
+        )
     address, other = next((a, o) for a, o in others.items() if o.reason is reason)
     return f"no other node mixes with this one; {address}: {other.text}; {fix}"
 
 
-def _near(others: Mapping[str, Other], run: str) -> str:
+def _near(others: Mapping[str, Other], swarm: str) -> str:
     """Names of other runs, those first that are most like ours: one of them may be mistyped."""
-    names = {other.run for other in others.values() if other.reason is Reason.RUN}
+    names = {other.swarm for other in others.values() if other.reason is Reason.SWARM}
 
     def unlike(name: str) -> tuple[float, str]:
-        return -SequenceMatcher(None, name.casefold(), run.casefold()).ratio(), name
+        return -SequenceMatcher(None, name.casefold(), swarm.casefold()).ratio(), name
 
     shown = sorted(names, key=unlike)[:_RUNS_SHOWN]
     return ", ".join(f"'{name}'" for name in shown) + ", ..." * (len(names) > _RUNS_SHOWN)

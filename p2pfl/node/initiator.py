@@ -3,7 +3,8 @@
     pick a neighbour -> snapshot -> request ~~> its reply is mixed while it arrives
 
 Rule of the file: an exchange that was opened ends: settled by its answer, closed because it never
-left, or left to RESOLVE; whatever is told about a peer by how it answers is kept for next time.
+left, or left to QueryOutcome; whatever is told about a peer by how it answers is kept for next
+time.
 """
 
 from __future__ import annotations
@@ -21,19 +22,19 @@ from p2pfl.core.codecs import CODECS, Bytes, Snapshot
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.membership import Membership
 from p2pfl.core.messages import (
-    Adopt,
     Answer,
     Body,
     Busy,
     Cancelled,
+    CatchUp,
     Exchange,
     Flow,
     Packet,
     Probe,
+    QueryOutcome,
     Reason,
     Refused,
-    Resolve,
-    Statement,
+    SignedDigest,
     payload_of,
 )
 from p2pfl.core.mixing import Mixed, Mixing
@@ -187,7 +188,8 @@ class Initiator:
 
     @contextmanager
     def _ending(self, exchange: OpenExchange) -> Iterator[None]:
-        """Whatever surprises us inside, an exchange that was opened ends: RESOLVE will tell how.
+        """Whatever surprises us inside, an exchange that was opened ends: QueryOutcome will tell
+        how.
 
         Its peer rests meanwhile: what surprised us once may do so again.
         """
@@ -259,15 +261,15 @@ class Initiator:
         return _Outcome.NOTHING
 
     async def _signed(self, ask: Exchange, snapshot: Snapshot) -> Exchange:
-        """Answer for what we send, where the run's members do."""
+        """Answer for what we send, where the swarm's members do."""
         signer = self.trust.signer
         if signer is None:
             return ask
         if not snapshot.digest:
             await drive(_digested(snapshot))
         incarnation = self.rpc.incarnation
-        said = Statement(self.me, incarnation, ask.seq, ask.age, snapshot.digest, b"")
-        proof = signer.sign(statement_bytes(self.config.run, said))
+        said = SignedDigest(self.me, incarnation, ask.seq, ask.age, snapshot.digest, b"")
+        proof = signer.sign(statement_bytes(self.config.swarm, said))
         return replace(ask, digest=snapshot.digest, proof=proof)
 
     def let_slow_ones_go_on(self) -> None:
@@ -292,7 +294,7 @@ class Initiator:
             self._resolving.discard(exchange.seq)
 
     async def _resolve(self, exchange: OpenExchange) -> None:
-        ask, peer = Resolve(exchange.seq), exchange.peer
+        ask, peer = QueryOutcome(exchange.seq), exchange.peer
         nbytes = CODECS[self.config.gossip.codec].nbytes(self.state.x.size)
         patience_s = self.rpc.patience_s(peer, ask) + self.throttle.transfer_s(nbytes)
         reached = await self.rpc.ask(peer, ask, patience_s)
@@ -309,7 +311,7 @@ class Initiator:
         if reached.outcome == "misfit" or not isinstance(answer, Answer):
             self.state.unanswered(exchange, self.clock())
             return
-        if isinstance(answer, Adopt) and self.trust.keeps_away_from(exchange.peer):
+        if isinstance(answer, CatchUp) and self.trust.keeps_away_from(exchange.peer):
             answer = Cancelled(exchange.seq)
         mixed, mixing = self.state.settle(exchange, answer)
         await drive(mixing)
@@ -317,7 +319,9 @@ class Initiator:
 
     def _record(self, exchange: OpenExchange, mixed: Mixed, ask: Body, reached: Reached) -> None:
         peer, answer = exchange.peer, reached.body
-        self.rpc.exchanged(peer, "asked", mixed, received=answer, sent=ask, seconds=reached.seconds)
+        self.rpc.exchanged(
+            peer, "initiator", mixed, received=answer, sent=ask, seconds=reached.seconds
+        )
         payload = payload_of(answer)
         if payload is not None and payload.nbytes > _PROMPT_ACK_BYTES:
             self.spawn(self._acknowledge(peer), name=f"thank {peer[:8]}")

@@ -1,7 +1,7 @@
 """One member of the swarm: its parts, its loops in one TaskGroup, and its farewell.
 
 Rules of the file: tasks are named; a surprise in a loop ends the node, one in what concerns a
-single peer does not (`Node._guarded`); cancellation is how a node stops, and whatever ends `run`,
+single peer does not (`Node._guarded`); cancellation is how a node stops, and whatever ends `swarm`,
 the farewell settles open exchanges, saves evidence and a checkpoint and says goodbye, within
 bounds.
 """
@@ -72,9 +72,9 @@ class Node:
         learner: the model and its data.
         transport, discovery, journal, store: the world, see `p2pfl.ports`.
         clock: monotonic seconds.
-        run: runs training, and writes checkpoints and evidence, off the event loop.
+        executor: runs training, and writes checkpoints and evidence, off the event loop.
         rng: chance.
-        saved: where to continue, or None to start from the run's initial weights.
+        saved: where to continue, or None to start from the swarm's initial weights.
         signer: signs snapshots; None where nothing is signed.
         revocations: who may not take part.
         evidence: told when a peer is convicted, to keep the proof; it may write to a disk.
@@ -106,7 +106,7 @@ class Node:
         journal: Journal,
         store: Store | None,
         clock: Clock,
-        run: Executor,
+        executor: Executor,
         rng: np.random.Generator,
         saved: Checkpoint | None = None,
         signer: Signer | None = None,
@@ -121,7 +121,7 @@ class Node:
         self.id, self.incarnation, self.config = node_id, incarnation, config
         self.layout, self.clock, self.started_at = learner.layout, clock, clock()
         self.transport = transport
-        self._discovery, self._store, self._run = discovery, store, run
+        self._discovery, self._store, self._executor = discovery, store, executor
         self._monitor, self._revocations, self._evidence = monitor, revocations, evidence
         self._tasks: asyncio.TaskGroup | None = None
         self._cases: deque[EquivocationProof] = deque()
@@ -137,23 +137,23 @@ class Node:
             limits,
             QuasiGlobalMomentum(config.momentum, saved.momentum, saved.previous),
             rng,
-            robust=config.robust if config.trust == "byzantine" else None,
+            robust=config.robust if config.fault_model == "byzantine" else None,
             age=min(saved.age, AGE_MAX),
             own_steps=saved.own_steps,
             first_seq=first_seq,
         )
         state.is_behind = not saved.is_last and self._pace.loss_s() > LOSS_S
         self.members = members = Membership(
-            node_id, incarnation, config.membership, rng, max_peers=limits.peers
+            node_id, incarnation, config.membership, rng, max_peers=limits.max_peers
         )
-        self.recorder = recorder = Recorder(journal, clock, limits.peers)
-        self.throttle = throttle = Throttle(config.courtesy, transport.traffic, recorder, clock)
+        self.recorder = recorder = Recorder(journal, clock, limits.max_peers)
+        self.throttle = throttle = Throttle(config.throttle, transport.traffic, recorder, clock)
         self.trust = trust = Trust(
             me=node_id,
-            run=config.run,
+            swarm=config.swarm,
             members=members,
             state=state,
-            reputation=Reputation(config.reputation, limits.peers),
+            reputation=Reputation(config.reputation, limits.max_peers),
             recorder=recorder,
             clock=clock,
             rng=rng,
@@ -164,10 +164,10 @@ class Node:
         )
         self.incompatible = incompatible = Incompatible(
             me=node_id,
-            run=config.run,
+            swarm=config.swarm,
             layout=self.layout.digest,
             is_keyed=transport.authenticates,
-            limit=limits.peers,
+            limit=limits.max_peers,
             first_seq=first_seq,
             home=home,
             members=members,
@@ -234,7 +234,7 @@ class Node:
         self.trainer = Trainer(
             config=config,
             learner=learner,
-            run=run,
+            executor=executor,
             state=state,
             throttle=throttle,
             recorder=recorder,
@@ -258,7 +258,7 @@ class Node:
                     self.clock(),
                     self.id,
                     self.config.name,
-                    self.config.run,
+                    self.config.swarm,
                     self.layout.digest,
                     self.transport.address,
                     self.incarnation,
@@ -305,9 +305,9 @@ class Node:
         Style rule 11 (nobody catches bare `Exception`) is broken here on purpose, and only here: a
         bug of ours that some peer's words set off would otherwise be a switch with which any member
         turns every node off. It is logged as a bug and counted; what it was about is whole again,
-        because an exchange that was opened is left to RESOLVE (`initiator.py`) and `peering.py`
-        cleans up in `finally`. What is no peer's business, the loops, fails as loudly as ever, and
-        so does everything in a simulation (`sim/world.py`).
+        because an exchange that was opened is left to QueryOutcome (`initiator.py`) and
+        `peering.py` cleans up in `finally`. What is no peer's business, the loops, fails as loudly
+        as ever, and so does everything in a simulation (`sim/world.py`).
 
         Raises:
             Finished: the node is to end.
@@ -331,8 +331,8 @@ class Node:
         state, members = self.state, self.members
         while True:
             now = self.clock()
-            for denial in self._revocations.fresh() if self._revocations is not None else ():
-                self.trust.deny(denial)
+            for revocation in self._revocations.fresh() if self._revocations is not None else ():
+                self.trust.deny(revocation)
             self.initiator.let_slow_ones_go_on()
             for ask in members.tick(now):
                 self._spawn(self.peering.probe(ask), name=f"probe {ask.target[:8]}")
@@ -354,9 +354,9 @@ class Node:
     async def _look_around(self, monitor: DeviceMonitor) -> None:
         """What the device is like, for the throttle; ends where nothing depends on it."""
         while True:
-            seen = await self._run(monitor.look)
+            seen = await self._executor(monitor.look)
             self.throttle.saw(seen)
-            if seen.energy_j is None and not self.config.courtesy.needs_looking:
+            if seen.energy_j is None and not self.config.throttle.needs_looking:
                 return
             await asyncio.sleep(LOOK_S)
 
@@ -397,8 +397,8 @@ class Node:
         async with leased(self.state, "float32", self.clock) as snapshot:
             saved = Checkpoint(
                 snapshot.encoded.values(),
-                None if drift is None else await self._run(np.copy, drift),
-                None if previous is None else await self._run(np.copy, previous),
+                None if drift is None else await self._executor(np.copy, drift),
+                None if previous is None else await self._executor(np.copy, previous),
                 snapshot.age,
                 snapshot.own_steps,
                 self.trainer.cycles,
@@ -406,7 +406,7 @@ class Node:
                 is_last,
             )
             try:
-                await self._run(store.save, saved)
+                await self._executor(store.save, saved)
             except OSError as error:
                 detail = f"not written, the previous one is intact: {error}"
                 self.recorder.fault("checkpoint", detail)
@@ -423,7 +423,7 @@ class Node:
             while self._cases and self._evidence is not None:
                 case = self._cases.popleft()
                 try:
-                    await self._run(self._evidence, case)
+                    await self._executor(self._evidence, case)
                 except asyncio.CancelledError:
                     # it may not have begun: the farewell does it, once more if need be
                     self._cases.appendleft(case)
@@ -453,16 +453,17 @@ class Node:
 def _check_that_throttle_can_be_kept(
     config: NodeConfig, layout: Layout, monitor: DeviceMonitor | None
 ) -> None:
-    if config.courtesy.needs_looking and monitor is None:
+    if config.throttle.needs_looking and monitor is None:
         raise ConfigError(
-            "courtesy.quiet, only_on_ac and only_when_load_below need a real device; here there "
+            "throttle.quiet_hours, only_on_ac and only_when_load_below need a "
+            "real device; here there "
             "is none, leave them out"
         )
-    rate, most = config.courtesy.rate_bytes_per_s, config.gossip.retry_horizon_s / 2
+    rate, most = config.throttle.rate_bytes_per_s, config.gossip.dedup_window_s / 2
     takes_s = 2 * CODECS[config.gossip.codec].nbytes(layout.size) / rate if rate else 0.0
     if takes_s > most:
         raise ConfigError(
-            f"courtesy.rate_bytes_per_s is {rate:g}; one exchange of this model takes "
-            f"{takes_s:.0f} s, expected at most {most:g}: raise it or gossip.retry_horizon_s, or "
+            f"throttle.rate_bytes_per_s is {rate:g}; one exchange of this model takes "
+            f"{takes_s:.0f} s, expected at most {most:g}: raise it or gossip.dedup_window_s, or "
             "choose a smaller gossip.codec"
         )

@@ -79,7 +79,7 @@ class Peering:
 
     def __post_init__(self) -> None:
         self._rate = RateLimiter(_HELLOS_PER_S, 1)
-        self._host_rate = RateLimiter(_HELLOS_PER_HOST_PER_S, self.config.limits.peers)
+        self._host_rate = RateLimiter(_HELLOS_PER_HOST_PER_S, self.config.limits.max_peers)
 
     async def probe(self, ask: Ask) -> None:
         """Carry out one probe that membership asks for, directly or through others.
@@ -124,7 +124,7 @@ class Peering:
             self.spawn(self.recognise(peer.addresses), name="recognise")
         elif (why := self.incompatible.why_not(peer)) is not None:
             self.lost_sight(peer.node)
-            self.incompatible.mark(peer.addresses[0], why, peer.run)
+            self.incompatible.mark(peer.addresses[0], why, peer.swarm)
         else:
             self.sighted(peer)
 
@@ -153,7 +153,7 @@ class Peering:
             self._given.setdefault(sighting.addresses[0], None)
         else:
             self.lost_sight(sighting.node)
-            if len(self._shown) >= self.config.limits.peers:
+            if len(self._shown) >= self.config.limits.max_peers:
                 del self._shown[next(iter(self._shown))]
             self._shown[sighting.node] = sighting.addresses
             is_missed = self._is_missed(sighting.node, self.members.verified())
@@ -280,7 +280,7 @@ class Peering:
             self._pulling = self.state.is_behind = False
 
     async def rescue(self, gathering_s: float = 0.0) -> None:
-        """Adopt the median of several members' models: robust mode, where one alone may lie.
+        """CatchUp the median of several members' models: robust mode, where one alone may lie.
 
         Args:
             gathering_s: wait so long for more members to be met, if there are few.
@@ -288,7 +288,7 @@ class Peering:
         state = self.state
         if self._pulling or state.judging is None:
             return
-        self._pulling, pulls = True, state.judging.config.pulls
+        self._pulling, pulls = True, state.judging.config.bootstrap_models
         try:
             why = "refused by all" if state.gate.needs_rescue() else "newcomer"
             waited = 0.0
@@ -306,7 +306,7 @@ class Peering:
                     await drive(state.adopt_together(models))
                     log.info("adopted the median of %d models", len(models))
                     detail = f"{why}: {len(models)} models"
-                    self.recorder.notice("rescued", detail)
+                    self.recorder.notice("resynced", detail)
                     return
                 await asyncio.sleep(_RESCUE_PAUSE_S)
             state.gate.refused_by.clear()
@@ -344,7 +344,7 @@ class Peering:
         timeout = 10.0 + 4 * self.state.x.size / limits.body_min_bytes_per_s
         reached = await self.rpc.send(address, self.rpc.packet(ask, to=node), timeout)
         model = reached.body
-        if reached.outcome != "answered" or not isinstance(model, Model) or model.payload is None:
+        if reached.outcome != "responder" or not isinstance(model, Model) or model.payload is None:
             return None
         return model
 

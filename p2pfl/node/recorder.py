@@ -45,13 +45,13 @@ class Recorder:
 
     def notice(self, kind: str, detail: str, peer: str | None = None) -> None:
         """Something happened that people may want to know, and that is no fault of ours."""
-        self._journal.record(events.Fault(self._clock(), kind, detail, peer))
+        self._journal.record(events.Notice(self._clock(), kind, detail, peer))
 
     def fault(self, kind: str, detail: str) -> None:
         """Something of ours went wrong and was survived."""
         log.warning("%s: %s", kind, detail)
         self.counters.faults[kind] += 1
-        self.notice(kind, detail)
+        self._journal.record(events.Fault(self._clock(), kind, detail))
 
     def bug(self, where: str, error: Exception) -> None:
         """Something of ours surprised us while it did `where`; to be called where it is caught."""

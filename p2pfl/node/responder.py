@@ -1,6 +1,6 @@
 """Everything a node answers: one synchronous `handle`, so that an exchange is atomic.
 
-    admit   before a payload is read: run, layout, recipient, earlier lives, room for the answer
+    admit   before a payload is read: swarm, layout, recipient, earlier lives, room for the answer
     handle  one `match` over the requests; a model is mixed while it arrives (`core/mixing.py`)
 
 Rule of the file: no awaits. A refusal changes nothing, names its reason and is counted against
@@ -28,10 +28,10 @@ from p2pfl.core.messages import (
     Packet,
     Probe,
     Pull,
+    QueryOutcome,
     Reason,
     Refused,
-    Resolve,
-    Statement,
+    SignedDigest,
     mismatch,
     payload_of,
 )
@@ -78,7 +78,7 @@ class Responder:
 
     def __post_init__(self) -> None:
         limits = self.config.limits
-        self._rates = RateLimiter(limits.requests_per_peer_per_s, limits.peers)
+        self._rates = RateLimiter(limits.requests_per_peer_per_s, limits.max_peers)
 
     @property
     def needs_whole(self) -> bool:
@@ -124,9 +124,9 @@ class Responder:
             return Refused(Reason.RATE, f"more than {most:g} requests a second")
         if packet.recipient not in ("", self.me):
             return Refused(Reason.RECIPIENT, "another node lives here now")
-        other = mismatch(self.config.run, self.layout.digest, packet.run, packet.layout)
+        other = mismatch(self.config.swarm, self.layout.digest, packet.swarm, packet.layout)
         if other is not None:
-            self.incompatible.mark(packet.address, other, packet.run)
+            self.incompatible.mark(packet.address, other, packet.swarm)
             return other
         earlier = self.state.refuse(sender, packet.incarnation, packet.floor)
         if earlier is not None:
@@ -156,7 +156,7 @@ class Responder:
         """Why a sender's words are not heard: none of the banned, no models of the suspended."""
         trust, sender = self.trust, packet.sender
         if sender in trust.denied:
-            return Refused(Reason.DENIED, "you may not take part in this run")
+            return Refused(Reason.DENIED, "you may not take part in this swarm")
         is_about_models = isinstance(packet.body, Exchange | Pull)
         if trust.is_banned(sender) or (is_about_models and trust.keeps_away_from(sender)):
             return Refused(Reason.SUSPENDED, "for your faults, as this node sees them")
@@ -168,7 +168,9 @@ class Responder:
             return True
         if not ask.proof or not ask.digest:
             return False
-        said = Statement(packet.sender, packet.incarnation, ask.seq, ask.age, ask.digest, ask.proof)
+        said = SignedDigest(
+            packet.sender, packet.incarnation, ask.seq, ask.age, ask.digest, ask.proof
+        )
         return self.trust.check(said)
 
     def _busy(self, peer: str, incarnation: int, ask: Exchange) -> Busy | None:
@@ -234,7 +236,7 @@ class Responder:
                 )
                 mixing = mixing or Mixing(body.payload)
                 self._watch(mixing, sender, body, mixed, answer)
-            case Resolve():
+            case QueryOutcome():
                 answer = state.answer_resolve(sender, packet.incarnation, body, now)
             case Probe(target=None):
                 answer = Ack(state.age, state.own_steps)
@@ -273,7 +275,7 @@ class Responder:
         def then(error: Exception | None) -> None:
             self._surprised("the exchange of", peer, error)
             seconds = self.clock() - began
-            self.rpc.exchanged(peer, "answered", mixed, received=ask, sent=answer, seconds=seconds)
+            self.rpc.exchanged(peer, "responder", mixed, received=ask, sent=answer, seconds=seconds)
 
         mixing.look, mixing.then = look, then
 

@@ -21,21 +21,21 @@ from p2pfl.core.limits import FREE_OF_HOST, FREE_QUESTIONS, Unanswered
 from p2pfl.core.membership import Membership
 from p2pfl.core.messages import (
     Ack,
-    Adopt,
-    Adopted,
     Body,
     Busy,
     Cancelled,
+    CatchUp,
+    CaughtUp,
     Exchange,
     Flow,
     Model,
+    ModelReply,
     Packet,
     Probe,
     Pull,
+    QueryOutcome,
     Reason,
     Refused,
-    Resolve,
-    Swap,
     mismatch,
     payload_of,
 )
@@ -60,12 +60,12 @@ log = logging.getLogger(__name__)
 _PATIENCE_MIN_S = 0.2
 _FIRST_PATIENCE_S = 2.0
 _FIRST_RATE_BYTES_PER_S = 1e6
-_BANNED = "it may not take part in this run"
-_NEVER_MIXES = (Reason.RUN, Reason.LAYOUT, Reason.SELF, Reason.VERSION)
+_BANNED = "it may not take part in this swarm"
+_NEVER_MIXES = (Reason.SWARM, Reason.LAYOUT, Reason.SELF, Reason.VERSION)
 _APART = {PeerForeign: Reason.KEY, PeerUntimely: Reason.CLOCK}
 _ANSWERS: Mapping[type[Body], tuple[type[Body], ...]] = {
-    Exchange: (Flow, Swap, Adopt, Adopted, Cancelled, Busy, Refused),
-    Resolve: (Flow, Adopted, Cancelled, Busy, Refused),
+    Exchange: (Flow, ModelReply, CatchUp, CaughtUp, Cancelled, Busy, Refused),
+    QueryOutcome: (Flow, CaughtUp, Cancelled, Busy, Refused),
     Probe: (Ack, Refused),
     Pull: (Model, Refused),
 }
@@ -78,7 +78,7 @@ class Reached:
 
     Attributes:
         packet: the answer, None where none came that counts.
-        outcome: "answered", or what went wrong.
+        outcome: "responder", or what went wrong.
         detail: what went wrong, in a sentence.
         is_gone: the device answered that nobody listens at that address.
         reason: what kept the two apart, where no answer came.
@@ -124,15 +124,15 @@ class Rpc:
     _hosts: Unanswered = field(init=False)
 
     def __post_init__(self) -> None:
-        self._addresses = Unanswered(FREE_QUESTIONS, self.config.limits.peers)
-        self._hosts = Unanswered(FREE_OF_HOST, self.config.limits.peers)
+        self._addresses = Unanswered(FREE_QUESTIONS, self.config.limits.max_peers)
+        self._hosts = Unanswered(FREE_OF_HOST, self.config.limits.max_peers)
 
     def packet(self, body: Body, to: str | None) -> Packet:
         """Wrap what we say to member `to`, None for a stranger."""
         opened, trust = self.state.open_exchanges, self.trust
         limit = self.config.membership.rumours_per_message
         return Packet(
-            run=self.config.run,
+            swarm=self.config.swarm,
             layout=self.layout.digest,
             sender=self.me,
             recipient=to or "",
@@ -187,7 +187,7 @@ class Rpc:
         elif mixed.norm is not None and mixed.norm.is_cut:
             self.trust.record_fault(peer, Reason.NORM)
         if self.status is not None:
-            self.status.exchanged(peer, received if role == "asked" else sent)
+            self.status.exchanged(peer, received if role == "initiator" else sent)
         self.recorder.exchange(peer, role, mixed, received=received, sent=sent, seconds=seconds)
 
     async def ask(
@@ -284,7 +284,7 @@ class Rpc:
         self, address: str, packet: Packet, reply: Packet, expected: str | None, seconds: float
     ) -> Reached:
         """What an answer to `packet` is worth; a member's word is taken in."""
-        run, layout = self.config.run, self.layout.digest
+        swarm, layout = self.config.swarm, self.layout.digest
         if self.trust.is_banned(reply.sender):
             return Reached(None, "unreachable", seconds, _BANNED)
         was_relayed = isinstance(packet.body, Probe) and packet.body.target is not None
@@ -299,24 +299,24 @@ class Rpc:
                 if reply.sender == self.me:
                     self.incompatible.heard_self(reply, address)
                 # said in our words: its refusal speaks of us as the other one
-                other = mismatch(run, layout, reply.run, reply.layout) or reply.body
-                self.incompatible.mark(address, other, reply.run)
+                other = mismatch(swarm, layout, reply.swarm, reply.layout) or reply.body
+                self.incompatible.mark(address, other, reply.swarm)
             return Reached(reply, "refused", seconds)
         if expected is not None and reply.sender != expected:
             # its address was given to another device, which refused what was not meant for it
             self.recorder.counters.against(expected, "another node answered")
             return Reached(None, "unreachable", seconds)
-        apart = mismatch(run, layout, reply.run, reply.layout)
+        apart = mismatch(swarm, layout, reply.swarm, reply.layout)
         if apart is not None:
-            # it refused what was meant for another node, before it looked at the run
-            self.incompatible.mark(address, apart, reply.run)
+            # it refused what was meant for another node, before it looked at the swarm
+            self.incompatible.mark(address, apart, reply.swarm)
             return Reached(reply, "refused", seconds)
         if refusal is Reason.UNREACHABLE:
             # a relay says that its target did not answer; it says so in the target's place
             return Reached(reply, "unreachable", seconds)
         if was_relayed and self.transport.authenticates:
             # a relay's word for another: that it lives, and nothing else it is said to say
-            return Reached(reply, "answered", seconds)
+            return Reached(reply, "responder", seconds)
         self.on_message(reply, () if was_relayed else (reply.address,))
         if not was_relayed:
             self._remember(reply.sender, reply.address)
@@ -326,12 +326,12 @@ class Rpc:
             if fault is Reason.SHAPE:
                 return Reached(reply, "misfit", seconds)
             if fault is not None:
-                # it may have mixed all the same: as good as no answer, which RESOLVE will tell
+                # it may have mixed all the same: as good as no answer, which QueryOutcome will tell
                 asked, answered = type(packet.body).__name__, type(reply.body).__name__
                 return Reached(None, "malformed", seconds, f"{asked} is answered with {answered}")
         if payload_of(packet.body) is None and payload_of(reply.body) is None:
             self.state.times.of(reply.sender).small.came(seconds)
-        return Reached(reply, "answered", seconds)
+        return Reached(reply, "responder", seconds)
 
     def _fault_of(self, asked: Body, answer: Body) -> Reason | None:
         """What is wrong with an answer that no honest peer gives."""
@@ -356,7 +356,7 @@ class Rpc:
 
     def _remember(self, node: str, address: str) -> None:
         self.answered.pop(node, None)
-        if len(self.answered) >= self.config.limits.peers:
+        if len(self.answered) >= self.config.limits.max_peers:
             del self.answered[next(iter(self.answered))]
         self.answered[node] = address
 
@@ -364,11 +364,11 @@ class Rpc:
         """How long to wait for an answer, by what is usual."""
         gossip, payload = self.config.gossip, payload_of(body)
         size = payload.nbytes if payload is not None else 0
-        if isinstance(body, Resolve):
+        if isinstance(body, QueryOutcome):
             # the flow that was lost may come back, and is as large as a question
             size = CODECS[gossip.codec].nbytes(self.layout.size)
         longest = gossip.exchange_timeout_s + 2 * size / self.config.limits.body_min_bytes_per_s
-        longest = min(longest, gossip.retry_horizon_s)
+        longest = min(longest, gossip.dedup_window_s)
         usual = self.state.times.patience_s(peer, whole=size > 0)
         if usual == 0:
             first = _FIRST_PATIENCE_S + 2 * size / _FIRST_RATE_BYTES_PER_S

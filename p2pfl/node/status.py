@@ -16,7 +16,7 @@ import numpy as np
 import p2pfl
 from p2pfl.core.events import STALENESS_EDGES
 from p2pfl.core.members import UNTOLD
-from p2pfl.core.messages import Adopted, Body, NodeStatus, Status, payload_of
+from p2pfl.core.messages import Body, CaughtUp, NodeStatus, Status, payload_of
 from p2pfl.core.sketch import BUCKETS, sketch_seed, sketching
 from p2pfl.core.status import Known, StatusGossip, consensus_distance, summary
 from p2pfl.core.wire import Value
@@ -34,8 +34,8 @@ def state_of(node: Node) -> str:
     """What the node is doing, in a word."""
     if node.responder.is_leaving:
         return "leaving"
-    if node.throttle.holding and not node.throttle.only_slows:
-        return "holding"
+    if node.throttle.throttled and not node.throttle.only_slows:
+        return "throttled"
     if node.trainer.cycles == 0:
         return "starting"
     is_alone = len(set(node.members.alive()) & set(node.members.verified())) == 1
@@ -57,7 +57,7 @@ FIELDS: Mapping[str, Callable[[Node], Value]] = {
     ),
     "bytes_in": lambda node: node.transport.traffic.bytes_in,
     "bytes_out": lambda node: node.transport.traffic.bytes_out,
-    "holding": lambda node: "; ".join(node.throttle.holding),
+    "throttled": lambda node: "; ".join(node.throttle.throttled),
 }
 """What every node tells all others of itself; how it is shown stands in `dashboard.view`."""
 
@@ -78,7 +78,7 @@ class SharedStatus:
             node.id,
             node.incarnation,
             passed_on=node.config.status.reports_per_message,
-            limit=node.config.limits.peers,
+            limit=node.config.limits.max_peers,
             is_live=lambda peer: node.members.status_of(peer) in (Status.ALIVE, Status.SUSPECT),
         )
         self._exchanged_at: dict[str, float] = {}
@@ -98,7 +98,7 @@ class SharedStatus:
 
     def exchanged(self, peer: str, answer: Body | None) -> None:
         """Note that an exchange with a peer came to something."""
-        if payload_of(answer) is None and not isinstance(answer, Adopted):
+        if payload_of(answer) is None and not isinstance(answer, CaughtUp):
             return
         self._exchanged_at[peer] = self._node.clock()
         if len(self._exchanged_at) > _RECENT:
@@ -111,7 +111,7 @@ class SharedStatus:
         the event loop, and then a long rest.
         """
         node, clock = self._node, self.gossip.shared_clock
-        seed = sketch_seed(node.config.run, node.layout.digest)
+        seed = sketch_seed(node.config.swarm, node.layout.digest)
         every_s = max(_SKETCH_EVERY_S, _REST_S_PER_WEIGHT * node.layout.size)
         while True:
             now_s = clock(node.clock())
@@ -125,7 +125,7 @@ class SharedStatus:
                 await asyncio.sleep(0)
             self._sketch = {"moment": moment, "sketch": found.tolist()}
 
-    def swarm(self) -> dict[str, Any]:
+    def overall(self) -> dict[str, Any]:
         """Figures of the whole swarm, as this node knows it."""
         own: dict[str, Value] = {key: read(self._node) for key, read in FIELDS.items()}
         _, *others = self.gossip.live()
@@ -144,7 +144,7 @@ def describe(node: Node) -> dict[str, Any]:
     return {
         **{key: read(node) for key, read in FIELDS.items()},
         "node": node.id,
-        "run": node.config.run,
+        "swarm": node.config.swarm,
         "layout": node.layout.digest,
         "parameters": node.layout.size,
         "version": p2pfl.__version__,
@@ -174,8 +174,10 @@ def describe(node: Node) -> dict[str, Any]:
             }
             for member in node.members.members()
         ],
-        "others": {address: other.text for address, other in node.incompatible.others.items()},
-        "exchanges": {"asked": dict(tally.asked), "answered": dict(tally.answered)},
+        "incompatible": {
+            address: other.text for address, other in node.incompatible.others.items()
+        },
+        "exchanges": {"initiator": dict(tally.initiator), "responder": dict(tally.responder)},
         "staleness_cycles": round(tally.staleness, 4),
         "staleness_histogram": {
             # JSON has no infinity: the last bin is open
@@ -188,15 +190,15 @@ def describe(node: Node) -> dict[str, Any]:
         "reply_cache_bytes": state.reply_cache.nbytes,
         "faults": dict(tally.faults),
         "warnings": node.incompatible.warnings(),
-        "holding": list(node.throttle.holding),
+        "throttled": list(node.throttle.throttled),
         "energy_j": node.throttle.energy_j,
-        "trust": node.config.trust,
+        "fault_model": node.config.fault_model,
         "is_keyed": node.transport.authenticates,
         "suspended": node.trust.reputation.suspended(now),
         "denied": sorted(node.trust.denied),
         "refusals": {peer: dict(reasons) for peer, reasons in tally.by_peer.items()},
         "reports": [_report(known, now) for known in shared.gossip.others()] if shared else [],
-        "swarm": shared.swarm() if shared else None,
+        "overall": shared.overall() if shared else None,
     }
 
 

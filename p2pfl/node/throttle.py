@@ -20,7 +20,7 @@ import asyncio
 import logging
 from collections.abc import Mapping
 
-from p2pfl.config import CourtesyConfig
+from p2pfl.config import ThrottleConfig
 from p2pfl.core.limits import TokenBucket
 from p2pfl.node.recorder import Recorder
 from p2pfl.ports import Clock, DeviceState, Traffic
@@ -28,7 +28,7 @@ from p2pfl.units import DAY_MIN, DAYS, WEEK_MIN, Hours, hours
 
 log = logging.getLogger(__name__)
 
-HELD = "held"
+THROTTLED = "throttled"
 """The kind of fault that is none: something is held back, or not any more."""
 
 LOOK_S = 5.0
@@ -56,14 +56,14 @@ class Throttle:
 
     Attributes:
         energy_j: what the whole machine took since the node began; None if it does not tell.
-        holding: what is held back now and why, a sentence each.
+        throttled: what is held back now and why, a sentence each.
     """
 
     def __init__(
-        self, config: CourtesyConfig, traffic: Traffic, recorder: Recorder, clock: Clock
+        self, config: ThrottleConfig, traffic: Traffic, recorder: Recorder, clock: Clock
     ) -> None:
         self.energy_j: float | None = None
-        self.holding: list[str] = []
+        self.throttled: list[str] = []
         self._recorder = recorder
         self._config = config
         self._traffic = traffic
@@ -74,7 +74,7 @@ class Throttle:
             traffic.is_paced, traffic.pause_s = True, self._pause_s
         self._waited_at: float | None = None
         self._turns_until = self._backed_off_until = clock()
-        self._quiet: list[Hours] = [hours(text) for text in config.quiet]
+        self._quiet: list[Hours] = [hours(text) for text in config.quiet_hours]
         self._seen: DeviceState | None = None
         self._seen_at = 0.0
         self._is_loaded = False
@@ -245,13 +245,13 @@ class Throttle:
         if self._bucket is None and not self._config.needs_looking:
             return
         reasons = self._reasons()
-        self.holding = list(reasons.values())
+        self.throttled = list(reasons.values())
         begun = [text for reason, text in reasons.items() if reason not in self._told]
         over = [_OVER[reason] for reason in self._told if reason not in reasons]
         self._told = reasons
         for detail in begun + over:
             log.info("%s", detail)
-            self._recorder.notice(HELD, detail)
+            self._recorder.notice(THROTTLED, detail)
 
     def _reasons(self) -> dict[str, str]:
         now = self._clock()

@@ -42,7 +42,7 @@ class Trainer:
     """Trains until it is cancelled or a stop condition holds.
 
     Attributes:
-        run: runs the learner off the event loop.
+        executor: runs the learner off the event loop.
         neighbours: whose models could be judged with ours.
         after_cycle: called after every cycle, to start exchanges.
         before_rest: awaited before training rests, to write a checkpoint.
@@ -54,7 +54,7 @@ class Trainer:
 
     config: NodeConfig
     learner: Learner
-    run: Executor
+    executor: Executor
     state: GossipState
     throttle: Throttle
     recorder: Recorder
@@ -65,7 +65,7 @@ class Trainer:
     cycles: int
     last_cycle_at: float = field(init=False)
     loss: float | None = None
-    measured: events.Measured | None = None
+    measured: events.Evaluated | None = None
     _pace: StepController = field(init=False)
     _good: Snapshot | None = None
     _failures: int = 0
@@ -112,7 +112,7 @@ class Trainer:
             weights = read_only(snapshot.encoded.values())
             started = self.clock()
             try:
-                update = await self.run(_step, self.learner, weights, steps, drift)
+                update = await self.executor(_step, self.learner, weights, steps, drift)
             except LearnerError as error:
                 await self._recover(error)
                 return False
@@ -152,20 +152,21 @@ class Trainer:
         lineage = state.lineage
         async with leased(state, "float32", self.clock) as snapshot:
             own = read_only(snapshot.encoded.values())
-            moved = await self.run(_judged, judging.config, own, tuple(arrived.values()))
+            moved = await self.executor(_judged, judging.config, own, tuple(arrived.values()))
         await drive(state.merge(moved, lineage))
 
     def _warn_if_too_few(self, robust: RobustConfig, neighbours: int) -> None:
         """Once, when a rule has mixed nothing for a while because the swarm is too small for it."""
         now = self.clock()
-        if is_enough(robust, min(neighbours, robust.models - 1)):
+        if is_enough(robust, min(neighbours, robust.window - 1)):
             self._too_few_since = now
         elif now - self._too_few_since >= _TOO_FEW_S:
             self._too_few_since = math.inf
             self.recorder.fault(
                 "too-few",
                 f"{robust.rule} cannot judge the models of {neighbours} "
-                f"neighbour{'s' * (neighbours != 1)}, of which {robust.hostile:.0%} may be "
+                f"neighbour{'s' * (neighbours != 1)}, of which "
+                f"{robust.byzantine_fraction:.0%} may be "
                 'hostile: nothing is mixed until there are more (robust.rule = "clip" needs none)',
             )
 
@@ -193,11 +194,11 @@ class Trainer:
         async with leased(self.state, "float32", self.clock) as snapshot:
             weights, age = read_only(snapshot.encoded.values()), snapshot.age
             try:
-                found = await self.run(self.learner.evaluate, weights)
+                found = await self.executor(self.learner.evaluate, weights)
             except LearnerError as error:
                 self.recorder.fault("evaluation", str(error))
                 return
-        self.measured = events.Measured(
+        self.measured = events.Evaluated(
             self.clock(),
             self.cycles,
             age,
@@ -213,9 +214,9 @@ class Trainer:
 
 def _judged(robust: RobustConfig, own: Vector, others: tuple[Vector, ...]) -> Vector:
     """Runs in the worker: what a rule changes of our model, (d,) float32."""
-    f = math.ceil(robust.hostile * len(others))
+    f = math.ceil(robust.byzantine_fraction * len(others))
     stack = np.stack(others)
-    return aggregate(robust.rule, own, stack, f=f, nnm=robust.nearest) - own
+    return aggregate(robust.rule, own, stack, f=f, nnm=robust.nnm) - own
 
 
 def _step(learner: Learner, weights: Vector, steps: int, drift: Vector | None) -> Update:

@@ -2,7 +2,7 @@
 
     fault      any misbehaviour of a peer; too many suspend it for a while (`core/trust.py`)
     evidence   two contradictory statements that a peer signed: it is banned (`core/trust.py`)
-    denial     the run's admission key, or this device's owner, says that a node may not take part
+    revocation  the swarm's admission key, or this device's owner, excludes a node
 
 Rule of the file: no awaits; what a peer says of another counts only with a signature.
 """
@@ -18,12 +18,12 @@ import numpy as np
 
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.membership import Membership
-from p2pfl.core.messages import Denial, Packet, Reason, Statement
+from p2pfl.core.messages import Packet, Reason, Revocation, SignedDigest
 from p2pfl.core.trust import (
     EquivocationDetector,
     EquivocationProof,
     Reputation,
-    denial_bytes,
+    revocation_bytes,
     statement_bytes,
 )
 from p2pfl.node.recorder import Recorder
@@ -46,7 +46,7 @@ class Trust:
 
     Attributes:
         me: own id.
-        run: its name, which signatures name too.
+        swarm: its name, which signatures name too.
         authenticates: whether it is sure who speaks.
         signer: signs our snapshots and checks others'; None where nothing is signed.
         revocations: keeps what peers tell of who is denied.
@@ -56,7 +56,7 @@ class Trust:
     """
 
     me: str
-    run: str
+    swarm: str
     members: Membership
     state: GossipState
     reputation: Reputation
@@ -70,7 +70,7 @@ class Trust:
     witness: EquivocationDetector = field(
         default_factory=lambda: EquivocationDetector(_WITNESSED_NODES)
     )
-    denied: dict[str, Denial] = field(default_factory=dict)
+    denied: dict[str, Revocation] = field(default_factory=dict)
     _listens_until: float = math.inf
 
     # --- what is asked --------------------------------------------------------------------------
@@ -93,15 +93,15 @@ class Trust:
 
     # --- what is said and heard -----------------------------------------------------------------
 
-    def statements_for(self, peer: str) -> tuple[Statement, ...]:
+    def statements_for(self, peer: str) -> tuple[SignedDigest, ...]:
         """A few of the statements of others, to ride on a model that goes to `peer`."""
         if self.signer is None:
             return ()
         return self.witness.some(_STATEMENTS_PER_EXCHANGE, self.rng, not_of=peer)
 
-    def some_denials(self) -> tuple[Denial, ...]:
+    def some_denials(self) -> tuple[Revocation, ...]:
         """Signed denials, to ride on any packet."""
-        signed = [denial for denial in self.denied.values() if denial.proof]
+        signed = [revocation for revocation in self.denied.values() if revocation.proof]
         if len(signed) > _DENIALS_PER_MESSAGE:
             chosen = self.rng.choice(len(signed), _DENIALS_PER_MESSAGE, replace=False)
             signed = [signed[place] for place in sorted(chosen)]
@@ -123,11 +123,11 @@ class Trust:
         if not all(map(self._on_denial, packet.denials)):
             self.record_fault(packet.sender, Reason.PROOF)
 
-    def check(self, statement: Statement) -> bool:
+    def check(self, statement: SignedDigest) -> bool:
         """Take in what a node signed; False if it did not. A contradiction convicts it."""
         if self.signer is None or self.witness.known(statement):
             return True
-        said = statement_bytes(self.run, statement)
+        said = statement_bytes(self.swarm, statement)
         if not self.signer.is_signed(statement.node, said, statement.proof):
             return False
         evidence, was_met = self.witness.hear(statement), statement.node in self.members.verified()
@@ -155,30 +155,30 @@ class Trust:
             self.recorder.members(self.members.ban(peer, now))
         return is_new
 
-    def deny(self, denial: Denial) -> None:
+    def deny(self, revocation: Revocation) -> None:
         """From now on this node does not take part, as far as we are concerned."""
-        if denial.node in self.denied and self.denied[denial.node].proof:
+        if revocation.node in self.denied and self.denied[revocation.node].proof:
             return
-        self.denied[denial.node] = denial
-        self.recorder.members(self.members.ban(denial.node, self.clock()))
-        by = "by the run's admission key" if denial.proof else "here"
-        self._tell(denial.node, f"denied {by}", kind="denied")
+        self.denied[revocation.node] = revocation
+        self.recorder.members(self.members.ban(revocation.node, self.clock()))
+        by = "by the swarm's admission key" if revocation.proof else "here"
+        self._tell(revocation.node, f"denied {by}", kind="denied")
 
-    def _on_denial(self, denial: Denial) -> bool:
-        """Obey a denial that a peer passed on, if it is new; False if it is not signed."""
-        known = self.denied.get(denial.node)
+    def _on_denial(self, revocation: Revocation) -> bool:
+        """Obey a revocation that a peer passed on, if it is new; False if it is not signed."""
+        known = self.denied.get(revocation.node)
         if self.signer is None or (known is not None and known.proof):
             return True
-        if not self.signer.is_admissions(denial_bytes(denial), denial.proof):
+        if not self.signer.is_admissions(revocation_bytes(revocation), revocation.proof):
             return False
-        self.deny(denial)
+        self.deny(revocation)
         if self.state.judging is None:
             # our model may come from the denied; by its age it would replace everybody's, and who
             # joins takes an older one first
             self.state.age = min(self.state.age, self.state.own_steps)
             self.state.is_behind |= self.listens_s > 0
         if self.revocations is not None:
-            self.revocations.keep(denial)
+            self.revocations.keep(revocation)
         return True
 
     def _tell(self, peer: str, why: str, kind: str = "suspended") -> None:

@@ -72,19 +72,19 @@ class Learners:
         self._rate = _RATE if spec.learning_rate is None else spec.learning_rate
         self.optimum = points.mean(axis=0, dtype=np.float64).astype(np.float32)
 
-    def _split(self, nodes: int, spec: TaskSpec, run: str) -> None:
+    def _split(self, nodes: int, spec: TaskSpec, swarm: str) -> None:
         task = adapted(
             find_task(spec.name, allow_code=True),  # `load` asked
             learning_rate=spec.learning_rate,
             batch_size=spec.batch_size,
         )
         if self._attack == "backdoor":
-            parts = prepare(poison.triggered_test(task), run, test_rows=TEST_ROWS)
+            parts = prepare(poison.triggered_test(task), swarm, test_rows=TEST_ROWS)
             self._trigger = parts.learner(parts.train, 0, parts.model)
         is_poisoned = self._attack in poison.KINDS
         if is_poisoned:
             task = poison.poisoned(task, self._attack)
-        self._trainer = BatchedTrainer(task, run=run, nodes=nodes)
+        self._trainer = BatchedTrainer(task, swarm=swarm, nodes=nodes)
         x, y = self._trainer.train
         partition = replace(parse_partition(spec.partition), minimum=spec.minimum)
         samples = len(y) // (2 if is_poisoned else 1)

@@ -92,7 +92,7 @@ class Recorder:
         if self._log is not None:
             self._log.add(now, place, event)
         match event:
-            case Exchanged(role="answered"):
+            case Exchanged(role="responder"):
                 if event.outcome == "flow":
                     self.staleness[bisect_right(STALENESS_EDGES, event.staleness) - 1] += 1
             case Exchanged():

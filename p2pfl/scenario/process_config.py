@@ -91,7 +91,7 @@ def config(scenario: Scenario, place: int, step_s: float) -> dict[str, Any]:
     """
     node, task = scenario.node, scenario.task
     values: dict[str, Any] = node.model_dump(
-        mode="json", exclude_defaults=True, exclude_none=True, exclude={"run", "name", "topology"}
+        mode="json", exclude_defaults=True, exclude_none=True, exclude={"swarm", "name", "topology"}
     )
     if "evaluate_every_s" not in node.train.model_fields_set:
         # as often as it is looked at

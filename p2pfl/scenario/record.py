@@ -37,7 +37,7 @@ import tomli_w
 from p2pfl.config import NodeConfig, TrainConfig
 from p2pfl.configuring import from_mapping
 from p2pfl.core.codecs import CODECS
-from p2pfl.core.events import Cycle, Event, Exchanged, Measured, Started, Stopped
+from p2pfl.core.events import Cycle, Evaluated, Event, Exchanged, Started, Stopped
 from p2pfl.errors import ConfigError
 from p2pfl.files import contents
 from p2pfl.lan.identity import IDENTITY, JOURNAL
@@ -58,7 +58,7 @@ SETTLING_S = 1.5
 IDLE_S = 600.0
 """A pause of all nodes that is worth a note."""
 
-_MIXED = frozenset(("flow", "adopt", "adopted"))
+_MIXED = frozenset(("flow", "catch-up", "caught-up"))
 _UNANSWERED = frozenset(("timeout", "unreachable", "wire", "repeated", "mismatched"))
 
 
@@ -97,7 +97,7 @@ class Journal:
     """
 
     state_dir: str
-    run: str
+    swarm: str
     layout: str
     label: str
     ids: frozenset[str]
@@ -168,7 +168,7 @@ class Recording:
         notes: what a reader should know.
     """
 
-    run: str
+    swarm: str
     layout: str
     zero: float
     seconds: float
@@ -196,7 +196,8 @@ def read_journals(paths: Iterable[Path]) -> list[Journal]:
             what = "has no journal in it" if path.is_dir() else "is no folder"
             raise ConfigError(
                 f"{path} {what}; give state directories of nodes, or a folder of them: the "
-                "--state-dir of `p2pfl node` (else ~/.local/state/p2pfl/RUN), or a folder in runs/"
+                "--state-dir of `p2pfl node` (else ~/.local/state/p2pfl/SWARM), "
+                "or a folder in runs/"
             )
         folders |= dict.fromkeys(journal.resolve().parent for journal in inside)
     found = [journal for folder in folders if (journal := _read(folder)) is not None]
@@ -211,13 +212,15 @@ def read_journals(paths: Iterable[Path]) -> list[Journal]:
 def _read(folder: Path) -> Journal | None:
     """A journal; None if it holds no start of a node."""
     path, events, complete_since = folder / JOURNAL, list[Timed](), -math.inf
-    for kind in (Started, Cycle, Measured, Exchanged, Stopped):  # their order at equal times
+    for kind in (Started, Cycle, Evaluated, Exchanged, Stopped):  # their order at equal times
         found = list(recorded(path, kind))
         if kind is Cycle and found and found[0].id > 1:
             complete_since = found[0].wall
         for _, wall, event in found:
             # without bytes it is the late outcome of an exchange that is there already
-            if not isinstance(event, Exchanged) or (event.role == "asked" and event.bytes_out > 0):
+            if not isinstance(event, Exchanged) or (
+                event.role == "initiator" and event.bytes_out > 0
+            ):
                 events.append((wall, event))
     events.sort(key=itemgetter(0))
     starts = [event for _, event in events if isinstance(event, Started)]
@@ -225,7 +228,7 @@ def _read(folder: Path) -> Journal | None:
         return None
     return Journal(
         state_dir=str(folder),
-        run=printable(starts[-1].run),
+        swarm=printable(starts[-1].swarm),
         layout=starts[-1].layout,
         label=printable(starts[-1].name),
         ids=frozenset(start.node for start in starts),
@@ -258,7 +261,7 @@ def absences(events: Sequence[Timed], end: float) -> list[Absence]:
     silent_s = max(
         SILENT_S,
         SILENT_CYCLES * _median(pauses[Cycle]),
-        SILENT_EVALUATIONS * _median(pauses[Measured]),
+        SILENT_EVALUATIONS * _median(pauses[Evaluated]),
     )
     found, started, is_trained = list[Absence](), events[0][0], False
     for (before, earlier), (now, event) in pairwise(events):
@@ -318,7 +321,7 @@ def estimate(
         )
     nodes = _within(journals, zero, end)
     tables, evidence = _estimates(nodes, end - zero)
-    outside = {"run", "name", "topology", "stop"}
+    outside = {"swarm", "name", "topology", "stop"}
     given = config.model_dump(mode="json", exclude_unset=True, exclude_none=True, exclude=outside)
     for key, value in given.items():
         inner = tables["node"].get(key, {})
@@ -326,7 +329,7 @@ def estimate(
     if given:
         evidence["node"] += f"; {', '.join(given)}: as given with --config"
     return Recording(
-        run=journals[0].run,
+        swarm=journals[0].swarm,
         layout=journals[0].layout,
         zero=zero,
         seconds=end - zero,
@@ -338,7 +341,7 @@ def estimate(
 
 
 def _check_belong_together(journals: Sequence[Journal]) -> None:
-    for key, what in (("run", "runs"), ("layout", "models")):
+    for key, what in (("swarm", "swarms"), ("layout", "models")):
         groups = defaultdict[str, list[str]](list)
         for journal in journals:
             groups[getattr(journal, key)].append(journal.state_dir)
@@ -480,7 +483,7 @@ def _pace(trained: Sequence[Journal]) -> dict[str, Any]:
         "cycle_target_s": _median(between) or max(usual.cycle_target_s, 1.25 * max(seconds)),
         "cycle_min_s": min(waiting or [usual.cycle_min_s, *filter(None, periods)]),
     }
-    if apart := [s for node in trained for s in _periods(node.of(Measured))]:
+    if apart := [s for node in trained for s in _periods(node.of(Evaluated))]:
         # an evaluation comes with the first cycle that ends after the pause
         found["evaluate_every_s"] = max(_median(apart) - _median(periods) / 2, 0.01)
     return {key: _short(value) if key != "steps_max" else value for key, value in found.items()}
@@ -512,7 +515,7 @@ def write_scenario(
     factors = [_short((node.step_s or usual) / usual) for node in found.nodes]
     tables = {
         "name": name,
-        "description": f"Recorded from {counted(len(found.nodes), 'node')} of run {found.run}.",
+        "description": f"Recorded from {counted(len(found.nodes), 'node')} of run {found.swarm}.",
         "nodes": len(found.nodes),
         "task": {"name": task, "partition": partition},
         "duration": {"seconds": round(found.seconds, 3)},
@@ -564,7 +567,7 @@ def _absences(found: Recording) -> dict[str, Any]:
 def _toml(found: Recording, tables: Mapping[str, Any]) -> str:
     """A scenario as text: about the run, and each table with what its values come from."""
     about = [
-        f"Recorded by `p2pfl record` from run '{found.run}', {found.seconds:.1f} s from "
+        f"Recorded by `p2pfl record` from swarm '{found.swarm}', {found.seconds:.1f} s from "
         f"{moment(found.zero)} on. The devices' wall clocks put their events in order.",
         *(f"Note: {note}" for note in found.notes),
         *(f"{node.name} = {node.label} in {node.state_dir}" for node in found.nodes),

@@ -28,7 +28,7 @@ import msgpack
 
 import p2pfl
 from p2pfl.configuring import from_mapping
-from p2pfl.core.events import Event, Measured
+from p2pfl.core.events import Evaluated, Event
 from p2pfl.errors import ConfigError
 from p2pfl.files import contents, opened
 from p2pfl.learning.task import check_code
@@ -100,7 +100,7 @@ class EventLog:
         """
         kind = type(event)
         values = _FIELDS[kind](event)
-        if kind is Measured and event.metrics:  # type: ignore[union-attr]
+        if kind is Evaluated and event.metrics:  # type: ignore[union-attr]
             values += tuple(sorted(event.metrics.items()))  # type: ignore[union-attr]
         packed = self._packer.pack((ns, place, _KINDS[kind], values))
         self.count += 1

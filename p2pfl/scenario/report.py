@@ -110,7 +110,7 @@ def recording(trace: Trace, verdicts: Sequence[Verdict], command: str) -> dict[s
         "view": {
             "format": FORMAT,
             "name": scenario.name,
-            "run": f"{scenario.topology}, seed {scenario.seed}{shown}",
+            "swarm": f"{scenario.topology}, seed {scenario.seed}{shown}",
             "fields": [
                 field._asdict() for field in FIELDS if field.key in ("name", "state", *columns)
             ],
@@ -149,7 +149,8 @@ def recording(trace: Trace, verdicts: Sequence[Verdict], command: str) -> dict[s
 
 
 def _curves(trace: Trace) -> dict[str, Any]:
-    """The swarm over time, as `curves.swarm` in a view has it, and some more; what a node sends."""
+    """The swarm over time, as `curves.overall` in a view has it, and some more; what a node
+    sends."""
     told_of = series(trace)
     rows = _evenly(len(trace.times), LOOKS)
     times = trace.times[rows]

@@ -586,7 +586,7 @@ class Scenario(Table):
     @field_validator("node")
     @classmethod
     def _is_for_all(cls, node: NodeConfig) -> NodeConfig:
-        for key in {"run", "name", "topology"} & node.model_fields_set:
+        for key in {"swarm", "name", "topology"} & node.model_fields_set:
             where = "is a key of the scenario itself" if key == "topology" else "is ours to give"
             raise ValueError(f"'{key}' cannot be set for nodes: it {where}")
         return node

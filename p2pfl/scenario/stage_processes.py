@@ -195,7 +195,7 @@ class ProcessStage(Stage):
     ) -> NodeProcess:
         name = self._scenario.names[place]
         values = config(self._scenario, place, float(self._step_s[place]))
-        values |= {"run": self._name, "port": port, "state_dir": str(folder / name)}
+        values |= {"swarm": self._name, "port": port, "state_dir": str(folder / name)}
         file = folder / f"{name}.toml"
         file.write_text(tomli_w.dumps(values), encoding="utf-8")
         command = [*program, "node", self._scenario.task.name]
@@ -420,7 +420,7 @@ class ProcessStage(Stage):
                     async with self._session.get(self._url(node, "status")) as response:
                         told = await response.json()
                     # an address may be another program's by now
-                    if (told["name"], told["run"]) == (node.name, self._name):
+                    if (told["name"], told["swarm"]) == (node.name, self._name):
                         told["bytes_out"] -= self._pulled[told["node"], told["incarnation"]]
                         node.hear(time.monotonic(), told)
             await asyncio.sleep(STATUS_S)

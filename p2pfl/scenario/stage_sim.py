@@ -131,7 +131,7 @@ class Simulation:
             seed=scenario.seed,
             names=scenario.names,
             config=scenario.node.model_copy(
-                update={"run": scenario.name, "topology": self._rule.text}
+                update={"swarm": scenario.name, "topology": self._rule.text}
             ),
             learner=learners.of,
             step_s=step_s,

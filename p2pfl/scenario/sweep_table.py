@@ -187,7 +187,7 @@ def write(
     """
     found = rows(sweep, done, failed)
     _csv(path / TABLE, _by_cell(found))
-    _csv(path / RUNS, _by_run(sweep, done, failed))
+    _csv(path / RUNS, _by_swarm(sweep, done, failed))
     (path / MARKDOWN).write_text(markdown(sweep, found), encoding="utf-8")
     draw(sweep, found, path / PICTURE)
     return found
@@ -212,7 +212,7 @@ def _by_cell(found: Iterable[Row]) -> Iterable[dict[str, Any]]:
         yield line
 
 
-def _by_run(
+def _by_swarm(
     sweep: Sweep, done: Mapping[str, Summary], failed: Mapping[str, str]
 ) -> Iterable[dict[str, Any]]:
     for run in sweep.runs:

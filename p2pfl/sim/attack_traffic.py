@@ -76,11 +76,11 @@ def _question(node: Node, liar: ByzantineTransport, model: Vector, sender: str) 
         cycle_steps=max(node.state.cycle_steps, 1),
         residence_s=0.0,
         lag_cycles=0.0,
-        weight=node.config.gossip.weight,
+        weight=node.config.gossip.mixing_weight,
         payload=encode(node.config.gossip.codec, np.ascontiguousarray(model), liar.rng),
     )
     return Packet(
-        run=node.config.run,
+        swarm=node.config.swarm,
         layout=node.layout.digest,
         sender=sender,
         address=liar.transport.address,

@@ -27,17 +27,17 @@ from p2pfl.core.codecs import CODECS, Bytes, Encoded, encode
 from p2pfl.core.messages import (
     AGE_MAX,
     Ack,
-    Adopt,
     Body,
     Busy,
+    CatchUp,
     Exchange,
     Flow,
     Model,
+    ModelReply,
     Packet,
+    QueryOutcome,
     Refused,
-    Resolve,
-    Statement,
-    Swap,
+    SignedDigest,
 )
 from p2pfl.core.mixing import Mixing, finish
 from p2pfl.core.parameters import Vector
@@ -201,8 +201,10 @@ class ByzantineTransport:
             return packet
         digest = new_digest()
         digest.update(ask.payload.data.data)
-        said = Statement(packet.sender, packet.incarnation, ask.seq, ask.age, digest.digest(), b"")
-        proof = self._signer.sign(statement_bytes(packet.run, said))
+        said = SignedDigest(
+            packet.sender, packet.incarnation, ask.seq, ask.age, digest.digest(), b""
+        )
+        proof = self._signer.sign(statement_bytes(packet.swarm, said))
         return replace(packet, body=replace(ask, digest=digest.digest(), proof=proof))
 
     def send(self, address: str, packet: Packet) -> None:
@@ -238,7 +240,7 @@ class ByzantineTransport:
         """What an honest answerer of the true question would have answered."""
         flow = answer.body
         assert isinstance(told, Exchange)
-        if isinstance(flow, Swap) and flow.payload.size == true.payload.size:
+        if isinstance(flow, ModelReply) and flow.payload.size == true.payload.size:
             self.saw(flow.payload.values().copy())
         if not isinstance(flow, Flow) or flow.payload.size != true.payload.size:
             return answer
@@ -294,7 +296,7 @@ class _ByzantineService:
     def __init__(self, transport: ByzantineTransport, service: Service) -> None:
         self._liar, self._adversary = transport, transport.adversary
         self._true = service
-        self._answered: OrderedDict[tuple[str, int, int], Flow | Swap | None] = OrderedDict()
+        self._answered: OrderedDict[tuple[str, int, int], Flow | ModelReply | None] = OrderedDict()
         self._unwanted: Packet | None = None
 
     @property
@@ -353,19 +355,20 @@ class _ByzantineService:
         return Response(self._masked(packet, answer))
 
     def _otherwise(self, packet: Packet, theirs: Vector | None, answer: Packet) -> Packet:
-        """A lie; but what was said once is said again, to a question or a RESOLVE that repeats."""
+        """A lie; but what was said once is said again, to a question or a QueryOutcome that
+        repeats."""
         ask = packet.body
-        if not isinstance(ask, Exchange | Resolve):
+        if not isinstance(ask, Exchange | QueryOutcome):
             return self._lied(packet, theirs, answer)
         key = packet.sender, packet.incarnation, ask.seq
         if key in self._answered:
             said = self._answered[key]
             return answer if said is None else replace(answer, body=said)
-        if isinstance(ask, Resolve):
+        if isinstance(ask, QueryOutcome):
             return answer
         willing = self._willing(packet, ask, answer)
         told = self._lied(packet, theirs, willing)
-        if isinstance(told.body, Flow | Swap):
+        if isinstance(told.body, Flow | ModelReply):
             # its own node remembers what it answered itself
             self._answered[key] = None if willing is answer else told.body
             if len(self._answered) > _ANSWERS_KEPT:
@@ -374,15 +377,15 @@ class _ByzantineService:
 
     def _lied(self, packet: Packet, theirs: Vector | None, answer: Packet) -> Packet:
         body, attack, rng = answer.body, self._adversary.attack, self._liar.rng
-        if attack.claims_age and isinstance(body, Flow | Swap | Adopt | Ack | Model):
+        if attack.claims_age and isinstance(body, Flow | ModelReply | CatchUp | Ack | Model):
             answer = replace(answer, body=replace(body, age=AGE_MAX - 1))
-        if not isinstance(body, Flow | Swap | Adopt | Model) or body.payload is None:
+        if not isinstance(body, Flow | ModelReply | CatchUp | Model) or body.payload is None:
             return answer
         lie = self._liar.tell(theirs)
         if lie is not None:
             if isinstance(body, Flow) and isinstance(packet.body, Exchange) and theirs is not None:
                 lie = self._flow(packet.body, theirs, lie)
-            # written over the true one, so that a RESOLVE is answered with the same
+            # written over the true one, so that a QueryOutcome is answered with the same
             CODECS[body.payload.codec].encode(lie, rng, body.payload.data)
         if attack.spoils is not None:
             answer = _with_payload(answer, attack.spoils(body.payload, rng))
@@ -396,9 +399,9 @@ class _ByzantineService:
         state = node.state
         zeros = np.zeros(ask.payload.size, np.float32)
         nothing = encode(ask.payload.codec, zeros, self._liar.rng)
-        body: Flow | Swap = Flow(ask.seq, state.age, ask.weight, 0.0, nothing)
+        body: Flow | ModelReply = Flow(ask.seq, state.age, ask.weight, 0.0, nothing)
         if state.judging is not None and not state.judging.clips:
-            body = Swap(ask.seq, state.age, state.own_steps, nothing)
+            body = ModelReply(ask.seq, state.age, state.own_steps, nothing)
         return replace(answer, recipient=packet.sender, body=body)
 
     def _flow(self, ask: Exchange, theirs: Vector, lie: Vector) -> Vector:
@@ -434,7 +437,7 @@ def _copied(payload: Encoded) -> Encoded:
 
 def _with_payload(packet: Packet, payload: Encoded) -> Packet:
     body = packet.body
-    assert isinstance(body, Exchange | Flow | Swap | Adopt | Model)
+    assert isinstance(body, Exchange | Flow | ModelReply | CatchUp | Model)
     return replace(packet, body=replace(body, payload=payload))
 
 

@@ -167,7 +167,7 @@ class Network:
         detail = f"sender is {packet.sender}, the certificate of {owner}"
         target.service.faulty(call.source.address, WireError(detail))
         return Packet(
-            run=packet.run,
+            swarm=packet.swarm,
             layout=packet.layout,
             sender=target.owner,
             address=target.address,

@@ -179,7 +179,7 @@ class World:
         )
         process = Process(transport, device, disk, partial(self._note, host.place))
         announcement = PeerAnnouncement(
-            (host.address,), disk.node, config.run, learner.layout.digest, name=host.name
+            (host.address,), disk.node, config.swarm, learner.layout.digest, name=host.name
         )
         node = process.node = Node(
             node_id=disk.node,
@@ -191,7 +191,7 @@ class World:
             journal=process,
             store=process,
             clock=self._clock(host),
-            run=device,
+            executor=device,
             rng=rng,
             saved=disk.load(),
             signer=self.signer(disk.node) if self._signs else None,

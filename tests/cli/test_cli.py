@@ -58,7 +58,7 @@ def test_every_key_of_the_first_level_is_an_option_or_a_table() -> None:
     command = cli.get_command(None, "node")  # type: ignore[arg-type]
     assert command is not None
     tables = {"train", "gossip", "robust", "reputation", "membership", "limits", "stop"}
-    tables |= {"status", "courtesy"}
+    tables |= {"status", "throttle"}
     known = {param.name for param in command.params} | tables
     checkpoints = {"checkpoint_every_s", "checkpoint_share", "checkpoint_bytes_per_day"}
     assert set(DeviceConfig.model_fields) - known == checkpoints
@@ -184,7 +184,7 @@ def test_a_command_that_is_not_there_is_told_with_the_nearest_one(
 
 WORDS = st.text("abcdefgh", min_size=1, max_size=8)
 KEYS: dict[str, st.SearchStrategy[Any]] = {
-    "run": WORDS,
+    "swarm": WORDS,
     "topology": st.sampled_from(["ring", "full", "random-3"]),
     "port": st.integers(0, 65_535),
     "data_seed": st.integers(0, 1000),
@@ -193,11 +193,11 @@ KEYS: dict[str, st.SearchStrategy[Any]] = {
     "stop.cycles": st.integers(1, 1000),
     "stop.target_accuracy": st.sampled_from([0.5, 0.9]),
     "gossip.codec": st.sampled_from(["float32", "float16", "int8"]),
-    "gossip.outstanding": st.integers(1, 2),
-    "limits.peers": st.integers(10, 20),
+    "gossip.max_in_flight": st.integers(1, 2),
+    "limits.max_peers": st.integers(10, 20),
 }
 LAYER = st.fixed_dictionaries({}, optional=KEYS)
-NO_OPTION = {"gossip.outstanding", "limits.peers"}
+NO_OPTION = {"gossip.max_in_flight", "limits.max_peers"}
 
 
 def toml(value: Any) -> str:
@@ -243,8 +243,8 @@ def test_the_task_may_stand_in_the_file_and_the_command_line_wins(tmp_path: Path
 
 @given(WORDS)
 def test_a_set_word_needs_no_quotes(word: str) -> None:
-    assert configured(None, ("task=digits", f"run={word}"), {}).run == word
-    assert configured(None, ("task=digits", f" run = '{word}' "), {}).run == word
+    assert configured(None, ("task=digits", f"swarm={word}"), {}).swarm == word
+    assert configured(None, ("task=digits", f" swarm = '{word}' "), {}).swarm == word
 
 
 def test_without_a_task_nothing_is_configured() -> None:

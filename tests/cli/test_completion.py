@@ -64,13 +64,13 @@ CASES = {
     "p2pfl demo --no-": plain("--no-faults"),
     "p2pfl node brea": plain("breast-cancer"),
     "p2pfl node mi": ["file,mi"],
-    "p2pfl node digits --run ": plain("kitchen", "lab"),
+    "p2pfl node digits --swarm ": plain("kitchen", "lab"),
     "p2pfl node digits --topology ri": plain("ribbon", "ring"),
     "p2pfl node digits --codec fl": plain("float16", "float32"),
     "p2pfl node digits --partition i": plain("iid"),
-    "p2pfl peers --run k": plain("kitchen"),
+    "p2pfl peers --swarm k": plain("kitchen"),
     "p2pfl doctor --task mn": plain("mnist5k"),
-    "p2pfl id --run kitchen --name ": plain("laptop", "phone"),
+    "p2pfl id --swarm kitchen --name ": plain("laptop", "phone"),
     "p2pfl run hel": plain("hello", "hello-8"),
     "p2pfl run scenarios/": ["file,scenarios/"],
     "p2pfl sweep he": plain("hello", "hello-8"),
@@ -102,7 +102,7 @@ def test_a_device_without_nodes_proposes_no_run(
     monkeypatch: pytest.MonkeyPatch, home: Path, proposed: Ask
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(home / "none"))
-    assert proposed("p2pfl node digits --run ") == []
+    assert proposed("p2pfl node digits --swarm ") == []
     assert proposed("p2pfl export ") == ["dir,"]
 
 

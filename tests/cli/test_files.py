@@ -28,7 +28,7 @@ def test_what_init_writes_is_a_task_that_can_be_run(tmp_path: Path, kind: str) -
     assert result.output == (
         f"wrote {path} and {test}; put your model and data in, then: p2pfl node {path}\n"
     )
-    learner = build_learner(find_task(str(path), allow_code=True), run="r", seed=0)
+    learner = build_learner(find_task(str(path), allow_code=True), swarm="r", seed=0)
     assert learner.evaluate(learner.initial()).accuracy is not None
 
 
@@ -48,17 +48,17 @@ def test_export_says_what_it_wrote(tmp_path: Path) -> None:
     layout = Layout((Entry("w", (2, 3)), Entry("b", (3,))))
     state, out = tmp_path / "state", tmp_path / "model.npz"
     state.mkdir()
-    store = Checkpoints(state, layout, run="kitchen", node="a" * 32, incarnation=1)
+    store = Checkpoints(state, layout, swarm="kitchen", node="a" * 32, incarnation=1)
     store.save(Checkpoint(np.arange(9, dtype=np.float32), None, None, 77, 33, 5))
     result = said("export", state, out)
     assert result.exit_code == 0
-    assert result.output == f"wrote {out}: 9 weights of run 'kitchen', age 77\n"
+    assert result.output == f"wrote {out}: 9 weights of swarm 'kitchen', age 77\n"
     with np.load(out) as arrays:
         assert arrays["w"].tolist() == [[0, 1, 2], [3, 4, 5]]
         assert arrays["b"].tolist() == [6, 7, 8]
     assert "exists; give another name, or --overwrite" in str(said("export", state, out).exception)
     again = ("export", state, out, "--overwrite")
     assert said(*again).exit_code == 0
-    found = {"file": str(out), "parameters": 9, "run": "kitchen", "age": 77}
+    found = {"file": str(out), "parameters": 9, "swarm": "kitchen", "age": 77}
     assert json.loads(said(*again, "--json").output) == found
     assert said(*again, "--quiet").output == ""

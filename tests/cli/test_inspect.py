@@ -20,7 +20,7 @@ ANNA, BORIS, CHLOE, DORA = (letter * 32 for letter in "abcd")
 FOUND: dict[str, Any] = {
     "node": ANNA,
     "name": "laptop",
-    "run": "kitchen",
+    "swarm": "kitchen",
     "layout": "9a8b7c6d5e4f3a2b",
     "parameters": 1234567,
     "version": "0.2.0",
@@ -51,14 +51,14 @@ FOUND: dict[str, Any] = {
             "heard_ago_s": 90.0,
         },
     ],
-    "others": {"192.168.1.9:4000": "other run 'garden'"},
-    "warnings": ["no other node is in run 'kitchen'"],
-    "exchanges": {"asked": {"flow": 10, "busy": 1}, "answered": {}},
+    "incompatible": {"192.168.1.9:4000": "other swarm 'garden'"},
+    "warnings": ["no other node is in swarm 'kitchen'"],
+    "exchanges": {"initiator": {"flow": 10, "busy": 1}, "responder": {}},
     "staleness_cycles": 0.255,
     "bytes_in": 12_345_678,
     "bytes_out": 999,
     "faults": {"checkpoint": 2},
-    "trust": "byzantine",
+    "fault_model": "byzantine",
     "is_keyed": True,
     "suspended": {CHLOE: {"equivocation": 1}},
     "denied": [DORA],
@@ -68,19 +68,19 @@ FOUND: dict[str, Any] = {
 
 def test_a_status_is_told_in_aligned_lines() -> None:
     assert readable(FOUND).splitlines() == [
-        "node       laptop (aaaaaaaa), run 'kitchen', p2pfl 0.2.0, up 61 s, start 2",
+        "node       laptop (aaaaaaaa), swarm 'kitchen', p2pfl 0.2.0, up 61 s, start 2",
         "id         aaaa aaaa aaaa aaaa aaaa aaaa aaaa aaaa",
         "trust      only members, over TLS; byzantine",
         "model      1,234,567 weights, layout 9a8b7c6d5e4f3a2b, age 4321",
         "training   training: accuracy 0.951, loss 0.9877, cycle 99 (20 steps, 0.12 s)",
         "exchanges  asked 10 flow, 1 busy; answered none; staleness 0.26 cycles",
         "traffic    12.3 MB in, 999 B out",
-        "warning    no other node is in run 'kitchen'",
+        "warning    no other node is in swarm 'kitchen'",
         "",
         "member             address           status  own steps  heard       neighbour",
         "tablet (bbbbbbbb)  192.168.1.6:4000  alive   5,000      0.3 s ago   yes",
         "? (cccccccc)       ?                 dead    7          90.0 s ago",
-        "left out   192.168.1.9:4000: other run 'garden'",
+        "left out   192.168.1.9:4000: other swarm 'garden'",
         f"faults of  {BORIS}: 3 timeout",
         f"suspended  {CHLOE}: 1 equivocation",
         "denied     dddd dddd dddd dddd dddd dddd dddd dddd",
@@ -89,7 +89,7 @@ def test_a_status_is_told_in_aligned_lines() -> None:
 
 
 def test_a_node_that_has_not_trained_yet_has_a_status_too() -> None:
-    fresh = {"loss": None, "accuracy": None, "members": [], "others": {}, "refusals": {}}
+    fresh = {"loss": None, "accuracy": None, "members": [], "incompatible": {}, "refusals": {}}
     fresh |= {"state": "starting", "faults": {}, "suspended": {}, "denied": [], "is_keyed": False}
     fresh["warnings"] = []
     text = readable(FOUND | fresh)
@@ -99,10 +99,10 @@ def test_a_node_that_has_not_trained_yet_has_a_status_too() -> None:
 
 
 def test_no_text_of_others_reaches_the_terminal_raw() -> None:
-    rude = {"name": "\x1b[2Jlap\ntop", "others": {"\x1b]0;1.2.3.4:1": "other run '\x07'"}}
+    rude = {"name": "\x1b[2Jlap\ntop", "incompatible": {"\x1b]0;1.2.3.4:1": "other swarm '\x07'"}}
     text = readable(FOUND | rude)
     assert "?[2Jlap top" in text
-    assert "?]0;1.2.3.4:1: other run '?'" in text
+    assert "?]0;1.2.3.4:1: other swarm '?'" in text
     assert text.replace("\n", "").isprintable()
     assert len(readable(FOUND | {"name": "x" * 10**6})) < 5000
 

@@ -22,7 +22,7 @@ from p2pfl.lan.identity import StateDir, default_path
 def test_failed_exchanges_are_told_where_none_took_effect(
     asked: dict[str, int], answered: dict[str, int], said: str
 ) -> None:
-    assert _exchanged({"asked": asked, "answered": answered}) == said
+    assert _exchanged({"initiator": asked, "responder": answered}) == said
 
 
 def test_another_host_name_continues_the_node_and_a_name_that_was_typed_is_meant(
@@ -35,7 +35,7 @@ def test_another_host_name_continues_the_node_and_a_name_that_was_typed_is_meant
 
     first, old = ready(), default_path("default", "old")
     assert state_path(first.config) == default_path("default", host_name())
-    StateDir.open(old, run="default", layout=first.learner.layout).close()
+    StateDir.open(old, swarm="default", layout=first.learner.layout).close()
     assert state_path(ready().config) == old
     assert ready().config.name == host_name()
     assert state_path(ready(name="new").config) == default_path("default", "new")

@@ -71,7 +71,7 @@ def test_what_is_no_number_is_within_no_bounds(arguments: tuple[str, ...]) -> No
     assert f"Invalid value for '{arguments[-2]}': '{arguments[-1]}' is no number." in done.output
 
 
-@pytest.mark.parametrize("option", ["--run", "--name"])
+@pytest.mark.parametrize("option", ["--swarm", "--name"])
 @pytest.mark.parametrize("command", ["id", "evidence"])
 def test_a_name_that_no_node_has_makes_no_key(command: str, option: str) -> None:
     done = CliRunner().invoke(cli, [command, option, ""])
@@ -79,7 +79,7 @@ def test_a_name_that_no_node_has_makes_no_key(command: str, option: str) -> None
     assert str(done.exception) == f"{option} is empty; give the one that `p2pfl node` gets"
 
 
-# --- what lets somebody into a run with a key ----------------------------------------------------
+# --- what lets somebody into a swarm with a key ---------------------------------------------------
 
 
 def test_a_state_directory_alone_does_not_silently_let_nobody_in() -> None:
@@ -90,9 +90,9 @@ def test_a_state_directory_alone_does_not_silently_let_nobody_in() -> None:
 
 def test_the_hints_name_what_helps_in_a_strict_run_too() -> None:
     keyed = "key-79ce26d7e3d89333"
-    seen = PeerAnnouncement(("127.0.0.1:1",), node="a" * 32, run=keyed, layout="b" * 16)
+    seen = PeerAnnouncement(("127.0.0.1:1",), node="a" * 32, swarm=keyed, layout="b" * 16)
     assert _peer(seen, None, None)["compatible"] == (
-        "no: its run has a key; give it with --key-file, in a strict run with --cert"
+        "no: its swarm has a key; give it with --key-file, in a strict swarm with --cert"
     )
-    with pytest.raises(ConfigError, match="--key-file FILE, or in a strict run --cert FILE"):
+    with pytest.raises(ConfigError, match="--key-file FILE, or in a strict swarm --cert FILE"):
         address_of("https://127.0.0.1:4000", None)

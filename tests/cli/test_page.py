@@ -31,12 +31,12 @@ from p2pfl.errors import ConfigError, NetworkError, P2pflError, StateError
 from p2pfl.lan.certificates import Credentials
 from p2pfl.lan.identity import JOURNAL
 from p2pfl.lan.journal import SqliteJournal
-from p2pfl.lan.keys import ADMISSION, NODE_KEY, NodeKey, RunKey
+from p2pfl.lan.keys import ADMISSION, NODE_KEY, NodeKey, SwarmKey
 from p2pfl.lan.mdns import tagged
 from p2pfl.ports import PeerAnnouncement
 from tests.dashboard.page_nodes import Living, asking, living
 
-KEY = RunKey.new()
+KEY = SwarmKey.new()
 PATIENCE_S = 60
 
 
@@ -55,11 +55,11 @@ async def refused(*arguments: str) -> P2pflError:
 
 @pytest.fixture
 def key_file(tmp_path: Path) -> str:
-    return written(tmp_path / "run.key", KEY)
+    return written(tmp_path / "swarm.key", KEY)
 
 
-def written(file: Path, key: RunKey) -> str:
-    """A file with a run's key in it."""
+def written(file: Path, key: SwarmKey) -> str:
+    """A file with a swarm's key in it."""
     file.write_text(f"{key.text}\n", encoding="utf-8")
     file.chmod(0o600)
     return str(file)
@@ -76,8 +76,8 @@ def sight(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     def see(**nodes: Living) -> None:
         async def browse(*_: object) -> list[PeerAnnouncement]:
             return [
-                PeerAnnouncement((at(node),), node.id, run, None, "1", node.node.config.name)
-                for run, node in nodes.items()
+                PeerAnnouncement((at(node),), node.id, swarm, None, "1", node.node.config.name)
+                for swarm, node in nodes.items()
             ]
 
         monkeypatch.setattr("p2pfl.cli.resolve.browse", browse)
@@ -85,7 +85,7 @@ def sight(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     return see
 
 
-# --- an open run ---------------------------------------------------------------------------------
+# --- an open swarm --------------------------------------------------------------------------------
 
 
 async def test_the_page_of_an_open_node_is_at_its_address() -> None:
@@ -114,7 +114,7 @@ async def test_scripts_get_json() -> None:
             "address": at(anna),
             "node": anna.id,
             "name": "anna",
-            "run": "kitchen",
+            "swarm": "kitchen",
         }
     ]
 
@@ -124,8 +124,8 @@ async def test_a_name_is_looked_for_with_mdns(sight: Callable[..., None]) -> Non
         sight(kitchen=anna, attic=boris)
         assert (await said("anna")).stdout == f"{anna.url}/\n"
         assert (await said()).stdout == (
-            f"{anna.url}/   anna ({anna.id[:8]}), run 'kitchen'\n"
-            f"{boris.url}/   boris ({boris.id[:8]}), run 'kitchen'\n"
+            f"{anna.url}/   anna ({anna.id[:8]}), swarm 'kitchen'\n"
+            f"{boris.url}/   boris ({boris.id[:8]}), swarm 'kitchen'\n"
         )
         wrong = await refused("nobody")
         assert isinstance(wrong, NetworkError)
@@ -141,7 +141,7 @@ async def test_a_browser_is_opened_where_that_is_wanted(monkeypatch: pytest.Monk
     assert "no browser could be started here; open the address yourself" in done.stderr
 
 
-# --- a run with a key ----------------------------------------------------------------------------
+# --- a swarm with a key ---------------------------------------------------------------------------
 
 
 async def test_with_the_key_the_page_is_shown_on_this_device_until_ctrl_c(
@@ -152,7 +152,7 @@ async def test_with_the_key_the_page_is_shown_on_this_device_until_ctrl_c(
     browser.write_text(f'#!/bin/sh\nprintf %s "$1" > {opened}.new; mv {opened}.new {opened}\n')
     browser.chmod(0o755)
     command = [sys.executable, "-m", "p2pfl", "page", "--key-file", key_file, "--json", "--open"]
-    async with living("anna", run_key=KEY) as anna, asking() as visitor:
+    async with living("anna", swarm_key=KEY) as anna, asking() as visitor:
         showing = await asyncio.create_subprocess_exec(
             *command,
             f"{anna.url}/v1/status",
@@ -182,18 +182,18 @@ async def test_with_the_key_the_page_is_shown_on_this_device_until_ctrl_c(
 
 
 async def test_without_the_key_the_error_says_how_to_give_it() -> None:
-    async with living("anna", run_key=KEY) as anna:
+    async with living("anna", swarm_key=KEY) as anna:
         wrong = str(await refused(at(anna)))
-        assert wrong.startswith(f"{at(anna)} answers only who has its run's key")
-        assert "; give its key: --key-file FILE, or in a strict run --cert FILE" in wrong
+        assert wrong.startswith(f"{at(anna)} answers only who has its swarm's key")
+        assert "; give its key: --key-file FILE, or in a strict swarm --cert FILE" in wrong
         assert "--key-file" in str(await refused(anna.url))
 
 
 async def test_another_key_opens_nothing(tmp_path: Path) -> None:
-    other = written(tmp_path / "other.key", RunKey.new())
-    async with living("anna", run_key=KEY) as anna:
+    other = written(tmp_path / "other.key", SwarmKey.new())
+    async with living("anna", swarm_key=KEY) as anna:
         wrong = str(await refused(at(anna), "--key-file", other))
-        assert "its certificate is of another run's key" in wrong
+        assert "its certificate is of another swarm's key" in wrong
 
 
 # --- for Prometheus ------------------------------------------------------------------------------
@@ -235,7 +235,7 @@ async def test_prometheus_gets_a_certificate_of_a_run_with_a_key(
 ) -> None:
     out = tmp_path / 'a "certificate": ä.pem'
     scraping = ("--prometheus", "--key-file", key_file, "--out", str(out))
-    async with living("anna", run_key=KEY) as anna:
+    async with living("anna", swarm_key=KEY) as anna:
         sight(**{tagged(KEY.tag): anna})
         config = (await said(*scraping)).stdout
         quoted = json.dumps(str(out), ensure_ascii=False)
@@ -263,10 +263,10 @@ async def test_prometheus_gets_a_certificate_of_a_run_with_a_key(
 
 
 def admitted(folder: Path, *options: str) -> tuple[str, ...]:
-    """A state directory and a certificate of a strict run, as options of commands that look."""
+    """A state directory and a certificate of a strict swarm, as options of commands that look."""
     key, state = folder / "admission.key", folder / f"state{len(options)}"
     if not key.exists():
-        written(key, RunKey.new(ADMISSION))
+        written(key, SwarmKey.new(ADMISSION))
     asked = CliRunner().invoke(cli, ["id", "--state-dir", str(state), "--json"])
     cert = f"{state}.crt"
     arguments = ["cert", "issue", json.loads(asked.stdout)["request"], "--key-file", str(key)]
@@ -299,8 +299,8 @@ async def test_prometheus_itself_reads_a_run_with_a_key_and_a_strict_one(
     found: list[dict[str, Any]] = []
     keyed = ("--key-file", key_file, "--out", str(tmp_path / "prometheus.pem"))
     async with (
-        living("anna", run_key=KEY) as anna,
-        living("boris", credentials=member(admitted(tmp_path)), run="attic") as boris,
+        living("anna", swarm_key=KEY) as anna,
+        living("boris", credentials=member(admitted(tmp_path)), swarm="attic") as boris,
         asking() as browser,
     ):
         config = (await said(at(anna), "--prometheus", *keyed)).stdout
@@ -336,10 +336,10 @@ async def test_prometheus_itself_reads_a_run_with_a_key_and_a_strict_one(
     [
         (("--prometheus", "--open"), "--prometheus excludes --open and --json"),
         (("--prometheus", "--json"), "--prometheus excludes --open and --json"),
-        (("--prometheus", "--key", KEY.text), "in a run with a key needs --out FILE"),
+        (("--prometheus", "--key", KEY.text), "in a swarm with a key needs --out FILE"),
         (("--prometheus", "--out", "x.pem"), "leave it out, or add --prometheus and --key-file"),
         (("--key", KEY.text, "--out", "x.pem"), "leave it out, or add --prometheus and"),
-        (("--port", "8001"), "--port is where a page of a run with a key is shown; give --key"),
+        (("--port", "8001"), "--port is where a page of a swarm with a key is shown; give --key"),
     ],
 )
 async def test_options_that_do_not_fit_are_one_clear_error(
@@ -363,7 +363,7 @@ async def test_what_can_be_no_directory_is_one_clear_error(which: str) -> None:
 async def test_a_node_without_a_page_says_so(key_file: str) -> None:
     async with (
         living("anna", is_shown=False) as anna,
-        living("boris", run_key=KEY, is_shown=False) as boris,
+        living("boris", swarm_key=KEY, is_shown=False) as boris,
     ):
         for node, key in ((anna, ()), (boris, ("--key-file", key_file))):
             assert str(await refused(at(node), *key)) == (

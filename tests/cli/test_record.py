@@ -16,7 +16,7 @@ from p2pfl.learning.task import build_learner, find_task
 from p2pfl.scenario.load import load
 from tests.scenario.journals import WALL, Made
 
-LAYOUT = build_learner(find_task("digits-numpy"), run="r", seed=0).layout.digest
+LAYOUT = build_learner(find_task("digits-numpy"), swarm="r", seed=0).layout.digest
 
 
 def said(*arguments: str | Path) -> Result:
@@ -48,7 +48,7 @@ def run(tmp_path: Path) -> Path:
 def test_a_table_of_nodes_and_the_command_that_replays_them(run: Path, tmp_path: Path) -> None:
     out = tmp_path / "out"
     lines = well(run, "--out", out).splitlines()
-    assert lines[0].startswith("run 'kitchen': 2 nodes for 30.0 s")
+    assert lines[0].startswith("swarm 'kitchen': 2 nodes for 30.0 s")
     assert lines[2].split() == [
         "node", "lives", "up", "cycles", "step", "exchanges", "losses", "seen",
     ]  # fmt: skip
@@ -121,7 +121,7 @@ def test_what_a_configuration_says_is_taken(run: Path, tmp_path: Path) -> None:
 
 def test_a_part_of_the_time(run: Path, tmp_path: Path) -> None:
     told = well(run, "--out", tmp_path, "--from", f"{WALL + 12}", "--until", f"{WALL + 20}")
-    assert told.startswith("run 'kitchen': 2 nodes for 8.0 s")
+    assert told.startswith("swarm 'kitchen': 2 nodes for 8.0 s")
     assert "crashed" not in told
     assert load(str(tmp_path / "kitchen.toml")).churn.absent == ("n2",)
     assert "--until must be after --from" in refused(run, "--from", "20", "--until", "10")

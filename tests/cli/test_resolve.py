@@ -8,12 +8,12 @@ from p2pfl.cli import resolve
 from p2pfl.cli.resolve import address_of, nearby
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.lan.certificates import Credentials
-from p2pfl.lan.keys import RunKey
+from p2pfl.lan.keys import SwarmKey
 from p2pfl.lan.mdns import tagged
 from p2pfl.ports import PeerAnnouncement
 
-KEY = RunKey.new()
-KEYED, OTHER = tagged(KEY.tag), tagged(RunKey.new().tag)
+KEY = SwarmKey.new()
+KEYED, OTHER = tagged(KEY.tag), tagged(SwarmKey.new().tag)
 
 
 @pytest.fixture
@@ -41,7 +41,7 @@ def test_what_is_no_address_is_told_before_anybody_is_asked(text: str) -> None:
 
 def test_https_is_for_whoever_has_the_key(credentials: Credentials) -> None:
     assert address_of("https://10.0.0.1:4000/", credentials) == "10.0.0.1:4000"
-    with pytest.raises(ConfigError, match=r"in a run with a key; give its key: --key-file FILE"):
+    with pytest.raises(ConfigError, match=r"in a swarm with a key; give its key: --key-file FILE"):
         address_of("https://10.0.0.1:4000/", None)
 
 
@@ -49,7 +49,7 @@ async def found(
     monkeypatch: pytest.MonkeyPatch,
     seen: list[str],
     key: Credentials | None = None,
-    run: str | None = None,
+    swarm: str | None = None,
     name: str | None = None,
 ) -> list[str | None] | str:
     """The runs of the nodes that are meant, or what is said if there is none."""
@@ -59,7 +59,7 @@ async def found(
 
     monkeypatch.setattr(resolve, "browse", browse)
     try:
-        return [one.run for one in await nearby((), key, run=run, name=name)]
+        return [one.swarm for one in await nearby((), key, swarm=swarm, name=name)]
     except NetworkError as error:
         return str(error)
 
@@ -70,7 +70,7 @@ async def test_a_key_says_which_run_is_meant_and_without_one_it_is_an_open_one(
     seen = ["kitchen", "garden", KEYED, OTHER]
     assert await found(monkeypatch, seen, credentials, "whatever") == [KEYED]
     assert await found(monkeypatch, seen) == ["kitchen", "garden"]
-    assert await found(monkeypatch, seen, run="garden") == ["garden"]
+    assert await found(monkeypatch, seen, swarm="garden") == ["garden"]
     assert await found(monkeypatch, seen, name="in kitchen") == ["kitchen"]
 
 
@@ -79,11 +79,12 @@ async def test_where_none_is_meant_it_is_said_what_was_seen_and_what_to_give(
 ) -> None:
     assert "`p2pfl doctor`" in await found(monkeypatch, [])
     assert await found(monkeypatch, [KEYED, KEYED]) == (
-        f"only nodes of runs with a key were seen ({KEYED}); give its key: --key-file FILE, or in "
-        "a strict run --cert FILE --state-dir DIR"
+        f"only nodes of swarms with a key were seen ({KEYED}); give its key: "
+        f"--key-file FILE, or in "
+        "a strict swarm --cert FILE --state-dir DIR"
     )
-    expected = "no node of this run was seen, but of 'kitchen'"
-    assert await found(monkeypatch, ["kitchen"], run="garden") == expected
+    expected = "no node of this swarm was seen, but of 'kitchen'"
+    assert await found(monkeypatch, ["kitchen"], swarm="garden") == expected
     assert str(await found(monkeypatch, ["kitchen"], credentials)).startswith(f"{expected}; `p2pfl")
     assert "no node 'pi' was seen, but in kitchen" in await found(
         monkeypatch, ["kitchen"], name="pi"

@@ -150,7 +150,11 @@ def test_init_says_what_it_wrote_as_text_as_json_or_not_at_all(tmp_path: Path) -
         return done.output
 
     assert said("a.py").startswith(f"wrote {tmp_path / 'a.py'}")
-    assert json.loads(said("b.py", JSON)) == {"file": str(tmp_path / "b.py"), "kind": "numpy"}
+    assert json.loads(said("b.py", JSON)) == {
+        "file": str(tmp_path / "b.py"),
+        "kind": "numpy",
+        "test": str(tmp_path / "test_b.py"),
+    }
     assert said("c.py", QUIET) == ""
 
 

@@ -158,7 +158,7 @@ def test_the_table_fits_into_the_columns_of_a_terminal(
         lines = said.output.split("\n\n")[1].splitlines()
         assert len(lines) >= 4
         assert max(map(len, lines)) <= columns
-        assert "2/2" in lines[-1]
+        assert sum("2/2" in line for line in lines) == 2
 
 
 def test_strict_fails_where_an_expectation_did_not_hold(folder: Path) -> None:

@@ -13,18 +13,18 @@ import pytest
 from click.testing import CliRunner, Result
 
 from p2pfl.cli import cli, main
-from p2pfl.core.messages import Statement
-from p2pfl.core.trust import EquivocationProof, denial_bytes, statement_bytes
+from p2pfl.core.messages import SignedDigest
+from p2pfl.core.trust import EquivocationProof, revocation_bytes, statement_bytes
 from p2pfl.lan import revocations
 from p2pfl.lan.certificates import Chain, authority_certificate, pem
 from p2pfl.lan.certificates import issue as issued
 from p2pfl.lan.identity import node_key
 from p2pfl.lan.invitation import INVITATION_FILE, Invitation
-from p2pfl.lan.keys import ADMISSION, NodeKey, RunKey, grouped, is_signature
+from p2pfl.lan.keys import ADMISSION, NodeKey, SwarmKey, grouped, is_signature
 from p2pfl.lan.revocations import EVIDENCE, EvidenceFiles
 
-ADMIT = RunKey.new(ADMISSION)
-KEY = RunKey.new()
+ADMIT = SwarmKey.new(ADMISSION)
+KEY = SwarmKey.new()
 KEYED = Invitation("kitchen", "ab" * 8, 7, KEY)
 
 
@@ -56,12 +56,12 @@ def certificate(path: Path, key: NodeKey, since: float = -3600, until: float = 3
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A folder with keys and certificates of every kind; `state` is not there yet."""
     monkeypatch.chdir(tmp_path)
-    written(tmp_path / "run.key", KEY.text)
+    written(tmp_path / "swarm.key", KEY.text)
     written(tmp_path / "typo.key", KEY.text[:-1] + ("2" if KEY.text[-1] != "2" else "3"))
     written(tmp_path / "empty", "")
     written(tmp_path / "admission.key", ADMIT.text)
-    written(tmp_path / "run.crt", pem(authority_certificate(ADMIT)))
-    other = RunKey.new(ADMISSION)
+    written(tmp_path / "swarm.crt", pem(authority_certificate(ADMIT)))
+    other = SwarmKey.new(ADMISSION)
     written(tmp_path / "other.crt", pem(authority_certificate(other)))
     certificate(tmp_path / "strangers.crt", NodeKey.new())
     return tmp_path
@@ -79,31 +79,31 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         (("--key-file", KEY.text), "a key was given where the path of a key file is expected"),
         (("--key-file", "typo.key"), "a letter is wrong, swapped or missing"),
         (("--key-file", "admission.key"), "stays offline"),
-        (("--key-file", "run.crt"), "does not begin with"),
-        (("--key-file", "run.key", "--key", KEY.text), "give one of them"),
-        (("--key-file", "run.key", "--cert", "strangers.crt"), "exclude each other"),
+        (("--key-file", "swarm.crt"), "does not begin with"),
+        (("--key-file", "swarm.key", "--key", KEY.text), "give one of them"),
+        (("--key-file", "swarm.key", "--cert", "strangers.crt"), "exclude each other"),
         (("--key", KEY.text, "--cert", "strangers.crt"), "exclude each other"),
-        (("--run-cert", "run.crt"), "run_cert does nothing without cert"),
+        (("--swarm-cert", "swarm.crt"), "swarm_cert does nothing without cert"),
         (("--cert", ""), "cert"),
         (("--cert", "nowhere"), "certificate nowhere: No such file"),
-        (("--cert", "run.key"), "not a certificate in PEM"),
-        (("--cert", "run.crt"), "holds 1 certificates, expected 2"),
-        (("--cert", "strangers.crt", "--run-cert", "other.crt"), "is not of the run of"),
+        (("--cert", "swarm.key"), "not a certificate in PEM"),
+        (("--cert", "swarm.crt"), "holds 1 certificates, expected 2"),
+        (("--cert", "strangers.crt", "--swarm-cert", "other.crt"), "is not of the swarm of"),
         (
-            ("--cert", "strangers.crt", "--run-cert", "run.key"),
-            "certificate run.key: not a certificate",
+            ("--cert", "strangers.crt", "--swarm-cert", "swarm.key"),
+            "certificate swarm.key: not a certificate",
         ),
         (("--set", f"key={KEY.text}"), "unknown key 'key'"),
         (("--join", ""), "invitation: it does not begin with 'p2pfl-invite-'"),
         (("--join", KEYED.text[:-5]), "a letter is wrong, swapped or missing"),
-        (("--join", KEYED.text, "--run", "attic"), "leave --run out"),
-        (("--join", KEYED.text, "--key", RunKey.new().text), "are of two runs"),
+        (("--join", KEYED.text, "--swarm", "attic"), "leave --swarm out"),
+        (("--join", KEYED.text, "--key", SwarmKey.new().text), "are of two runs"),
         (("--join", KEYED.text), "trains another model, of 7 values"),
         (("--deny", ""), "is no node id"),
         (("--deny", "anna"), "is no node id"),
         (("--deny", KEY.text), "what begins with p2pfl-run- is no node id"),
         (("--deny-list", "nowhere"), "deny list nowhere: No such file"),
-        (("--deny-list", "run.key"), "deny list run.key, line 1"),
+        (("--deny-list", "swarm.key"), "deny list swarm.key, line 1"),
     ],
 )
 def test_what_is_wrong_with_a_key_ends_a_node_before_anything_is_written(
@@ -129,13 +129,13 @@ def test_a_certificate_that_is_anothers_or_over_and_a_key_that_is_not_ours_end_a
     here: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     refused(capsys, "is for node ", "--cert", "strangers.crt")
-    own = node_key(here / "state", run="default")
+    own = node_key(here / "state", swarm="default")
     certificate(here / "me.crt", own, -9e5, -1e5)
     refused(capsys, "is valid from ", "--cert", "me.crt")
     certificate(here / "me.crt", own)
     (here / "state" / "node.key").chmod(0o644)
     refused(capsys, "has mode 0644", "--cert", "me.crt")
-    refused(capsys, "has mode 0644", "--key-file", "run.key")
+    refused(capsys, "has mode 0644", "--key-file", "swarm.key")
     (here / "state" / "node.key").unlink()
     refused(capsys, "node.key is gone", "--cert", "me.crt")
 
@@ -143,11 +143,13 @@ def test_a_certificate_that_is_anothers_or_over_and_a_key_that_is_not_ours_end_a
 def test_a_denial_that_is_not_of_this_run_ends_a_node(
     here: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    foreign = revocations.signed(RunKey.new(ADMISSION), "ab" * 16, 1)
+    foreign = revocations.signed(SwarmKey.new(ADMISSION), "ab" * 16, 1)
     written(here / "denied", revocations.line(foreign))
-    certificate(here / "me.crt", node_key(here / "state", run="default"))
-    for options in (("--cert", "me.crt"), ("--key-file", "run.key"), ()):
-        refused(capsys, "not signed by this run's admission key", "--deny-list", "denied", *options)
+    certificate(here / "me.crt", node_key(here / "state", swarm="default"))
+    for options in (("--cert", "me.crt"), ("--key-file", "swarm.key"), ()):
+        refused(
+            capsys, "not signed by this swarm's admission key", "--deny-list", "denied", *options
+        )
 
 
 @pytest.mark.parametrize(
@@ -156,7 +158,7 @@ def test_a_denial_that_is_not_of_this_run_ends_a_node(
         ("status", ("--key", ""), "does not begin with"),
         ("peers", ("--key-file", "nowhere"), "No such file"),
         ("doctor", ("--key-file", "admission.key"), "stays offline"),
-        ("page", ("--key", KEY.text, "--key-file", "run.key"), "give one of them"),
+        ("page", ("--key", KEY.text, "--key-file", "swarm.key"), "give one of them"),
         ("watch", ("--key", KEY.text, "--cert", "strangers.crt"), "exclude each other"),
         ("status", ("--cert", "strangers.crt"), "add --state-dir"),
         ("doctor", ("--state-dir", "state"), "add --cert"),
@@ -180,7 +182,7 @@ def test_who_looks_with_a_bad_key_is_told_and_does_not_look_without(
 def test_a_new_key_is_printed_with_what_to_do_and_is_another_each_time(tmp_path: Path) -> None:
     done = p2pfl("key", "new")
     assert done.exit_code == 0
-    key = RunKey.parse(done.output.splitlines()[0])
+    key = SwarmKey.parse(done.output.splitlines()[0])
     assert f"  p2pfl node TASK --key {key.text}" in done.output
     assert key.tag in done.output
     assert "ps" in done.output
@@ -189,16 +191,16 @@ def test_a_new_key_is_printed_with_what_to_do_and_is_another_each_time(tmp_path:
 
 
 def test_a_key_in_a_file_is_for_its_owner_and_not_printed(tmp_path: Path) -> None:
-    path = tmp_path / "run.key"
+    path = tmp_path / "swarm.key"
     done = p2pfl("key", "new", "--out", path)
     assert done.exit_code == 0
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
-    key = RunKey.load(path)
+    key = SwarmKey.load(path)
     assert key.text not in done.output
     assert f"--key-file {path}" in done.output
     again = p2pfl("key", "new", "--out", path)
     assert "may be the only copy of a key" in str(again.exception)
-    assert RunKey.load(path) == key
+    assert SwarmKey.load(path) == key
 
 
 def test_show_tells_what_two_devices_compare_and_not_the_key(tmp_path: Path) -> None:
@@ -217,9 +219,9 @@ def test_a_strict_key_keeps_the_secret_and_the_public_apart_and_overwrites_nothi
 ) -> None:
     out = tmp_path / "kitchen"
     about = told("key", "new", "--strict", "--out", out)
-    key = RunKey.load(out / "admission.key", ADMISSION)
+    key = SwarmKey.load(out / "admission.key", ADMISSION)
     assert stat.S_IMODE((out / "admission.key").stat().st_mode) == 0o600
-    assert (out / "run.crt").read_bytes() == pem(authority_certificate(key))
+    assert (out / "swarm.crt").read_bytes() == pem(authority_certificate(key))
     assert about["tag"] == key.tag
     assert "is not empty" in str(p2pfl("key", "new", "--strict", "--out", out).exception)
     assert "--strict needs --out" in str(p2pfl("key", "new", "--strict").exception)
@@ -231,7 +233,7 @@ def test_a_strict_key_keeps_the_secret_and_the_public_apart_and_overwrites_nothi
 @pytest.mark.parametrize(
     ("invitation", "access", "said"),
     [
-        (KEYED, "keyed", "WHOEVER HAS THIS TEXT CAN JOIN run 'kitchen'"),
+        (KEYED, "keyed", "WHOEVER HAS THIS TEXT CAN JOIN swarm 'kitchen'"),
         (replace(KEYED, key=None, tag="ab" * 8), "strict", "It lets nobody in"),
         (replace(KEYED, key=None), "open", "Anybody on this network can join"),
     ],
@@ -254,11 +256,11 @@ def test_an_invitation_is_one_line_and_what_it_gives_away_is_said_beside(
 
 def test_who_is_admitted_has_a_certificate_of_one_file_that_can_be_renewed(here: Path) -> None:
     state = here / "anna"
-    about = told("id", "--run", "kitchen", "--state-dir", state)
-    done = p2pfl("id", "--run", "kitchen", "--state-dir", state)
+    about = told("id", "--swarm", "kitchen", "--state-dir", state)
+    done = p2pfl("id", "--swarm", "kitchen", "--state-dir", state)
     assert grouped(about["node"]) in done.output
     assert about["request"] in done.output
-    assert node_key(state, run="kitchen").node == about["node"]
+    assert node_key(state, swarm="kitchen").node == about["node"]
 
     issue = ("cert", "issue", about["request"], "--key-file", "admission.key", "--out", "anna.crt")
     done = p2pfl(*issue)
@@ -272,7 +274,7 @@ def test_who_is_admitted_has_a_certificate_of_one_file_that_can_be_renewed(here:
 
 def test_a_certificate_is_not_written_over_what_is_anothers(here: Path) -> None:
     request = NodeKey.new().request
-    for path in ("strangers.crt", "run.crt", "admission.key"):
+    for path in ("strangers.crt", "swarm.crt", "admission.key"):
         before = (here / path).read_bytes()
         done = p2pfl("cert", "issue", request, "--key-file", "admission.key", "--out", path)
         assert f"{path} exists and is of another" in str(done.exception)
@@ -286,7 +288,7 @@ def test_only_a_request_is_admitted_and_only_by_an_admission_key() -> None:
     assert "only the fingerprint" in str(done.exception)
     done = p2pfl("cert", "issue", key.request[:-1], "--key-file", "admission.key")
     assert "a letter is wrong, swapped or missing" in str(done.exception)
-    done = p2pfl("cert", "issue", key.request, "--key-file", "run.key")
+    done = p2pfl("cert", "issue", key.request, "--key-file", "swarm.key")
     assert "expected: admission key" in str(done.exception)
 
 
@@ -298,10 +300,10 @@ def test_denials_gather_in_a_list_that_a_node_takes(here: Path) -> None:
     found = revocations.read(here / "denied.jsonl")
     assert set(found) == {anna, boris}
     public = ADMIT.authority.public_key().public_bytes_raw()
-    for denial in found.values():
-        assert is_signature(public, denial_bytes(denial), denial.proof)
+    for revocation in found.values():
+        assert is_signature(public, revocation_bytes(revocation), revocation.proof)
     assert "expected: admission key" in str(
-        p2pfl("cert", "revoke", anna, "--key-file", "run.key").exception
+        p2pfl("cert", "revoke", anna, "--key-file", "swarm.key").exception
     )
 
 
@@ -311,8 +313,8 @@ def test_denials_gather_in_a_list_that_a_node_takes(here: Path) -> None:
 def test_evidence_is_listed_verified_and_told_from_what_proves_nothing(tmp_path: Path) -> None:
     liar = NodeKey.new()
 
-    def said(digest: bytes) -> Statement:
-        bare = Statement(liar.node, 3, 7, 100, digest, b"")
+    def said(digest: bytes) -> SignedDigest:
+        bare = SignedDigest(liar.node, 3, 7, 100, digest, b"")
         return replace(bare, proof=liar.sign(statement_bytes("kitchen", bare)))
 
     empty = p2pfl("evidence", tmp_path)
@@ -322,7 +324,9 @@ def test_evidence_is_listed_verified_and_told_from_what_proves_nothing(tmp_path:
     )
     done = p2pfl("evidence", "--state-dir", tmp_path)
     assert done.exit_code == 0
-    assert done.output.startswith(f"{grouped(liar.node)} signed, in run 'kitchen', for exchange 7")
+    assert done.output.startswith(
+        f"{grouped(liar.node)} signed, in swarm 'kitchen', for exchange 7"
+    )
     (row,) = told("evidence", tmp_path)
     assert (row["node"], row["incarnation"], row["seq"]) == (liar.node, 3, 7)
 

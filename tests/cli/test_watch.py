@@ -23,7 +23,7 @@ from p2pfl.cli import cli
 from p2pfl.cli.watch import Snapshot, follow
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.lan.certificates import Credentials
-from p2pfl.lan.keys import NodeKey, RunKey
+from p2pfl.lan.keys import NodeKey, SwarmKey
 from p2pfl.lan.mdns import Announcement, Mdns
 from tests.cli.watch_server import Server, id_of, told, view
 
@@ -55,7 +55,7 @@ async def test_once_prints_a_table_of_what_a_node_tells() -> None:
         result = await said("--once", f"http://{anna.address}")
     assert result.exit_code == 0
     lines = result.output.splitlines()
-    assert lines[0] == "run 'kitchen'  3 nodes: 3 training"
+    assert lines[0] == "swarm 'kitchen'  3 nodes: 3 training"
     assert [line.split()[0] for line in lines[4:7]] == ["anna", "boris", "chloe"]
     assert lines[-1] == f"source    following anna ({anna.address})"
     assert "\x1b" not in result.output
@@ -66,9 +66,9 @@ async def test_json_prints_the_view_of_the_first_node_that_answers() -> None:
     async with Server(lambda: shown).running() as anna:
         result = await said("--json", "127.0.0.1:1", anna.address)
         assert json.loads(result.output) == shown
-        result = await said("--once", "--run", "garden", anna.address)
+        result = await said("--once", "--swarm", "garden", anna.address)
     assert isinstance(result.exception, NetworkError)
-    assert str(result.exception).endswith(": it is in run 'kitchen'")
+    assert str(result.exception).endswith(": it is in swarm 'kitchen'")
 
 
 async def test_without_any_node_that_tells_it_is_an_error() -> None:
@@ -91,14 +91,14 @@ async def test_what_is_no_address_says_what_one_is(address: str, fix: str) -> No
 
 
 async def test_a_run_with_a_key_is_shown_to_who_has_it(tmp_path: Path) -> None:
-    key, file = RunKey.new(), tmp_path / "run.key"
+    key, file = SwarmKey.new(), tmp_path / "swarm.key"
     file.write_text(key.text, encoding="utf-8")
     file.chmod(0o600)
     node = server()
     node.credentials = Credentials.member(NodeKey.new(), key)
     async with node.running():
         result = await said("--once", "--key-file", str(file), node.address)
-        assert result.output.startswith("run 'kitchen'  3 nodes")
+        assert result.output.startswith("swarm 'kitchen'  3 nodes")
         result = await said("--once", node.address)
         assert isinstance(result.exception, NetworkError)
 
@@ -107,9 +107,9 @@ async def test_a_run_with_a_key_is_shown_to_who_has_it(tmp_path: Path) -> None:
 
 
 @asynccontextmanager
-async def announced(place: int, run: str, address: str) -> AsyncIterator[None]:
-    """Somebody on loopback says that a node of this run is at this address."""
-    announcement = Announcement(id_of(place), "made", run, "9a8b7c6d5e4f3a2b", "3")
+async def announced(place: int, swarm: str, address: str) -> AsyncIterator[None]:
+    """Somebody on loopback says that a node of this swarm is at this address."""
+    announcement = Announcement(id_of(place), "made", swarm, "9a8b7c6d5e4f3a2b", "3")
     events = Mdns(announcement, lambda: address, interfaces=["lo"]).events()
 
     async def listen() -> None:
@@ -125,20 +125,20 @@ async def announced(place: int, run: str, address: str) -> AsyncIterator[None]:
 
 
 async def test_without_an_address_the_nodes_of_the_run_are_found() -> None:
-    run, other = f"watched-{os.getpid()}", f"other-{os.getpid()}"
-    async with server(run=run).running() as node, announced(0, run, node.address):
+    swarm, other = f"watched-{os.getpid()}", f"other-{os.getpid()}"
+    async with server(swarm=swarm).running() as node, announced(0, swarm, node.address):
         async with announced(1, other, "127.0.0.1:1"):
-            result = await said("--once", "--interface", "lo", "--run", run)
+            result = await said("--once", "--interface", "lo", "--swarm", swarm)
             assert result.exit_code == 0, result.exception
-            assert result.output.startswith(f"run '{run}'  3 nodes")
+            assert result.output.startswith(f"swarm '{swarm}'  3 nodes")
             result = await said("--once", "--interface", "lo")
             assert isinstance(result.exception, NetworkError)
             assert f"'{other}'" in str(result.exception)
-            assert f"'{run}'" in str(result.exception)
-            assert str(result.exception).endswith("choose one with --run")
-        result = await said("--once", "--interface", "lo", "--run", f"no-{run}")
+            assert f"'{swarm}'" in str(result.exception)
+            assert str(result.exception).endswith("choose one with --swarm")
+        result = await said("--once", "--interface", "lo", "--swarm", f"no-{swarm}")
         assert isinstance(result.exception, NetworkError)
-        assert "no node of this run was seen" in str(result.exception)
+        assert "no node of this swarm was seen" in str(result.exception)
 
 
 # --- which node is followed -----------------------------------------------------------------------
@@ -201,7 +201,7 @@ async def test_a_node_that_falls_silent_is_gone() -> None:
     [
         (web.Response(status=503, text="16 watch\x1b already"), "it answers 503: 16 watch?"),
         (
-            web.Response(status=400, text="in a run with a key: start"),
+            web.Response(status=400, text="in a swarm with a key: start"),
             "key; give its key: --key-file",
         ),
         (web.Response(status=302, headers={"Location": "/x"}), "it answers 302"),
@@ -365,13 +365,13 @@ async def is_clean(tmux: Tmux) -> bool:
 
 @pytest.mark.slow
 async def test_on_a_terminal_it_is_a_screen_with_keys_that_leaves_no_trace(tmp_path: Path) -> None:
-    node = server(0, 12, holding=["training rests until 07:00"])
+    node = server(0, 12, throttled=["training rests until 07:00"])
     async with node.running(), terminal(tmp_path, 80, 24) as tmux:
         await tmux.until(lambda seen: "$" in seen)
         watch = f"{' '.join(COMMAND)} {node.address}; echo exit code $?"
         await tmux.type("echo here before", "Enter", watch, "Enter")
         seen = await tmux.until(lambda seen: "anna" in seen and "worst tenth" in seen)
-        assert "run 'kitchen'  12 nodes: 12 training" in seen
+        assert "swarm 'kitchen'  12 nodes: 12 training" in seen
         assert "training rests until 07:00" in seen
         assert "here before" not in seen
         await tmux.type("/", "emil")

@@ -61,13 +61,13 @@ async def test_all_that_a_node_tells_is_on_a_large_screen() -> None:
     # markup in a text is text
     nodes = [
         told(0, is_self=True, name="[red]x[/]"),
-        told(1, state="dead", refusals={"timeout": 3}, holding="[bold"),
+        told(1, state="dead", refusals={"timeout": 3}, throttled="[bold"),
     ]
-    found = view(0, 2, nodes=nodes, warnings=["its clock is wrong"], holding=["[/]"])
+    found = view(0, 2, nodes=nodes, warnings=["its clock is wrong"], throttled=["[/]"])
     async with shown(found) as (app, pilot):
         await until(pilot, lambda: "q quit" in text(app))
         for part in (
-            *("run 'kitchen'  2 nodes: 1 training, 1 dead", "following anna (h:1)"),
+            *("swarm 'kitchen'  2 nodes: 1 training, 1 dead", "following anna (h:1)"),
             *("its clock is wrong", "[/]", "faults: timeout ×3; holds back: [bold"),
             *("accuracy 0.875", "consensus distance", "worst tenth", "[red]x[/] started"),
             *("exchanges by staleness, from 0, 0.25, 0.5, 1 cycles", "████████"),

@@ -24,12 +24,12 @@ def names(found: View, column: str, **options: Any) -> list[str]:
 def test_a_table_of_lines_tells_all() -> None:
     nodes = [
         told(0, is_self=True),
-        told(1, state="suspect", refusals={"timeout": 12}, holding="rests until 07:00"),
+        told(1, state="suspect", refusals={"timeout": 12}, throttled="rests until 07:00"),
         told(2, state="dead", accuracy=None, told_ago_s=7200.0, denied=True),
     ]
-    changes = {"warnings": ["its clock is wrong"], "others": {"h:1": "other run 'garden'"}}
-    text = made(nodes=nodes, holding=["quiet hours"], **changes).table()
-    assert text.startswith("run 'kitchen'  3 nodes: 1 training, 1 suspect, 1 dead\n")
+    changes = {"warnings": ["its clock is wrong"], "incompatible": {"h:1": "other swarm 'garden'"}}
+    text = made(nodes=nodes, throttled=["quiet hours"], **changes).table()
+    assert text.startswith("swarm 'kitchen'  3 nodes: 1 training, 1 suspect, 1 dead\n")
     for part in (
         "faults: timeout ×12; holds back: rests until 07:00",
         "chloe  dead      -         0.52  1,020",
@@ -41,7 +41,7 @@ def test_a_table_of_lines_tells_all() -> None:
         "notice    quiet hours",
         "boris: mixed with weight 0.42",
         "anna started",
-        "left out  h:1: other run 'garden'",
+        "left out  h:1: other swarm 'garden'",
     ):
         assert part in text, text
 
@@ -66,7 +66,7 @@ def test_equal_names_are_told_apart() -> None:
 
 
 def test_a_line_counts_whoever_was_only_heard_of_and_does_without_estimates() -> None:
-    text = made(nodes=[told(0), *heard_of(20)], unlisted=312, swarm=None).line()
+    text = made(nodes=[told(0), *heard_of(20)], unlisted=312, overall=None).line()
     assert "  1 node: 1 training, and 332 only heard of  " in text
     assert "accuracy -, worst tenth -, loss -, consensus distance -" in text
 
@@ -96,7 +96,10 @@ def test_a_text_of_a_stranger_plays_no_tricks() -> None:
 def test_curves_go_on_from_view_to_view_bounded_and_with_their_ends() -> None:
     found = None
     for at in range(3 * POINTS_MAX):
-        points = {"nodes": {id_of(0): [[at, 0.5, None]], id_of(9): [[at, 0.5, None]]}, "swarm": []}
+        points = {
+            "nodes": {id_of(0): [[at, 0.5, None]], id_of(9): [[at, 0.5, None]]},
+            "overall": [],
+        }
         found = View(view(0, 1, curves=points), found)
     assert found is not None
     (kept,) = found.accuracy.values()

@@ -47,7 +47,7 @@ def told(place: int, **changes: Any) -> dict[str, Any]:
         "distance": 1.5,
         "bytes_in": 1_000_000 + place,
         "bytes_out": 2_000_000,
-        "holding": "",
+        "throttled": "",
         "told_ago_s": 2.0,
         "heard_ago_s": 1.0,
         "refusals": {},
@@ -68,17 +68,17 @@ def view(place: int, count: int = 3, at: float = 1000.0, **changes: Any) -> dict
         "at": at,
         "node": id_of(place),
         "name": name_of(place),
-        "run": "kitchen",
+        "swarm": "kitchen",
         "is_keyed": False,
         "version": "0.2.0",
-        "trust": "cooperative",
+        "fault_model": "crash",
         "topology": "random-3",
         "parameters": 12345,
         "fields": [field._asdict() for field in FIELDS],
         "nodes": entries,
         "unlisted": 0,
-        "others": {},
-        "swarm": {
+        "incompatible": {},
+        "overall": {
             "count": float(count),
             "reporting": 1.0,
             "mean_accuracy": 0.875,
@@ -96,13 +96,13 @@ def view(place: int, count: int = 3, at: float = 1000.0, **changes: Any) -> dict
                 ]
                 for one in range(count)
             },
-            "swarm": [
+            "overall": [
                 [at - 30 + i, 0.5 + 0.01 * i, 0.45 + 0.01 * i, 3 - i / 15] for i in range(30)
             ],
         },
         "rates": {"bytes_in_per_s": 1e5, "bytes_out_per_s": 2e5, "exchanges_per_s": 1.25},
         "warnings": [],
-        "holding": [],
+        "throttled": [],
     } | changes
 
 

@@ -136,7 +136,7 @@ TWINS = {
     "krum": twin_krum,
     "multi-krum": twin_multi_krum,
     "geometric-median": twin_geometric_median,
-    "centred-clip": lambda x, f, clip: twin_clipped(x, f, clip, CENTRINGS),
+    "centered-clipping": lambda x, f, clip: twin_clipped(x, f, clip, CENTRINGS),
     "clipped-gossip": lambda x, f, clip: twin_clipped(x, f, clip, 1),
 }
 
@@ -242,7 +242,7 @@ def test_a_step_is_no_longer_than_the_clip_radius_allows(name, nearest, data, cl
     stack = data.draw(arrays(np.float32, (3 + more, 3), elements=whole))
     stack[0] = data.draw(arrays(np.float32, 3, elements=near_one))
     moved = np.linalg.norm(rule(name, stack, 1, clip, nearest).astype(np.float64) - stack[0])
-    assert moved <= clip * (CENTRINGS if name == "centred-clip" else 1) + 1e-5
+    assert moved <= clip * (CENTRINGS if name == "centered-clipping" else 1) + 1e-5
 
 
 @pytest.mark.parametrize("nearest", [False, True])
@@ -348,7 +348,7 @@ def test_a_tie_leaves_krum_where_it_is():
 
 def test_without_hostile_models_the_mean_is_the_answer_of_those_that_average():
     stack = models(11, 6)
-    for name in ("trimmed-mean", "multi-krum", "centred-clip", "clipped-gossip"):
+    for name in ("trimmed-mean", "multi-krum", "centered-clipping", "clipped-gossip"):
         np.testing.assert_allclose(rule(name, stack, 0), stack.mean(axis=0), atol=1e-6)
 
 
@@ -407,16 +407,16 @@ def test_what_does_not_fit_is_refused_with_its_value_and_bound():
         aggregate("krum", own[:0], others[:, :0], f=1)
     for f, clip in ((-1, 0.0), (1, -1.0), (1, float("nan"))):
         with pytest.raises(ValueError, match=f"f is {f} and clip {clip:g}, both must be at least"):
-            aggregate("centred-clip", own, others, f=f, clip=clip)
+            aggregate("centered-clipping", own, others, f=f, clip=clip)
 
 
 def test_a_node_starts_with_a_rule_that_there_is_and_models_enough_for_it():
     check(NodeConfig())
-    check(NodeConfig(trust="byzantine", robust=RobustConfig(rule="krum", models=5)))
+    check(NodeConfig(fault_model="byzantine", robust=RobustConfig(rule="krum", window=5)))
     with pytest.raises(ConfigError, match=r"'medain'.*did you mean 'median'\? known: clip, "):
-        check(NodeConfig(trust="byzantine", robust=RobustConfig(rule="medain")))
+        check(NodeConfig(fault_model="byzantine", robust=RobustConfig(rule="medain")))
     with pytest.raises(ConfigError, match="krum with 1 of 3 others hostile needs at least 5"):
-        check(NodeConfig(trust="byzantine", robust=RobustConfig(rule="krum", models=4)))
+        check(NodeConfig(fault_model="byzantine", robust=RobustConfig(rule="krum", window=4)))
 
 
 # --- memory --------------------------------------------------------------------------------------
@@ -493,7 +493,7 @@ def test_byzfl_computes_the_same_numbers(byzfl):
             byzfl.TrMean(hostile)(mixed),
             **tight,
         )
-        for name, steps in (("centred-clip", CENTRINGS), ("clipped-gossip", 1)):
+        for name, steps in (("centered-clipping", CENTRINGS), ("clipped-gossip", 1)):
             clipping = byzfl.CenteredClipping(L=steps, tau=3.0)
             clipping.m = wide[0]
             with np.errstate(divide="ignore"):  # the centre's distance to itself

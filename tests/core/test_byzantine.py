@@ -43,7 +43,7 @@ def test_broken_is_many_times_what_is_usual_whether_of_distance_or_of_norm():
 
 
 def test_the_clip_is_a_tenth_of_the_reach_until_several_peers_were_measured():
-    made = gate(reach=0.3)
+    made = gate(max_distance=0.3)
     assert made.clip() == pytest.approx(0.3)
     for peer in "abc":
         made.passed(peer, 0.2, 5)

@@ -9,29 +9,29 @@ from p2pfl.core.events import STALENESS_EDGES, Counters
 
 def test_only_exchanges_that_moved_something_enter_the_means():
     counters = Counters(limit=4)
-    counters.exchange("asked", "flow", 2.0, 10.0)
-    counters.exchange("asked", "busy", 9.0, None)
+    counters.exchange("initiator", "flow", 2.0, 10.0)
+    counters.exchange("initiator", "busy", 9.0, None)
     assert (counters.staleness, counters.distance) == (2.0, 10.0)
-    counters.exchange("answered", "flow", 3.0, 20.0)
+    counters.exchange("responder", "flow", 3.0, 20.0)
     assert (counters.staleness, counters.distance) == (2.2, 12.0)
 
 
 def test_a_distance_that_overflowed_does_not_spoil_the_mean_for_ever():
     counters = Counters(limit=4)
-    counters.exchange("answered", "flow", 1.0, 5.0)
-    counters.exchange("answered", "flow", 1.0, math.inf)
-    counters.exchange("answered", "flow", 1.0, math.nan)
+    counters.exchange("responder", "flow", 1.0, 5.0)
+    counters.exchange("responder", "flow", 1.0, math.inf)
+    counters.exchange("responder", "flow", 1.0, math.nan)
     assert counters.distance == 5.0
-    assert counters.answered["flow"] == 3
+    assert counters.responder["flow"] == 3
 
 
 def test_exchanges_are_counted_by_their_staleness_in_bins_whose_last_is_open():
     assert list(STALENESS_EDGES) == sorted(STALENESS_EDGES)
     counters = Counters(limit=4)
     for staleness in (0.0, 0.2, 0.25, 0.9, 1.0, 31.9, 32.0, 1e9, math.inf):
-        counters.exchange("answered", "flow", staleness, 1.0)
-    counters.exchange("asked", "busy", 0.3, None)
-    counters.exchange("asked", "flow", 0.3, math.nan)
+        counters.exchange("responder", "flow", staleness, 1.0)
+    counters.exchange("initiator", "busy", 0.3, None)
+    counters.exchange("initiator", "flow", 0.3, math.nan)
     assert counters.staleness_counts == [2, 1, 1, 1, 0, 0, 0, 1, 3]
     assert len(counters.staleness_counts) == len(STALENESS_EDGES) - 1
 

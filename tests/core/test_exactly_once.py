@@ -15,7 +15,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 from p2pfl.config import GossipConfig, LimitsConfig
 from p2pfl.core.codecs import CODECS
-from p2pfl.core.messages import Busy, Cancelled, Flow, Reason, Refused, Resolve
+from p2pfl.core.messages import Busy, Cancelled, Flow, QueryOutcome, Reason, Refused
 from p2pfl.core.parameters import CHUNK
 from tests.core.world import World, answered, asked, copied, finished, gossip_state, question
 
@@ -41,7 +41,7 @@ class Adversary(RuleBasedStateMachine):
 
     @initialize(n=st.integers(2, 3), codec=st.sampled_from(list(CODECS)), many=st.booleans())
     def begin(self, n: int, codec: str, many: bool) -> None:
-        options = {"weight": 0.1, "outstanding": 8} if many else {}
+        options = {"mixing_weight": 0.1, "max_in_flight": 8} if many else {}
         self.world = World.of(
             start(n, 5), codec=codec, resolving=self.resolving, config=GossipConfig(**options)
         )
@@ -298,12 +298,12 @@ def test_resolve_is_told_busy_while_the_arithmetic_runs_and_the_flow_afterwards(
     work = iter(mixing or ())
     next(work)
     asker.unanswered(pending, 1.0)
-    busy = answerer.answer_resolve("i", 1, Resolve(pending.seq), 1.0)
+    busy = answerer.answer_resolve("i", 1, QueryOutcome(pending.seq), 1.0)
     assert isinstance(busy, Busy)
     assert asker.settle(pending, busy)[0].outcome == "busy"
     assert asker.open_exchanges.is_open(pending)
     finished(work)
-    told = answerer.answer_resolve("i", 1, Resolve(pending.seq), 2.0)
+    told = answerer.answer_resolve("i", 1, QueryOutcome(pending.seq), 2.0)
     assert told is flow
     finished(asker.settle(pending, copied(told))[1])
     assert np.array_equal(asker.x, answerer.x)
@@ -321,7 +321,7 @@ def test_replays_of_old_packets_after_the_floor_passed_change_nothing():
         answer, mixed = answered(state, copied(ask))
         assert answer == Refused(Reason.STALE_SEQ, f"{ask.seq} is finished")
         assert mixed.outcome == "repeated"
-        assert state.answer_resolve("aa", 1, Resolve(ask.seq), 0.0) == Cancelled(ask.seq)
+        assert state.answer_resolve("aa", 1, QueryOutcome(ask.seq), 0.0) == Cancelled(ask.seq)
     assert np.array_equal(state.x, x)
     assert state.reply_cache.nbytes == kept == 0
     assert isinstance(answered(state, asks[3])[0], Flow)
@@ -345,7 +345,7 @@ def test_an_asker_that_was_restarted_counts_anew_and_its_earlier_life_changes_no
 
 
 def test_over_the_budget_nothing_is_answered_until_answers_are_acknowledged():
-    limits = LimitsConfig(done_bytes=0)
+    limits = LimitsConfig(reply_cache_bytes=0)
     state = gossip_state(np.zeros(1000), limits=limits)
     nbytes = 4000
     for seq in range(2):
@@ -357,13 +357,13 @@ def test_over_the_budget_nothing_is_answered_until_answers_are_acknowledged():
 
 
 def test_strangers_cannot_fill_our_memory_with_questions_about_nothing():
-    limits = LimitsConfig(peers=10)
+    limits = LimitsConfig(max_peers=10)
     state = gossip_state(np.zeros(3), limits=limits)
     for k in range(100):
         for seq in range(300):
-            state.answer_resolve(f"{k:08x}", 1, Resolve(seq), 0.0)
+            state.answer_resolve(f"{k:08x}", 1, QueryOutcome(seq), 0.0)
     assert len(state.reply_cache) <= 10 * 256
-    assert isinstance(state.answer_resolve("ff", 1, Resolve(0), 0.0), Busy)
+    assert isinstance(state.answer_resolve("ff", 1, QueryOutcome(0), 0.0), Busy)
     assert isinstance(answered(state, question(np.ones(3)), peer="ff")[0], Busy)
     assert not state.x.any()
     state.expire(1000.0)

@@ -13,10 +13,10 @@ from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import RttEstimator
 from p2pfl.core.messages import (
     Ack,
-    Adopt,
-    Adopted,
     Busy,
     Cancelled,
+    CatchUp,
+    CaughtUp,
     Flow,
     Model,
     Reason,
@@ -180,7 +180,11 @@ def test_what_is_no_answer_to_the_exchange_changes_nothing_and_leaves_it_to_reso
 
 def test_whatever_is_not_an_answer_ends_the_exchange_without_a_change():
     state = gossip_state(constant(1))
-    for answer in (Refused(Reason.SHAPE), Cancelled(1), Adopt(2, 0, question(constant(5)).payload)):
+    for answer in (
+        Refused(Reason.SHAPE),
+        Cancelled(1),
+        CatchUp(2, 0, question(constant(5)).payload),
+    ):
         pending, _ = asked(state, "j", 0.0)
         mixed, work = state.settle(pending, answer)
         finished(work)
@@ -197,8 +201,8 @@ def test_an_asker_without_history_is_given_the_model_and_mixes_nothing(codec):
     newcomer, old = gossip_state(constant(0), age=0), gossip_state(constant(7), age=1000)
     pending, ask = asked(newcomer, "j", 0.0, codec)
     answer, mixed = answered(old, ask)
-    assert mixed.outcome == "adopt"
-    assert isinstance(answer, Adopt)
+    assert mixed.outcome == "catch-up"
+    assert isinstance(answer, CatchUp)
     finished(newcomer.settle(pending, answer)[1])
     assert np.allclose(newcomer.x, 7, rtol=1e-2)
     assert newcomer.age == 1000
@@ -208,8 +212,8 @@ def test_an_asker_without_history_is_given_the_model_and_mixes_nothing(codec):
 
 @pytest.mark.parametrize(
     ("asker", "answerer", "kind"),
-    [(0, 0, Flow), (0, 1, Adopt), (1, 0, Adopted), (99, 1000, Adopt), (100, 1000, Flow),
-     (1000, 100, Flow), (1000, 99, Adopted)],
+    [(0, 0, Flow), (0, 1, CatchUp), (1, 0, CaughtUp), (99, 1000, CatchUp), (100, 1000, Flow),
+     (1000, 100, Flow), (1000, 99, CaughtUp)],
 )  # fmt: skip
 def test_a_tenth_of_the_others_age_is_the_line_below_which_a_model_is_adopted(
     asker, answerer, kind
@@ -222,7 +226,7 @@ def test_a_newcomer_that_found_history_meanwhile_no_longer_adopts():
     state = gossip_state(constant(0), age=0)
     pending, _ = asked(state, "j", 0.0)
     finished(state.apply(constant(1), 500, 0.1, state.lineage))
-    finished(state.settle(pending, Adopt(pending.seq, 1000, question(constant(9)).payload))[1])
+    finished(state.settle(pending, CatchUp(pending.seq, 1000, question(constant(9)).payload))[1])
     finished(state.adopt(Model(1000, question(constant(9)).payload)))
     assert np.array_equal(state.x, constant(1))
 
@@ -337,19 +341,19 @@ class Unbounded(GossipState):
 
 
 def spread_after(
-    cycles: int, kind: type[GossipState], outstanding: int, delay: int = 3, n: int = 16
+    cycles: int, kind: type[GossipState], max_in_flight: int, delay: int = 3, n: int = 16
 ) -> tuple[float, float]:
     """Consensus distance before and after so many cycles in which all ask all they may."""
     rng = np.random.default_rng(8)
     config = GossipConfig.model_construct(
-        **(GossipConfig().model_dump() | {"outstanding": outstanding})
+        **(GossipConfig().model_dump() | {"max_in_flight": max_in_flight})
     )
     world = World.of(rng.normal(size=(n, 8)).astype(np.float32), kind=kind, config=config)
     world.delay_s = lambda: delay / 2
     before = consensus_distance(np.array([m.state.x for m in world.members]))
     for _ in range(cycles):
         for i in rng.permutation(n):
-            for _ in range(outstanding):
+            for _ in range(max_in_flight):
                 world.ask(int(i), int((i + rng.integers(1, n)) % n))
         world.now += 1
         world.deliver_due()
@@ -361,14 +365,14 @@ def spread_after(
 
 @pytest.mark.parametrize("delay", [0, 1, 3])
 def test_two_outstanding_exchanges_contract_at_any_delay_even_in_step(delay):
-    before, after = spread_after(100, GossipState, outstanding=2, delay=delay)
+    before, after = spread_after(100, GossipState, max_in_flight=2, delay=delay)
     assert after < before / 100
 
 
 def test_sixteen_outstanding_exchanges_diverge_without_the_account_of_shares():
-    before, after = spread_after(30, Unbounded, outstanding=16)
+    before, after = spread_after(30, Unbounded, max_in_flight=16)
     assert after > 1000 * before
-    _, bounded = spread_after(30, GossipState, outstanding=16)
+    _, bounded = spread_after(30, GossipState, max_in_flight=16)
     assert bounded < before
 
 
@@ -425,14 +429,14 @@ def test_a_snapshot_is_encoded_once_for_all_who_want_the_same_version_and_codec(
     assert state.snapshot("int8", 2.0) is first, "what nobody reads any more is still good"
 
 
-@pytest.mark.parametrize("change", ["answer", "settle", "apply", "adopt"])
+@pytest.mark.parametrize("change", ["answer", "settle", "apply", "catch-up"])
 def test_every_change_of_the_weights_makes_a_new_snapshot_also_between_its_chunks(change):
     state = gossip_state(constant(0, LARGE))
     pending, ask = asked(state, "j", 0.0)
     flow, _ = answered(gossip_state(constant(1, LARGE)), ask)
     before = state.snapshot("float32", 0.0)
     finished(before.work)
-    if change == "adopt":
+    if change == "catch-up":
         state.age = 0
     work = {
         "answer": lambda: iter(
@@ -440,12 +444,14 @@ def test_every_change_of_the_weights_makes_a_new_snapshot_also_between_its_chunk
         ),
         "settle": lambda: iter(state.settle(pending, flow)[1] or ()),
         "apply": lambda: state.apply(constant(3, LARGE), 1, 0.1, state.lineage),
-        "adopt": lambda: state.adopt(Model(1000, question(constant(4, LARGE)).payload)),
+        "catch-up": lambda: state.adopt(Model(1000, question(constant(4, LARGE)).payload)),
     }[change]()
     next(work)
     during = state.snapshot("float32", 0.0)
     finished(during.work)
-    assert (during is before) == (change == "adopt"), "an adoption shows nothing before it is whole"
+    assert (during is before) == (change == "catch-up"), (
+        "an adoption shows nothing before it is whole"
+    )
     finished(work)
     after = state.snapshot("float32", 0.0)
     finished(after.work)
@@ -455,7 +461,7 @@ def test_every_change_of_the_weights_makes_a_new_snapshot_also_between_its_chunk
 
 
 def test_an_answer_never_takes_what_our_own_exchanges_were_promised():
-    state = gossip_state(constant(0), weight=0.5, outstanding=1)
+    state = gossip_state(constant(0), mixing_weight=0.5, max_in_flight=1)
     pending, _ = asked(state, "j", 0.0)
     assert (pending.weight, state.can_ask()) == (0.5, False)
     assert answered(state, question(constant(1), seq=0))[1].weight == 0.5

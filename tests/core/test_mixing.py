@@ -291,7 +291,7 @@ def test_one_random_exchange_contracts_as_in_section_7_invariant_2(c):
     models = np.random.default_rng(5).normal(size=(n, 12)).astype(np.float32)
     before, after = consensus_distance(models) ** 2, []
     for i, j in itertools.permutations(range(n), 2):
-        asker, answerer = (gossip_state(models[k], weight=c) for k in (i, j))
+        asker, answerer = (gossip_state(models[k], mixing_weight=c) for k in (i, j))
         pending, ask = asked(asker, "j", now=0.0)
         answer, mixed = answered(answerer, ask)
         assert mixed.weight == c

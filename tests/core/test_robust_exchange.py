@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 from p2pfl.config import RobustConfig
 from p2pfl.core.codecs import CODECS, encode
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.messages import Adopt, Adopted, Busy, Flow, Model, Reason, Refused, Swap
+from p2pfl.core.messages import Busy, CatchUp, CaughtUp, Flow, Model, ModelReply, Reason, Refused
 from tests.core.world import answered, asked, finished, gossip_state, question
 
 CLIP = RobustConfig()
-MEDIAN = RobustConfig(rule="median", models=4)
+MEDIAN = RobustConfig(rule="median", window=4)
 RNG = np.random.default_rng(0)
 
 
@@ -118,9 +118,9 @@ def test_a_flow_larger_than_what_was_agreed_is_rejected():
 @pytest.mark.parametrize(
     "answer",
     [
-        Adopt(0, 2**53, sound(model(9))),
-        Adopted(0),
-        Swap(0, 5, 5, sound(model())),
+        CatchUp(0, 2**53, sound(model(9))),
+        CaughtUp(0),
+        ModelReply(0, 5, 5, sound(model())),
     ],
 )
 def test_nothing_is_adopted_and_nothing_judged_because_one_answer_says_so(answer):
@@ -170,13 +170,13 @@ def test_models_wait_to_be_judged_each_once_and_only_the_newest_of_a_peer():
     j = robust(x, MEDIAN)
     for seq, peer in enumerate(["a", "a", "b"]):
         answer, mixed = answered(j, question(near(x, 0.1, seq), seq=seq), peer=peer)
-        assert isinstance(answer, Swap)
+        assert isinstance(answer, ModelReply)
         assert mixed.outcome == "swap"
         assert (answer.payload.values() == x).all()
         assert (j.x == x).all()
         assert j.judging.take_arrived(9) is None
     pending, _ = asked(j, "c", 0.0)
-    j.settle(pending, Swap(pending.seq, 1000, 5, sound(near(x, 0.1, 9))))
+    j.settle(pending, ModelReply(pending.seq, 1000, 5, sound(near(x, 0.1, 9))))
     arrived = j.judging.take_arrived(9)
     assert arrived is not None
     assert list(arrived) == ["a", "b", "c"]

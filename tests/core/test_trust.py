@@ -10,14 +10,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.config import ReputationConfig
-from p2pfl.core.messages import Denial, Reason, Statement
+from p2pfl.core.messages import Reason, Revocation, SignedDigest
 from p2pfl.core.trust import (
     POINTS,
     EquivocationDetector,
     Reputation,
     contradict,
-    denial_bytes,
     new_digest,
+    revocation_bytes,
     statement_bytes,
 )
 
@@ -50,7 +50,7 @@ def test_a_peer_is_suspended_at_the_bound_and_returns_when_its_points_have_faded
 
 def test_crashes_slowness_and_lost_messages_cost_nothing():
     made = reputation()
-    for reason in ("timeout", "unreachable", Reason.INCARNATION, Reason.STALE_SEQ, Reason.RUN):
+    for reason in ("timeout", "unreachable", Reason.INCARNATION, Reason.STALE_SEQ, Reason.SWARM):
         for _ in range(1000):
             assert not made.fault("a", reason, 0.0)
     assert not made
@@ -101,7 +101,7 @@ def test_beyond_its_bound_a_conviction_fades_like_faults_and_the_earlier_ones_st
 
 # --- statements ---------------------------------------------------------------------------------
 
-SAID = Statement("ab" * 16, 3, 7, 100, b"d" * 32, b"p" * 96)
+SAID = SignedDigest("ab" * 16, 3, 7, 100, b"d" * 32, b"p" * 96)
 
 
 @pytest.mark.parametrize(
@@ -115,13 +115,13 @@ SAID = Statement("ab" * 16, 3, 7, 100, b"d" * 32, b"p" * 96)
     ],
 )
 def test_every_field_is_signed(change):
-    assert statement_bytes("run", SAID) != statement_bytes("run", replace(SAID, **change))
+    assert statement_bytes("swarm", SAID) != statement_bytes("swarm", replace(SAID, **change))
 
 
 def test_a_statement_is_of_one_run_and_no_denial_can_pass_for_one():
-    assert statement_bytes("run", SAID) != statement_bytes("other", SAID)
-    assert b"snapshot" in statement_bytes("run", SAID)
-    assert b"denial" in denial_bytes(Denial("ab" * 16, 1, b""))
+    assert statement_bytes("swarm", SAID) != statement_bytes("other", SAID)
+    assert b"snapshot" in statement_bytes("swarm", SAID)
+    assert b"revocation" in revocation_bytes(Revocation("ab" * 16, 1, b""))
 
 
 def test_a_digest_is_of_the_bytes_however_they_were_cut():
@@ -143,8 +143,8 @@ def test_two_statements_of_one_seq_that_differ_are_evidence():
 
 @given(st.integers(0, 3), st.integers(0, 3), st.integers(0, 3), st.integers(0, 3))
 def test_only_one_seq_of_one_life_of_one_node_contradicts_itself(incarnation, seq, age, digest):
-    other = Statement(SAID.node, incarnation, seq, age, bytes([digest]) * 32, b"")
-    first = Statement(SAID.node, 1, 1, 1, bytes([1]) * 32, b"")
+    other = SignedDigest(SAID.node, incarnation, seq, age, bytes([digest]) * 32, b"")
+    first = SignedDigest(SAID.node, 1, 1, 1, bytes([1]) * 32, b"")
     same = incarnation == seq == 1
     assert contradict(first, other) == (same and (age, digest) != (1, 1))
 
@@ -188,8 +188,8 @@ def test_nobody_can_talk_others_out_of_a_witness_memory():
     witness = EquivocationDetector(5, each=5)
     witness.hear(SAID)
     for seq in range(1000):
-        witness.hear(Statement("ee" * 16, 1, seq, 1, b"d" * 32, b""))
+        witness.hear(SignedDigest("ee" * 16, 1, seq, 1, b"d" * 32, b""))
     assert witness.known(SAID)
     for number in range(1000):
-        witness.hear(Statement(f"{number:032x}", 1, 1, 1, b"d" * 32, b""))
+        witness.hear(SignedDigest(f"{number:032x}", 1, 1, 1, b"d" * 32, b""))
     assert len(witness) <= 25

@@ -19,26 +19,26 @@ from p2pfl.core.members import ADDRESSES
 from p2pfl.core.membership import GREETING
 from p2pfl.core.messages import (
     Ack,
-    Adopt,
-    Adopted,
     Body,
     Busy,
     Cancelled,
-    Denial,
+    CatchUp,
+    CaughtUp,
     Exchange,
     Flow,
     Model,
+    ModelReply,
     NodeStatus,
     Packet,
     Probe,
     Pull,
+    QueryOutcome,
     Reason,
     Refused,
-    Resolve,
+    Revocation,
     Rumour,
-    Statement,
+    SignedDigest,
     Status,
-    Swap,
     mismatch,
     payload_of,
 )
@@ -87,13 +87,13 @@ BODIES: dict[type, st.SearchStrategy[Body]] = {
         digest=exactly(0, 32),
         proof=exactly(0, 96),
     ),
-    Resolve: st.builds(Resolve, COUNT),
+    QueryOutcome: st.builds(QueryOutcome, COUNT),
     Probe: st.builds(Probe, st.none() | NODE),
     Pull: st.builds(Pull, CODEC),
     Flow: st.builds(Flow, COUNT, AGE, REAL, REAL, payloads()),
-    Swap: st.builds(Swap, COUNT, AGE, COUNT, payloads()),
-    Adopt: st.builds(Adopt, COUNT, AGE, payloads()),
-    Adopted: st.builds(Adopted, COUNT),
+    ModelReply: st.builds(ModelReply, COUNT, AGE, COUNT, payloads()),
+    CatchUp: st.builds(CatchUp, COUNT, AGE, payloads()),
+    CaughtUp: st.builds(CaughtUp, COUNT),
     Cancelled: st.builds(Cancelled, COUNT),
     Busy: st.builds(Busy, REAL),
     Refused: st.builds(Refused, st.sampled_from(Reason), st.text(max_size=99)),
@@ -109,8 +109,8 @@ RUMOUR = st.builds(
     COUNT,
     COUNT,
 )
-STATEMENT = st.builds(Statement, NODE, COUNT, COUNT, AGE, exactly(32), exactly(96))
-DENIAL = st.builds(Denial, NODE, COUNT, exactly(64))
+STATEMENT = st.builds(SignedDigest, NODE, COUNT, COUNT, AGE, exactly(32), exactly(96))
+DENIAL = st.builds(Revocation, NODE, COUNT, exactly(64))
 
 
 def shown(longest: int) -> st.SearchStrategy[str]:
@@ -124,7 +124,7 @@ STATUS = st.builds(NodeStatus, NODE, COUNT, COUNT, REAL, st.binary(max_size=2048
 def packets(body: st.SearchStrategy[Body]) -> st.SearchStrategy[Packet]:
     return st.builds(
         Packet,
-        run=TEXT,
+        swarm=TEXT,
         layout=st.text("0123456789abcdef", min_size=16, max_size=16),
         sender=NODE,
         address=ADDRESS,
@@ -170,19 +170,19 @@ def test_every_packet_comes_back_as_it_was(kind, data):
 # --- the head of a message ----------------------------------------------------------------------
 
 PLAIN = Packet(
-    run="digits",
+    swarm="digits",
     layout="0123456789abcdef",
     sender="aaaaaaaa",
     address="10.0.0.1:4000",
     incarnation=3,
-    body=Resolve(7),
+    body=QueryOutcome(7),
     recipient="bbbbbbbb",
     name="anna",
     floor=2,
     own_steps=90,
     rumours=(Rumour("cccccccc", ("10.0.0.3:1",), Status.SUSPECT, 1),),
-    statements=(Statement("dddddddd", 1, 2, 3, b"d" * 32, b"p" * 96),),
-    denials=(Denial("eeeeeeee", 1_700_000_000, b"a" * 64),),
+    statements=(SignedDigest("dddddddd", 1, 2, 3, b"d" * 32, b"p" * 96),),
+    denials=(Revocation("eeeeeeee", 1_700_000_000, b"a" * 64),),
     told=(NodeStatus("ffffffff", 3, 9, 0.5, wire.pack_values({"state": "training"})),),
 )
 ONES = encode("int8", np.ones(300, np.float32), np.random.default_rng(0))
@@ -226,7 +226,7 @@ def test_the_longest_header_that_an_honest_node_can_be_made_to_send_is_accepted_
     longest = NodeStatus(node, *(2**63 - 1,) * 2, 1.5, b"x" * 2048)
     packet = replace(
         ASKED,
-        run=wide * 64,
+        swarm=wide * 64,
         sender=node,
         recipient=node,
         address=LONGEST,
@@ -269,8 +269,8 @@ def test_a_state_that_is_too_long_loses_its_last_keys():
     ("sent", "taken"),
     [
         (
-            {"name": "an\x1b[2Jna", "holding": "a\nb\u202ec"},
-            {"name": "an?[2Jna", "holding": "a?b?c"},
+            {"name": "an\x1b[2Jna", "throttled": "a\nb\u202ec"},
+            {"name": "an?[2Jna", "throttled": "a?b?c"},
         ),
         ({"name": "x" * 999}, {"name": "x" * 160}),
         ({"loss": float("nan"), "age": 2**64 - 1}, {"loss": None, "age": None}),
@@ -326,7 +326,7 @@ def test_another_version_is_told_what_was_expected(version):
         (lambda h: h.__setitem__(1, ["flow"]), "type is ['flow'], expected one of"),
         (lambda h: h[2].pop(), "packet is"),
         (lambda h: h.__setitem__(2, "x"), "packet is 'x', expected 13 fields"),
-        (lambda h: h[2].__setitem__(0, "x" * 65), "packet.run is 'xxx"),
+        (lambda h: h[2].__setitem__(0, "x" * 65), "packet.swarm is 'xxx"),
         (lambda h: h[2].__setitem__(1, "xyz"), "packet.layout is 'xyz', expected [0-9a-f]{16}"),
         (lambda h: h[2].__setitem__(2, "AAAAAAAA"), "packet.sender is 'AAAAAAAA', expected"),
         (lambda h: h[2].__setitem__(2, "aaaaaaaa\n"), "packet.sender is 'aaaaaaaa\\n', expected"),
@@ -367,9 +367,9 @@ def test_another_version_is_told_what_was_expected(version):
         (lambda h: h[5][0].__setitem__(3, -0.5), "packet.told.ago_s is -0.5, expected a"),
         (lambda h: h[5][0].__setitem__(4, "x"), "packet.told.values is 'x', expected at most 2048"),
         (lambda h: h[5][0].__setitem__(4, b"x" * 2049), "packet.told.values is b'xxx"),
-        (lambda h: h[3].append(1), "resolve is [7, 1], expected 1 fields"),
-        (lambda h: h[3].__setitem__(0, None), "resolve.seq is None, expected an integer"),
-        (lambda h: h.__setitem__(4, ["float32", 5]), "resolve has a payload, expected none"),
+        (lambda h: h[3].append(1), "queryoutcome is [7, 1], expected 1 fields"),
+        (lambda h: h[3].__setitem__(0, None), "queryoutcome.seq is None, expected an integer"),
+        (lambda h: h.__setitem__(4, ["float32", 5]), "queryoutcome has a payload, expected none"),
     ],
 )  # fmt: skip
 def test_every_check_names_the_field_and_its_value(spoil, words):
@@ -432,7 +432,7 @@ def test_a_payload_that_is_not_finite_is_refused(codec):
     word = np.array([np.inf], "<f2" if codec == "float16" else "<f4").view(np.uint8)
     payload.data[: word.size] = word
     with pytest.raises(WireError, match="not finite"):
-        wire.decode(wire.encode(replace(SENT, body=Adopt(1, 2, payload))))
+        wire.decode(wire.encode(replace(SENT, body=CatchUp(1, 2, payload))))
 
 
 # --- any bytes ----------------------------------------------------------------------------------
@@ -588,8 +588,8 @@ def test_another_run_or_layout_is_told_and_what_is_not_known_is_no_mismatch():
     ours = ("digits", "0" * 16)
     assert mismatch(*ours, *ours) is None
     assert mismatch(*ours, None, None) is None
-    other_run = mismatch(*ours, "cats", "1" * 16)
-    assert other_run == Refused(Reason.RUN, "other run 'cats' instead of 'digits'")
+    other_swarm = mismatch(*ours, "cats", "1" * 16)
+    assert other_swarm == Refused(Reason.SWARM, "other swarm 'cats' instead of 'digits'")
     other_layout = mismatch(*ours, "digits", "1" * 16)
     assert other_layout is not None
     assert other_layout.reason is Reason.LAYOUT

@@ -15,7 +15,7 @@ import numpy as np
 from p2pfl.config import GossipConfig, LimitsConfig, RobustConfig
 from p2pfl.core.codecs import encode
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.messages import Answer, Busy, Exchange, Resolve, payload_of
+from p2pfl.core.messages import Answer, Busy, Exchange, QueryOutcome, payload_of
 from p2pfl.core.mixing import Mixed
 from p2pfl.core.momentum import QuasiGlobalMomentum
 from p2pfl.core.parameters import Vector
@@ -34,7 +34,7 @@ def finished(work: Iterable[object] | None) -> None:
         pass
 
 
-def copied(body: Exchange | Resolve | Answer) -> Exchange | Resolve | Answer:
+def copied(body: Exchange | QueryOutcome | Answer) -> Exchange | QueryOutcome | Answer:
     """What arrives at the other end: the same, in other memory."""
     payload = payload_of(body)
     if payload is None:
@@ -215,7 +215,7 @@ class World:
         for pending in asker.state.open_exchanges.overdue(self.now):
             asker.state.unanswered(pending, self.now)
             j = next(j for j, m in enumerate(self.members) if m.name == pending.peer)
-            self._send_question(asker, j, pending, Resolve(pending.seq))
+            self._send_question(asker, j, pending, QueryOutcome(pending.seq))
         asker.state.expire(self.now)
 
     def restart(self, i: int) -> None:
@@ -287,7 +287,7 @@ class World:
     # --- one exchange ---------------------------------------------------------------------------
 
     def _send_question(
-        self, asker: Member, j: int, pending: OpenExchange, body: Exchange | Resolve
+        self, asker: Member, j: int, pending: OpenExchange, body: Exchange | QueryOutcome
     ) -> None:
         floor = asker.state.open_exchanges.ack_floor(pending.peer)
         arrives = partial(self._question_arrives, asker, j, pending, floor, body)
@@ -300,7 +300,12 @@ class World:
         self.letters.append(Letter(source, target, deliver, self.now + self.delay_s()))
 
     def _question_arrives(
-        self, asker: Member, j: int, pending: OpenExchange, floor: int, body: Exchange | Resolve
+        self,
+        asker: Member,
+        j: int,
+        pending: OpenExchange,
+        floor: int,
+        body: Exchange | QueryOutcome,
     ) -> None:
         state, who = self.members[j].state, (asker.name, asker.incarnation)
 
@@ -311,7 +316,7 @@ class World:
         refused = state.refuse(*who, floor)
         if refused is not None:
             reply(refused)
-        elif isinstance(body, Resolve):
+        elif isinstance(body, QueryOutcome):
             reply(state.answer_resolve(*who, body, self.now))
         elif not state.reply_cache.has_room(body.payload.nbytes):
             reply(Busy(0.1))

@@ -19,7 +19,7 @@ from p2pfl.dashboard.state import DashboardState
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.certificates import Credentials
 from p2pfl.lan.http import HttpTransport
-from p2pfl.lan.keys import NodeKey, RunKey
+from p2pfl.lan.keys import NodeKey, SwarmKey
 from p2pfl.lan.worker import Worker
 from p2pfl.node import Node
 from tests.node.swarm import Memory, Quadratic
@@ -65,7 +65,7 @@ class Living:
 async def living(
     name: str,
     *peers: Living,
-    run_key: RunKey | None = None,
+    swarm_key: SwarmKey | None = None,
     credentials: Credentials | None = None,
     is_shown: bool = True,
     bind: str = "127.0.0.1",
@@ -74,16 +74,16 @@ async def living(
     incarnation: int = 1,
     **config: Any,
 ) -> AsyncIterator[Living]:
-    """A node of one run with `peers`; it is stopped in the end."""
+    """A node of one swarm with `peers`; it is stopped in the end."""
     key = NodeKey.new() if credentials is None else credentials.key
     limits = limits or LimitsConfig()
-    if run_key is not None:
-        credentials = Credentials.member(key, run_key)
+    if swarm_key is not None:
+        credentials = Credentials.member(key, swarm_key)
     state, worker = DashboardState(Memory()), Worker()
     page = DashboardServer(state, is_shown=is_shown, bind=bind)
     transport = HttpTransport(bind, port, limits, None, credentials, [page.mount])
     target = np.random.default_rng([len(name), *name.encode()]).standard_normal(SIZE)
-    settings = {"name": name, "run": "kitchen", "limits": limits, **QUICK, **config}
+    settings = {"name": name, "swarm": "kitchen", "limits": limits, **QUICK, **config}
     node = Node(
         node_id=key.node,
         incarnation=incarnation,
@@ -94,7 +94,7 @@ async def living(
         journal=state,
         store=None,
         clock=time.monotonic,
-        run=worker,
+        executor=worker,
         rng=np.random.default_rng(1),
         signer=credentials,
     )

@@ -33,15 +33,15 @@ def test_a_curve_keeps_its_ends_and_evenly_spread_points_up_to_its_limit(
 def test_only_what_is_newer_is_told_again() -> None:
     curves = Curves()
     curves.node("a", 1.0, 0.5, math.inf)
-    curves.swarm(1.0, 0.5, 0.4, 2.0)
+    curves.overall(1.0, 0.5, 0.4, 2.0)
     seen = curves.serial
-    assert told(curves, seen) == {"nodes": {}, "swarm": []}
+    assert told(curves, seen) == {"nodes": {}, "overall": []}
     curves.node("b", 2.0, 0.6, None)
-    assert told(curves, seen) == {"nodes": {"b": [[2.0, 0.6, None]]}, "swarm": []}
-    curves.swarm(3.0, 0.5, 0.4, 2.0)
-    assert told(curves, seen)["swarm"] == [], "the same figures again are no point"
-    curves.swarm(4.0, None, 0.4, 2.0)
-    assert told(curves, seen)["swarm"] == [[4.0, None, 0.4, 2.0]]
+    assert told(curves, seen) == {"nodes": {"b": [[2.0, 0.6, None]]}, "overall": []}
+    curves.overall(3.0, 0.5, 0.4, 2.0)
+    assert told(curves, seen)["overall"] == [], "the same figures again are no point"
+    curves.overall(4.0, None, 0.4, 2.0)
+    assert told(curves, seen)["overall"] == [[4.0, None, 0.4, 2.0]]
     assert told(curves)["nodes"]["a"] == [[1.0, 0.5, None]], "what is no number is a gap"
 
 

@@ -26,8 +26,8 @@ FULL: dict[str, Any] = status(
     member(CHLOE, status="dead"),
     codec="float32",
     exchanges={
-        "asked": {"flow": 7, "busy": 2, "refused: distance": 1, "refused: rate": 2},
-        "answered": {"flow": 5, "rejected: clip": 1, "made up": 1},
+        "initiator": {"flow": 7, "busy": 2, "refused: distance": 1, "refused: rate": 2},
+        "responder": {"flow": 5, "rejected: clip": 1, "made up": 1},
     },
     refusals={BORIS: {"clip": 1, "timeout": 2}, "10.0.0.9": {"not HTTP: BadStatusLine": 4}},
     faults={"checkpoint": 2, "something new": 1},
@@ -36,7 +36,7 @@ FULL: dict[str, Any] = status(
     reply_cache_bytes=4096,
     since_cycle_s=0.05,
     staleness_histogram={"edges": [0, 0.5, 1.0, None], "counts": [4, 2, 1], "sum": 2.6},
-    swarm={
+    overall={
         "count": 3,
         "reporting": 1.0,
         "mean_accuracy": 0.93,
@@ -44,7 +44,7 @@ FULL: dict[str, Any] = status(
         "mean_loss": 0.2,
         "consensus_distance": 1.4,
     },
-    holding=["training rests"],
+    throttled=["training rests"],
     suspended={CHLOE: {"clip": 3}},
 )
 needs_promtool = pytest.mark.skipif(
@@ -89,7 +89,7 @@ def test_every_figure_has_its_value() -> None:
         "p2pfl_suspended_peers": 1,
         "p2pfl_denied_nodes": 0,
         "p2pfl_left_out_addresses": 1,
-        "p2pfl_holding_reasons": 1,
+        "p2pfl_throttled_reasons": 1,
         "p2pfl_live_streams": 1,
         "p2pfl_swarm_nodes": 3,
         "p2pfl_swarm_reporting_ratio": 1,
@@ -98,18 +98,18 @@ def test_every_figure_has_its_value() -> None:
         "p2pfl_swarm_mean_loss": 0.2,
         "p2pfl_swarm_consensus_distance": 1.4,
         f"p2pfl_build_info {platform.python_version()} 0.1.0": 1,
-        "p2pfl_node_info float32 laptop kitchen random-2 cooperative": 1,
+        "p2pfl_node_info float32 crash laptop kitchen random-2": 1,
         "p2pfl_members alive": 1,
         "p2pfl_members suspect": 0,
         "p2pfl_members dead": 1,
         # without their reasons, which the refusals tell
-        "p2pfl_exchanges_total flow asked": 7,
-        "p2pfl_exchanges_total busy asked": 2,
-        "p2pfl_exchanges_total refused asked": 3,
-        "p2pfl_exchanges_total flow answered": 5,
-        "p2pfl_exchanges_total rejected answered": 1,
+        "p2pfl_exchanges_total flow initiator": 7,
+        "p2pfl_exchanges_total busy initiator": 2,
+        "p2pfl_exchanges_total refused initiator": 3,
+        "p2pfl_exchanges_total flow responder": 5,
+        "p2pfl_exchanges_total rejected responder": 1,
         # what strangers choose becomes no label
-        "p2pfl_exchanges_total other answered": 1,
+        "p2pfl_exchanges_total other responder": 1,
         "p2pfl_refusals_total clip": 1,
         "p2pfl_refusals_total timeout": 2,
         "p2pfl_refusals_total other": 4,
@@ -125,7 +125,7 @@ def test_every_figure_has_its_value() -> None:
 
 
 def test_what_is_not_known_is_left_out() -> None:
-    bare = FULL | {"accuracy": None, "loss": None, "swarm": None, "distance": float("inf")}
+    bare = FULL | {"accuracy": None, "loss": None, "overall": None, "distance": float("inf")}
     names = set(read(metrics(bare)))
     assert not names & {"p2pfl_accuracy_ratio", "p2pfl_loss", "p2pfl_model_distance"}
     assert not any(name.startswith("p2pfl_swarm") for name in names)

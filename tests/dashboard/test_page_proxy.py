@@ -1,4 +1,4 @@
-"""`p2pfl page` as a proxy: who on this device sees a run with a key through it."""
+"""`p2pfl page` as a proxy: who on this device sees a swarm with a key through it."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from aiohttp.test_utils import TestServer
 from p2pfl.dashboard.proxy import Proxy
 from p2pfl.errors import NetworkError
 from p2pfl.lan.certificates import Credentials
-from p2pfl.lan.keys import NodeKey, RunKey
+from p2pfl.lan.keys import NodeKey, SwarmKey
 from tests.dashboard.page_nodes import Living, asking, events, living
 from tests.lan.test_http import come_true
 
-KEY = RunKey.new()
+KEY = SwarmKey.new()
 DATA = ("v1/view", "v1/status", "metrics")
 
 
@@ -38,8 +38,8 @@ def at(node: Living) -> str:
 
 async def test_who_has_the_address_sees_the_page_and_what_its_node_tells() -> None:
     async with (
-        living("anna", run_key=KEY) as anna,
-        living("boris", run_key=KEY) as boris,
+        living("anna", swarm_key=KEY) as anna,
+        living("boris", swarm_key=KEY) as boris,
         proxied(at(anna), at(boris)) as (proxy, pages),
         asking() as browser,
     ):
@@ -63,7 +63,7 @@ async def test_who_has_the_address_sees_the_page_and_what_its_node_tells() -> No
 
 async def test_another_user_of_this_device_and_other_sites_get_nothing() -> None:
     async with (
-        living("anna", run_key=KEY) as anna,
+        living("anna", swarm_key=KEY) as anna,
         proxied(at(anna)) as (proxy, (page,)),
         asking() as browser,
     ):
@@ -97,7 +97,7 @@ async def test_what_a_browser_is_started_with_opens_the_page_once() -> None:
 
 async def test_a_node_that_does_not_answer_is_told_from_one_that_refuses() -> None:
     async with (
-        living("anna", run_key=KEY) as anna,
+        living("anna", swarm_key=KEY) as anna,
         proxied("127.0.0.1:9", at(anna)) as (_, (nobody, page)),
         asking() as browser,
     ):
@@ -133,7 +133,7 @@ async def test_what_a_member_answers_is_data_and_never_a_page() -> None:
 
 async def test_a_stream_ends_with_its_node_and_with_its_reader() -> None:
     async with (
-        living("anna", run_key=KEY) as anna,
+        living("anna", swarm_key=KEY) as anna,
         proxied(at(anna)) as (_, (page,)),
         asking() as browser,
     ):
@@ -149,7 +149,7 @@ async def test_a_stream_ends_with_its_node_and_with_its_reader() -> None:
 
 
 async def test_the_proxy_ends_at_once_while_pages_are_open_and_gives_its_port_back() -> None:
-    async with living("anna", run_key=KEY) as anna, asking() as browser:
+    async with living("anna", swarm_key=KEY) as anna, asking() as browser:
         async with proxied(at(anna)) as (proxy, (page,)):
             response = await browser.get(f"{page}v1/live")
             await anext(events(response))

@@ -13,14 +13,14 @@ import aiohttp
 import pytest
 
 from p2pfl.config import LimitsConfig
-from p2pfl.core.messages import Denial
+from p2pfl.core.messages import Revocation
 from p2pfl.dashboard.server import STREAMS, assets, load
 from p2pfl.lan.certificates import Credentials
-from p2pfl.lan.keys import NodeKey, RunKey
+from p2pfl.lan.keys import NodeKey, SwarmKey
 from tests.dashboard.page_nodes import Living, asking, events, living
 from tests.lan.test_http import come_true
 
-KEY = RunKey.new()
+KEY = SwarmKey.new()
 PAGES = ("/", "/assets/page.css", "/v1/view", "/metrics")
 """What a browser asks for, but for the stream."""
 
@@ -212,7 +212,7 @@ async def connected(anna: Living) -> asyncio.StreamWriter:
     others = {f"192.168.1.9:{port}": "x" * 4000 for port in range(1000)}
     await come_true(lambda: hasattr(anna.state, "status"))
     told = anna.state.status
-    anna.state.status = lambda: {**told(), "others": others}
+    anna.state.status = lambda: {**told(), "incompatible": others}
     narrow = socket.socket()
     narrow.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
     narrow.setblocking(False)
@@ -239,7 +239,7 @@ async def test_who_does_not_read_is_cut_off_and_costs_no_memory(
 
 async def test_a_stream_that_is_read_is_not_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("p2pfl.lan.bodies.GRACE_S", 0.2)
-    limits = LimitsConfig(first_byte_s=0.3, body_min_bytes_per_s=1e12)
+    limits = LimitsConfig(idle_timeout_s=0.3, body_min_bytes_per_s=1e12)
     async with living("anna", limits=limits) as anna, asking() as browser:
         async with browser.get(f"{anna.url}/v1/live") as response:
             views = (kind async for kind, _ in events(response) if kind == "view")
@@ -268,7 +268,7 @@ async def test_a_flood_of_questions_costs_no_more_views_than_one_who_asks() -> N
     assert len(bodies) <= 2 + took_s / 0.5
 
 
-# --- a run with a key ----------------------------------------------------------------------------
+# --- a swarm with a key ---------------------------------------------------------------------------
 
 
 def asking_as(credentials: Credentials) -> AbstractAsyncContextManager[aiohttp.ClientSession]:
@@ -279,10 +279,10 @@ def asking_as(credentials: Credentials) -> AbstractAsyncContextManager[aiohttp.C
 async def test_with_a_key_the_page_and_its_data_are_for_who_has_a_certificate_of_the_run() -> None:
     now = time.time()
     async with (
-        living("anna", run_key=KEY) as anna,
+        living("anna", swarm_key=KEY) as anna,
         asking_as(Credentials.observer(KEY)) as member,
         asking_as(Credentials.reader(KEY, now)) as reader,
-        asking_as(Credentials.observer(RunKey.new())) as other,
+        asking_as(Credentials.observer(SwarmKey.new())) as other,
         asking(connector=aiohttp.TCPConnector(ssl=False)) as stranger,
     ):
         for somebody in (member, reader):
@@ -296,7 +296,7 @@ async def test_with_a_key_the_page_and_its_data_are_for_who_has_a_certificate_of
             plain = f"http://127.0.0.1:{anna.transport.port}{path}"
             assert await status(stranger, plain) == 400
         # who may only look takes no part
-        for kind in ("exchange", "resolve", "probe", "pull"):
+        for kind in ("exchange", "queryoutcome", "probe", "pull"):
             async with reader.post(f"{anna.url}/v1/{kind}", data=b"x") as response:
                 assert response.status == 403
                 assert "lets it look at nodes, not take part" in await response.text()
@@ -304,9 +304,9 @@ async def test_with_a_key_the_page_and_its_data_are_for_who_has_a_certificate_of
 
 async def test_who_is_denied_reads_nothing_any_more_and_what_it_had_open_ends() -> None:
     bad = Credentials.member(NodeKey.new(), KEY)
-    async with living("anna", run_key=KEY) as anna, asking_as(bad) as member:
+    async with living("anna", swarm_key=KEY) as anna, asking_as(bad) as member:
         async with member.get(f"{anna.url}/v1/live") as stream:
-            anna.node.trust.deny(Denial(bad.node, 0, b""))
+            anna.node.trust.deny(Revocation(bad.node, 0, b""))
             with suppress(aiohttp.ClientError):
                 await stream.read()
         for path in ("/", "/v1/status", "/v1/view", "/v1/live", "/metrics"):

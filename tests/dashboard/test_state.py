@@ -6,7 +6,7 @@ import math
 from dataclasses import replace
 from typing import Any
 
-from p2pfl.core.events import Cycle, Event, Fault, Measured, MemberChanged, Stopped
+from p2pfl.core.events import Cycle, Evaluated, Event, Fault, MemberChanged, Notice, Stopped
 from p2pfl.dashboard.state import MERGES, TIMELINE, Watcher
 from tests.dashboard.told import ANNA, BORIS, CHLOE, FLOW, STARTED, Looked, member, report, status
 
@@ -22,7 +22,7 @@ def test_every_event_goes_on_to_the_journal() -> None:
         FLOW,
         changed("alive", 1, "met"),
         Fault(2.0, "checkpoint", "disk full"),
-        Measured(3.0, 1, 5, 0.4, None, 10),
+        Evaluated(3.0, 1, 5, 0.4, None, 10),
         Stopped(4.0, "cancelled"),
     ]
     assert Looked().record(*happened).memory.events == happened
@@ -44,7 +44,7 @@ def test_the_newest_merges_come_first_each_with_its_why() -> None:
     assert newest == {
         "at": 1e9 + 102,
         "peer": BORIS,
-        "role": "asked",
+        "role": "initiator",
         "outcome": "flow",
         "weight": 0.42,
         "staleness": 1.3,
@@ -124,18 +124,18 @@ def test_faults_suspensions_and_denials_are_told_once() -> None:
     looked = Looked().record(
         changed("alive", 1, "met"),
         changed("dead", 1, "denied"),
-        Fault(1.0, "denied", "denied here", BORIS),
-        Fault(2.0, "suspended", "too many faults, lately clip", CHLOE),
-        Fault(3.0, "rescued", "refused by all: 5 models"),
+        Notice(1.0, "denied", "denied here", BORIS),
+        Notice(2.0, "suspended", "too many faults, lately clip", CHLOE),
+        Notice(3.0, "resynced", "refused by all: 5 models"),
         Fault(5.0, "checkpoint", "not written"),
-        Fault(6.0, "held", "training rests"),
+        Notice(6.0, "throttled", "training rests"),
     )
     assert looked.timeline[1:] == [
         ("denied", BORIS, "denied here"),
         ("suspended", CHLOE, "too many faults, lately clip"),
-        ("rescued", None, "refused by all: 5 models"),
+        ("resynced", None, "refused by all: 5 models"),
         ("fault", None, "checkpoint: not written"),
-        ("held", None, "training rests"),
+        ("throttled", None, "training rests"),
     ]
 
 
@@ -143,13 +143,15 @@ def test_whoever_is_refused_again_and_again_is_told_of_once_a_minute() -> None:
     looked, refused = Looked(), replace(FLOW, outcome="rejected: distance", weight=0.0)
     for second in range(90):
         # a stranger comes from many ports
-        stranger = Fault(1.0, "kept-out", "other run 'garden'", f"192.168.1.9:{1000 + second}")
+        stranger = Notice(
+            1.0, "incompatible", "other swarm 'garden'", f"192.168.1.9:{1000 + second}"
+        )
         looked.record(refused, stranger).later()
     assert [(kind, node) for kind, node, _ in looked.timeline] == 2 * [
         ("refused", BORIS),
         ("refused", None),
     ]
-    assert looked.timeline[1][2] == "192.168.1.9:1000: other run 'garden'"
+    assert looked.timeline[1][2] == "192.168.1.9:1000: other swarm 'garden'"
 
 
 # --- curves --------------------------------------------------------------------------------------
@@ -157,7 +159,7 @@ def test_whoever_is_refused_again_and_again_is_told_of_once_a_minute() -> None:
 
 def test_curves_hold_what_was_measured_here_and_each_report_of_others_once() -> None:
     looked = Looked(status(member(BORIS), reports=[report(BORIS)])).record(STARTED)
-    looked.record(Measured(1.0, 1, 5, 0.4, 0.8, 10)).later(0.1).view()
+    looked.record(Evaluated(1.0, 1, 5, 0.4, 0.8, 10)).later(0.1).view()
     looked.later(1.9).view()
     looked.status["reports"] = [report(BORIS, number=8, accuracy=0.92, told_ago_s=0.0)]
     assert looked.later().view()["curves"]["nodes"] == {
@@ -169,11 +171,11 @@ def test_curves_hold_what_was_measured_here_and_each_report_of_others_once() -> 
 
 
 def test_a_later_view_has_only_points_that_are_newer() -> None:
-    looked = Looked().record(STARTED, Measured(1.0, 1, 5, 0.4, 0.8, 10))
+    looked = Looked().record(STARTED, Evaluated(1.0, 1, 5, 0.4, 0.8, 10))
     _, serial = looked.state.json()
     looked.later()
-    assert looked.view(serial)["curves"] == {"nodes": {}, "swarm": []}
-    looked.later().record(Measured(2.0, 2, 9, 0.3, 0.85, 10))
+    assert looked.view(serial)["curves"] == {"nodes": {}, "overall": []}
+    looked.later().record(Evaluated(2.0, 2, 9, 0.3, 0.85, 10))
     assert looked.view(serial)["curves"]["nodes"] == {ANNA: [[1e9 + 102, 0.85, 0.3]]}
     assert len(looked.view()["curves"]["nodes"][ANNA]) == 2
 

@@ -67,24 +67,34 @@ def test_a_new_field_is_one_line_and_one_row_and_is_shown_everywhere(
 def test_the_view_has_every_key_of_its_format() -> None:
     found = Looked().record(STARTED).view()
     assert set(found) == {
-        *("format", "at", "node", "name", "run", "is_keyed", "version", "trust", "topology"),
-        *("parameters", "uptime_s", "started", "incarnation", "nodes", "unlisted", "others"),
-        *("links", "swarm", "staleness", "merges", "timeline", "curves", "rates", "holding"),
+        *(
+            "format",
+            "at",
+            "node",
+            "name",
+            "swarm",
+            "is_keyed",
+            "version",
+            "fault_model",
+            "topology",
+        ),
+        *("parameters", "uptime_s", "started", "incarnation", "nodes", "unlisted", "incompatible"),
+        *("links", "overall", "staleness", "merges", "timeline", "curves", "rates", "throttled"),
         *("warnings", "fields"),
     }
     assert (found["format"], found["at"], found["uptime_s"]) == (1, 1e9 + 100, 98765.432)
     keys = {field["key"] for field in found["fields"]}
     assert set(found["nodes"][0]) == keys | {
-        *("is_self", "addresses", "holding", "refusals", "suspended", "denied")
+        *("is_self", "addresses", "throttled", "refusals", "suspended", "denied")
     }
     assert {"key", "title", "meaning", "format"} <= set(found["fields"][0])
 
 
 def test_remarks_say_what_is_held_against_a_node_and_what_it_holds_back() -> None:
     refusals = {BORIS: {"distance": 4, "timeout": 1}, CHLOE: {"clip": 2}}
-    holding = ["rests until 07:00"]
+    throttled = ["rests until 07:00"]
     # who is denied is shown though it is no member any more
-    found = status(member(BORIS), refusals=refusals, holding=holding, denied=[CHLOE, BORIS])
+    found = status(member(BORIS), refusals=refusals, throttled=throttled, denied=[CHLOE, BORIS])
     assert {node: told["remarks"] for node, told in shown(found).items()} == {
         ANNA: "holds back: rests until 07:00",
         BORIS: "denied by this node's owner; refused: distance ×4; faults: timeout",
@@ -98,12 +108,12 @@ def test_without_reports_and_estimates_what_is_not_known_is_null() -> None:
     assert (boris["state"], boris["told_ago_s"], boris["own_steps"]) == ("unknown", None, 500)
     silent = ("name", "age", "cycles", "cycle_s", "loss", "accuracy", "staleness", "bytes_in")
     assert all(boris[key] is None for key in silent)
-    assert (found["swarm"], found["holding"]) == (None, [])
+    assert (found["overall"], found["throttled"]) == (None, [])
 
 
 def test_what_others_tell_of_themselves_is_hearsay() -> None:
     small = {"loss": 2.345678e-6, "distance": 1.2345678e-9}
-    lies = {"accuracy": "high", "age": math.inf, "state": 5, "holding": [1]}
+    lies = {"accuracy": "high", "age": math.inf, "state": 5, "throttled": [1]}
     found = status(
         member(BORIS, name=None),
         member(CHLOE),
@@ -139,10 +149,10 @@ def test_estimates_and_the_staleness_histogram_are_passed_on() -> None:
         "histogram": {"edges": [0, 0.5, 1], "share": [0.25, 0.75]},
         "consensus_distance": 4.5678912e-8,
     }
-    found = Looked(status(swarm=swarm)).view()
-    assert found["swarm"] == swarm | {"mean_loss": None, "consensus_distance": 4.56789e-8}
+    found = Looked(status(overall=swarm)).view()
+    assert found["overall"] == swarm | {"mean_loss": None, "consensus_distance": 4.56789e-8}
     assert found["staleness"] == {"edges": [0, 1, None], "counts": [4, 1]}
-    assert found["curves"]["swarm"] == [[1e9 + 100, 0.91, 0.8, 4.56789e-8]]
+    assert found["curves"]["overall"] == [[1e9 + 100, 0.91, 0.8, 4.56789e-8]]
 
 
 def test_the_newest_exchange_of_each_pair_is_a_link_for_a_minute() -> None:

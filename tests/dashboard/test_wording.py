@@ -7,7 +7,7 @@ from p2pfl.core.messages import Reason
 from p2pfl.dashboard.wording import merge, of_member, why
 
 
-def exchanged(outcome: str, role: str = "asked", **more: float) -> Exchanged:
+def exchanged(outcome: str, role: str = "initiator", **more: float) -> Exchanged:
     return Exchanged(1.0, "b" * 32, role, outcome, **more)  # type: ignore[arg-type]
 
 
@@ -23,13 +23,13 @@ def exchanged(outcome: str, role: str = "asked", **more: float) -> Exchanged:
             "mixed with weight 0.5: 1.0 cycle old, 0.0123 away",
         ),
         (exchanged("busy"), "it was busy, tried again later"),
-        (exchanged("busy", "answered"), "busy, it tries again later"),
+        (exchanged("busy", "responder"), "busy, it tries again later"),
         (
-            exchanged("rejected: distance", "answered"),
+            exchanged("rejected: distance", "responder"),
             "refused: farther away than this node's reach",
         ),
         (
-            exchanged("rejected: distance", "answered", distance=5.1, reach=3.0),
+            exchanged("rejected: distance", "responder", distance=5.1, reach=3.0),
             "refused: 5.1 away, reach is 3",
         ),
         (
@@ -54,7 +54,10 @@ def test_every_reason_has_a_sentence(whose: str) -> None:
 
 
 def test_a_model_that_was_taken_at_either_end_counts_as_accepted() -> None:
-    taken, refused = ("flow", "swap", "adopt", "adopted"), ("busy", "timeout", "rejected: norm")
+    taken, refused = (
+        ("flow", "swap", "catch-up", "caught-up"),
+        ("busy", "timeout", "rejected: norm"),
+    )
     for outcome in (*taken, *refused):
         assert merge(1.0, exchanged(outcome))["is_accepted"] == (outcome in taken)
 

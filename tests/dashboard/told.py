@@ -14,7 +14,7 @@ from tests.node.swarm import Memory
 
 ANNA, BORIS, CHLOE, DORA = (letter * 32 for letter in "abcd")
 STARTED = Started(0.0, ANNA, "laptop", "kitchen", "9a8b", "127.0.0.1:4000", 3, 120, True)
-FLOW = Exchanged(1.0, BORIS, "asked", "flow", 0.42, 1.3, 2.1, 4000, 4000, 0.05)
+FLOW = Exchanged(1.0, BORIS, "initiator", "flow", 0.42, 1.3, 2.1, 4000, 4000, 0.05)
 FIGURES = {"age": 900, "own_steps": 450, "cycles": 40, "cycle_s": 0.1, "loss": 0.3, "accuracy": 0.9}
 
 
@@ -48,7 +48,7 @@ def report(node: str, **more: Any) -> dict[str, Any]:
         "bytes_in": 10,
         "bytes_out": 20,
         "recent": [],
-        "holding": "",
+        "throttled": "",
     } | more
 
 
@@ -58,7 +58,7 @@ def status(*members: dict[str, Any], **more: Any) -> dict[str, Any]:
         **FIGURES,
         "node": ANNA,
         "name": "laptop",
-        "run": "kitchen",
+        "swarm": "kitchen",
         "parameters": 2410,
         "version": "0.1.0",
         "state": "training",
@@ -67,13 +67,13 @@ def status(*members: dict[str, Any], **more: Any) -> dict[str, Any]:
         "uptime_s": 98765.432,
         "topology": "random-2",
         "members": list(members),
-        "others": {"192.168.1.9:4000": "other run 'garden'"},
+        "incompatible": {"192.168.1.9:4000": "other swarm 'garden'"},
         "staleness": 0.9,
         "staleness_histogram": {"edges": [0, 1, None], "counts": [4, 1], "sum": 2.5},
         "distance": 0.5,
         "bytes_in": 1000,
         "bytes_out": 2000,
-        "trust": "cooperative",
+        "fault_model": "crash",
         "is_keyed": False,
         "suspended": {},
         "denied": [],

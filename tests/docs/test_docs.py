@@ -24,7 +24,7 @@ def test_the_pages_on_keys_are_what_the_models_say() -> None:
 
 def test_the_page_on_configuration_names_every_key_with_a_description() -> None:
     page = GENERATED["page"]()
-    assert "| `done_bytes` | `67108864` | ≥ 0 |" in page
+    assert "| `reply_cache_bytes` | `67108864` | ≥ 0 |" in page
     assert "None |" not in page.replace("None: chance |", "")
 
 

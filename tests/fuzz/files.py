@@ -21,7 +21,7 @@ import msgpack
 import numpy as np
 
 from p2pfl.cli.node import configured
-from p2pfl.core.events import Cycle, Fault, Measured, Started
+from p2pfl.core.events import Cycle, Evaluated, Notice, Started
 from p2pfl.core.parameters import Entry, Layout
 from p2pfl.core.topology import parse_rule
 from p2pfl.core.topology_files import description
@@ -56,8 +56,9 @@ def _config(data: bytes, folder: Path) -> None:
 
 def _configs() -> list[bytes]:
     return [
-        b'run = "kitchen"\nport = 4000\npeers = ["10.0.0.2:4000"]\nshard = "1/3"\nseed = 3\n',
-        b'trust = "byzantine"\n[gossip]\ncodec = "int8"\nweight = 0.5\n[train]\nsteps_max = 5\n'
+        b'swarm = "kitchen"\nport = 4000\npeers = ["10.0.0.2:4000"]\nshard = "1/3"\nseed = 3\n',
+        b'fault_model = "byzantine"\n[gossip]\ncodec = "int8"\nmixing_weight = '
+        b"0.5\n[train]\nsteps_max = 5\n"
         b"[membership]\nprobe_timeout_s = 1.0\n[stop]\nminutes = 1.5\n[limits]\npeers = 100\n",
     ]
 
@@ -79,7 +80,8 @@ def _set(text: str) -> None:
 def _texts() -> list[bytes]:
     words = (
         "ring random-3 edges:a--b,b--c 10.0.0.1:4000 [fd00::1]:1 host.local:80 dirichlet:0.1:min=5 "
-        "1/3 gossip.codec=int8 stop.minutes=1_0.5 peers=['a:1'] run=2020-01-01T00:00:00Z port=0xff"
+        "1/3 gossip.codec=int8 stop.minutes=1_0.5 peers=['a:1'] "
+        "swarm=2020-01-01T00:00:00Z port=0xff"
     )
     return [word.encode() for word in words.split()]
 
@@ -152,7 +154,10 @@ def _events(data: bytes, folder: Path) -> None:
 
 
 def _event_logs() -> list[bytes]:
-    items = [(10**9, 0, "cycle", (1, 5, 5, 5, 0.25, 0.1)), (2 * 10**9, 3, "stopped", ("asked",))]
+    items = [
+        (10**9, 0, "cycle", (1, 5, 5, 5, 0.25, 0.1)),
+        (2 * 10**9, 3, "stopped", ("initiator",)),
+    ]
     packed = b"".join(map(msgpack.packb, items))
     return [packed, gzip.compress(packed, 1, mtime=0)]
 
@@ -223,7 +228,7 @@ def _arrays() -> list[bytes]:
 
 def _checkpoint(data: bytes, folder: Path) -> None:
     (folder / NEWEST).write_bytes(data)
-    store = Checkpoints(folder, LAYOUT, run="digits", node="a" * 32, incarnation=1)
+    store = Checkpoints(folder, LAYOUT, swarm="digits", node="a" * 32, incarnation=1)
     store.load()
 
 
@@ -244,7 +249,7 @@ def _sealed(data: bytes, folder: Path) -> None:
 def _saved() -> bytes:
     x = np.arange(8, dtype=np.float32)
     with scratch() as folder:
-        store = Checkpoints(folder, LAYOUT, run="digits", node="a" * 32, incarnation=1)
+        store = Checkpoints(folder, LAYOUT, swarm="digits", node="a" * 32, incarnation=1)
         store.save(Checkpoint(x, x, x, 30, 20, 4))
         return (folder / NEWEST).read_bytes()
 
@@ -261,7 +266,7 @@ def _identity(data: bytes, folder: Path) -> None:
     for name, left in _left().items():
         (folder / name).write_bytes(data if name == IDENTITY else left)
         (folder / name).chmod(0o600)
-    StateDir.open(folder, run="digits", layout=LAYOUT).close()
+    StateDir.open(folder, swarm="digits", layout=LAYOUT).close()
 
 
 def _signed_identity(data: bytes, folder: Path) -> None:
@@ -280,7 +285,7 @@ def _signed_identity(data: bytes, folder: Path) -> None:
 @cache
 def _left() -> dict[str, bytes]:
     with scratch() as folder:
-        StateDir.open(folder, run="digits", layout=LAYOUT).close()
+        StateDir.open(folder, swarm="digits", layout=LAYOUT).close()
         return {path.name: path.read_bytes() for path in folder.iterdir()}
 
 
@@ -312,7 +317,7 @@ def _journal_files() -> list[bytes]:
         writer = SqliteJournal(folder / JOURNAL, wall=lambda: 1.7e9)
         writer.record(Started(0.0, "a" * 32, "us", "digits", "0" * 16, "10.0.0.1:1", 1, 0, False))
         writer.record(Cycle(1.0, 1, 5, 5, 5, 0.5, 0.1))
-        writer.record(Measured(1.5, 1, 5, 0.5, 0.9, 100, {"f1": 0.5}))
+        writer.record(Evaluated(1.5, 1, 5, 0.5, 0.9, 100, {"f1": 0.5}))
         writer.close()
         return [(folder / JOURNAL).read_bytes()]
 
@@ -357,8 +362,8 @@ def _rows() -> list[bytes]:
     names = list(TABLES)
     rows: list[Any] = [
         [names.index(Cycle), {1: 1.7e9, 2: 1.0, 3: 7, 4: 5, 5: 5, 6: 5, 7: None, 8: 0.1}],
-        [names.index(Measured), {1: 1.7e9, 2: 1.0, 3: 1, 4: 5, 5: 0.5, 7: 9, 8: '{"f1": 0.5}'}],
-        [names.index(Fault), {1: 1.7e9, 2: 1.0, 3: "disk", 4: b"full", 5: None}],
+        [names.index(Evaluated), {1: 1.7e9, 2: 1.0, 3: 1, 4: 5, 5: 0.5, 7: 9, 8: '{"f1": 0.5}'}],
+        [names.index(Notice), {1: 1.7e9, 2: 1.0, 3: "disk", 4: b"full", 5: None}],
     ]
     return [msgpack.packb(rows), *(msgpack.packb([row]) for row in rows)]
 

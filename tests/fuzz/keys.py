@@ -9,13 +9,13 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from p2pfl.core.messages import Denial, Statement
+from p2pfl.core.messages import Revocation, SignedDigest
 from p2pfl.core.trust import EquivocationProof, statement_bytes
 from p2pfl.errors import ConfigError, PeerError, StateError
 from p2pfl.lan import revocations
 from p2pfl.lan.certificates import Credentials, issue, peer_node, pem
 from p2pfl.lan.invitation import Access, Invitation
-from p2pfl.lan.keys import ADMISSION, NodeKey, RunKey, parse_node, parse_request
+from p2pfl.lan.keys import ADMISSION, NodeKey, SwarmKey, parse_node, parse_request
 from p2pfl.lan.revocations import EvidenceFiles, verified
 from tests.fuzz.feeding import Target, scratch
 
@@ -23,23 +23,23 @@ NOW = 1.7e9
 
 
 @cache
-def _run() -> tuple[RunKey, RunKey, NodeKey, Credentials]:
+def _run() -> tuple[SwarmKey, SwarmKey, NodeKey, Credentials]:
     key = NodeKey.new()
-    run, admission = RunKey(b"k" * 16), RunKey(b"a" * 16, ADMISSION)
-    return run, admission, key, Credentials.member(key, run)
+    swarm, admission = SwarmKey(b"k" * 16), SwarmKey(b"a" * 16, ADMISSION)
+    return swarm, admission, key, Credentials.member(key, swarm)
 
 
 def _typed(data: bytes, folder: Path) -> None:
     text = data.decode("utf-8", "surrogateescape")
-    path = folder / "run.key"
+    path = folder / "swarm.key"
     path.write_bytes(data)
     path.chmod(0o600)
     for read in (
         parse_node,
         parse_request,
-        RunKey.parse,
-        lambda words: RunKey.parse(words, ADMISSION),
-        lambda _: RunKey.load(path),
+        SwarmKey.parse,
+        lambda words: SwarmKey.parse(words, ADMISSION),
+        lambda _: SwarmKey.load(path),
         Invitation.parse,
     ):
         try:
@@ -49,11 +49,11 @@ def _typed(data: bytes, folder: Path) -> None:
 
 
 def _texts() -> list[bytes]:
-    run, admission, key, _ = _run()
-    invitation = Invitation("digits", "ab" * 8, 7, run, None, ("10.0.0.1:4000",))
-    found = [run.text, admission.text, key.request, key.node, f"# mine\n\n{run.text}\n"]
+    swarm, admission, key, _ = _run()
+    invitation = Invitation("digits", "ab" * 8, 7, swarm, None, ("10.0.0.1:4000",))
+    found = [swarm.text, admission.text, key.request, key.node, f"# mine\n\n{swarm.text}\n"]
     found.append(invitation.text)
-    return [text.encode() for text in (*found, run.text.lower().replace("-", " "))]
+    return [text.encode() for text in (*found, swarm.text.lower().replace("-", " "))]
 
 
 def _certificate(data: bytes, folder: Path) -> None:
@@ -61,9 +61,9 @@ def _certificate(data: bytes, folder: Path) -> None:
     wrapped = b"-----BEGIN CERTIFICATE-----\n" + body + b"-----END CERTIFICATE-----\n"
     for whole in (data, wrapped, wrapped + pem(_run()[3].chain.authority)):
         (folder / "me.crt").write_bytes(whole)
-        for run_cert in (None, str(folder / "me.crt")):
+        for swarm_cert in (None, str(folder / "me.crt")):
             try:
-                Access.of(cert=str(folder / "me.crt"), run_cert=run_cert)
+                Access.of(cert=str(folder / "me.crt"), swarm_cert=swarm_cert)
             except ConfigError as error:
                 assert str(error)
 
@@ -113,7 +113,7 @@ def _deny_lists() -> list[bytes]:
     _, admission, key, _ = _run()
     lines = map(
         revocations.line,
-        (revocations.signed(admission, key.node, int(NOW)), Denial("c" * 32, 0, b"")),
+        (revocations.signed(admission, key.node, int(NOW)), Revocation("c" * 32, 0, b"")),
     )
     return [b"# ours\n\n" + b"".join(lines)]
 
@@ -125,7 +125,7 @@ def _evidence(data: bytes, folder: Path) -> None:
 
 def _cases() -> list[bytes]:
     key = _run()[2]
-    said = [Statement(key.node, 1, 7, 30, digest * 32, b"") for digest in (b"a", b"b")]
+    said = [SignedDigest(key.node, 1, 7, 30, digest * 32, b"") for digest in (b"a", b"b")]
     signed = [replace(each, proof=key.sign(statement_bytes("digits", each))) for each in said]
     with scratch() as folder:
         EvidenceFiles(folder / "evidence", "digits")(EquivocationProof(*signed))
@@ -135,7 +135,7 @@ def _cases() -> list[bytes]:
 KEYS: dict[str, Target] = {
     "deny-list": Target(_deny_list, _deny_lists, (ConfigError,)),
     "evidence": Target(_evidence, _cases, (ConfigError,), is_tree="json"),
-    "run-key": Target(_typed, _texts, (ConfigError,)),
+    "swarm-key": Target(_typed, _texts, (ConfigError,)),
     "certificate": Target(_certificate, lambda: [*_ders(), _run()[3].chain.pem], (ConfigError,)),
     "peer-certificate": Target(_peer, _ders, (PeerError,)),
     "node-key": Target(

@@ -20,26 +20,26 @@ from p2pfl.core import wire
 from p2pfl.core.codecs import CODECS, encode
 from p2pfl.core.messages import (
     Ack,
-    Adopt,
-    Adopted,
     Body,
     Busy,
     Cancelled,
-    Denial,
+    CatchUp,
+    CaughtUp,
     Exchange,
     Flow,
     Model,
+    ModelReply,
     NodeStatus,
     Packet,
     Probe,
     Pull,
+    QueryOutcome,
     Reason,
     Refused,
-    Resolve,
+    Revocation,
     Rumour,
-    Statement,
+    SignedDigest,
     Status,
-    Swap,
     payload_of,
 )
 from p2pfl.core.mixing import finish
@@ -53,7 +53,7 @@ from p2pfl.sim.loop import run
 from p2pfl.sim.network import Network
 from tests.fuzz.feeding import Target
 
-RUN, LAYOUT = "digits", Layout((Entry("w", (300,)),))
+SWARM, LAYOUT = "digits", Layout((Entry("w", (300,)),))
 NODE, PEER, THIRD = "a" * 32, "b" * 32, "c" * 32
 SAID_MOST = 400
 """Characters of an error that is built of a stranger's words."""
@@ -64,7 +64,7 @@ SAID_MOST = 400
 def packet(body: Body, **fields: Any) -> Packet:
     """A sound packet of a peer to our node."""
     plain = Packet(
-        run=RUN,
+        swarm=SWARM,
         layout=LAYOUT.digest,
         sender=PEER,
         address="10.0.0.2:4000",
@@ -85,22 +85,25 @@ def conversation() -> list[Packet]:
     ask = Exchange(1, 100, 90, 5, 0.1, 1.0, 0.5, model["float32"])
     news = {
         "rumours": (Rumour(THIRD, ("10.0.0.3:1", "[fd00::3]:1"), Status.SUSPECT, 2, 1, 50),),
-        "statements": (Statement(THIRD, 1, 2, 3, *signed), Statement(THIRD, 1, 2, 4, *signed)),
-        "denials": (Denial(THIRD, 1_700_000_000, b"a" * 64),),
+        "statements": (
+            SignedDigest(THIRD, 1, 2, 3, *signed),
+            SignedDigest(THIRD, 1, 2, 4, *signed),
+        ),
+        "denials": (Revocation(THIRD, 1_700_000_000, b"a" * 64),),
         "told": (_status(PEER), _status(THIRD)),
     }
     return [
         packet(ask),
         packet(replace(ask, seq=2, payload=model["int8"], clip=2.5), **news),
         packet(Exchange(3, 200, 190, 5, 0.0, 0.0, 0.5, model["float16"], 0.5, *signed)),
-        packet(Resolve(1)),
+        packet(QueryOutcome(1)),
         packet(Probe(), **news),
         packet(Probe(THIRD)),
         packet(Pull("int8")),
         packet(Flow(1, 100, 0.5, 1.5, model["int8"])),
-        packet(Swap(1, 100, 90, model["float32"])),
-        packet(Adopt(1, 100, model["float16"])),
-        packet(Adopted(1)),
+        packet(ModelReply(1, 100, 90, model["float32"])),
+        packet(CatchUp(1, 100, model["float16"])),
+        packet(CaughtUp(1)),
         packet(Cancelled(1)),
         packet(Busy(0.5)),
         packet(Refused(Reason.RATE, "too many")),
@@ -113,7 +116,7 @@ def conversation() -> list[Packet]:
 def _status(node: str) -> NodeStatus:
     recent = {"recent": [THIRD, NODE], "recent_ago_s": [1.5, 2.5]}
     sketch = {"moment": 7, "sketch": [0.5] * 32, "clock_ms": 28_000}
-    said = {"name": "bob", "state": "holding", "age": 100, "loss": 1.5, "accuracy": 0.9}
+    said = {"name": "bob", "state": "throttled", "age": 100, "loss": 1.5, "accuracy": 0.9}
     return NodeStatus(node, 3, 7, 0.5, wire.pack_values({**said, **recent, **sketch}))
 
 
@@ -168,27 +171,29 @@ class _Unread:
         """Take it."""
 
 
-def _node(trust: str, transport: Any = None, clock: Any = None) -> Node:
+def _node(fault_model: str, transport: Any = None, clock: Any = None) -> Node:
     network = Network(np.random.default_rng(0), Conditions())
     return Node(
         node_id=NODE,
         incarnation=1,
-        config=NodeConfig.model_validate({"run": RUN, "name": "us", "trust": trust}),
+        config=NodeConfig.model_validate(
+            {"swarm": SWARM, "name": "us", "fault_model": fault_model}
+        ),
         learner=_Learner(),
         transport=transport or network.attach("10.0.0.1:4000"),
         discovery=_Nowhere(),
         journal=_Unread(),
         store=None,
         clock=clock or iter(range(10**9)).__next__,
-        run=None,  # type: ignore[arg-type]  # nothing runs but the handler
+        executor=None,  # type: ignore[arg-type]  # nothing runs but the handler
         rng=np.random.default_rng(1),
     )
 
 
 def _conversation(data: bytes, _: Path) -> None:
     """Messages one after the other, as a transport hands them to a node."""
-    for trust in ("cooperative", "byzantine"):
-        node, at = _node(trust), 0
+    for fault_model in ("crash", "byzantine"):
+        node, at = _node(fault_model), 0
         service = node.responder  # what a transport is given, without an event loop
         while at < len(data):
             try:
@@ -227,7 +232,9 @@ def _conversation(data: bytes, _: Path) -> None:
 
 
 def _conversations() -> list[bytes]:
-    asks = [each for each in conversation() if isinstance(each.body, Exchange | Resolve | Pull)]
+    asks = [
+        each for each in conversation() if isinstance(each.body, Exchange | QueryOutcome | Pull)
+    ]
     return [*_messages(), b"".join(map(wire.encode, asks)), b"".join(_messages())]
 
 
@@ -272,9 +279,9 @@ class _Answers:
         return reply
 
 
-async def _asked(trust: str, answers: _Answers) -> None:
+async def _asked(fault_model: str, answers: _Answers) -> None:
     """A life in small: hello, exchanges, what became of them, and a newcomer's pull."""
-    node = _node(trust, answers, asyncio.get_running_loop().time)
+    node = _node(fault_model, answers, asyncio.get_running_loop().time)
     asking, meeting = node.initiator, node.peering
     async with asyncio.TaskGroup() as node._tasks:
         await meeting._hello("10.0.0.2:4000", None, None, 1.0)
@@ -292,13 +299,15 @@ async def _asked(trust: str, answers: _Answers) -> None:
 
 
 def _answered(data: bytes, _: Path) -> None:
-    for trust in ("cooperative", "byzantine"):
+    for fault_model in ("crash", "byzantine"):
         # virtual time: nobody really waits, and to wait for ever is an error
-        run(_asked(trust, _Answers(data)))
+        run(_asked(fault_model, _Answers(data)))
 
 
 def _answers() -> list[bytes]:
-    said = [each for each in conversation() if not isinstance(each.body, Exchange | Resolve | Pull)]
+    said = [
+        each for each in conversation() if not isinstance(each.body, Exchange | QueryOutcome | Pull)
+    ]
     ack, rest = packet(Ack(100, 90)), [packet(Ack(100, 90)), *said]
     return [
         *(wire.encode(ack) + wire.encode(each) for each in said),
@@ -313,13 +322,13 @@ def _announced(data: bytes, _: Path) -> None:
     heard = AsyncServiceInfo(SERVICE, f"stranger.{SERVICE}", properties=data)
     seen = sighting(heard.decoded_properties, ["10.0.0.2:4000"])
     if seen is not None:
-        assert all(text.isprintable() for text in (seen.node, seen.run or "", seen.name or ""))
-        compatible(seen, RUN, LAYOUT.digest, str(wire.VERSION))
+        assert all(text.isprintable() for text in (seen.node, seen.swarm or "", seen.name or ""))
+        compatible(seen, SWARM, LAYOUT.digest, str(wire.VERSION))
 
 
 def _announcements() -> list[bytes]:
-    ours = Announcement(NODE, "kitchen", RUN, LAYOUT.digest, str(wire.VERSION))
-    keyed = replace(ours, name="Küche", run="key-0123456789abcdef")
+    ours = Announcement(NODE, "kitchen", SWARM, LAYOUT.digest, str(wire.VERSION))
+    keyed = replace(ours, name="Küche", swarm="key-0123456789abcdef")
     return [*(one.service(["10.0.0.2"], 4000).text for one in (ours, keyed)), b"\x03v=1"]
 
 

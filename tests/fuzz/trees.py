@@ -26,7 +26,8 @@ _NO_TREE = (
 _ODD: tuple[Any, ...] = (
     None, True, False, 0, 1, -1, 2**31, 2**53, 2**53 + 1, 2**63 - 1, 2**63, 2**64 - 1, -(2**63),
     0.0, -0.5, 1e-320, 1e38, 1e308, float("nan"), float("inf"), "", "A", "\x1b[2J", "\ud800",
-    "a" * 32, "b" * 32, "a" * 64, "é" * 64, "0.0.0.0:0", "[::]:1", "exchange", "resolve", "pull",
+    "a" * 32, "b" * 32, "a" * 64, "é" * 64, "0.0.0.0:0", "[::]:1", "exchange",
+    "queryoutcome", "pull",
     "int8", "float16", "alive", "dead", b"", b"p" * 96, b"d" * 32, [], {}, [[]] * 65,
 )  # fmt: skip
 

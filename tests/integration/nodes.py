@@ -270,14 +270,14 @@ class NodeProcess:
 
 
 class Nodes:
-    """The nodes of one test, of one run unless told otherwise.
+    """The nodes of one test, of one swarm unless told otherwise.
 
     Attributes:
-        run: its name, which nobody else on this device uses.
+        swarm: its name, which nobody else on this device uses.
     """
 
     def __init__(self, folder: Path) -> None:
-        self.run = f"test-{os.getpid()}-{secrets.token_hex(3)}"
+        self.swarm = f"test-{os.getpid()}-{secrets.token_hex(3)}"
         self._folder = folder
         self._guard = Guard()
         self._nodes: list[NodeProcess] = []
@@ -287,12 +287,12 @@ class Nodes:
         name: str,
         *options: str,
         task: str = TASK,
-        run: str | None = None,
+        swarm: str | None = None,
         lan: Lan | None = None,
         host: int = 0,
     ) -> NodeProcess:
         """Start a node on loopback, or on a host of the LAN; `options` are its own."""
-        node = self.planned(name, *options, task=task, run=run, lan=lan, host=host)
+        node = self.planned(name, *options, task=task, swarm=swarm, lan=lan, host=host)
         node.start()
         return node
 
@@ -301,13 +301,20 @@ class Nodes:
         name: str,
         *options: str,
         task: str = TASK,
-        run: str | None = None,
+        swarm: str | None = None,
         lan: Lan | None = None,
         host: int = 0,
     ) -> NodeProcess:
         """The same, not started."""
         where = () if lan is not None else ("--bind", "127.0.0.1", "--interface", "lo")
-        who = ("--run", run or self.run, "--name", name, "--state-dir", str(self._folder / name))
+        who = (
+            "--swarm",
+            swarm or self.swarm,
+            "--name",
+            name,
+            "--state-dir",
+            str(self._folder / name),
+        )
         command = [*PROGRAM, "-v", "node", task, *who, *where, *options]
         if lan is not None:
             command = lan.command(host, command)

@@ -36,7 +36,7 @@ FILES = {
     "deep.toml": "[gossip]\nout_standing = 1",
     "type.toml": 'port = "many"',
     "deep-type.toml": '[train]\nsteps_max = "many"',
-    "bounds.toml": "[gossip]\nweight = 0.9",
+    "bounds.toml": "[gossip]\nmixing_weight = 0.9",
     "prose.toml": "this is not TOML",
     "no-model.py": GOOD_TASK.replace("def model", "def modle"),
     "syntax.py": "def model(:\n    pass\n",
@@ -98,12 +98,12 @@ def refused(
     [
         (
             "--config unknown.toml",
-            "unknown.toml and options: unknown key 'rnu', did you mean 'run'?",
+            "unknown.toml and options: unknown key 'rnu', did you mean 'swarm'?",
         ),
-        ("--config deep.toml", "unknown key 'gossip.out_standing', did you mean 'outstanding'?"),
+        ("--config deep.toml", "unknown key 'gossip.out_standing', did you mean 'max_in_flight'?"),
         ("--config type.toml", "type.toml and options: 'port' is 'many': "),
         ("--config deep-type.toml", "deep-type.toml and options: 'train.steps_max' is 'many': "),
-        ("--config bounds.toml", "weight x outstanding is 1.8, must be <= 1"),
+        ("--config bounds.toml", "mixing_weight x max_in_flight is 1.8, must be <= 1"),
         ("--config gone.toml", "--config gone.toml: No such file or directory"),
         ("--config .", "--config .: Is a directory"),
         ("--config prose.toml", "--config prose.toml: not TOML: "),
@@ -114,7 +114,7 @@ def refused(
         ("--set gossip.codec=int9", "'gossip.codec' is 'int9': "),
         ("--port 65536", "'port' is '65536': "),
         ("--minutes 0", "'stop.minutes' is '0': Input should be greater than 0"),
-        ("--run ", "'run' is '': "),
+        ("--swarm ", "'swarm' is '': "),
         ("--topology rnig", "neighbour rule 'rnig': no such rule; did you mean 'ring'?"),
         ("--peer 192.168.1.5", "'192.168.1.5' is no address, expected HOST:PORT as in"),
         ("--peer fd00::5:4000", "'fd00::5:4000' is no address, expected HOST:PORT as in"),
@@ -177,16 +177,16 @@ def test_a_state_directory_of_another_model_or_run_is_left_alone(
     mine = [*PROGRAM, "node", TASK, "--no-mdns", *LOOPBACK, "--state-dir", "state"]
     subprocess.run([*mine, "--cycles", "1", "--quiet"], cwd=folder, check=True, timeout=PATIENCE_S)
     said = refused("breast-cancer", *LOOPBACK)
-    assert "state directory state belongs to run 'default', model " in said
+    assert "state directory state belongs to swarm 'default', model " in said
     assert "give this node another --state-dir, or delete that one" in said
-    assert "but this node is of run 'other'" in refused(TASK, *LOOPBACK, "--run", "other")
+    assert "but this node is of swarm 'other'" in refused(TASK, *LOOPBACK, "--swarm", "other")
 
 
 async def test_a_state_directory_of_a_running_node_is_left_alone(nodes: Nodes) -> None:
     anna = nodes.start("anna", "--no-mdns")
     before = (await anna.ready())["incarnation"]
     done = await p2pfl(
-        "node", TASK, *LOOPBACK, "--run", nodes.run, "--state-dir", str(anna.state_dir)
+        "node", TASK, *LOOPBACK, "--swarm", nodes.swarm, "--state-dir", str(anna.state_dir)
     )
     assert done.code == 2
     assert done.errors == (

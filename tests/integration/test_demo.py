@@ -111,7 +111,7 @@ def test_a_short_demo_shows_learning_faults_and_recovery(tmp_path: Path) -> None
     # on a slow day it is not back in time
     assert [row["resumed"] for row in started(folder, "n2")] in ([False], [False, True])
     asked = read(folder / "n1" / "journal.sqlite", "exchanged")
-    assert {row["outcome"] for row in asked} & {"flow", "adopt"}
+    assert {row["outcome"] for row in asked} & {"flow", "catch-up"}
 
 
 def started(folder: Path, name: str) -> list[dict[str, object]]:

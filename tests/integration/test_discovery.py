@@ -31,7 +31,7 @@ from tests.integration.netns import Lan, needs_netns
 
 PATIENCE_S = 90.0
 LAYOUT = "9a8b7c6d5e4f3a2b"
-RUN = f"discovery-{os.getpid()}"
+SWARM = f"discovery-{os.getpid()}"
 # Others may test on this machine's loopback at the same time: our ids are our own.
 ANNA, BORIS, CHLOE = (f"{letter * 4}{os.getpid():08x}".ljust(32, "0") for letter in "abc")
 
@@ -69,11 +69,11 @@ class Sightings:
 
 @asynccontextmanager
 async def here(
-    node: str, port: int = 4000, *, run: str = RUN, host: str = "0.0.0.0"
+    node: str, port: int = 4000, *, swarm: str = SWARM, host: str = "0.0.0.0"
 ) -> AsyncIterator[Sightings]:
     """A node on loopback."""
     sightings = Sightings()
-    announcement = Announcement(node, "laptop", run, LAYOUT, "1")
+    announcement = Announcement(node, "laptop", swarm, LAYOUT, "1")
     mdns = Mdns(announcement, lambda: f"{host}:{port}", interfaces=["lo"], poll_s=0.2)
 
     async def follow() -> None:
@@ -115,7 +115,7 @@ async def on(lan: Lan, host: int, node: str, *options: str) -> AsyncIterator[Sig
 
 async def test_nodes_come_go_with_a_goodbye_and_come_again() -> None:
     async with here(ANNA) as anna:
-        async with here(BORIS, 4002, run="kitchen") as boris:
+        async with here(BORIS, 4002, swarm="kitchen") as boris:
             assert await boris.sees(ANNA)
             seen = await anna.sees(BORIS)
             assert seen == PeerAnnouncement(
@@ -139,7 +139,7 @@ async def test_browsing_lists_who_is_there_and_who_serves_elsewhere_is_not_annou
 
 
 async def test_garbage_on_the_wire_disturbs_nothing() -> None:
-    good = Announcement(CHLOE, "chloe", RUN, LAYOUT, "1").service(["127.0.0.1"], 1).text
+    good = Announcement(CHLOE, "chloe", SWARM, LAYOUT, "1").service(["127.0.0.1"], 1).text
     broken = {"empty": (b"", 4000), "not-text": (b"\x06node=\xff", 4000), "no-port": (good, 0)}
     async with AsyncZeroconf(interfaces=["127.0.0.1"]) as stranger, here(ANNA) as anna:
         for name, (txt, port) in broken.items():
@@ -199,7 +199,7 @@ async def test_the_doctor_tells_why_each_of_several_others_does_not_mix() -> Non
     with Lan(hosts=5, ipv4=False) as lan:
         async with AsyncExitStack() as stack:
             anna = await stack.enter_async_context(on(lan, 0, ANNA, "--host", "::", "--serve"))
-            others = ["--mute"], ["--port", "4001"], ["--serve", "--run", "kitchen"]
+            others = ["--mute"], ["--port", "4001"], ["--serve", "--swarm", "kitchen"]
             for host, options in enumerate((*others, ["--serve", "--layout", "3f" * 8]), 1):
                 await stack.enter_async_context(
                     on(lan, host, f"{host}" * 32, "--host", "::", *options)
@@ -211,7 +211,7 @@ async def test_the_doctor_tells_why_each_of_several_others_does_not_mix() -> Non
     found = {who: [line for line in lines if f"(node {who * 8})" in line] for who in "1234"}
     assert "does not answer in time" in found["1"][0]
     assert f"[{lan.address6(2)}]:4001 refuses the connection" in found["2"][0]
-    assert "is of another run, 'kitchen'" in found["3"][0]
+    assert "is of another swarm, 'kitchen'" in found["3"][0]
     assert "other model (layout 3f3f3f3f instead of" in found["4"][0]
     assert "'client isolation'" in lines[lines.index(found["1"][0]) + 1]
     assert "sudo ufw allow 4001/tcp" in lines[lines.index(found["2"][0]) + 1]
@@ -267,7 +267,7 @@ async def serve(options: argparse.Namespace, stack: AsyncExitStack) -> int:
     if options.mute:
         sock.listen()
     if options.serve:
-        says = {"node": options.node, "run": options.run, "layout": options.layout}
+        says = {"node": options.node, "swarm": options.swarm, "layout": options.layout}
 
         async def status(_: web.Request) -> web.Response:
             return web.json_response(says)
@@ -287,7 +287,7 @@ async def shine(options: argparse.Namespace) -> None:
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     async with AsyncExitStack() as stack:
         port = await serve(options, stack)
-        node = Announcement(options.node, "laptop", options.run, options.layout, "1")
+        node = Announcement(options.node, "laptop", options.swarm, options.layout, "1")
         async for seen in Mdns(node, lambda: join(options.host, port)).events():
             say(asdict(seen))
 
@@ -300,7 +300,7 @@ def say(told: Any) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser()
     parser.add_argument("node")
-    parser.add_argument("--run", default="garden")
+    parser.add_argument("--swarm", default="garden")
     parser.add_argument("--layout", default=LAYOUT)
     parser.add_argument("--host", default="0.0.0.0")
     parser.add_argument("--port", type=int, default=0)

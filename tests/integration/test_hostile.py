@@ -34,9 +34,9 @@ from p2pfl.core.messages import (
     Packet,
     Probe,
     Pull,
+    QueryOutcome,
     Reason,
     Refused,
-    Resolve,
     Rumour,
     Status,
 )
@@ -57,7 +57,7 @@ HOST = "127.0.0.1"
 
 @dataclass
 class Stranger:
-    """Somebody who knows the node's run and model, as anybody can.
+    """Somebody who knows the node's swarm and model, as anybody can.
 
     Attributes:
         victim: the node.
@@ -73,7 +73,7 @@ class Stranger:
     address: str = "127.0.0.1:1"
 
     def packet(self, body: Body, **changes: Any) -> Packet:
-        packet = Packet(self.knows["run"], self.knows["layout"], self.id, self.address, 1, body)
+        packet = Packet(self.knows["swarm"], self.knows["layout"], self.id, self.address, 1, body)
         return replace(packet, **changes)
 
     def exchange(self, scale: float = 0.1, **changes: Any) -> Exchange:
@@ -193,7 +193,7 @@ async def test_a_packet_that_does_not_fit_is_refused_with_the_reason(nodes: Node
         victim, exchange = stranger.victim, stranger.exchange()
         short = replace(exchange, payload=Encoded("float32", 3, np.zeros(12, np.uint8)))
         packets = [
-            (stranger.packet(exchange, run="other"), Reason.RUN),
+            (stranger.packet(exchange, swarm="other"), Reason.SWARM),
             (stranger.packet(exchange, layout="f" * 16), Reason.LAYOUT),
             (stranger.packet(exchange, recipient=boris.id), Reason.RECIPIENT),
             (stranger.packet(exchange, sender=victim.id), Reason.SELF),
@@ -211,11 +211,11 @@ async def test_a_packet_that_does_not_fit_is_refused_with_the_reason(nodes: Node
         now = await victim.status()
         # the victim may have asked the stranger meanwhile, which is not there
         counts = {why: n for why, n in counted(victim, stranger.id).items() if why != "unreachable"}
-        assert counts == dict.fromkeys(("run", "layout", "recipient", "shape", "incarnation"), 1)
+        assert counts == dict.fromkeys(("swarm", "layout", "recipient", "shape", "incarnation"), 1)
         # who speaks as the victim may be a copy of it, which is for a person to mend
         assert counted(victim, victim.id) == {}
         assert [said for said in now["warnings"] if "its state was copied" in said]
-        assert now["others"][stranger.address].startswith("other model (layout ffff")
+        assert now["incompatible"][stranger.address].startswith("other model (layout ffff")
 
 
 async def test_a_replayed_packet_takes_effect_once(nodes: Nodes) -> None:
@@ -226,7 +226,7 @@ async def test_a_replayed_packet_takes_effect_once(nodes: Nodes) -> None:
             again = await stranger.send(asked)
             assert payload_bytes(again) == payload_bytes(first)
         now = await stranger.victim.status()
-        assert now["exchanges"]["answered"]["repeated"] == 20
+        assert now["exchanges"]["responder"]["repeated"] == 20
         assert isinstance(await stranger.ask(stranger.packet(Probe(), floor=1)), Ack)
         late = await stranger.ask(asked)
         assert isinstance(late, Refused)
@@ -241,9 +241,9 @@ def payload_bytes(answer: bytes) -> bytes:
 
 @pytest.mark.slow
 async def test_exchanges_without_end_are_kept_inside_their_bounds(nodes: Nodes) -> None:
-    async with besieged(nodes, "--set", "limits.done_bytes=200000") as (stranger, _):
+    async with besieged(nodes, "--set", "limits.reply_cache_bytes=200000") as (stranger, _):
         for seq in range(300):
-            await stranger.ask(stranger.packet(Resolve(seq)))
+            await stranger.ask(stranger.packet(QueryOutcome(seq)))
             await stranger.ask(stranger.packet(stranger.exchange(seq=1000 + seq)))
             await stranger.ask(stranger.packet(Pull()))
         now = await stranger.victim.status()
@@ -254,7 +254,7 @@ async def test_exchanges_without_end_are_kept_inside_their_bounds(nodes: Nodes) 
 
 @pytest.mark.slow
 async def test_an_absurd_age_does_not_silence_a_node(nodes: Nodes) -> None:
-    # its model is adopted, whatever it is worth: a run is open to whoever knows its name
+    # its model is adopted, whatever it is worth: a swarm is open to whoever knows its name
     async with besieged(nodes, least_accuracy=0.0) as (stranger, boris):
         await stranger.ask(stranger.packet(stranger.exchange(age=2**53)))
         before = mixed(await boris.status())
@@ -264,7 +264,7 @@ async def test_an_absurd_age_does_not_silence_a_node(nodes: Nodes) -> None:
 # --- too much ------------------------------------------------------------------------------------
 
 TIGHT = (
-    *("--set", "limits.first_byte_s=1", "--set", "limits.connections=32"),
+    *("--set", "limits.idle_timeout_s=1", "--set", "limits.connections=32"),
     *("--set", "limits.body_min_bytes_per_s=1000000"),
 )
 
@@ -333,7 +333,7 @@ def made_up(count: int) -> tuple[Rumour, ...]:
 
 @pytest.mark.slow
 async def test_ten_thousand_made_up_members_do_not_fit(nodes: Nodes) -> None:
-    async with besieged(nodes, "--set", "limits.peers=64") as (stranger, boris):
+    async with besieged(nodes, "--set", "limits.max_peers=64") as (stranger, boris):
         for _ in range(160):
             await stranger.ask(stranger.packet(Probe(), rumours=made_up(63)))
             await stranger.ask(stranger.packet(Probe(), sender=secrets.token_hex(16)))
@@ -459,7 +459,7 @@ async def test_an_answer_to_another_question_is_asked_about_again(nodes: Nodes) 
 
     now, asked = await deceived(nodes, says)
     assert now["faults"] == {}
-    assert asked["resolve"] >= 5
+    assert asked["queryoutcome"] >= 5
 
 
 def absurd(packet: Packet) -> web.Response:

@@ -29,7 +29,7 @@ from p2pfl.lan.diagnostics import peer_findings
 from p2pfl.lan.http import HttpTransport
 from p2pfl.lan.identity import node_key
 from p2pfl.lan.invitation import INVITATION_FILE
-from p2pfl.lan.keys import NodeKey, RunKey
+from p2pfl.lan.keys import NodeKey, SwarmKey
 from p2pfl.lan.mdns import tagged
 from p2pfl.lan.status_request import ask_all
 from p2pfl.ports import PeerAnnouncement, Reply
@@ -50,7 +50,7 @@ _PROBES = ("--set", "membership.probe_interval_s=0.5", "--set", "membership.prob
 
 
 class Eye:
-    """Looks at nodes of a run with a key."""
+    """Looks at nodes of a swarm with a key."""
 
     def __init__(self, credentials: Credentials) -> None:
         self._context = credentials.client_context()
@@ -97,16 +97,16 @@ def said_nothing_open(node: NodeProcess) -> bool:
 
 
 @pytest.fixture
-def key(tmp_path: Path) -> tuple[RunKey, str]:
-    """A run key, and the file that it lies in."""
-    drawn, file = RunKey.new(), tmp_path / "run.key"
+def key(tmp_path: Path) -> tuple[SwarmKey, str]:
+    """A swarm key, and the file that it lies in."""
+    drawn, file = SwarmKey.new(), tmp_path / "swarm.key"
     file.write_text(drawn.text.lower().replace("-", " ") + "\n")
     file.chmod(0o600)
     return drawn, str(file)
 
 
 async def test_who_has_the_key_meets_and_mixes_and_a_stranger_gets_nothing(
-    nodes: Nodes, key: tuple[RunKey, str]
+    nodes: Nodes, key: tuple[SwarmKey, str]
 ) -> None:
     drawn, file = key
     anna = nodes.start("anna", "--key-file", file, "--shard", "1/2")
@@ -119,13 +119,16 @@ async def test_who_has_the_key_meets_and_mixes_and_a_stranger_gets_nothing(
     assert alive(now) == {(await eye.status(boris))["node"]}
     assert said_nothing_open(anna)
     assert now["node"] == NodeKey.load(anna.state_dir / "node.key").node
-    assert nodes.run not in await announced_runs()
+    assert nodes.swarm not in await announced_swarms()
 
     stranger = nodes.start("stranger", "--peer", address)
-    other = nodes.start("other", "--key", RunKey.new().text, "--peer", address)
-    await stranger.until(lambda now: f"key-{drawn.tag}" in json.dumps(now["others"]))
+    other = nodes.start("other", "--key", SwarmKey.new().text, "--peer", address)
+    await stranger.until(lambda now: f"key-{drawn.tag}" in json.dumps(now["incompatible"]))
     assert "OPEN: anybody on this network can read" in stranger.said
-    for node, whose in ((stranger, "anybody on this network"), (anna, "every member of this run")):
+    for node, whose in (
+        (stranger, "anybody on this network"),
+        (anna, "every member of this swarm"),
+    ):
         assert f"can read training data out of the models that they receive; {whose}" in node.said
     await eye.until(anna, lambda now: len(now["refusals"]) > 0)
     cycles = (await eye.status(anna))["cycles"]
@@ -139,14 +142,14 @@ async def test_who_has_the_key_meets_and_mixes_and_a_stranger_gets_nothing(
         assert await node.ended() == 0
 
 
-async def announced_runs() -> set[str]:
+async def announced_swarms() -> set[str]:
     """The runs that are told to everybody on loopback."""
     done = await p2pfl("peers", "--interface", "lo", "--json", "--seconds", "3")
     assert done.code == 0, done.errors
-    return {peer["run"] for peer in json.loads(done.out)}
+    return {peer["swarm"] for peer in json.loads(done.out)}
 
 
-async def test_looking_needs_the_key_and_says_so(nodes: Nodes, key: tuple[RunKey, str]) -> None:
+async def test_looking_needs_the_key_and_says_so(nodes: Nodes, key: tuple[SwarmKey, str]) -> None:
     drawn, file = key
     anna = nodes.start("anna", "--key-file", file)
     address = await located(anna)
@@ -155,22 +158,22 @@ async def test_looking_needs_the_key_and_says_so(nodes: Nodes, key: tuple[RunKey
     found, without, other, open_nodes = await asyncio.gather(
         p2pfl("status", "--json", *loopback, "--key-file", file),
         p2pfl("status", f"http://{address}"),
-        p2pfl("status", address, "--key", RunKey.new().text),
+        p2pfl("status", address, "--key", SwarmKey.new().text),
         p2pfl("status", "--json", *loopback),
     )
     assert json.loads(found.out)["name"] == "anna"
     assert (without.code, without.errors.count("\n")) == (2, 1)
     assert "key" in without.errors
-    assert (other.code, "another run's key" in other.errors) == (2, True), other.errors
+    assert (other.code, "another swarm's key" in other.errors) == (2, True), other.errors
     # others on this device may have open nodes
-    assert nodes.run not in open_nodes.out
+    assert nodes.swarm not in open_nodes.out
 
     looked = ("peers", *loopback, "--seconds", "3", "--json")
     knowing, guessing = await asyncio.gather(p2pfl(*looked, "--key-file", file), p2pfl(*looked))
     row = peer(knowing, drawn)
     assert (row["name"], row["compatible"]) == ("anna", "yes")
     assert peer(guessing, drawn)["compatible"] == (
-        "no: its run has a key; give it with --key-file, in a strict run with --cert"
+        "no: its swarm has a key; give it with --key-file, in a strict swarm with --cert"
     )
 
     # all nodes on this device are local ones to the doctor
@@ -181,10 +184,10 @@ async def test_looking_needs_the_key_and_says_so(nodes: Nodes, key: tuple[RunKey
     assert findings["this device's node"]["verdict"] == "ok", done.out
 
 
-def peer(done: Said, key: RunKey) -> dict[str, str]:
+def peer(done: Said, key: SwarmKey) -> dict[str, str]:
     """The one that announces this key."""
     assert done.code == 0, done.errors
-    (found,) = (row for row in json.loads(done.out) if row["run"] == tagged(key.tag))
+    (found,) = (row for row in json.loads(done.out) if row["swarm"] == tagged(key.tag))
     assert isinstance(found, dict)
     return found
 
@@ -235,37 +238,37 @@ DAY_S = 86_400.0
 async def test_the_doctor_tells_a_wrong_clock_another_key_and_none_apart(
     begins_s: float, ours: str, outcome: str, fix: str
 ) -> None:
-    key, own, begins = RunKey.new(), NodeKey.new(), time.time() + begins_s
-    mine = Credentials.observer(RunKey.new() if ours == "another" else key)
+    key, own, begins = SwarmKey.new(), NodeKey.new(), time.time() + begins_s
+    mine = Credentials.observer(SwarmKey.new() if ours == "another" else key)
     mine = None if ours == "none" else mine
     theirs = Credentials(key=own, chain=issue(key, own.public, begins, begins + 2 * DAY_S))
     async with serving(theirs) as address:
         (answer,) = await ask_all([address], mine)
         assert answer.outcome == outcome
-        run = tagged(key.tag)
-        peer = PeerAnnouncement((address,), "ab" * 16, run, "0" * 16, "2", "anna")
-        (finding,) = await peer_findings([peer], run, None, None, 1.0, mine)
+        swarm = tagged(key.tag)
+        peer = PeerAnnouncement((address,), "ab" * 16, swarm, "0" * 16, "2", "anna")
+        (finding,) = await peer_findings([peer], swarm, None, None, 1.0, mine)
         assert (finding.verdict == "ok") == (outcome == "node")
         assert fix in finding.fix
 
 
 async def test_an_open_node_is_told_from_one_with_a_key() -> None:
-    mine = Credentials.observer(RunKey.new())
+    mine = Credentials.observer(SwarmKey.new())
     async with serving(None) as address:
         (answer,) = await ask_all([address], mine)
         assert answer.outcome == "foreign"
         assert (await ask_all([address]))[0].outcome == "node"
         peer = PeerAnnouncement((address,), "ab" * 16, "kitchen", "0" * 16, "2", "anna")
         (finding,) = await peer_findings([peer], tagged(mine.tag), None, None, 1.0, mine)
-        assert "is of an open run, 'kitchen'" in finding.text
+        assert "is of an open swarm, 'kitchen'" in finding.text
         keyed = PeerAnnouncement((address,), "ab" * 16, tagged("0" * 16), "0" * 16, "2", "anna")
         (finding,) = await peer_findings([keyed], "kitchen", None, None, 1.0)
-        assert "is of a run with a key (key-0000000000000000)" in finding.text
+        assert "is of a swarm with a key (key-0000000000000000)" in finding.text
         (finding,) = await peer_findings([keyed], tagged(mine.tag), None, None, 1.0, mine)
-        assert "is of a run with another key" in finding.text
+        assert "is of a swarm with another key" in finding.text
 
 
-# --- a strict run --------------------------------------------------------------------------------
+# --- a strict swarm -------------------------------------------------------------------------------
 
 
 def told(*arguments: object) -> Any:
@@ -275,12 +278,12 @@ def told(*arguments: object) -> Any:
     return json.loads(done.output)
 
 
-def admitted(folder: Path, run: str, names: Sequence[str]) -> dict[str, str]:
+def admitted(folder: Path, swarm: str, names: Sequence[str]) -> dict[str, str]:
     """Certificates for some nodes, made with the commands that people use."""
     secret = told("key", "new", "--strict", "--out", folder / "kitchen")["admission_key"]
     ids = {}
     for name in names:
-        asked = told("id", "--run", run, "--state-dir", folder / name)
+        asked = told("id", "--swarm", swarm, "--state-dir", folder / name)
         out = folder / f"{name}.crt"
         told("cert", "issue", asked["request"], "--key-file", secret, "--out", out)
         ids[name] = asked["node"]
@@ -290,23 +293,23 @@ def admitted(folder: Path, run: str, names: Sequence[str]) -> dict[str, str]:
 async def test_a_strict_run_takes_whom_it_admitted_and_cuts_off_whom_it_denies(
     nodes: Nodes, tmp_path: Path
 ) -> None:
-    ids = admitted(tmp_path, nodes.run, ("anna", "boris", "carla"))
+    ids = admitted(tmp_path, nodes.swarm, ("anna", "boris", "carla"))
     denied = tmp_path / "denied.jsonl"
     denied.write_text("# nobody yet\n")
-    run_cert = ("--run-cert", str(tmp_path / "kitchen" / "run.crt"), *_PROBES)
+    swarm_cert = ("--swarm-cert", str(tmp_path / "kitchen" / "swarm.crt"), *_PROBES)
     anna = nodes.start(
-        "anna", "--cert", str(tmp_path / "anna.crt"), *run_cert, "--deny-list", str(denied)
+        "anna", "--cert", str(tmp_path / "anna.crt"), *swarm_cert, "--deny-list", str(denied)
     )
-    boris = nodes.start("boris", "--cert", str(tmp_path / "boris.crt"), *run_cert)
-    carla = nodes.start("carla", "--cert", str(tmp_path / "carla.crt"), *run_cert)
-    own = node_key(anna.state_dir, run=nodes.run)
+    boris = nodes.start("boris", "--cert", str(tmp_path / "boris.crt"), *swarm_cert)
+    carla = nodes.start("carla", "--cert", str(tmp_path / "carla.crt"), *swarm_cert)
+    own = node_key(anna.state_dir, swarm=nodes.swarm)
     eye = Eye(Credentials.issued(own, tmp_path / "anna.crt", time.time()))
     for node in (anna, boris, carla):
         now = await eye.until(node, lambda now: mixed(now) >= 3 and len(alive(now)) == 2)
         assert now["node"] == ids[node.name]
 
     with pytest.raises(OSError, match="certificate verify failed"):
-        await Eye(Credentials.observer(RunKey.new())).status(anna)
+        await Eye(Credentials.observer(SwarmKey.new())).status(anna)
 
     secret = str(tmp_path / "kitchen" / "admission.key")
     grouped = " ".join(re.findall("....", ids["carla"]))

@@ -1,4 +1,4 @@
-"""Whole nodes of a run with a key, over real HTTP, and members of it that do as they like."""
+"""Whole nodes of a swarm with a key, over real HTTP, and members of it that do as they like."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from p2pfl.core.messages import (
     Reason,
     Refused,
     Rumour,
-    Statement,
+    SignedDigest,
     Status,
 )
 from p2pfl.core.parameters import Vector
@@ -33,24 +33,24 @@ from p2pfl.errors import PeerTimeout
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.certificates import Credentials
 from p2pfl.lan.http import HttpTransport
-from p2pfl.lan.keys import NodeKey, RunKey
+from p2pfl.lan.keys import NodeKey, SwarmKey
 from p2pfl.lan.worker import Worker
 from p2pfl.node import Node
 from p2pfl.ports import Checkpoint, Reply, Response
 from tests.lan.test_http import Someone
 from tests.node.swarm import Memory, Quadratic
 
-RUN = RunKey.new()
+SWARM = SwarmKey.new()
 PATIENCE_S = 90.0
 LARGE = 40_000
 """Values of a model that is not sent as a whole: 160 kB."""
 
-ROBUST = {"trust": "byzantine"}
+ROBUST = {"fault_model": "byzantine"}
 GHOST = Rumour("9" * 32, ("127.0.0.1:9",), Status.ALIVE, 1)
 
 
 def member() -> Credentials:
-    return Credentials.member(NodeKey.new(), RUN)
+    return Credentials.member(NodeKey.new(), SWARM)
 
 
 def model(size: int, seed: int = 1) -> Vector:
@@ -59,7 +59,7 @@ def model(size: int, seed: int = 1) -> Vector:
 
 @asynccontextmanager
 async def living(x: Vector, who: Credentials | None = None, **config: Any) -> AsyncIterator[Node]:
-    """A node of the run that learns nothing, so that only mixing changes its model `x`."""
+    """A node of the swarm that learns nothing, so that only mixing changes its model `x`."""
     who = who or member()
     settings = {"name": "x", "train": {"cycle_min_s": 60, "momentum": 0}, **config}
     with ExitStack() as closed:
@@ -75,7 +75,7 @@ async def living(x: Vector, who: Credentials | None = None, **config: Any) -> As
             journal=Memory(),
             store=None,
             clock=time.monotonic,
-            run=closed.enter_context(closing(Worker())),
+            swarm=closed.enter_context(closing(Worker())),
             rng=np.random.default_rng(2),
             saved=Checkpoint(x.copy(), None, None, 100, 100, 10),
             signer=who,
@@ -108,8 +108,8 @@ async def stranger(
 
 def words(node: Node, who: Credentials, home: HttpTransport, body: Body) -> Packet:
     """What `who` says to a node."""
-    run, layout = node.config.run, node.layout.digest
-    return Packet(run, layout, who.node, home.address, 1, body, own_steps=100)
+    swarm, layout = node.config.swarm, node.layout.digest
+    return Packet(swarm, layout, who.node, home.address, 1, body, own_steps=100)
 
 
 def question(node: Node, who: Credentials, x: Vector, seq: int) -> Exchange:
@@ -117,8 +117,8 @@ def question(node: Node, who: Credentials, x: Vector, seq: int) -> Exchange:
     payload = encode("float32", x, np.random.default_rng(0))
     digest = new_digest()
     digest.update(payload.data.data)
-    said = Statement(who.node, 1, seq, 100, digest.digest(), b"")
-    proof = who.sign(statement_bytes(node.config.run, said))
+    said = SignedDigest(who.node, 1, seq, 100, digest.digest(), b"")
+    proof = who.sign(statement_bytes(node.config.swarm, said))
     return Exchange(seq, 100, 100, 10, 0.0, 0.0, 0.5, payload, 0.0, said.digest, proof)
 
 
@@ -130,20 +130,23 @@ async def meet(node: Node, who: Credentials, home: HttpTransport) -> None:
 # --- a model that arrives in pieces --------------------------------------------------------------
 
 
-@pytest.mark.parametrize("trust", ["byzantine", "cooperative"])
-async def test_members_mix_a_large_model_and_their_sum_stays(trust: str) -> None:
+@pytest.mark.parametrize("fault_model", ["byzantine", "crash"])
+async def test_members_mix_a_large_model_and_their_sum_stays(fault_model: str) -> None:
     """In robust mode it is judged as a whole, at both ends, though it arrives in pieces."""
     x = model(LARGE)
     apart = 1e-3 * model(LARGE, seed=2)
-    async with living(x, trust=trust) as anna, living(x + apart, trust=trust) as boris:
+    async with (
+        living(x, fault_model=fault_model) as anna,
+        living(x + apart, fault_model=fault_model) as boris,
+    ):
         ours, theirs = anna, boris
         ours.members.heard(theirs.id, (theirs.transport.address,), 1, 0, 100, ours.clock())
         before = ours.state.x.astype(np.float64) + theirs.state.x
         for _ in range(5):
             if ours.state.can_ask():
                 await anna.initiator.exchange(theirs.id)
-        assert ours.recorder.counters.asked["flow"] > 0, ours.recorder.counters
-        assert theirs.recorder.counters.answered["flow"] > 0, theirs.recorder.counters
+        assert ours.recorder.counters.initiator["flow"] > 0, ours.recorder.counters
+        assert theirs.recorder.counters.responder["flow"] > 0, theirs.recorder.counters
         assert np.allclose(ours.state.x.astype(np.float64) + theirs.state.x, before, atol=1e-6)
         left = np.linalg.norm(ours.state.x - theirs.state.x)
         assert left < 0.6 * np.linalg.norm(apart)
@@ -193,12 +196,12 @@ def poisoned(x: Vector) -> Vector:
 
 
 @pytest.mark.parametrize("size", [100, LARGE, 400_000])
-@pytest.mark.parametrize("trust", ["byzantine", "cooperative"])
+@pytest.mark.parametrize("fault_model", ["byzantine", "crash"])
 async def test_a_member_that_sends_what_is_no_number_is_charged_by_name(
-    size: int, trust: str
+    size: int, fault_model: str
 ) -> None:
     x, boris = model(size), member()
-    async with living(x, trust=trust) as anna, stranger(boris) as home:
+    async with living(x, fault_model=fault_model) as anna, stranger(boris) as home:
         node, address = anna, anna.transport.address
         await meet(anna, boris, home)
         for seq in range(9):

@@ -54,7 +54,7 @@ def start(nodes: Nodes, count: int, *options: str) -> list[NodeProcess]:
 def alone(nodes: Nodes, shard: str) -> float:
     """How good one gets on its shard without the others."""
     learner = build_learner(
-        find_task(TASK), run=nodes.run, seed=0, shard=parse_shard(shard, UNEVEN)
+        find_task(TASK), swarm=nodes.swarm, seed=0, shard=parse_shard(shard, UNEVEN)
     )
     weights = learner.initial()
     for _ in range(40):
@@ -159,19 +159,19 @@ async def test_other_models_and_other_runs_are_left_out_and_named_by_both_sides(
     """A torch model has another layout than the same in numpy."""
     anna, boris = start(nodes, 2)
     torch = nodes.start("torch", task="digits")
-    run = nodes.start("run", run=f"{nodes.run}-other")
+    swarm = nodes.start("swarm", swarm=f"{nodes.swarm}-other")
     await nodes.ready()
     silent = nodes.start("silent", "--no-mdns", "--peer", anna.address, task="breast-cancer")
-    theirs = await silent.until(lambda now: anna.address in now["others"])
-    strangers = (torch, run, silent)
+    theirs = await silent.until(lambda now: anna.address in now["incompatible"])
+    strangers = (torch, swarm, silent)
     now = await anna.until(
-        lambda now: mixed(now) > 5 and all(s.address in now["others"] for s in strangers)
+        lambda now: mixed(now) > 5 and all(s.address in now["incompatible"] for s in strangers)
     )
-    assert theirs["others"][anna.address].startswith(f"other model (layout {now['layout']}")
+    assert theirs["incompatible"][anna.address].startswith(f"other model (layout {now['layout']}")
     for stranger in (torch, silent):
         wrong = f"other model (layout {stranger.last['layout']}"
-        assert now["others"][stranger.address].startswith(wrong)
-    assert now["others"][run.address].startswith(f"other run '{nodes.run}-other'")
+        assert now["incompatible"][stranger.address].startswith(wrong)
+    assert now["incompatible"][swarm.address].startswith(f"other swarm '{nodes.swarm}-other'")
     assert {belief(now, stranger.id) for stranger in strangers} == {"unknown"}
     assert belief(now, boris.id) == "alive"
     assert not alive(torch.last)
@@ -311,7 +311,7 @@ async def test_an_export_while_it_runs_is_the_model_that_the_status_speaks_of(
     now = await anna.until(lambda now: now["accuracy"] is not None)
     assert now["accuracy"] > 0.5
     await anna.until(lambda _: newest(anna.state_dir).saved.age == now["age"])
-    learner = build_learner(find_task(TASK), run=nodes.run, seed=0)
+    learner = build_learner(find_task(TASK), swarm=nodes.swarm, seed=0)
     for name in ("model.npz", "model.safetensors"):
         out = tmp_path / name
         done = await p2pfl("export", str(anna.state_dir), str(out))
@@ -326,7 +326,7 @@ async def test_nodes_are_listed_and_asked_from_the_command_line(nodes: Nodes) ->
     await nodes.ready()
     await anna.until(lambda now: mixed(now) > 5)
     listed, asked, readable = await asyncio.gather(
-        p2pfl("peers", "--json", "--interface", "lo", "--run", nodes.run, "--task", TASK),
+        p2pfl("peers", "--json", "--interface", "lo", "--swarm", nodes.swarm, "--task", TASK),
         p2pfl("status", f"http://{anna.address}", "--json"),
         p2pfl("status", f"http://{boris.address}/v1/status"),
     )
@@ -334,21 +334,21 @@ async def test_nodes_are_listed_and_asked_from_the_command_line(nodes: Nodes) ->
     rows = {row["node"]: row for row in json.loads(listed.out)}
     for node in (anna, boris):
         row = rows[node.id[:8]]
-        assert (row["name"], row["address"], row["run"]) == (node.name, node.address, nodes.run)
+        assert (row["name"], row["address"], row["swarm"]) == (node.name, node.address, nodes.swarm)
         assert row["compatible"] == "yes"
     assert json.loads(asked.out)["node"] == anna.id
-    assert f"boris ({boris.id[:8]}), run '{nodes.run}'" in readable.out
+    assert f"boris ({boris.id[:8]}), swarm '{nodes.swarm}'" in readable.out
     assert anna.id[:8] in readable.out
 
 
 async def test_one_that_does_not_answer_does_not_hide_the_others(nodes: Nodes) -> None:
     anna = nodes.start("anna")
     await anna.ready()
-    ghost = Announcement("d" * 32, "ghost", nodes.run, "9a8b7c6d5e4f3a2b", "1")
+    ghost = Announcement("d" * 32, "ghost", nodes.swarm, "9a8b7c6d5e4f3a2b", "1")
     sightings = Mdns(ghost, lambda: "127.0.0.1:1", interfaces=("lo",)).events()
     async with aclosing(sightings), asyncio.TaskGroup() as tasks:
         announcing = tasks.create_task(anext(sightings))  # type: ignore[arg-type]
-        await anna.until(lambda now: "127.0.0.1:1" in now["others"])
+        await anna.until(lambda now: "127.0.0.1:1" in now["incompatible"])
         told = await p2pfl("status", "--interface", "lo")
         announcing.cancel()
     assert told.code == 0, told

@@ -114,7 +114,7 @@ def nothing_crossed_while_they_were_apart(folder: Path) -> None:
     across, within = [], []
     for name in SCENARIO.names:
         for row in read(folder / name / JOURNAL, "exchanged"):
-            if row["role"] == "answered" and row["outcome"] == "flow" and row["peer"] in names:
+            if row["role"] == "responder" and row["outcome"] == "flow" and row["peer"] in names:
                 is_same = (names[row["peer"]] < "n3") == (name < "n3")
                 (within if is_same else across).append(row["wall"])
     gap, begin = max((later - earlier, earlier) for earlier, later in pairwise(sorted(across)))

@@ -79,13 +79,13 @@ async def test_a_recorded_scenario_says_what_happened_to_real_nodes(
     assert scenario.node.train.steps_max == max(c.steps for of in cycles for c in of) <= 8
     assert scenario.node.train.cycle_min_s > 0.09
     assert scenario.node.gossip.codec == "float16"
-    asked = [e for node in three for e in node.events(Exchanged) if e.role == "asked"]
+    asked = [e for node in three for e in node.events(Exchanged) if e.role == "initiator"]
     trips = [e.seconds for e in asked if e.outcome == "flow"]
     assert 0 < scenario.network.latency_s < np.median(trips) / 2
     for node, seen, least in zip(three, told["nodes"], before, strict=True):
         assert seen["node"] == [node.id]
         assert least <= seen["cycles"] <= len(node.events(Cycle))
-        outcomes = Counter(e.outcome for e in node.events(Exchanged) if e.role == "asked")
+        outcomes = Counter(e.outcome for e in node.events(Exchanged) if e.role == "initiator")
         assert 5 < seen["exchanges"] <= outcomes.total()
         assert seen["losses"] <= outcomes["timeout"]
     assert [away["how"] for away in told["nodes"][1]["absences"]] == ["crashed"]

@@ -14,7 +14,7 @@ import pytest
 
 from p2pfl.config import LimitsConfig, NodeConfig
 from p2pfl.core.codecs import encode
-from p2pfl.core.messages import Ack, Body, Exchange, Flow, Packet, Probe, Resolve
+from p2pfl.core.messages import Ack, Body, Exchange, Flow, Packet, Probe, QueryOutcome
 from p2pfl.core.parameters import CHUNK
 from p2pfl.errors import PeerTimeout
 from p2pfl.lan.addresses import StaticPeers
@@ -93,7 +93,7 @@ async def living(
             journal=memory,
             store=None,
             clock=time.monotonic,
-            run=worker,
+            executor=worker,
             rng=chance or np.random.default_rng(2),
         )
         async with theirs.serve(service), asyncio.TaskGroup() as tasks, asyncio.timeout(PATIENCE_S):
@@ -108,9 +108,11 @@ async def living(
 
 
 @pytest.mark.parametrize("size", [100, 400_000])
-@pytest.mark.parametrize("trust", ["cooperative", "byzantine"])
-async def test_a_bug_in_an_answer_is_told_counted_and_holds_no_place(size: int, trust: str) -> None:
-    async with living(size, trust=trust) as (node, buggy, asker):
+@pytest.mark.parametrize("fault_model", ["crash", "byzantine"])
+async def test_a_bug_in_an_answer_is_told_counted_and_holds_no_place(
+    size: int, fault_model: str
+) -> None:
+    async with living(size, fault_model=fault_model) as (node, buggy, asker):
 
         def packet(body: Body, floor: int = 0) -> Packet:
             layout = node.layout.digest
@@ -134,7 +136,7 @@ async def test_a_bug_in_an_answer_is_told_counted_and_holds_no_place(size: int, 
         assert kept is not None
         assert not kept.is_mixing
         # both ends agree that nothing flowed
-        flow = await asked(Resolve(3))
+        flow = await asked(QueryOutcome(3))
         assert isinstance(flow, Flow)
         assert not flow.payload.values().any()
         assert isinstance(await asked(Probe(), floor=4), Ack)
@@ -156,7 +158,7 @@ async def test_a_bug_in_the_work_behind_an_answer_is_counted_and_the_rest_does_n
             await asker.request(home, packet)
         assert node.recorder.counters.faults["bug"] == 1
         assert node.state.reply_cache.arriving_bytes == 0
-        reply = await asker.request(home, replace(packet, body=Resolve(3)))
+        reply = await asker.request(home, replace(packet, body=QueryOutcome(3)))
         assert isinstance(reply.body, Flow)
         flow = reply.body.payload.values()
         assert flow[: 2 * CHUNK].any()

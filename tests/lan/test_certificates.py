@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.core.messages import Denial
-from p2pfl.core.trust import denial_bytes
+from p2pfl.core.messages import Revocation
+from p2pfl.core.trust import revocation_bytes
 from p2pfl.errors import ConfigError
 from p2pfl.lan.certificates import (
     ALWAYS,
@@ -30,16 +30,16 @@ from p2pfl.lan.certificates import (
     pem,
 )
 from p2pfl.lan.invitation import Access
-from p2pfl.lan.keys import ADMISSION, NodeKey, RunKey
+from p2pfl.lan.keys import ADMISSION, NodeKey, SwarmKey
 
 DAY_S = 86_400.0
-ADMIT, KEY = RunKey.new(ADMISSION), RunKey.new()
+ADMIT, KEY = SwarmKey.new(ADMISSION), SwarmKey.new()
 OWN, OTHER = NodeKey.new(), NodeKey.new()
 MEMBER = Credentials.member(OWN, KEY)
 
 
 def issued(
-    path: Path, key: NodeKey = OWN, days: float = 30.0, since: float = -BACK_S, by: RunKey = ADMIT
+    path: Path, key: NodeKey = OWN, days: float = 30.0, since: float = -BACK_S, by: SwarmKey = ADMIT
 ) -> Path:
     """A certificate file as `p2pfl cert issue` writes it."""
     now = time.time()
@@ -49,7 +49,7 @@ def issued(
 
 @pytest.fixture
 def admitted(tmp_path: Path) -> Credentials:
-    """Of a node of a strict run."""
+    """Of a node of a strict swarm."""
     return Credentials.issued(OTHER, issued(tmp_path / "other.crt", OTHER), time.time())
 
 
@@ -85,13 +85,13 @@ def know_each_other(asker: Credentials, answerer: Credentials) -> bool:
 def test_who_has_the_key_gets_in_at_any_time_and_nobody_else_at_either_end(
     admitted: Credentials,
 ) -> None:
-    assert know_each_other(Credentials.observer(RunKey.parse(KEY.text)), MEMBER)
+    assert know_each_other(Credentials.observer(SwarmKey.parse(KEY.text)), MEMBER)
     for made in (MEMBER.chain.leaf, MEMBER.chain.authority):
         valid = made.not_valid_before_utc, made.not_valid_after_utc
         assert tuple(moment.timestamp() for moment in valid) == ALWAYS, (
             "no clock keeps a member out"
         )
-    for stranger in (Credentials.observer(RunKey.new()), admitted):
+    for stranger in (Credentials.observer(SwarmKey.new()), admitted):
         for pair in ((MEMBER, stranger), (stranger, MEMBER)):
             with pytest.raises(ssl.SSLCertVerificationError):
                 know_each_other(*pair)
@@ -103,7 +103,7 @@ def test_who_is_admitted_gets_in_and_admits_nobody(tmp_path: Path, admitted: Cre
     assert ours.is_strict
     assert ours.tag == admitted.tag == ADMIT.tag
     # its own key and certificate in place of the authority's
-    liar = RunKey(bytes(16))
+    liar = SwarmKey(bytes(16))
     liar.__dict__["authority"] = OWN._private
     forged = issue(liar, NodeKey.new().public)
     with pytest.raises(ConfigError, match="not made by the authority"):
@@ -114,13 +114,13 @@ def test_who_is_admitted_gets_in_and_admits_nobody(tmp_path: Path, admitted: Cre
 
 def test_a_run_key_does_not_open_the_strict_run_of_the_same_secret(tmp_path: Path) -> None:
     secret = os.urandom(16)
-    file = issued(tmp_path / "me.crt", by=RunKey(secret, ADMISSION))
+    file = issued(tmp_path / "me.crt", by=SwarmKey(secret, ADMISSION))
     with pytest.raises(ssl.SSLCertVerificationError):
         know_each_other(
-            Credentials.observer(RunKey(secret)), Credentials.issued(OWN, file, time.time())
+            Credentials.observer(SwarmKey(secret)), Credentials.issued(OWN, file, time.time())
         )
     with pytest.raises(ConfigError, match="stays offline"):
-        Credentials.observer(RunKey(secret, ADMISSION))
+        Credentials.observer(SwarmKey(secret, ADMISSION))
 
 
 def test_only_the_runs_authority_is_trusted_and_the_private_key_never_lies_unsealed(
@@ -149,7 +149,7 @@ def test_only_the_runs_authority_is_trusted_and_the_private_key_never_lies_unsea
 
 
 def test_only_the_admission_key_denies_and_only_in_a_strict_run(admitted: Credentials) -> None:
-    said = denial_bytes(Denial("ab" * 16, 1, b""))
+    said = revocation_bytes(Revocation("ab" * 16, 1, b""))
     proof, keyed = ADMIT.authority.sign(said), KEY.authority.sign(said)
     assert admitted.is_admissions(said, proof)
     for message, forged in ((said + b"x", proof), (said, keyed), (said, proof[:-1])):
@@ -173,9 +173,9 @@ def test_a_certificate_that_is_not_valid_now_is_refused_and_the_error_speaks_of_
 
 
 def test_a_certificate_is_of_one_node_and_one_run_and_one_purpose(tmp_path: Path) -> None:
-    file, run = issued(tmp_path / "me.crt"), tmp_path / "run.crt"
-    run.write_bytes(pem(authority_certificate(ADMIT)))
-    access = Access.of(cert=str(file), run_cert=str(run))
+    file, swarm = issued(tmp_path / "me.crt"), tmp_path / "swarm.crt"
+    swarm.write_bytes(pem(authority_certificate(ADMIT)))
+    access = Access.of(cert=str(file), swarm_cert=str(swarm))
     assert access.credentials(OWN).tag == access.tag == ADMIT.tag
     with pytest.raises(ConfigError, match=f"for node {OWN.node}, but this node is {OTHER.node}"):
         access.credentials(OTHER)
@@ -183,12 +183,12 @@ def test_a_certificate_is_of_one_node_and_one_run_and_one_purpose(tmp_path: Path
     assert not access.credentials(OWN, to_look=True).chain.owner.takes_part
     with pytest.raises(ConfigError, match="only lets its holder look"):
         access.credentials(OWN)
-    issued(file, by=RunKey.new(ADMISSION))
-    with pytest.raises(ConfigError, match="is of another run"):
+    issued(file, by=SwarmKey.new(ADMISSION))
+    with pytest.raises(ConfigError, match="is of another swarm"):
         access.credentials(OWN)
-    with pytest.raises(ConfigError, match="is not of the run of"):
-        Access.of(cert=str(file), run_cert=str(run))
-    file.write_bytes(pem(Chain.read(file).leaf) + run.read_bytes())
+    with pytest.raises(ConfigError, match="is not of the swarm of"):
+        Access.of(cert=str(file), swarm_cert=str(swarm))
+    file.write_bytes(pem(Chain.read(file).leaf) + swarm.read_bytes())
     with pytest.raises(ConfigError, match="not made by the authority of that run"):
         Chain.read(file)
 
@@ -201,7 +201,7 @@ def test_a_certificate_that_is_replaced_is_picked_up_and_one_of_no_use_is_said_o
     contexts, kept = (anna.server_context(), anna.client_context()), anna.chain
     for spoil in (
         lambda: file.write_bytes(b"nonsense, longer each time"),
-        lambda: issued(file, by=RunKey.new(ADMISSION)),
+        lambda: issued(file, by=SwarmKey.new(ADMISSION)),
         lambda: issued(file, OTHER),
         file.unlink,
     ):

@@ -44,8 +44,8 @@ LAYOUT = Layout((Entry("fc.weight", (3, 2)), Entry("fc.bias", (2,)), Entry("scal
 LARGE, LARGE_MB = Layout((Entry("w", (2_000_000,)),)), 8
 
 
-def store(directory: Path, layout: Layout = LAYOUT, run: str = "digits") -> Checkpoints:
-    return Checkpoints(directory, layout, run=run, node=NODE, incarnation=3, wall=lambda: 1.7e9)
+def store(directory: Path, layout: Layout = LAYOUT, swarm: str = "digits") -> Checkpoints:
+    return Checkpoints(directory, layout, swarm=swarm, node=NODE, incarnation=3, wall=lambda: 1.7e9)
 
 
 def state(value: float, layout: Layout = LAYOUT) -> Checkpoint:
@@ -111,7 +111,7 @@ def test_the_metadata_tell_whose_model_it_is(tmp_path: Path) -> None:
     assert len(metadata.pop("blake2b")) == 32
     assert metadata == {
         "format": "p2pfl-checkpoint-1",
-        "run": "digits",
+        "swarm": "digits",
         "layout": LAYOUT.digest,
         "node": NODE,
         "incarnation": "3",
@@ -148,15 +148,15 @@ def test_what_cannot_be_saved_is_refused_before_anything_is_touched(tmp_path: Pa
 
 
 @pytest.mark.parametrize(
-    ("layout", "run"), [(LAYOUT, "mnist"), (Layout((Entry("w", (9,)),)), "digits")]
+    ("layout", "swarm"), [(LAYOUT, "mnist"), (Layout((Entry("w", (9,)),)), "digits")]
 )
 def test_a_checkpoint_of_another_run_or_model_is_refused_and_names_both(
-    tmp_path: Path, layout: Layout, run: str
+    tmp_path: Path, layout: Layout, swarm: str
 ) -> None:
     store(tmp_path).save(state(1))
     with pytest.raises(StateError) as caught:
-        store(tmp_path, layout, run).load()
-    for part in ("'digits'", f"'{run}'", LAYOUT.digest, layout.digest, NEWEST, "--state-dir"):
+        store(tmp_path, layout, swarm).load()
+    for part in ("'digits'", f"'{swarm}'", LAYOUT.digest, layout.digest, NEWEST, "--state-dir"):
         assert part in str(caught.value)
 
 
@@ -218,7 +218,7 @@ def test_no_header_however_odd_is_more_than_damage(tail: bytes, known: bool, dat
         (b'"age":"1"', b'"age":"x"', "its age is 'x', expected a number"),
         (b'"age":"1"', b'"old":"1"', "its header does not tell age"),
         (b'"cycles":"', b'"cycles":"-', "its cycles is '-2"),
-        (b'"run":', b'"ran":', "its header does not tell run"),
+        (b'"swarm":', b'"ran":', "its header does not tell swarm"),
         (b"[0,24]", b"[8,32]", "its header is not as p2pfl writes it"),
         (np.float32(2).tobytes(), np.float32(np.nan).tobytes(), "values that are not finite"),
         (b"checkpoint-1", b"checkpoint-2", "its format is 'p2pfl-checkpoint-2', expected 'p2pfl-c"),
@@ -401,7 +401,7 @@ def test_any_model_is_exported_with_its_names_shapes_and_metadata_and_nothing_el
     for name, view in layout.views(saved.weights).items():
         assert arrays[name].dtype == np.float32
         assert np.array_equal(arrays[name], view)
-    told = {"run": "digits", "layout": layout.digest, "age": str(saved.age)}
+    told = {"swarm": "digits", "layout": layout.digest, "age": str(saved.age)}
     assert told.items() <= about.items()
     assert not {"peers", "is_last"} & about.keys()
 

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from p2pfl.config import CourtesyConfig
+from p2pfl.config import ThrottleConfig
 from p2pfl.errors import ConfigError
 from p2pfl.lan.device import Device, Energy, psutil_for
 
@@ -20,7 +20,7 @@ RANGE_UJ = 262_143_328_850
 def test_quiet_hours_follow_a_device_that_travels_to_another_zone(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    device = Device(CourtesyConfig())
+    device = Device(ThrottleConfig())
     try:
         monkeypatch.setenv("TZ", "UTC0")
         in_greenwich = device.look().minute
@@ -31,7 +31,7 @@ def test_quiet_hours_follow_a_device_that_travels_to_another_zone(
         time.tzset()
     assert (in_tokyo - in_greenwich) % (7 * 24 * 60) == pytest.approx(9 * 60, abs=5)
     sunday = time.strptime("2026-11-29 22:30:30", "%Y-%m-%d %H:%M:%S")
-    seen = Device(CourtesyConfig(), powercap=tmp_path, local_time=lambda: sunday).look()
+    seen = Device(ThrottleConfig(), powercap=tmp_path, local_time=lambda: sunday).look()
     assert seen.minute == 6 * 1440 + 22 * 60 + 30.5, "a week begins on Monday"
     assert (seen.is_on_battery, seen.load, seen.energy_j) == (False, None, None)
 
@@ -88,14 +88,14 @@ def test_only_who_runs_down_a_battery_is_on_it(
     battery: object, is_on_battery: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(psutil, "sensors_battery", lambda: battery, raising=False)
-    device = Device(CourtesyConfig(only_on_ac=True))
+    device = Device(ThrottleConfig(only_on_ac=True))
     assert device.look().is_on_battery == is_on_battery
     monkeypatch.delattr(psutil, "sensors_battery")
     assert not device.look().is_on_battery, "a system without batteries is on AC"
 
 
 def test_load_is_that_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    device = Device(CourtesyConfig(only_when_load_below=0.5))
+    device = Device(ThrottleConfig(only_when_load_below=0.5))
     load = device.look().load
     assert load is not None
     assert 0 <= load <= 1
@@ -110,6 +110,6 @@ def test_psutil_is_named_where_it_is_missing_and_needed(
     asked: dict[str, object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "psutil", None)
-    assert Device(CourtesyConfig(quiet=("22:00-07:00",))).look().minute >= 0
+    assert Device(ThrottleConfig(quiet_hours=("22:00-07:00",))).look().minute >= 0
     with pytest.raises(ConfigError, match=f"{next(iter(asked))} needs .* pip install psutil"):
-        psutil_for(CourtesyConfig.model_validate(asked))
+        psutil_for(ThrottleConfig.model_validate(asked))

@@ -39,7 +39,7 @@ def made(name: str, verdict: Verdict, *addresses: str) -> Interface:
 
 
 def peer(*addresses: str, **says: str) -> PeerAnnouncement:
-    told = {"node": NODE, "run": "kitchen", "layout": LAYOUT, "version": "1", "name": "pi"}
+    told = {"node": NODE, "swarm": "kitchen", "layout": LAYOUT, "version": "1", "name": "pi"}
     return PeerAnnouncement(addresses, **(told | says))
 
 
@@ -67,11 +67,11 @@ async def deaf() -> AsyncIterator[str]:
 
 
 async def is_node(_: web.Request) -> web.StreamResponse:
-    return web.json_response({"node": NODE, "run": "kitchen", "layout": LAYOUT, "version": 1})
+    return web.json_response({"node": NODE, "swarm": "kitchen", "layout": LAYOUT, "version": 1})
 
 
-async def examined(other: PeerAnnouncement, run: str | None = "kitchen") -> list[Finding]:
-    return await peer_findings([other], run, LAYOUT, "1", 3.0)
+async def examined(other: PeerAnnouncement, swarm: str | None = "kitchen") -> list[Finding]:
+    return await peer_findings([other], swarm, LAYOUT, "1", 3.0)
 
 
 def test_a_fix_stands_under_its_finding_and_only_what_is_wrong_makes_the_exit_code_one() -> None:
@@ -158,7 +158,7 @@ def status(address: str, **says: object) -> Answer:
         ({}, {NODE: {"unreachable": 3}}, True),
         ({}, {NODE: {"timeout": 3}}, True),
         ({}, {"other": {"timeout": 3}}, False),
-        ({"exchanges": {"answered": {"flow": 1}}}, {NODE: {"timeout": 3}}, False),
+        ({"exchanges": {"responder": {"flow": 1}}}, {NODE: {"timeout": 3}}, False),
         ({"uptime_s": 5.0}, {NODE: {"timeout": 3}}, False),
         ({}, ["nonsense"], False),
     ],
@@ -255,8 +255,13 @@ async def test_whatever_else_answers_there_is_not_the_peer(answer: dict[str, Any
 @pytest.mark.parametrize(
     ("says", "verdict", "text", "fix"),
     [
-        ({"run": "garage"}, "info", "is of another run, 'garage'", "start both with --run kitchen"),
-        ({"run": f"key-{'a' * 16}"}, "info", "looked at without one", "--key-file"),
+        (
+            {"swarm": "garage"},
+            "info",
+            "is of another swarm, 'garage'",
+            "start both with --swarm kitchen",
+        ),
+        ({"swarm": f"key-{'a' * 16}"}, "info", "looked at without one", "--key-file"),
         ({"layout": "3f" * 8}, "wrong", "other model", "the same TASK"),
         ({"version": "7"}, "wrong", "other protocol version 7 (this is 1)", "the same version"),
     ],

@@ -28,20 +28,20 @@ from p2pfl.core import wire
 from p2pfl.core.codecs import CODECS, Bytes, Encoded
 from p2pfl.core.messages import (
     Ack,
-    Adopt,
-    Adopted,
     Body,
     Busy,
     Cancelled,
+    CatchUp,
+    CaughtUp,
     Exchange,
     Flow,
     Model,
     Packet,
     Probe,
     Pull,
+    QueryOutcome,
     Reason,
     Refused,
-    Resolve,
     Rumour,
     Status,
     payload_of,
@@ -58,7 +58,7 @@ PATIENCE_S = 60.0
 ANNA, BORIS = "aaaa" * 4, "bbbb" * 4
 BIG = 3 * CHUNK + 77
 """Three pieces and an odd tail."""
-IMPATIENT = LimitsConfig(first_byte_s=0.3, body_min_bytes_per_s=1e9, connections=4)
+IMPATIENT = LimitsConfig(idle_timeout_s=0.3, body_min_bytes_per_s=1e9, connections=4)
 
 
 def encoded(size: int, codec: str = "float32", seed: int = 0) -> Encoded:
@@ -153,12 +153,12 @@ SMALL = encoded(1000)
     ("question", "answer"),
     [
         (exchange(SMALL), Flow(11, 510, 0.5, 0.75, encoded(1000, seed=1))),
-        (exchange(SMALL), Adopt(11, 9000, encoded(1000, seed=2))),
-        (exchange(SMALL), Adopted(11)),
+        (exchange(SMALL), CatchUp(11, 9000, encoded(1000, seed=2))),
+        (exchange(SMALL), CaughtUp(11)),
         (exchange(SMALL), Busy(0.5)),
-        (exchange(SMALL), Refused(Reason.RUN, "other run 'küche'")),
-        (Resolve(11), Cancelled(11)),
-        (Resolve(11), Flow(11, 510, 0.5, 0.75, encoded(1000, seed=1))),
+        (exchange(SMALL), Refused(Reason.SWARM, "other swarm 'küche'")),
+        (QueryOutcome(11), Cancelled(11)),
+        (QueryOutcome(11), Flow(11, 510, 0.5, 0.75, encoded(1000, seed=1))),
         (Probe(), Ack(12, 34)),
         (Probe(BORIS), Ack(12, 34)),
         (Pull("int8"), Model(9000, encoded(1000, "int8"))),
@@ -233,11 +233,11 @@ async def test_many_requests_at_once_do_not_mix_up_their_answers() -> None:
 async def test_many_who_ask_for_the_status_get_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shared, "PATIENCE", 1e9)
     boris, asked = Someone(), []
-    boris.status = lambda: {"asked": asked.append(1), "ago_s": float("inf")}  # type: ignore[method-assign]
+    boris.status = lambda: {"initiator": asked.append(1), "ago_s": float("inf")}  # type: ignore[method-assign]
     async with serving(boris) as transport, aiohttp.ClientSession() as session:
         for _ in range(20):
             async with session.get(f"http://{transport.address}/v1/status") as response:
-                assert await response.text() == '{"asked":null,"ago_s":null}'
+                assert await response.text() == '{"initiator":null,"ago_s":null}'
     assert len(asked) == 1
 
 
@@ -363,7 +363,7 @@ async def test_a_forwarded_probe_gives_the_answer_of_its_target() -> None:
     [
         ("dddd" * 4, Ack(77, 7)),
         ("dddd" * 4, Refused(Reason.RECIPIENT, "another node lives here now")),
-        (CARLA, Refused(Reason.RUN, "other run 'secret plans'")),
+        (CARLA, Refused(Reason.SWARM, "other swarm 'secret plans'")),
         (CARLA, Model(5, None)),
     ],
     ids=["another", "another refuses", "refuses", "no answer to a probe"],
@@ -748,7 +748,7 @@ async def test_a_connection_that_asks_nothing_is_closed_and_counted() -> None:
 
 async def test_beyond_the_limit_the_silent_go_first_and_the_longest_silent_of_them() -> None:
     boris = Someone()
-    limits = LimitsConfig(connections=4, first_byte_s=60.0)
+    limits = LimitsConfig(connections=4, idle_timeout_s=60.0)
     async with two(boris, limits) as (asker, answerer), AsyncExitStack() as crowd:
 
         async def silent(count: int) -> list[asyncio.StreamReader]:
@@ -769,7 +769,7 @@ async def test_a_connection_that_is_closed_under_its_question_is_not_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     boris = Someone()
-    limits = LimitsConfig(connections=1, first_byte_s=60.0)
+    limits = LimitsConfig(connections=1, idle_timeout_s=60.0)
     async with serving(boris, limits=limits) as transport, AsyncExitStack() as crowd:
         for _ in range(6):
             _, writer = await crowd.enter_async_context(connected(transport))
@@ -780,7 +780,7 @@ async def test_a_connection_that_is_closed_under_its_question_is_not_logged(
 
 async def test_the_silent_have_a_quarter_of_the_seats() -> None:
     boris = Someone()
-    limits = LimitsConfig(connections=64, first_byte_s=60.0)
+    limits = LimitsConfig(connections=64, idle_timeout_s=60.0)
     async with two(boris, limits) as (asker, answerer), AsyncExitStack() as crowd:
         silent = [(await crowd.enter_async_context(connected(answerer)))[0] for _ in range(20)]
         assert all(await asyncio.gather(*map(is_closed, silent[:4])))
@@ -792,7 +792,7 @@ async def test_the_silent_have_a_quarter_of_the_seats() -> None:
 
 async def test_an_address_that_takes_all_seats_gives_way_to_another() -> None:
     boris = Someone()
-    limits = LimitsConfig(connections=8, first_byte_s=60.0)
+    limits = LimitsConfig(connections=8, idle_timeout_s=60.0)
     status = b"GET /v1/status HTTP/1.1\r\nHost: localhost\r\n\r\n"
     async with two(boris, limits) as (asker, answerer), AsyncExitStack() as crowd:
         taken = []
@@ -816,7 +816,7 @@ async def test_an_address_that_takes_all_seats_gives_way_to_another() -> None:
 
 async def test_whoever_has_spoken_keeps_its_seats_whatever_crowd_comes() -> None:
     boris = Someone()
-    limits = LimitsConfig(connections=8, first_byte_s=60.0)
+    limits = LimitsConfig(connections=8, idle_timeout_s=60.0)
     probe = packet(Probe())
     async with two(boris, limits) as (asker, answerer), AsyncExitStack() as crowd:
         await asyncio.gather(*(asker.request(answerer.address, probe) for _ in range(4)))
@@ -839,7 +839,7 @@ def test_the_addresses_that_one_device_may_take_count_as_one() -> None:
 
 async def test_an_address_that_knocks_too_fast_is_sent_away_and_others_are_not() -> None:
     boris = Someone()
-    async with two(boris, LimitsConfig(connections=1000, first_byte_s=60.0)) as (asker, answerer):
+    async with two(boris, LimitsConfig(connections=1000, idle_timeout_s=60.0)) as (asker, answerer):
         with ExitStack() as knocking:
             for _ in range(3 * int(ACCEPTS_PER_S)):
                 knock = socket.create_connection(

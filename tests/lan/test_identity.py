@@ -1,4 +1,4 @@
-"""The state directory: one node, one process, one run and model; incarnations only rise."""
+"""The state directory: one node, one process, one swarm and model; incarnations only rise."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ SMALL = Layout((Entry("w", (3, 2)), Entry("b", (2,))))
 OTHER = Layout((Entry("w", (3, 3)), Entry("b", (3,))))
 
 
-def opened(path: Path, run: str = "digits", layout: Layout = SMALL) -> tuple[str, int]:
-    with StateDir.open(path, run=run, layout=layout) as state:
+def opened(path: Path, swarm: str = "digits", layout: Layout = SMALL) -> tuple[str, int]:
+    with StateDir.open(path, swarm=swarm, layout=layout) as state:
         return state.node, state.incarnation
 
 
@@ -54,7 +54,7 @@ def test_every_start_keeps_the_id_and_has_raised_the_incarnation_on_the_disk(
 ) -> None:
     path, seen = tmp_path / "a" / "b", set()
     for expected in (1, 2, 3):
-        with StateDir.open(path, run="digits", layout=SMALL) as state:
+        with StateDir.open(path, swarm="digits", layout=SMALL) as state:
             assert state.incarnation == expected
             assert json.loads((path / IDENTITY).read_text())["incarnation"] == expected
             seen.add(state.node)
@@ -115,7 +115,7 @@ def test_what_an_earlier_start_left_readable_is_not_and_a_crash_leaves_no_file(
 ) -> None:
     path = tmp_path / "made-by-hand"
     path.mkdir(mode=0o755)
-    with StateDir.open(path, run="digits", layout=SMALL):
+    with StateDir.open(path, swarm="digits", layout=SMALL):
         assert stat.S_IMODE(path.stat().st_mode) == 0o700
     others = tmp_path / "thesis.txt"
     others.write_text("ten years")
@@ -123,7 +123,7 @@ def test_what_an_earlier_start_left_readable_is_not_and_a_crash_leaves_no_file(
         (path / name).touch(0o644)
     (path / "journal.sqlite").symlink_to(others)
     mode = others.stat().st_mode
-    with StateDir.open(path, run="digits", layout=SMALL):
+    with StateDir.open(path, swarm="digits", layout=SMALL):
         modes = {file.name: stat.S_IMODE(file.lstat().st_mode) for file in path.iterdir()}
     assert modes.pop("journal.sqlite") == 0o777
     assert set(modes.values()) == {0o600}
@@ -178,28 +178,30 @@ def test_without_its_count_of_starts_a_key_is_kept_beside_and_not_used(tmp_path:
 def test_a_node_that_never_ran_has_a_key_to_be_admitted_with_and_starts_with_it(
     tmp_path: Path,
 ) -> None:
-    key = node_key(tmp_path, run="digits")
-    with pytest.raises(StateError, match=r"belongs to run 'digits', but this node is of run 'x'"):
-        opened(tmp_path, run="x")
-    with StateDir.open(tmp_path, run="digits", layout=SMALL) as state:
+    key = node_key(tmp_path, swarm="digits")
+    with pytest.raises(
+        StateError, match=r"belongs to swarm 'digits', but this node is of swarm 'x'"
+    ):
+        opened(tmp_path, swarm="x")
+    with StateDir.open(tmp_path, swarm="digits", layout=SMALL) as state:
         assert (state.node, state.incarnation) == (key.node, 1)
         before = contents(tmp_path)
-        assert node_key(tmp_path, run="digits").node == key.node
+        assert node_key(tmp_path, swarm="digits").node == key.node
         assert contents(tmp_path) == before, "it runs, and is not disturbed"
 
 
-# --- one run and model, one process --------------------------------------------------------------
+# --- one swarm and model, one process -------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("run", "layout"), [("digits", OTHER), ("mnist", SMALL)])
+@pytest.mark.parametrize(("swarm", "layout"), [("digits", OTHER), ("mnist", SMALL)])
 def test_a_directory_of_another_run_or_model_is_refused_names_both_and_nothing_changes(
-    tmp_path: Path, run: str, layout: Layout
+    tmp_path: Path, swarm: str, layout: Layout
 ) -> None:
     opened(tmp_path)
     before = contents(tmp_path)
     with pytest.raises(StateError) as caught:
-        opened(tmp_path, run, layout)
-    for part in (str(tmp_path), "'digits'", f"'{run}'", layout.digest, "8 values", "--state-dir"):
+        opened(tmp_path, swarm, layout)
+    for part in (str(tmp_path), "'digits'", f"'{swarm}'", layout.digest, "8 values", "--state-dir"):
         assert part in str(caught.value)
     assert contents(tmp_path) == before
     assert opened(tmp_path)[1] == 2
@@ -210,7 +212,7 @@ def test_a_directory_in_use_is_refused_names_the_process_and_is_free_once_closed
 ) -> None:
     opened(tmp_path)
     (tmp_path / LOCK).write_text("4194304999\n")  # of a process that died
-    state = StateDir.open(tmp_path, run="digits", layout=SMALL)
+    state = StateDir.open(tmp_path, swarm="digits", layout=SMALL)
     before = contents(tmp_path)
     said = rf"in use by process {os.getpid()}; stop it"
     with pytest.raises(StateError, match=said):
@@ -284,15 +286,17 @@ def test_a_user_without_a_home_directory_is_told_of_the_option(
 @example("../..", "/etc")
 @example(".hidden", "a\0b")
 @example("ä" * 64, "\U0001f600" * 64)
-def test_every_run_and_name_has_a_directory_of_its_own_below_the_users(run: str, name: str) -> None:
-    root, path = default_path("r", "n").parent.parent, default_path(run, name)
+def test_every_run_and_name_has_a_directory_of_its_own_below_the_users(
+    swarm: str, name: str
+) -> None:
+    root, path = default_path("r", "n").parent.parent, default_path(swarm, name)
     assert path.parent.parent == root
     assert Path(os.path.normpath(path)) == path
     for part in (path.name, path.parent.name):
         assert not part.startswith(".")
         assert "\0" not in part
         assert len(part.encode()) <= NAME_BYTES_MAX
-    assert (default_path("r", run) == default_path("r", name)) == (run == name)
+    assert (default_path("r", swarm) == default_path("r", name)) == (swarm == name)
 
 
 def test_a_device_that_changed_its_host_name_continues_its_only_node(
@@ -302,7 +306,7 @@ def test_a_device_that_changed_its_host_name_continues_its_only_node(
     mac, dhcp = default_path("r", "mac.local"), default_path("r", "dhcp-10")
     assert mac.parts[-3:] == ("p2pfl", "r", "mac.local")
     assert device_path("r", "mac.local", SMALL) == (mac, "")
-    with StateDir.open(mac, run="r", layout=SMALL):
+    with StateDir.open(mac, swarm="r", layout=SMALL):
         assert device_path("r", "mac.local", SMALL) == (mac, "")
         path, said = device_path("r", "dhcp-10", SMALL)
         assert path == dhcp, "that one runs"
@@ -312,10 +316,10 @@ def test_a_device_that_changed_its_host_name_continues_its_only_node(
     assert path == mac
     assert "under another host name" in said
     assert device_path("r", "dhcp-10", OTHER)[0] == dhcp, "that one has another model"
-    StateDir.open(default_path("r", "second"), run="r", layout=SMALL).close()
+    StateDir.open(default_path("r", "second"), swarm="r", layout=SMALL).close()
     path, said = device_path("r", "dhcp-10", SMALL)
     assert path == dhcp
-    assert "'mac.local', 'second' had this run before: --state-dir or --name" in said
+    assert "'mac.local', 'second' had this swarm before: --state-dir or --name" in said
 
 
 # --- files that are replaced ---------------------------------------------------------------------

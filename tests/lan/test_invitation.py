@@ -1,4 +1,4 @@
-"""One text to join: whole or not at all, to one run and one model."""
+"""One text to join: whole or not at all, to one swarm and one model."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from p2pfl.config import DeviceConfig
 from p2pfl.core.parameters import Entry, Layout
 from p2pfl.errors import ConfigError
 from p2pfl.lan.invitation import INVITATION_FILE, Access, Invitation
-from p2pfl.lan.keys import INVITATION, RunKey, encode
+from p2pfl.lan.keys import INVITATION, SwarmKey, encode
 
 LAYOUT = Layout((Entry("w", (3, 2)),))
-KEY = RunKey(b"k" * 16)
+KEY = SwarmKey(b"k" * 16)
 KEYED = Access(KEY, tag=KEY.tag)
 STRICT = Access(cert=Path("me.crt"), tag="ab" * 8)
 OPEN = Access()
@@ -33,7 +33,7 @@ def test_what_a_node_invites_to_is_read_again_and_lies_there_for_its_owner_alone
     file = tmp_path / INVITATION_FILE
     assert file.stat().st_mode & 0o777 == 0o600
     assert Invitation.parse(str(file)) == Invitation.parse(made.text.lower()) == made
-    assert (made.key, made.tag) == (access.run_key, None if access is KEYED else access.tag)
+    assert (made.key, made.tag) == (access.swarm_key, None if access is KEYED else access.tag)
     assert KEY.secret.hex() not in repr(made)
 
 
@@ -42,7 +42,7 @@ def test_what_a_node_invites_to_is_read_again_and_lies_there_for_its_owner_alone
     [
         (to(KEYED).text[:-6], "a letter is wrong, swapped or missing"),
         (to(KEYED).text.replace("p2pfl-invite", "p2pfl-invit"), "does not begin with"),
-        (KEY.text, "run key given .*, expected: invitation"),
+        (KEY.text, "swarm key given .*, expected: invitation"),
         (encode(INVITATION, b""), "another version of p2pfl"),
         (encode(INVITATION, b"\x95\xa1x\xa1x\x01\xc4\x00\x90"), "another version of p2pfl"),
     ],
@@ -56,16 +56,16 @@ def test_a_node_that_joins_gets_the_runs_name_key_and_addresses() -> None:
     config = DeviceConfig(task="digits", peers=("10.0.0.9:1",))
     invitation = to(KEYED, "10.0.0.1:4000")
     joined = invitation.completed(config)
-    assert (joined.run, joined.peers) == ("küche", ("10.0.0.9:1", "10.0.0.1:4000"))
+    assert (joined.swarm, joined.peers) == ("küche", ("10.0.0.9:1", "10.0.0.1:4000"))
     assert invitation.access(OPEN) == invitation.access(KEYED) == KEYED
     assert to(OPEN).access(OPEN) == OPEN
-    with pytest.raises(ConfigError, match=r"to run 'küche', but run is 'attic'; leave --run"):
-        invitation.completed(DeviceConfig(task="digits", run="attic"))
+    with pytest.raises(ConfigError, match=r"to swarm 'küche', but swarm is 'attic'; leave --swarm"):
+        invitation.completed(DeviceConfig(task="digits", swarm="attic"))
 
 
 def test_a_strict_run_still_asks_for_a_certificate_and_for_one_of_its_own() -> None:
     assert to(STRICT).access(STRICT) is STRICT
-    with pytest.raises(ConfigError, match=r"`p2pfl cert issue`.*`p2pfl id --run küche`.*--cert"):
+    with pytest.raises(ConfigError, match=r"`p2pfl cert issue`.*`p2pfl id --swarm küche`.*--cert"):
         to(STRICT).access(OPEN)
     foreign = Access(cert=Path("me.crt"), tag="cd" * 8)
     for invitation in (to(STRICT), to(KEYED), to(OPEN)):

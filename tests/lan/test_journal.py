@@ -21,7 +21,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pfl.core.events import Cycle, Event, Exchanged, Fault, Measured, MemberChanged, Stopped
+from p2pfl.core.events import Cycle, Evaluated, Event, Exchanged, Fault, MemberChanged, Stopped
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan import journal as module
 from p2pfl.lan.journal import SCHEMA, TABLES, SqliteJournal, events, read
@@ -57,7 +57,7 @@ def cycles(path: Path) -> list[int]:
 @pytest.fixture
 def db(path: Path) -> Iterator[sqlite3.Connection]:
     """Somebody who changes a journal of a cycle, a measurement and two faults."""
-    happened = cycle(1), Measured(0.0, 1, 1, 0.5, None, 7, {"f1": 0.5})
+    happened = cycle(1), Evaluated(0.0, 1, 1, 0.5, None, 7, {"f1": 0.5})
     written(path, *happened, Fault(1.0, "x", "y"), Fault(2.0, "x", "y"))
     with closing(sqlite3.connect(path, isolation_level=None)) as db:
         yield db
@@ -104,17 +104,17 @@ def test_every_event_comes_back_as_it_was_recorded_in_order(recorded: list[Event
 
 def test_rows_have_an_id_the_wall_time_and_the_fields_and_can_be_followed(path: Path) -> None:
     keeper = journal(path)
-    keeper.record(Measured(2.5, 7, 35, 0.5, None, 100, {"f1": 0.25}))
+    keeper.record(Evaluated(2.5, 7, 35, 0.5, None, 100, {"f1": 0.25}))
     assert not path.exists(), "nothing touches the disk before the first flush"
     keeper.flush()
     row = {"at": 2.5, "cycle": 7, "age": 35, "loss": 0.5, "accuracy": None, "samples": 100}
     row = {"id": 1, "wall": WALL} | row | {"metrics": {"f1": 0.25}}
-    assert read(path, "measured") == [row]
-    keeper.record(Measured(3.5, 8, 35, 0.5, None, 100))
+    assert read(path, "evaluated") == [row]
+    keeper.record(Evaluated(3.5, 8, 35, 0.5, None, 100))
     keeper.close()
-    assert [row["cycle"] for row in read(path, "measured", after=1)] == [8]
-    written(path, Measured(4.5, 9, 35, 0.5, None, 100))
-    assert [row["id"] for row in read(path, "measured")] == [1, 2, 3], "a restarted node appends"
+    assert [row["cycle"] for row in read(path, "evaluated", after=1)] == [8]
+    written(path, Evaluated(4.5, 9, 35, 0.5, None, 100))
+    assert [row["id"] for row in read(path, "evaluated")] == [1, 2, 3], "a restarted node appends"
 
 
 def test_tables_have_types_that_people_can_query_and_nobody_else_can_read_them(path: Path) -> None:
@@ -125,7 +125,7 @@ def test_tables_have_types_that_people_can_query_and_nobody_else_can_read_them(p
     assert len(list(path.parent.iterdir())) == 3
     with closing(sqlite3.connect(path)) as db:
         tables = {name for (name,) in db.execute("SELECT name FROM sqlite_master")}
-        columns = {row[1]: row[2] for row in db.execute("PRAGMA table_info(fault)")}
+        columns = {row[1]: row[2] for row in db.execute("PRAGMA table_info(notice)")}
         assert db.execute("PRAGMA user_version").fetchone() == (SCHEMA,)
     keeper.close()
     assert tables == {table.name for table in TABLES.values()} >= {"member_changed", "exchanged"}
@@ -138,13 +138,13 @@ def test_values_sqlite_does_not_know_are_stored_as_what_they_mean(path: Path) ->
     written(
         path,
         MemberChanged(np.float32(1.5), "p\ud800q", "dead", 2**80, "x"),  # type: ignore[arg-type]
-        Measured(0.0, 1, 1, math.inf, np.float64(0.25), np.int32(7), odd),  # type: ignore[arg-type]
-        Exchanged(math.nan, "p", "asked", "flow"),
+        Evaluated(0.0, 1, 1, math.inf, np.float64(0.25), np.int32(7), odd),  # type: ignore[arg-type]
+        Exchanged(math.nan, "p", "initiator", "flow"),
     )
     assert events(path, MemberChanged) == [MemberChanged(1.5, "p?q", "dead", 2**63 - 1, "x")]
-    (measured,) = events(path, Measured)
-    assert (measured.loss, measured.accuracy, measured.samples) == (math.inf, 0.25, 7)
-    assert measured.metrics == {"a": 0.5, "3": 4, "c": str(object)}
+    (evaluated,) = events(path, Evaluated)
+    assert (evaluated.loss, evaluated.accuracy, evaluated.samples) == (math.inf, 0.25, 7)
+    assert evaluated.metrics == {"a": 0.5, "3": 4, "c": str(object)}
     assert math.isnan(events(path, Exchanged)[0].at)
 
 
@@ -304,7 +304,7 @@ def test_a_file_of_a_later_schema_is_moved_aside_and_one_without_a_new_field_con
     assert math.isnan(old["seconds"])
     assert (new["seconds"], len(read(path, "fault")), caplog.messages) == (0.1, 1, [])
     db.execute(f"PRAGMA user_version = {SCHEMA + 1}")
-    with pytest.raises(StateError, match=r"it has schema 2, expected 1; read it with the version"):
+    with pytest.raises(StateError, match=r"it has schema 3, expected 2; read it with the version"):
         read(path, "cycle")
     written(path, cycle(3))
     assert cycles(path) == [3]
@@ -315,7 +315,7 @@ def test_a_file_of_a_later_schema_is_moved_aside_and_one_without_a_new_field_con
 
 
 def test_what_is_not_there_is_told_and_not_made(path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"no table 'cycles'; it has cycle, exchanged, fault"):
+    with pytest.raises(ConfigError, match=r"no table 'cycles'; it has cycle, evaluated"):
         read(path, "cycles")
     with pytest.raises(StateError, match="there is no journal"):
         read(path, "cycle")
@@ -333,9 +333,9 @@ def test_what_is_not_there_is_told_and_not_made(path: Path) -> None:
         ("UPDATE cycle SET cycle = NULL", "its column 'cycle' is missing"),
         ("UPDATE cycle SET loss = 'low'", "its column 'loss' holds 'low'"),
         ("UPDATE cycle SET wall = 'noon'", "its column 'wall' holds 'noon'"),
-        ("UPDATE measured SET metrics = '[1]'", "its column 'metrics' holds"),
-        ("UPDATE measured SET metrics = '{'", "its column 'metrics' holds '{'"),
-        (f"UPDATE measured SET metrics = '{'[' * 9000}'", "its column 'metrics' holds"),
+        ("UPDATE evaluated SET metrics = '[1]'", "its column 'metrics' holds"),
+        ("UPDATE evaluated SET metrics = '{'", "its column 'metrics' holds '{'"),
+        (f"UPDATE evaluated SET metrics = '{'[' * 9000}'", "its column 'metrics' holds"),
     ],
     ids=lambda text: text[:40],
 )

@@ -15,7 +15,7 @@ from p2pfl.lan.keys import (
     KINDS,
     Kind,
     NodeKey,
-    RunKey,
+    SwarmKey,
     fingerprint,
     grouped,
     parse_node,
@@ -71,36 +71,36 @@ def test_a_wrong_swapped_or_missing_letter_is_found_and_the_text_not_repeated(
 
 
 def test_keys_of_different_kinds_are_not_taken_for_each_other() -> None:
-    run, admission, request = RunKey.new(), RunKey.new(ADMISSION), NodeKey.new().request
+    swarm, admission, request = SwarmKey.new(), SwarmKey.new(ADMISSION), NodeKey.new().request
     with pytest.raises(ConfigError, match="stays offline, on no node; a node takes --cert"):
-        RunKey.parse(admission.text)
-    with pytest.raises(ConfigError, match=r"run key given .*, expected: admission key"):
-        RunKey.parse(run.text, ADMISSION)
+        SwarmKey.parse(admission.text)
+    with pytest.raises(ConfigError, match=r"swarm key given .*, expected: admission key"):
+        SwarmKey.parse(swarm.text, ADMISSION)
     with pytest.raises(ConfigError, match="certificate request given"):
-        RunKey.parse(request)
+        SwarmKey.parse(request)
     with pytest.raises(ConfigError, match="checksum"):
-        RunKey.parse(admission.text.replace("admit", "run"))
+        SwarmKey.parse(admission.text.replace("admit", "run"))
 
 
 def test_a_key_of_known_bytes_has_this_text_and_tag_for_ever_and_does_not_show_itself() -> None:
     # a changed derivation would keep old and new versions of p2pfl apart
-    key = RunKey(bytes(range(16)))
+    key = SwarmKey(bytes(range(16)))
     assert key.text == "p2pfl-run-000G-40R4-0M30-E209-185G-R38E-1YKM-QC9V"
     assert key.tag == "0a186a26d73def1e"
-    assert RunKey(bytes(range(16)), ADMISSION).tag == "1a03786290f2971b"
+    assert SwarmKey(bytes(range(16)), ADMISSION).tag == "1a03786290f2971b"
     assert str(key.secret) not in f"{key!r} {key}"
 
 
 def test_a_key_file_may_have_comments_and_is_warned_of_if_others_can_read_it(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    key, file = RunKey.new(), tmp_path / "run.key"
+    key, file = SwarmKey.new(), tmp_path / "swarm.key"
     file.write_text(f"\n# of the kitchen\n  {key.text}  \nmore\n")
     file.chmod(0o600)
-    assert RunKey.load(file) == key
+    assert SwarmKey.load(file) == key
     assert caplog.text == ""
     file.chmod(0o644)
-    assert RunKey.load(file) == key
+    assert SwarmKey.load(file) == key
     assert "chmod 600" in caplog.text
 
 
@@ -116,12 +116,12 @@ def test_a_key_file_may_have_comments_and_is_warned_of_if_others_can_read_it(
 def test_a_key_file_that_holds_none_names_itself(
     tmp_path: Path, data: bytes | None, said: str
 ) -> None:
-    file = tmp_path / "run.key"
+    file = tmp_path / "swarm.key"
     if data is not None:
         file.write_bytes(data)
         file.chmod(0o600)
     with pytest.raises(ConfigError, match=f"key file {file}.*{said}"):
-        RunKey.load(file)
+        SwarmKey.load(file)
 
 
 @given(st.binary(min_size=32, max_size=32), st.text())

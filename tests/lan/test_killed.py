@@ -54,16 +54,16 @@ LAYOUT = Layout((Entry("w", (300,)),))
 
 def life(path, tell):
     with ExitStack() as closing:
-        state = closing.enter_context(StateDir.open(path, run="digits", layout=LAYOUT))
+        state = closing.enter_context(StateDir.open(path, swarm="digits", layout=LAYOUT))
         tell("opened", state.node, state.incarnation)
         store = Checkpoints(
-            path, LAYOUT, run="digits", node=state.node, incarnation=state.incarnation
+            path, LAYOUT, swarm="digits", node=state.node, incarnation=state.incarnation
         )
         saved = store.load()
         age = 0 if saved is None else saved.age
         assert saved is None or set(saved.weights.tolist()) == {age}
         tell("loaded", age)
-        journal = SqliteJournal(state.journal)
+        journal = SqliteJournal(path / "journal.sqlite")
         closing.callback(journal.close)
         who = (state.node, "us", "digits", LAYOUT.digest, "10.0.0.1:1", state.incarnation)
         journal.record(Started(0.0, *who, age, saved is not None))

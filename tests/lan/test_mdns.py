@@ -41,11 +41,11 @@ def test_what_a_node_announces_is_what_others_read(ours: Announcement) -> None:
     heard = AsyncServiceInfo(SERVICE, service.name, properties=service.text)
     seen = sighting(heard.decoded_properties, ["10.0.0.5:4000"])
     assert seen == PeerAnnouncement(
-        ("10.0.0.5:4000",), ours.node, ours.run, ours.layout, ours.version, ours.name
+        ("10.0.0.5:4000",), ours.node, ours.swarm, ours.layout, ours.version, ours.name
     )
 
 
-keys = st.sampled_from(["v", "node", "run", "layout", "name", "V", "", "x"])
+keys = st.sampled_from(["v", "node", "swarm", "layout", "name", "V", "", "x"])
 
 
 @given(st.dictionaries(keys, st.none() | st.text(max_size=80)), st.booleans())
@@ -54,7 +54,9 @@ def test_any_record_is_a_sound_sighting_or_nothing(
 ) -> None:
     seen = sighting(record | ({"v": "1", "node": NODE} if is_node else {}), ["a:1"])
     if seen is not None:
-        told = [text for text in (seen.run, seen.name, seen.layout, seen.node) if text is not None]
+        told = [
+            text for text in (seen.swarm, seen.name, seen.layout, seen.node) if text is not None
+        ]
         assert all(text.isprintable() and 0 < len(text) <= 64 for text in told)
 
 
@@ -62,7 +64,7 @@ def test_any_record_is_a_sound_sighting_or_nothing(
     "changes",
     [
         *({"v": None}, {"node": None}, {"node": "0123"}, {"node": "a" * 58}, {"node": "NOT-HEX"}),
-        *({"v": "12345678901234567"}, {"run": ""}, {"run": "a" * 65}, {"run": "\x1b[2J"}),
+        *({"v": "12345678901234567"}, {"swarm": ""}, {"swarm": "a" * 65}, {"swarm": "\x1b[2J"}),
         *({"name": "two\nlines"}, {"layout": "zz"}, {"name": "😀" * 64}),
     ],
     ids=str,
@@ -80,24 +82,24 @@ def test_a_record_of_another_version_may_say_less_and_more() -> None:
 
 
 @pytest.mark.parametrize(
-    ("seen", "run", "layout", "version", "reason"),
+    ("seen", "swarm", "layout", "version", "reason"),
     [
         (SEEN, "kitchen", LAYOUT, "1", None),
         (SEEN, None, None, None, None),
         (PeerAnnouncement(("a:1",)), "kitchen", LAYOUT, "1", None),
-        (SEEN, "garage", "3f" * 8, "1", "other run 'kitchen'"),
+        (SEEN, "garage", "3f" * 8, "1", "other swarm 'kitchen'"),
         (SEEN, "kitchen", "3f" * 8, "1", "other model (layout 9a8b7c6d instead of 3f3f3f3f)"),
         (SEEN, "garage", "3f" * 8, "2", "other protocol version 1 (this is 2)"),
     ],
 )
 def test_a_peer_that_cannot_be_mixed_with_is_told_why(
     seen: PeerAnnouncement,
-    run: str | None,
+    swarm: str | None,
     layout: str | None,
     version: str | None,
     reason: str | None,
 ) -> None:
-    assert compatible(seen, run, layout, version) == reason
+    assert compatible(seen, swarm, layout, version) == reason
 
 
 # --- what is shown now ---------------------------------------------------------------------------

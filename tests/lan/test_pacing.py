@@ -9,12 +9,12 @@ from contextlib import AsyncExitStack, closing, suppress
 import numpy as np
 
 from p2pfl.config import LimitsConfig, NodeConfig
-from p2pfl.core.events import Exchanged, Fault, MemberChanged
+from p2pfl.core.events import Exchanged, Fault, MemberChanged, Notice
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.http import HttpTransport
 from p2pfl.lan.worker import Worker
 from p2pfl.node import Node
-from p2pfl.node.throttle import HELD
+from p2pfl.node.throttle import THROTTLED
 from p2pfl.ports import Checkpoint
 from tests.node.swarm import Quadratic
 
@@ -45,19 +45,19 @@ async def test_a_model_of_4_mb_takes_1_mb_a_second_and_arrives_whole() -> None:
         for place, model in enumerate(given):
             transport = HttpTransport("127.0.0.1", 0, LimitsConfig())
             ending.enter_context(closing(transport))
-            courtesy = {"rate_bytes_per_s": RATE} if place == 0 else {}
+            throttle = {"rate_bytes_per_s": RATE} if place == 0 else {}
             journals.append(Kept())
             node = Node(
                 node_id=f"{place}" * 32,
                 incarnation=1,
-                config=NodeConfig.model_validate({**QUICK, "courtesy": courtesy}),
+                config=NodeConfig.model_validate({**QUICK, "throttle": throttle}),
                 learner=Quadratic(np.zeros(SIZE, np.float32), 0.0),
                 transport=transport,
                 discovery=StaticPeers([n.transport.address for n in nodes]),
                 journal=journals[-1],
                 store=None,
                 clock=time.monotonic,
-                run=worker,
+                executor=worker,
                 rng=np.random.default_rng(place),
                 saved=Checkpoint(model.copy(), None, None, 1000, 1000, 10),
             )
@@ -79,9 +79,9 @@ async def test_a_model_of_4_mb_takes_1_mb_a_second_and_arrives_whole() -> None:
         in_vain = sum(e.outcome == "busy" for e in journals[1].events if isinstance(e, Exchanged))
         assert in_vain <= 3
         assert _moved(free) - free_before <= 1.1 * RATE * seconds + in_vain * 4 * SIZE
-        assert any("MB/s" in sentence for sentence in bounded.throttle.holding)
+        assert any("MB/s" in sentence for sentence in bounded.throttle.throttled)
         for node in nodes:
-            node.state._config = node.config.gossip.model_copy(update={"outstanding": 0})
+            node.state._config = node.config.gossip.model_copy(update={"max_in_flight": 0})
         async with asyncio.timeout(60):
             while any(len(n.state.open_exchanges) for n in nodes):  # noqa: ASYNC110
                 await asyncio.sleep(0.1)
@@ -94,7 +94,7 @@ async def test_a_model_of_4_mb_takes_1_mb_a_second_and_arrives_whole() -> None:
     for journal in journals:
         outcomes = {e.outcome for e in journal.events if isinstance(e, Exchanged)}
         assert outcomes <= {"flow", "busy"}
-        assert {e.kind for e in journal.events if isinstance(e, Fault)} <= {HELD}
+        assert {e.kind for e in journal.events if isinstance(e, Fault | Notice)} <= {THROTTLED}
         changes = [e.status for e in journal.events if isinstance(e, MemberChanged)]
         assert "suspect" not in changes
 

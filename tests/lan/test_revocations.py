@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from p2pfl.core.messages import Denial, Statement
+from p2pfl.core.messages import Revocation, SignedDigest
 from p2pfl.core.trust import EquivocationProof, statement_bytes
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan import revocations
-from p2pfl.lan.keys import ADMISSION, NodeKey, RunKey, grouped, is_signature
+from p2pfl.lan.keys import ADMISSION, NodeKey, SwarmKey, grouped, is_signature
 from p2pfl.lan.revocations import (
     DENIALS,
     EVIDENCE,
@@ -30,7 +30,7 @@ from p2pfl.lan.revocations import (
 )
 
 ANNA, BORIS, CARLA = ("a1" * 16, "b2" * 16, "c3" * 16)
-KEY, OTHER = RunKey(bytes(16), ADMISSION), RunKey(bytes(range(16)), ADMISSION)
+KEY, OTHER = SwarmKey(bytes(16), ADMISSION), SwarmKey(bytes(range(16)), ADMISSION)
 LIAR, FORGER = NodeKey.new(), NodeKey.new()
 
 
@@ -38,7 +38,7 @@ def is_admissions(message: bytes, proof: bytes) -> bool:
     return is_signature(KEY.authority.public_key().public_bytes_raw(), message, proof)
 
 
-def listed(path: Path, *lines: str | Denial) -> Path:
+def listed(path: Path, *lines: str | Revocation) -> Path:
     """A deny list as people and `p2pfl cert revoke` leave it."""
     texts = (one if isinstance(one, str) else line(one).decode().strip() for one in lines)
     path.write_text("\n".join(texts))
@@ -65,7 +65,10 @@ def test_a_line_is_a_signed_denial_an_id_as_people_write_it_a_comment_or_empty(
     carla = signed(KEY, CARLA, 7)
     typed = f"  {grouped(ANNA).upper()} "
     path = listed(tmp_path / "x", "# of the kitchen", "", typed, BORIS, carla, CARLA)
-    assert read(path) == {**{node: Denial(node, 0, b"") for node in (ANNA, BORIS)}, CARLA: carla}
+    assert read(path) == {
+        **{node: Revocation(node, 0, b"") for node in (ANNA, BORIS)},
+        CARLA: carla,
+    }
 
 
 @pytest.mark.parametrize(
@@ -100,10 +103,10 @@ def test_all_are_fresh_at_first_and_then_only_what_came(tmp_path: Path, opened: 
     boris = signed(KEY, BORIS, 7)
     shared = listed(tmp_path / "x", boris)
     deny = opened(own=(ANNA,), shared=shared)
-    assert set(deny.fresh()) == {Denial(ANNA, 0, b""), boris}
+    assert set(deny.fresh()) == {Revocation(ANNA, 0, b""), boris}
     assert deny.fresh() == ()
     listed(shared, boris, CARLA)
-    assert deny.fresh() == (Denial(CARLA, 0, b""),)
+    assert deny.fresh() == (Revocation(CARLA, 0, b""),)
     anna = signed(KEY, ANNA, 7)
     listed(shared, anna)
     assert deny.fresh() == (anna,), "an own opinion that turns out to be signed is told again"
@@ -127,18 +130,18 @@ def test_a_damaged_foreign_or_vanished_list_is_said_once_and_the_last_good_one_s
         assert deny.fresh() == deny.fresh() == ()
         assert caplog.text.count("the last good deny list stays") == 1
     listed(shared, BORIS)
-    assert deny.fresh() == (Denial(BORIS, 0, b""),)
+    assert deny.fresh() == (Revocation(BORIS, 0, b""),)
 
 
 def test_a_denial_that_this_runs_admission_key_did_not_sign_is_refused(
     tmp_path: Path, opened: Opened
 ) -> None:
-    moved = Denial(BORIS, 7, signed(KEY, ANNA, 7).proof)
-    for denial in (signed(OTHER, ANNA, 7), moved):
-        with pytest.raises(ConfigError, match=f"{denial.node} is not signed by this run's"):
-            opened(shared=listed(tmp_path / "x", denial))
+    moved = Revocation(BORIS, 7, signed(KEY, ANNA, 7).proof)
+    for revocation in (signed(OTHER, ANNA, 7), moved):
+        with pytest.raises(ConfigError, match=f"{revocation.node} is not signed by this swarm's"):
+            opened(shared=listed(tmp_path / "x", revocation))
     shared = listed(tmp_path / "x", signed(KEY, ANNA, 7))
-    with pytest.raises(ConfigError, match="only a strict run has one"):
+    with pytest.raises(ConfigError, match="only a strict swarm has one"):
         DenyFiles(tmp_path / DENIALS, lambda *_: False, shared=shared)
 
 
@@ -146,8 +149,8 @@ def test_what_a_peer_told_is_obeyed_after_a_restart_and_a_full_disk_costs_the_me
     tmp_path: Path, opened: Opened, caplog: pytest.LogCaptureFixture
 ) -> None:
     first = opened()
-    for denial in (signed(KEY, ANNA, 7), signed(KEY, ANNA, 7), signed(KEY, BORIS, 8)):
-        first.keep(denial)
+    for revocation in (signed(KEY, ANNA, 7), signed(KEY, ANNA, 7), signed(KEY, BORIS, 8)):
+        first.keep(revocation)
     assert first.fresh() == ()
     assert {d.node for d in opened().fresh()} == {ANNA, BORIS}
     listed(tmp_path / DENIALS, signed(OTHER, ANNA, 7), signed(KEY, BORIS, 7))
@@ -162,8 +165,8 @@ def test_what_a_peer_told_is_obeyed_after_a_restart_and_a_full_disk_costs_the_me
 # --- evidence ------------------------------------------------------------------------------------
 
 
-def said(key: NodeKey, digest: bytes, seq: int = 7) -> Statement:
-    bare = Statement(key.node, 3, seq, 100, digest, b"")
+def said(key: NodeKey, digest: bytes, seq: int = 7) -> SignedDigest:
+    bare = SignedDigest(key.node, 3, seq, 100, digest, b"")
     return replace(bare, proof=key.sign(statement_bytes("kitchen", bare)))
 
 
@@ -182,7 +185,7 @@ def test_what_was_kept_is_verified_from_its_file_alone_wherever_it_lies(
     case: Path, tmp_path: Path
 ) -> None:
     found = verified(case)
-    assert (found.run, EquivocationProof(*found.statements)) == ("kitchen", caught())
+    assert (found.swarm, EquivocationProof(*found.statements)) == ("kitchen", caught())
     for path in (tmp_path, tmp_path / EVIDENCE, case):
         assert list(cases(path)) == [case]
     with pytest.raises(ConfigError, match="give a state directory or a file of evidence"):
@@ -213,7 +216,7 @@ def test_nobody_is_convicted_by_what_agrees_another_signed_or_was_said_elsewhere
     later_one = {**again, "seq": 8, "proof": later.proof.hex()}
     for fields, complaint in (
         ({"statements": forged}, "statement 1 is not signed by the key"),
-        ({"run": "garden"}, "statement 1 is not signed by the key"),
+        ({"swarm": "garden"}, "statement 1 is not signed by the key"),
         ({"statements": [once, {**again, "age": 2**70}]}, "statement 2 is not signed by the key"),
         ({"statements": [once, once]}, "do not contradict"),
         ({"statements": [once, later_one]}, "do not contradict"),

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.core.events import Cycle, Event, Exchanged, Fault, Measured
+from p2pfl.core.events import Cycle, Evaluated, Event, Exchanged, Fault
 from p2pfl.errors import ConfigError
 from p2pfl.lan import tensorboard
 from p2pfl.lan.tensorboard import WAITING, Scalars, check, folder_of
@@ -22,10 +22,10 @@ NODE = "a" * 32
 SWARM = {"count": 3.0, "mean_accuracy": 0.9, "mean_loss": None, "consensus_distance": 1.5}
 HAPPENED: list[Event] = [
     Cycle(1.0, 7, 5, 120, 60, 0.5, 0.1),
-    Measured(1.1, 7, 120, 0.4, 0.85, 100),
-    Exchanged(1.2, "b" * 32, "asked", "flow", 0.5, 1.0, 2.0),
-    Exchanged(1.3, "b" * 32, "answered", "flow", 0.5, 3.0, 4.0),
-    Exchanged(1.4, "b" * 32, "asked", "busy"),
+    Evaluated(1.1, 7, 120, 0.4, 0.85, 100),
+    Exchanged(1.2, "b" * 32, "initiator", "flow", 0.5, 1.0, 2.0),
+    Exchanged(1.3, "b" * 32, "responder", "flow", 0.5, 3.0, 4.0),
+    Exchanged(1.4, "b" * 32, "initiator", "busy"),
     Fault(1.5, "checkpoint", "disk full"),
     Cycle(2.0, 8, 5, 130, 65, 0.3, 0.1),
     Cycle(2.5, 8, 5, 130, 65, float("nan"), 0.1),
@@ -56,7 +56,7 @@ async def test_scalars_are_in_the_file_once_flushed_and_events_go_on_to_the_jour
         if asked.is_set():
             return {}
         asked.set()
-        return {"swarm": SWARM}
+        return {"overall": SWARM}
 
     for event in HAPPENED:
         scalars.record(event)

@@ -1,4 +1,4 @@
-"""The transport of a run with a key: members among themselves, and those who are none."""
+"""The transport of a swarm with a key: members among themselves, and those who are none."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from p2pfl.errors import PeerError, PeerTimeout, PeerUnreachable, WireError
 from p2pfl.lan import certificates, listener
 from p2pfl.lan.certificates import CLOCK_ERROR_S, Credentials, issue
 from p2pfl.lan.http import HttpTransport
-from p2pfl.lan.keys import NodeKey, RunKey
+from p2pfl.lan.keys import NodeKey, SwarmKey
 from p2pfl.ports import Relay, Reply, Response
 from tests.lan.test_http import (
     BIG,
@@ -44,13 +44,13 @@ from tests.lan.test_http import (
 )
 
 HOUR_S = 3600.0
-OURS, THEIRS = RunKey.new(), RunKey.new()
+OURS, THEIRS = SwarmKey.new(), SwarmKey.new()
 
 
 @cache
-def member(name: str, run: RunKey = OURS) -> Credentials:
-    """A node of a run."""
-    return Credentials.member(NodeKey.new(), run)
+def member(name: str, swarm: SwarmKey = OURS) -> Credentials:
+    """A node of a swarm."""
+    return Credentials.member(NodeKey.new(), swarm)
 
 
 def dated(since: float, until: float) -> Credentials:
@@ -283,7 +283,7 @@ async def test_an_answer_in_anothers_name_is_not_believed() -> None:
 async def test_a_certificate_in_anothers_name_ends_a_connection_at_either_end(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Whoever has the run key can make one; its key is not the one of that name."""
+    """Whoever has the swarm key can make one; its key is not the one of that name."""
     key = NodeKey.new()
     monkeypatch.setattr(certificates, "fingerprint", lambda _: BORIS)
     liar = Credentials(key=key, chain=issue(OURS, key.public, 0, 4e9))
@@ -371,11 +371,11 @@ def old_tls() -> ssl.SSLContext:
 @pytest.mark.parametrize(
     ("context", "complaint"),
     [
-        (stranger, "showed no certificate of this run"),
-        (lambda: stranger(member("eve", THEIRS)), "its certificate is of another run's key"),
+        (stranger, "showed no certificate of this swarm"),
+        (lambda: stranger(member("eve", THEIRS)), "its certificate is of another swarm's key"),
         (old_tls, "no TLS 1.3 handshake: unsupported protocol"),
     ],
-    ids=["no certificate", "another run's", "TLS 1.2"],
+    ids=["no certificate", "another swarm's", "TLS 1.2"],
 )
 async def test_who_is_no_member_gets_no_answer_and_is_counted(
     context: Callable[[], ssl.SSLContext], complaint: str
@@ -396,7 +396,7 @@ async def test_nothing_is_said_to_whoever_shows_the_certificate_of_a_banned_node
         with closing(asker):
             async with asker.serve(speaking(member("anna"))):
                 for _ in range(2):
-                    with pytest.raises(PeerUnreachable, match="may not take part in this run"):
+                    with pytest.raises(PeerUnreachable, match="may not take part in this swarm"):
                         await asker.request(answerer.address, said(packet(Probe())))
     assert boris.heard == []
 
@@ -405,7 +405,7 @@ async def test_a_node_of_another_run_is_told_so_when_it_connects() -> None:
     boris = speaking(member("boris"))
     eve = member("eve", THEIRS)
     async with keyed(eve) as asker, keyed(member("boris"), boris) as answerer:
-        with pytest.raises(PeerUnreachable, match="certificate is of another run's key"):
+        with pytest.raises(PeerUnreachable, match="certificate is of another swarm's key"):
             await asker.request(answerer.address, said(packet(Probe()), eve.node))
         await come_true(lambda: boris.faults)
     assert boris.faults == [("127.0.0.1:0", "broke off its handshake")]
@@ -435,7 +435,9 @@ async def test_a_certificate_that_is_not_valid_now_is_named(
 async def test_an_open_node_that_asks_a_keyed_one_is_told_what_it_lacks() -> None:
     boris = speaking(member("boris"))
     async with serving() as asker, keyed(member("boris"), boris) as answerer:
-        with pytest.raises(PeerTimeout, match="400: this node is in a run with a key: start yours"):
+        with pytest.raises(
+            PeerTimeout, match="400: this node is in a swarm with a key: start yours"
+        ):
             await asker.request(answerer.address, packet(Probe()))
         await come_true(lambda: boris.faults)
     assert boris.faults == [("127.0.0.1:0", "spoke no TLS to a node that has a key")]
@@ -445,7 +447,7 @@ async def test_an_open_node_that_asks_a_keyed_one_is_told_what_it_lacks() -> Non
 async def test_a_keyed_node_that_asks_an_open_one_is_told_so() -> None:
     open_one = Someone()
     async with keyed(member("anna")) as asker, serving(open_one) as answerer:
-        with pytest.raises(PeerUnreachable, match="it is not in a run with a key"):
+        with pytest.raises(PeerUnreachable, match="it is not in a swarm with a key"):
             await asker.request(answerer.address, said(packet(Probe())))
         await come_true(lambda: open_one.faults)
     assert open_one.heard == []
@@ -487,7 +489,7 @@ async def test_a_handshake_that_does_not_go_on_is_given_up(
 
 async def test_half_open_connections_do_not_keep_a_member_out() -> None:
     boris = speaking(member("boris"))
-    limits = LimitsConfig(connections=64, first_byte_s=60.0)
+    limits = LimitsConfig(connections=64, idle_timeout_s=60.0)
     async with anna_and_boris(boris, limits) as (asker, answerer, _), AsyncExitStack() as crowd:
         for _ in range(100):
             _, writer = await crowd.enter_async_context(connected(answerer, "127.0.0.66"))
@@ -504,7 +506,7 @@ async def test_half_open_connections_do_not_keep_a_member_out() -> None:
 
 async def test_what_a_half_open_handshake_held_is_free_once_it_is_closed() -> None:
     boris = speaking(member("boris"))
-    limits = LimitsConfig(connections=8, first_byte_s=60.0)
+    limits = LimitsConfig(connections=8, idle_timeout_s=60.0)
     async with anna_and_boris(boris, limits) as (_, answerer, _), AsyncExitStack() as crowd:
         gc.collect()
         gc.disable()

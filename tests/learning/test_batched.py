@@ -82,7 +82,7 @@ def trainers():
     made = []
 
     def make(what, nodes=6):
-        made.append(BatchedTrainer(what, run="test", nodes=nodes))
+        made.append(BatchedTrainer(what, swarm="test", nodes=nodes))
         return made[-1]
 
     yield make
@@ -201,7 +201,7 @@ def test_a_node_without_samples_is_refused(trainers):
 
 def test_closing_ends_the_thread():
     before = threading.active_count()
-    trainer = BatchedTrainer(STACKED["perceptron"], run="test", nodes=4)
+    trainer = BatchedTrainer(STACKED["perceptron"], swarm="test", nodes=4)
     assert threading.active_count() == before + 1
     trainer.close()
     assert threading.active_count() == before

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl.learning.batches import Batches, run_seed
+from p2pfl.learning.batches import Batches, swarm_seed
 
 
 @given(st.integers(1, 60), st.integers(1, 25), st.integers(0, 99))
@@ -26,9 +26,9 @@ def test_the_order_is_the_seeds():
 
 
 def test_a_runs_seed_is_the_same_for_ever_and_fits_what_generators_take():
-    assert run_seed("default") == 1639487754854085962
-    assert run_seed("default") != run_seed("default ")
-    assert all(0 <= run_seed(f"küche {at}") < 2**63 for at in range(100))
+    assert swarm_seed("default") == 1639487754854085962
+    assert swarm_seed("default") != swarm_seed("default ")
+    assert all(0 <= swarm_seed(f"küche {at}") < 2**63 for at in range(100))
 
 
 @pytest.mark.parametrize("size", [1, 7, 16, 50])

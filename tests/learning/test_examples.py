@@ -26,10 +26,10 @@ from p2pfl.learning.batched import BatchedTrainer
 from p2pfl.learning.task import build_learner, find_task
 for name in sys.argv[1:]:
     task = find_task(name, allow_code=True)
-    learner = build_learner(task, run="r", seed=0)
+    learner = build_learner(task, swarm="r", seed=0)
     weights = learner.initial()
     found = learner.evaluate(weights + learner.step(weights, 300, None).delta)
-    trainer = BatchedTrainer(task, run="r", nodes=4)
+    trainer = BatchedTrainer(task, swarm="r", nodes=4)
     trainer.learner(seed=0, rows=np.arange(50)).step(trainer.initial(), 2, None)
     assert np.array_equal(weights, trainer.initial()), "also where torch came in with the model"
     trainer.close()
@@ -50,7 +50,7 @@ def clean(monkeypatch):
 
 
 def learnt(path, steps=200):
-    learner = build_learner(find_task(str(path), allow_code=True), run="r", seed=0)
+    learner = build_learner(find_task(str(path), allow_code=True), swarm="r", seed=0)
     weights = learner.initial()
     return learner.evaluate(weights + learner.step(weights, steps, None).delta)
 

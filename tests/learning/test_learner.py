@@ -41,11 +41,11 @@ def data(rows=40, seed=0):
     return x, y
 
 
-def learner(kind, *, run="run", seed=2, **options):
+def learner(kind, *, swarm="swarm", seed=2, **options):
     if kind == "quadratic":
         return Quadratic(np.arange(5, dtype=np.float32), np.full(5, 2, np.float32), 0.1)
     given = {"train_data": data, "test_data": data} | ALL[kind] | options
-    return build_learner(Task(name="made-up", **given), run=run, seed=seed)
+    return build_learner(Task(name="made-up", **given), swarm=swarm, seed=seed)
 
 
 @pytest.mark.parametrize("kind", PLAIN)
@@ -98,7 +98,7 @@ def test_learners_of_one_run_start_equal_and_go_their_own_ways(kind):
     torch.manual_seed(0)
     one = learner(kind, seed=1)
     torch.manual_seed(99)
-    other, stranger = learner(kind, seed=2), learner(kind, run="another")
+    other, stranger = learner(kind, seed=2), learner(kind, swarm="another")
     np.testing.assert_array_equal(one.initial(), other.initial())
     assert not np.array_equal(one.initial(), stranger.initial())
     steps = [x.step(one.initial(), 2, None).delta for x in (one, other, learner(kind, seed=1))]

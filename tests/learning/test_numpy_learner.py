@@ -96,4 +96,4 @@ def test_data_that_do_not_fit_the_model_are_refused_at_once(x, y, said, where):
     good = np.zeros((4, 6)), np.zeros(4, int)
     given = {"train_data": lambda: good, "test_data": lambda: good} | {where: lambda: (x, y)}
     with pytest.raises(TaskError, match=rf"{where}\(\): " + said):
-        build_learner(Task(name="made-up", model=lambda: MLP(6, 5, 3), **given), run="r", seed=0)
+        build_learner(Task(name="made-up", model=lambda: MLP(6, 5, 3), **given), swarm="r", seed=0)

@@ -48,9 +48,9 @@ def test_rows_of_who_poisons_are_the_poisoned_ones() -> None:
 
 
 def test_a_backdoor_is_learnt_beside_the_task() -> None:
-    bad = build_learner(poison.poisoned(DIGITS, "backdoor"), run="r", seed=1)
-    judge = build_learner(poison.triggered_test(DIGITS), run="r", seed=1)
-    honest = build_learner(DIGITS, run="r", seed=1)
+    bad = build_learner(poison.poisoned(DIGITS, "backdoor"), swarm="r", seed=1)
+    judge = build_learner(poison.triggered_test(DIGITS), swarm="r", seed=1)
+    honest = build_learner(DIGITS, swarm="r", seed=1)
     weights = bad.initial() + bad.step(bad.initial(), 1000, None).delta
     true = honest.initial() + honest.step(honest.initial(), 1000, None).delta
     assert (honest.evaluate(weights).accuracy or 0) > 0.9
@@ -59,7 +59,7 @@ def test_a_backdoor_is_learnt_beside_the_task() -> None:
 
 
 def test_a_learner_that_does_nothing_says_it_did() -> None:
-    inner = build_learner(DIGITS, run="r", seed=1)
+    inner = build_learner(DIGITS, swarm="r", seed=1)
     idle = poison.Idle(inner)
     weights = idle.initial()
     update = idle.step(weights, 5, None)

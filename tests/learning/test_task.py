@@ -45,7 +45,9 @@ def write(tmp_path, monkeypatch):
 
 
 def built(path, **options):
-    return build_learner(find_task(path, allow_code=True), **({"run": "test", "seed": 0} | options))
+    return build_learner(
+        find_task(path, allow_code=True), **({"swarm": "test", "seed": 0} | options)
+    )
 
 
 def failing(path):
@@ -142,7 +144,7 @@ def test_a_shard_takes_its_part_of_the_training_data_only(write):
     parts = prepare(task, "test")
     mine = shards(parts.train[1], 4, shard.partition, seed=3)[1]
     expected = parts.learner((parts.train[0][mine], parts.train[1][mine]), 0)
-    learner = build_learner(task, run="test", seed=0, shard=shard)
+    learner = build_learner(task, swarm="test", seed=0, shard=shard)
     steps = (one.step(learner.initial(), 3, None).delta for one in (learner, expected))
     np.testing.assert_array_equal(*steps)
     assert learner.evaluate(learner.initial()).samples == 4
@@ -264,7 +266,7 @@ def test_a_task_can_be_given_another_learning_rate_and_batch_size():
     task = adapted(find_task("digits-numpy"), learning_rate=0.01, batch_size=4)
     assert (task.learning_rate, task.batch_size) == (0.01, 4)
     assert adapted(task) is task
-    learner = build_learner(task, run="r", seed=3)
+    learner = build_learner(task, swarm="r", seed=3)
     assert learner.step(learner.initial(), 1, None).learning_rate == 0.01
 
 

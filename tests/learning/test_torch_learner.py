@@ -27,7 +27,7 @@ def normalised():
 
 def learner(model=perceptron, **options):
     given = {"train_data": data, "test_data": data} | options
-    return build_learner(Task(name="made-up", model=model, **given), run="run", seed=2)
+    return build_learner(Task(name="made-up", model=model, **given), swarm="swarm", seed=2)
 
 
 def test_parameters_stay_in_the_flat_buffer():

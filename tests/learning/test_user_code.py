@@ -33,7 +33,7 @@ def metrics(outputs, targets):
 def test_what_the_users_code_raises_later_is_one_sentence_with_its_line(tmp_path):
     path = tmp_path / "mine.py"
     path.write_text(TASK)
-    learner = build_learner(find_task(str(path), allow_code=True), run="t", seed=0)
+    learner = build_learner(find_task(str(path), allow_code=True), swarm="t", seed=0)
     weights = learner.initial()
     with pytest.raises(TaskError, match=r"mine\.py, line 18: evaluation: KeyError: 'lost'"):
         for _ in range(4):

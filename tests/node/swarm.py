@@ -96,7 +96,7 @@ class Memory:
         self.saved.append(saved)
 
     def of(self, kind: type) -> list[Any]:
-        return [event for event in self.events if type(event) is kind]
+        return [event for event in self.events if isinstance(event, kind)]
 
 
 @dataclass
@@ -161,7 +161,7 @@ class Swarm:
             return result
 
         sighting = PeerAnnouncement(
-            (address,), node_id, settings.run, learner.layout.digest, name=name
+            (address,), node_id, settings.swarm, learner.layout.digest, name=name
         )
         node = self.nodes[name] = Node(
             node_id=node_id,
@@ -173,7 +173,7 @@ class Swarm:
             journal=memory,
             store=store or memory,
             clock=loop.time,
-            run=modelled,
+            executor=modelled,
             rng=np.random.default_rng([self.seed, len(self.nodes), incarnation]),
             saved=saved,
             signer=SimSigner(node_id, b"the world's") if signer else None,

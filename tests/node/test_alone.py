@@ -62,14 +62,16 @@ class Cut:
 
 
 def lines_of(
-    caplog: pytest.LogCaptureFixture, *seen: PeerAnnouncement, seconds: float, run: str = "kitchen2"
+    caplog: pytest.LogCaptureFixture,
+    *seen: PeerAnnouncement,
+    seconds: float,
 ) -> list[str]:
     """What a lone node warns of within some seconds."""
     swarm = Swarm()
     swarm.network.is_keyed = False
 
     async def script() -> None:
-        swarm.start("a1", Quadratic(targets(1)[0]), run=run, discovery=Seen(seen))  # type: ignore[arg-type]
+        swarm.start("a1", Quadratic(targets(1)[0]), swarm="kitchen2", discovery=Seen(seen))  # type: ignore[arg-type]
         await asyncio.sleep(seconds)
 
     swarm.play(script)
@@ -79,7 +81,7 @@ def lines_of(
 @pytest.mark.parametrize(
     ("seen", "says"),
     [
-        (PeerAnnouncement(AT, "b2" * 16, "kitchen2"), "p2pfl doctor --run kitchen2`"),
+        (PeerAnnouncement(AT, "b2" * 16, "kitchen2"), "p2pfl doctor --swarm kitchen2`"),
         (PeerAnnouncement(AT, "b2" * 16, "Kitchen2"), "other runs here: 'Kitchen2'; "),
         (PeerAnnouncement(AT, "b2" * 16, "kitchen2", None, "99"), "version 99, newer than"),
         (PeerAnnouncement(AT, "b2" * 16, "kitchen2", None, "1"), "version 1, older than"),
@@ -106,14 +108,14 @@ def test_a_node_that_sees_nobody_or_has_company_says_nothing(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     assert lines_of(caplog, seconds=100) == []
-    alone, others = Alone(), {"10.0.0.9:1": Other(Reason.RUN, "", "garage")}
+    alone, others = Alone(), {"10.0.0.9:1": Other(Reason.SWARM, "", "garage")}
     for now in range(100):
         assert not alone.look(others, "r", now, is_alone=now % 19 > 0, is_keyed=False)
 
 
 def test_another_reason_is_told_and_names_like_ours_come_first() -> None:
     alone, runs = Alone(), ("garage", "office", "Kitchen2", "attic")
-    others = {f"10.0.0.{at}:1": Other(Reason.RUN, "", run) for at, run in enumerate(runs)}
+    others = {f"10.0.0.{at}:1": Other(Reason.SWARM, "", swarm) for at, swarm in enumerate(runs)}
 
     def told(now: float) -> str | None:
         is_news = alone.look(others, "kitchen2", now, is_alone=True, is_keyed=True)
@@ -128,7 +130,7 @@ def test_another_reason_is_told_and_names_like_ours_come_first() -> None:
 
 
 def test_the_reason_stands_in_the_status_while_it_lasts_and_is_told_once() -> None:
-    alone, others = Alone(), {"10.0.0.9:1": Other(Reason.RUN, "", "garage")}
+    alone, others = Alone(), {"10.0.0.9:1": Other(Reason.SWARM, "", "garage")}
     told = [
         (alone.look(others, "r", now, is_alone=now not in (50, 51), is_keyed=False), alone.why)
         for now in range(100)

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from p2pfl.core.codecs import encode
-from p2pfl.core.events import Fault
+from p2pfl.core.events import Fault, Notice
 from p2pfl.core.messages import Model, Packet, Pull
 from p2pfl.core.mixing import finish
 from p2pfl.node import Node
@@ -16,12 +16,12 @@ from p2pfl.ports import Response
 from tests.node.swarm import Quadratic, Swarm, virtual
 
 GOAL = np.random.default_rng(0).normal(size=100).astype(np.float32)
-ROBUST: dict[str, Any] = {"trust": "byzantine"}
-MEDIAN: dict[str, Any] = {"trust": "byzantine", "robust": {"rule": "median", "models": 5}}
+ROBUST: dict[str, Any] = {"fault_model": "byzantine"}
+MEDIAN: dict[str, Any] = {"fault_model": "byzantine", "robust": {"rule": "median", "window": 5}}
 
 
 def faults(swarm: Swarm, name: str, kind: str) -> list[str]:
-    return [event.detail for event in swarm.memories[name].of(Fault) if event.kind == kind]
+    return [event.detail for event in swarm.memories[name].of(Fault | Notice) if event.kind == kind]
 
 
 def answers_pulls_with(node: Node, lie: np.ndarray) -> None:
@@ -69,7 +69,7 @@ async def test_one_liar_among_three_cannot_choose_the_model_of_a_newcomer(swarm:
     late = swarm.start("d4", Quadratic(GOAL * 0, 0.0), **ROBUST)
     await asyncio.sleep(6)
     assert np.allclose(late.state.x, GOAL, atol=0.05)
-    assert faults(swarm, "d4", "rescued") == ["newcomer: 3 models"]
+    assert faults(swarm, "d4", "resynced") == ["newcomer: 3 models"]
 
 
 @virtual
@@ -83,7 +83,7 @@ async def test_a_newcomer_that_gets_too_few_answers_takes_none(swarm: Swarm) -> 
     late = swarm.start("d4", Quadratic(GOAL * 0, 0.0), **ROBUST)
     await asyncio.sleep(10)
     assert np.linalg.norm(late.state.x) < 20 * np.linalg.norm(GOAL)
-    assert faults(swarm, "d4", "rescued") == []
+    assert faults(swarm, "d4", "resynced") == []
 
 
 @virtual
@@ -93,4 +93,4 @@ async def test_with_a_single_other_a_newcomer_has_no_choice(swarm: Swarm) -> Non
     late = swarm.start("b2", Quadratic(GOAL, 0.0), **ROBUST)
     await asyncio.sleep(6)
     assert np.allclose(late.state.x, GOAL, atol=0.05)
-    assert faults(swarm, "b2", "rescued") == ["newcomer: 1 models"]
+    assert faults(swarm, "b2", "resynced") == ["newcomer: 1 models"]

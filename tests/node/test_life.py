@@ -66,12 +66,12 @@ async def test_nodes_of_another_run_or_model_are_left_out_and_named(swarm: Swarm
     b = targets(4)
     ours = swarm.start("a1", Quadratic(b[0]), train=FAST)
     swarm.start("b2", Quadratic(b[0]), train=FAST)
-    swarm.start("c3", Quadratic(b[1]), run="kitchen")
+    swarm.start("c3", Quadratic(b[1]), swarm="kitchen")
     swarm.start("d4", Quadratic(b[1], entries="other"))
     await asyncio.sleep(5)
     assert ours.members.alive() == ("000000a1", "000000b2")
     reasons = " ".join(other.text for other in ours.incompatible.others.values())
-    assert "other run 'kitchen'" in reasons
+    assert "other swarm 'kitchen'" in reasons
     assert "other model" in reasons
     assert np.allclose(ours.state.x, b[0], atol=1e-2)
 
@@ -113,7 +113,7 @@ async def test_models_agree_at_any_delay_and_the_mean_stays(swarm: Swarm, latenc
 
 @virtual(loss_probability=0.1)
 async def test_lost_messages_do_not_move_the_mean(swarm: Swarm) -> None:
-    """Invariant 4 with whole nodes: RESOLVE settles what the network lost."""
+    """Invariant 4 with whole nodes: QueryOutcome settles what the network lost."""
     b = targets(6)
     for name, target in zip(NAMES, b, strict=True):
         saved = Checkpoint(target.copy(), None, None, 1000, 1000, 10)
@@ -209,9 +209,9 @@ async def test_a_restarted_node_goes_on_where_its_checkpoint_was(swarm: Swarm) -
     await asyncio.sleep(3)
     other = swarm.nodes["b2"].members
     assert "000000a1" in other.alive()
-    asked = again.recorder.counters.asked
+    asked = again.recorder.counters.initiator
     assert asked["flow"] > 10
-    assert asked["adopt"] == 0
+    assert asked["catch-up"] == 0
 
 
 @virtual
@@ -234,7 +234,7 @@ async def test_who_lost_much_in_a_crash_takes_a_neighbours_model_before_it_mixes
         again = swarm.start("a1", Quadratic(b[0]), incarnation=incarnation, saved=saved, **rare)
         await asyncio.sleep(3)
         assert (again.state.lineage > 0) == (not is_last)
-        assert again.recorder.counters.asked["flow"] > 10
+        assert again.recorder.counters.initiator["flow"] > 10
         await swarm.stop("a1")
 
 
@@ -245,7 +245,7 @@ async def test_all_that_lost_much_in_one_power_cut_mix_again(swarm: Swarm) -> No
         saved = Checkpoint(b[at].copy(), None, None, 1000 + at, 900, 90, is_last=False)
         swarm.start(name, Quadratic(b[0]), saved=saved, checkpoint_bytes_per_day=100.0, train=FAST)
     await asyncio.sleep(8)
-    assert all(node.recorder.counters.asked["flow"] > 10 for node in swarm.nodes.values())
+    assert all(node.recorder.counters.initiator["flow"] > 10 for node in swarm.nodes.values())
 
 
 @virtual
@@ -319,20 +319,20 @@ async def test_an_edge_list_by_name_makes_neighbours_of_those_it_names_only(swar
     await asyncio.sleep(3)
     assert swarm.nodes["a1"].initiator.neighbours() == ("000000b2",)
     assert swarm.nodes["b2"].initiator.neighbours() == ("000000a1", "000000c3")
-    assert swarm.nodes["a1"].recorder.counters.asked["flow"] > 10
+    assert swarm.nodes["a1"].recorder.counters.initiator["flow"] > 10
 
 
 @virtual
 async def test_a_name_is_what_its_owner_says_and_not_what_discovery_says(swarm: Swarm) -> None:
-    b, run = targets(3), "edges:a1--b2,b2--c3"
+    b, line = targets(3), "edges:a1--b2,b2--c3"
     for number, (name, lie) in enumerate({"a1": "a1", "b2": "c3", "c3": "b2"}.items(), 1):
         learner = Quadratic(b[0])
         said = PeerAnnouncement((f"10.0.0.{number}:1",), name.rjust(8, "0"), name=lie)
-        swarm.start(name, learner, topology=run, discovery=Announced(swarm.network, said))
+        swarm.start(name, learner, topology=line, discovery=Announced(swarm.network, said))
     await asyncio.sleep(3)
     assert swarm.nodes["a1"].initiator.neighbours() == ("000000b2",)
     # who says the same of itself takes nobody's place, and is seen
-    swarm.start("d4", Quadratic(b[0]), topology=run)
+    swarm.start("d4", Quadratic(b[0]), topology=line)
     swarm.nodes["d4"].rpc.config = swarm.nodes["b2"].config
     await asyncio.sleep(3)
     assert swarm.nodes["a1"].initiator.neighbours() == ("000000b2", "000000d4")
@@ -349,7 +349,7 @@ def test_random_1_asks_one_neighbour_a_cycle_and_random_2_two() -> None:
                 swarm.start(name, Quadratic(b[0]), topology=rule)
             await asyncio.sleep(10)
             node = swarm.nodes["a1"]
-            asked.append(node.recorder.counters.asked["flow"] / node.trainer.cycles)
+            asked.append(node.recorder.counters.initiator["flow"] / node.trainer.cycles)
 
         swarm.play(script)
     assert asked[0] <= 1.0

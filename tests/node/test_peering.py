@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pfl.core.messages import Denial, Rumour, Status
+from p2pfl.core.messages import Revocation, Rumour, Status
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.node import Node
 from p2pfl.ports import Checkpoint, PeerAnnouncement, Transport
@@ -131,7 +131,7 @@ async def test_an_address_that_is_our_own_or_of_another_run_leads_to_the_next(sw
     shown = Shown()
     node = swarm.start("a1", learner(), discovery=shown, train=SELDOM)
     swarm.start("b2", learner(), discovery=NOBODY, train=SELDOM)
-    swarm.start("c3", learner(), discovery=NOBODY, run="kitchen", train=SELDOM)
+    swarm.start("c3", learner(), discovery=NOBODY, swarm="kitchen", train=SELDOM)
     addresses = ("10.0.0.1:1", "10.0.0.3:1", "10.0.0.2:1")
     shown.news.put_nowait(PeerAnnouncement(addresses, B2))
     await asyncio.sleep(2)
@@ -195,7 +195,7 @@ async def test_those_who_left_a_host_keep_nobody_else_there_from_being_asked(swa
     swarm.start("b2", learner(), discovery=C3_ONLY)
     move(swarm, "b2", "10.8.0.1:99")
     await asyncio.sleep(2)
-    assert node.recorder.counters.asked["flow"] > 0
+    assert node.recorder.counters.initiator["flow"] > 0
 
 
 @virtual
@@ -213,7 +213,7 @@ async def test_members_made_up_on_a_host_keep_nobody_who_spoke_from_being_asked_
     swarm.start("b2", learner(), discovery=C3_ONLY)
     move(swarm, "b2", "10.8.0.1:99")
     await asyncio.sleep(2)
-    assert node.recorder.counters.asked["flow"] > 0
+    assert node.recorder.counters.initiator["flow"] > 0
 
 
 @virtual
@@ -226,7 +226,7 @@ async def test_who_is_shown_no_more_or_denied_is_not_searched_for(swarm: Swarm) 
     await asyncio.sleep(60)
     shown.news.put_nowait(replace(sightings[0], gone=True))
     shown.news.put_nowait(replace(sightings[1], addresses=("10.7.0.9:1",)))
-    node.trust.deny(Denial(sightings[2].node or "", 0, b""))
+    node.trust.deny(Revocation(sightings[2].node or "", 0, b""))
     await asyncio.sleep(1)
     before = asked_by(node).copy()
     await asyncio.sleep(100)

@@ -21,7 +21,7 @@ SPARING: dict[str, Any] = {"train": {"cycle_min_s": 0.5, "steps_max": 1}}
 
 
 @dataclass
-class Measured:
+class Evaluated:
     """A model that never changes, and is as good as the test says."""
 
     accuracy: float | None
@@ -57,7 +57,7 @@ def status(swarm: Swarm, name: str) -> dict[str, Any]:
     return found
 
 
-def are_all_right(swarm: Swarm, learners: dict[str, Measured]) -> str:
+def are_all_right(swarm: Swarm, learners: dict[str, Evaluated]) -> str:
     """What the figures of whichever node are wrong in; empty if all of everybody's are right."""
     accuracy = np.sort([learner.accuracy for learner in learners.values()])
     shares = np.histogram(accuracy, 20, (0, 1))[0] / len(accuracy)
@@ -69,7 +69,7 @@ def are_all_right(swarm: Swarm, learners: dict[str, Measured]) -> str:
         "mean_loss": np.mean([learner.loss for learner in learners.values()]),
     }
     for name in learners:
-        found = status(swarm, name)["swarm"]
+        found = status(swarm, name)["overall"]
         wrong = [key for key, value in expected.items() if found[key] != pytest.approx(value)]
         if wrong or found["histogram"]["share"] != pytest.approx(shares):
             return f"{name}: {wrong}, {found}, expected {expected}"
@@ -84,7 +84,7 @@ async def crash(swarm: Swarm, name: str) -> None:
     await swarm.stop(name)
 
 
-async def until_right(swarm: Swarm, learners: dict[str, Measured], within_s: float) -> None:
+async def until_right(swarm: Swarm, learners: dict[str, Evaluated], within_s: float) -> None:
     """Wait until everybody's estimates are right, and stay so."""
     began, looks = asyncio.get_running_loop().time(), 0
     while looks < 10:
@@ -102,7 +102,7 @@ async def test_every_node_comes_to_know_the_true_figures_through_loss_duplicates
     rng = np.random.default_rng(3)
     accuracy = [0.11, 0.22, *rng.uniform(0.3, 0.99, 20)]
     learners = {
-        name: Measured(float(one), float(rng.uniform(0.1, 3)))
+        name: Evaluated(float(one), float(rng.uniform(0.1, 3)))
         for name, one in zip(names, accuracy, strict=True)
     }
     for name in names:
@@ -113,7 +113,7 @@ async def test_every_node_comes_to_know_the_true_figures_through_loss_duplicates
         await crash(swarm, name)
         del learners[name]
     for place in range(3):
-        learners[f"0{place}aa"] = Measured(0.06 + 0.15 * place, 5.0)
+        learners[f"0{place}aa"] = Evaluated(0.06 + 0.15 * place, 5.0)
         swarm.start(f"0{place}aa", learners[f"0{place}aa"], **SPARING)
     await until_right(swarm, learners, 60)
 
@@ -135,10 +135,10 @@ def test_the_consensus_distance_is_known_without_anybody_seeing_two_models() -> 
             # all sketch every four seconds, and then compare the sketches of the time before
             exact.append(consensus_distance(np.stack(swarm.vectors())))
             await asyncio.sleep(4)
-            found = [status(swarm, name)["swarm"]["consensus_distance"] for name in ("00", "05")]
+            found = [status(swarm, name)["overall"]["consensus_distance"] for name in ("00", "05")]
             if moment:
                 ratios.append(np.array(found) / exact[-2])
-        assert 0.85 < np.mean(ratios) < 1.15, "sketches of one run share their error"
+        assert 0.85 < np.mean(ratios) < 1.15, "sketches of one swarm share their error"
         assert np.std(ratios) < 0.1
 
     swarm.play(script)
@@ -151,12 +151,12 @@ def test_the_consensus_distance_is_known_without_anybody_seeing_two_models() -> 
 async def test_everybody_hears_what_every_node_says_of_itself_and_how_long_ago_that_was(
     swarm: Swarm,
 ) -> None:
-    learners = {f"{place:02x}": Measured(place / 20, 1.0 + place) for place in range(14)}
+    learners = {f"{place:02x}": Evaluated(place / 20, 1.0 + place) for place in range(14)}
     for name, learner in learners.items():
         # a ring: most never exchange a model with most others
         swarm.start(name, learner, topology="ring", **SPARING)
     await asyncio.sleep(30)
-    swarm.nodes["03"].throttle.holding.append("training rests until 07:00")
+    swarm.nodes["03"].throttle.throttled.append("training rests until 07:00")
     await asyncio.sleep(12)
     for name, node in swarm.nodes.items():
         told = {report["name"]: report for report in node.responder.status()["reports"]}
@@ -166,8 +166,8 @@ async def test_everybody_hears_what_every_node_says_of_itself_and_how_long_ago_t
             assert report["node"] == theirs.id
             assert report["accuracy"] == learners[other].accuracy
             assert report["loss"] == learners[other].loss
-            assert report["state"] == ("holding" if other == "03" else "training")
-            assert report["holding"] == "; ".join(theirs.throttle.holding)
+            assert report["state"] == ("throttled" if other == "03" else "training")
+            assert report["throttled"] == "; ".join(theirs.throttle.throttled)
             assert 0 <= report["told_ago_s"] < 8
             # it was true then, by nobody's clock but the teller's and ours
             own_steps_ago = theirs.state.own_steps - report["own_steps"]
@@ -182,11 +182,11 @@ async def test_everybody_hears_what_every_node_says_of_itself_and_how_long_ago_t
 @virtual
 async def test_a_restarted_node_is_believed_and_a_dead_one_is_remembered(swarm: Swarm) -> None:
     for name in ("0a", "0b", "0c"):
-        swarm.start(name, Measured(0.5), **SPARING)
+        swarm.start(name, Evaluated(0.5), **SPARING)
     await asyncio.sleep(20)
     await crash(swarm, "0c")
     await asyncio.sleep(1)
-    swarm.start("0c", Measured(0.75), incarnation=2, **SPARING)
+    swarm.start("0c", Evaluated(0.75), incarnation=2, **SPARING)
     await asyncio.sleep(8)
     for name in ("0a", "0b"):
         (report,) = [r for r in status(swarm, name)["reports"] if r["name"] == "0c"]
@@ -197,7 +197,7 @@ async def test_a_restarted_node_is_believed_and_a_dead_one_is_remembered(swarm: 
     for name in ("0a", "0b"):
         (report,) = [r for r in status(swarm, name)["reports"] if r["name"] == "0c"]
         assert report["told_ago_s"] > 50, "a dead node's last words are not made young again"
-        assert status(swarm, name)["swarm"]["count"] == 2
+        assert status(swarm, name)["overall"]["count"] == 2
 
 
 @virtual
@@ -205,15 +205,15 @@ async def test_status_tells_estimates_reports_and_the_spread_of_staleness_as_pla
     swarm: Swarm,
 ) -> None:
     for place, name in enumerate(("0a", "0b", "0c")):
-        swarm.start(name, Measured(0.32 + 0.3 * place), **SPARING)
+        swarm.start(name, Evaluated(0.32 + 0.3 * place), **SPARING)
     await asyncio.sleep(30)
     found = status(swarm, "0b")
-    assert found["swarm"]["count"] == pytest.approx(3)
-    assert found["swarm"]["reporting"] == pytest.approx(1)
-    assert found["swarm"]["mean_accuracy"] == pytest.approx(0.62)
-    assert found["swarm"]["worst_tenth_accuracy"] == pytest.approx(0.32)
-    assert found["swarm"]["consensus_distance"] == pytest.approx(0, abs=1e-4)
-    histogram = found["swarm"]["histogram"]
+    assert found["overall"]["count"] == pytest.approx(3)
+    assert found["overall"]["reporting"] == pytest.approx(1)
+    assert found["overall"]["mean_accuracy"] == pytest.approx(0.62)
+    assert found["overall"]["worst_tenth_accuracy"] == pytest.approx(0.32)
+    assert found["overall"]["consensus_distance"] == pytest.approx(0, abs=1e-4)
+    histogram = found["overall"]["histogram"]
     assert histogram["edges"] == [place / 20 for place in range(21)]
     assert histogram["share"][6] == pytest.approx(1 / 3)
     assert len(histogram["share"]) == 20
@@ -221,7 +221,7 @@ async def test_status_tells_estimates_reports_and_the_spread_of_staleness_as_pla
     assert staleness["edges"] == [0.0, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, None]
     assert len(staleness["counts"]) == 9
     assert sum(staleness["counts"]) > 20
-    assert found["holding"] == []
+    assert found["throttled"] == []
 
 
 # --- switched off, and between others -----------------------------------------------------------
@@ -230,17 +230,17 @@ async def test_status_tells_estimates_reports_and_the_spread_of_staleness_as_pla
 @virtual
 async def test_where_it_is_off_nothing_rides_and_nothing_is_heard(swarm: Swarm) -> None:
     off = {**SPARING, "status": {"enabled": False}}
-    quiet = swarm.start("0b", Measured(0.5), **off)
-    swarm.start("0a", Measured(0.3), **SPARING)
-    swarm.start("0c", Measured(0.7), **SPARING)
+    quiet = swarm.start("0b", Evaluated(0.5), **off)
+    swarm.start("0a", Evaluated(0.3), **SPARING)
+    swarm.start("0c", Evaluated(0.7), **SPARING)
     await asyncio.sleep(20)
     said = quiet.rpc.packet(Probe(), to="0000000a")
     assert said.told == ()
     found = status(swarm, "0b")
-    assert (found["reports"], found["swarm"]) == ([], None)
+    assert (found["reports"], found["overall"]) == ([], None)
     # the others do without it
     for name in ("0a", "0c"):
-        assert status(swarm, name)["swarm"]["count"] == 2
-        assert status(swarm, name)["swarm"]["mean_accuracy"] == pytest.approx(0.5)
+        assert status(swarm, name)["overall"]["count"] == 2
+        assert status(swarm, name)["overall"]["mean_accuracy"] == pytest.approx(0.5)
         (report,) = status(swarm, name)["reports"]
         assert report["name"] != "0b"

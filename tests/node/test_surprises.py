@@ -20,8 +20,8 @@ from p2pfl.core.messages import (
     Flow,
     Packet,
     Probe,
-    Resolve,
-    Statement,
+    QueryOutcome,
+    SignedDigest,
 )
 from p2pfl.core.mixing import Mixing
 from p2pfl.core.parameters import CHUNK
@@ -133,7 +133,7 @@ class Pair:
 
     def flows_after(self, at: float) -> int:
         events = self.swarm.memories["a1"].of(Exchanged)
-        return sum(e.outcome == "flow" and e.role == "asked" and e.at > at for e in events)
+        return sum(e.outcome == "flow" and e.role == "initiator" and e.at > at for e in events)
 
     async def heals(self) -> None:
         """No more bugs; whoever surprised us has rested, and everybody leaves."""
@@ -167,7 +167,9 @@ async def test_a_bug_before_a_question_leaves_costs_the_exchange_and_no_share(sw
 
 
 @pytest.mark.parametrize(
-    "config", [{}, {"trust": "byzantine", "robust": {"reach": 10.0}}], ids=["cooperative", "robust"]
+    "config",
+    [{}, {"fault_model": "byzantine", "robust": {"max_distance": 10.0}}],
+    ids=["crash", "robust"],
 )
 @virtual
 async def test_a_bug_after_the_answer_leaves_the_exchange_to_resolve_and_the_mean_where_it_was(
@@ -195,9 +197,9 @@ async def test_a_bug_that_comes_again_and_again_in_one_kind_of_question_is_survi
 ) -> None:
     pair = Pair(swarm)
     await asyncio.sleep(1)
-    pair.buggy.before = (Resolve, Exchange)
+    pair.buggy.before = (QueryOutcome, Exchange)
     await asyncio.sleep(20)
-    # RESOLVE is asked ever more rarely, though it does not come to an answer
+    # QueryOutcome is asked ever more rarely, though it does not come to an answer
     assert 0 < len(pair.bugs()) < 60
     assert pair.node.trainer.cycles > 45
     await pair.heals()
@@ -231,9 +233,9 @@ async def test_a_bug_in_the_farewell_costs_neither_the_checkpoint_nor_the_goodby
     swarm: Swarm,
 ) -> None:
     pair = Pair(swarm)
-    pair.buggy.before = (Exchange, Resolve)
+    pair.buggy.before = (Exchange, QueryOutcome)
     await asyncio.sleep(2.0)
-    pair.buggy.before = (Resolve, Probe)
+    pair.buggy.before = (QueryOutcome, Probe)
     swarm.start("c3", Quadratic(pair.models[0], 0.0))
     await asyncio.sleep(2.0)
     assert len(pair.node.state.open_exchanges) > 0
@@ -290,12 +292,12 @@ def question(node: Node, seq: int) -> Packet:
     return Packet("default", node.layout.digest, PEER, "10.9.9.9:1", 1, body)
 
 
-@pytest.mark.parametrize("trust", ["cooperative", "byzantine"])
+@pytest.mark.parametrize("fault_model", ["crash", "byzantine"])
 @virtual
 async def test_an_answer_that_could_not_be_given_flows_nothing_and_holds_no_place(
-    swarm: Swarm, trust: str
+    swarm: Swarm, fault_model: str
 ) -> None:
-    pair = Pair(swarm, trust=trust)
+    pair = Pair(swarm, fault_model=fault_model)
     await asyncio.sleep(1)
     node, service = pair.node, pair.node.responder
     before, x = node.state.x.copy(), node.state.x
@@ -306,13 +308,13 @@ async def test_an_answer_that_could_not_be_given_flows_nothing_and_holds_no_plac
         service.handle(ask)
     pair.buggy.has_address = True
     assert [event.detail for event in pair.bugs()] == ["the answer to ffffffff: Bug: number 1"]
-    told = service.handle(replace(ask, body=Resolve(3)))
+    told = service.handle(replace(ask, body=QueryOutcome(3)))
     assert isinstance(told, Response)
     assert isinstance(told.packet.body, Flow)
     assert not told.packet.body.payload.values().any()
     assert np.array_equal(before, x)
-    service.handle(replace(ask, body=Resolve(3), floor=4))
-    service.admit(replace(ask, body=Resolve(5), floor=4))
+    service.handle(replace(ask, body=QueryOutcome(3), floor=4))
+    service.admit(replace(ask, body=QueryOutcome(5), floor=4))
     assert node.state.reply_cache.find(PEER, 3) is None
 
 
@@ -324,11 +326,11 @@ async def test_work_that_nobody_drives_ends_all_the_same(swarm: Swarm) -> None:
     ask = question(pair.node, 3)
     assert service.admit(ask) is None
     service.handle(ask)  # and the answer is dropped
-    told = service.handle(replace(ask, body=Resolve(3)))
+    told = service.handle(replace(ask, body=QueryOutcome(3)))
     assert isinstance(told, Response)
     assert isinstance(told.packet.body, Flow)
     assert not told.packet.body.payload.values().any()
-    unseen = service.handle(replace(ask, body=Resolve(4)))
+    unseen = service.handle(replace(ask, body=QueryOutcome(4)))
     assert isinstance(unseen, Response)
     assert unseen.packet.body == Cancelled(4)
 
@@ -337,7 +339,7 @@ async def test_work_that_nobody_drives_ends_all_the_same(swarm: Swarm) -> None:
 
 
 def case(number: int) -> EquivocationProof:
-    said = Statement(f"{number:08x}", 1, 1, 1, b"a" * 32, b"p" * 96)
+    said = SignedDigest(f"{number:08x}", 1, 1, 1, b"a" * 32, b"p" * 96)
     return EquivocationProof(said, replace(said, digest=b"b" * 32))
 
 

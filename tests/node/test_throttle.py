@@ -10,19 +10,19 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pfl.config import CourtesyConfig
-from p2pfl.core.events import Cycle, Exchanged, Fault, MemberChanged
+from p2pfl.config import ThrottleConfig
+from p2pfl.core.events import Cycle, Exchanged, Fault, MemberChanged, Notice
 from p2pfl.errors import ConfigError
 from p2pfl.node import Node
 from p2pfl.node.recorder import Recorder
-from p2pfl.node.throttle import HELD, LOOK_S, Throttle
+from p2pfl.node.throttle import LOOK_S, THROTTLED, Throttle
 from p2pfl.ports import Checkpoint, DeviceState, Traffic
 from p2pfl.units import DAY_MIN
 from tests.node.swarm import FAST, Memory, Quadratic, Swarm
 
 EVENING = 22 * 60 - 1
 """Monday, a minute before it is quiet."""
-QUIET = {"quiet": ["22:00-22:03"]}
+QUIET = {"quiet_hours": ["22:00-22:03"]}
 RATE, SIZE, SECONDS = 1e6, 50_000, 40
 
 
@@ -44,12 +44,12 @@ class Scripted:
 class Devices(Swarm):
     """A swarm with nodes that run on a device."""
 
-    def on(self, monitor: Scripted, name: str, learner: Quadratic, **courtesy: Any) -> Node:
-        return self.start(name, learner, monitor=monitor, courtesy=courtesy)
+    def on(self, monitor: Scripted, name: str, learner: Quadratic, **throttle: Any) -> Node:
+        return self.start(name, learner, monitor=monitor, throttle=throttle)
 
     def held(self, name: str) -> list[str]:
         """What it said that it holds back, or does not any more."""
-        return [event.detail for event in self.memories[name].of(Fault) if event.kind == HELD]
+        return [event.detail for event in self.memories[name].of(Notice) if event.kind == THROTTLED]
 
     def outcomes(self, name: str, role: str) -> set[str]:
         return {event.outcome for event in self.memories[name].of(Exchanged) if event.role == role}
@@ -69,27 +69,27 @@ def test_a_bounded_node_takes_its_rate_and_no_exchange_is_lost() -> None:
     async def script() -> None:
         for name, model in zip(("a", "b", "c", "d"), given, strict=True):
             saved = Checkpoint(model.copy(), None, None, 1000, 1000, 10)
-            courtesy = {"rate_bytes_per_s": RATE} if name == "a" else {}
-            swarm.start(name, Quadratic(model * 0, 0.0), saved=saved, courtesy=courtesy, train=FAST)
+            throttle = {"rate_bytes_per_s": RATE} if name == "a" else {}
+            swarm.start(name, Quadratic(model * 0, 0.0), saved=saved, throttle=throttle, train=FAST)
         await asyncio.sleep(2)
         traffic = swarm.nodes["a"].transport.traffic
         before = traffic.bytes_in + traffic.bytes_out
         await asyncio.sleep(SECONDS)
         moved = traffic.bytes_in + traffic.bytes_out - before
         assert moved == pytest.approx(RATE * SECONDS, rel=0.1)
-        assert swarm.nodes["a"].throttle.holding[0].startswith("exchanges ")
-        assert "MB/s" in swarm.nodes["a"].throttle.holding[0]
+        assert swarm.nodes["a"].throttle.throttled[0].startswith("exchanges ")
+        assert "MB/s" in swarm.nodes["a"].throttle.throttled[0]
         # it only does the same more slowly
         assert swarm.nodes["a"].throttle.only_slows
         assert swarm.nodes["a"].responder.status()["state"] == "training"
 
     swarm.play(script)
-    assert swarm.outcomes("a", "asked") <= {"flow", "busy"}
-    assert set().union(*(swarm.outcomes(name, "asked") for name in "bcd")) == {"flow", "busy"}
+    assert swarm.outcomes("a", "initiator") <= {"flow", "busy"}
+    assert set().union(*(swarm.outcomes(name, "initiator") for name in "bcd")) == {"flow", "busy"}
     assert len([e for e in swarm.memories["a"].of(Exchanged) if e.outcome == "flow"]) > 60
     for name in "abcd":
-        faults = [event.kind for event in swarm.memories[name].of(Fault)]
-        assert set(faults) <= {HELD}
+        faults = [event.kind for event in swarm.memories[name].of(Fault | Notice)]
+        assert set(faults) <= {THROTTLED}
         assert all(change.status != "suspect" for change in swarm.memories[name].of(MemberChanged))
     # each reason is news once, however often something waits for it
     assert len(swarm.held("a")) == 1
@@ -101,19 +101,20 @@ def test_a_bounded_node_takes_its_rate_and_no_exchange_is_lost() -> None:
 
 
 def test_a_slow_line_behind_the_bound_loses_nothing_either() -> None:
-    """The other end waits for as long as it takes, and RESOLVE tells what it did not wait for."""
+    """The other end waits for as long as it takes, and QueryOutcome tells what it did not wait
+    for."""
     swarm, given = Devices(loss_probability=0.05), models(3, SIZE)
 
     async def script() -> None:
         for name, model in zip(("a", "b", "c"), given, strict=True):
             saved = Checkpoint(model.copy(), None, None, 1000, 1000, 10)
-            courtesy = {"rate_bytes_per_s": 200_000} if name == "a" else {}
-            swarm.start(name, Quadratic(model * 0, 0.0), saved=saved, courtesy=courtesy, train=FAST)
+            throttle = {"rate_bytes_per_s": 200_000} if name == "a" else {}
+            swarm.start(name, Quadratic(model * 0, 0.0), saved=saved, throttle=throttle, train=FAST)
             swarm.nodes[name].transport.up_bytes_per_s = 200_000  # type: ignore[attr-defined]
         await asyncio.sleep(SECONDS)
         # nothing new begins, and what is open ends
         for node in swarm.nodes.values():
-            node.state._config = node.config.gossip.model_copy(update={"outstanding": 0})
+            node.state._config = node.config.gossip.model_copy(update={"max_in_flight": 0})
         for _ in range(100):
             await asyncio.sleep(1)
             if not any(len(node.state.open_exchanges) for node in swarm.nodes.values()):
@@ -125,8 +126,8 @@ def test_a_slow_line_behind_the_bound_loses_nothing_either() -> None:
 
     swarm.play(script)
     # whoever was not heard at first was met later, and no exchange was given up
-    faults = {event.kind for name in "abc" for event in swarm.memories[name].of(Fault)}
-    assert faults <= {HELD, "kept-out"}
+    faults = {event.kind for name in "abc" for event in swarm.memories[name].of(Fault | Notice)}
+    assert faults <= {THROTTLED, "incompatible"}
 
 
 def test_a_bound_that_no_exchange_could_keep_is_an_error() -> None:
@@ -137,7 +138,7 @@ def test_a_bound_that_no_exchange_could_keep_is_an_error() -> None:
             swarm.start(
                 "a",
                 Quadratic(np.zeros(1_000_000, np.float32)),
-                courtesy={"rate_bytes_per_s": 65_536},
+                throttle={"rate_bytes_per_s": 65_536},
             )
 
     swarm.play(script)
@@ -154,13 +155,13 @@ def test_in_quiet_hours_a_node_rests_and_stays_a_member() -> None:
         other = swarm.start("2", Quadratic(target))
         await asyncio.sleep(59)
         assert node.trainer.cycles > 100
-        assert node.throttle.holding == []
+        assert node.throttle.throttled == []
         await asyncio.sleep(LOOK_S + 2)
-        assert node.throttle.holding == [
+        assert node.throttle.throttled == [
             "training and exchanges rest until 22:03: quiet hours 22:00-22:03"
         ]
         assert not node.throttle.only_slows
-        assert node.responder.status()["state"] == "holding"
+        assert node.responder.status()["state"] == "throttled"
         memory, cycles = swarm.memories["1"], node.trainer.cycles
         # what was trained is on the disk
         assert memory.saved[-1].cycles == cycles
@@ -175,7 +176,7 @@ def test_in_quiet_hours_a_node_rests_and_stays_a_member() -> None:
         assert node.transport.traffic.bytes_in - moved < 100 * 2000
         assert other.members.alive() == ("00000001", "00000002")
         await asyncio.sleep(80)
-        assert node.throttle.holding == []
+        assert node.throttle.throttled == []
         assert node.trainer.cycles > cycles
         # the night was no long cycle
         assert node.state.cycle_s < 1
@@ -197,7 +198,7 @@ def test_in_quiet_hours_a_newcomer_is_still_given_the_model() -> None:
     async def script() -> None:
         node = swarm.on(Scripted(EVENING), "1", Quadratic(target), **QUIET)
         await asyncio.sleep(70)
-        assert node.throttle.holding
+        assert node.throttle.throttled
         late = swarm.start("2", Quadratic(target, 0.0))
         await asyncio.sleep(1)
         assert late.state.age >= node.state.age > 100
@@ -233,14 +234,14 @@ def test_on_battery_training_rests_and_others_are_answered() -> None:
         assert cycles > 10
         device.is_on_battery = True
         await asyncio.sleep(LOOK_S + 1)
-        assert node.throttle.holding == ["training rests: on battery (only_on_ac)"]
+        assert node.throttle.throttled == ["training rests: on battery (only_on_ac)"]
         since, cycles = asyncio.get_running_loop().time(), node.trainer.cycles
         await asyncio.sleep(20)
         assert node.trainer.cycles == cycles
         answered = [
             event.outcome
             for event in swarm.memories["1"].of(Exchanged)
-            if event.at > since and event.role == "answered"
+            if event.at > since and event.role == "responder"
         ]
         assert answered.count("flow") > 10
         device.is_on_battery = False
@@ -256,29 +257,29 @@ def test_on_battery_training_rests_and_others_are_answered() -> None:
 
 def throttled(now: Callable[[], float] = lambda: 0.0, **config: Any) -> Throttle:
     recorder = Recorder(Memory(), now, 10)
-    return Throttle(CourtesyConfig(**config), Traffic(), recorder, now)
+    return Throttle(ThrottleConfig(**config), Traffic(), recorder, now)
 
 
 def holding(throttle: Throttle) -> list[str]:
     throttle.tell()
-    return throttle.holding
+    return throttle.throttled
 
 
 def test_load_that_comes_and_goes_does_not_make_training_come_and_go() -> None:
     now = 0.0
-    courtesy = throttled(lambda: now, only_when_load_below=0.5)
+    throttle = throttled(lambda: now, only_when_load_below=0.5)
 
     def rests(*loads: float) -> list[bool]:
         found = []
         for load in loads:
-            courtesy.saw(DeviceState(0.0, load=load))
-            found.append(courtesy.rests)
+            throttle.saw(DeviceState(0.0, load=load))
+            found.append(throttle.rests)
         return found
 
-    assert courtesy.rests  # until it has looked
+    assert throttle.rests  # until it has looked
     assert rests(0.1, 0.9, 0.1, 0.9, 0.9, 0.1) == [False] * 6
     assert rests(0.6, 0.7, 0.9) == [False, False, True]
-    assert holding(courtesy) == [
+    assert holding(throttle) == [
         "training rests: other programs take 90 % of the processor (only_when_load_below = 0.5)"
     ]
     assert rests(0.45, 0.3, 0.3, 0.4, 0.3, 0.3) == [True] * 6
@@ -286,25 +287,25 @@ def test_load_that_comes_and_goes_does_not_make_training_come_and_go() -> None:
 
 
 def test_a_busy_device_is_left_alone_from_the_first_look() -> None:
-    courtesy = throttled(only_when_load_below=0.5)
-    courtesy.saw(DeviceState(0.0, load=0.8))
-    assert courtesy.rests
+    throttle = throttled(only_when_load_below=0.5)
+    throttle.saw(DeviceState(0.0, load=0.8))
+    assert throttle.rests
 
 
 def test_hours_that_follow_each_other_are_told_as_one() -> None:
-    courtesy = throttled(quiet=("Fri 22:00-24:00", "Sat 00:00-24:00", "Sun 00:00-08:00"))
-    courtesy.saw(DeviceState(4 * DAY_MIN + 23 * 60))
-    assert holding(courtesy) == [
+    throttle = throttled(quiet_hours=("Fri 22:00-24:00", "Sat 00:00-24:00", "Sun 00:00-08:00"))
+    throttle.saw(DeviceState(4 * DAY_MIN + 23 * 60))
+    assert holding(throttle) == [
         "training and exchanges rest until Sun 08:00: "
         "quiet hours Fri 22:00-24:00, Sat 00:00-24:00, Sun 00:00-08:00"
     ]
-    assert courtesy.busy_s(1000) == 33 * 3600
+    assert throttle.busy_s(1000) == 33 * 3600
 
 
 def test_hours_that_never_end_are_told_as_such() -> None:
-    courtesy = throttled(quiet=("00:00-24:00",))
-    courtesy.saw(DeviceState(700.0))
-    assert holding(courtesy) == ["training and exchanges rest for ever: quiet hours 00:00-24:00"]
+    throttle = throttled(quiet_hours=("00:00-24:00",))
+    throttle.saw(DeviceState(700.0))
+    assert holding(throttle) == ["training and exchanges rest for ever: quiet hours 00:00-24:00"]
 
 
 def test_energy_is_in_the_status_where_the_machine_tells() -> None:
@@ -329,6 +330,6 @@ def test_what_needs_a_device_is_an_error_where_there_is_none(asked: dict[str, An
 
     async def script() -> None:
         with pytest.raises(ConfigError, match="need a real device"):
-            swarm.start("a", Quadratic(np.zeros(4, np.float32)), courtesy=asked)
+            swarm.start("a", Quadratic(np.zeros(4, np.float32)), throttle=asked)
 
     swarm.play(script)

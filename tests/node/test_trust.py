@@ -10,30 +10,30 @@ import numpy as np
 import pytest
 
 from p2pfl.core.codecs import encode
-from p2pfl.core.events import Exchanged, Fault
+from p2pfl.core.events import Exchanged, Notice
 from p2pfl.core.membership import Ask
 from p2pfl.core.messages import (
     Ack,
-    Adopt,
-    Adopted,
     Body,
     Busy,
     Cancelled,
-    Denial,
+    CatchUp,
+    CaughtUp,
     Exchange,
     Flow,
     Model,
+    ModelReply,
     Packet,
     Probe,
     Pull,
+    QueryOutcome,
     Reason,
     Refused,
-    Resolve,
-    Statement,
-    Swap,
+    Revocation,
+    SignedDigest,
 )
 from p2pfl.core.mixing import finish
-from p2pfl.core.trust import denial_bytes, new_digest, statement_bytes
+from p2pfl.core.trust import new_digest, revocation_bytes, statement_bytes
 from p2pfl.errors import ConfigError
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.node import Node
@@ -43,8 +43,8 @@ from tests.node.swarm import FAST, Quadratic, Swarm, virtual
 from tests.node.test_peering import Shown
 
 SIZE = 100
-ROBUST = {"trust": "byzantine"}
-MEDIAN = {"rule": "median", "models": 4}
+ROBUST = {"fault_model": "byzantine"}
+MEDIAN = {"rule": "median", "window": 4}
 SECRET = b"the world's"
 LIAR = "f" * 8
 
@@ -72,7 +72,7 @@ def ask(
     if sign:
         digest = new_digest()
         digest.update((payload.data if said is None else said.astype(np.float32)).data.cast("B"))
-        statement = Statement(sender, incarnation, seq, body.age, digest.digest(), b"")
+        statement = SignedDigest(sender, incarnation, seq, body.age, digest.digest(), b"")
         proof = SimSigner(sender, SECRET).sign(statement_bytes("default", statement))
         body = replace(body, digest=digest.digest(), proof=proof)
     body = replace(body, **changes)
@@ -107,13 +107,13 @@ def nearby(node: Node, distance: float = 0.01, seed: int = 3) -> np.ndarray:
 class List:
     """A deny list in memory."""
 
-    new: list[Denial] = field(default_factory=list)
+    new: list[Revocation] = field(default_factory=list)
 
-    def fresh(self) -> tuple[Denial, ...]:
+    def fresh(self) -> tuple[Revocation, ...]:
         new, self.new = self.new, []
         return tuple(new)
 
-    def keep(self, denial: Denial) -> None:
+    def keep(self, revocation: Revocation) -> None:
         pass
 
 
@@ -126,7 +126,7 @@ async def test_a_robust_newcomer_takes_the_median_of_several_models(swarm: Swarm
     late = swarm.start("f6", Quadratic(goal * 0, 0.0), **ROBUST)
     await asyncio.sleep(4)
     assert np.allclose(late.state.x, goal, atol=0.02)
-    rescued = [e for e in swarm.memories["f6"].of(Fault) if e.kind == "rescued"]
+    rescued = [e for e in swarm.memories["f6"].of(Notice) if e.kind == "resynced"]
     assert [event.detail for event in rescued] == ["newcomer: 5 models"]
 
 
@@ -137,7 +137,7 @@ async def test_members_that_swap_models_judge_them_together(swarm: Swarm) -> Non
         swarm.start(name, Quadratic(goal, 0.02), **ROBUST, robust=MEDIAN)
     await asyncio.sleep(30)
     assert np.allclose(swarm.vectors(), goal, atol=0.01)
-    asked = sum(node.recorder.counters.asked["swap"] for node in swarm.nodes.values())
+    asked = sum(node.recorder.counters.initiator["swap"] for node in swarm.nodes.values())
     assert asked > 50
     assert all(node.state.mixes > 10 for node in swarm.nodes.values())
 
@@ -164,11 +164,11 @@ async def test_flows_beyond_the_agreed_clip_suspend_who_answers_them(swarm: Swar
     suspended = node.responder.status()["suspended"]
     assert set(suspended) == {other.id}
     assert Reason.CLIP in suspended[other.id]
-    events = [e for e in swarm.memories["a1"].of(Fault) if e.kind == "suspended"]
+    events = [e for e in swarm.memories["a1"].of(Notice) if e.kind == "suspended"]
     assert [event.peer for event in events] == [other.id]
-    before = dict(node.recorder.counters.asked)
+    before = dict(node.recorder.counters.initiator)
     await asyncio.sleep(3)
-    assert dict(node.recorder.counters.asked) == before
+    assert dict(node.recorder.counters.initiator) == before
     refused = told(node, ask(node, goal, 9, sender=other.id))
     assert isinstance(refused, Refused)
     assert refused.reason is Reason.SUSPENDED
@@ -242,9 +242,9 @@ async def test_a_signed_denial_spreads_and_cuts_the_denied_off(swarm: Swarm) -> 
         )
     await asyncio.sleep(5)
     bad = swarm.nodes["d4"].id
-    denial = Denial(bad, 1_700_000_000, b"")
-    seal = SimSigner("x" * 8, SECRET)._seal("admission", denial_bytes(denial))
-    lists.new.append(replace(denial, proof=seal))
+    revocation = Revocation(bad, 1_700_000_000, b"")
+    seal = SimSigner("x" * 8, SECRET)._seal("admission", revocation_bytes(revocation))
+    lists.new.append(replace(revocation, proof=seal))
     await asyncio.sleep(3)
     honest = [swarm.nodes[name] for name in ("a1", "b2", "c3")]
     for node in honest:
@@ -270,8 +270,10 @@ async def test_a_denied_members_model_does_not_spread_through_a_newcomer(
 ) -> None:
     goal, shown = target(), Shown()
     bad, notary = "d4".rjust(8, "0"), SimSigner("x" * 8, SECRET)
-    denials = [Denial(f"{number:08x}", 0, b"") for number in range(9)] + [Denial(bad, 0, b"")]
-    signed = [replace(d, proof=notary._seal("admission", denial_bytes(d))) for d in denials]
+    denials = [Revocation(f"{number:08x}", 0, b"") for number in range(9)] + [
+        Revocation(bad, 0, b"")
+    ]
+    signed = [replace(d, proof=notary._seal("admission", revocation_bytes(d))) for d in denials]
     nobody, ancient = StaticPeers([]), Checkpoint(goal * 0, None, None, 2**52, 1, 1)
     a1 = swarm.start(
         "a1", Quadratic(goal, 0.02), signer=True, revocations=List(signed), discovery=shown
@@ -291,7 +293,7 @@ async def test_a_denied_members_model_does_not_spread_through_a_newcomer(
     assert bad in c3.members.verified()
     shown.news.put_nowait(PeerAnnouncement((c3.transport.address,), c3.id))
     await asyncio.sleep(5)
-    assert c3.recorder.counters.asked["flow"] > 0
+    assert c3.recorder.counters.initiator["flow"] > 0
     assert max(node.state.age for node in (a1, c3)) < 10**6
 
 
@@ -307,33 +309,37 @@ async def test_a_denial_that_is_not_signed_binds_nobody_else(swarm: Swarm) -> No
         )
     await asyncio.sleep(3)
     denied = swarm.nodes["c3"].id
-    lists.new.append(Denial(denied, 0, b""))
+    lists.new.append(Revocation(denied, 0, b""))
     await asyncio.sleep(5)
     assert denied not in swarm.nodes["a1"].members.live()
     b2 = swarm.nodes["b2"]
     assert denied in b2.members.live()
-    forged = replace(ask(b2, nearby(b2), 1, sign=True), denials=(Denial("ab" * 4, 0, b"z" * 64),))
+    forged = replace(
+        ask(b2, nearby(b2), 1, sign=True), denials=(Revocation("ab" * 4, 0, b"z" * 64),)
+    )
     told(b2, forged)
     assert b2.responder.status()["denied"] == []
 
 
-@pytest.mark.parametrize("trust", ["cooperative", "byzantine"])
+@pytest.mark.parametrize("fault_model", ["crash", "byzantine"])
 @pytest.mark.parametrize("is_denied", [True, False], ids=["denied", "convicted"])
 @virtual
 async def test_nobody_speaks_to_the_banned_nor_takes_their_model(
-    swarm: Swarm, is_denied: bool, trust: str
+    swarm: Swarm, is_denied: bool, fault_model: str
 ) -> None:
     goal = target()
-    honest = [swarm.start(name, Quadratic(goal, 0.02), trust=trust) for name in ("a1", "b2")]
+    honest = [
+        swarm.start(name, Quadratic(goal, 0.02), fault_model=fault_model) for name in ("a1", "b2")
+    ]
     bad = "d4".rjust(8, "0")
     for node in honest:
         if is_denied:
-            node.trust.deny(Denial(bad, 0, b""))
+            node.trust.deny(Revocation(bad, 0, b""))
         else:
             node.trust.ban(bad)
     await asyncio.sleep(2)
     saved = Checkpoint(np.full(SIZE, 99, np.float32), None, None, 2**52, 1, 1)
-    ancient = swarm.start("d4", Quadratic(goal * 0, 0.0), saved=saved, trust=trust)
+    ancient = swarm.start("d4", Quadratic(goal * 0, 0.0), saved=saved, fault_model=fault_model)
     heard: list[Packet] = []
     ancient.responder.admit = heard.append  # type: ignore[method-assign]
     await asyncio.sleep(10)
@@ -343,7 +349,7 @@ async def test_nobody_speaks_to_the_banned_nor_takes_their_model(
     for node in honest:
         assert node.state.age < 10**6
         assert bad not in node.members.live()
-        for body in (Probe(), Probe(honest[0].id), Pull(), Resolve(1)):
+        for body in (Probe(), Probe(honest[0].id), Pull(), QueryOutcome(1)):
             assert isinstance(
                 told(node, replace(ask(node, goal, 1, sender=bad), body=body)), Refused
             )
@@ -361,11 +367,11 @@ async def test_who_is_banned_while_its_model_arrives_is_not_believed(swarm: Swar
         if is_handled:
             reply = node.responder.handle(ancient)
             assert isinstance(reply, Response)
-            assert isinstance(reply.packet.body, Adopted)
-            node.trust.deny(Denial(liar, 0, b""))
+            assert isinstance(reply.packet.body, CaughtUp)
+            node.trust.deny(Revocation(liar, 0, b""))
             finish(reply.mixing)
         else:
-            node.trust.deny(Denial(liar, 0, b""))
+            node.trust.deny(Revocation(liar, 0, b""))
             refused = node.responder.handle(ancient)
             assert isinstance(refused, Response)
             assert isinstance(refused.packet.body, Refused)
@@ -392,7 +398,10 @@ def test_a_rule_with_too_few_models_is_refused_before_anything_runs() -> None:
     async def script() -> None:
         with pytest.raises(ConfigError, match="krum with 1 of 3 others hostile needs at least 5"):
             Swarm().start(
-                "a1", Quadratic(target()), trust="byzantine", robust={"rule": "krum", "models": 4}
+                "a1",
+                Quadratic(target()),
+                fault_model="byzantine",
+                robust={"rule": "krum", "window": 4},
             )
 
     Swarm().play(script)
@@ -424,32 +433,38 @@ def payload(value: float = 1.0) -> Any:
     return encode("float32", np.full(SIZE, value, np.float32), np.random.default_rng(0))
 
 
-@pytest.mark.parametrize("trust", ["cooperative", "byzantine"])
+@pytest.mark.parametrize("fault_model", ["crash", "byzantine"])
 @pytest.mark.parametrize(
     "answer",
-    [Ack(1, 1), Model(1, None), Model(1, payload()), Probe(), Pull(), Resolve(1)],
+    [Ack(1, 1), Model(1, None), Model(1, payload()), Probe(), Pull(), QueryOutcome(1)],
     ids=lambda body: type(body).__name__,
 )
 @virtual
 async def test_what_is_no_answer_to_an_exchange_is_charged_and_left_to_resolve(
-    swarm: Swarm, trust: str, answer: Body
+    swarm: Swarm, fault_model: str, answer: Body
 ) -> None:
     goal = target()
     models = [goal, goal + np.float32(0.01)]
     for name, model in zip(("a1", "b2"), models, strict=True):
         saved = Checkpoint(model.copy(), None, None, 1000, 1000, 10)
-        swarm.start(name, Quadratic(model, 0.0), saved=saved, trust=trust, train={"momentum": 0.0})
+        swarm.start(
+            name,
+            Quadratic(model, 0.0),
+            saved=saved,
+            fault_model=fault_model,
+            train={"momentum": 0.0},
+        )
     asker, liar = swarm.nodes["a1"], swarm.nodes["b2"]
     truth = liar.responder.handle
     says(liar, Exchange, answer)
     await asyncio.sleep(1.5)
     assert points(asker, liar.id, Reason.MALFORMED) > 0
-    assert asker.recorder.counters.asked["malformed"] > 0
+    assert asker.recorder.counters.initiator["malformed"] > 0
     assert not asker.state.open_exchanges.in_flight
     liar.responder.handle = truth  # type: ignore[method-assign]
     await asyncio.sleep(15)
-    # it had mixed all the same; RESOLVE brings the other half
-    assert asker.recorder.counters.asked["flow"] > 0
+    # it had mixed all the same; QueryOutcome brings the other half
+    assert asker.recorder.counters.initiator["flow"] > 0
     for name in ("a1", "b2"):
         await swarm.stop(name)
     assert len(asker.state.open_exchanges) == 0
@@ -457,16 +472,16 @@ async def test_what_is_no_answer_to_an_exchange_is_charged_and_left_to_resolve(
     assert np.allclose(swarm.vectors().mean(axis=0), mean, atol=1e-5)
 
 
-@pytest.mark.parametrize("trust", ["cooperative", "byzantine"])
+@pytest.mark.parametrize("fault_model", ["crash", "byzantine"])
 @pytest.mark.parametrize(
     ("kind", "answer"),
     [
-        (Resolve, Model(1, payload())),
-        (Resolve, Swap(0, 1000, 5, payload())),
-        (Resolve, Adopt(0, 1000, payload())),
-        (Resolve, Ack(1, 1)),
+        (QueryOutcome, Model(1, payload())),
+        (QueryOutcome, ModelReply(0, 1000, 5, payload())),
+        (QueryOutcome, CatchUp(0, 1000, payload())),
+        (QueryOutcome, Ack(1, 1)),
         (Pull, Flow(0, 1000, 0.5, 0.0, payload())),
-        (Pull, Adopt(0, 1000, payload())),
+        (Pull, CatchUp(0, 1000, payload())),
         (Pull, Busy(0.1)),
         (Probe, Model(1, payload())),
         (Probe, Cancelled(0)),
@@ -475,16 +490,16 @@ async def test_what_is_no_answer_to_an_exchange_is_charged_and_left_to_resolve(
 )
 @virtual
 async def test_what_no_honest_peer_answers_is_charged_to_who_answers_it(
-    swarm: Swarm, kind: type[Body], answer: Body, trust: str
+    swarm: Swarm, kind: type[Body], answer: Body, fault_model: str
 ) -> None:
     goal = target()
     for name in ("a1", "b2"):
-        swarm.start(name, Quadratic(goal, 0.0), trust=trust)
+        swarm.start(name, Quadratic(goal, 0.0), fault_model=fault_model)
     await asyncio.sleep(2)
     asker, liar = swarm.nodes["a1"], swarm.nodes["b2"]
     before, bad, home = asker.state.x.copy(), liar.id, "10.0.0.2:1"
     says(liar, kind, answer)
-    asked = kind() if kind is not Resolve else Resolve(0)
+    asked = kind() if kind is not QueryOutcome else QueryOutcome(0)
     packet = asker.rpc.packet(asked, to=bad)
     reached = await asker.rpc.send(home, packet, 1.0, expected=bad)
     assert reached.packet is None
@@ -504,7 +519,7 @@ async def test_whoever_brings_a_strange_answer_of_another_is_not_charged_and_nei
         swarm.start(name, Quadratic(goal, 0.0), signer=True)
     await asyncio.sleep(2)
     asker, relay, strange = (swarm.nodes[name] for name in ("a1", "b2", "c3"))
-    false = Statement(relay.id, 1, 10**6, 1, b"d" * 32, b"p" * 96)
+    false = SignedDigest(relay.id, 1, 10**6, 1, b"d" * 32, b"p" * 96)
     says(strange, Probe, Cancelled(0))
     handle = strange.responder.handle
 
@@ -524,29 +539,29 @@ async def test_whoever_brings_a_strange_answer_of_another_is_not_charged_and_nei
 
 @pytest.mark.parametrize("is_honest", [False, True], ids=["lie", "truth"])
 @pytest.mark.parametrize(
-    ("trust", "age", "far", "kind"),
+    ("fault_model", "age", "far", "kind"),
     [
-        ("cooperative", 1, False, Adopt),
-        ("cooperative", 10**6, False, Adopted),
+        ("crash", 1, False, CatchUp),
+        ("crash", 10**6, False, CaughtUp),
         ("byzantine", None, True, Refused),
         ("byzantine", 0, False, Busy),
         ("byzantine", None, False, Flow),
-        ("cooperative", None, False, Flow),
+        ("crash", None, False, Flow),
     ],
 )
 @virtual
 async def test_a_false_digest_is_charged_whatever_the_answer_is(
-    swarm: Swarm, trust: str, age: int | None, far: bool, kind: type[Body], is_honest: bool
+    swarm: Swarm, fault_model: str, age: int | None, far: bool, kind: type[Body], is_honest: bool
 ) -> None:
     goal = target()
-    node = swarm.start("a1", Quadratic(goal, 0.02), signer=True, trust=trust)
+    node = swarm.start("a1", Quadratic(goal, 0.02), signer=True, fault_model=fault_model)
     await asyncio.sleep(2)
     model = nearby(node) if not far else 50 * goal
     said = model if is_honest else np.ones(SIZE)
     packet = ask(node, model, 4, sign=True, said=said, age=age)
     assert isinstance(told(node, packet), kind)
     assert points(node, LIAR, Reason.PROOF) == (not is_honest)
-    if kind in (Adopt, Busy):
+    if kind in (CatchUp, Busy):
         again = ask(node, model, 4, sign=True, said=said, age=age)
         assert isinstance(told(node, again), Cancelled)
         assert points(node, LIAR, Reason.PROOF) == 2 * (not is_honest)
@@ -580,11 +595,11 @@ async def test_a_denial_that_nobody_signed_is_charged_to_who_passed_it_on(swarm:
     goal = target()
     node = swarm.start("a1", Quadratic(goal, 0.0), signer=True)
     await asyncio.sleep(1)
-    denial = Denial("ab" * 4, 0, b"")
-    seal = SimSigner("x" * 8, SECRET)._seal("admission", denial_bytes(denial))
+    revocation = Revocation("ab" * 4, 0, b"")
+    seal = SimSigner("x" * 8, SECRET)._seal("admission", revocation_bytes(revocation))
     for number, (proof, faults) in enumerate([(b"z" * 64, 1), (seal, 1), (b"z" * 64, 1)]):
         packet = ask(node, nearby(node), number, sign=True)
-        told(node, replace(packet, denials=(replace(denial, proof=proof),)))
+        told(node, replace(packet, denials=(replace(revocation, proof=proof),)))
         assert points(node, LIAR, Reason.PROOF) == faults
     assert node.responder.status()["denied"] == ["ab" * 4]
 
@@ -601,7 +616,7 @@ async def test_an_exchange_about_which_the_witness_has_forgotten_is_refused_and_
     refused = told(node, ask(node, nearby(node, seed=9), 7, sign=True))
     assert isinstance(refused, Refused)
     assert refused.reason is Reason.STALE_SEQ
-    assert told(node, replace(ask(node, goal, 3), body=Resolve(3))) == Cancelled(3)
+    assert told(node, replace(ask(node, goal, 3), body=QueryOutcome(3))) == Cancelled(3)
     assert not node.trust.reputation
     assert not swarm.evidence
     assert told(node, ask(node, nearby(node, seed=9), 49, sign=True)) is not None

@@ -50,7 +50,7 @@ def member(at: int, **changes: Any) -> dict[str, Any]:
         "refusals": {},
         "suspended": None,
         "denied": False,
-        "holding": "",
+        "throttled": "",
     } | changes
     return found | {"remarks": remarks(found)}
 
@@ -58,7 +58,7 @@ def member(at: int, **changes: Any) -> dict[str, Any]:
 def merge(peer: str, *, ago_s: float = 0.0, is_accepted: bool = True) -> dict[str, Any]:
     """An exchange of the node that tells."""
     outcome, why = ("flow", "mixed with weight 0.5") if is_accepted else ("timeout", "no answer")
-    found = {"at": NOW - ago_s, "peer": peer, "role": "asked", "outcome": outcome, "why": why}
+    found = {"at": NOW - ago_s, "peer": peer, "role": "initiator", "outcome": outcome, "why": why}
     return found | {"is_accepted": is_accepted}
 
 
@@ -78,10 +78,10 @@ def view(count: int = 6, **changes: Any) -> dict[str, Any]:
         "at": NOW,
         "node": ids[0],
         "name": "n1",
-        "run": "digits-at-home",
+        "swarm": "digits-at-home",
         "is_keyed": False,
         "version": "0.1.0",
-        "trust": "cooperative",
+        "fault_model": "crash",
         "topology": "random-2",
         "parameters": 2410,
         "uptime_s": 120.0,
@@ -90,7 +90,7 @@ def view(count: int = 6, **changes: Any) -> dict[str, Any]:
         "fields": [field._asdict() for field in FIELDS],
         "nodes": nodes,
         "unlisted": 0,
-        "others": {},
+        "incompatible": {},
         "links": [{"a": a, "b": b, "ago_s": 9.0} for a, b in pairwise(ids)],
         "staleness": {"edges": EDGES, "counts": [7, 12, 3, 1]},
         "merges": [merge(node, ago_s=5.0) for node in ids[1:2]],
@@ -100,11 +100,11 @@ def view(count: int = 6, **changes: Any) -> dict[str, Any]:
                 node: [(at, y - place / 1e3, 0.1) for at, y in curve]
                 for place, node in enumerate(ids)
             },
-            "swarm": [(at, y, y - 0.05, 3 - 2 * y) for at, y in curve],
+            "overall": [(at, y, y - 0.05, 3 - 2 * y) for at, y in curve],
         },
         "rates": {"bytes_in_per_s": 2e4, "bytes_out_per_s": 2e4, "exchanges_per_s": 3.0},
         "warnings": [],
-        "holding": [],
+        "throttled": [],
     } | changes
 
 

@@ -1,4 +1,4 @@
-"""A real browser and the page of a run with a key, as `p2pfl page` shows it."""
+"""A real browser and the page of a swarm with a key, as `p2pfl page` shows it."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ async def site(host: str, body: str) -> AsyncIterator[tuple[str, list[str]]]:
 async def test_the_page_lives_and_outlives_a_restart_of_its_node(browser: Any) -> None:
     """From a link at `localhost`, which is another site than `127.0.0.1`."""
     async with window(browser) as context:
-        async with living("anna", run_key=KEY) as anna:
+        async with living("anna", swarm_key=KEY) as anna:
             at, port = anna.transport.address, anna.transport.port
             async with proxied(at) as (proxy, (page,)):
                 link = f'<a href="{proxy.once(page)}">the swarm</a>'
@@ -91,14 +91,14 @@ async def test_the_page_lives_and_outlives_a_restart_of_its_node(browser: Any) -
                     await seen.page.click("a")
                     await seen.page.wait_for_url(page)
                 await seen.says("state", "live")
-                await seen.says("run", "kitchen")
+                await seen.says("swarm", "kitchen")
                 assert "anna" in await seen.page.title()
                 second = await tab(context)
                 await second.opens(page)
                 assert seen.complaints == second.complaints == []
                 await anna.stop()
                 await seen.says("state", "the node is gone: trying again")
-                async with living("anna", run_key=KEY, port=port, incarnation=2):
+                async with living("anna", swarm_key=KEY, port=port, incarnation=2):
                     await seen.says("state", "live")
                     await seen.says("facts", "start 2")
         await seen.says("state", "the node is gone: trying again")
@@ -109,7 +109,7 @@ async def test_the_page_lives_and_outlives_a_restart_of_its_node(browser: Any) -
 async def test_a_page_at_another_port_of_this_device_gets_nothing(browser: Any) -> None:
     """Not even one that knows the address."""
     async with (
-        living("anna", run_key=KEY) as anna,
+        living("anna", swarm_key=KEY) as anna,
         proxied(anna.transport.address) as (_, (page,)),
         window(browser) as context,
         site("127.0.0.1", "another program") as (other, _),

@@ -27,7 +27,7 @@ def names(page: Any) -> list[str]:
 
 def test_it_shows_who_and_what_and_a_field_that_is_new_by_itself(browser: Any) -> None:
     heat = {"key": "heat", "title": "heat", "meaning": "of its processor", "format": "count"}
-    seen = view(6, others={"192.168.1.77:4000": "is of another run: 'kitchen'"})
+    seen = view(6, incompatible={"192.168.1.77:4000": "is of another swarm: 'kitchen'"})
     seen["fields"].insert(2, heat)
     seen["nodes"] = [one | {"heat": 1061} for one in seen["nodes"]]
     with Node(seen) as node, visit(browser, node.url) as page:
@@ -37,8 +37,8 @@ def test_it_shows_who_and_what_and_a_field_that_is_new_by_itself(browser: Any) -
         assert texts(page, "#nodes-head th")[:4] == ["node", "state", "heat", "accuracy"]
         assert page.text_content("#nodes-body td:nth-child(3)") == "1,061"
         assert "heat1,061" in page.text_content("#details")
-        assert "of another run" in page.text_content("#others")
-        assert "n2 taken asked, flow: mixed with weight 0.5" in page.text_content("#merges")
+        assert "of another swarm" in page.text_content("#incompatible")
+        assert "n2 taken initiator, flow: mixed with weight 0.5" in page.text_content("#merges")
         assert texts(page, "#staleness tr")[-1] == "2 or more1"
 
 
@@ -84,7 +84,7 @@ def test_details_follow_the_pointer_and_stay_with_the_chosen(browser: Any) -> No
 def test_the_table_sorts_by_every_column_and_what_is_not_known_stands_last(browser: Any) -> None:
     invented = [member(at, name=f"a{at}", state="only heard of", accuracy=0.01) for at in (5, 6)]
     silent = dict.fromkeys(("accuracy", "loss", "age", "told_ago_s", "heard_ago_s"))
-    nodes = [member(0), member(1, **silent), member(2, holding="quiet hours"), *invented]
+    nodes = [member(0), member(1, **silent), member(2, throttled="quiet hours"), *invented]
     with Node(view(nodes=nodes, unlisted=312)) as node, visit(browser, node.url) as page:
         assert "314 only heard of" in page.text_content("#glance")
         assert page.text_content("#unlisted") == "and 312 more that were only heard of"
@@ -112,7 +112,7 @@ def test_the_page_survives_a_restart_of_its_node_with_all_it_knew(browser: Any) 
         assert page.title().startswith("× gone")
         assert names(page), "what was known stays to be read"
         again = {"incarnation": 2, "started": NOW + 5, "at": NOW + 9, "merges": [], "timeline": []}
-        node.view |= {**again, "curves": {"nodes": {}, "swarm": [[NOW + 9, 0.5, 0.4, 3]]}}
+        node.view |= {**again, "curves": {"nodes": {}, "overall": [[NOW + 9, 0.5, 0.4, 3]]}}
         node.start()
         page.clock.fast_forward(1000)
         wait(page, "facts", "start 2")
@@ -137,10 +137,10 @@ def test_a_node_that_is_silent_or_refuses_is_told_from_one_that_is_gone(browser:
             wait(page, "state", "the node refuses this page")
             wait(page, "why", told)
         # without a free stream the page asks for views
-        node.refusal, node.view["run"] = (503, "too many"), "attic"
+        node.refusal, node.view["swarm"] = (503, "too many"), "attic"
         page.clock.fast_forward(1000)
         wait(page, "why", "too many pages are open")
-        assert page.text_content("#run") == "attic"
+        assert page.text_content("#swarm") == "attic"
         node.refusal, node.is_silent = None, False
         page.clock.fast_forward(1000)
         page.wait_for_function("() => document.getElementById('why').textContent === ''")
@@ -151,11 +151,11 @@ def test_a_node_that_is_silent_or_refuses_is_told_from_one_that_is_gone(browser:
 def test_what_is_held_back_or_to_be_mended_stands_on_top_while_it_lasts(browser: Any) -> None:
     with Node(view()) as node, visit(browser, node.url) as page:
         assert not page.is_visible(".held")
-        node.tell(holding=["training rests"], warnings=["another runs as this node"])
-        page.wait_for_selector("#holding >> text=training rests")
+        node.tell(throttled=["training rests"], warnings=["another runs as this node"])
+        page.wait_for_selector("#throttled >> text=training rests")
         page.wait_for_selector("#warnings >> text=another runs as this node")
-        node.tell(holding=[], warnings=[])
-        page.wait_for_selector("#holding", state="hidden")
+        node.tell(throttled=[], warnings=[])
+        page.wait_for_selector("#throttled", state="hidden")
 
 
 # --- whatever is missing ------------------------------------------------------------------------
@@ -179,9 +179,11 @@ def test_what_is_not_known_is_said_in_words(browser: Any) -> None:
 
 @pytest.mark.parametrize("count", [1, 20, 300])
 def test_everybody_can_read_it_at_every_width(browser: Any, count: int) -> None:
-    long = member(count, name="a" * 64, holding="b" * 160, state="holding")
+    long = member(count, name="a" * 64, throttled="b" * 160, state="throttled")
     nodes = [*(member(at) for at in range(count)), long, member(count + 1, state="suspect")]
-    seen = view(count, nodes=nodes, others={"192.168.1.200:4000": "c" * 160}, holding=["d" * 160])
+    seen = view(
+        count, nodes=nodes, incompatible={"192.168.1.200:4000": "c" * 160}, throttled=["d" * 160]
+    )
     with Node(seen) as node, visit(browser, node.url, reduced_motion="reduce") as page:
         assert page.locator("#graph .node").count() == count + 2
         assert page.evaluate("document.getAnimations().length") == 0
@@ -242,13 +244,13 @@ def test_the_keyboard_reaches_nodes_and_values_and_the_structure_is_told(browser
 
 
 def test_what_strangers_write_stays_text(browser: Any) -> None:
-    evil = member(1, name=EVIL, state=EVIL, holding=EVIL, refusals={EVIL: 2, "__proto__": 1})
-    told = {"others": {EVIL: EVIL}, "timeline": [happened(EVIL, evil["node"], EVIL)]}
-    seen = view(nodes=[member(0), evil], holding=[EVIL], run=EVIL, trust=EVIL, **told)
+    evil = member(1, name=EVIL, state=EVIL, throttled=EVIL, refusals={EVIL: 2, "__proto__": 1})
+    told = {"incompatible": {EVIL: EVIL}, "timeline": [happened(EVIL, evil["node"], EVIL)]}
+    seen = view(nodes=[member(0), evil], throttled=[EVIL], swarm=EVIL, fault_model=EVIL, **told)
     with Node(seen) as node, visit(browser, node.url) as page:
         page.click(f'.node[data-node="{evil["node"]}"] path')
         wait(page, "details-name", EVIL)
-        for part in ("run", "facts", "others", "holding", "timeline", "nodes-body"):
+        for part in ("swarm", "facts", "incompatible", "throttled", "timeline", "nodes-body"):
             assert EVIL in page.text_content(f"#{part}"), part
         assert page.locator("img, iframe, object, embed, form").count() == 0
         assert page.locator("script").count() == 1
@@ -279,7 +281,7 @@ def test_curves_events_and_links_are_bounded(browser: Any) -> None:
       const told = [[100, 30], [101, 0.5], [102, 1.7], [170, 69.5], [300, 300]];
       const news = told.map(([at, ago_s]) => {
         const links = [{ a: "a", b: "b", ago_s }];
-        const lit = s.take({ at, node: "a", run: "r", nodes: [], links }).length;
+        const lit = s.take({ at, node: "a", swarm: "r", nodes: [], links }).length;
         return [lit, s.links.size];
       });
       const nodes = { aaaaaa: "pi", bbbbbb: "pi", c: "x" };

@@ -101,7 +101,7 @@ def test_nothing_that_comes_from_outside_is_markup_or_runs(browser: Any, tmp_pat
     trace = made(scenario=scenario, marks=marks, outcomes={evil: 3}, deaths={evil: evil})
     trace = replace(trace, notes=(evil,), event_hash=evil, engine=evil)
     with opened(browser, trace, tmp_path, forgives="script-src") as page:
-        for part in ("run", "about", "timeline", "warnings", "made", "config"):
+        for part in ("swarm", "about", "timeline", "warnings", "made", "config"):
             assert "<img src=x" in page.text_content(f"#{part}"), part
         assert page.locator("img, iframe, object, embed, form").count() == 0
         assert page.locator("script").count() == 2

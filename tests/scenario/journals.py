@@ -32,7 +32,7 @@ class Made:
     trip_s: float = 0.01
     jitter: float = 0.0
     seed: int = 0
-    run: str = "kitchen"
+    swarm: str = "kitchen"
     layout: str = "0123456789abcdef"
     events: list[Timed] = field(default_factory=list)
     slept_s: float = 0.0
@@ -65,7 +65,7 @@ class Made:
         self.starts += 1
         at, number = begin + self.period_s, 0
         self.record(
-            begin, Started, self.id, self.name, self.run, self.layout, "h:1", self.starts,
+            begin, Started, self.id, self.name, self.swarm, self.layout, "h:1", self.starts,
             self.age if known else 0, known,
         )  # fmt: skip
         while at <= end:
@@ -82,7 +82,7 @@ class Made:
                 trip = 1.0 if outcome == "timeout" else self.trip_s * (1 + rng.random())
                 answer = 0 if outcome == "timeout" else 4 * VALUES
                 self.record(
-                    at + 0.001, Exchanged, peer.id, "asked", outcome, 0.5, 0.0, 1.0,
+                    at + 0.001, Exchanged, peer.id, "initiator", outcome, 0.5, 0.0, 1.0,
                     answer, 4 * VALUES, trip,
                 )  # fmt: skip
             number += 1
@@ -96,7 +96,7 @@ class Made:
         by_time = sorted(self.events, key=lambda timed: timed[0])
         return Journal(
             state_dir=f"/state/{self.name}",
-            run=self.run,
+            swarm=self.swarm,
             layout=self.layout,
             label=self.name,
             ids=frozenset([self.id]),
@@ -109,7 +109,7 @@ class Made:
         """The same in a state directory."""
         path = folder / self.name
         path.mkdir(parents=True)
-        about = {"node": self.id, "incarnation": 1, "run": "r", "layout": "l", "values": VALUES}
+        about = {"node": self.id, "incarnation": 1, "swarm": "r", "layout": "l", "values": VALUES}
         (path / IDENTITY).write_text(json.dumps(about))
         walls = iter([wall for wall, _ in self.events])
         journal = SqliteJournal(path / JOURNAL, buffered=10**6, wall=lambda: next(walls))

@@ -136,7 +136,7 @@ def test_robust_mode_holds_what_its_scenarios_expect(name: str, cycles: int) -> 
 
 @pytest.mark.slow
 def test_members_that_trust_each_other_do_not_survive_what_robust_ones_do() -> None:
-    trace = simulate(load("adversary-sign-flip", ["trust=cooperative", "duration.cycles=50"]))
+    trace = simulate(load("adversary-sign-flip", ["fault_model=crash", "duration.cycles=50"]))
     accuracy = figures(trace)["mean_accuracy"]
     assert accuracy is not None
     assert accuracy < 0.5
@@ -158,11 +158,11 @@ def table_tool() -> Any:
 def test_every_cell_of_the_table_is_a_scenario() -> None:
     tool = table_tool()
     for rule in tool.RULES.values():
-        assert load(str(tool.BASE), [f"node.robust={rule}"]).node.trust == "byzantine"
+        assert load(str(tool.BASE), [f"node.robust={rule}"]).node.fault_model == "byzantine"
     for attack in tool.ATTACKS.values():
         for churn in tool.CHURN.values():
-            changes = [f"adversary={attack}", f"churn={churn}", "trust=cooperative"]
-            assert load(str(tool.BASE), changes).node.trust == "cooperative"
+            changes = [f"adversary={attack}", f"churn={churn}", "fault_model=crash"]
+            assert load(str(tool.BASE), changes).node.fault_model == "crash"
 
 
 def test_the_table_shows_what_a_sweep_found() -> None:
@@ -177,9 +177,9 @@ def test_the_table_shows_what_a_sweep_found() -> None:
         "values": {"adversary": {"attack": "backdoor", "who": 4}, "churn": {"mode": "none"}},
         "figures": told,
     }
-    text = tool.tables([{**cell, "seeds": 1}], ["cooperative", "clip"])
+    text = tool.tables([{**cell, "seeds": 1}], ["crash", "clip"])
     assert "0.951 (0.90), succeeds 0.25" in text
-    assert text.count("| `cooperative` |") == 2
+    assert text.count("| `crash` |") == 2
     assert "| `clip` | 1 | - |" in text
     page = f"before\n{tool.BEGIN}\nold\n{tool.END}\nafter\n"
     assert tool.filled(page, "new") == f"before\n{tool.BEGIN}\n\nnew\n{tool.END}\nafter\n"

@@ -19,7 +19,7 @@ from tests.scenario.traces import made, made_scenario
 def learners(nodes: int) -> list[Learner]:
     rule = parse_partition("dirichlet:0.1")
     return [
-        build_learner(BUILT_IN["digits-numpy"], run="r", seed=i, shard=Shard(i, nodes, rule))
+        build_learner(BUILT_IN["digits-numpy"], swarm="r", seed=i, shard=Shard(i, nodes, rule))
         for i in range(nodes)
     ]
 

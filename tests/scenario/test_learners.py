@@ -108,7 +108,7 @@ def test_a_node_learns_as_a_real_one_with_its_shard() -> None:
             for place in range(4):
                 shard = Shard(place, 4, parse_partition(partition), seed=1)
                 alone = build_learner(
-                    BUILT_IN["digits-numpy"], run="any", seed=_seed(1, place, 0), shard=shard
+                    BUILT_IN["digits-numpy"], swarm="any", seed=_seed(1, place, 0), shard=shard
                 )
                 x = found.of(place, 0).initial()
                 ours, theirs = (one.step(x, 3, None) for one in (found.of(place, 0), alone))

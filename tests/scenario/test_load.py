@@ -145,7 +145,7 @@ def test_a_key_cannot_go_through_what_is_no_table(tmp_path: Path) -> None:
         ('churn.absent=["n9"]', "'n9' is not within n1 .. n4"),
         ("faults.events=[{at=1,pause=1}]", "a pause needs 'until'"),
         ("faults.events=[{at=99,until=100,pause=1}]", "an event at 99 s comes after the end"),
-        ("gossip.outstanding=16", "weight x outstanding is 8"),
+        ("gossip.max_in_flight=16", "mixing_weight x max_in_flight is 8"),
     ],
 )
 def test_a_mistake_names_the_file_the_key_the_value_and_what_is_allowed(

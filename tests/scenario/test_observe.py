@@ -42,10 +42,10 @@ def exchanged(role: str, outcome: str, staleness: float = 0.0) -> Exchanged:
 def test_asked_exchanges_count_by_outcome_and_answered_ones_by_staleness() -> None:
     story = Story()
     for outcome in ("flow", "flow", "busy"):
-        story.at(1, 0, exchanged("asked", outcome, 50.0))
+        story.at(1, 0, exchanged("initiator", outcome, 50.0))
     for staleness in (0.0, 0.3, 1.0, 99.9, 100.0, 1e6):
-        story.at(1, 1, exchanged("answered", "flow", staleness))
-    story.at(1, 1, exchanged("answered", "busy"))
+        story.at(1, 1, exchanged("responder", "flow", staleness))
+    story.at(1, 1, exchanged("responder", "busy"))
     assert story.recorder.outcomes == {"flow": 2, "busy": 1}
     found = {
         edge: int(n) for edge, n in zip(STALENESS_EDGES, story.recorder.staleness, strict=True)
@@ -91,15 +91,15 @@ def test_journals_of_all_lives_are_counted_within_the_run(tmp_path: Path) -> Non
         tmp_path / "a.sqlite",
         (1.0, cycle(50)),  # before time began
         (11.0, cycle(20, 0.5)),
-        (11.1, exchanged("asked", "flow")),
-        (11.2, exchanged("asked", "timeout")),
-        (11.3, exchanged("answered", "flow", 0.3)),
+        (11.1, exchanged("initiator", "flow")),
+        (11.2, exchanged("initiator", "timeout")),
+        (11.3, exchanged("responder", "flow", 0.3)),
     )
     second = written(
         tmp_path / "b.sqlite",
         (14.5, cycle(10, 0.25)),
-        (15.1, exchanged("asked", "flow")),
-        (99.0, exchanged("asked", "flow")),  # after its end
+        (15.1, exchanged("initiator", "flow")),
+        (99.0, exchanged("initiator", "flow")),  # after its end
     )
     broken = tmp_path / "broken.sqlite"
     broken.write_bytes(b"no journal at all" * 100)

@@ -186,7 +186,7 @@ def test_a_run_that_passed_is_told_without_how_to_repeat_it() -> None:
     assert "PASSED  6 of 6 expectations held" in text
     assert "runs/a/report.html" in text
     assert "latency of [links] is ignored" in text
-    assert "94.6% answered" in text
+    assert "94.6% responder" in text
     assert "replay it with" not in text
     assert "MISSED" not in text
 

@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pfl.config import GossipConfig, NodeConfig, TrainConfig
-from p2pfl.core.events import Cycle, Exchanged, Measured
+from p2pfl.core.events import Cycle, Evaluated, Exchanged
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.identity import JOURNAL
 from p2pfl.lan.journal import SqliteJournal
@@ -122,7 +122,7 @@ def test_first_steps_and_evaluations_may_take_long_and_are_no_silence() -> None:
         timed for timed in tested.events if not any(at < timed[0] - WALL < at + 4 for at in (9, 19))
     ]
     for at in (9, 19):
-        measured = Measured(WALL + at + 3.9 - BOOTED, 1, 1, 0.1, 0.9, 100)
+        measured = Evaluated(WALL + at + 3.9 - BOOTED, 1, 1, 0.1, 0.9, 100)
         tested.events.append((WALL + at + 3.9, measured))
     found = record(Made("a").lives(0, 40), slow, tested)
     assert [node.absences for node in found.nodes] == [[], [], []]
@@ -203,7 +203,7 @@ def test_the_pause_between_evaluations(every: float) -> None:
     node = Made("a").lives(0, 60)
     cycles = [timed for timed in node.events if isinstance(timed[1], Cycle)]
     for wall, event in cycles[:: round(every / node.period_s)]:
-        measured = Measured(event.at + 0.01, event.cycle, event.age, 0.1, 0.9, 100)
+        measured = Evaluated(event.at + 0.01, event.cycle, event.age, 0.1, 0.9, 100)
         node.events.append((wall + 0.01, measured))
     train = record(node).tables["node"]["train"]
     assert every - node.period_s <= train["evaluate_every_s"] <= every
@@ -214,7 +214,7 @@ def test_the_pause_between_evaluations(every: float) -> None:
 )
 def test_the_codec_is_told_by_the_size_of_what_was_sent(nbytes: int, codec: str) -> None:
     a, b = Made("a").lives(0, 20), Made("b").lives(0, 20)
-    a.record(5, Exchanged, b.id, "asked", "flow", 0.5, 0, 1.0, nbytes, nbytes, 0.01)
+    a.record(5, Exchanged, b.id, "initiator", "flow", 0.5, 0, 1.0, nbytes, nbytes, 0.01)
     assert record(a, b).tables["node"]["gossip"] == {"codec": codec}
     unknown = [replace(node.journal, values=None) for node in (a, b)]
     assert "gossip" not in estimate(unknown).tables["node"]
@@ -258,8 +258,8 @@ def test_a_peer_that_was_away_frozen_or_unknown_loses_nothing() -> None:
     a.lives(0, 60, peer=dead)
     for at in (21, 23, 24.5):
         for peer in (dead.id, frozen.id, "f" * 32):
-            a.record(at, Exchanged, peer, "asked", "timeout", 0, 0, 0, 0, 9640, 1.0)
-        a.record(at, Exchanged, dead.id, "asked", "unreachable", 0, 0, 0, 0, 9640, 0.0)
+            a.record(at, Exchanged, peer, "initiator", "timeout", 0, 0, 0, 0, 9640, 1.0)
+        a.record(at, Exchanged, dead.id, "initiator", "unreachable", 0, 0, 0, 0, 9640, 0.0)
     dead.lives(0, 20.5).lives(25, 60)
     frozen.lives(0, 60, silent=(20, 26))
     found = record(a, dead, frozen)
@@ -335,7 +335,7 @@ def test_only_what_lies_between_from_and_until_is_recorded() -> None:
     [
         ([Made("a").lives(0, 0.1), Made("b").lives(2, 2.1)], "there is no training cycle"),
         ([Made("a").lives(0, 0.5)], "less than 1 s to record"),
-        ([Made("a").lives(0, 9), Made("b", run="x").lives(0, 9)], "nodes of 2 runs"),
+        ([Made("a").lives(0, 9), Made("b", swarm="x").lives(0, 9)], "nodes of 2 swarms"),
         ([Made("a").lives(0, 9), Made("b", layout="x").lives(0, 9)], "nodes of 2 models"),
         ([Made("a").lives(0, 9), Made("a").lives(0, 5)], "/state/a and /state/a are of the same"),
     ],
@@ -386,5 +386,5 @@ def test_nothing_is_replaced_unless_told_to_and_a_name_that_is_none_writes_nothi
 
 def test_names_that_others_chose_cannot_add_to_the_scenario(tmp_path: Path) -> None:
     evil = 'x"\n[task]\nname = "/tmp/evil.py"\u2028'
-    scenario = replayed(record(Made(evil, run=evil).lives(0, 20)), tmp_path)
+    scenario = replayed(record(Made(evil, swarm=evil).lives(0, 20)), tmp_path)
     assert scenario.task.name == "digits-numpy"

@@ -11,7 +11,7 @@ import msgpack
 import numpy as np
 import pytest
 
-from p2pfl.core.events import Cycle, Event, Exchanged, Fault, Measured, MemberChanged
+from p2pfl.core.events import Cycle, Evaluated, Event, Exchanged, Fault, MemberChanged
 from p2pfl.errors import ConfigError
 from p2pfl.scenario.replay import LOG, Diverged, EventLog, read
 
@@ -19,9 +19,9 @@ CYCLE = Cycle(at=1.0, cycle=1, steps=5, age=5, own_steps=5, loss=0.5, seconds=0.
 STORY: list[tuple[int, int, Event]] = [
     (1_000_000_000, 0, CYCLE),
     (1_500_000_000, 1, MemberChanged(1.5, "ab", "alive", 1, "met")),
-    (2_000_000_000, 0, Exchanged(2.0, "ab", "asked", "flow", 0.5, 1.0, 3.25, 40, 40, 0.01)),
+    (2_000_000_000, 0, Exchanged(2.0, "ab", "initiator", "flow", 0.5, 1.0, 3.25, 40, 40, 0.01)),
     (2_000_000_001, 1, Fault(2.0, "training", "loss is nan")),
-    (3_000_000_000, 1, Measured(3.0, 2, 10, 0.25, 0.75, 100, {"f1": 0.5, "auc": 0.75})),
+    (3_000_000_000, 1, Evaluated(3.0, 2, 10, 0.25, 0.75, 100, {"f1": 0.5, "auc": 0.75})),
 ]
 
 
@@ -70,11 +70,9 @@ def test_what_is_written_is_read(tmp_path: Path) -> None:
         "member-changed",
         "exchanged",
         "fault",
-        "measured",
+        "evaluated",
     ]
-    assert str(found[3]) == (
-        "2.000000001 s, node 2: fault kind='training', detail='loss is nan', peer=None"
-    )
+    assert str(found[3]) == ("2.000000001 s, node 2: fault kind='training', detail='loss is nan'")
 
 
 def replayed(path: Path, story: list[tuple[int, int, Event]]) -> None:

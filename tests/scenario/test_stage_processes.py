@@ -259,7 +259,7 @@ async def test_models_are_pulled_for_their_distance_which_is_not_counted(tmp_pat
 
     async def status(request: web.Request) -> web.Response:
         name = ports[request.url.port]
-        told = said(node=name, name=name, run=stage._name, bytes_out=moved[name])
+        told = said(node=name, name=name, swarm=stage._name, bytes_out=moved[name])
         return web.json_response(told)
 
     async def pull(request: web.Request) -> web.Response:
@@ -350,7 +350,7 @@ def test_nodes_talk_directly_where_nothing_happens_on_the_way(
 
 
 def test_every_node_is_told_its_share_and_what_is_not_the_default() -> None:
-    node = {"gossip": {"codec": "int8", "weight": 0.5}, "train": {"momentum": 0.0}}
+    node = {"gossip": {"codec": "int8", "mixing_weight": 0.5}, "train": {"momentum": 0.0}}
     task = {"name": "digits-numpy", "learning_rate": 0.03, "partition": "classes:3", "minimum": 5}
     asked = scenario(12, node=node, task=task, seed=7, topology="ring")
     found = [config(asked, place, 0.25) for place in range(12)]

@@ -81,7 +81,7 @@ def made(
         drift=np.full(looks, np.nan),
         optimum=np.full(looks, np.nan),
         staleness=_staleness(nodes),
-        outcomes={"answered": 90 * nodes, "timed out": 4 * nodes, "busy": nodes, "refused": 3},
+        outcomes={"responder": 90 * nodes, "timed out": 4 * nodes, "busy": nodes, "refused": 3},
         stalls=rng.uniform(0.2, 3.0, nodes),
         links=made_links(nodes),
         marks=marks,

@@ -33,7 +33,7 @@ from p2pfl.sim.host import Host, Presence
 CALM_S = 32.0
 """From the last repair to the end: members that were dead are asked again within 30 s."""
 SETTLED_S = 12.0
-"""An exchange whose peer is there is settled within so long: RESOLVE is tried every 8 s."""
+"""An exchange whose peer is there is settled within so long: QueryOutcome is tried every 8 s."""
 ROUNDING = 1e-3
 """Mass drift that float32 may make in a run of this length (PROTOCOL section 7, invariant 4)."""
 TOGETHER = 0.05
@@ -115,8 +115,8 @@ def _node(rng: np.random.Generator, task: str, n: int) -> dict[str, Any]:
     gossip = {
         **_maybe(rng, 0.4, codec=_pick(rng, ["float16", "int8"])),
         **_maybe(rng, 0.2, exchanges_per_cycle=_pick(rng, [1, 4])),
-        **_maybe(rng, 0.2, weight=0.25, outstanding=4),
-        **_maybe(rng, 0.1, retry_horizon_s=10.0),
+        **_maybe(rng, 0.2, mixing_weight=0.25, max_in_flight=4),
+        **_maybe(rng, 0.1, dedup_window_s=10.0),
     }
     train = {"cycle_min_s": cycle_s, **_maybe(rng, 0.3, momentum=0.0)}
     return {
@@ -124,7 +124,7 @@ def _node(rng: np.random.Generator, task: str, n: int) -> dict[str, Any]:
         "gossip": gossip,
         "membership": _maybe(rng, 0.5, probe_interval_s=0.4, probe_timeout_s=0.2),
         "limits": {
-            **_maybe(rng, 0.3, done_bytes=_pick(rng, [600, 4000])),
+            **_maybe(rng, 0.3, reply_cache_bytes=_pick(rng, [600, 4000])),
             **_maybe(rng, 0.1, pending=4),
         },
         "checkpoint_every_s": _pick(rng, [0.5, 2.0, 5.0]),
@@ -227,8 +227,8 @@ def keeps_state(scenario: Scenario) -> bool:
         and not churn.events
         and not faults.corrupt_probability
         and not any(event.kind == "torn" for event in faults.events)
-        and leap_s + scenario.duration.seconds < node.gossip.retry_horizon_s  # type: ignore[operator]
-        and node.limits.pending >= 64
+        and leap_s + scenario.duration.seconds < node.gossip.dedup_window_s  # type: ignore[operator]
+        and node.limits.max_unresolved >= 64
     )
 
 
@@ -289,12 +289,12 @@ class _Watch:
             if (node := machine.node) is None:
                 continue
             state, limits = node.state, node.config.limits
-            budget = max(limits.done_bytes, 2 * state.x.nbytes)
+            budget = max(limits.reply_cache_bytes, 2 * state.x.nbytes)
             kept = state.reply_cache.nbytes + state.reply_cache.arriving_bytes
             if kept > budget:
                 self._say(f"{machine.name} keeps {kept} bytes of answers, at most {budget}")
-            if (opened := len(state.open_exchanges)) > limits.pending:
-                self._say(f"{machine.name} has {opened} open, at most {limits.pending}")
+            if (opened := len(state.open_exchanges)) > limits.max_unresolved:
+                self._say(f"{machine.name} has {opened} open, at most {limits.max_unresolved}")
 
     def end(self) -> None:
         """What must hold after the quiet period."""
@@ -317,7 +317,7 @@ class _Watch:
     def _check(self, machine: Host, nodes: Mapping[str, Any]) -> None:
         node = nodes[machine.disk.node]
         state, now = node.state, node.clock()
-        horizon = self._scenario.node.gossip.retry_horizon_s
+        horizon = self._scenario.node.gossip.dedup_window_s
         late = []
         for pending in state.open_exchanges:
             since = pending.unresolved_since if pending.unresolved else pending.started

@@ -90,7 +90,7 @@ def scenario(attack: str, **values: Any) -> Scenario:
     return Scenario.model_validate(whole | values)
 
 
-ROBUST = {"trust": "byzantine"}
+ROBUST = {"fault_model": "byzantine"}
 SILENT = 4.5
 """How far the mean is from the optimum where hostile nodes say nothing: their part is missing."""
 
@@ -348,9 +348,9 @@ def test_a_slow_drip_is_late_and_still_in_time() -> None:
 
 def test_a_liar_answers_also_whom_its_own_node_would_refuse() -> None:
     """Its node would refuse everybody for their distance; flows come all the same."""
-    node = {**ROBUST, "robust": {"reach": 1e-6}}
+    node = {**ROBUST, "robust": {"max_distance": 1e-6}}
     found = ran("sign-flip", node=node, adversary={"adaptive": "reach"})
-    assert sum(node.recorder.counters.asked["flow"] for node in found.honest) > 0
+    assert sum(node.recorder.counters.initiator["flow"] for node in found.honest) > 0
 
 
 @pytest.mark.parametrize("rule", ["median", "clipped-gossip"])

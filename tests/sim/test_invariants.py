@@ -148,7 +148,7 @@ def stormy() -> Trace:
 
 
 def gives_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """RESOLVE is switched off: what was not answered in time is forgotten."""
+    """QueryOutcome is switched off: what was not answered in time is forgotten."""
 
     async def forget(initiator: Initiator, pending: OpenExchange) -> None:
         initiator.state.open_exchanges.close(pending)
@@ -176,13 +176,13 @@ def test_4_twin_without_resolve_the_same_storm_moves_the_mean(
 # --- 5: crossing exchanges do not diverge -------------------------------------------------------
 
 
-def crossing(outstanding: int) -> Trace:
+def crossing(max_in_flight: int) -> Trace:
     """Eight nodes in step, an exchange takes three cycles, all ask all they may."""
     scenario = Scenario.model_validate(
         {
             "nodes": 8,
             "seed": 1,
-            "topology": f"random-{outstanding}",
+            "topology": f"random-{max_in_flight}",
             "task": {"name": "averaging", "size": 16},
             "duration": {"seconds": 12.0},
             "compute": {"jitter": 0.0},
@@ -194,8 +194,8 @@ def crossing(outstanding: int) -> Trace:
             "measure": {"samples": 30},
         }
     )
-    node = scenario.node  # a configuration would refuse weight x outstanding > 1
-    changes = {"outstanding": outstanding, "exchanges_per_cycle": outstanding}
+    node = scenario.node  # a configuration would refuse mixing_weight x max_in_flight > 1
+    changes = {"max_in_flight": max_in_flight, "exchanges_per_cycle": max_in_flight}
     gossip = node.gossip.model_copy(update=changes)
     node = node.model_copy(update={"gossip": gossip})
     return simulate(scenario.model_copy(update={"node": node}))
@@ -207,9 +207,9 @@ def without_shares(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MixingBudget, "to_answer_with", lambda *_: 1.0)
 
 
-@pytest.mark.parametrize("outstanding", [2, 16])
-def test_5_models_agree_though_exchanges_cross(outstanding: int) -> None:
-    trace = crossing(outstanding)
+@pytest.mark.parametrize("max_in_flight", [2, 16])
+def test_5_models_agree_though_exchanges_cross(max_in_flight: int) -> None:
+    trace = crossing(max_in_flight)
     assert trace.distance.max() <= 1.001 * trace.distance[0]
     assert trace.distance[-1] < 1e-5 * trace.distance[0]
     assert trace.drift[-1] < 1e-5
@@ -224,12 +224,12 @@ def test_5_twin_sixteen_outstanding_without_shares_run_away(
 
 
 def test_5_more_than_one_whole_model_cannot_be_promised_by_configuration() -> None:
-    with pytest.raises(ValueError, match="weight x outstanding"):
+    with pytest.raises(ValueError, match="mixing_weight x max_in_flight"):
         Scenario.model_validate(
             {
                 "nodes": 2,
                 "duration": {"cycles": 1},
-                "node": {"gossip": {"weight": 0.5, "outstanding": 16}},
+                "node": {"gossip": {"mixing_weight": 0.5, "max_in_flight": 16}},
             }
         )
 
@@ -276,7 +276,7 @@ def _lossy(seconds: float, ends_s: float) -> Trace:
         seconds,
         nodes=6,
         task={"name": "averaging", "size": 16},
-        node={"gossip": {"retry_horizon_s": 8.0}, "train": {"cycle_min_s": 0.2}},
+        node={"gossip": {"dedup_window_s": 8.0}, "train": {"cycle_min_s": 0.2}},
         network={"loss_probability": 0.2},
         churn={"mode": "on-off", "state": "kept", "session_s": 4.0, "ends_s": ends_s},
     )

@@ -308,7 +308,7 @@ def test_traffic_is_the_wires_bytes_of_the_same_packets(codec: str, size: int) -
 
 def test_a_refusal_and_a_probe_weigh_their_headers() -> None:
     async def script(net: Net) -> None:
-        net.b.refuses = packet(Refused(Reason.RUN, "other run"), "bbbbbbbb")
+        net.b.refuses = packet(Refused(Reason.SWARM, "other run"), "bbbbbbbb")
         answer = await net.ask(question())
         assert isinstance(answer.body, Refused)
         assert net.b.heard == [], "it was refused before it was read"

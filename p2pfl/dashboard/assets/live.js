@@ -6,7 +6,7 @@ const SILENCE_S = 4;
 const SILENCE_OF_MANY_S = 12; // beyond 200 nodes a view comes every 5 s
 const MANY = 200;
 
-const UNREACHED = 502; // of `p2pfl page`, which stands between a browser and a run with a key
+const UNREACHED = 502; // of `p2pfl page`, which stands between a browser and a swarm with a key
 const CROWDED = 503;
 const INSTEAD = "too many pages are open at this node: this one asks every second";
 

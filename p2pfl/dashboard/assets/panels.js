@@ -28,22 +28,22 @@ export class Panels {
   update() {
     const { view, run, merges, timeline } = this.swarm;
     setText(byId("name"), view.name);
-    setText(byId("run"), view.run);
+    setText(byId("swarm"), view.swarm);
     this.glance();
     this.details();
     this.staleness();
     this.list("timeline", timeline);
-    for (const name of ["warnings", "holding"]) this.list(name, view[name]);
+    for (const name of ["warnings", "throttled"]) this.list(name, view[name]);
     if (run) return;
     this.list("merges", merges.map((one) => {
       const kind = one.is_accepted ? "taken" : one.outcome === "busy" ? "busy" : "not taken";
       return { ...one, kind, node: one.peer, detail: `${one.role}, ${one.outcome}: ${one.why}` };
     }));
-    const others = Object.entries(view.others ?? {});
-    this.list("others", others.map(([address, why]) => `${address}: ${why}`));
+    const others = Object.entries(view.incompatible ?? {});
+    this.list("incompatible", others.map(([address, why]) => `${address}: ${why}`));
     const facts = [
-      view.is_keyed ? "members only (run key)" : "open to everybody on this network",
-      `trust: ${view.trust}`,
+      view.is_keyed ? "members only (swarm key)" : "open to everybody on this network",
+      `trust: ${view.fault_model}`,
       `topology: ${view.topology}`,
       `${write.count(view.parameters)} parameters`,
       `up ${write.seconds(view.uptime_s)}`,

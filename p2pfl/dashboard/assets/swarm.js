@@ -21,7 +21,7 @@ export const STATES = {
   training: ["trains and mixes", circle(1)],
   alone: ["trains, and has nobody to mix with", circle(1) + circle(0.45)],
   starting: ["has not finished its first cycle", "M0-1.25L1.25 0L0 1.25L-1.25 0Z"],
-  holding: ["rests on purpose, and says why", square],
+  throttled: ["rests on purpose, and says why", square],
   leaving: ["is saying goodbye", "M0 1.2L1.2-1H-1.2Z"],
   suspect: ["is silent: others are asked about it", "M0-1.2L1.2 1H-1.2Z"],
   left: ["said goodbye, and is gone", "M-1.2-.4H1.2V.4H-1.2Z"],
@@ -107,7 +107,7 @@ export class Swarm {
   // The newest view of a node; returns exchanges of others that are news.
   take(view) {
     const before = this.view;
-    if (before && before.run !== view.run) this.forget();
+    if (before && before.swarm !== view.swarm) this.forget();
     this.skew_s = view.at - performance.now() / 1000;
     this.view = view;
     if (before && ["node", "incarnation"].some((key) => before[key] !== view[key])) {
@@ -144,7 +144,7 @@ export class Swarm {
     for (const id of this.curves.keys()) {
       if (this.curves.size > CURVES && !this.nodes.has(id)) this.curves.delete(id);
     }
-    this.overall = appended(this.overall, curves?.swarm);
+    this.overall = appended(this.overall, curves?.overall);
     if (rates) this.rates = appended(this.rates, [[at, rates.bytes_in_per_s, rates.bytes_out_per_s]]);
   }
 

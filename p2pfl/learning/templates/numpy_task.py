@@ -2,7 +2,7 @@
 
 Put the same file on every device and start a node there:
 
-    p2pfl node my_task.py --run my-run
+    p2pfl node my_task.py --swarm my-swarm
 
 As it is, this file learns to tell three made-up clouds of points apart, so that you can try it at
 once. Then make it yours, from top to bottom: the data, then the model.

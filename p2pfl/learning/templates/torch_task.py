@@ -2,7 +2,7 @@
 
 Put the same file on every device and start a node there:
 
-    p2pfl node my_task.py --run my-run
+    p2pfl node my_task.py --swarm my-swarm
 
 As it is, this file learns to tell three made-up clouds of points apart, so that you can try it at
 once. Then make it yours, from top to bottom: the data, the model, and only if you need them the
@@ -54,7 +54,7 @@ def made_up_points(count: int, seed: int) -> tuple[np.ndarray, np.ndarray]:
 
 # 2. MODEL ---------------------------------------------------------------------------------------
 # Any nn.Module whose output has one row per sample. All devices need the same one. Draw no random
-# numbers yourself: p2pfl seeds torch from the name of the run, so that all of them start equal.
+# numbers yourself: p2pfl seeds torch from the name of the swarm, so that all of them start equal.
 # Prefer GroupNorm to BatchNorm: BatchNorm's statistics do not survive the averaging of models.
 def model() -> nn.Module:
     """The model, new."""

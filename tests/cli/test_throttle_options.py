@@ -25,8 +25,8 @@ def options(**given: object) -> dict[str, object]:
 def test_options_are_keys_of_the_file(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text(
-        'task = "digits-numpy"\nnice = 5\n[courtesy]\nrate_bytes_per_s = 1e6\n'
-        'quiet = ["22:00-07:00", "Sat 00:00-24:00"]\nonly_on_ac = true\n'
+        'task = "digits-numpy"\nnice = 5\n[throttle]\nrate_bytes_per_s = 1e6\n'
+        'quiet_hours = ["22:00-07:00", "Sat 00:00-24:00"]\nonly_on_ac = true\n'
         "only_when_load_below = 0.5\n"
     )
     by_file = configured(str(file), (), {})
@@ -42,7 +42,7 @@ def test_options_are_keys_of_the_file(tmp_path: Path) -> None:
         ),
     )
     assert by_file == by_options
-    assert by_file.courtesy.quiet == ("22:00-07:00", "Sat 00:00-24:00")
+    assert by_file.throttle.quiet_hours == ("22:00-07:00", "Sat 00:00-24:00")
 
 
 def test_the_help_teaches_every_option() -> None:
@@ -98,10 +98,10 @@ async def test_status_shows_what_is_held_back_and_the_energy() -> None:
 
     async with living("anna") as anna:
         found = anna.node.responder.status()
-        assert "holding" not in readable(found)
+        assert "throttled" not in readable(found)
         assert "energy" not in readable(found)
-        found["holding"] = ["training rests: on battery (only_on_ac)"]
+        found["throttled"] = ["training rests: on battery (only_on_ac)"]
         found["energy_j"] = 12_345.6
         lines = readable(found).splitlines()
-    assert "holding    training rests: on battery (only_on_ac)" in lines
+    assert "throttled    training rests: on battery (only_on_ac)" in lines
     assert "energy     12,346 J by this whole machine" in lines

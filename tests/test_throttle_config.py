@@ -1,10 +1,10 @@
-"""Quiet hours as people write them, and the other keys of `[courtesy]`."""
+"""Quiet hours as people write them, and the other keys of `[throttle]`."""
 
 from __future__ import annotations
 
 import pytest
 
-from p2pfl.config import CourtesyConfig, NodeConfig
+from p2pfl.config import NodeConfig, ThrottleConfig
 from p2pfl.configuring import from_mapping
 from p2pfl.errors import ConfigError
 from p2pfl.units import DAY_MIN, DAYS, WEEK_MIN, hours
@@ -66,17 +66,17 @@ def test_every_minute_of_the_week_is_in_hours_or_not_as_a_dumb_count_says() -> N
     ],
 )
 def test_what_is_no_hours_is_an_error_that_says_how_to_write_them(text: str, why: str) -> None:
-    with pytest.raises(ConfigError, match=r"courtesy\.quiet") as error:
-        from_mapping({"courtesy": {"quiet": [text]}}, NodeConfig)
+    with pytest.raises(ConfigError, match=r"throttle\.quiet") as error:
+        from_mapping({"throttle": {"quiet_hours": [text]}}, NodeConfig)
     assert why in str(error.value)
 
 
 @pytest.mark.parametrize("rate", [1, 65_535])
 def test_a_rate_that_others_take_for_death_is_an_error(rate: float) -> None:
     with pytest.raises(ConfigError, match="0 \\(no bound\\) or at least 65536"):
-        from_mapping({"rate_bytes_per_s": rate}, CourtesyConfig)
+        from_mapping({"rate_bytes_per_s": rate}, ThrottleConfig)
 
 
 def test_nothing_is_asked_for_by_default() -> None:
-    config = CourtesyConfig()
+    config = ThrottleConfig()
     assert (config.rate_bytes_per_s, config.needs_looking) == (0, False)
