@@ -48,7 +48,7 @@ from p2pfl.lan.revocations import EVIDENCE, EvidenceFiles
 from p2pfl.lan.worker import Worker
 from p2pfl.learning.partition import parse_partition, parse_shard
 from p2pfl.learning.slow_device import SlowDevice
-from p2pfl.learning.task import adapted, build_learner, find_task
+from p2pfl.learning.task import build_learner, find_task, with_hyperparameters
 from p2pfl.node import Node
 from p2pfl.node.status import describe
 from p2pfl.ports import Discovery, Journal, Learner, Transport
@@ -147,7 +147,7 @@ def prepared(
     if config.shard is not None:
         shard = parse_shard(config.shard, partition, config.data_seed)
     seed = secrets.randbits(63) if config.seed is None else config.seed
-    task = adapted(
+    task = with_hyperparameters(
         find_task(config.task, allow_code=allow_code),
         learning_rate=config.learning_rate,
         batch_size=config.batch_size,

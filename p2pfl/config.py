@@ -28,13 +28,13 @@ from pydantic import (
 )
 from pydantic.fields import FieldInfo
 
-from p2pfl.text import composed
-from p2pfl.units import bytes_per_s, written_hours
+from p2pfl.text import nfc
+from p2pfl.units import bytes_per_s, check_hours
 
 Positive = Annotated[float, Field(gt=0)]
 NonNegative = Annotated[float, Field(ge=0)]
 Count = Annotated[int, Field(ge=1)]
-Name = Annotated[str, AfterValidator(composed)]
+Name = Annotated[str, AfterValidator(nfc)]
 CodecName = Literal["float32", "float16", "int8"]
 
 
@@ -251,7 +251,7 @@ class ThrottleConfig(_Frozen):
         "average over a few seconds; 0: no bound, else 65536 at least. Models wait for it; the "
         "small messages that keep the node a member count, and never wait",
     )
-    quiet_hours: tuple[Annotated[str, AfterValidator(written_hours)], ...] = Field(
+    quiet_hours: tuple[Annotated[str, AfterValidator(check_hours)], ...] = Field(
         (),
         description="hours of local time at which the node rests, as in 22:00-07:00, Sat "
         "00:00-24:00 or Mon-Fri 08:00-18:00: it neither trains nor mixes, and stays a member",

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from pydantic import BaseModel, ValidationError
 
 from p2pfl.errors import ConfigError
-from p2pfl.toml import parsed
+from p2pfl.toml import parse_toml
 
 Configured = TypeVar("Configured", bound=BaseModel)
 
@@ -22,7 +22,7 @@ _SHOWN = 200
 """Characters of a wrong value: it may be a whole file."""
 
 
-def changed(text: str) -> tuple[str, Any]:
+def parse_override(text: str) -> tuple[str, Any]:
     """Key and value of a `KEY=VALUE`; a value is TOML, and what is no TOML is a string.
 
     Raises:
@@ -31,13 +31,13 @@ def changed(text: str) -> tuple[str, Any]:
     key, equals, value = text.partition("=")
     if not equals or not key.strip():
         raise ConfigError(f"--set {text}: expected KEY=VALUE, as in gossip.codec=int8")
-    return key.strip(), plain(value.strip())
+    return key.strip(), parse_value(value.strip())
 
 
-def plain(text: str) -> Any:
+def parse_value(text: str) -> Any:
     """A value as TOML reads it, or the text itself."""
     try:
-        return parsed(f"value = {text}")["value"]
+        return parse_toml(f"value = {text}")["value"]
     except ConfigError:
         return text
 

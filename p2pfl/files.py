@@ -13,7 +13,7 @@ FILE_BYTES = 2**26
 """Of a configuration, scenario, topology or table that is read."""
 
 
-def opened(path: Path) -> BinaryIO:
+def open_nonblocking(path: Path) -> BinaryIO:
     """A file to read bytes from; a named pipe that nobody writes into is empty, not waited for.
 
     Raises:
@@ -28,20 +28,20 @@ def _at_once(name: str, flags: int) -> int:
     return os.open(name, flags | os.O_NONBLOCK)
 
 
-def contents(path: Path, limit: int = FILE_BYTES) -> bytes:
+def read_bounded(path: Path, limit: int = FILE_BYTES) -> bytes:
     """A whole file; not of a device, or of holes, that has no end.
 
     Raises:
         OSError: it cannot be read, or has more bytes than the limit.
     """
-    with opened(path) as file:
+    with open_nonblocking(path) as file:
         found = file.read(limit + 1)
     if len(found) > limit:
         raise OSError(errno.EFBIG, f"it has more than {limit:,} bytes")
     return found
 
 
-def given(path: Path, what: str, limit: int = FILE_BYTES) -> bytes:
+def read_user_file(path: Path, what: str, limit: int = FILE_BYTES) -> bytes:
     """A whole file that the user named.
 
     Args:
@@ -53,6 +53,6 @@ def given(path: Path, what: str, limit: int = FILE_BYTES) -> bytes:
         ConfigError: it cannot be read.
     """
     try:
-        return contents(path, limit)
+        return read_bounded(path, limit)
     except OSError as error:
         raise ConfigError(f"{what} {path}: {error.strerror}; give its path") from None

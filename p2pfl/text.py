@@ -41,7 +41,7 @@ def one_line(text: str) -> str:
     return printable(" ".join(text.splitlines()))
 
 
-def composed(text: str) -> str:
+def nfc(text: str) -> str:
     """The text in Unicode's form NFC, in which names are compared.
 
     macOS, and files that come from there, write 'ü' as two characters.

@@ -23,24 +23,24 @@ _SHIPPED = Path(__file__).with_name("shipped")
 """Where an installed package has the folders that lie beside the package in a clone."""
 
 
-def shipped(kind: str) -> Path:
+def shipped_dir(kind: str) -> Path:
     """The folder of the scenarios or topologies that come with p2pfl."""
     return (_SHIPPED if _SHIPPED.is_dir() else _SHIPPED.parents[1]) / kind
 
 
-def named(kind: str, *endings: str) -> dict[str, Path]:
+def files_by_name(kind: str, *endings: str) -> dict[str, Path]:
     """Files by name: the user's own in `./KIND`, then those that come with p2pfl.
 
     Args:
         kind: `scenarios` or `topologies`.
         endings: of the files, those that win first.
     """
-    folders = [Path(kind), shipped(kind)]
+    folders = [Path(kind), shipped_dir(kind)]
     files = [path for at in folders for end in endings for path in sorted(at.glob(f"*{end}"))]
     return {path.stem: path for path in reversed(files)}
 
 
-def parsed(text: str | bytes) -> dict[str, Any]:
+def parse_toml(text: str | bytes) -> dict[str, Any]:
     """The table that a TOML text is.
 
     Args:

@@ -93,7 +93,7 @@ class Hours:
         return 0.0
 
 
-def hours(text: str) -> Hours:
+def parse_hours(text: str) -> Hours:
     """Hours as people write them: `22:00-07:00`, `Sat 00:00-24:00`, `Mon-Fri 08:00-18:00`.
 
     Days are those on which the hours begin; hours that end before they begin end on the next day.
@@ -121,13 +121,13 @@ def hours(text: str) -> Hours:
     return Hours(text, tuple((day % 7 * DAY_MIN + begin, length) for day in days))
 
 
-def written_hours(text: str) -> str:
-    """The text, if it is written as `hours` takes it.
+def check_hours(text: str) -> str:
+    """The text, if it is written as `parse_hours` takes it.
 
     Raises:
         ConfigError: it is not.
     """
-    return hours(text).text
+    return parse_hours(text).text
 
 
 def _minute(text: str, clock: str) -> int:

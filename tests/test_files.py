@@ -5,22 +5,22 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.files import contents
+from p2pfl.files import read_bounded
 
 
 def test_a_file_without_an_end_is_not_read_to_its_end(tmp_path: Path) -> None:
     with (tmp_path / "holes").open("wb") as file:
         file.truncate(2**40)
     with pytest.raises(OSError, match="it has more than 1,000 bytes"):
-        contents(tmp_path / "holes", 1000)
+        read_bounded(tmp_path / "holes", 1000)
 
 
 def test_a_pipe_is_read_and_one_that_nobody_writes_into_is_empty(tmp_path: Path) -> None:
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
-    assert contents(pipe) == b""
+    assert read_bounded(pipe) == b""
     reading, writing = os.pipe()
     os.write(writing, b"seed = 1")
     os.close(writing)
-    assert contents(Path(f"/dev/fd/{reading}")) == b"seed = 1"
+    assert read_bounded(Path(f"/dev/fd/{reading}")) == b"seed = 1"
     os.close(reading)

@@ -7,7 +7,7 @@ import pytest
 from p2pfl.config import NodeConfig, ThrottleConfig
 from p2pfl.configuring import from_mapping
 from p2pfl.errors import ConfigError
-from p2pfl.units import DAY_MIN, DAYS, WEEK_MIN, hours
+from p2pfl.units import DAY_MIN, DAYS, WEEK_MIN, parse_hours
 
 
 def minute(day: str, clock: str) -> int:
@@ -37,11 +37,11 @@ def minute(day: str, clock: str) -> int:
     ],
 )
 def test_hours_are_what_people_mean(text: str, day: str, clock: str, left_min: int) -> None:
-    assert hours(text).left_min(minute(day, clock)) == left_min
+    assert parse_hours(text).left_min(minute(day, clock)) == left_min
 
 
 def test_every_minute_of_the_week_is_in_hours_or_not_as_a_dumb_count_says() -> None:
-    found = hours("Fri-Sun 21:30-06:15")
+    found = parse_hours("Fri-Sun 21:30-06:15")
     inside = {
         (day * DAY_MIN + 21 * 60 + 30 + of_span) % WEEK_MIN
         for day in (4, 5, 6)

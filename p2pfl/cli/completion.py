@@ -59,18 +59,18 @@ def tasks(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[C
 
 def scenarios(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
     """The scenarios that have a name, or a file."""
-    from p2pfl.toml import named
+    from p2pfl.toml import files_by_name
 
-    return _or_file(named("scenarios", ".toml"), incomplete)
+    return _or_file(files_by_name("scenarios", ".toml"), incomplete)
 
 
 def rules(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
     """The neighbour rules and the topologies that have a name, or a file."""
     from p2pfl.cli.topology import ENDINGS
     from p2pfl.core.topology import RULES
-    from p2pfl.toml import named
+    from p2pfl.toml import files_by_name
 
-    files = {name: path.name for name, path in named("topologies", *ENDINGS).items()}
+    files = {name: path.name for name, path in files_by_name("topologies", *ENDINGS).items()}
     # a rule's name wins over a file's
     known = files | {name: kind.about for name, kind in RULES.items()}
     found = [CompletionItem(name, help=about) for name, about in sorted(known.items())]

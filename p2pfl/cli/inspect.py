@@ -17,7 +17,7 @@ from p2pfl.cli.options import FloatRange
 from p2pfl.cli.output import say
 from p2pfl.cli.trust import looking, observer
 from p2pfl.errors import NetworkError
-from p2pfl.text import composed, json_text, one_line
+from p2pfl.text import json_text, nfc, one_line
 from p2pfl.units import size_text
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ def _comparing(least_s: float, default_s: float) -> Callable[[_F], _F]:
         click.option(
             "--swarm",
             metavar="NAME",
-            type=composed,
+            type=nfc,
             shell_complete=runs,
             help="Say whether they fit this swarm.",
         ),

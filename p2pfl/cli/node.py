@@ -19,10 +19,10 @@ from p2pfl.cli.options import allow_code, stopping
 from p2pfl.cli.output import OutputError, say
 from p2pfl.cli.trust import KEY_HELP
 from p2pfl.config import DeviceConfig, field_of
-from p2pfl.configuring import changed, put
+from p2pfl.configuring import parse_override, put
 from p2pfl.errors import ConfigError
-from p2pfl.files import contents
-from p2pfl.toml import parsed
+from p2pfl.files import read_bounded
+from p2pfl.toml import parse_toml
 
 if TYPE_CHECKING:
     from p2pfl.build import Prepared, RunningNode
@@ -156,7 +156,9 @@ def node(
     """
     from p2pfl.build import prepared
 
-    is_typed = options["task"] is not None or any(changed(one)[0] == "task" for one in settings)
+    is_typed = options["task"] is not None or any(
+        parse_override(one)[0] == "task" for one in settings
+    )
     config = configured(config_file, settings, options)
     _step_back(config.nice)
     try:
@@ -187,14 +189,14 @@ def configured(
     if config_file is not None:
         where = f"{config_file} and options"
         try:
-            values |= parsed(contents(Path(config_file)))
+            values |= parse_toml(read_bounded(Path(config_file)))
         except OSError as error:
             fix = "give the path of a TOML file"
             raise ConfigError(f"--config {config_file}: {error.strerror}; {fix}") from None
         except ConfigError as error:
             raise ConfigError(f"--config {config_file}: {error}") from None
     for setting in settings:
-        put(values, *changed(setting))
+        put(values, *parse_override(setting))
     if "task" not in values and options.get("task") is None:
         raise ConfigError(
             "no TASK given; try `p2pfl node digits`, or your own file from `p2pfl init my_task.py`"

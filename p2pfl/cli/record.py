@@ -18,9 +18,9 @@ from p2pfl.cli.completion import partitions, state_dirs, tasks
 from p2pfl.cli.options import allow_code
 from p2pfl.cli.output import say, working
 from p2pfl.errors import ConfigError, TaskError
-from p2pfl.files import contents
+from p2pfl.files import read_bounded
 from p2pfl.text import json_text, printable
-from p2pfl.toml import parsed
+from p2pfl.toml import parse_toml
 
 if TYPE_CHECKING:
     from p2pfl.config import DeviceConfig
@@ -180,7 +180,7 @@ def _configured(path: Path | None) -> DeviceConfig:
     from p2pfl.configuring import from_mapping
 
     try:
-        values = {} if path is None else parsed(contents(path))
+        values = {} if path is None else parse_toml(read_bounded(path))
     except OSError as error:
         fix = "give the path of a TOML file"
         raise ConfigError(f"--config {path}: {error.strerror}; {fix}") from None

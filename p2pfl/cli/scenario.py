@@ -173,9 +173,9 @@ def planned(nodes: int, seconds: float, task: str, seed: int, *, with_faults: bo
     from p2pfl.configuring import from_mapping
     from p2pfl.scenario.load import dump, load
     from p2pfl.scenario.spec import Scenario
-    from p2pfl.toml import shipped
+    from p2pfl.toml import shipped_dir
 
-    values = dump(load(str(shipped("scenarios") / "demo.toml")))
+    values = dump(load(str(shipped_dir("scenarios") / "demo.toml")))
     count, stretch = nodes + with_faults, seconds / values["duration"]["seconds"]
     # the second node is killed, the third is frozen, the last one joins late
     instead = {"n3": f"n{min(3, nodes)}", "n7": f"n{count}"}
@@ -211,13 +211,13 @@ def _partition(task: str, count: int, seed: int) -> str:
 
     from p2pfl.learning.partition import parse_partition, shards
     from p2pfl.learning.task import BUILT_IN, find_task
-    from p2pfl.learning.user_code import calling
+    from p2pfl.learning.user_code import user_errors
     from p2pfl.learning.validation import checked_data
 
     if task in BUILT_IN:
         return "dirichlet:0.1"
     found = find_task(task, allow_code=True)
-    with calling("train_data()", found.path):
+    with user_errors("train_data()", found.path):
         x, y = found.train_data()
         _, y = checked_data(x, y, f"{found.name}: train_data()")
     has_classes = y.ndim == 1 and np.issubdtype(y.dtype, np.integer)

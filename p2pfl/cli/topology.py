@@ -14,7 +14,7 @@ from p2pfl.cli.completion import rules
 from p2pfl.cli.output import console_on, say, working
 from p2pfl.errors import ConfigError
 from p2pfl.text import json_text
-from p2pfl.toml import named
+from p2pfl.toml import files_by_name
 
 if TYPE_CHECKING:
     from p2pfl.core.topology import Rule
@@ -118,7 +118,8 @@ def show(
 def found(text: str) -> tuple[Rule, str]:
     """The rule that a word of the command line means, and a short name for it.
 
-    A rule's name wins over a file's; a bare name that is no rule is a file's (`p2pfl.toml.named`).
+    A rule's name wins over a file's; a bare name that is no rule is a file's
+    (`p2pfl.toml.files_by_name`).
 
     Raises:
         ConfigError: neither a rule nor a file, or a mistake in it.
@@ -131,7 +132,7 @@ def found(text: str) -> tuple[Rule, str]:
     try:
         chosen = parse_rule(text)
     except ConfigError:
-        files = named("topologies", *ENDINGS)
+        files = files_by_name("topologies", *ENDINGS)
         if text not in files:
             raise
         return read_rule(files[text]), text
@@ -300,7 +301,7 @@ def list_(nodes: int, as_json: bool, quiet: bool) -> None:
 
     with working(f"measuring at {nodes:,} nodes", quiet=quiet or nodes < _LARGE):
         rules = sorted((_rule_row(name, nodes) for name in RULES), key=lambda row: str(row["rule"]))
-        there = sorted(named("topologies", *ENDINGS).items())
+        there = sorted(files_by_name("topologies", *ENDINGS).items())
         files = [_file_row(path, nodes) for _, path in there]
     if as_json:
         say(json_text({"nodes": nodes, "rules": rules, "files": files}))

@@ -21,7 +21,7 @@ from p2pfl.cli.completion import labels, runs, state_dirs
 from p2pfl.cli.options import FloatRange, vacant
 from p2pfl.cli.output import say
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.text import composed, one_line, printable
+from p2pfl.text import nfc, one_line, printable
 
 if TYPE_CHECKING:
     from p2pfl.lan.certificates import Credentials
@@ -105,14 +105,14 @@ _of_a_node = _together(
         default="default",
         show_default=True,
         metavar="NAME",
-        type=composed,
+        type=nfc,
         shell_complete=runs,
         help="Its swarm.",
     ),
     click.option(
         "--name",
         metavar="TEXT",
-        type=composed,
+        type=nfc,
         shell_complete=labels,
         help="Its name. Default: this device's host name.",
     ),
@@ -456,12 +456,12 @@ def revoke(node_id: str, key_file: str, out: Path, as_json: bool) -> None:
     One running node with that list suffices: it tells the others, who check the signature. A
     denied node that is admitted again needs a new key.
     """
-    from p2pfl.files import contents
+    from p2pfl.files import read_bounded
     from p2pfl.lan import revocations
     from p2pfl.lan.keys import ADMISSION, SwarmKey, grouped, parse_node
 
     node, admission = parse_node(node_id), SwarmKey.load(Path(key_file), ADMISSION)
-    known, before = (revocations.read(out), contents(out)) if out.exists() else ({}, b"")
+    known, before = (revocations.read(out), read_bounded(out)) if out.exists() else ({}, b"")
     if before and not before.endswith(b"\n"):
         before += b"\n"
     revocation = revocations.signed(admission, node, int(time.time()))

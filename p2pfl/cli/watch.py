@@ -27,7 +27,7 @@ from p2pfl.cli.watch_view import View, clock
 from p2pfl.errors import NetworkError
 from p2pfl.lan.outgoing import failure
 from p2pfl.lan.status_request import session
-from p2pfl.text import composed, json_text, printable
+from p2pfl.text import json_text, nfc, printable
 
 if TYPE_CHECKING:
     from p2pfl.lan.certificates import Credentials
@@ -65,7 +65,7 @@ Search: TypeAlias = Callable[[], Awaitable[list[str]]]
     "  p2pfl watch --json | jq '.nodes[] | [.name, .accuracy]'"
 )
 @click.argument("addresses", nargs=-1, metavar="[ADDRESS]...")
-@click.option("--swarm", metavar="NAME", type=composed, help="Watch only nodes of this swarm.")
+@click.option("--swarm", metavar="NAME", type=nfc, help="Watch only nodes of this swarm.")
 @looking
 @click.option("--once", is_flag=True, help="Print one table and end.")
 @click.option("--json", "as_json", is_flag=True, help="Print what is known as one JSON object.")

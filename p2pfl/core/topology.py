@@ -33,7 +33,7 @@ from typing import Any, TypeAlias
 
 from p2pfl.core.registry import Registry
 from p2pfl.errors import ConfigError
-from p2pfl.text import composed
+from p2pfl.text import nfc
 
 Members: TypeAlias = tuple[str, ...]
 Links: TypeAlias = Callable[[int, Members, int], Iterable[int]]
@@ -199,7 +199,7 @@ def edges(pairs: Iterable[Sequence[str]]) -> Rule:
             raise ConfigError(
                 f"edges: {pair!r} is not a link, expected two ids or names without ',' or '--'"
             )
-        a, b = map(composed, pair)
+        a, b = map(nfc, pair)
         if a == b:
             raise ConfigError(f"edges: '{a}' is linked to itself")
         link = (min(a, b), max(a, b))

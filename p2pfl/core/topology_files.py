@@ -13,8 +13,8 @@ from typing import Any
 
 from p2pfl.core.topology import RULES, Rule, edges, parse_rule, with_parameter
 from p2pfl.errors import ConfigError
-from p2pfl.files import contents
-from p2pfl.toml import parsed
+from p2pfl.files import read_bounded
+from p2pfl.toml import parse_toml
 
 
 def load_rule(text: str) -> Rule:
@@ -59,13 +59,13 @@ def description(path: Path) -> str:
 
 def _table(path: Path) -> dict[str, Any]:
     try:
-        content = contents(path)
+        content = read_bounded(path)
     except OSError as error:
         raise ConfigError(f"cannot be read: {error.strerror}") from None
     except ValueError as error:
         # a path that no file can have
         raise ConfigError(f"cannot be read: {error}") from None
-    return _graphml(content) if path.suffix == ".graphml" else parsed(content)
+    return _graphml(content) if path.suffix == ".graphml" else parse_toml(content)
 
 
 def _from_table(table: Mapping[str, Any]) -> Rule:

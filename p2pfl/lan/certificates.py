@@ -32,7 +32,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from p2pfl.errors import ConfigError, PeerError
-from p2pfl.files import given
+from p2pfl.files import read_user_file
 from p2pfl.lan.atomic_write import FileWatch
 from p2pfl.lan.keys import OFFLINE, NodeKey, SwarmKey, fingerprint, is_signature, tag_of
 
@@ -299,7 +299,7 @@ def read_pem(path: Path, count: int, what: str) -> list[x509.Certificate]:
     Raises:
         ConfigError: it cannot be read, or holds something else.
     """
-    data = given(path, "certificate", _FILE_MAX)
+    data = read_user_file(path, "certificate", _FILE_MAX)
     try:
         found = x509.load_pem_x509_certificates(data)
     except _UNFIT:

@@ -37,7 +37,7 @@ from pydantic_core import from_json
 from p2pfl import __version__
 from p2pfl.core.parameters import Entry, Layout, Vector, chunks, is_finite, read_only
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.files import opened
+from p2pfl.files import open_nonblocking
 from p2pfl.lan.atomic_write import atomic_write
 from p2pfl.ports import Checkpoint
 
@@ -257,7 +257,7 @@ def read(path: Path, *, training: bool = True) -> CheckpointFile:
         StateError: it is not, byte for byte, what was written; the text says what was found.
     """
     try:
-        with opened(path) as file:
+        with open_nonblocking(path) as file:
             return _read(path, file, os.fstat(file.fileno()).st_size, training=training)
     except (ValueError, TypeError, LookupError, AttributeError, OverflowError) as error:
         raise StateError(f"{path} is damaged: {error}") from None

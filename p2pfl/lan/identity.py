@@ -34,7 +34,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from p2pfl.configuring import explain
 from p2pfl.core.parameters import Layout
 from p2pfl.errors import StateError
-from p2pfl.files import contents
+from p2pfl.files import read_bounded
 from p2pfl.lan.atomic_write import TEMPORARY, atomic_write, sync_directory
 from p2pfl.lan.keys import NODE_KEY, NodeKey
 
@@ -288,7 +288,7 @@ def _identity(path: Path) -> Identity | None:
     """
     file = path / IDENTITY
     try:
-        data = contents(file)
+        data = read_bounded(file)
     except FileNotFoundError:
         return None
     fix = f"put back a copy of it, or {_NEW.format('it')}"

@@ -30,7 +30,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.files import given, opened
+from p2pfl.files import open_nonblocking, read_user_file
 from p2pfl.lan.atomic_write import atomic_write
 
 log = logging.getLogger(__name__)
@@ -139,7 +139,7 @@ def text_in(path: Path) -> str:
     """
     if kind_of(str(path)) is not None:
         raise ConfigError("a key was given where the path of a key file is expected")
-    data = given(path, "key file", _FILE_MAX)
+    data = read_user_file(path, "key file", _FILE_MAX)
     try:
         text = data.decode()
     except UnicodeDecodeError:
@@ -261,7 +261,7 @@ class NodeKey:
             OSError: it cannot be read.
             StateError: others can read it, or it is damaged.
         """
-        with opened(path) as file:
+        with open_nonblocking(path) as file:
             mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
             data = file.read(_FILE_MAX)
         if mode & _OTHERS:

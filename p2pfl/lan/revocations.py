@@ -26,7 +26,7 @@ from p2pfl.configuring import explain
 from p2pfl.core.messages import Revocation, SignedDigest
 from p2pfl.core.trust import EquivocationProof, contradict, revocation_bytes, statement_bytes
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.files import given
+from p2pfl.files import read_user_file
 from p2pfl.lan.atomic_write import FileWatch, atomic_write
 from p2pfl.lan.keys import NODE_DIGITS, SIGNATURE_BYTES, NodeKey, SwarmKey, parse_node
 
@@ -79,7 +79,9 @@ def read(path: Path) -> dict[str, Revocation]:
         ConfigError: it cannot be read, or a line of it is neither a revocation nor a node id.
     """
     found: dict[str, Revocation] = {}
-    for number, raw in enumerate(given(path, "deny list", _LIST_MAX).split(b"\n"), start=1):
+    for number, raw in enumerate(
+        read_user_file(path, "deny list", _LIST_MAX).split(b"\n"), start=1
+    ):
         try:
             text = raw.decode().strip()
             if not text or text.startswith("#"):
@@ -260,7 +262,7 @@ def verified(path: Path) -> Case:
     Raises:
         ConfigError: it cannot be read, or does not convict anybody.
     """
-    data = given(path, "evidence", _CASE_MAX)
+    data = read_user_file(path, "evidence", _CASE_MAX)
     try:
         case = Case.model_validate_json(data)
     except ValidationError as error:

@@ -25,9 +25,9 @@ from numpy.typing import NDArray
 from p2pfl.core.parameters import Layout, Vector, chunks, read_only
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.batches import Batches
-from p2pfl.learning.numpy_learner import MLP, descend
+from p2pfl.learning.numpy_learner import MLP, sgd_steps
 from p2pfl.learning.task import Prepared, Task, prepare
-from p2pfl.learning.user_code import calling
+from p2pfl.learning.user_code import user_errors
 from p2pfl.learning.validation import Arrays, checked_update
 from p2pfl.ports import Evaluation, Learner, Update
 
@@ -37,7 +37,7 @@ LARGE = 1 << 20
 """Values from which models are not stacked: their own arithmetic is as fast, and takes less."""
 BATCH_VALUES = 320_000
 """Weights of a batch together: with activations about 1 MiB, a usual second-level cache."""
-FEWEST, MOST = 8, 256
+STACK_MIN, STACK_MAX = 8, 256
 """Models of a batch: fewer do not pay for the calls, more only wait for each other."""
 TEST_ROWS = 1000
 """Test samples that models are measured on; of a larger set so many are drawn, once for all."""
@@ -156,7 +156,7 @@ class BatchedLearner:
             self.begin(weights, steps, momentum)
         job, self._job = self._job, None
         assert job is not None
-        with calling("training", self._task.path):
+        with user_errors("training", self._task.path):
             self._queue.wait(job)
         return checked_update(job.delta, job.losses, self._task.learning_rate)
 
@@ -181,17 +181,19 @@ class BatchedTrainer:
 
     def __init__(self, task: Task, *, swarm: str, nodes: int) -> None:
         parts = prepare(task, swarm, test_rows=TEST_ROWS)
-        self._parts = replace(parts, train=_copied(parts.train), test=_copied(parts.test))
+        self._parts = replace(
+            parts, train=_aligned_copy(parts.train), test=_aligned_copy(parts.test)
+        )
         self.task, self.train = task, self._parts.train
-        self._alone = self._parts.learner(self.train, 0, parts.model)
-        self.layout: Layout = self._alone.layout
-        self._initial = read_only(self._alone.initial())
-        self.size = min(usual_size(self.layout.size), nodes)
+        self._single = self._parts.learner(self.train, 0, parts.model)
+        self.layout: Layout = self._single.layout
+        self._initial = read_only(self._single.initial())
+        self.size = min(default_stack_size(self.layout.size), nodes)
         self._queue: JobQueue | None = None
-        self._stack = self._stacked()
+        self._stack = self._build_stack()
         if self._stack is not None:
             self._queue = JobQueue(self._stack.train, self.size)
-            if not self._is_right(self._queue):
+            if not self._matches_single(self._queue):
                 self._queue.close()
                 self._queue = self._stack = None
         if self._stack is None:
@@ -213,14 +215,14 @@ class BatchedTrainer:
         """
         if len(rows) == 0:
             raise TaskError("rows is empty, a learner needs at least one sample")
-        if self._queue is not None and self._is_enough(len(rows)):
+        if self._queue is not None and self._fills_batch(len(rows)):
             return BatchedLearner(self, self._queue, rows, seed)
         x, y = self.train
         return self._parts.learner((x[rows], y[rows]), seed)
 
     def evaluate(self, weights: Vector) -> Evaluation:
         """How good a node finds its own weights, (d,)."""
-        return self._alone.evaluate(weights)
+        return self._single.evaluate(weights)
 
     def accuracy(self, weights: NDArray[np.float32]) -> NDArray[np.float64]:
         """Accuracy of (n, d) weights on the test data, each: (n,), NaN where the task has none.
@@ -229,21 +231,21 @@ class BatchedTrainer:
             TaskError: the user's code raised.
         """
         if self._stack is not None and self.task.metrics is None:
-            with calling("evaluation", self.task.path):
+            with user_errors("evaluation", self.task.path):
                 return self._stack.accuracy(weights)
-        return np.array([self._alone.evaluate(row).accuracy for row in weights], np.float64)
+        return np.array([self._single.evaluate(row).accuracy for row in weights], np.float64)
 
     def close(self) -> None:
         """End the thread that trains."""
         if self._queue is not None:
             self._queue.close()
 
-    def _stacked(self) -> Stack | None:
+    def _build_stack(self) -> Stack | None:
         """What could train many models of this task at once."""
         task, model = self.task, self._parts.model
         if task.optimizer or task.learner or self.layout.size > LARGE:
             return None
-        if not self._is_enough(len(self.train[1])):
+        if not self._fills_batch(len(self.train[1])):
             return None
         if self._parts.is_numpy:
             return NumpyStack(self._parts) if isinstance(model, MLP) else None
@@ -251,11 +253,11 @@ class BatchedTrainer:
 
         return TorchStack(self._parts, self.size) if can_be_stacked(model) else None
 
-    def _is_enough(self, samples: int) -> bool:
+    def _fills_batch(self, samples: int) -> bool:
         """Whether they fill a batch; a stack adds some that do not count in the usual loss only."""
         return self.task.loss is None or samples >= self.task.batch_size
 
-    def _is_right(self, queue: JobQueue) -> bool:
+    def _matches_single(self, queue: JobQueue) -> bool:
         """Whether the stack takes the steps of a learner alone; tried on the first samples."""
         rows = np.arange(min(len(self.train[1]), self.task.batch_size))
         job = self.initial(), 2, np.full_like(self._initial, 0.01)
@@ -293,7 +295,7 @@ class NumpyStack:
         """Share of the test data's classes that (n, d) weights find, each: (n,)."""
         (x, y), right = self._test, np.empty(len(weights))
         with np.errstate(all="ignore"):
-            for at in chunks(len(weights), FEWEST):
+            for at in chunks(len(weights), STACK_MIN):
                 scores = self._model.outputs(self._model.layout.views(weights[at]), x)
                 right[at] = (scores.argmax(axis=-1) == y).mean(axis=-1)
         return right
@@ -302,16 +304,16 @@ class NumpyStack:
         weights = np.stack([job.weights for job in jobs])
         momentum = np.stack([job.momentum for job in jobs])
         losses = np.empty((len(jobs[0].rows), len(jobs)), np.float32)
-        for begin, end, n in stretches(jobs):
+        for begin, end, n in step_ranges(jobs):
             rows = np.stack([job.rows[begin:end] for job in jobs[:n]], axis=1)
-            losses[begin:end, :n] = descend(
+            losses[begin:end, :n] = sgd_steps(
                 self._model, self._task, self._train, rows, weights[:n], momentum[:n]
             )
         for job, ended, lost in zip(jobs, weights, losses.T, strict=True):
             job.delta, job.losses = ended - job.weights, lost[: len(job.rows)]
 
 
-def stretches(jobs: Sequence[Job]) -> Iterator[tuple[int, int, int]]:
+def step_ranges(jobs: Sequence[Job]) -> Iterator[tuple[int, int, int]]:
     """Steps in which the same jobs take part: the first, the one after the last, how many jobs.
 
     Args:
@@ -322,17 +324,17 @@ def stretches(jobs: Sequence[Job]) -> Iterator[tuple[int, int, int]]:
         yield begin, end, sum(own >= end for own in steps)
 
 
-def usual_size(size: int) -> int:
+def default_stack_size(size: int) -> int:
     """How many models of `size` weights are trained at once: a power of two."""
     models = max(1, BATCH_VALUES // size)
-    return min(MOST, max(FEWEST, 1 << (models.bit_length() - 1)))
+    return min(STACK_MAX, max(STACK_MIN, 1 << (models.bit_length() - 1)))
 
 
 def _batch(job: Job) -> int:
     return int(job.rows.shape[1])
 
 
-def _copied(data: Arrays) -> Arrays:
+def _aligned_copy(data: Arrays) -> Arrays:
     """Copies that can be written to, and begin at a multiple of 64 bytes.
 
     Matrix products may round otherwise where memory begins elsewhere, which is up to chance.

@@ -26,7 +26,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.errors import TaskError
-from p2pfl.files import opened
+from p2pfl.files import open_nonblocking
 from p2pfl.learning.validation import Arrays, checked_data
 
 TEST_SHARE = 0.2
@@ -120,7 +120,7 @@ def load_npz(path: str | Path, x: str = "x", y: str = "y") -> Arrays:
     """
     path = Path(path)
     try:
-        with opened(path) as file:
+        with open_nonblocking(path) as file:
             return _read_npz(file, str(path), x, y)
     except FileNotFoundError:
         raise TaskError(f"{path}: no such file; {_WRITE_IT}") from None

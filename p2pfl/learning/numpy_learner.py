@@ -92,11 +92,11 @@ class MLP:
 
     def outputs(self, weights: Views, x: Floats) -> Floats:
         """Scores: x (n, features) -> (n, classes)."""
-        return self._values(weights, x)[-1]
+        return self._activations(weights, x)[-1]
 
     def gradient(self, weights: Views, x: Floats, y: Classes, out: Views) -> Any:
         """Backpropagation; the derivative of relu at 0 is taken as 0."""
-        *values, error = self._values(weights, x)
+        *values, error = self._activations(weights, x)
         loss = cross_entropy(error, y)
         for at in range(len(values), 0, -1):
             below = values[at - 1]
@@ -107,7 +107,7 @@ class MLP:
                 error *= below > 0
         return loss
 
-    def _values(self, weights: Views, x: Floats) -> list[Floats]:
+    def _activations(self, weights: Views, x: Floats) -> list[Floats]:
         """The samples, the values of each hidden layer, and the scores."""
         values = [x]
         for at in range(1, len(self.widths)):
@@ -141,7 +141,7 @@ def cross_entropy(scores: Floats, y: Classes) -> Any:
     return np.add.reduce(losses.reshape(y.shape), axis=-1) / n
 
 
-def descend(
+def sgd_steps(
     model: NumpyModel,
     task: Task,
     train: Arrays,
@@ -163,12 +163,12 @@ def descend(
         The losses before each step, (K,) or (K, n). Where none is finite any more, it ends.
     """
     gradient = np.empty_like(weights)
-    views, slopes = (model.layout.views(flat) for flat in (weights, gradient))
+    views, gradient_views = (model.layout.views(flat) for flat in (weights, gradient))
     rate, decay = np.float32(task.learning_rate), np.float32(task.weight_decay)
     losses = np.full(rows.shape[:-1], np.nan, np.float32)
     with np.errstate(all="ignore"):
         for k, at in enumerate(rows):
-            losses[k] = model.gradient(views, train[0][at], train[1][at], slopes)
+            losses[k] = model.gradient(views, train[0][at], train[1][at], gradient_views)
             if not np.isfinite(losses[k]).any():
                 break
             if decay:
@@ -195,8 +195,8 @@ class NumpyLearner:
     def __init__(self, parts: Prepared, train: Arrays, seed: int) -> None:
         self._task, self._model, self._swarm_seed = parts.task, parts.model, parts.swarm_seed
         self.layout: Layout = self._model.layout
-        self._train = self._fitting(train, "train_data()")
-        self._test = self._fitting(parts.test, "test_data()")
+        self._train = self._check_data(train, "train_data()")
+        self._test = self._check_data(parts.test, "test_data()")
         rng = np.random.default_rng(seed)
         self._batches = Batches(len(train[1]), self._task.batch_size, rng)
 
@@ -221,7 +221,7 @@ class NumpyLearner:
             LearnerError: loss or weights became non-finite; the next step starts afresh.
         """
         z, rows = weights.copy(), self._batches.next(steps)
-        losses = descend(self._model, self._task, self._train, rows, z, momentum)
+        losses = sgd_steps(self._model, self._task, self._train, rows, z, momentum)
         return checked_update(z - weights, losses, self._task.learning_rate)
 
     def evaluate(self, weights: Vector) -> Evaluation:
@@ -240,7 +240,7 @@ class NumpyLearner:
         accuracy = figures.pop("accuracy", right / len(y))
         return Evaluation(loss / len(y), accuracy, len(y), figures)
 
-    def _fitting(self, data: Arrays, where: str) -> tuple[Floats, Classes]:
+    def _check_data(self, data: Arrays, where: str) -> tuple[Floats, Classes]:
         """The data as this model needs them, tried on a few rows."""
         x, y = data[0].astype(np.float32, copy=False), data[1]
         if y.ndim != 1 or y.dtype.kind != "i":

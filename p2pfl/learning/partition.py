@@ -243,8 +243,8 @@ def shards(y: Labels, count: int, partition: Partition, seed: int) -> list[Indic
     rng = np.random.default_rng(seed)
     shares = rule.shares(len(groups), count, partition.parameter or 0.0, rng)
     if is_drawn:
-        return [np.sort(_drawn(groups, mix, least, rng)) for mix in shares]
-    return [np.sort(part) for part in _raised(_dealt(groups, shares, rng), least)]
+        return [np.sort(_draw(groups, mix, least, rng)) for mix in shares]
+    return [np.sort(part) for part in _top_up(_distribute(groups, shares, rng), least)]
 
 
 def shifted(x: NDArray[Any], shard: Shard) -> NDArray[np.float32]:
@@ -265,7 +265,7 @@ def shifted(x: NDArray[Any], shard: Shard) -> NDArray[np.float32]:
     return x * scale + offset
 
 
-def _dealt(groups: list[Indices], shares: Shares, rng: np.random.Generator) -> list[Indices]:
+def _distribute(groups: list[Indices], shares: Shares, rng: np.random.Generator) -> list[Indices]:
     """Give every sample to one node; a node's share of a group is its weight by all nodes'."""
     total = shares.sum(axis=0)
     # a class in which nobody has any weight (tiny alpha underflows) is shared by all alike
@@ -278,7 +278,7 @@ def _dealt(groups: list[Indices], shares: Shares, rng: np.random.Generator) -> l
     return [rng.permutation(np.concatenate(hand)) for hand in hands]
 
 
-def _drawn(groups: list[Indices], mix: Shares, size: int, rng: np.random.Generator) -> Indices:
+def _draw(groups: list[Indices], mix: Shares, size: int, rng: np.random.Generator) -> Indices:
     """`size` samples of a mix of classes, none twice unless a class has too few."""
     if not np.isfinite(mix).all():  # of a tiny alpha: all its weight is on one class
         mix = np.eye(len(groups))[rng.integers(len(groups))]
@@ -286,7 +286,7 @@ def _drawn(groups: list[Indices], mix: Shares, size: int, rng: np.random.Generat
     return np.concatenate([rng.choice(own, n, replace=n > len(own)) for own, n in wanted if n])
 
 
-def _raised(parts: list[Indices], minimum: int) -> list[Indices]:
+def _top_up(parts: list[Indices], minimum: int) -> list[Indices]:
     """Give every part `minimum` samples, from the end of whichever part is largest at the time.
 
     Parts are in random order, so what is given away is a sample of the giver's own mix.

@@ -37,7 +37,7 @@ from p2pfl.learning import datasets
 from p2pfl.learning.batches import swarm_seed
 from p2pfl.learning.numpy_learner import MLP, NumpyLearner, NumpyModel
 from p2pfl.learning.partition import Shard, shards, shifted
-from p2pfl.learning.user_code import UserLearner, calling
+from p2pfl.learning.user_code import UserLearner, user_errors
 from p2pfl.learning.validation import Arrays, Metrics, checked_data
 from p2pfl.ports import Learner
 
@@ -95,7 +95,7 @@ class Task:
             raise TaskError(f"{self.name}: buffers is {self.buffers!r}, must be local or average")
 
 
-def adapted(
+def with_hyperparameters(
     task: Task, *, learning_rate: float | None = None, batch_size: int | None = None
 ) -> Task:
     """The same task with another learning rate or batch size; None leaves the task's own.
@@ -221,7 +221,7 @@ def _load(path: Path) -> Task:
         sys.path.append(folder)  # the user's file may import its neighbours, as a script can
     sys.modules[name] = module  # dataclasses look their module up there
     try:
-        with calling("running the file", path):
+        with user_errors("running the file", path):
             spec.loader.exec_module(module)
     except TaskError:
         del sys.modules[name]
@@ -300,24 +300,24 @@ class Prepared:
         task = self.task
         learner: Learner
         if task.learner is not None:
-            with calling("learner()", task.path):
+            with user_errors("learner()", task.path):
                 model = _model(task, self.swarm_seed) if model is None else model
                 learner = task.learner(model, train, self.test, self.swarm_seed, seed)
             for name in ("layout", "initial", "step", "evaluate"):
                 if not hasattr(learner, name):
-                    told = _told(learner)
+                    told = _describe(learner)
                     raise TaskError(f"{task.name}: learner() gives {told} without '{name}'")
         elif self.is_numpy:
-            with calling("model()", task.path):
+            with user_errors("model()", task.path):
                 learner = NumpyLearner(self, train, seed)
         else:
             from p2pfl.learning.torch_learner import TorchLearner
 
-            with calling("model() or optimizer()", task.path):
+            with user_errors("model() or optimizer()", task.path):
                 learner = TorchLearner(self, train, seed, model)
             x = train[0]
-            with calling(f"model and loss on x of shape {x.shape} {x.dtype}", task.path):
-                learner.try_out()
+            with user_errors(f"model and loss on x of shape {x.shape} {x.dtype}", task.path):
+                learner.dry_run()
         return learner if task.path is None else UserLearner(learner, task.path)
 
 
@@ -338,13 +338,13 @@ def prepare(
         few = np.random.default_rng(0).choice(len(test[1]), test_rows, replace=False)
         test = test[0][few], test[1][few]
     start = swarm_seed(swarm)
-    with calling("model()", task.path):
+    with user_errors("model()", task.path):
         model = _model(task, start)
     if task.learner is None and not _is_module(model):
         if not isinstance(model, NumpyModel) or isinstance(model, type):
             raise TaskError(
-                f"{task.name}: model() gives {_told(model)}, expected a torch.nn.Module or a numpy "
-                "model such as p2pfl.learning.numpy_learner.MLP"
+                f"{task.name}: model() gives {_describe(model)}, expected a torch.nn.Module or "
+                "a numpy model such as p2pfl.learning.numpy_learner.MLP"
             )
         for name in ("loss", "optimizer"):
             if getattr(task, name) is not None:
@@ -355,11 +355,11 @@ def prepare(
 
 
 def _data(task: Task, name: str) -> Arrays:
-    with calling(f"{name}()", task.path):
+    with user_errors(f"{name}()", task.path):
         given = getattr(task, name)()
     where = f"{task.name}: {name}()"
     if not isinstance(given, tuple | list) or len(given) != 2:
-        raise TaskError(f"{where} gives {_told(given)}, expected (x, y)")
+        raise TaskError(f"{where} gives {_describe(given)}, expected (x, y)")
     return checked_data(given[0], given[1], where)
 
 
@@ -370,9 +370,9 @@ def _model(task: Task, start: int) -> Any:
         if "torch" not in sys.modules:
             return model
     # torch may have come in with the call itself: drawn again, now from the seed
-    from p2pfl.learning.torch_learner import drawn
+    from p2pfl.learning.torch_learner import seeded_model
 
-    return drawn(task.model, start)
+    return seeded_model(task.model, start)
 
 
 def _is_module(model: object) -> bool:
@@ -380,7 +380,7 @@ def _is_module(model: object) -> bool:
     return torch is not None and isinstance(model, torch.nn.Module)
 
 
-def _told(value: object) -> str:
+def _describe(value: object) -> str:
     if isinstance(value, type):
         return f"the class {value.__name__} itself"
     return type(value).__name__ + (f" of {len(value)}" if isinstance(value, tuple | list) else "")

@@ -39,7 +39,7 @@ Loss: TypeAlias = Callable[[Tensor, Tensor], Tensor]
 EVALUATION_ROWS = 512
 """Test samples looked at together; bounds the memory of an evaluation."""
 TRIAL_ROWS = 8
-"""Samples on which `try_out` tries whether model, loss and data fit each other."""
+"""Samples on which `dry_run` tries whether model, loss and data fit each other."""
 
 
 class TorchLearner:
@@ -65,15 +65,15 @@ class TorchLearner:
         self, parts: Prepared, train: Arrays, seed: int, module: nn.Module | None = None
     ) -> None:
         self._task, self._swarm_seed = parts.task, parts.swarm_seed
-        self._module = (self._drawn() if module is None else module).train()
-        self.layout, self._flat, self._buffers = laid_flat(self._module, self._task.buffers)
+        self._module = (self._new_module() if module is None else module).train()
+        self.layout, self._flat, self._buffers = flatten(self._module, self._task.buffers)
         self._trained = _trained_parts(self._module)
         self._is_initial = True
         _warn_of_batch_norm(self._module, self._task.buffers)
-        self._loss = self._task.loss or usual_loss
+        self._loss = self._task.loss or default_loss
         self._optimizer = self._new_optimizer()
         self._train, self._test = tensors(train), tensors(parts.test)
-        self._chance = np.random.default_rng((seed, 1))
+        self._rng = np.random.default_rng((seed, 1))
         rng = np.random.default_rng(seed)
         self._batches = Batches(len(train[1]), self._task.batch_size, rng)
 
@@ -81,7 +81,7 @@ class TorchLearner:
         """The weights all nodes of the swarm start from: (d,) float32, new."""
         if self._is_initial:
             return self._flat.copy()
-        return laid_flat(self._drawn(), self._task.buffers)[1]
+        return flatten(self._new_module(), self._task.buffers)[1]
 
     def step(self, weights: Vector, steps: int, momentum: Vector | None) -> Update:
         """Take local steps from `weights` and return the delta, as `Learner.step` says.
@@ -96,10 +96,10 @@ class TorchLearner:
         kept = [buffer.clone() for buffer in self._buffers]
         rate, losses = self._rate(), []
         try:
-            with seeded(int(self._chance.integers(1 << 63))):
+            with seeded(int(self._rng.integers(1 << 63))):
                 for done, rows in enumerate(self._batches.next(steps), 1):
-                    losses.append(self._descend(rows, momentum, f"local step {done} of {steps}"))
-            if name := self._lost():
+                    losses.append(self._local_step(rows, momentum, f"local step {done} of {steps}"))
+            if name := self._detached_parameter():
                 raise LearnerError(
                     f"{type(self._optimizer).__name__} gave '{name}' new memory; "
                     "an optimizer must change parameters in place"
@@ -132,7 +132,7 @@ class TorchLearner:
                 for at in chunks(len(y), EVALUATION_ROWS):
                     outputs, targets = self._module(x[at]), y[at]
                     loss += self._loss(outputs, targets).item() * len(targets)
-                    right += right_share(outputs, targets).item() * len(targets)
+                    right += accuracy_of(outputs, targets).item() * len(targets)
                     if metrics is not None:
                         kept.append(outputs.numpy())
         finally:
@@ -141,7 +141,7 @@ class TorchLearner:
         accuracy = figures.pop("accuracy", None if math.isnan(right) else right / len(y))
         return Evaluation(loss / len(y), accuracy, len(y), figures)
 
-    def try_out(self) -> None:
+    def dry_run(self) -> None:
         """Run model and loss on a few samples, so that what does not fit is found at once.
 
         Raises:
@@ -155,15 +155,15 @@ class TorchLearner:
         finally:
             self._module.train()
 
-    def _drawn(self) -> nn.Module:
-        module: nn.Module = drawn(self._task.model, self._swarm_seed)
+    def _new_module(self) -> nn.Module:
+        module: nn.Module = seeded_model(self._task.model, self._swarm_seed)
         return module
 
     def _load(self, weights: Vector) -> None:
         self._is_initial = False
         np.copyto(self._flat, weights)
 
-    def _descend(self, rows: NDArray[np.int64], momentum: Vector | None, where: str) -> float:
+    def _local_step(self, rows: NDArray[np.int64], momentum: Vector | None, where: str) -> float:
         """One local step on these samples; gives the loss before it."""
         (x, y), at = self._train, torch.from_numpy(rows)
         batch, rate, losses = (x.index_select(0, at), y.index_select(0, at)), self._rate(), []
@@ -183,7 +183,7 @@ class TorchLearner:
                 self._flat[part] -= np.float32(rate) * momentum[part]
         return losses[0]
 
-    def _lost(self) -> str | None:
+    def _detached_parameter(self) -> str | None:
         """The name of a parameter that is not in the flat buffer any more, if there is one."""
         address = self._flat.ctypes.data
         for name, parameter in self._module.named_parameters():
@@ -201,7 +201,7 @@ class TorchLearner:
             return PlainSGD(parameters, self._task.learning_rate, self._task.weight_decay)
         optimizer = make(parameters)
         if not isinstance(optimizer, torch.optim.Optimizer):
-            raise TaskError(f"optimizer() gives {_told(optimizer)}, expected a torch.optim one")
+            raise TaskError(f"optimizer() gives {_describe(optimizer)}, expected a torch.optim one")
         if "lr" not in optimizer.param_groups[0]:
             raise TaskError(f"{type(optimizer).__name__} has no 'lr' in its parameter group")
         return optimizer
@@ -246,13 +246,13 @@ def seeded(seed: int) -> Iterator[None]:
         torch.default_generator.set_state(state)
 
 
-def drawn(model: Callable[[], T], swarm_seed: int) -> T:
+def seeded_model(model: Callable[[], T], swarm_seed: int) -> T:
     """What `model()` gives under the swarm's seed: equal at all nodes of a swarm."""
     with seeded(swarm_seed):
         return model()
 
 
-def laid_flat(module: nn.Module, buffers: str) -> tuple[Layout, Vector, list[Tensor]]:
+def flatten(module: nn.Module, buffers: str) -> tuple[Layout, Vector, list[Tensor]]:
     """Make a module's weights views into one new vector.
 
     Args:
@@ -328,7 +328,7 @@ def tensors(data: Arrays) -> tuple[Tensor, Tensor]:
 # --- outputs, targets and loss ------------------------------------------------------------------
 
 
-def usual_loss(outputs: Tensor, targets: Tensor) -> Tensor:
+def default_loss(outputs: Tensor, targets: Tensor) -> Tensor:
     """Cross entropy for integer targets, mean squared error for floating ones."""
     if targets.is_floating_point():
         # a reshape, because (n, 1) against (n,) would silently be broadcast to (n, n)
@@ -336,7 +336,7 @@ def usual_loss(outputs: Tensor, targets: Tensor) -> Tensor:
     return nn.functional.cross_entropy(outputs, targets)
 
 
-def right_share(outputs: Tensor, targets: Tensor) -> Tensor:
+def accuracy_of(outputs: Tensor, targets: Tensor) -> Tensor:
     """Share of the labels that are found: a number of 0 .. 1.
 
     Args:
@@ -367,19 +367,19 @@ def check_fit(where: str, outputs: Any, y: Tensor, loss: Loss) -> None:
     """
     if not isinstance(outputs, Tensor) or outputs.ndim == 0 or len(outputs) > len(y):
         raise TaskError(
-            f"{where}: the model gives {_told(outputs)}, "
+            f"{where}: the model gives {_describe(outputs)}, "
             "expected one tensor whose first dimension is the sample"
         )
-    if loss is usual_loss:
-        _check_usual(where, outputs, y)
+    if loss is default_loss:
+        _check_default_loss(where, outputs, y)
     value: Any = loss(outputs, y[: len(outputs)])
     if not isinstance(value, Tensor) or value.numel() != 1:
-        raise TaskError(f"loss() gives {_told(value)}, expected a tensor with one number")
+        raise TaskError(f"loss() gives {_describe(value)}, expected a tensor with one number")
     if not value.requires_grad:
         raise TaskError("loss() gives a number that does not depend on the parameters")
 
 
-def _check_usual(where: str, outputs: Tensor, y: Tensor) -> None:
+def _check_default_loss(where: str, outputs: Tensor, y: Tensor) -> None:
     shape = (len(y), *outputs.shape[1:])
     if y.is_floating_point():
         if y[:1].numel() != outputs[:1].numel():
@@ -400,7 +400,7 @@ def _check_usual(where: str, outputs: Tensor, y: Tensor) -> None:
         )
 
 
-def _told(value: Any) -> str:
+def _describe(value: Any) -> str:
     """What a value is, for an error's text: its type, and the shape of a tensor."""
     shape = f" of shape {tuple(value.shape)}" if isinstance(value, Tensor) else ""
     return f"{type(value).__name__}{shape}"

@@ -21,9 +21,9 @@ from torch.utils import _pytree as pytree
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from p2pfl.core.parameters import Vector, chunks
-from p2pfl.learning.batched import FEWEST, Job, stretches
+from p2pfl.learning.batched import STACK_MIN, Job, step_ranges
 from p2pfl.learning.task import Prepared
-from p2pfl.learning.torch_learner import right_share, tensors
+from p2pfl.learning.torch_learner import accuracy_of, tensors
 
 
 def can_be_stacked(module: nn.Module) -> bool:
@@ -44,7 +44,7 @@ class TorchStack:
     def __init__(self, parts: Prepared, size: int) -> None:
         self._task, self._size = parts.task, size
         self._module = copy.deepcopy(parts.model).requires_grad_(False)
-        self._judged = copy.deepcopy(self._module).eval()
+        self._eval_module = copy.deepcopy(self._module).eval()
         named = dict(self._module.named_parameters())
         self._names, self._shapes = list(named), [p.shape for p in named.values()]
         self._data, self._test = tensors(parts.train), tensors(parts.test)
@@ -59,11 +59,11 @@ class TorchStack:
         for at, job in enumerate(filled):
             steps, batch = job.rows.shape
             rows[:steps, at, :batch], share[at, :batch] = job.rows, 1 / batch
-        weights = self._apart([job.weights for job in filled])
-        momentum = self._apart([job.momentum for job in filled])
+        weights = self._stack_parameters([job.weights for job in filled])
+        momentum = self._stack_parameters([job.momentum for job in filled])
         picked, shares = torch.from_numpy(rows), torch.from_numpy(share)
         losses = torch.empty(rows.shape[:2])
-        for begin, end, n in stretches(jobs):
+        for begin, end, n in step_ranges(jobs):
             size = self._program_size(n)
             step, state = self._program(size), [part[:size] for part in (*weights, *momentum)]
             for k in range(begin, end):
@@ -77,9 +77,12 @@ class TorchStack:
     def accuracy(self, weights: NDArray[np.float32]) -> NDArray[np.float64]:
         """Share of the test data's labels that (n, d) weights find, each: (n,), NaN without any."""
         x, y = self._test
-        share = vmap(lambda own: right_share(self._outputs(self._judged, own, x), y))
+        share = vmap(lambda own: accuracy_of(self._outputs(self._eval_module, own, x), y))
         with torch.no_grad():
-            parts = [share(self._apart(list(weights[at]))) for at in chunks(len(weights), FEWEST)]
+            parts = [
+                share(self._stack_parameters(list(weights[at])))
+                for at in chunks(len(weights), STACK_MIN)
+            ]
         found: NDArray[np.float64] = torch.cat(parts).double().numpy()
         return found
 
@@ -132,7 +135,7 @@ class TorchStack:
                 *self._data,
                 *(torch.zeros(size, *shape) for shape in 2 * self._shapes),
             )
-            self._programs[size] = compiled(self._step, example)
+            self._programs[size] = compile_step(self._step, example)
         return self._programs[size]
 
     def _program_size(self, models: int) -> int:
@@ -142,7 +145,7 @@ class TorchStack:
             size //= 2
         return size
 
-    def _apart(self, vectors: Sequence[Vector]) -> list[Tensor]:
+    def _stack_parameters(self, vectors: Sequence[Vector]) -> list[Tensor]:
         """The parameters of n models, each (n, ...) in memory of its own.
 
         It is torch's: matrix products may round otherwise where numpy's happens to begin.
@@ -179,7 +182,9 @@ class _Recorder(TorchDispatchMode):  # type: ignore[no-untyped-call]
         return result
 
 
-def compiled(function: Callable[..., Tensor], example: Sequence[Tensor]) -> Callable[..., Tensor]:
+def compile_step(
+    function: Callable[..., Tensor], example: Sequence[Tensor]
+) -> Callable[..., Tensor]:
     """A function of tensors as one program, for arguments that have the shapes of the example.
 
     TorchScript cannot look into `vmap` and gradients, but it can follow the operations that these

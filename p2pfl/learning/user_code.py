@@ -18,7 +18,7 @@ _EXTRAS = {"torch": "torch", "sklearn": "all", "mlxtend": "all"}
 
 
 @contextmanager
-def calling(where: str, path: Path | None = None) -> Iterator[None]:
+def user_errors(where: str, path: Path | None = None) -> Iterator[None]:
     """Run the user's code; what it raises becomes a `TaskError` that names the line.
 
     Args:
@@ -61,6 +61,6 @@ class UserLearner:
 
     def __init__(self, inner: Learner, path: Path) -> None:
         self.layout = inner.layout
-        self.initial = calling("model()", path)(inner.initial)
-        self.step = calling("training", path)(inner.step)
-        self.evaluate = calling("evaluation", path)(inner.evaluate)
+        self.initial = user_errors("model()", path)(inner.initial)
+        self.step = user_errors("training", path)(inner.step)
+        self.evaluate = user_errors("evaluation", path)(inner.evaluate)

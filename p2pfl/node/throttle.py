@@ -24,7 +24,7 @@ from p2pfl.config import ThrottleConfig
 from p2pfl.core.limits import TokenBucket
 from p2pfl.node.recorder import Recorder
 from p2pfl.ports import Clock, DeviceState, Traffic
-from p2pfl.units import DAY_MIN, DAYS, WEEK_MIN, Hours, hours
+from p2pfl.units import DAY_MIN, DAYS, WEEK_MIN, Hours, parse_hours
 
 log = logging.getLogger(__name__)
 
@@ -74,7 +74,7 @@ class Throttle:
             traffic.is_paced, traffic.pause_s = True, self._pause_s
         self._waited_at: float | None = None
         self._turns_until = self._backed_off_until = clock()
-        self._quiet: list[Hours] = [hours(text) for text in config.quiet_hours]
+        self._quiet: list[Hours] = [parse_hours(text) for text in config.quiet_hours]
         self._seen: DeviceState | None = None
         self._seen_at = 0.0
         self._is_loaded = False

@@ -30,7 +30,7 @@ from pydantic import ConfigDict
 from p2pfl.config import NonNegative, Positive
 from p2pfl.configuring import from_mapping
 from p2pfl.errors import ConfigError
-from p2pfl.files import contents
+from p2pfl.files import read_bounded
 from p2pfl.scenario.spec import Churn, Compute, Scenario, Table, Who, count_of, named
 
 L = TypeVar("L", bound=Table)
@@ -261,7 +261,7 @@ def _read(path: str, kind: type[L], nodes: int) -> list[tuple[int | None, L]]:
         ConfigError: it cannot be read, has no line, or one that is wrong; the text names it.
     """
     try:
-        text = contents(Path(path)).decode("utf-8-sig")
+        text = read_bounded(Path(path)).decode("utf-8-sig")
         reader = csv.DictReader(io.StringIO(text, newline=""), skipinitialspace=True)
         lines = [(reader.line_num, line) for line in reader]
     except OSError as error:

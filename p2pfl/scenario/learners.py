@@ -24,7 +24,7 @@ from p2pfl.learning import poison
 from p2pfl.learning.batched import TEST_ROWS, BatchedTrainer
 from p2pfl.learning.partition import Shard, parse_partition, shards, shifted
 from p2pfl.learning.quadratic import Quadratic
-from p2pfl.learning.task import adapted, find_task, prepare
+from p2pfl.learning.task import find_task, prepare, with_hyperparameters
 from p2pfl.ports import Checkpoint, Learner
 from p2pfl.scenario.spec import MODELLED, Scenario, TaskSpec
 from p2pfl.sim.attacks import ATTACKS
@@ -73,7 +73,7 @@ class Learners:
         self.optimum = points.mean(axis=0, dtype=np.float64).astype(np.float32)
 
     def _split(self, nodes: int, spec: TaskSpec, swarm: str) -> None:
-        task = adapted(
+        task = with_hyperparameters(
             find_task(spec.name, allow_code=True),  # `load` asked
             learning_rate=spec.learning_rate,
             batch_size=spec.batch_size,

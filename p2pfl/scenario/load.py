@@ -21,11 +21,11 @@ from p2pfl.configuring import from_mapping
 from p2pfl.core.topology import Rule, edges
 from p2pfl.core.topology_files import load_rule
 from p2pfl.errors import ConfigError
-from p2pfl.files import contents
+from p2pfl.files import read_bounded
 from p2pfl.learning.task import check_code
-from p2pfl.learning.user_code import calling
+from p2pfl.learning.user_code import user_errors
 from p2pfl.scenario.spec import Scenario
-from p2pfl.toml import named, parsed
+from p2pfl.toml import files_by_name, parse_toml
 
 log = logging.getLogger(__name__)
 
@@ -35,7 +35,7 @@ _FILES = (".py", ".csv", ".toml", ".graphml")
 def load(
     text: str, changes: Iterable[str] = (), seed: int | None = None, *, allow_code: bool = False
 ) -> Scenario:
-    """The scenario in a file, or of that name (`p2pfl.toml.named`), with some keys changed.
+    """The scenario in a file, or of that name (`p2pfl.toml.files_by_name`), with some keys changed.
 
     Args:
         text: a path ending in .toml or .py, or a name.
@@ -53,7 +53,7 @@ def load(
     values = _from_python(path) if path.suffix == ".py" else _from_toml(path)
     values = {"name": path.stem} | values
     typed: dict[str, Any] = {}
-    for key, value in map(configuring.changed, changes):
+    for key, value in map(configuring.parse_override, changes):
         put(values, key, value)
         put(typed, key, value)
     if seed is not None:
@@ -122,7 +122,7 @@ def rule_of(scenario: Scenario) -> Rule:
 
 
 def _found(text: str) -> Path:
-    path, known = Path(text), named("scenarios", ".toml")
+    path, known = Path(text), files_by_name("scenarios", ".toml")
     is_path = path.suffix in (".toml", ".py")
     if is_path and _is_file(path):
         return path
@@ -139,7 +139,7 @@ def _found(text: str) -> Path:
 
 def _from_toml(path: Path) -> dict[str, Any]:
     try:
-        return parsed(contents(path))
+        return parse_toml(read_bounded(path))
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read: {error.strerror}") from None
     except ConfigError as error:
@@ -152,7 +152,7 @@ def _from_python(path: Path) -> dict[str, Any]:
     assert spec is not None and spec.loader is not None
     module = importlib.util.module_from_spec(spec)
     sys.modules[module.__name__] = module
-    with calling("running the file", path):
+    with user_errors("running the file", path):
         spec.loader.exec_module(module)
         found = getattr(module, "scenario", None)
         if callable(found):

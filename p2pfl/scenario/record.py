@@ -39,7 +39,7 @@ from p2pfl.configuring import from_mapping
 from p2pfl.core.codecs import CODECS
 from p2pfl.core.events import Cycle, Evaluated, Event, Exchanged, Started, Stopped
 from p2pfl.errors import ConfigError
-from p2pfl.files import contents
+from p2pfl.files import read_bounded
 from p2pfl.lan.identity import IDENTITY, JOURNAL
 from p2pfl.lan.journal import CALM_S, EAGER_S
 from p2pfl.scenario.observe import recorded
@@ -241,7 +241,7 @@ def _read(folder: Path) -> Journal | None:
 
 def _model_values(path: Path) -> int | None:
     with suppress(OSError, ValueError, KeyError, TypeError, RecursionError):
-        values = json.loads(contents(path))["values"]
+        values = json.loads(read_bounded(path))["values"]
         return values if isinstance(values, int) and 0 < values < 2**40 else None
     return None
 

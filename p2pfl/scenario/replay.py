@@ -30,7 +30,7 @@ import p2pfl
 from p2pfl.configuring import from_mapping
 from p2pfl.core.events import Evaluated, Event
 from p2pfl.errors import ConfigError
-from p2pfl.files import contents, opened
+from p2pfl.files import open_nonblocking, read_bounded
 from p2pfl.learning.task import check_code
 from p2pfl.scenario.load import dump
 from p2pfl.scenario.spec import Scenario
@@ -162,7 +162,7 @@ def read(path: Path) -> Iterator[Happened]:
         ConfigError: it is missing, damaged, or not such a file.
     """
     try:
-        with opened(path) as packed, gzip.open(packed) as file:
+        with open_nonblocking(path) as packed, gzip.open(packed) as file:
             unpacker = msgpack.Unpacker(file, use_list=False, max_buffer_size=_EVENT_BYTES)
             for ns, place, kind, values in unpacker:
                 yield Happened(int(ns), int(place), str(kind), tuple(values))
@@ -208,7 +208,7 @@ def noted(folder: Path, *, allow_code: bool) -> tuple[Scenario, dict[str, Any]]:
     """
     path = folder / SCENARIO
     try:
-        about = json.loads(contents(path))
+        about = json.loads(read_bounded(path))
         engine, values = about["engine"], about["scenario"]
     except (OSError, ValueError, KeyError, TypeError, RecursionError) as error:
         raise ConfigError(f"{path} cannot be read: {error}; give the folder of a run") from None

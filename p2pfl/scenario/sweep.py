@@ -33,9 +33,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import p2pfl
-from p2pfl.configuring import plain
+from p2pfl.configuring import parse_value
 from p2pfl.errors import CodeError, ConfigError
-from p2pfl.files import contents
+from p2pfl.files import read_bounded
 from p2pfl.lan.atomic_write import atomic_write
 from p2pfl.scenario.load import load
 from p2pfl.scenario.spec import Scenario
@@ -84,7 +84,7 @@ def axis(text: str) -> Axis:
         raise ConfigError(f"--over {text}: expected KEY=VALUE,VALUE, as in nodes=16,64,256")
     if key == "seed":
         raise ConfigError(f"--over {text}: seeds are counted, not listed; give --seeds N")
-    values = tuple(plain(part) for part in texts)
+    values = tuple(parse_value(part) for part in texts)
     for place, value in enumerate(values):
         if value in values[:place]:
             raise ConfigError(f"--over {text}: {texts[place]} stands there twice")
@@ -244,7 +244,7 @@ def planned(
             raise
         except ConfigError as error:
             raise ConfigError(f"--over {' '.join(swept)}: {error}") from None
-        values = {one.key: plain(word) for one, word in zip(axes, texts, strict=True)}
+        values = {one.key: parse_value(word) for one, word in zip(axes, texts, strict=True)}
         cells.append(Cell(values, scenario, (*changes, *swept), _deciding(scenario)))
     return Sweep(text, axes, tuple(changes), tuple(cells), range(first, first + seeds), allow_code)
 
@@ -300,7 +300,7 @@ def known(path: Path, runs: Iterable[Run]) -> dict[str, Summary]:
     found: dict[str, Summary] = {}
     for run in runs:
         with suppress(OSError, ValueError, RecursionError):
-            summary = json.loads(contents(path / "runs" / run.id / SUMMARY))
+            summary = json.loads(read_bounded(path / "runs" / run.id / SUMMARY))
             if isinstance(summary, dict) and isinstance(summary.get("figures"), dict):
                 found[run.id] = summary
     return found

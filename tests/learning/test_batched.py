@@ -13,7 +13,7 @@ from torch import nn
 from p2pfl.core.parameters import read_only
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning import batched
-from p2pfl.learning.batched import BatchedLearner, BatchedTrainer, usual_size
+from p2pfl.learning.batched import BatchedLearner, BatchedTrainer, default_stack_size
 from p2pfl.learning.numpy_learner import MLP, SoftmaxRegression
 from p2pfl.learning.task import Task, prepare
 
@@ -208,4 +208,4 @@ def test_closing_ends_the_thread():
 
 
 def test_batches_suit_the_cache():
-    assert [usual_size(d) for d in (10, 2410, 101_770, 10**7)] == [256, 128, 8, 8]
+    assert [default_stack_size(d) for d in (10, 2410, 101_770, 10**7)] == [256, 128, 8, 8]

@@ -10,7 +10,7 @@ import pytest
 
 from p2pfl.errors import CodeError, TaskError
 from p2pfl.learning.partition import Partition, Shard, shards
-from p2pfl.learning.task import Task, adapted, build_learner, find_task, prepare
+from p2pfl.learning.task import Task, build_learner, find_task, prepare, with_hyperparameters
 
 GOOD = """
 import numpy as np
@@ -263,15 +263,15 @@ def test_a_task_is_checked_wherever_it_comes_from():
 
 
 def test_a_task_can_be_given_another_learning_rate_and_batch_size():
-    task = adapted(find_task("digits-numpy"), learning_rate=0.01, batch_size=4)
+    task = with_hyperparameters(find_task("digits-numpy"), learning_rate=0.01, batch_size=4)
     assert (task.learning_rate, task.batch_size) == (0.01, 4)
-    assert adapted(task) is task
+    assert with_hyperparameters(task) is task
     learner = build_learner(task, swarm="r", seed=3)
     assert learner.step(learner.initial(), 1, None).learning_rate == 0.01
 
 
 def test_a_learning_rate_for_a_task_with_its_own_optimizer_is_refused():
     own = replace(find_task("digits"), name="mine.py", optimizer=lambda parameters: None)
-    assert adapted(own, batch_size=4).batch_size == 4
+    assert with_hyperparameters(own, batch_size=4).batch_size == 4
     with pytest.raises(TaskError, match=r"mine\.py: optimizer\(\) brings its own learning rate"):
-        adapted(own, learning_rate=0.01)
+        with_hyperparameters(own, learning_rate=0.01)

@@ -11,12 +11,12 @@ from torch import nn
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.task import Task, build_learner
 from p2pfl.learning.torch_learner import (
+    accuracy_of,
     check_fit,
-    drawn,
-    laid_flat,
-    right_share,
+    default_loss,
+    flatten,
     seeded,
-    usual_loss,
+    seeded_model,
 )
 from tests.learning.test_learner import data, perceptron
 
@@ -143,7 +143,7 @@ def test_the_users_loss_is_what_is_descended():
 def test_parameters_are_views_into_the_vector_in_their_order():
     module = normalised()
     values = {name: p.detach().clone() for name, p in module.named_parameters()}
-    layout, vector, buffers = laid_flat(module, "local")
+    layout, vector, buffers = flatten(module, "local")
     assert [entry.name for entry in layout.entries] == list(values)
     for name, view in layout.views(vector).items():
         np.testing.assert_array_equal(view, values[name])
@@ -157,7 +157,7 @@ def test_parameters_are_views_into_the_vector_in_their_order():
 
 def test_averaged_buffers_lie_behind_the_parameters_and_integer_ones_stay():
     module = normalised()
-    layout, vector, buffers = laid_flat(module, "average")
+    layout, vector, buffers = flatten(module, "average")
     assert [entry.name for entry in layout.entries][-2:] == ["1.running_mean", "1.running_var"]
     assert buffers == []
     module[1](torch.full((4, 5), 5.0))
@@ -167,7 +167,7 @@ def test_averaged_buffers_lie_behind_the_parameters_and_integer_ones_stay():
 def test_tied_parameters_are_laid_flat_once():
     module = nn.Sequential(nn.Linear(4, 4, bias=False), nn.Linear(4, 4, bias=False))
     module[1].weight = module[0].weight
-    layout, vector, _ = laid_flat(module, "local")
+    layout, vector, _ = flatten(module, "local")
     assert layout.size == 16
     vector[:] = 3
     assert (module[1].weight == 3).all()
@@ -175,11 +175,11 @@ def test_tied_parameters_are_laid_flat_once():
 
 def test_other_floating_types_are_cast_to_float32_and_this_is_said(caplog):
     with caplog.at_level(logging.WARNING):
-        laid_flat(module := nn.Linear(2, 2).double(), "local")
+        flatten(module := nn.Linear(2, 2).double(), "local")
     assert module.weight.dtype == torch.float32
     assert "torch.float64 are cast to float32" in caplog.text
     caplog.clear()
-    laid_flat(nn.Linear(2, 2), "local")
+    flatten(nn.Linear(2, 2), "local")
     assert caplog.text == ""
 
 
@@ -194,14 +194,14 @@ def test_other_floating_types_are_cast_to_float32_and_this_is_said(caplog):
 )
 def test_a_module_that_cannot_be_laid_flat_is_refused(module, said):
     with pytest.raises(TaskError, match=said):
-        laid_flat(module, "local")
+        flatten(module, "local")
 
 
 def test_drawing_under_a_seed_repeats_itself_and_leaves_torchs_own_chance_alone():
     torch.manual_seed(3)
     expected = torch.rand(4)
     torch.manual_seed(3)
-    one, same, other = (drawn(lambda: torch.rand(2), seed) for seed in (7, 7, 8))
+    one, same, other = (seeded_model(lambda: torch.rand(2), seed) for seed in (7, 7, 8))
     assert torch.equal(one, same)
     assert not torch.equal(one, other)
     with pytest.raises(KeyError), seeded(1):
@@ -217,18 +217,18 @@ CLASSES = torch.zeros(20, dtype=torch.int64)
 
 def test_the_usual_loss_is_cross_entropy_for_classes_and_squares_for_numbers():
     outputs, classes = torch.tensor([[0.0, 1.0], [2.0, 0.0]]), torch.tensor([1, 1])
-    assert usual_loss(outputs, classes) == nn.functional.cross_entropy(outputs, classes)
-    assert usual_loss(torch.tensor([[1.0], [2.0]]), torch.tensor([1.0, 4.0])) == 2.0
+    assert default_loss(outputs, classes) == nn.functional.cross_entropy(outputs, classes)
+    assert default_loss(torch.tensor([[1.0], [2.0]]), torch.tensor([1.0, 4.0])) == 2.0
 
 
 def test_right_are_the_labels_with_the_largest_score_where_there_are_scores_of_classes():
     outputs = torch.tensor([[0.0, 1.0], [2.0, 0.0], [0.0, 3.0], [1.0, 0.0]])
-    assert right_share(outputs, torch.tensor([1, 1, 1, 0])) == 0.75
+    assert accuracy_of(outputs, torch.tensor([1, 1, 1, 0])) == 0.75
     pixels = outputs.reshape(2, 2, 2, 1)
-    assert 0 <= right_share(pixels, torch.zeros(2, 2, 1, dtype=torch.int64)) <= 1
+    assert 0 <= accuracy_of(pixels, torch.zeros(2, 2, 1, dtype=torch.int64)) <= 1
     for shape, targets in (((4, 1), CLASSES[:4]), ((4,), CLASSES[:4]), ((4, 3), CLASSES[:4, None])):
-        assert math.isnan(right_share(torch.zeros(shape), targets))
-    assert math.isnan(right_share(torch.zeros(4, 2), torch.zeros(4)))
+        assert math.isnan(accuracy_of(torch.zeros(shape), targets))
+    assert math.isnan(accuracy_of(torch.zeros(4, 2), torch.zeros(4)))
 
 
 @pytest.mark.parametrize(
@@ -241,7 +241,7 @@ def test_right_are_the_labels_with_the_largest_score_where_there_are_scores_of_c
     ],
 )
 def test_what_fits_passes(outputs, y):
-    check_fit("train_data()", outputs, y, usual_loss)
+    check_fit("train_data()", outputs, y, default_loss)
 
 
 @pytest.mark.parametrize(
@@ -257,7 +257,7 @@ def test_what_fits_passes(outputs, y):
 )
 def test_what_does_not_fit_the_usual_loss_is_said_with_both_shapes(outputs, y, said):
     with pytest.raises(TaskError, match=r"^train_data\(\): .*" + said):
-        check_fit("train_data()", outputs, y, usual_loss)
+        check_fit("train_data()", outputs, y, default_loss)
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import pytest
 
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.task import build_learner, find_task
-from p2pfl.learning.user_code import calling
+from p2pfl.learning.user_code import user_errors
 
 TASK = """
 import numpy as np
@@ -43,11 +43,14 @@ def test_what_the_users_code_raises_later_is_one_sentence_with_its_line(tmp_path
 
 def test_our_own_errors_and_interrupts_pass_the_border_unchanged():
     for error in (LearnerError("loss is nan"), KeyboardInterrupt()):
-        with pytest.raises(type(error)) as caught, calling("f()", Path("mine.py")):
+        with pytest.raises(type(error)) as caught, user_errors("f()", Path("mine.py")):
             raise error
         assert caught.value is error
 
 
 def test_a_missing_package_is_named_with_the_way_to_install_it():
-    with pytest.raises(TaskError, match=r"pip install 'p2pfl-node\[torch\]'"), calling("model()"):
+    with (
+        pytest.raises(TaskError, match=r"pip install 'p2pfl-node\[torch\]'"),
+        user_errors("model()"),
+    ):
         raise ModuleNotFoundError("No module named 'torch'", name="torch")
