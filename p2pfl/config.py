@@ -1,9 +1,7 @@
-"""What can be configured, in which unit, within which bounds, and why.
+"""Node configuration: every key with its default, unit and bounds.
 
-Rule of the file: models are frozen and reject unknown keys; each part of the program is given
-only the part of the configuration that it needs. Seconds are bare floats; everything else carries
-its unit in its name. Nothing here reads files or the environment: `configuring` makes these of
-what the command line or a TOML file says.
+Models are frozen and reject unknown keys; each component gets only the table that it needs. Nothing
+here reads files or the environment: `configuring` builds these models from options and TOML.
 
 Relations that must hold (checked where both are known):
     gossip.mixing_weight * gossip.max_in_flight <= 1      two-sided averaging diverges beyond it
@@ -75,14 +73,18 @@ class GossipConfig(_Frozen):
         0.5, description="a in s(tau) = (tau / fresh_cycles)^-a beyond `fresh_cycles`; 0 ignores it"
     )
     catch_up_ratio: float = Field(
-        0.1, ge=0, lt=1, description="a model younger than this share of the other's age adopts it"
+        0.1,
+        ge=0,
+        lt=1,
+        description="a model whose age is below this fraction of the other's is replaced by it",
     )
     dedup_window_s: Positive = Field(
         120.0,
-        description="how long an unanswered exchange is resolved, and its answer kept for that",
+        description="how long the outcome of an unanswered exchange is queried and its reply is "
+        "cached",
     )
     exchange_timeout_s: Positive = Field(
-        10.0, description="upper bound of the wait for an answer, transfer time excluded"
+        10.0, description="longest wait for a reply, transfer time excluded"
     )
 
     @model_validator(mode="after")
@@ -97,7 +99,7 @@ class GossipConfig(_Frozen):
 
 
 class MembershipConfig(_Frozen):
-    """Who is alive: SWIM with Lifeguard, memberlist's LAN defaults (PROTOCOL section 6)."""
+    """Failure detection: SWIM with Lifeguard, memberlist's LAN defaults (PROTOCOL section 6)."""
 
     probe_interval_s: Positive = Field(1.0, description="one peer is probed per interval")
     probe_timeout_s: Positive = Field(
@@ -113,17 +115,18 @@ class MembershipConfig(_Frozen):
         6.0, description="that time is this many times longer until others confirm the suspicion"
     )
     awareness_max: Count = Field(
-        8, description="local health: own missed answers slow our probes down up to this factor"
+        8,
+        description="Lifeguard's local health: missed replies slow our probes by up to this factor",
     )
     retransmit_mult: Positive = Field(
-        4.0, description="an update rides on mult x log10(n + 1) messages"
+        4.0, description="an update is piggybacked on mult x log10(n + 1) messages"
     )
     rumours_per_message: int = Field(
-        8, ge=1, le=32, description="updates that ride on one message, whose header is bounded"
+        8, ge=1, le=32, description="membership updates piggybacked on one message"
     )
     forget_dead_after_s: Positive = Field(
         3600.0,
-        description="a dead peer is listed this long; the search for it goes on",
+        description="how long a dead peer is listed; attempts to reconnect continue",
     )
 
     @model_validator(mode="after")
@@ -137,26 +140,25 @@ class MembershipConfig(_Frozen):
 
 
 class LimitsConfig(_Frozen):
-    """What strangers may cost us; each bound with its reason."""
+    """Bounds on the memory, connections and requests that peers can use."""
 
-    header_bytes: int = Field(65_536, ge=16_384, description="a message header is plain fields")
-    max_peers: Count = Field(
-        1024, description="peers remembered; a flood of made-up ids stops here"
-    )
+    header_bytes: int = Field(65_536, ge=16_384, description="largest message header")
+    max_peers: Count = Field(1024, description="peers remembered; bounds a flood of fake ids")
     max_unresolved: Count = Field(
-        64, description="unanswered exchanges remembered for QueryOutcome"
+        64, description="unanswered exchanges whose outcome is still queried"
     )
     reply_cache_bytes: int = Field(
         64 * 2**20,
         ge=0,
-        description="kept answers; beyond it, and beyond two of our own models, we answer BUSY",
+        description="size of the reply cache (at least two models); when full, the node replies "
+        "Busy",
     )
     requests_per_peer_per_s: Positive = Field(
         100.0, description="sustained requests of one address; a burst of twice as many passes"
     )
     connections: Count = Field(256, description="open inbound connections")
     idle_timeout_s: Positive = Field(
-        10.0, description="a connection that asks nothing for so long is closed"
+        10.0, description="a connection without a request for this long is closed"
     )
     body_min_bytes_per_s: Positive = Field(
         16_384.0, description="a body slower than this (after 5 s of grace) is dropped: slow drip"
@@ -164,7 +166,7 @@ class LimitsConfig(_Frozen):
 
 
 class RobustConfig(_Frozen):
-    """How models of members that may be hostile are mixed; only with `fault_model =
+    """Byzantine-robust aggregation; only with `fault_model = "byzantine"`.
     "byzantine"`."""
 
     rule: str = Field(
@@ -179,10 +181,11 @@ class RobustConfig(_Frozen):
         0.25,
         ge=0,
         lt=0.5,
-        description="share of the others' models that may be hostile; their number is rounded up",
+        description="fraction of the other models that may be Byzantine; their number is rounded "
+        "up",
     )
     window: int = Field(
-        5, ge=2, le=64, description="fresh models, our own included, that a rule judges together"
+        5, ge=2, le=64, description="fresh models, our own included, that a rule aggregates"
     )
     max_distance: Positive = Field(
         0.3, description="clip: a model farther away than this share of our own norm is refused"
@@ -191,14 +194,14 @@ class RobustConfig(_Frozen):
         0.25,
         gt=0,
         le=1,
-        description="clip: a difference is shortened to 0.6 of this quantile of the peers' "
-        "distances; below the share of the hostile they choose it",
+        description="clip: differences are clipped to 0.6 of this quantile of the peers' "
+        "distances; keep it above the fraction of attackers",
     )
     rescue_after: Count = Field(
-        3, description="clip: refused by so many peers in a row, a node pulls several models"
+        3, description="clip: after this many refusals in a row, a node resyncs from several peers"
     )
     bootstrap_models: int = Field(
-        5, ge=1, le=32, description="models whose median a newcomer, or a rescued node, adopts"
+        5, ge=1, le=32, description="models whose median a new or resyncing node starts from"
     )
 
     @model_validator(mode="after")
@@ -209,7 +212,7 @@ class RobustConfig(_Frozen):
 
 
 class ReputationConfig(_Frozen):
-    """What a peer's faults cost it here: a local opinion, never told to others."""
+    """Penalty points for a peer's protocol violations; local, never gossiped."""
 
     half_life_s: Positive = Field(60.0, description="points fade to half in this time")
     suspend_at: Positive = Field(8.0, description="points at which a peer is suspended")
@@ -225,16 +228,16 @@ class ReputationConfig(_Frozen):
 
 
 class StatusConfig(_Frozen):
-    """What nodes tell each other for people to see: of themselves, and of the swarm as a whole."""
+    """Gossip of node status, which feeds the page, `p2pfl watch` and `/metrics`."""
 
     enabled: bool = Field(
-        True, description="whether any of it rides on messages; simulated nodes do without"
+        True, description="piggyback node status on messages; off in the simulator"
     )
     reports_per_message: int = Field(
         4,
         ge=0,
         le=8,
-        description="what others say of themselves that is passed on with one message",
+        description="statuses of other nodes that are forwarded with one message",
     )
 
 
@@ -243,32 +246,30 @@ RATE_LEAST_BYTES_PER_S = 65_536
 
 
 class ThrottleConfig(_Frozen):
-    """What a node leaves to others: of the LAN, and of the device it runs on."""
+    """Limits on the bandwidth and the processor time that the node uses."""
 
     rate_bytes_per_s: Annotated[NonNegative, BeforeValidator(bytes_per_s)] = Field(
         0,
-        description="what this node takes of the network at most, sent and received together, on "
-        "average over a few seconds; 0: no bound, else 65536 at least. Models wait for it; the "
-        "small messages that keep the node a member count, and never wait",
+        description="bandwidth limit, sent and received together, averaged over a few seconds; 0 "
+        "is no limit, else at least 65536. Membership messages count but are never "
+        "delayed",
     )
     quiet_hours: tuple[Annotated[str, AfterValidator(check_hours)], ...] = Field(
         (),
-        description="hours of local time at which the node rests, as in 22:00-07:00, Sat "
-        "00:00-24:00 or Mon-Fri 08:00-18:00: it neither trains nor mixes, and stays a member",
+        description="local times at which the node neither trains nor mixes but stays a member, "
+        "as in 22:00-07:00, Sat 00:00-24:00 or Mon-Fri 08:00-18:00",
     )
     only_on_ac: bool = Field(
         False,
-        description="train only while the device is not on battery; needs psutil. A device "
-        "without a battery never is",
+        description="train only while the device is not on battery; needs psutil",
     )
     only_when_load_below: float | None = Field(
         None,
         gt=0,
         le=1,
-        description="train only while other programs take less than this share of all processor "
-        "cores, and go on once it is less than three quarters of that; needs psutil. It takes "
-        "up to 20 s to react, either way: the device is looked at every 5 s, each look is the mean "
-        "since the one before, and three in a row must agree, so that a short burst stops nothing",
+        description="pause training while other programs use more than this fraction of all "
+        "cores, and resume below three quarters of it; needs psutil. Reacts within 20 "
+        "s: three samples of 5 s in a row must agree",
     )
 
     @field_validator("rate_bytes_per_s")
@@ -288,7 +289,7 @@ class ThrottleConfig(_Frozen):
 
 
 class StopConfig(_Frozen):
-    """When a node ends by itself; nothing set means never."""
+    """Stop conditions; without any, the node runs until it is interrupted."""
 
     cycles: Count | None = Field(
         None, description="stop after so many training cycles, counted from this start"
@@ -300,13 +301,19 @@ class StopConfig(_Frozen):
 
 
 class NodeConfig(_Frozen):
-    """Everything the `Node` itself needs."""
+    """Configuration of a `Node`, real or simulated."""
 
     swarm: Name = Field(
-        "default", min_length=1, max_length=64, description="only nodes of one swarm mix"
+        "default",
+        min_length=1,
+        max_length=64,
+        description="name of the swarm; only nodes of the same swarm exchange models",
     )
     name: Name = Field(
-        "node", min_length=1, max_length=64, description="a label, never an identity"
+        "node",
+        min_length=1,
+        max_length=64,
+        description="display name of the node; need not be unique",
     )
     topology: str = Field(
         "random-2",
@@ -314,21 +321,22 @@ class NodeConfig(_Frozen):
         "star, random-regular-K, small-world-K, or edges:a--b,b--c by id or name",
     )
     checkpoint_every_s: Positive = Field(
-        10.0, description="shortest pause between checkpoints; what they cost makes it longer"
+        10.0,
+        description="shortest interval between checkpoints; the two budgets below can lengthen it",
     )
     checkpoint_bytes_per_day: Positive = Field(
         3e9,
-        description="what checkpoints may write a day, so that disks live; the journal of a busy "
-        "node writes up to 2 GB beside them. Up to 5 million weights a crash then loses at most "
-        "ten minutes of training; beyond that the node says at its start how much",
+        description="daily write budget of checkpoints, to limit disk wear; the journal adds up "
+        "to 2 GB. With up to 5 million weights a crash loses at most ten minutes of "
+        "training; larger models say at startup how much",
     )
     checkpoint_share: float = Field(
         0.05, gt=0, le=1, description="share of the time that writing checkpoints may take"
     )
     fault_model: Literal["crash", "byzantine"] = Field(
         "crash",
-        description="crash: members may fail, not lie; byzantine: up to a fifth may be "
-        "hostile, at some cost in accuracy, and without momentum",
+        description="crash: members may fail but do not lie; byzantine: up to a fifth may be "
+        "malicious, at some cost in accuracy and without momentum",
     )
     train: TrainConfig = TrainConfig()
     gossip: GossipConfig = GossipConfig()
@@ -388,24 +396,26 @@ class DeviceConfig(NodeConfig):
     cert: str | None = Field(
         None,
         min_length=1,
-        description="file with this node's certificate, of `p2pfl cert issue`: for a strict swarm",
+        description="this node's certificate in a strict swarm, from `p2pfl cert issue`",
     )
     swarm_cert: str | None = Field(
-        None, min_length=1, description="the strict swarm's swarm.crt, which `cert` must be of"
+        None,
+        min_length=1,
+        description="the strict swarm's swarm.crt; `cert` must be issued under it",
     )
-    deny: tuple[str, ...] = Field(
-        (), description="node ids that may not take part, as far as this node is concerned"
-    )
+    deny: tuple[str, ...] = Field((), description="node ids that this node refuses")
     deny_list: str | None = Field(
         None,
         min_length=1,
-        description="file of such ids, or of `p2pfl cert revoke`; read again when it changes",
+        description="file of refused node ids or of revocations (`p2pfl cert revoke`); reloaded "
+        "when it changes",
     )
     state_dir: str | None = Field(
-        None, description="where key, identity, checkpoint and journal live"
+        None, description="directory for key, identity, checkpoints and journal"
     )
     page: bool = Field(
-        True, description="serve a web page at the node's port; programs may ask there without it"
+        True,
+        description="serve the web page at the node's port; JSON and metrics are served either way",
     )
     tensorboard: str | None = Field(
         None, min_length=1, description="directory for TensorBoard scalars of this node"
@@ -418,21 +428,26 @@ class DeviceConfig(NodeConfig):
         description="how those parts are drawn: iid, dirichlet:ALPHA, classes:K, quantity:ALPHA, "
         "shift:SIGMA or drawn:ALPHA; with :min=N samples at least",
     )
-    data_seed: int = Field(0, ge=0, description="seed of that draw, equal on all nodes")
-    seed: int | None = Field(None, ge=0, description="seed of batches and choices; None: chance")
+    data_seed: int = Field(0, ge=0, description="seed of the partition, equal on all nodes")
+    seed: int | None = Field(
+        None, ge=0, description="seed of batch order and peer selection; random if not given"
+    )
     threads: Count = Field(1, description="processor threads that training may use")
     nice: int = Field(
         0,
         ge=-20,
         le=19,
-        description="how far the node steps back behind other programs: 19 takes only what they "
-        "leave of the processor, 0 is like them all; below 0 needs root",
+        description="process niceness: 0 is normal, 19 the lowest priority; below 0 needs root",
     )
-    learning_rate: Positive | None = Field(None, description="of plain SGD; none: the task's own")
-    batch_size: Count | None = Field(None, description="samples a local step; none: the task's own")
+    learning_rate: Positive | None = Field(
+        None, description="learning rate of plain SGD, in place of the task's"
+    )
+    batch_size: Count | None = Field(
+        None, description="samples per local step, in place of the task's"
+    )
     step_s: Positive | None = Field(
         None,
-        description="a local step lasts at least so long: models a slower device on this one",
+        description="minimum duration of a local step, to emulate a slower device",
     )
 
     @model_validator(mode="after")
@@ -460,7 +475,7 @@ OPTIONS_IN_TABLES: Mapping[str, str] = {
 
 
 def field_of(option: str) -> FieldInfo:
-    """What an option of `p2pfl node` configures: its description, type and default."""
+    """The configuration field behind an option of `p2pfl node`: description, type and default."""
     *tables, name = OPTIONS_IN_TABLES.get(option, option).split(".")
     model: Any = DeviceConfig
     for table in tables:

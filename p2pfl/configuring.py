@@ -1,8 +1,7 @@
-"""How texts become a configuration, and what is said of a wrong one.
+"""Validation of plain values into pydantic models, `--set` overrides, and readable errors.
 
-Rule of the file: every mistake is one clear sentence that names where it stands, the key, the
-value and what is allowed; an unknown key is told with the nearest known one. No particular model is
-known here: the same words serve a node, a scenario, and files that only this program writes.
+Each error is one sentence with the source, the key, the value and the bound; an unknown key comes
+with the nearest known one. Node configurations, scenarios and state files all use it.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ _SHOWN = 200
 
 
 def parse_override(text: str) -> tuple[str, Any]:
-    """Key and value of a `KEY=VALUE`; a value is TOML, and what is no TOML is a string.
+    """Split `KEY=VALUE`; the value is parsed as TOML, or else taken as a string.
 
     Raises:
         ConfigError: there is no key or no '='.
@@ -35,7 +34,7 @@ def parse_override(text: str) -> tuple[str, Any]:
 
 
 def parse_value(text: str) -> Any:
-    """A value as TOML reads it, or the text itself."""
+    """Parse a TOML value; text that is not one is returned as a string."""
     try:
         return parse_toml(f"value = {text}")["value"]
     except ConfigError:
@@ -87,6 +86,7 @@ def _sentence(item: Any, model: type[BaseModel], where: str) -> str:
     if item["type"] == "extra_forbidden":
         known = _keys_beside(model, path[:-1])
         near = difflib.get_close_matches(path[-1], known, n=1)
+        near = near or [name for name in known if path[-1] in name.split("_")]
         hint = f", did you mean '{near[0]}'?" if near else f"; known: {', '.join(sorted(known))}"
         return f"{where}: unknown key '{key}'{hint}"
     if item["type"] == "missing":

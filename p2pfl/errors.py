@@ -1,4 +1,4 @@
-"""Every error p2pfl raises, in one tree; the branch says who is to blame.
+"""The exception hierarchy; each branch says whether this node or a peer is at fault.
 
     P2pflError
     ├── ConfigError            ours: an option or a file is wrong; the text names the fix
@@ -10,12 +10,12 @@
     └── PeerError              the peer's: recorded against the peer, never stops the node
         ├── PeerUnreachable    it could not be connected to: the request never left
         │   ├── PeerGone       its device says that nobody listens there
-        │   ├── PeerForeign    it has not this run's key
+        │   ├── PeerForeign    it lacks this swarm's key
         │   └── PeerUntimely   its certificate is not valid now, by our clock
         ├── PeerTimeout        it did not answer in time: the request may have taken effect
         └── WireError          it sent bytes that are not a message
 
-Rule of the file: messages give the value and the bound, as in `vector has 7 values, expected 10`.
+Messages give the value and the bound, as in `vector has 7 values, expected 10`.
 """
 
 from __future__ import annotations
@@ -45,11 +45,11 @@ class StateError(ConfigError):
 
 
 class LearnerError(P2pflError):
-    """Training produced something that is not a number; the weights were not changed."""
+    """Training produced a non-finite loss or weights; the model was not changed."""
 
 
 class NetworkError(P2pflError):
-    """This device cannot do what was asked of its network."""
+    """This device's network cannot be used: no interface, port in use, multicast refused."""
 
 
 class PeerError(P2pflError):
@@ -65,7 +65,7 @@ class PeerGone(PeerUnreachable):
 
 
 class PeerForeign(PeerUnreachable):
-    """The peer has another run's key, or none."""
+    """The peer has the key of another swarm, or none."""
 
 
 class PeerUntimely(PeerUnreachable):

@@ -1,4 +1,4 @@
-"""Files that somebody gave us: opened without waiting, and read up to a bound."""
+"""Bounded, non-blocking reading of untrusted files."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ FILE_BYTES = 2**26
 
 
 def open_nonblocking(path: Path) -> BinaryIO:
-    """A file to read bytes from; a named pipe that nobody writes into is empty, not waited for.
+    """Open a file for binary reading; a named pipe without a writer reads as empty.
 
     Raises:
         OSError: it cannot be read.
@@ -29,7 +29,7 @@ def _at_once(name: str, flags: int) -> int:
 
 
 def read_bounded(path: Path, limit: int = FILE_BYTES) -> bytes:
-    """A whole file; not of a device, or of holes, that has no end.
+    """Read a whole file of at most `limit` bytes; devices and sparse files may have no end.
 
     Raises:
         OSError: it cannot be read, or has more bytes than the limit.
@@ -42,7 +42,7 @@ def read_bounded(path: Path, limit: int = FILE_BYTES) -> bytes:
 
 
 def read_user_file(path: Path, what: str, limit: int = FILE_BYTES) -> bytes:
-    """A whole file that the user named.
+    """Read a file that the user named, with an error that says which file it was.
 
     Args:
         path: its name.

@@ -1,6 +1,6 @@
-"""Text that others chose, or another keyboard: made safe to show, and equal where it looks equal.
+"""Sanitising and normalising untrusted text for terminals, logs, comparisons and JSON.
 
-Rule of the file: pure functions of a text; whoever shows or compares such a text calls them.
+Call these wherever text from a peer or a file is shown or compared.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ LINE_MAX = 2000
 
 
 def printable(text: str, *, lines: bool = False) -> str:
-    """The text as a terminal or a log may get it: what is not printable becomes '?'.
+    """Replace unprintable characters by '?', so that the text is safe in a terminal or log.
 
     That is every control character (escape sequences, carriage returns), every invisible one
     (bidirectional overrides among them), every separator but the space, and lone surrogates.
@@ -31,7 +31,7 @@ def printable(text: str, *, lines: bool = False) -> str:
 
 
 def one_line(text: str) -> str:
-    """The same on one line: each line break becomes a space, as in errors of several lines.
+    """Make a text printable and join its lines with spaces.
 
     Of a line longer than `LINE_MAX` the middle is left out: what is wrong stands at its beginning,
     and what to do about it at its end.
@@ -42,7 +42,7 @@ def one_line(text: str) -> str:
 
 
 def nfc(text: str) -> str:
-    """The text in Unicode's form NFC, in which names are compared.
+    """Normalise to Unicode NFC, the form in which names are compared.
 
     macOS, and files that come from there, write 'ü' as two characters.
     """
@@ -50,7 +50,7 @@ def nfc(text: str) -> str:
 
 
 def json_text(value: Any) -> str:
-    """A value as JSON that every reader takes: infinity and NaN, which JSON lacks, become null."""
+    """Serialise as strict JSON: infinity and NaN become null."""
     try:
         return json.dumps(value, separators=(",", ":"), allow_nan=False)
     except ValueError:

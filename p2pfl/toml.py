@@ -1,7 +1,7 @@
-"""TOML that somebody wrote, found by name: plain values, or one sentence about what is wrong.
+"""Parsing untrusted TOML, and finding scenario and topology files by name.
 
-Rule of the file: `tomllib` says what is no TOML; what it lets through and others would stumble over
-(tables nested without end, integers that Python refuses to print) is stopped here, once.
+`tomllib` checks the syntax. Nesting depth and integer size are bounded here, so that later code
+meets neither a recursion error nor an integer that Python refuses to print.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def files_by_name(kind: str, *endings: str) -> dict[str, Path]:
 
 
 def parse_toml(text: str | bytes) -> dict[str, Any]:
-    """The table that a TOML text is.
+    """Parse a TOML document into plain values.
 
     Args:
         text: UTF-8 if bytes.

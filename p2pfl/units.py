@@ -1,7 +1,6 @@
-"""Quantities as people write and read them: bytes, durations, rates, hours of the week.
+"""Parsing and formatting of sizes, durations, rates and weekly time ranges.
 
-Rule of the file: whatever is not written as such a quantity is a `ConfigError` that says how it is
-written.
+Text that cannot be parsed raises a `ConfigError` with examples of the expected form.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from p2pfl.errors import ConfigError
 
 
 def size_text(nbytes: float) -> str:
-    """Bytes as people read them: `3.1 MB`."""
+    """Format a number of bytes: `3.1 MB`."""
     for unit in ("B", "kB", "MB", "GB"):
         if nbytes < 999.5:
             return f"{nbytes:.3g} {unit}"
@@ -24,7 +23,7 @@ def size_text(nbytes: float) -> str:
 
 
 def duration_text(seconds: float) -> str:
-    """Seconds as people read them: `42 s`, `1:05:00`, `3 days, 4:00:00`."""
+    """Format a duration: `42 s`, `1:05:00`, `3 days, 4:00:00`."""
     return f"{seconds:.3g} s" if seconds < 99.5 else str(timedelta(seconds=round(seconds)))
 
 
@@ -38,7 +37,7 @@ _BITS = re.compile(r"(?:bits?|bps|[KMG]i?b)\s*(?:/\s*s)?\s*$")
 
 
 def bytes_per_s(text: str | float) -> float:
-    """A rate in bytes per second.
+    """Parse a rate such as `1MB/s` into bytes per second.
 
     Args:
         text: a number, then k, M or G, each also with B (1000) or iB (1024), then /s or nothing, in
@@ -73,7 +72,7 @@ _HOURS = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class Hours:
-    """Some hours of the week, in local time.
+    """A weekly time range, in local time.
 
     Attributes:
         text: as it was written.
@@ -94,7 +93,7 @@ class Hours:
 
 
 def parse_hours(text: str) -> Hours:
-    """Hours as people write them: `22:00-07:00`, `Sat 00:00-24:00`, `Mon-Fri 08:00-18:00`.
+    """Parse a time range: `22:00-07:00`, `Sat 00:00-24:00`, `Mon-Fri 08:00-18:00`.
 
     Days are those on which the hours begin; hours that end before they begin end on the next day.
 
@@ -122,7 +121,7 @@ def parse_hours(text: str) -> Hours:
 
 
 def check_hours(text: str) -> str:
-    """The text, if it is written as `parse_hours` takes it.
+    """Return the text unchanged if it is a valid time range.
 
     Raises:
         ConfigError: it is not.

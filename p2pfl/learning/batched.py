@@ -5,9 +5,9 @@ over. What others began in between is trained together with it, as a stack of mo
 here, torch modules in `torch_stack.py`. Models that cannot be stacked (with buffers, dropout, an
 optimizer of their own, or more than `LARGE` values) are trained by learners of their own.
 
-Rule of the file: which jobs share a batch follows from the order of calls, never from the clock, so
-that the same seed gives the same swarm. A stacked learner sees the same samples as one alone with
-its seed, and takes the same steps up to rounding.
+Which jobs share a batch depends on the order of calls, never on the clock, so the same seed gives
+the same run. A batched learner sees the same samples as a single one with its seed, and takes the
+same steps up to rounding.
 """
 
 from __future__ import annotations
@@ -68,16 +68,16 @@ class Stack(Protocol):
     """Many models of one kind, trained with plain SGD at once."""
 
     def train(self, jobs: Sequence[Job]) -> None:
-        """Do the jobs, of which the first has most steps."""
+        """Run the jobs, which are sorted by descending number of steps."""
         ...
 
     def accuracy(self, weights: NDArray[np.float32]) -> NDArray[np.float64]:
-        """Share of the test data's labels that (n, d) weights find, each: (n,), NaN without any."""
+        """Test accuracy of each row of (n, d) weights: (n,), NaN if the task has no classes."""
         ...
 
 
 class JobQueue:
-    """Jobs that wait for each other, until there are `size` or somebody asks for a result.
+    """Collects jobs into a batch, which starts when it is full or a result is needed.
 
     Args:
         train: does them, in a thread of its own.
@@ -92,7 +92,7 @@ class JobQueue:
         self._thread = ThreadPoolExecutor(1, "training")
 
     def put(self, job: Job) -> None:
-        """Begin a job."""
+        """Add a job to the next batch."""
         self._waiting.append(job)
         if len(self._waiting) == self._size:
             self._close_batch()
@@ -138,7 +138,7 @@ class BatchedLearner:
         self._job: Job | None = None
 
     def begin(self, weights: Vector, steps: int, momentum: Vector | None) -> None:
-        """Begin what `step` will be asked for with the same arguments; they are copied."""
+        """Queue the job of the next `step`, which will have the same arguments; they are copied."""
         if self._job is not None:
             self._queue.drop(self._job)  # of a process that was killed meanwhile
         push = np.zeros_like(weights) if momentum is None else momentum.copy()
@@ -162,7 +162,7 @@ class BatchedLearner:
 
 
 class BatchedTrainer:
-    """The learners of a task, and the one copy of its data.
+    """Creates the learners of all simulated nodes, which share one copy of the data.
 
     Args:
         task: what to learn.
@@ -221,7 +221,7 @@ class BatchedTrainer:
         return self._parts.learner((x[rows], y[rows]), seed)
 
     def evaluate(self, weights: Vector) -> Evaluation:
-        """How good a node finds its own weights, (d,)."""
+        """Evaluate (d,) weights on the test data."""
         return self._single.evaluate(weights)
 
     def accuracy(self, weights: NDArray[np.float32]) -> NDArray[np.float64]:
@@ -241,7 +241,7 @@ class BatchedTrainer:
             self._queue.close()
 
     def _build_stack(self) -> Stack | None:
-        """What could train many models of this task at once."""
+        """A `Stack` for this task, or None if its model cannot be batched."""
         task, model = self.task, self._parts.model
         if task.optimizer or task.learner or self.layout.size > LARGE:
             return None
@@ -254,11 +254,11 @@ class BatchedTrainer:
         return TorchStack(self._parts, self.size) if can_be_stacked(model) else None
 
     def _fills_batch(self, samples: int) -> bool:
-        """Whether they fill a batch; a stack adds some that do not count in the usual loss only."""
+        """Whether a shard can be batched: only the default loss masks a short batch's padding."""
         return self.task.loss is None or samples >= self.task.batch_size
 
     def _matches_single(self, queue: JobQueue) -> bool:
-        """Whether the stack takes the steps of a learner alone; tried on the first samples."""
+        """Whether the stack's steps equal a single learner's, on the first samples."""
         rows = np.arange(min(len(self.train[1]), self.task.batch_size))
         job = self.initial(), 2, np.full_like(self._initial, 0.01)
         alone = self._parts.learner((self.train[0][rows], self.train[1][rows]), 0)
@@ -278,7 +278,7 @@ class BatchedTrainer:
 
 
 class NumpyStack:
-    """A `Stack` of the numpy models that come with p2pfl, whose functions take many at once."""
+    """A `Stack` for the built-in numpy `MLP`, whose methods accept a leading model axis."""
 
     def __init__(self, parts: Prepared) -> None:
         self._model, self._task = parts.model, parts.task
@@ -287,12 +287,12 @@ class NumpyStack:
         )
 
     def train(self, jobs: Sequence[Job]) -> None:
-        """Do the jobs, of which the first has most steps; equally large batches together."""
+        """Run the jobs (most steps first), grouped by minibatch size."""
         for _, alike in groupby(sorted(jobs, key=_batch), key=_batch):
             self._train_alike(list(alike))
 
     def accuracy(self, weights: NDArray[np.float32]) -> NDArray[np.float64]:
-        """Share of the test data's classes that (n, d) weights find, each: (n,)."""
+        """Test accuracy of each row of (n, d) weights: (n,)."""
         (x, y), right = self._test, np.empty(len(weights))
         with np.errstate(all="ignore"):
             for at in chunks(len(weights), STACK_MIN):
@@ -314,7 +314,7 @@ class NumpyStack:
 
 
 def step_ranges(jobs: Sequence[Job]) -> Iterator[tuple[int, int, int]]:
-    """Steps in which the same jobs take part: the first, the one after the last, how many jobs.
+    """Yield (begin, end, n): ranges of steps during which the first n jobs are running.
 
     Args:
         jobs: those with most steps first.

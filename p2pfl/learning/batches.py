@@ -1,7 +1,7 @@
-"""In which order a learner sees its samples, and where the swarm's common start comes from.
+"""Minibatch sampling, and the seed of the swarm's initial weights.
 
-Rule of the file: chance is a seed. The order belongs to one node (`seed`); the initial weights
-belong to the swarm (`swarm_seed`), so that all nodes of a swarm start equal without talking.
+Each node has its own sample order. The initial weights depend only on the swarm's name, so all
+nodes start equal without communicating.
 """
 
 from __future__ import annotations

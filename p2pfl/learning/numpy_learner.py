@@ -38,7 +38,7 @@ EVALUATION_ROWS = 4096
 
 @runtime_checkable
 class NumpyModel(Protocol):
-    """A classifier in numpy. Whatever has these four can be trained."""
+    """The interface of a numpy classifier that `NumpyLearner` can train."""
 
     @property
     def layout(self) -> Layout:
@@ -241,7 +241,7 @@ class NumpyLearner:
         return Evaluation(loss / len(y), accuracy, len(y), figures)
 
     def _check_data(self, data: Arrays, where: str) -> tuple[Floats, Classes]:
-        """The data as this model needs them, tried on a few rows."""
+        """Convert the data for this model, and check their shapes on a few rows."""
         x, y = data[0].astype(np.float32, copy=False), data[1]
         if y.ndim != 1 or y.dtype.kind != "i":
             raise TaskError(

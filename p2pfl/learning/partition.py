@@ -1,4 +1,4 @@
-"""Which samples belong to whom: the index sets of N shards of one labelled data set.
+"""Data partitioning: splits one labelled data set into N IID or non-IID shards.
 
 Every node computes all shards and takes its own, so that N devices that have the same data set
 split it without talking. A rule gives a table: how much of each class, or of all, every node gets.
@@ -50,7 +50,7 @@ _SHIFT_STREAM = 1
 
 
 def equal(groups: int, count: int, _: float, rng: np.random.Generator) -> Shares:
-    """The same of everything for all.
+    """Equal shares of every group for all nodes.
 
     Args:
         groups: of samples: the classes, or one of all samples.
@@ -66,7 +66,7 @@ def dirichlet(groups: int, count: int, alpha: float, rng: np.random.Generator) -
 
 
 def few_classes(groups: int, count: int, k: float, rng: np.random.Generator) -> Shares:
-    """Node by node takes the k classes that have the fewest holders so far.
+    """Each node in turn takes the k classes that the fewest nodes hold so far.
 
     Raises:
         TaskError: count x k classes do not cover all.
@@ -91,7 +91,7 @@ def sizes(groups: int, count: int, alpha: float, rng: np.random.Generator) -> Sh
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """One way to split.
+    """A partitioning rule.
 
     Attributes:
         shares: the table, of (groups, count, parameter, rng).
@@ -248,7 +248,7 @@ def shards(y: Labels, count: int, partition: Partition, seed: int) -> list[Indic
 
 
 def shifted(x: NDArray[Any], shard: Shard) -> NDArray[np.float32]:
-    """x * scale + offset, as the instrument of a node measures it: (n, ...) floating, new.
+    """Apply a node's feature shift, x * scale + offset: (n, ...) floating, a new array.
 
     Scale and offset of a feature depend on the seed and the shard's index only, so that they stay
     when others join.
@@ -266,7 +266,7 @@ def shifted(x: NDArray[Any], shard: Shard) -> NDArray[np.float32]:
 
 
 def _distribute(groups: list[Indices], shares: Shares, rng: np.random.Generator) -> list[Indices]:
-    """Give every sample to one node; a node's share of a group is its weight by all nodes'."""
+    """Assign every sample to one node, in proportion to the nodes' shares of its group."""
     total = shares.sum(axis=0)
     # a class in which nobody has any weight (tiny alpha underflows) is shared by all alike
     shares = np.where(total > 0, shares / np.where(total > 0, total, 1), 1 / len(shares))

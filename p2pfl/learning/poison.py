@@ -1,4 +1,4 @@
-"""Data and learners of hostile members: what is learnt is wrong, whatever is said of it.
+"""Data poisoning and free-riding by simulated Byzantine nodes.
 
     label-flip   trains on c - 1 - y instead of y, for c classes     Tolpegin, Truex, Gursoy, Liu,
                  ESORICS 2020, arXiv:2007.08432
@@ -8,8 +8,7 @@
     idle         trains nothing                                     Lin, Du, Liu 2019,
                  arXiv:1911.12560 (free-riding)
 
-Rule of the file: the honest data are not touched: what is poisoned lies behind them, as more rows
-of the same arrays.
+Poisoned samples are appended to the arrays as extra rows; the honest rows are unchanged.
 """
 
 from __future__ import annotations
@@ -64,7 +63,7 @@ def rows(kind: str, true: NDArray[np.intp], samples: int) -> NDArray[np.intp]:
 
 
 def triggered_test(task: Task) -> Task:
-    """The same task, whose test data are those samples of other classes with the trigger on them.
+    """The task with a backdoor test set: samples of the other classes, with the trigger added.
 
     They are said to be of the trigger's class, so accuracy is how often the backdoor succeeds.
 
@@ -113,7 +112,7 @@ class Idle:
         self.evaluate = inner.evaluate
 
     def step(self, weights: Vector, steps: int, momentum: Vector | None) -> Update:
-        """Say that steps were taken."""
+        """Return a zero update that claims `steps` steps."""
         return Update(np.zeros_like(weights), steps, 0.0, 1.0)
 
 

@@ -4,7 +4,7 @@ For experiments about the swarm itself: each node has an optimum of its own, the
 their mean, and how far averaging gets can be written down. With a learning rate of 0 nothing is
 learnt at all, and what remains is averaging alone.
 
-Rule of the file: nothing is random.
+The learner is deterministic.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class Quadratic:
             return checked_update(z - weights, losses, self._learning_rate)
 
     def evaluate(self, weights: Vector) -> Evaluation:
-        """The loss at `weights`, (d,) float32; there is nothing to be accurate about."""
+        """The loss at `weights`, (d,) float32; there is no accuracy."""
         return Evaluation(self._loss(weights), None, 1)
 
     def _loss(self, weights: Vector) -> float:

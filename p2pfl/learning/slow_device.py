@@ -1,6 +1,6 @@
-"""The learner of a slower device: K local steps last at least K x `step_s` seconds.
+"""Emulates a slower device: K local steps last at least K x `step_s` seconds.
 
-Rule of the file: only time changes, never a number; evaluation is as fast as this device can.
+Results are unchanged, and evaluation is not slowed down.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class SlowDevice:
         self._inner, self._step_s, self._clock, self._wait = inner, step_s, clock, wait
 
     def step(self, weights: Vector, steps: int, momentum: Vector | None) -> Update:
-        """As the learner within, and not before `steps` x `step_s` have passed."""
+        """Run the inner learner's steps, then wait until `steps` x `step_s` have passed."""
         began = self._clock()
         update = self._inner.step(weights, steps, momentum)
         left = update.steps * self._step_s - (self._clock() - began)

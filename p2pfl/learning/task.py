@@ -1,4 +1,4 @@
-"""What is learned: a task is a few plain functions, built in or from the user's own Python file.
+"""Tasks: a model and its data as plain functions, built in or from the user's Python file.
 
     model()        a torch.nn.Module, or a numpy model (MLP, or alike)
     train_data()   (x, y), samples along the first dimension
@@ -11,9 +11,8 @@
 and, if the defaults do not suit, the constants `batch_size`, `learning_rate`, `weight_decay` and
 `buffers`. What `model()` returns decides which learner runs it.
 
-Rules of the file: nobody pays for what a task does not use; torch is imported only if `model()` is
-a torch module, data packages only if their data are asked for. A Python file runs only where the
-caller allows it, because its name may come from a file that somebody else wrote.
+torch and data packages are imported only by tasks that use them. A Python file runs only if the
+caller allows it, because its path may come from a file that somebody else wrote.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ OPTIONAL = ("loss", "optimizer", "metrics", "learner")
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Task:
-    """What is learned, from what, and how.
+    """A model, its data and its training settings.
 
     Attributes:
         name: of a built-in task, or of the user's file.
@@ -211,7 +210,7 @@ def check_code(text: str, *, allow_code: bool) -> None:
 
 
 def _load(path: Path) -> Task:
-    """Run the user's file as a module and take from it what has a meaning to us."""
+    """Import the user's file and build a `Task` from the names that it defines."""
     name = f"p2pfl_task_{path.stem}"
     spec = importlib.util.spec_from_file_location(name, path)
     if spec is None or spec.loader is None:
@@ -242,7 +241,7 @@ def _load(path: Path) -> Task:
 def build_learner(
     task: Task, *, swarm: str, seed: int, shard: Shard | None = None, threads: int | None = 1
 ) -> Learner:
-    """The learner of a task: model and data checked, and tried on a few samples.
+    """Build a task's learner, after checking model and data on a few samples.
 
     Args:
         task: what to learn.
@@ -266,7 +265,7 @@ def build_learner(
 
 @dataclass(frozen=True, slots=True)
 class Prepared:
-    """A task's model and data, checked: what learners are built from.
+    """A task's loaded and validated model and data, from which learners are built.
 
     Attributes:
         task: what to learn.
@@ -287,7 +286,7 @@ class Prepared:
         return not _is_module(self.model)
 
     def learner(self, train: Arrays, seed: int, model: Any = None) -> Learner:
-        """A learner of these data, tried on a few samples.
+        """Build a learner for these training data, and try it on a few samples.
 
         Args:
             train: (x, y), a node's samples.
@@ -324,7 +323,7 @@ class Prepared:
 def prepare(
     task: Task, swarm: str, threads: int | None = 1, test_rows: int | None = None
 ) -> Prepared:
-    """Model and data of a task, checked.
+    """Load and validate a task's model and data.
 
     Args:
         task, swarm, threads: as those of `build_learner`.
@@ -364,7 +363,7 @@ def _data(task: Task, name: str) -> Arrays:
 
 
 def _model(task: Task, start: int) -> Any:
-    """What `model()` gives, drawn from the swarm's seed if it draws from torch."""
+    """Call `model()`, with torch's generator seeded by the swarm's seed."""
     if "torch" not in sys.modules:
         model = task.model()
         if "torch" not in sys.modules:

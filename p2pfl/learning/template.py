@@ -1,7 +1,7 @@
-"""What `p2pfl init my_task.py` writes: a task file to start from, and a test of it.
+"""The templates of `p2pfl init`: a task file and a test for it.
 
-Rule of the file: a template is a working task in `templates/`, tested like any other code; it is
-copied as it is, and nothing that exists is overwritten unasked.
+A template is a working, tested task in `templates/`. Existing files are overwritten only on
+request.
 """
 
 from __future__ import annotations

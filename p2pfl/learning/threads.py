@@ -1,10 +1,10 @@
-"""One thread for each matrix product: small ones are faster so, and their last digits are the same.
+"""Limits BLAS to one thread, which makes small matrix products faster and reproducible.
 
 OpenBLAS splits a product over the cores it finds, which changes the order of the sums, and makes a
 busy machine wait for its threads (one virtual second of eight nodes: 0.2 s, or 14 s beside two
 busy loops). Torch has a switch of its own.
 
-Rule of the file: where `threadpoolctl` is missing, nothing is changed.
+Without `threadpoolctl` nothing is changed.
 """
 
 from __future__ import annotations

@@ -142,7 +142,7 @@ class TorchLearner:
         return Evaluation(loss / len(y), accuracy, len(y), figures)
 
     def dry_run(self) -> None:
-        """Run model and loss on a few samples, so that what does not fit is found at once.
+        """Run model and loss on a few samples, to find shape errors before training starts.
 
         Raises:
             TaskError: outputs, targets and loss do not fit each other; what the user's code raises
@@ -234,7 +234,7 @@ class PlainSGD:
 
 @contextmanager
 def seeded(seed: int) -> Iterator[None]:
-    """Let torch draw from `seed` inside, and leave its own generator as it was.
+    """Seed torch's CPU generator inside the block, and restore its state afterwards.
 
     `torch.random.fork_rng` does the same, but looks for accelerators and costs as much as a step.
     """
@@ -247,7 +247,7 @@ def seeded(seed: int) -> Iterator[None]:
 
 
 def seeded_model(model: Callable[[], T], swarm_seed: int) -> T:
-    """What `model()` gives under the swarm's seed: equal at all nodes of a swarm."""
+    """Call `model()` under the swarm's seed, so that all nodes get the same weights."""
     with seeded(swarm_seed):
         return model()
 
@@ -280,7 +280,7 @@ def flatten(module: nn.Module, buffers: str) -> tuple[Layout, Vector, list[Tenso
 
 
 def _trained_parts(module: nn.Module) -> list[slice]:
-    """Places of trained parameters in the flat vector, small enough for temporary copies."""
+    """Slices of the flat vector that are trained, small enough for temporary copies."""
     parts, start = [], 0
     for parameter in module.parameters():
         if parameter.requires_grad:
@@ -320,7 +320,7 @@ def _warn_of_batch_norm(module: nn.Module, buffers: str) -> None:
 
 
 def tensors(data: Arrays) -> tuple[Tensor, Tensor]:
-    """As tensors; copies what is read-only, because torch knows no read-only memory."""
+    """Convert (x, y) to tensors; read-only arrays are copied, as torch requires."""
     x, y = (torch.from_numpy(np.require(array, requirements=["C", "W"])) for array in data)
     return x, y
 
@@ -337,7 +337,7 @@ def default_loss(outputs: Tensor, targets: Tensor) -> Tensor:
 
 
 def accuracy_of(outputs: Tensor, targets: Tensor) -> Tensor:
-    """Share of the labels that are found: a number of 0 .. 1.
+    """Fraction of labels that are predicted correctly, 0 .. 1.
 
     Args:
         outputs: (n, classes, ...) scores; the largest is the answer.
@@ -351,7 +351,7 @@ def accuracy_of(outputs: Tensor, targets: Tensor) -> Tensor:
 
 
 def check_fit(where: str, outputs: Any, y: Tensor, loss: Loss) -> None:
-    """Try a loss on what the model gave for the first few samples.
+    """Check that the model's outputs, the targets and the loss fit each other.
 
     What does not fit is said in one sentence with both shapes: torch's own message would come from
     deep inside and speak of matrices the user never named.
@@ -401,6 +401,6 @@ def _check_default_loss(where: str, outputs: Tensor, y: Tensor) -> None:
 
 
 def _describe(value: Any) -> str:
-    """What a value is, for an error's text: its type, and the shape of a tensor."""
+    """A value's type, and its shape if it is a tensor, for error messages."""
     shape = f" of shape {tuple(value.shape)}" if isinstance(value, Tensor) else ""
     return f"{type(value).__name__}{shape}"

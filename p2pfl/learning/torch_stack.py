@@ -1,4 +1,4 @@
-"""Many torch modules of one kind, trained as one.
+"""Vectorised training of many copies of one torch module.
 
 `torch.func.vmap` makes of a module's step one over a stack of models. Its operations are recorded
 once and compiled to one program of TorchScript, which is as fast as stacked arithmetic written by
@@ -34,7 +34,7 @@ def can_be_stacked(module: nn.Module) -> bool:
 
 
 class TorchStack:
-    """A `batched.Stack` of any module that draws nothing and keeps no buffers.
+    """A `batched.Stack` for torch modules without random layers or buffers.
 
     Args:
         parts: model, data and loss.
@@ -51,7 +51,7 @@ class TorchStack:
         self._programs: dict[int, Callable[..., Tensor]] = {}
 
     def train(self, jobs: Sequence[Job]) -> None:
-        """Do the jobs, of which the first has most steps."""
+        """Run the jobs, which are sorted by descending number of steps."""
         torch.set_num_threads(1)  # of this thread: the matrices are small
         filled = [*jobs, *[jobs[0]] * (self._program_size(len(jobs)) - len(jobs))]
         rows = np.zeros((len(jobs[0].rows), len(filled), self._task.batch_size), np.int64)
@@ -75,7 +75,7 @@ class TorchStack:
                 jobs[at].losses = losses[:end, at].numpy()
 
     def accuracy(self, weights: NDArray[np.float32]) -> NDArray[np.float64]:
-        """Share of the test data's labels that (n, d) weights find, each: (n,), NaN without any."""
+        """Test accuracy of each row of (n, d) weights: (n,), NaN if the task has no classes."""
         x, y = self._test
         share = vmap(lambda own: accuracy_of(self._outputs(self._eval_module, own, x), y))
         with torch.no_grad():
@@ -110,7 +110,7 @@ class TorchStack:
         return losses.detach()
 
     def _loss(self, weights: list[Tensor], x: Tensor, y: Tensor, share: Tensor) -> Tensor:
-        """Of one model."""
+        """The weighted mean loss of one model."""
         outputs = self._outputs(self._module, weights, x)
         if self._task.loss is not None:
             return self._task.loss(outputs, y)  # type: ignore[no-any-return]
@@ -121,12 +121,12 @@ class TorchStack:
         return (each.reshape(len(share), -1).mean(1) * share).sum()
 
     def _outputs(self, module: nn.Module, weights: list[Tensor], x: Tensor) -> Tensor:
-        """What a model with these weights makes of x."""
+        """The forward pass of one model with these weights."""
         named = dict(zip(self._names, weights, strict=True))
         return functional_call(module, named, (x,))  # type: ignore[no-any-return]
 
     def _program(self, size: int) -> Callable[..., Tensor]:
-        """The step of so many models, compiled when it is first asked for."""
+        """The step function for a stack of `size` models, compiled on first use."""
         if size not in self._programs:
             width = self._task.batch_size
             example = (
@@ -164,7 +164,7 @@ class TorchStack:
 
 
 class _Recorder(TorchDispatchMode):  # type: ignore[no-untyped-call]
-    """Notes each operation with its arguments and result; all are kept, so that ids stay theirs."""
+    """Records each operation with its arguments and result, which keeps their ids unique."""
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
@@ -185,7 +185,7 @@ class _Recorder(TorchDispatchMode):  # type: ignore[no-untyped-call]
 def compile_step(
     function: Callable[..., Tensor], example: Sequence[Tensor]
 ) -> Callable[..., Tensor]:
-    """A function of tensors as one program, for arguments that have the shapes of the example.
+    """Trace a function of tensors to TorchScript, for arguments shaped like the example.
 
     TorchScript cannot look into `vmap` and gradients, but it can follow the operations that these
     come down to. A function with an operation that it does not know is given back as it is.

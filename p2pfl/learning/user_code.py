@@ -1,7 +1,7 @@
-"""Calls into a user's task file, whose exceptions become one sentence with the file's line.
+"""Turns exceptions in a user's task file into one-sentence errors with the line number.
 
-Rule of the file: our own errors pass as they are, so that a node survives training that went
-non-finite; a mistake in the user's code ends it, in order.
+p2pfl's own errors pass through, so a node survives non-finite training; an exception in user code
+shuts it down cleanly.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def _reason(error: BaseException) -> str:
 
 
 class UserLearner:
-    """The `Learner` of a task file at `path`: what the file's code raises becomes a `TaskError`."""
+    """Wraps the `Learner` of the task file at `path`, so that exceptions become `TaskError`."""
 
     def __init__(self, inner: Learner, path: Path) -> None:
         self.layout = inner.layout

@@ -1,6 +1,6 @@
-"""Checks of what a task gives: data, metrics and local steps, before anything is built on them.
+"""Validation of a task's data, metrics and updates.
 
-Rule of the file: every complaint is one sentence with the value and the bound.
+Each error is one sentence with the value and the bound.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ Metrics: TypeAlias = Callable[[NDArray[Any], NDArray[Any]], Mapping[str, float]]
 def checked_data(
     x: ArrayLike, y: ArrayLike, where: str, names: tuple[str, str] = ("x", "y")
 ) -> Arrays:
-    """Samples and targets as arrays that a learner can use, or one sentence about what is wrong.
+    """Validate samples and targets, and convert them to the dtypes that learners use.
 
     Floating numbers become float32; integer targets become int64 classes; integer samples keep
     their type (token ids, bytes of images that the model scales itself).
@@ -64,7 +64,7 @@ def checked_data(
 def checked_metrics(
     metrics: Metrics, outputs: NDArray[Any], targets: NDArray[Any]
 ) -> dict[str, float]:
-    """What the user's `metrics` says of these outputs, as plain numbers.
+    """Call the user's `metrics` and convert its values to floats.
 
     Raises:
         TaskError: it did not return a mapping of names to numbers.
@@ -77,7 +77,7 @@ def checked_metrics(
 
 
 def checked_update(delta: Vector, losses: NDArray[Any], learning_rate: float) -> Update:
-    """What local steps came to, if all of it is finite.
+    """Build the `Update` of some local steps, after checking that it is finite.
 
     Args:
         delta: (d,) float32.
