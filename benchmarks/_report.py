@@ -11,6 +11,11 @@ from importlib.metadata import version
 from typing import Any
 
 
+def progress(step: str) -> None:
+    """Say on standard error what is measured next."""
+    print(f"measuring {step} ...", file=sys.stderr, flush=True)
+
+
 def table(rows: Sequence[Mapping[str, Any]]) -> str:
     """Rows of equal keys as aligned text."""
     heads = list(rows[0])

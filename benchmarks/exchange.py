@@ -1,6 +1,6 @@
 """One exchange of 1M, 10M and 100M float32 weights between two processes on loopback.
 
-The reference is a plain-socket echo of the same bytes, measured in the same swarm, exchange by
+The reference is a plain-socket echo of the same bytes, measured in the same run, exchange by
 exchange in turn: send the model, get as many bytes back. `ratio` compares with an echo that
 receives into memory of its own for each message, as a program does that cannot know what comes;
 `ratio_warm` with one whose buffers exist already and are never read or written otherwise, which is
@@ -37,7 +37,7 @@ from typing import Any
 
 import aiohttp
 import numpy as np
-from _report import finish, table
+from _report import finish, progress, table
 from aiohttp import payload, web
 
 from p2pfl.config import LimitsConfig, NodeConfig, TrainConfig
@@ -411,7 +411,8 @@ def main() -> None:
         asyncio.run(measure(args.size, args.codec, args.repeats))
     rows = []
     for name in args.sizes:
-        swarm = subprocess.run(
+        progress(f"exchanges of {name} weights")
+        child = subprocess.run(
             [
                 *(sys.executable, __file__, "--role=asker", f"--size={SIZES[name]}"),
                 *(f"--codec={args.codec}", f"--repeats={REPEATS[name]}"),
@@ -420,7 +421,7 @@ def main() -> None:
             stdout=subprocess.PIPE,
             check=True,
         )
-        rows.append(json.loads(swarm.stdout))
+        rows.append(json.loads(child.stdout))
     print(table(rows))
     finish({"exchanges": rows}, as_json=args.json, packages=["aiohttp", "numpy", "msgpack"])
 

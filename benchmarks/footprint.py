@@ -1,6 +1,6 @@
 """What a node costs a small device: import, memory, start, and idling with ten neighbours.
 
-References, measured in the same swarm: a bare interpreter, `import numpy`, `import torch`, and for
+References, measured in the same run: a bare interpreter, `import numpy`, `import torch`, and for
 the start to the first exchange `import torch` alone. Idle nodes train one cycle and then wait, so
 that only membership and discovery remain; their traffic is what crosses loopback in a network
 namespace of their own (TCP, HTTP and multicast DNS included), which needs root.
@@ -19,7 +19,7 @@ from threading import Event
 from typing import Any
 
 from _nodes import nodes
-from _report import finish, table
+from _report import finish, progress, table
 
 _PROBE = """
 import time
@@ -37,6 +37,7 @@ _pause = Event().wait
 
 def imports(code: str, repeats: int = 7) -> dict[str, float]:
     """Median seconds and memory of a fresh interpreter that runs `code`."""
+    progress(code)
     found = []
     for _ in range(repeats):
         out = subprocess.check_output([sys.executable, "-c", _PROBE.format(code=code)], text=True)
@@ -47,6 +48,7 @@ def imports(code: str, repeats: int = 7) -> dict[str, float]:
 
 def start(task: str, repeats: int) -> dict[str, float]:
     """Seconds from process start to the first exchange with a node that runs, and its memory."""
+    progress(f"the start of {task} nodes")
     seconds, memory = [], []
     for _ in range(repeats):
         with nodes() as group:
@@ -68,6 +70,7 @@ def idle() -> dict[str, float] | None:
     """Processor share and bytes a second of nodes that only keep in touch; None without root."""
     if os.geteuid() != 0 or shutil.which("ip") is None:
         return None
+    progress(f"idle nodes for {_SETTLE_S + _WATCH_S:g} s")
     name = f"p2pfl-idle-{os.getpid()}"
     _ip("netns", "add", name)
     inside = ("ip", "netns", "exec", name)

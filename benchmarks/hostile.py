@@ -4,7 +4,7 @@ Each attack lasts some seconds, from an address of its own (127.0.0.66: on Linux
 loopback), by up to a hundred workers that together try at most a thousand times a second; the
 attacker's processor time is taken from the same cores. Anna is the victim; the exchanges that took
 effect at boris, who exchanges with nobody but her, are the honest ones. `kept` is their rate during
-an attack over their rate undisturbed, measured in the same swarm before and after each attack.
+an attack over their rate undisturbed, measured in the same run before and after each attack.
 
 `extra_mb` is what anna's resident memory grew by at most; it must stay below `budget_mb`, which is
 

@@ -24,7 +24,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from _report import finish, table
+from _report import finish, progress, table
 from torch import nn
 
 from p2pfl.learning.datasets import DATASETS
@@ -79,8 +79,8 @@ def measured(scenario: Scenario) -> dict[str, float]:
     """Run it; node-steps per second in all, and once the nodes have met (`WARM` cycles)."""
     seen: list[tuple[float, float]] = []
 
-    def show(progress: Progress) -> None:
-        seen.append((time.perf_counter(), progress.cycles))
+    def show(now: Progress) -> None:
+        seen.append((time.perf_counter(), now.cycles))
 
     trace = simulate(scenario, show)
     steps = trace.steps / max(np.nansum(trace.cycles[-1]), 1)
@@ -108,8 +108,10 @@ def against_the_loop() -> list[dict[str, Any]]:
     """Both models with 1,000 nodes, with two exchanges a cycle (the default) and with one."""
     rows = []
     for task, steps in (("digits", 10), ("mnist5k", 4)):
+        progress(f"the plain loop on {task}")
         loop = plain_loop(task, 1000, steps)
         for exchanges in (2, 1):
+            progress(f"1,000 nodes on {task}, {exchanges} exchanges a cycle")
             rule = {"topology": f'"random-{exchanges}"'}
             found = measured(asked(task, 1000, **rule, **{"measure.samples": 12}))
             rows.append(
@@ -130,6 +132,7 @@ def curve(sizes: tuple[int, ...]) -> list[dict[str, Any]]:
     """Cost against the number of nodes, each size in a process of its own."""
     rows = []
     for nodes in sizes:
+        progress(f"{nodes:,} nodes")
         command = [sys.executable, __file__, "--one", str(nodes)]
         said = subprocess.run(command, check=True, capture_output=True, text=True)
         wall_s, cycle_us, peak_mb = map(float, said.stdout.split())
@@ -149,14 +152,15 @@ def until_good() -> dict[str, Any]:
     """How long `thousand` takes to its accuracy bounds, and whether all of them held."""
     from p2pfl.scenario.checks import judged, passed
 
+    progress(THOUSAND)
     scenario = load(THOUSAND)
     bounds = scenario.expect.bounds()
     began, reached = time.perf_counter(), [float("inf")]
 
-    def show(progress: Progress) -> None:
-        good = progress.mean is not None and bounds["mean_accuracy"].holds(progress.mean)
+    def show(now: Progress) -> None:
+        good = now.mean is not None and bounds["mean_accuracy"].holds(now.mean)
         worst = bounds["worst_tenth_accuracy"]
-        if good and worst.holds(progress.worst_tenth) and reached[0] == float("inf"):
+        if good and worst.holds(now.worst_tenth) and reached[0] == float("inf"):
             reached[0] = time.perf_counter() - began
 
     trace: Trace = simulate(scenario, show)

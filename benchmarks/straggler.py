@@ -15,7 +15,7 @@ from threading import Event
 from typing import Any
 
 from _nodes import nodes
-from _report import finish, table
+from _report import finish, progress, table
 
 TASK = Path(__file__).with_name("straggler_task.py")
 _FAST_STEP_S, _SLOWDOWN, _FAST = 0.002, 20, 5
@@ -65,7 +65,9 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=30.0)
     parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
     args = parser.parse_args()
+    progress(f"five fast nodes for {args.seconds:g} s")
     without = measure(with_slow=False, seconds=args.seconds)
+    progress("the same with a slow node")
     with_slow = measure(with_slow=True, seconds=args.seconds)
     ratio = with_slow["cycles_per_s"] / without["cycles_per_s"]
     slowest = with_slow["slowest_cycles_per_s"] / without["slowest_cycles_per_s"]
