@@ -19,7 +19,7 @@ import click
 from click.shell_completion import CompletionItem
 
 import p2pfl
-from p2pfl.cli.output import prepare_streams, say
+from p2pfl.cli.output import echo, prepare_streams
 from p2pfl.errors import CodeError, P2pflError
 from p2pfl.text import one_line, printable
 
@@ -141,9 +141,9 @@ def _first(group: BaseExceptionGroup[Any]) -> BaseException:
 
 def _refuse(error: BaseException | str, args: list[str] | None = None) -> NoReturn:
     with suppress(OSError):
-        say(f"p2pfl: {one_line(str(error))}", err=True)
+        echo(f"p2pfl: {one_line(str(error))}", err=True)
         if isinstance(error, CodeError):
-            say(f"To run it:\n  {_allowing(sys.argv[1:] if args is None else args)}", err=True)
+            echo(f"To run it:\n  {_allowing(sys.argv[1:] if args is None else args)}", err=True)
     sys.exit(2)
 
 

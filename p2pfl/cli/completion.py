@@ -37,14 +37,14 @@ Examples:
 @click.pass_context
 def completion(ctx: click.Context, shell: str) -> None:
     """Print what makes a shell complete commands, options, tasks, scenarios, runs and files."""
-    from p2pfl.cli.output import say
+    from p2pfl.cli.output import echo
 
     kind = get_completion_class(shell)
     assert kind is not None, "click knows these shells"
     # the script alone: click would run a bash to see whether it is a recent one
     found = kind(ctx.find_root().command, {}, _PROGRAM, _VARIABLE)
     script = found.source_template % found.source_vars()
-    say(f"# to install: {_INSTALL[shell]}\n{script.rstrip()}")
+    echo(f"# to install: {_INSTALL[shell]}\n{script.rstrip()}")
 
 
 # --- what is proposed for an argument or an option ----------------------------------------------

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from p2pfl.cli.completion import state_dirs
-from p2pfl.cli.output import say, working
+from p2pfl.cli.output import echo, progress_note
 from p2pfl.text import printable
 
 _LARGE_BYTES = 100_000_000
@@ -42,10 +42,10 @@ def init(path: Path, kind: str, overwrite: bool, as_json: bool, quiet: bool) -> 
     write_template(path, kind, overwrite=overwrite)
     test = write_test(path)
     if as_json:
-        say(json.dumps({"file": str(path), "kind": kind, "test": test and str(test)}))
+        echo(json.dumps({"file": str(path), "kind": kind, "test": test and str(test)}))
     elif not quiet:
         written = f"{path} and {test}" if test else f"{path}"
-        say(f"wrote {written}; put your model and data in, then: p2pfl node {path}")
+        echo(f"wrote {written}; put your model and data in, then: p2pfl node {path}")
 
 
 @click.command(
@@ -67,13 +67,13 @@ def export(state_dir: Path, out: Path, overwrite: bool, as_json: bool, quiet: bo
     """
     from p2pfl.lan.checkpoint_file import export as save
 
-    with working("exporting the model", quiet=quiet or _size(state_dir) < _LARGE_BYTES):
+    with progress_note("exporting the model", quiet=quiet or _size(state_dir) < _LARGE_BYTES):
         found = save(state_dir, out, overwrite=overwrite)
     values, swarm, age = found.saved.weights.size, found.about["swarm"], found.saved.age
     if as_json:
-        say(json.dumps({"file": str(out), "parameters": values, "swarm": swarm, "age": age}))
+        echo(json.dumps({"file": str(out), "parameters": values, "swarm": swarm, "age": age}))
     elif not quiet:
-        say(f"wrote {out}: {values:,} weights of swarm '{printable(swarm)}', age {age}")
+        echo(f"wrote {out}: {values:,} weights of swarm '{printable(swarm)}', age {age}")
 
 
 def _size(state_dir: Path) -> int:

@@ -14,7 +14,7 @@ import click
 import p2pfl
 from p2pfl.cli.completion import runs, tasks
 from p2pfl.cli.options import FloatRange
-from p2pfl.cli.output import say
+from p2pfl.cli.output import echo
 from p2pfl.cli.trust import looking, observer
 from p2pfl.errors import NetworkError
 from p2pfl.text import json_text, nfc, one_line
@@ -98,11 +98,11 @@ def peers(
     swarm = swarm if credentials is None else tagged(credentials.tag)
     rows = [_peer(seen, swarm, layout) for seen in asyncio.run(browse(seconds, interfaces))]
     if as_json:
-        say(json.dumps(rows))
+        echo(json.dumps(rows))
     elif rows:
-        say("\n".join(_table(rows)))
+        echo("\n".join(_table(rows)))
     else:
-        say(
+        echo(
             f"no node was seen within {seconds:g} s; is one running on this network? "
             "`p2pfl doctor` finds out what is in the way"
         )
@@ -151,7 +151,7 @@ def doctor(task: str | None, as_json: bool, **options: Any) -> None:
     layout, version = _layout(task, options["swarm"]), str(wire.VERSION)
     looked = diagnose(**options, layout=layout, version=version, credentials=observer(**keys))
     findings = asyncio.run(looked)
-    say(json.dumps([asdict(finding) for finding in findings]) if as_json else render(findings))
+    echo(json.dumps([asdict(finding) for finding in findings]) if as_json else render(findings))
     sys.exit(exit_code(findings))
 
 
@@ -183,12 +183,12 @@ def status(url: str | None, interfaces: tuple[str, ...], as_json: bool, **keys: 
         raise NetworkError(f"{silent[0]}; start a node there, or give the address that it prints")
     for answer in answers:
         if answer in silent:
-            say(f"p2pfl: {one_line(str(answer))}", err=True)
+            echo(f"p2pfl: {one_line(str(answer))}", err=True)
         else:
-            say(json_text(answer.status) if as_json else readable(answer.status))
+            echo(json_text(answer.status) if as_json else format_status(answer.status))
 
 
-def readable(found: Mapping[str, Any]) -> str:
+def format_status(found: Mapping[str, Any]) -> str:
     """One node's status as aligned lines; others chose some of its texts.
 
     Raises:

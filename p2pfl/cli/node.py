@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, get_args
 import click
 
 from p2pfl.cli.completion import codecs, partitions, rules, runs, tasks
-from p2pfl.cli.options import allow_code, stopping
-from p2pfl.cli.output import OutputError, say
+from p2pfl.cli.options import allow_code, stop_signals
+from p2pfl.cli.output import OutputError, echo
 from p2pfl.cli.trust import KEY_HELP
 from p2pfl.config import DeviceConfig, field_of
 from p2pfl.configuring import parse_override, put
@@ -159,12 +159,12 @@ def node(
     is_typed = options["task"] is not None or any(
         parse_override(one)[0] == "task" for one in settings
     )
-    config = configured(config_file, settings, options)
+    config = load_config(config_file, settings, options)
     _step_back(config.nice)
     try:
         ready = prepared(config, key, join=join, allow_code=allow_code or is_typed)
     except KeyboardInterrupt:
-        say("stopped while the task was being loaded; nothing was written", err=True)
+        echo("stopped while the task was being loaded; nothing was written", err=True)
         sys.exit(130)
     reason, code = asyncio.run(_live(ready, network, quiet=quiet))
     if not quiet:
@@ -176,7 +176,7 @@ def node(
     os._exit(code)
 
 
-def configured(
+def load_config(
     config_file: str | None, settings: tuple[str, ...], options: dict[str, Any]
 ) -> DeviceConfig:
     """The configuration from a TOML file, `--set` and options, the later ones winning.
@@ -238,7 +238,7 @@ async def _live(ready: Prepared, network: Path | None, *, quiet: bool) -> tuple[
 
     task = asyncio.current_task()
     assert task is not None
-    loop, signals, code = asyncio.get_running_loop(), stopping(), 0
+    loop, signals, code = asyncio.get_running_loop(), stop_signals(), 0
 
     def end(first: signal.Signals) -> None:
         """The first signal ends it in order; a later one ends it now."""
@@ -335,8 +335,8 @@ def _exchanged(exchanges: Mapping[str, Mapping[str, int]]) -> str:
 def _report(text: str) -> None:
     """Print lines for people, if anybody is there to read them: a full disk ends no node."""
     try:
-        say(text)
+        echo(text)
     except BrokenPipeError:
         pass
     except OutputError as error:
-        say(f"p2pfl: {error}; the node goes on", err=True)
+        echo(f"p2pfl: {error}; the node goes on", err=True)

@@ -21,24 +21,24 @@ allow_code = click.option(
 )
 
 
-def absent(*modules: str) -> str:
+def missing_packages(*modules: str) -> str:
     """What is said of those packages that are not installed, and how to get them; "" if all are."""
     missing = [module for module in modules if find_spec(module) is None]
     there = f"{', '.join(missing)}, which is not installed; pip install {' '.join(missing)}"
     return there if missing else ""
 
 
-def needs(what: str, *modules: str) -> None:
+def require_packages(what: str, *modules: str) -> None:
     """Check that packages are there before anything begins.
 
     Raises:
         ConfigError: one is missing; the text says how to get it.
     """
-    if missing := absent(*modules):
+    if missing := missing_packages(*modules):
         raise ConfigError(f"{what} needs {missing}")
 
 
-def stopping() -> list[signal.Signals]:
+def stop_signals() -> list[signal.Signals]:
     """The signals that end a command in order.
 
     SIGHUP, which says that the terminal has closed, is none where `nohup` had it ignored.
@@ -50,7 +50,9 @@ def stopping() -> list[signal.Signals]:
 @contextmanager
 def interruptible() -> Iterator[None]:
     """Let the other signals that stop a command end this block as Ctrl-C does."""
-    before = {number: signal.signal(number, signal.default_int_handler) for number in stopping()}
+    before = {
+        number: signal.signal(number, signal.default_int_handler) for number in stop_signals()
+    }
     try:
         yield
     finally:
@@ -58,7 +60,7 @@ def interruptible() -> Iterator[None]:
             signal.signal(number, handler)
 
 
-def vacant(folder: Path) -> Path:
+def require_empty(folder: Path) -> Path:
     """A folder that does not exist yet, or is empty: nothing of another run is overwritten.
 
     Raises:

@@ -75,7 +75,7 @@ def prepare_streams() -> None:
             setattr(sys, f"__{name}__", ours)
 
 
-def say(text: str, *, err: bool = False, nl: bool = True) -> None:
+def echo(text: str, *, err: bool = False, nl: bool = True) -> None:
     """Print lines that are printable.
 
     Raises:
@@ -87,7 +87,7 @@ def say(text: str, *, err: bool = False, nl: bool = True) -> None:
     click.echo(printable(text, lines=True), out, nl=nl)  # noqa: TID251
 
 
-def console_on(*, stderr: bool = False, quiet: bool = False) -> Console:
+def make_console(*, stderr: bool = False, quiet: bool = False) -> Console:
     """A console that is as wide as need be where its output is no terminal.
 
     Args:
@@ -113,13 +113,13 @@ def console_on(*, stderr: bool = False, quiet: bool = False) -> Console:
 
 
 @contextmanager
-def working(text: str, *, quiet: bool = False) -> Iterator[None]:
+def progress_note(text: str, *, quiet: bool = False) -> Iterator[None]:
     """Say on standard error what takes its time; on a terminal only until it is done."""
     if quiet:
         yield
         return
     is_terminal = sys.stderr.isatty()
-    say(f"{text} ...", err=True, nl=not is_terminal)
+    echo(f"{text} ...", err=True, nl=not is_terminal)
     try:
         yield
     finally:

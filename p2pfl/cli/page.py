@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 import click
 
 from p2pfl.cli.options import interruptible
-from p2pfl.cli.output import say
+from p2pfl.cli.output import echo
 from p2pfl.cli.resolve import address_of, nearby
 from p2pfl.cli.trust import KEY_FIX, looking, observer
 from p2pfl.errors import ConfigError, NetworkError, StateError
@@ -103,10 +103,10 @@ def page(
         raise NetworkError(errors[0])
     for error in errors:
         # mDNS remembers for minutes who died without a goodbye
-        say(f"p2pfl: {error}", err=True)
+        echo(f"p2pfl: {error}", err=True)
     if scrapes:
         tls = [] if credentials is None else _tls_config(credentials, keys["state_dir"], out)
-        say(_scrape_configs(found, tls))
+        echo(_scrape_configs(found, tls))
     elif credentials is None:
         pages = [f"http://{answer.address}/" for answer in found]
         _tell(found, pages, is_one=which is not None, as_json=as_json)
@@ -120,7 +120,7 @@ def page(
         with interruptible(), suppress(KeyboardInterrupt):
             _tell(found, pages, is_one=which is not None, as_json=as_json)
             if not as_json:
-                say("(Ctrl-C stops)")
+                echo("(Ctrl-C stops)")
             if opens:
                 # some browsers are waited for until they end
                 Thread(target=_open, args=(proxy.once(pages[0]),), daemon=True).start()
@@ -136,16 +136,16 @@ def _tell(found: Sequence[Answer], pages: Sequence[str], *, is_one: bool, as_jso
         for answer, where in zip(found, pages, strict=True)
     ]
     if as_json:
-        say(json.dumps(rows))
+        echo(json.dumps(rows))
         return
     for row in rows:
         about = "" if is_one else f"   {row['name']} ({row['node'][:8]}), swarm '{row['swarm']}'"
-        say(f"{row['page']}{about}")
+        echo(f"{row['page']}{about}")
 
 
 def _open(url: str) -> None:
     if not webbrowser.open(url):
-        say("p2pfl: no browser could be started here; open the address yourself", err=True)
+        echo("p2pfl: no browser could be started here; open the address yourself", err=True)
 
 
 async def _nodes(

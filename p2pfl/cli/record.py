@@ -16,7 +16,7 @@ import click
 
 from p2pfl.cli.completion import partitions, state_dirs, tasks
 from p2pfl.cli.options import allow_code
-from p2pfl.cli.output import say, working
+from p2pfl.cli.output import echo, progress_note
 from p2pfl.errors import ConfigError, TaskError
 from p2pfl.files import read_bounded
 from p2pfl.text import json_text, printable
@@ -147,7 +147,7 @@ def record(
     device = _configured(config_file)
     known = set(NodeConfig.model_fields)
     config = NodeConfig.model_validate(device.model_dump(include=known, exclude_unset=True))
-    with working("reading the journals", quiet=quiet or not sys.stderr.isatty()):
+    with progress_note("reading the journals", quiet=quiet or not sys.stderr.isatty()):
         found = estimate(read_journals(state_dirs), config=config, since=since, until=until)
     split, doubts = partition or device.partition, []
     parse_partition(split)
@@ -169,9 +169,9 @@ def record(
     command = shlex.join(["p2pfl", "run", str(path)])
     command += " --allow-code" * (task_file(task) is not None)
     if as_json:
-        say(json_text(_object(found, path, command)))
+        echo(json_text(_object(found, path, command)))
     else:
-        say(str(path) if quiet else _readable(found, path, command))
+        echo(str(path) if quiet else _readable(found, path, command))
 
 
 def _configured(path: Path | None) -> DeviceConfig:

@@ -17,8 +17,15 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn
 import click
 
 from p2pfl.cli.completion import scenarios, tasks
-from p2pfl.cli.options import FloatRange, absent, allow_code, interruptible, needs, vacant
-from p2pfl.cli.output import console_on, say
+from p2pfl.cli.options import (
+    FloatRange,
+    allow_code,
+    interruptible,
+    missing_packages,
+    require_empty,
+    require_packages,
+)
+from p2pfl.cli.output import echo, make_console
 from p2pfl.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -157,7 +164,7 @@ def demo(
 
     It is the scenario `demo` on real processes: `p2pfl run demo` simulates the same.
     """
-    needs(f"the task {task}", *_NEEDED.get(task, ()))
+    require_packages(f"the task {task}", *_NEEDED.get(task, ()))
     words = ["p2pfl", "demo", "--task", task, "--nodes", f"{nodes}", "--seconds", f"{seconds:g}"]
     words += ["--seed", f"{seed}", *["--no-faults"] * no_faults]
     asked = planned(nodes, seconds, task, seed, with_faults=not no_faults)
@@ -257,11 +264,11 @@ def _perform(
     from p2pfl.scenario.progress import showing
     from p2pfl.scenario.replay import LOG, SCENARIO, note
 
-    if not no_report and absent("matplotlib"):
-        say("no picture: it needs matplotlib", err=True)
+    if not no_report and missing_packages("matplotlib"):
+        echo("no picture: it needs matplotlib", err=True)
     name = f"{asked.name}-{datetime.now().astimezone():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
-    folder = vacant(out if out is not None else Path("runs", name))
-    console = console_on(stderr=as_json, quiet=quiet)
+    folder = require_empty(out if out is not None else Path("runs", name))
+    console = make_console(stderr=as_json, quiet=quiet)
     title = f"{asked.name}, {asked.nodes} nodes, seed {asked.seed}"
     events = None if no_events or engine != "virtual" else folder / LOG
     try:
@@ -279,7 +286,7 @@ def _perform(
             folder.rmdir()
         raise
     except KeyboardInterrupt:
-        say(f"interrupted; nothing is left running, what there is lies in {folder}", err=True)
+        echo(f"interrupted; nothing is left running, what there is lies in {folder}", err=True)
         sys.exit(_INTERRUPTED)
     except OSError as error:
         raise ConfigError(f"{folder} cannot be written: {error}; give another --out") from None
@@ -292,7 +299,7 @@ def _browsing(show: Callable[[Progress], None]) -> Callable[[Progress], None]:
 
     def browse(page: str) -> None:
         if not webbrowser.open(page):
-            say("p2pfl: no browser could be started here; open the address", err=True)
+            echo("p2pfl: no browser could be started here; open the address", err=True)
 
     def shown(progress: Progress) -> None:
         show(progress)
@@ -325,7 +332,7 @@ def _reported(
             report, picture = folder / "report.html", folder / "curves.png"
             write_report(trace, verdicts, report, command=command)
             files.insert(0, report)
-            if not absent("matplotlib"):
+            if not missing_packages("matplotlib"):
                 from p2pfl.scenario.plots import plot_run
 
                 plot_run(trace, picture)
@@ -334,7 +341,7 @@ def _reported(
         # also where the files could not be written: it was computed, and is told
         tell(trace, verdicts, console, files, again)
     if as_json:
-        say(json.dumps(summary(trace, verdicts, command), allow_nan=False))
+        echo(json.dumps(summary(trace, verdicts, command), allow_nan=False))
     return passed(verdicts, trace)
 
 
@@ -364,7 +371,7 @@ def replay(folder: Path, allow_code: bool, as_json: bool, quiet: bool) -> None:
 
     asked, then = noted(folder, allow_code=allow_code)
     recorded = read(folder / LOG) if (folder / LOG).is_file() else None
-    console = console_on(stderr=as_json, quiet=quiet)
+    console = make_console(stderr=as_json, quiet=quiet)
     difference, events, event_hash = "", None, None
     try:
         with interruptible(), showing(console, f"replay of {asked.name}") as show:
@@ -375,7 +382,7 @@ def replay(folder: Path, allow_code: bool, as_json: bool, quiet: bool) -> None:
     except Diverged as error:
         difference = str(error)
     except KeyboardInterrupt:
-        say("interrupted", err=True)
+        echo("interrupted", err=True)
         sys.exit(_INTERRUPTED)
     ours, theirs = versions(), then.get("versions", {})
     others = ", ".join(f"{name} {v}" for name, v in theirs.items() if ours.get(name) != v)
@@ -383,10 +390,10 @@ def replay(folder: Path, allow_code: bool, as_json: bool, quiet: bool) -> None:
         difference += f"; recorded with {others}"
     if as_json:
         found = {"same": not difference, "events": events, "event_hash": event_hash}
-        say(json.dumps({**found, "difference": difference or None}))
+        echo(json.dumps({**found, "difference": difference or None}))
     elif difference:
-        say(f"NOT the same: {difference}")
+        echo(f"NOT the same: {difference}")
     else:
         how = "event by event" if recorded is not None else "by their hash (no events were kept)"
-        say(f"the same: {events:,} events, {how}; hash {event_hash}")
+        echo(f"the same: {events:,} events, {how}; hash {event_hash}")
     sys.exit(1 if difference else 0)

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Literal
 import click
 
 from p2pfl.cli.completion import scenarios
-from p2pfl.cli.options import allow_code, interruptible, needs
-from p2pfl.cli.output import console_on, say
+from p2pfl.cli.options import allow_code, interruptible, require_packages
+from p2pfl.cli.output import echo, make_console
 from p2pfl.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -112,13 +112,13 @@ def sweep(
     the same command is given again, and runs that failed are tried again. The exit code is 0 only
     if every run gave figures.
     """
-    needs("a sweep", "loky", "matplotlib", "scipy")
+    require_packages("a sweep", "loky", "matplotlib", "scipy")
     from p2pfl.scenario import sweep_table
     from p2pfl.scenario.sweep import held, known, planned
 
     plan = planned(scenario, over, changes, seeds, allow_code=allow_code)
     path = out if out is not None else Path("sweeps", f"{plan.name}-{plan.digest}")
-    console = console_on(stderr=as_json, quiet=quiet)
+    console = make_console(stderr=as_json, quiet=quiet)
     failed: dict[str, str] = {}
     try:
         with held(path):
@@ -152,7 +152,7 @@ def sweep(
             "cells": sweep_table.as_json(found),
             "failed": failed,
         }
-        say(json.dumps(told, allow_nan=False))
+        echo(json.dumps(told, allow_nan=False))
     sys.exit(1 if failed or (strict and not all_held) else 0)
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pfl.cli.completion import rules
-from p2pfl.cli.output import console_on, say, working
+from p2pfl.cli.output import echo, make_console, progress_note
 from p2pfl.errors import ConfigError
 from p2pfl.text import json_text
 from p2pfl.toml import files_by_name
@@ -94,28 +94,28 @@ def show(
 
     if no_picture and out is not None:
         raise ConfigError(f"--out {out} and --no-picture exclude each other; leave one away")
-    chosen, name = found(rule_or_file)
+    chosen, name = resolve_rule(rule_or_file)
     members = _members(chosen, name, nodes)
     path = None
     if not no_picture and out is None and find_spec("matplotlib") is None:
-        say("no picture: matplotlib is not installed; pip install matplotlib", err=True)
+        echo("no picture: matplotlib is not installed; pip install matplotlib", err=True)
     elif not no_picture:
         path = _picture_path(out, name, len(members))
     quiet = quiet or len(members) < _LARGE
-    with working(f"measuring {len(members):,} nodes", quiet=quiet):
+    with progress_note(f"measuring {len(members):,} nodes", quiet=quiet):
         measured = shape(chosen, members)
     if path is not None:
-        with working(f"drawing {len(members):,} nodes", quiet=quiet):
+        with progress_note(f"drawing {len(members):,} nodes", quiet=quiet):
             _draw(chosen, members, path, measured, name)
     facts = {"rule": chosen.text, "name": name, **_facts(chosen, measured)}
     facts["picture"] = None if path is None else str(path)
     if as_json:
-        say(json_text(facts))
+        echo(json_text(facts))
     else:
         _show_facts(facts)
 
 
-def found(text: str) -> tuple[Rule, str]:
+def resolve_rule(text: str) -> tuple[Rule, str]:
     """The rule that a word of the command line means, and a short name for it.
 
     A rule's name wins over a file's; a bare name that is no rule is a file's
@@ -269,7 +269,7 @@ def _show_table(rows: Iterable[Sequence[str]]) -> None:
         table.add_row(*[Text(cell) for cell in row])
     for column in table.columns[:-1]:
         column.no_wrap = True
-    console_on().print(table)
+    make_console().print(table)
 
 
 # --- list ---------------------------------------------------------------------------------------
@@ -299,30 +299,30 @@ def list_(nodes: int, as_json: bool, quiet: bool) -> None:
     """List all topology rules and topology files, and how fast each mixes."""
     from p2pfl.core.topology import EDGES, RULES
 
-    with working(f"measuring at {nodes:,} nodes", quiet=quiet or nodes < _LARGE):
+    with progress_note(f"measuring at {nodes:,} nodes", quiet=quiet or nodes < _LARGE):
         rules = sorted((_rule_row(name, nodes) for name in RULES), key=lambda row: str(row["rule"]))
         there = sorted(files_by_name("topologies", *ENDINGS).items())
         files = [_file_row(path, nodes) for _, path in there]
     if as_json:
-        say(json_text({"nodes": nodes, "rules": rules, "files": files}))
+        echo(json_text({"nodes": nodes, "rules": rules, "files": files}))
         return
-    say("Rules\n")
+    echo("Rules\n")
     _show_table(
         [
             *((row["rule"], row["about"] + _bounds(row["parameter"])) for row in rules),
             (f"{EDGES}A--B,B--C", "Exactly these links, between ids or names."),
         ]
     )
-    say("\nFiles, yours in ./topologies and ours\n")
+    echo("\nFiles, yours in ./topologies and ours\n")
     _show_table([(row["file"], row["error"] or row["about"]) for row in files])
-    say(f"\nHow fast they mix, at {nodes:,} nodes or their own\n")
+    echo(f"\nHow fast they mix, at {nodes:,} nodes or their own\n")
     _show_table(
         [
             ("", "nodes", "degree", "diameter", "gap", "to 1/e"),
             *(_worth(row) for row in [*rules, *files] if not row.get("error")),
         ]
     )
-    say(
+    echo(
         "\ngap: 1 - lambda2 of the Metropolis-Hastings matrix\n"
         "to 1/e: synchronous mixing steps until the models are 1/e as far apart; where partners\n"
         "are drawn, cycles (at most) in which every node asks that many"

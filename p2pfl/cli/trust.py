@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from p2pfl.cli.completion import labels, runs, state_dirs
-from p2pfl.cli.options import FloatRange, vacant
-from p2pfl.cli.output import say
+from p2pfl.cli.options import FloatRange, require_empty
+from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.text import nfc, one_line, printable
 
@@ -145,7 +145,7 @@ def _state(swarm: str, name: str | None, state_dir: Path | None) -> Path:
 
 
 def _tell(as_json: bool, text: str, **about: object) -> None:
-    say(json.dumps(about) if as_json else text)
+    echo(json.dumps(about) if as_json else text)
 
 
 def write_secret(path: Path, text: str) -> None:
@@ -240,7 +240,7 @@ def _begin_strict(out: Path | None, as_json: bool) -> None:
         raise ConfigError("--strict needs --out FOLDER: admission.key and swarm.crt go there")
     drawn, secret, public = (
         SwarmKey.new(ADMISSION),
-        vacant(out) / "admission.key",
+        require_empty(out) / "admission.key",
         out / "swarm.crt",
     )
     try:
@@ -331,7 +331,7 @@ def invite(
 
         # upper case alone needs a smaller picture, and the text is the same in both
         segno.make(found.text.upper(), micro=False).terminal(out=sys.stdout, compact=True)
-    say(f"{who}. On the other device:\n  p2pfl node TASK --join TEXT", err=True)
+    echo(f"{who}. On the other device:\n  p2pfl node TASK --join TEXT", err=True)
 
 
 # --- certificates of nodes -----------------------------------------------------------------------
@@ -512,12 +512,12 @@ def evidence(
         raise ConfigError("PATH and --state-dir are the same thing twice; give one of them")
     rows = [_verdict(file) for file in cases(path or _state(swarm, name, state_dir))]
     if as_json:
-        say(json.dumps(rows))
+        echo(json.dumps(rows))
     else:
         for row in rows:
-            say(row["text"] if "error" not in row else f"proves nothing: {one_line(row['error'])}")
+            echo(row["text"] if "error" not in row else f"proves nothing: {one_line(row['error'])}")
         if not rows:
-            say("nobody was caught")
+            echo("nobody was caught")
     ctx.exit(int(any("error" in row for row in rows)))
 
 

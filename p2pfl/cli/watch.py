@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 import aiohttp
 import click
 
-from p2pfl.cli.options import FloatRange, needs, stopping
-from p2pfl.cli.output import say
+from p2pfl.cli.options import FloatRange, require_packages, stop_signals
+from p2pfl.cli.output import echo
 from p2pfl.cli.resolve import address_of, nearby
 from p2pfl.cli.trust import KEY_FIX, looking, observer
 from p2pfl.cli.watch_view import View, clock
@@ -97,7 +97,7 @@ def watch(
     asked = [address_of(address, credentials) for address in addresses]
     is_screen = not (once or as_json) and _is_terminal()
     if is_screen:
-        needs("the screen (--once prints a table instead)", "textual", "plotext")
+        require_packages("the screen (--once prints a table instead)", "textual", "plotext")
 
     async def search() -> list[str]:
         return await _discovered(swarm, interfaces, credentials)
@@ -109,7 +109,7 @@ def watch(
     try:
         if once or as_json:
             view, source = asyncio.run(_first(snapshots, len(set(first))))
-            say(json_text(view.told) if as_json else f"{view.table()}\nsource    {source}")
+            echo(json_text(view.told) if as_json else f"{view.table()}\nsource    {source}")
         elif is_screen:
             asyncio.run(_screened(snapshots))
         else:
@@ -279,16 +279,16 @@ async def _lined(snapshots: AsyncGenerator[Snapshot, None], every_s: float) -> N
         is_due = time.monotonic() >= due
         if source != said and (is_live or is_due):
             said = source
-            say(f"{clock(time.time())}  {source}")
+            echo(f"{clock(time.time())}  {source}")
         if view is None or not is_live:
             continue
         told_until = view.at if told_until is None else told_until
         for at, text in reversed(view.events):
             if at > told_until:
-                say(f"{clock(at)}  {text}")
+                echo(f"{clock(at)}  {text}")
                 told_until = at
         if is_due:
-            say(f"{clock(time.time())}  {view.line()}")
+            echo(f"{clock(time.time())}  {view.line()}")
             due = time.monotonic() + every_s
 
 
@@ -301,7 +301,7 @@ async def _screened(snapshots: AsyncGenerator[Snapshot, None]) -> None:
     app = WatchApp(snapshots)
     # a line of the log would spoil the screen
     logging.getLogger().handlers[:] = [TextualHandler(stderr=False)]
-    for number in stopping():
+    for number in stop_signals():
         asyncio.get_running_loop().add_signal_handler(number, app.exit)
     await app.run_async()
     sys.exit(app.return_code)

@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.cli import cli, main
-from p2pfl.cli.node import configured
+from p2pfl.cli.node import load_config
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError
 
@@ -221,7 +221,7 @@ def test_an_option_wins_over_set_and_set_over_the_file(
         path = Path(folder, "node.toml")
         lines = [f"{key} = {toml(value)}" for key, value in file.items()]
         path.write_text("\n".join(['task = "digits"', *lines]), encoding="utf-8")
-        config = configured(
+        config = load_config(
             str(path),
             tuple(f"{key}={toml(value)}" for key, value in settings.items()),
             {"task": None, "name": None, "interfaces": (), **given_options},
@@ -236,17 +236,17 @@ def test_an_option_wins_over_set_and_set_over_the_file(
 def test_the_task_may_stand_in_the_file_and_the_command_line_wins(tmp_path: Path) -> None:
     path = tmp_path / "node.toml"
     path.write_text('task = "digits"\nname = "laptop"', encoding="utf-8")
-    assert configured(str(path), (), {}).task == "digits"
-    assert configured(str(path), (), {"task": "mnist5k"}).task == "mnist5k"
-    assert configured(str(path), (), {}).name == "laptop"
+    assert load_config(str(path), (), {}).task == "digits"
+    assert load_config(str(path), (), {"task": "mnist5k"}).task == "mnist5k"
+    assert load_config(str(path), (), {}).name == "laptop"
 
 
 @given(WORDS)
 def test_a_set_word_needs_no_quotes(word: str) -> None:
-    assert configured(None, ("task=digits", f"swarm={word}"), {}).swarm == word
-    assert configured(None, ("task=digits", f" swarm = '{word}' "), {}).swarm == word
+    assert load_config(None, ("task=digits", f"swarm={word}"), {}).swarm == word
+    assert load_config(None, ("task=digits", f" swarm = '{word}' "), {}).swarm == word
 
 
 def test_without_a_task_nothing_is_configured() -> None:
     with pytest.raises(ConfigError, match="no TASK given; try `p2pfl node digits`"):
-        configured(None, (), {})
+        load_config(None, (), {})

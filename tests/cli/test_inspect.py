@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from p2pfl.cli import cli
-from p2pfl.cli.inspect import readable
+from p2pfl.cli.inspect import format_status
 from p2pfl.errors import NetworkError
 
 ANNA, BORIS, CHLOE, DORA = (letter * 32 for letter in "abcd")
@@ -67,7 +67,7 @@ FOUND: dict[str, Any] = {
 
 
 def test_a_status_is_told_in_aligned_lines() -> None:
-    assert readable(FOUND).splitlines() == [
+    assert format_status(FOUND).splitlines() == [
         "node       laptop (aaaaaaaa), swarm 'kitchen', p2pfl 0.2.0, up 61 s, start 2",
         "id         aaaa aaaa aaaa aaaa aaaa aaaa aaaa aaaa",
         "trust      only members, over TLS; byzantine",
@@ -92,7 +92,7 @@ def test_a_node_that_has_not_trained_yet_has_a_status_too() -> None:
     fresh = {"loss": None, "accuracy": None, "members": [], "incompatible": {}, "refusals": {}}
     fresh |= {"state": "starting", "faults": {}, "suspended": {}, "denied": [], "is_keyed": False}
     fresh["warnings"] = []
-    text = readable(FOUND | fresh)
+    text = format_status(FOUND | fresh)
     assert "trust      open: anybody may join; byzantine" in text
     assert "training   starting: not trained yet, cycle 99" in text
     assert len(text.splitlines()) == 7
@@ -100,17 +100,17 @@ def test_a_node_that_has_not_trained_yet_has_a_status_too() -> None:
 
 def test_no_text_of_others_reaches_the_terminal_raw() -> None:
     rude = {"name": "\x1b[2Jlap\ntop", "incompatible": {"\x1b]0;1.2.3.4:1": "other swarm '\x07'"}}
-    text = readable(FOUND | rude)
+    text = format_status(FOUND | rude)
     assert "?[2Jlap top" in text
     assert "?]0;1.2.3.4:1: other swarm '?'" in text
     assert text.replace("\n", "").isprintable()
-    assert len(readable(FOUND | {"name": "x" * 10**6})) < 5000
+    assert len(format_status(FOUND | {"name": "x" * 10**6})) < 5000
 
 
 @pytest.mark.parametrize("missing", ["exchanges", "members", "parameters"])
 def test_a_status_of_another_version_is_said_to_be_one(missing: str) -> None:
     with pytest.raises(NetworkError, match=r"not as this version .* prints it as it is"):
-        readable({key: value for key, value in FOUND.items() if key != missing})
+        format_status({key: value for key, value in FOUND.items() if key != missing})
 
 
 # --- asking --------------------------------------------------------------------------------------
@@ -151,7 +151,7 @@ def test_a_node_is_asked_however_its_address_is_written(form: str) -> None:
     with serving(json.dumps(FOUND).encode()) as address:
         said = asked(form.format(address))
         assert said.exit_code == 0
-        assert said.output == readable(FOUND) + "\n"
+        assert said.output == format_status(FOUND) + "\n"
         assert json.loads(asked(form.format(address), "--json").output) == FOUND
 
 

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from p2pfl.cli import cli
 from p2pfl.cli.inspect import _peer
-from p2pfl.cli.options import stopping
+from p2pfl.cli.options import stop_signals
 from p2pfl.cli.resolve import address_of
 from p2pfl.cli.trust import observer
 from p2pfl.errors import ConfigError
@@ -28,8 +28,8 @@ COMMANDS = (
 def test_a_closed_terminal_stops_a_command_unless_nohup_started_it(is_ignored: bool) -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN if is_ignored else signal.SIG_DFL)
     try:
-        assert (signal.SIGHUP in stopping()) == (not is_ignored)
-        assert {signal.SIGINT, signal.SIGTERM} <= set(stopping())
+        assert (signal.SIGHUP in stop_signals()) == (not is_ignored)
+        assert {signal.SIGINT, signal.SIGTERM} <= set(stop_signals())
     finally:
         signal.signal(signal.SIGHUP, before)
 

@@ -12,14 +12,14 @@ from rich.table import Table
 from rich.text import Text
 
 from p2pfl.cli import _Formatter, main
-from p2pfl.cli.output import console_on, prepare_streams, say
+from p2pfl.cli.output import echo, make_console, prepare_streams
 
 RUDE = "a\x1b[2K\rb\x9b1m\u202ec\u2066d\u2028e\x85f"
 SHOWN = "a?[2K?b?1m?c?d?e?f"
 
 
 def test_every_answer_is_printable(capsys: pytest.CaptureFixture[str]) -> None:
-    say(f"two\n{RUDE}")
+    echo(f"two\n{RUDE}")
     assert capsys.readouterr().out == f"two\n{SHOWN}\n"
 
 
@@ -40,7 +40,7 @@ def test_tables_are_printable_and_keep_their_colours(monkeypatch: pytest.MonkeyP
     table = Table("name")
     table.add_row(Text("a\x1b[2Kb\u202ec", "red"))
     table.add_row("long enough")
-    console = console_on()
+    console = make_console()
     console.print(table)
     with Live(table, console=console, auto_refresh=False):
         pass
@@ -66,7 +66,7 @@ def test_what_an_output_cannot_encode_is_replaced(
 ) -> None:
     monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(out := io.BytesIO(), encoding))
     prepare_streams()
-    say("node 🎉 →")
+    echo("node 🎉 →")
     assert out.getvalue() == b"node ? ?\n"
 
 
@@ -74,7 +74,7 @@ def test_a_closed_output_ends_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("stdin", "stdout", "stderr"):
         monkeypatch.setattr(sys, name, None)
     prepare_streams()
-    say("nobody hears it")
+    echo("nobody hears it")
     sys.stdout.flush()
     assert sys.stdin.read() == ""
     for stream in (sys.stdin, sys.stdout, sys.stderr):

@@ -15,7 +15,7 @@ import pytest
 from click.testing import CliRunner
 
 from p2pfl.cli import cli
-from p2pfl.cli.output import working
+from p2pfl.cli.output import progress_note
 
 QUIET, JSON = "--quiet", "--json"
 BOTH = {QUIET, JSON}
@@ -253,10 +253,10 @@ def test_a_sentence_in_a_pipe_is_one_line() -> None:
 def test_long_work_is_told_on_the_error_output_and_not_if_quiet(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    with working("measuring"):
+    with progress_note("measuring"):
         pass
     assert capsys.readouterr() == ("", "measuring ...\n")
-    with working("measuring", quiet=True):
+    with progress_note("measuring", quiet=True):
         pass
     assert capsys.readouterr() == ("", "")
 

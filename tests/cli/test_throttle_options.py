@@ -11,7 +11,7 @@ import psutil
 import pytest
 from click.testing import CliRunner
 
-from p2pfl.cli.node import configured, node
+from p2pfl.cli.node import load_config, node
 from p2pfl.errors import ConfigError
 from tests.dashboard.page_nodes import living
 
@@ -29,8 +29,8 @@ def test_options_are_keys_of_the_file(tmp_path: Path) -> None:
         'quiet_hours = ["22:00-07:00", "Sat 00:00-24:00"]\nonly_on_ac = true\n'
         "only_when_load_below = 0.5\n"
     )
-    by_file = configured(str(file), (), {})
-    by_options = configured(
+    by_file = load_config(str(file), (), {})
+    by_options = load_config(
         None,
         (),
         options(
@@ -60,7 +60,7 @@ def test_the_help_teaches_every_option() -> None:
 
 def test_a_wrong_hour_is_said_before_anything_begins() -> None:
     with pytest.raises(ConfigError, match="'22-7' is not HH:MM-HH:MM"):
-        configured(None, (), options(quiet_hours=("22-7",)))
+        load_config(None, (), options(quiet_hours=("22-7",)))
 
 
 def test_who_may_not_go_below_0_is_told_what_it_may() -> None:
@@ -94,14 +94,14 @@ def test_a_nice_node_is_nice_with_all_its_threads(tmp_path: Path) -> None:
 
 
 async def test_status_shows_what_is_held_back_and_the_energy() -> None:
-    from p2pfl.cli.inspect import readable
+    from p2pfl.cli.inspect import format_status
 
     async with living("anna") as anna:
         found = anna.node.responder.status()
-        assert "throttled" not in readable(found)
-        assert "energy" not in readable(found)
+        assert "throttled" not in format_status(found)
+        assert "energy" not in format_status(found)
         found["throttled"] = ["training rests: on battery (only_on_ac)"]
         found["energy_j"] = 12_345.6
-        lines = readable(found).splitlines()
+        lines = format_status(found).splitlines()
     assert "throttled    training rests: on battery (only_on_ac)" in lines
     assert "energy     12,346 J by this whole machine" in lines

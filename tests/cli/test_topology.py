@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from p2pfl.cli import topology as module
-from p2pfl.cli.topology import found, topology
+from p2pfl.cli.topology import resolve_rule, topology
 from p2pfl.core.topology import RULES, edges, parse_rule
 from p2pfl.errors import ConfigError
 
@@ -153,13 +153,15 @@ def test_a_name_is_a_rule_before_it_is_a_file_and_a_file_by_its_bare_name(folder
     (folder / "topologies" / "ring.toml").write_text('rule = "star"\n')
     (folder / "topologies" / "mine.toml").write_text('rule = "torus"\ncolumns = 3\n')
     nx.write_graphml(nx.Graph([("x", "y"), ("y", "z")]), folder / "topologies" / "line.graphml")
-    assert found("ring") == (parse_rule("ring"), "ring")
-    assert found("topologies/ring.toml") == (parse_rule("star"), "ring")
-    assert found("mine") == (parse_rule("torus-3"), "mine")
-    assert found("line") == (edges([("x", "y"), ("y", "z")]), "line")
-    assert len(found("petersen")[0].links) == 15, "a file of ours, from any folder"
+    assert resolve_rule("ring") == (parse_rule("ring"), "ring")
+    assert resolve_rule("topologies/ring.toml") == (parse_rule("star"), "ring")
+    assert resolve_rule("mine") == (parse_rule("torus-3"), "mine")
+    assert resolve_rule("line") == (edges([("x", "y"), ("y", "z")]), "line")
+    assert len(resolve_rule("petersen")[0].links) == 15, "a file of ours, from any folder"
     (folder / "topologies" / "petersen.toml").write_text('rule = "star"\n')
-    assert found("petersen") == (parse_rule("star"), "petersen"), "the user's own comes first"
+    assert resolve_rule("petersen") == (parse_rule("star"), "petersen"), (
+        "the user's own comes first"
+    )
 
 
 def test_what_is_neither_a_rule_nor_a_file_is_refused_as_everywhere() -> None:

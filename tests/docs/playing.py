@@ -36,7 +36,7 @@ import pytest
 from click.testing import CliRunner
 
 from p2pfl.cli import cli
-from p2pfl.cli.topology import found
+from p2pfl.cli.topology import resolve_rule
 from p2pfl.errors import P2pflError
 from p2pfl.scenario.load import load
 from p2pfl.scenario.sweep import planned
@@ -123,7 +123,7 @@ def checked(words: Sequence[str]) -> None:
     elif words[0] == "sweep":
         planned(given["scenario"], given["over"], given["changes"], given["seeds"])
     elif tuple(words[:2]) == ("topology", "show"):
-        found(given["rule_or_file"])
+        resolve_rule(given["rule_or_file"])
 
 
 # --- doing it -------------------------------------------------------------------------------------

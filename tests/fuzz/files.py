@@ -20,7 +20,7 @@ from typing import Any
 import msgpack
 import numpy as np
 
-from p2pfl.cli.node import configured
+from p2pfl.cli.node import load_config
 from p2pfl.core.events import Cycle, Evaluated, Notice, Started
 from p2pfl.core.parameters import Entry, Layout
 from p2pfl.core.topology import parse_rule
@@ -51,7 +51,7 @@ LAYOUT = Layout((Entry("w", (3, 2)), Entry("b", (2,))))
 
 def _config(data: bytes, folder: Path) -> None:
     (folder / "node.toml").write_bytes(data)
-    configured(str(folder / "node.toml"), (), {"task": "digits"})
+    load_config(str(folder / "node.toml"), (), {"task": "digits"})
 
 
 def _configs() -> list[bytes]:
@@ -74,7 +74,7 @@ def _words(data: bytes, _: Path) -> None:
 
 
 def _set(text: str) -> None:
-    configured(None, (text,), {"task": "digits"})
+    load_config(None, (text,), {"task": "digits"})
 
 
 def _texts() -> list[bytes]:

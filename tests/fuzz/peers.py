@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 from zeroconf.asyncio import AsyncServiceInfo
 
-from p2pfl.cli.inspect import readable
+from p2pfl.cli.inspect import format_status
 from p2pfl.config import NodeConfig
 from p2pfl.core import wire
 from p2pfl.core.codecs import CODECS, encode
@@ -340,7 +340,7 @@ def _stranger(data: bytes, _: Path) -> None:
     with suppress(ValueError, RecursionError):  # found before: aiohttp reads the JSON
         found = json.loads(data)
     if isinstance(found, dict) and "node" in found:
-        shown = readable(found)
+        shown = format_status(found)
         assert all(line.isprintable() for line in shown.splitlines())
 
 
