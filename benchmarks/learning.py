@@ -18,7 +18,7 @@ from typing import Any
 from _report import finish, table
 
 from p2pfl.learning.task import build_learner, find_task
-from p2pfl.scenario.checks import figures, judged
+from p2pfl.scenario.checks import check_expectations, figures
 from p2pfl.scenario.load import load
 from p2pfl.scenario.stage_sim import simulate
 
@@ -42,7 +42,7 @@ def row(name: str) -> dict[str, Any]:
     for seed in SEEDS:
         trace = simulate(load(name, seed=seed))
         found.append(figures(trace))
-        held += all(verdict.held for verdict in judged(trace))
+        held += all(verdict.held for verdict in check_expectations(trace))
         print(f"{name}, seed {seed}: {found[-1]['mean_accuracy']:.4f}", file=sys.stderr, flush=True)
     scenario = load(name)
 

@@ -167,11 +167,13 @@ def demo(
     require_packages(f"the task {task}", *_NEEDED.get(task, ()))
     words = ["p2pfl", "demo", "--task", task, "--nodes", f"{nodes}", "--seconds", f"{seconds:g}"]
     words += ["--seed", f"{seed}", *["--no-faults"] * no_faults]
-    asked = planned(nodes, seconds, task, seed, with_faults=not no_faults)
+    asked = demo_scenario(nodes, seconds, task, seed, with_faults=not no_faults)
     _perform(asked, "processes", shlex.join(words), **options, opens=opens)
 
 
-def planned(nodes: int, seconds: float, task: str, seed: int, *, with_faults: bool) -> Scenario:
+def demo_scenario(
+    nodes: int, seconds: float, task: str, seed: int, *, with_faults: bool
+) -> Scenario:
     """The shipped scenario `demo`, with other nodes, another length or another task.
 
     Raises:
@@ -261,8 +263,8 @@ def _perform(
         SystemExit: at the end.
     """
     from p2pfl.scenario.play import play
-    from p2pfl.scenario.progress import showing
-    from p2pfl.scenario.replay import LOG, SCENARIO, note
+    from p2pfl.scenario.progress import progress_display
+    from p2pfl.scenario.replay import LOG, SCENARIO, write_manifest
 
     if not no_report and missing_packages("matplotlib"):
         echo("no picture: it needs matplotlib", err=True)
@@ -273,11 +275,11 @@ def _perform(
     events = None if no_events or engine != "virtual" else folder / LOG
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        note(asked, engine, folder)
-        with interruptible(), showing(console, title) as shown:
+        write_manifest(asked, engine, folder)
+        with interruptible(), progress_display(console, title) as shown:
             show = _browsing(shown) if opens else shown
             trace = play(asked, show, engine=engine, folder=folder, events=events)
-        note(asked, engine, folder, trace)
+        write_manifest(asked, engine, folder, trace)
         passed = _reported(trace, folder, console, command, no_report=no_report, as_json=as_json)
     except ConfigError:
         with suppress(OSError):  # what a run left that was refused before it began
@@ -315,11 +317,11 @@ def _reported(
 ) -> bool:
     """Write all files and tell the end of a run; whether it passed."""
     from p2pfl.learning.task import task_file
-    from p2pfl.scenario.checks import judged, passed
-    from p2pfl.scenario.progress import tell
+    from p2pfl.scenario.checks import check_expectations, passed
+    from p2pfl.scenario.progress import print_result
     from p2pfl.scenario.tables import summary, write_tables
 
-    verdicts, files = judged(trace), []
+    verdicts, files = check_expectations(trace), []
     again = f"run it again with: {command}"
     if trace.event_hash is not None:
         again = f"replay it with: {shlex.join(['p2pfl', 'replay', str(folder)])}"
@@ -339,7 +341,7 @@ def _reported(
                 files.insert(1, picture)
     finally:
         # also where the files could not be written: it was computed, and is told
-        tell(trace, verdicts, console, files, again)
+        print_result(trace, verdicts, console, files, again)
     if as_json:
         echo(json.dumps(summary(trace, verdicts, command), allow_nan=False))
     return passed(verdicts, trace)
@@ -365,16 +367,16 @@ def replay(folder: Path, allow_code: bool, as_json: bool, quiet: bool) -> None:
     FOLDER is where `p2pfl run` left its files. The exit code is 0 only if every event was the same
     as recorded; otherwise the first one that differs is shown.
     """
-    from p2pfl.scenario.progress import showing
-    from p2pfl.scenario.replay import LOG, Diverged, noted, read, versions
+    from p2pfl.scenario.progress import progress_display
+    from p2pfl.scenario.replay import LOG, Diverged, read, read_manifest, versions
     from p2pfl.scenario.stage_sim import simulate
 
-    asked, then = noted(folder, allow_code=allow_code)
+    asked, then = read_manifest(folder, allow_code=allow_code)
     recorded = read(folder / LOG) if (folder / LOG).is_file() else None
     console = make_console(stderr=as_json, quiet=quiet)
     difference, events, event_hash = "", None, None
     try:
-        with interruptible(), showing(console, f"replay of {asked.name}") as show:
+        with interruptible(), progress_display(console, f"replay of {asked.name}") as show:
             trace = simulate(asked, show, recorded=recorded)
         events, event_hash = trace.events, trace.event_hash
         if event_hash != then["event_hash"]:

@@ -114,15 +114,15 @@ def sweep(
     """
     require_packages("a sweep", "loky", "matplotlib", "scipy")
     from p2pfl.scenario import sweep_table
-    from p2pfl.scenario.sweep import held, known, planned
+    from p2pfl.scenario.sweep import lock_folder, plan_sweep, read_summaries
 
-    plan = planned(scenario, over, changes, seeds, allow_code=allow_code)
+    plan = plan_sweep(scenario, over, changes, seeds, allow_code=allow_code)
     path = out if out is not None else Path("sweeps", f"{plan.name}-{plan.digest}")
     console = make_console(stderr=as_json, quiet=quiet)
     failed: dict[str, str] = {}
     try:
-        with held(path):
-            done = known(path, plan.runs)
+        with lock_folder(path):
+            done = read_summaries(path, plan.runs)
             _begin(console, plan, path, len(done))
             try:
                 with interruptible():
@@ -168,7 +168,7 @@ def _run(
     """Run what is not done yet, say how each run ended, and note it in `done` and `failed`."""
     from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
-    from p2pfl.scenario.sweep import outcomes
+    from p2pfl.scenario.sweep import execute_runs
     from p2pfl.scenario.workers import workers
 
     left = {run.id: run for run in plan.runs if run.id not in done}
@@ -190,7 +190,7 @@ def _run(
         if not console.is_terminal:
             _say(console, f"{len(left)} runs, {min(ready.jobs, len(left))} at a time")
         task = bar.add_task("", total=total, completed=len(done), lost="", rest="")
-        for run, summary, reason in outcomes(list(left.values()), ready, path):
+        for run, summary, reason in execute_runs(list(left.values()), ready, path):
             del left[run.id]
             if summary is None:
                 failed[run.id], how = reason, f"failed: {reason}"

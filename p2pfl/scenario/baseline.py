@@ -33,9 +33,9 @@ def with_baseline(trace: Trace) -> Trace:
     """
     scenario = trace.scenario
     with closing(Learners(scenario)) as learners:
-        honest = [place for place in range(scenario.nodes) if place not in scenario.hostile]
+        honest = [place for place in range(scenario.nodes) if place not in scenario.byzantine]
         steps, accuracy = train_alone(
-            [learners.of(place, 0) for place in honest],
+            [learners.create(place, 0) for place in honest],
             min(trace.steps // scenario.nodes, STEPS_MAX),
         )
     if accuracy is None:

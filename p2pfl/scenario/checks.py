@@ -28,7 +28,7 @@ class Verdict:
     held: bool
 
 
-def judged(trace: Trace) -> list[Verdict]:
+def check_expectations(trace: Trace) -> list[Verdict]:
     """Every expectation of the trace's scenario, and that nobody died who was not killed."""
     measured = figures(trace)
     bounds = trace.scenario.expect.bounds()
@@ -160,14 +160,14 @@ def _any(values: Floats) -> bool:
     return bool(len(values)) and bool(np.isfinite(values[-1]).any())
 
 
-def done_told(trace: Trace) -> str:
+def actions_text(trace: Trace) -> str:
     """What was done to nodes, in words: `1 killed, 1 started again`; empty if nothing."""
     order = ("killed", "asked to stop", "started again", "joined late", "frozen", "fell asleep")
     done = [(trace.done.get(what, 0), what) for what in order]
     return ", ".join(f"{count:,} {what}" for count, what in done if count)
 
 
-def up(trace: Trace) -> Floats:
+def nodes_up(trace: Trace) -> Floats:
     """(T,) how many nodes were up."""
     counts: Floats = (trace.presence == Presence.UP).sum(axis=1).astype(np.float64)
     return counts

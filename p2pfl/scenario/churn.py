@@ -31,7 +31,7 @@ from p2pfl.config import NonNegative, Positive
 from p2pfl.configuring import from_mapping
 from p2pfl.errors import ConfigError
 from p2pfl.files import read_bounded
-from p2pfl.scenario.spec import Churn, Compute, Scenario, Table, Who, count_of, named
+from p2pfl.scenario.spec import Churn, Compute, Scenario, Table, Who, count_of, resolve_names
 
 L = TypeVar("L", bound=Table)
 
@@ -148,7 +148,7 @@ def _actions(
 # --- who is meant -------------------------------------------------------------------------------
 
 
-def chosen(
+def select_nodes(
     who: Who, names: Sequence[str], up: Sequence[int], rng: np.random.Generator
 ) -> list[int]:
     """The places of those who are meant, in order.
@@ -164,12 +164,12 @@ def chosen(
         ConfigError: a name is nobody's.
     """
     if isinstance(who, tuple):
-        return sorted(named(who, len(names)))
+        return sorted(resolve_names(who, len(names)))
     drawn = rng.choice(np.array(up, np.intp), min(count_of(who, len(up)), len(up)), replace=False)
     return sorted(int(place) for place in drawn)
 
 
-def absent(scenario: Scenario) -> list[int]:
+def initially_absent(scenario: Scenario) -> list[int]:
     """The places of those who are not there at the beginning.
 
     Raises:
@@ -179,7 +179,7 @@ def absent(scenario: Scenario) -> list[int]:
     if who is None:
         return []
     if isinstance(who, tuple):
-        found = sorted(named(who, nodes))
+        found = sorted(resolve_names(who, nodes))
     else:
         found = list(range(nodes))[-count_of(who, nodes) :]
     if len(found) >= nodes:
@@ -277,7 +277,9 @@ def _read(path: str, kind: type[L], nodes: int) -> list[tuple[int | None, L]]:
         given = {str(key).strip(): value.strip() for key, value in line.items() if key and value}
         one = from_mapping(given, kind, where=where)
         try:
-            named_so = given.get("node") and named(("n" + given["node"].removeprefix("n"),), nodes)
+            named_so = given.get("node") and resolve_names(
+                ("n" + given["node"].removeprefix("n"),), nodes
+            )
         except ConfigError as error:
             raise ConfigError(f"{where}: node {error}") from None
         found.append((named_so[0] if named_so else None, one))

@@ -53,7 +53,7 @@ class Learners:
         self.optimum: Vector | None = None
         self.initial: NDArray[np.float32] | None = None
         self._trainer: BatchedTrainer | None = None
-        self._hostile, self._attack = scenario.hostile, scenario.adversary.attack
+        self._byzantine, self._attack = scenario.byzantine, scenario.adversary.attack
         self._trigger: Learner | None = None
         if spec.name in MODELLED:
             if self._attack in poison.KINDS:
@@ -89,13 +89,13 @@ class Learners:
         partition = replace(parse_partition(spec.partition), minimum=spec.minimum)
         samples = len(y) // (2 if is_poisoned else 1)
         self._rows = shards(y[:samples], nodes, partition, self._seed)
-        for place in self._hostile if is_poisoned else ():
+        for place in self._byzantine if is_poisoned else ():
             self._rows[place] = poison.rows(self._attack, self._rows[place], samples)
         if partition.rule == "shift":  # nobody has samples in common: each sees its own so
             for place, rows in enumerate(self._rows):
                 x[rows] = shifted(x[rows], Shard(place, nodes, partition, self._seed))
 
-    def of(self, place: int, starts: int) -> Learner:
+    def create(self, place: int, starts: int) -> Learner:
         """The learner of a node that was started `starts` times before."""
         learner: Learner
         if self._trainer is None:
@@ -105,10 +105,10 @@ class Learners:
             learner = self._trainer.learner(
                 seed=_seed(self._seed, place, starts), rows=self._rows[place]
             )
-        is_idle = place in self._hostile and ATTACKS[self._attack].trains == "idle"
+        is_idle = place in self._byzantine and ATTACKS[self._attack].trains == "idle"
         return poison.Idle(learner) if is_idle else learner
 
-    def saved(self, place: int) -> Checkpoint | None:
+    def initial_checkpoint(self, place: int) -> Checkpoint | None:
         """What is on a node's disk before its first start; averaging begins with history."""
         if self.initial is None:
             return None

@@ -93,7 +93,7 @@ def dump(scenario: Scenario) -> dict[str, Any]:
     return plain_values
 
 
-def rule_of(scenario: Scenario) -> Rule:
+def topology_rule(scenario: Scenario) -> Rule:
     """The neighbour rule of a scenario; an edge list must be about just its nodes.
 
     A list of as many others takes them in its order: the first of its names is n1, and so on.

@@ -126,7 +126,7 @@ class Recorder:
             self._since[place] = now
 
 
-def traced(
+def build_trace(
     scenario: Scenario, engine: str, samples: Sequence[Sample], recorder: Recorder, **facts: Any
 ) -> Trace:
     """A run as a `Trace`.
@@ -141,7 +141,7 @@ def traced(
         values = [getattr(sample, name) for sample in samples]
         columns[name] = np.array([value for value in values if value is not None])
     stalls = recorder.stalls.copy()
-    stalls[list(scenario.hostile)] = np.nan
+    stalls[list(scenario.byzantine)] = np.nan
     return Trace(
         scenario=scenario,
         engine=engine,
@@ -150,12 +150,12 @@ def traced(
         outcomes=dict(sorted(recorder.outcomes.items())),
         stalls=stalls,
         steps=int(recorder.steps.sum()),
-        hostile=scenario.hostile,
+        byzantine=scenario.byzantine,
         **facts,
     )
 
 
-def links(
+def topology_links(
     rule: Rule, ids: Mapping[int, str], names: Sequence[str], rng: np.random.Generator
 ) -> tuple[tuple[int, int], ...]:
     """Pairs of places that are neighbours with all present; of very many a sample.
@@ -197,7 +197,7 @@ class Recorded(NamedTuple, Generic[E]):
     event: E
 
 
-def recorded(journal: Path, kind: type[E]) -> Iterator[Recorded[E]]:
+def journal_entries(journal: Path, kind: type[E]) -> Iterator[Recorded[E]]:
     """The events of one kind in a journal, in the order in which they were written.
 
     Raises:
@@ -240,7 +240,7 @@ def from_journals(
         for journal in journals:
             with suppress(StateError):
                 for kind in (Cycle, Exchanged):
-                    for _, wall, event in recorded(journal, kind):
+                    for _, wall, event in journal_entries(journal, kind):
                         if begin < wall < end:
                             story.append((wall, partial(found.record, place, event)))
         for now, happen in sorted(story, key=lambda one: one[0]):  # noqa: B007 (`found` reads it)

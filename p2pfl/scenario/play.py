@@ -27,7 +27,7 @@ import numpy as np
 
 from p2pfl.config import NodeConfig
 from p2pfl.scenario.checks import worst_tenth
-from p2pfl.scenario.churn import ChurnAction, absent, chosen, schedule
+from p2pfl.scenario.churn import ChurnAction, initially_absent, schedule, select_nodes
 from p2pfl.scenario.observe import Sample
 from p2pfl.scenario.spec import (
     FAULTS,
@@ -85,10 +85,10 @@ def play(
     return with_baseline(trace) if scenario.measure.alone else trace
 
 
-def sole(group: BaseExceptionGroup[BaseException]) -> BaseException:
+def first_exception(group: BaseExceptionGroup[BaseException]) -> BaseException:
     """What really happened; task groups wrap it."""
     inner = group.exceptions[0]
-    return sole(inner) if isinstance(inner, BaseExceptionGroup) else inner
+    return first_exception(inner) if isinstance(inner, BaseExceptionGroup) else inner
 
 
 # --- faults -------------------------------------------------------------------------------------
@@ -169,9 +169,9 @@ class Director:
         self.marks: list[Mark] = []
         self.done: Counter[str] = Counter()
         self._scenario, self._stage, self._say = scenario, stage, say
-        self._rng = rng_of(scenario.seed, "faults")
+        self._rng = rng_for(scenario.seed, "faults")
         self._everybody = range(scenario.nodes)
-        self._hostile = frozenset(scenario.hostile)
+        self._byzantine = frozenset(scenario.byzantine)
         self._by_chance: dict[int, Undo] = {}
         self._been = set[int]()
 
@@ -189,10 +189,10 @@ class Director:
     def plan(self, horizon_s: float) -> None:
         """Plan all that is to happen; churn by chance only until the horizon."""
         scenario, at = self._scenario, self._stage.at
-        for action in schedule(scenario, horizon_s, rng_of(scenario.seed, "churn")):
-            if action.node not in self._hostile:
+        for action in schedule(scenario, horizon_s, rng_for(scenario.seed, "churn")):
+            if action.node not in self._byzantine:
                 at(action.at, partial(self._by_itself, action))
-        if self._hostile:
+        if self._byzantine:
             at(scenario.adversary.begins_s, self._attack)
         for churn in scenario.churn.events:
             at(churn.at, partial(self._churn, churn))
@@ -201,7 +201,7 @@ class Director:
 
     def start_first(self) -> list[int]:
         """Start those who are there from the beginning; who they are."""
-        missing = set(absent(self._scenario))
+        missing = set(initially_absent(self._scenario))
         first = [place for place in self._everybody if place not in missing]
         for place in first:
             self._stage.start(place)
@@ -234,7 +234,7 @@ class Director:
             kind, text, act = ("kill", "killed", stage.kill)
             if event.kill is None:
                 kind, text, act = ("stop", "asked to stop", stage.stop)
-            honest = [place for place in self._alive() if place not in self._hostile]
+            honest = [place for place in self._alive() if place not in self._byzantine]
             who = self._chosen(getattr(event, kind), honest)
             hit = [place for place in who if stage.is_alive(place)]
             for place in hit:
@@ -277,7 +277,7 @@ class Director:
 
     def _attack(self) -> None:
         """Say that it begins; the hostile nodes know by themselves."""
-        adversary, hit = self._scenario.adversary, self._scenario.hostile
+        adversary, hit = self._scenario.adversary, self._scenario.byzantine
         text = f"{adversary.attack} by {self._listed(hit)}"
         self._mark(adversary.begins_s, adversary.ends_s, text, hit, "attack")
 
@@ -293,7 +293,7 @@ class Director:
         return [island for island in (*islands, rest) if island]
 
     def _chosen(self, who: Who, among: Sequence[int]) -> list[int]:
-        return chosen(who, self._scenario.names, among, self._rng)
+        return select_nodes(who, self._scenario.names, among, self._rng)
 
     def _listed(self, places: Sequence[int]) -> str:
         if len(places) > _LISTED:
@@ -428,7 +428,7 @@ class Run:
         )
 
 
-def rng_of(seed: int, concern: str) -> np.random.Generator:
+def rng_for(seed: int, concern: str) -> np.random.Generator:
     """The generator of one concern, the same as the simulator's for it (`World.rng`)."""
     digest = hashlib.blake2b(concern.encode(), digest_size=8).digest()
     return np.random.default_rng([seed, int.from_bytes(digest, "big")])

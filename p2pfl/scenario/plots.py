@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from p2pfl.core.topology import Rule
 from p2pfl.core.topology_analysis import Shape, adjacency
-from p2pfl.scenario.checks import judged, nodewise, passed
+from p2pfl.scenario.checks import check_expectations, nodewise, passed
 from p2pfl.scenario.tables import series
 from p2pfl.scenario.trace import Trace
 
@@ -68,7 +68,7 @@ def plot_run(trace: Trace, path: Path) -> None:
         axes.grid(axis="y", color="#e5e5e5", lw=0.8)
         axes.spines[["top", "right"]].set_visible(False)
     _label(trace, accuracy)
-    verdict = "passed" if passed(judged(trace), trace) else "FAILED"
+    verdict = "passed" if passed(check_expectations(trace), trace) else "FAILED"
     about = f"{scenario.nodes:,} nodes, {scenario.topology}, {trace.engine}, seed {scenario.seed}"
     title = _plain(f"{scenario.name} ({about}): {verdict}", 120)
     figure.suptitle(title, x=0.01, ha="left", fontsize=11)

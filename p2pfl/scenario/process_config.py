@@ -12,9 +12,9 @@ import numpy as np
 
 from p2pfl.errors import ConfigError
 from p2pfl.learning.partition import parse_partition
-from p2pfl.scenario.churn import absent
+from p2pfl.scenario.churn import initially_absent
 from p2pfl.scenario.faulty_transport import HOST
-from p2pfl.scenario.load import rule_of
+from p2pfl.scenario.load import topology_rule
 from p2pfl.scenario.spec import FAULTS, MODELLED, Scenario
 
 LOOPBACK_S = 0.002
@@ -29,7 +29,7 @@ _ELSEWHERE = {
 }
 
 
-def refuse(scenario: Scenario) -> None:
+def check_supported(scenario: Scenario) -> None:
     """Check that real processes can play all of it.
 
     Raises:
@@ -60,8 +60,8 @@ def refuse(scenario: Scenario) -> None:
             raise ConfigError(
                 f"{key} is {value!r}: the engine 'processes' {why}; use --engine virtual"
             )
-    absent(scenario)
-    rule_of(scenario)
+    initially_absent(scenario)
+    topology_rule(scenario)
     parse_partition(scenario.task.partition)
 
 
@@ -83,7 +83,7 @@ def needs_network(scenario: Scenario) -> bool:
     )
 
 
-def config(scenario: Scenario, place: int, step_s: float) -> dict[str, Any]:
+def node_config(scenario: Scenario, place: int, step_s: float) -> dict[str, Any]:
     """The configuration file of the node at a place: what is not the default.
 
     Args:
@@ -110,7 +110,7 @@ def config(scenario: Scenario, place: int, step_s: float) -> dict[str, Any]:
         "partition": str(replace(parse_partition(task.partition), minimum=task.minimum)),
         "data_seed": scenario.seed,
         "seed": int(seed),
-        "topology": rule_of(scenario).text,
+        "topology": topology_rule(scenario).text,
         "step_s": step_s,
         **values,
     }

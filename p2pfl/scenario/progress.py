@@ -25,13 +25,13 @@ from rich.text import Text
 from p2pfl.scenario.checks import Verdict, figures, passed
 from p2pfl.scenario.trace import NodeProgress, Progress, Trace
 from p2pfl.scenario.wording import (
-    bound_told,
+    bound_text,
+    figure_text,
     number,
+    other_figures,
     percent,
-    size,
+    run_size_text,
     title,
-    told,
-    without_bound,
 )
 
 _BARS = "▁▂▃▄▅▆▇█"
@@ -47,7 +47,7 @@ _VERDICT = ("bound", "measured", "")
 
 
 @contextmanager
-def showing(console: Console, title: str) -> Iterator[Callable[[Progress], None]]:
+def progress_display(console: Console, title: str) -> Iterator[Callable[[Progress], None]]:
     """What shows progress while the block runs, to be called as often as one likes.
 
     On a terminal it is one screen, redrawn in place; elsewhere lines; nothing on a quiet console.
@@ -78,7 +78,7 @@ class _Screen:
         """Take it up, and redraw if that was long enough ago."""
         self._last = progress
         if progress.said:
-            self._said.append(said(progress))
+            self._said.append(message_line(progress))
         self._curves.take(progress)
         began = time.monotonic()
         if began >= self._next_at:
@@ -114,9 +114,9 @@ class _Lines:
         self._untold = progress
         if progress.page != self._page:
             self._page = progress.page
-            self._say(invitation(progress.page))
+            self._say(page_line(progress.page))
         if progress.said:
-            self._say(said(progress))
+            self._say(message_line(progress))
         now = time.monotonic()
         if now >= self._next_at:
             self._next_at = now + _LINE_EVERY_S
@@ -124,7 +124,7 @@ class _Lines:
 
     def end(self) -> None:
         """Say how it stood last, if that is news."""
-        if self._untold is not None and (text := line(self._untold)) != self._told:
+        if self._untold is not None and (text := status_line(self._untold)) != self._told:
             self._say(text)
             self._told = text
         self._untold = None
@@ -157,17 +157,17 @@ class Curves:
         return "".join(" " if v is None else _BARS[round(v * top)] for v in values).rstrip()
 
 
-def invitation(page: str) -> str:
+def page_line(page: str) -> str:
     """Where the swarm can be watched."""
     return f"watch it: {page} (every node has such a page, which shows all)"
 
 
-def said(progress: Progress) -> str:
+def message_line(progress: Progress) -> str:
     """What has just been done, in one line, and when."""
     return f"{_when(progress)}  {' '.join(progress.said.split())}"
 
 
-def line(progress: Progress) -> str:
+def status_line(progress: Progress) -> str:
     """How a run stands, in one line; where nodes are few, with the accuracy of each."""
     mean, distance = number(progress.mean), _short(progress.distance)
     if progress.nodes:
@@ -189,7 +189,7 @@ def screen(title: str, progress: Progress, curves: Curves, said: Iterable[str]) 
     )
     parts: list[RenderableType] = [_row((title, "bold"))]
     if progress.page:
-        parts.append(Text(invitation(progress.page), "cyan", overflow="fold"))  # never cut off
+        parts.append(Text(page_line(progress.page), "cyan", overflow="fold"))  # never cut off
     parts += [
         bar,
         _row(
@@ -263,7 +263,7 @@ def _short(value: float | None) -> str:
 # --- at the end ---------------------------------------------------------------------------------
 
 
-def tell(
+def print_result(
     trace: Trace, verdicts: list[Verdict], console: Console, files: list[Path], again: str
 ) -> None:
     """The end of a run for people: what was expected and measured, and where the rest is.
@@ -277,7 +277,7 @@ def tell(
         table = _table(Column("expected"), *(Column(c, no_wrap=True) for c in _VERDICT))
         for one in verdicts:
             mark = Text("held", "green") if one.held else Text("MISSED", "bold red")
-            bound, value = bound_told(one.name, one.bound), told(one.name, one.value)
+            bound, value = bound_text(one.name, one.bound), figure_text(one.name, one.value)
             table.add_row(title(one.name), bound, value, mark)
         console.print(table)
         console.print()
@@ -309,12 +309,12 @@ def tell(
 
 def _worth_knowing(trace: Trace) -> Iterator[tuple[str, str]]:
     """What was measured that nothing was expected of."""
-    yield from without_bound(trace, figures(trace)).items()
+    yield from other_figures(trace, figures(trace)).items()
     if asked := sum(trace.outcomes.values()):
         parts = sorted(trace.outcomes.items(), key=lambda item: -item[1])
         ended = ", ".join(f"{percent(count / asked)} {how}" for how, count in parts if count)
         yield "exchanges", f"{asked:,}: {ended}"
-    yield "ran", size(trace)
+    yield "ran", run_size_text(trace)
     if trace.event_hash is not None:
         yield "event hash", f"{trace.event_hash[:16]} of {trace.events or 0:,} events"
     yield from (("note", note) for note in trace.notes[:_NOTES])

@@ -42,7 +42,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.files import read_bounded
 from p2pfl.lan.identity import IDENTITY, JOURNAL
 from p2pfl.lan.journal import CALM_S, EAGER_S
-from p2pfl.scenario.observe import recorded
+from p2pfl.scenario.observe import journal_entries
 from p2pfl.scenario.spec import Scenario, names
 from p2pfl.text import printable
 
@@ -213,7 +213,7 @@ def _read(folder: Path) -> Journal | None:
     """A journal; None if it holds no start of a node."""
     path, events, complete_since = folder / JOURNAL, list[Timed](), -math.inf
     for kind in (Started, Cycle, Evaluated, Exchanged, Stopped):  # their order at equal times
-        found = list(recorded(path, kind))
+        found = list(journal_entries(path, kind))
         if kind is Cycle and found and found[0].id > 1:
             complete_since = found[0].wall
         for _, wall, event in found:

@@ -52,7 +52,7 @@ class Diverged(Exception):  # noqa: N818 (says what happened)
     """A replay did something else than what was recorded."""
 
 
-class Happened(NamedTuple):
+class LoggedEvent(NamedTuple):
     """One event as it was packed."""
 
     ns: int
@@ -79,7 +79,7 @@ class EventLog:
     """
 
     def __init__(
-        self, path: Path | None = None, recorded: Iterator[Happened] | None = None
+        self, path: Path | None = None, recorded: Iterator[LoggedEvent] | None = None
     ) -> None:
         self.count = 0
         self.diverged: Diverged | ConfigError | None = None
@@ -108,7 +108,7 @@ class EventLog:
         if len(self._buffer) >= _AT_ONCE:
             self._flush()
         if self._recorded is not None:
-            self._compare(Happened(*msgpack.unpackb(packed, use_list=False)), self._recorded)
+            self._compare(LoggedEvent(*msgpack.unpackb(packed, use_list=False)), self._recorded)
 
     def digest(self) -> str:
         """The hash of all events so far: 32 hex digits."""
@@ -121,14 +121,14 @@ class EventLog:
         Raises:
             Diverged: the recorded run had more.
         """
-        self.put_down()
+        self.close_file()
         if self.diverged is not None:
             raise self.diverged
         missing = next(self._recorded, None) if self._recorded is not None else None
         if missing is not None:
             raise Diverged(f"event {self.count + 1} is missing; recorded was {missing}")
 
-    def put_down(self) -> None:
+    def close_file(self) -> None:
         """Write what there is; also of a run that failed, so that it can be looked at."""
         self._flush()
         if self._file is not None:
@@ -142,7 +142,7 @@ class EventLog:
         if self._file is not None:
             self._file.write(data)
 
-    def _compare(self, now: Happened, recorded: Iterator[Happened]) -> None:
+    def _compare(self, now: LoggedEvent, recorded: Iterator[LoggedEvent]) -> None:
         try:
             then = next(recorded, None)
         except ConfigError as error:
@@ -155,7 +155,7 @@ class EventLog:
             raise self.diverged
 
 
-def read(path: Path) -> Iterator[Happened]:
+def read(path: Path) -> Iterator[LoggedEvent]:
     """The events of a run's file, in order.
 
     Raises:
@@ -165,7 +165,7 @@ def read(path: Path) -> Iterator[Happened]:
         with open_nonblocking(path) as packed, gzip.open(packed) as file:
             unpacker = msgpack.Unpacker(file, use_list=False, max_buffer_size=_EVENT_BYTES)
             for ns, place, kind, values in unpacker:
-                yield Happened(int(ns), int(place), str(kind), tuple(values))
+                yield LoggedEvent(int(ns), int(place), str(kind), tuple(values))
             if unpacker.read_bytes(1):
                 raise EOFError("its last event is not whole")
     except FileNotFoundError:
@@ -187,7 +187,9 @@ SCENARIO = "scenario.json"
 """What a run was, in its folder: enough to do it again."""
 
 
-def note(scenario: Scenario, engine: str, folder: Path, trace: Trace | None = None) -> None:
+def write_manifest(
+    scenario: Scenario, engine: str, folder: Path, trace: Trace | None = None
+) -> None:
     """Say in a run's folder what ran; before the run too, so that a crash leaves what repeats it.
 
     Raises:
@@ -199,8 +201,8 @@ def note(scenario: Scenario, engine: str, folder: Path, trace: Trace | None = No
     (folder / SCENARIO).write_text(json.dumps(about, indent=2) + "\n", encoding="utf-8")
 
 
-def noted(folder: Path, *, allow_code: bool) -> tuple[Scenario, dict[str, Any]]:
-    """The scenario of the run in a folder, and all that `note` said of it.
+def read_manifest(folder: Path, *, allow_code: bool) -> tuple[Scenario, dict[str, Any]]:
+    """The scenario of the run in a folder, and all that `write_manifest` said of it.
 
     Raises:
         CodeError: its task is a Python file, and `allow_code` is False.

@@ -28,7 +28,7 @@ from p2pfl.scenario.checks import Verdict, figures
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.tables import series, summary
 from p2pfl.scenario.trace import STALENESS_EDGES, Floats, Trace
-from p2pfl.scenario.wording import bound_told, percent, title, told, without_bound
+from p2pfl.scenario.wording import bound_text, figure_text, other_figures, percent, title
 
 LOOKS, NODES, LINKS, MARKS = 1000, 1000, 6000, 1000
 """Points of a curve, nodes, links and faults in a page at most."""
@@ -171,13 +171,13 @@ def _checks(trace: Trace, verdicts: Sequence[Verdict]) -> list[Sequence[str]]:
     expected = [
         (
             title(one.name),
-            f"{told(one.name, one.value)} {'✓' if one.held else '✗'}",
-            f"{'held' if one.held else 'MISSED'}: {bound_told(one.name, one.bound)}",
+            f"{figure_text(one.name, one.value)} {'✓' if one.held else '✗'}",
+            f"{'held' if one.held else 'MISSED'}: {bound_text(one.name, one.bound)}",
             "passed" if one.held else "failed",
         )
         for one in verdicts
     ]
-    return [*expected, *without_bound(trace, figures(trace)).items()]
+    return [*expected, *other_figures(trace, figures(trace)).items()]
 
 
 def _made(told: dict[str, Any]) -> list[tuple[str, str]]:

@@ -102,7 +102,7 @@ def _checked(who: Any) -> Any:
 Who: TypeAlias = Annotated[int | float | tuple[str, ...], BeforeValidator(_checked)]
 
 
-def named(who: Sequence[str], nodes: int) -> list[int]:
+def resolve_names(who: Sequence[str], nodes: int) -> list[int]:
     """The places (from 0) of the nodes that names and ranges mean, in order, each once.
 
     Raises:
@@ -596,14 +596,14 @@ class Scenario(Table):
         for who in self._meant():
             if isinstance(who, tuple):
                 try:
-                    named(who, self.nodes)
+                    resolve_names(who, self.nodes)
                 except ConfigError as error:
                     raise ValueError(str(error)) from None
             elif isinstance(who, int) and who > self.nodes:
                 raise ValueError(f"{who} nodes are meant, there are {self.nodes}")
         if self.measure.alone and self.task.name in MODELLED:
             raise ValueError(f"measure.alone is true: {self.task.name} has no data to learn from")
-        if len(self.hostile) >= self.nodes:
+        if len(self.byzantine) >= self.nodes:
             raise ValueError(f"adversary.who is {self.adversary.who!r}: nobody would be honest")
         end = self.duration.seconds or math.inf
         for at in [event.at for event in self.churn.events] + [e.at for e in self.faults.events]:
@@ -629,12 +629,12 @@ class Scenario(Table):
         return names(self.nodes)
 
     @property
-    def hostile(self) -> tuple[int, ...]:
+    def byzantine(self) -> tuple[int, ...]:
         """The places of the hostile nodes, in order."""
         who = self.adversary.who
         if self.adversary.attack == "none":
             return ()
         if isinstance(who, tuple):
-            return tuple(sorted(named(who, self.nodes)))
+            return tuple(sorted(resolve_names(who, self.nodes)))
         count = count_of(who, self.nodes)
         return tuple(int((place + 0.5) * self.nodes / count) for place in range(count))

@@ -41,10 +41,16 @@ from p2pfl.errors import ConfigError, NetworkError, WireError
 from p2pfl.scenario.churn import step_times
 from p2pfl.scenario.faulty_transport import HOST, FaultyNetwork, free_ports
 from p2pfl.scenario.guard import Guard
-from p2pfl.scenario.load import rule_of
-from p2pfl.scenario.observe import Sample, from_journals, links, traced
-from p2pfl.scenario.play import Run, Show, rng_of, sole
-from p2pfl.scenario.process_config import LOOPBACK_S, STATUS_S, config, needs_network, refuse
+from p2pfl.scenario.load import topology_rule
+from p2pfl.scenario.observe import Sample, build_trace, from_journals, topology_links
+from p2pfl.scenario.play import Run, Show, first_exception, rng_for
+from p2pfl.scenario.process_config import (
+    LOOPBACK_S,
+    STATUS_S,
+    check_supported,
+    needs_network,
+    node_config,
+)
 from p2pfl.scenario.processes import TICK_S, Condition, NodeProcess
 from p2pfl.scenario.spec import FaultEvent, NodeLink, Scenario
 from p2pfl.scenario.stage import Stage, Undo
@@ -84,7 +90,7 @@ async def run_processes(scenario: Scenario, folder: Path, show: Show | None = No
             own words are passed on.
         NetworkError: the nodes did not find each other.
     """
-    refuse(scenario)
+    check_supported(scenario)
     began, guard = time.monotonic(), Guard()
     # the same chance as the simulator's, so that the same nodes are slow
     chance = np.random.default_rng([scenario.seed, 0x57E9])
@@ -102,11 +108,11 @@ async def run_processes(scenario: Scenario, folder: Path, show: Show | None = No
             finally:
                 await stage.end()
     except BaseExceptionGroup as group:
-        raise sole(group) from None
+        raise first_exception(group) from None
     finally:
         guard.close()
     events = from_journals(*stage.lived())
-    return traced(
+    return build_trace(
         scenario,
         "processes",
         run.samples,
@@ -162,7 +168,7 @@ class ProcessStage(Stage):
         self.notes: list[str] = []
         self.sample_s = SAMPLE_S if scenario.duration.cycles is None else STATUS_S
         self._scenario, self._tasks, self._session = scenario, tasks, session
-        self._rule, self._step_s = rule_of(scenario), step_s
+        self._rule, self._step_s = topology_rule(scenario), step_s
         self._name = f"{scenario.name}-{secrets.token_hex(4)}"
         folder.mkdir(parents=True, exist_ok=True)
         ports = dict(zip(scenario.names, free_ports(scenario.nodes), strict=True))
@@ -194,7 +200,7 @@ class ProcessStage(Stage):
         self, place: int, port: int, folder: Path, guard: Guard, program: Sequence[str]
     ) -> NodeProcess:
         name = self._scenario.names[place]
-        values = config(self._scenario, place, float(self._step_s[place]))
+        values = node_config(self._scenario, place, float(self._step_s[place]))
         values |= {"swarm": self._name, "port": port, "state_dir": str(folder / name)}
         file = folder / f"{name}.toml"
         file.write_text(tomli_w.dumps(values), encoding="utf-8")
@@ -297,7 +303,7 @@ class ProcessStage(Stage):
             undo()
 
     def damage(self, place: int, event: FaultEvent) -> Undo:
-        """Nothing of this device is damaged: `refuse` has said so before the run."""
+        """Nothing of this device is damaged: `check_supported` has said so before the run."""
         raise ConfigError(f"{event.kind}: real processes run on a device that is whole")
 
     # --- what is done between them --------------------------------------------------------------
@@ -546,8 +552,8 @@ class ProcessStage(Stage):
     def links(self) -> tuple[tuple[int, int], ...]:
         """Who is whose neighbour, as far as they were heard of."""
         ids = {place: node.heard["node"] for place, node in enumerate(self.nodes) if node.heard}
-        rng = rng_of(self._scenario.seed, "links")
-        return links(self._rule, ids, self._scenario.names, rng)
+        rng = rng_for(self._scenario.seed, "links")
+        return topology_links(self._rule, ids, self._scenario.names, rng)
 
     def remarks(self, training_s: Floats, steps: Any) -> list[str]:
         """What the device could not do, in words."""

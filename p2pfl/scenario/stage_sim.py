@@ -26,10 +26,10 @@ from p2pfl.learning.threads import one_thread
 from p2pfl.node import Node
 from p2pfl.scenario.churn import step_times
 from p2pfl.scenario.learners import Learners
-from p2pfl.scenario.load import rule_of
-from p2pfl.scenario.observe import Recorder, Sample, links, traced
-from p2pfl.scenario.play import Run, Show, sole
-from p2pfl.scenario.replay import EventLog, Happened
+from p2pfl.scenario.load import topology_rule
+from p2pfl.scenario.observe import Recorder, Sample, build_trace, topology_links
+from p2pfl.scenario.play import Run, Show, first_exception
+from p2pfl.scenario.replay import EventLog, LoggedEvent
 from p2pfl.scenario.spec import FaultEvent, NodeLink, Scenario
 from p2pfl.scenario.stage import Stage, Undo
 from p2pfl.scenario.trace import Floats, Progress, Trace
@@ -52,7 +52,7 @@ def simulate(
     show: Show | None = None,
     *,
     events: Path | None = None,
-    recorded: Iterator[Happened] | None = None,
+    recorded: Iterator[LoggedEvent] | None = None,
 ) -> Trace:
     """Run a scenario in virtual time.
 
@@ -74,9 +74,9 @@ def simulate(
             _apart(lambda: simulation.world.play(simulation.script))
             log.close()
         except BaseExceptionGroup as group:
-            raise sole(group) from None
+            raise first_exception(group) from None
         finally:
-            log.put_down()
+            log.close_file()
             if log.diverged is not None:
                 raise log.diverged from None  # it came through the task groups of a node
     return simulation.trace(time.monotonic() - began)
@@ -123,7 +123,7 @@ class Simulation:
         self, scenario: Scenario, learners: Learners, log: EventLog, show: Show | None = None
     ) -> None:
         self.scenario, self._log = scenario, log
-        self._rule = rule_of(scenario)
+        self._rule = topology_rule(scenario)
         rng = np.random.default_rng([scenario.seed, 0x57E9])
         step_s = step_times(scenario.compute, scenario.names, rng)
         self.recorder = Recorder(scenario.nodes, lambda: self.world.loop.now_ns, log)
@@ -133,7 +133,7 @@ class Simulation:
             config=scenario.node.model_copy(
                 update={"swarm": scenario.name, "topology": self._rule.text}
             ),
-            learner=learners.of,
+            learner=learners.create,
             step_s=step_s,
             jitter=scenario.compute.jitter,
             conditions=conditions(scenario),
@@ -152,7 +152,7 @@ class Simulation:
             Adversary(
                 self.world,
                 adversary.attack,
-                self.scenario.hostile,
+                self.scenario.byzantine,
                 strength=adversary.strength,
                 begins_s=adversary.begins_s,
                 ends_s=adversary.ends_s,
@@ -161,7 +161,7 @@ class Simulation:
         for machine in self.world.hosts:
             machine.up_bytes_per_s = network.up_bytes_per_s
             machine.down_bytes_per_s = network.down_bytes_per_s
-            machine.disk.newest = learners.saved(machine.place)
+            machine.disk.newest = learners.initial_checkpoint(machine.place)
 
     async def script(self) -> None:
         """The whole run."""
@@ -172,12 +172,12 @@ class Simulation:
     def trace(self, wall_s: float) -> Trace:
         """All that was measured; it took us `wall_s` seconds."""
         ids = {one.place: one.disk.node or one.name for one in self.world.hosts}
-        return traced(
+        return build_trace(
             self.scenario,
             "virtual",
             self.run.samples,
             self.recorder,
-            links=links(self._rule, ids, self.scenario.names, self.world.rng("links")),
+            links=topology_links(self._rule, ids, self.scenario.names, self.world.rng("links")),
             marks=tuple(self.run.director.marks),
             done=dict(self.run.director.done),
             events=self._log.count,
@@ -225,7 +225,7 @@ class SimulatedStage(Stage):
     ) -> None:
         self._world, self._learners, self._recorder = world, learners, recorder
         self._silently = scenario.churn.silent
-        self._hostile = frozenset(scenario.hostile)
+        self._byzantine = frozenset(scenario.byzantine)
 
     def is_up(self, place: int) -> bool:
         """Whether a host runs."""
@@ -317,7 +317,7 @@ class SimulatedStage(Stage):
     def look(self) -> Sample:
         """Exact figures of this moment."""
         machines = self._world.hosts
-        nodes = [None if m.place in self._hostile else m.node for m in machines]
+        nodes = [None if m.place in self._byzantine else m.node for m in machines]
         up = {at: node for at, node in enumerate(nodes) if node is not None and self.is_up(at)}
         models = np.empty((0, 1), np.float32)
         if up:
@@ -353,22 +353,22 @@ class SimulatedStage(Stage):
             drift=self._drift(),
             optimum=float(np.linalg.norm(off)) if known else np.nan,
             backdoor=self._learners.backdoor_success(models) if up else None,
-            suspended=self._suspended() if self._hostile else None,
+            suspended=self._suspended() if self._byzantine else None,
         )
 
     def _honest(self, values: Sequence[int] | np.ndarray) -> Floats:
         """(n,) values, unknown for hostile nodes."""
         found = np.array(values, np.float64)
-        found[list(self._hostile)] = np.nan
+        found[list(self._byzantine)] = np.nan
         return found
 
     def _suspended(self) -> float:
         """The share of hostile nodes that honest ones keep away from, mean over those."""
         now, machines = self._world.loop.time(), self._world.hosts
-        bad = [machines[place].disk.node for place in self._hostile]
+        bad = [machines[place].disk.node for place in self._byzantine]
         shares = []
         for machine in machines:
-            if machine.place not in self._hostile and machine.node is not None:
+            if machine.place not in self._byzantine and machine.node is not None:
                 trust = machine.node.trust
                 held = trust.reputation
                 away = [node in trust.denied or held.is_suspended(node or "", now) for node in bad]

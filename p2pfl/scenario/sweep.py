@@ -39,7 +39,7 @@ from p2pfl.files import read_bounded
 from p2pfl.lan.atomic_write import atomic_write
 from p2pfl.scenario.load import load
 from p2pfl.scenario.spec import Scenario
-from p2pfl.scenario.workers import Summary, Workers, reason
+from p2pfl.scenario.workers import Summary, Workers, failure_reason
 
 SUMMARY, ERROR = "summary.json", "error.log"
 
@@ -72,7 +72,7 @@ class Axis:
         return f"{self.key}={','.join(self.texts)}"
 
 
-def axis(text: str) -> Axis:
+def parse_axis(text: str) -> Axis:
     """The axis of a `KEY=V,V,...`; a comma inside brackets or quotes separates nothing.
 
     Raises:
@@ -204,7 +204,7 @@ class Sweep:
         )
 
 
-def planned(
+def plan_sweep(
     text: str,
     over: Sequence[str],
     changes: Sequence[str] = (),
@@ -226,7 +226,7 @@ def planned(
         ConfigError: there is no such scenario, a key is unknown or given twice, or a value cannot
             be used.
     """
-    axes = tuple(axis(one) for one in over)
+    axes = tuple(parse_axis(one) for one in over)
     keys = [change.partition("=")[0].strip() for change in changes]
     for place, one in enumerate(axes):
         if one.key in (other.key for other in axes[:place]):
@@ -274,7 +274,7 @@ def _slug(cell: Cell) -> str:
 
 
 @contextmanager
-def held(path: Path) -> Iterator[None]:
+def lock_folder(path: Path) -> Iterator[None]:
     """Have the folder of a sweep, new or of an earlier start, to ourselves.
 
     Raises:
@@ -295,7 +295,7 @@ def held(path: Path) -> Iterator[None]:
         yield
 
 
-def known(path: Path, runs: Iterable[Run]) -> dict[str, Summary]:
+def read_summaries(path: Path, runs: Iterable[Run]) -> dict[str, Summary]:
     """Summaries of the runs that are done, by id; one that cannot be read is none."""
     found: dict[str, Summary] = {}
     for run in runs:
@@ -317,7 +317,7 @@ class Outcome(NamedTuple):
     reason: str
 
 
-def outcomes(runs: Iterable[Run], workers: Workers, path: Path) -> Iterator[Outcome]:
+def execute_runs(runs: Iterable[Run], workers: Workers, path: Path) -> Iterator[Outcome]:
     """Run them in this order, keep what they give in `path`, and tell of each that has ended.
 
     Raises:
@@ -340,7 +340,7 @@ def _kept(run: Run, future: Future[Summary], folder: Path) -> Outcome:
     if error := future.exception():
         with (folder / ERROR).open("a", encoding="utf-8") as log:
             log.writelines(traceback.format_exception(error))
-        return Outcome(run, None, reason(error))
+        return Outcome(run, None, failure_reason(error))
     summary = future.result()
     with atomic_write(folder / SUMMARY) as file:
         file.write(json.dumps(summary, indent=2, allow_nan=False).encode() + b"\n")

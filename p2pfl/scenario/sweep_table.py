@@ -152,7 +152,7 @@ def bounds(sweep: Sweep) -> dict[str, Bound | None]:
     return found
 
 
-def shown(sweep: Sweep, found: Sequence[Row]) -> list[str]:
+def main_figures(sweep: Sweep, found: Sequence[Row]) -> list[str]:
     """The main figures: those of which the scenario expects something, else the usual ones."""
     expected = list(bounds(sweep))
     wanted = [name for name in expected if name != "deaths"] or expected or USUAL
@@ -233,7 +233,7 @@ def _by_swarm(
 
 def cells(sweep: Sweep, found: Sequence[Row]) -> list[list[str]]:
     """The main figures of every cell in words, below a line of heads."""
-    names, expected = shown(sweep, found), bounds(sweep)
+    names, expected = main_figures(sweep, found), bounds(sweep)
     heads = [title(name) + f" ({expected[name]})" * bool(expected.get(name)) for name in names]
     lines = [[*(one.key for one in sweep.axes), "runs", "held", *heads]]
     for row in found:
@@ -292,7 +292,7 @@ def draw(sweep: Sweep, found: Sequence[Row], path: Path) -> None:
     """
     from matplotlib.figure import Figure
 
-    names, expected = shown(sweep, found), bounds(sweep)
+    names, expected = main_figures(sweep, found), bounds(sweep)
     across = next((one for one in sweep.axes if one.is_numeric), next(iter(sweep.axes), None))
     lines: dict[str, list[Row]] = {}
     for row in found:

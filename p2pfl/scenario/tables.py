@@ -27,9 +27,9 @@ from p2pfl.scenario.checks import (
     Verdict,
     figures,
     mean_accuracy,
+    nodes_up,
     nodewise,
     passed,
-    up,
     worst_tenth,
 )
 from p2pfl.scenario.load import dump
@@ -76,7 +76,7 @@ def series(trace: Trace) -> dict[str, Floats]:
     """The swarm over time: (T,) columns by name."""
     return {
         "seconds": trace.times,
-        "up": up(trace),
+        "up": nodes_up(trace),
         "mean_accuracy": mean_accuracy(trace),
         "worst_tenth_accuracy": worst_tenth(trace.accuracy),
         "std_accuracy": nodewise(np.nanstd, trace.accuracy),
@@ -115,7 +115,7 @@ def summary(trace: Trace, verdicts: Sequence[Verdict], command: str) -> dict[str
         "seed": scenario.seed,
         "nodes": scenario.nodes,
         "topology": scenario.topology,
-        "hostile": [trace.names[place] for place in trace.hostile],
+        "hostile": [trace.names[place] for place in trace.byzantine],
         "command": command,
         "expectations": [
             {

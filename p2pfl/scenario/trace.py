@@ -79,7 +79,7 @@ class Trace:
         done: how often nodes were killed, started again and so on, by all causes.
         deaths: names of nodes that ended though nobody asked them to, and their last words.
         events, event_hash: how many events the run had and their hash; None with processes.
-        hostile: places of the hostile nodes, which no other figure but `deaths` is about.
+        byzantine: places of the hostile nodes, which no other figure but `deaths` is about.
         alone: mean accuracy that the nodes would reach if each learnt from its own data; NaN where
             nobody asked.
         wall_s: how long the run took us.
@@ -112,7 +112,7 @@ class Trace:
     done: Mapping[str, int] = field(default_factory=dict)
     deaths: Mapping[str, str] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
-    hostile: tuple[int, ...] = ()
+    byzantine: tuple[int, ...] = ()
     backdoor: Floats = field(default_factory=_none)
     suspended: Floats = field(default_factory=_none)
     alone: float = math.nan

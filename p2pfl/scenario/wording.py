@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
-from p2pfl.scenario.checks import done_told
+from p2pfl.scenario.checks import actions_text
 from p2pfl.scenario.spec import Bound, Expect
 from p2pfl.scenario.trace import Trace
 from p2pfl.units import size_text
@@ -43,7 +43,7 @@ def meaning(name: str) -> str:
     return str(Expect.model_fields[name].description or "")
 
 
-def told(name: str, value: float | None) -> str:
+def figure_text(name: str, value: float | None) -> str:
     """A figure with its unit; what could not be measured says so."""
     if value is None or math.isnan(value):
         return UNKNOWN
@@ -60,7 +60,7 @@ def told(name: str, value: float | None) -> str:
     return f"{value:.3g}"
 
 
-def bound_told(name: str, bound: Bound) -> str:
+def bound_text(name: str, bound: Bound) -> str:
     """A bound as the figure is written: `<= 80 kB/s`."""
     sign = {">=": "≥", "<=": "≤"}.get(bound.sign, bound.sign)
     if name.endswith("_per_s"):
@@ -68,12 +68,14 @@ def bound_told(name: str, bound: Bound) -> str:
     return f"{sign} {bound.value:g}" + (" s" if name.endswith("_s") else "")
 
 
-def without_bound(trace: Trace, measured: Mapping[str, float | None]) -> dict[str, str]:
+def other_figures(trace: Trace, measured: Mapping[str, float | None]) -> dict[str, str]:
     """The figures that were measured and nothing was expected of, by title; and what was done."""
     bounds = trace.scenario.expect.bounds()
     known = {name: value for name, value in measured.items() if name not in bounds}
-    found = {title(name): told(name, value) for name, value in known.items() if value is not None}
-    done = done_told(trace)
+    found = {
+        title(name): figure_text(name, value) for name, value in known.items() if value is not None
+    }
+    done = actions_text(trace)
     return {**found, "done to nodes": done} if done else found
 
 
@@ -82,7 +84,7 @@ def percent(share: float) -> str:
     return "< 0.1%" if 0 < share < 0.001 else f"{share:.1%}"
 
 
-def size(trace: Trace) -> str:
+def run_size_text(trace: Trace) -> str:
     """How much ran: `20 nodes for 60 s in 4.2 s, 24,000 steps`."""
     wall = f"{trace.wall_s:.3g}" if trace.wall_s < 100 else f"{trace.wall_s:,.0f}"
     nodes, seconds = trace.scenario.nodes, f"{trace.seconds:,.4g}"

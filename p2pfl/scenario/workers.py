@@ -67,7 +67,7 @@ def workers(address: str | None = None, jobs: int | None = None) -> AbstractCont
     return _here(jobs) if address is None else _on_ray(address, jobs)
 
 
-def reason(error: BaseException) -> str:
+def failure_reason(error: BaseException) -> str:
     """Why a run failed, in a line."""
     text = "".join(traceback.format_exception(error))
     # a process that was killed has no words of its own; loky tells its exit code
@@ -81,7 +81,7 @@ def _last_line(text: str) -> str:
     return next((line for line in lines if line), "")
 
 
-def simulated(values: Mapping[str, Any], command: str, log: Path | None = None) -> Summary:
+def run_scenario(values: Mapping[str, Any], command: str, log: Path | None = None) -> Summary:
     """Run a scenario in a process that does nothing else meanwhile.
 
     Args:
@@ -89,7 +89,7 @@ def simulated(values: Mapping[str, Any], command: str, log: Path | None = None) 
         command: what does it alone.
         log: a file for what the process prints from now on.
     """
-    from p2pfl.scenario.checks import judged
+    from p2pfl.scenario.checks import check_expectations
     from p2pfl.scenario.play import play
     from p2pfl.scenario.tables import summary
 
@@ -98,7 +98,7 @@ def simulated(values: Mapping[str, Any], command: str, log: Path | None = None) 
             os.dup2(file.fileno(), 1)
             os.dup2(file.fileno(), 2)
     trace = play(from_mapping(values, Scenario, where="the run"))
-    return summary(trace, judged(trace), command)
+    return summary(trace, check_expectations(trace), command)
 
 
 # --- on this machine ----------------------------------------------------------------------------
@@ -127,7 +127,7 @@ def _here(jobs: int | None) -> Iterator[Workers]:
         # until `_begin` a process is in our group, and Ctrl-C in a terminal goes to all of that
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         try:
-            pools[pool] = pool.submit(simulated, dump(scenario), command, log)
+            pools[pool] = pool.submit(run_scenario, dump(scenario), command, log)
         finally:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
         return pools[pool]
@@ -231,4 +231,4 @@ def _there(values: Mapping[str, Any], command: str, version: str, folder: Path) 
         raise ConfigError(f"there is p2pfl {p2pfl.__version__} on the cluster, here is {version}")
     with suppress(OSError):  # files that a scenario names are found where a disk is shared
         os.chdir(folder)
-    return simulated(values, command)
+    return run_scenario(values, command)

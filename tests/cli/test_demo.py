@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from p2pfl.cli.scenario import demo, planned
+from p2pfl.cli.scenario import demo, demo_scenario
 from p2pfl.errors import TaskError
 from p2pfl.scenario.load import load
 from p2pfl.scenario.spec import Scenario
@@ -21,7 +21,7 @@ def made(
     *,
     with_faults: bool = True,
 ) -> Scenario:
-    return planned(nodes, seconds, task, seed, with_faults=with_faults)
+    return demo_scenario(nodes, seconds, task, seed, with_faults=with_faults)
 
 
 def test_without_options_it_is_the_shipped_scenario_as_it_stands() -> None:

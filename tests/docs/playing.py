@@ -39,7 +39,7 @@ from p2pfl.cli import cli
 from p2pfl.cli.topology import resolve_rule
 from p2pfl.errors import P2pflError
 from p2pfl.scenario.load import load
-from p2pfl.scenario.sweep import planned
+from p2pfl.scenario.sweep import plan_sweep
 from tests.docs.plan import BEFORE, CODES, ELSEWHERE, PARSED, SHORT, matching
 from tests.docs.reading import ROOT, Cell, Command, Spelt, Step
 from tests.integration.netns import Lan
@@ -121,7 +121,7 @@ def checked(words: Sequence[str]) -> None:
     if words[0] == "run" and not given["scenario"].startswith("recordings/"):
         load(given["scenario"], given["changes"], given["seed"])
     elif words[0] == "sweep":
-        planned(given["scenario"], given["over"], given["changes"], given["seeds"])
+        plan_sweep(given["scenario"], given["over"], given["changes"], given["seeds"])
     elif tuple(words[:2]) == ("topology", "show"):
         resolve_rule(given["rule_or_file"])
 

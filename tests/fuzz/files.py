@@ -36,10 +36,10 @@ from p2pfl.learning.datasets import load_npz
 from p2pfl.learning.partition import parse_partition, parse_shard
 from p2pfl.ports import Checkpoint
 from p2pfl.scenario.churn import schedule, step_times
-from p2pfl.scenario.load import load, rule_of
+from p2pfl.scenario.load import load, topology_rule
 from p2pfl.scenario.record import estimate, read_journals
-from p2pfl.scenario.replay import noted
 from p2pfl.scenario.replay import read as read_events
+from p2pfl.scenario.replay import read_manifest
 from p2pfl.scenario.spec import Scenario
 from tests.fuzz.feeding import Target, emptied, scratch
 
@@ -93,7 +93,7 @@ def _scenario(data: bytes, folder: Path) -> None:
     (folder / "s.toml").write_bytes(data)
     found = load(str(folder / "s.toml"))
     if not Path(found.topology).is_absolute():
-        rule_of(found)
+        topology_rule(found)
 
 
 def _scenarios() -> list[bytes]:
@@ -131,7 +131,7 @@ def _traces() -> list[bytes]:
 
 def _run_folder(data: bytes, folder: Path) -> None:
     (folder / "scenario.json").write_bytes(data)
-    noted(folder, allow_code=False)
+    read_manifest(folder, allow_code=False)
 
 
 def _run_folders() -> list[bytes]:

@@ -11,7 +11,7 @@ import pytest
 
 from p2pfl.configuring import from_mapping
 from p2pfl.errors import ConfigError
-from p2pfl.scenario.checks import figures, judged, passed
+from p2pfl.scenario.checks import check_expectations, figures, passed
 from p2pfl.scenario.learners import Learners
 from p2pfl.scenario.load import load
 from p2pfl.scenario.spec import Scenario
@@ -47,12 +47,12 @@ def test_hostile_nodes_are_spread_evenly_or_just_those_named(
 ) -> None:
     values = {"nodes": nodes, "duration": {"seconds": 1}, "adversary": {"attack": "alie"}}
     values["adversary"]["who"] = who  # type: ignore[index]
-    assert Scenario.model_validate(values).hostile == places
+    assert Scenario.model_validate(values).byzantine == places
 
 
 def test_nobody_is_hostile_unless_an_attack_is_named() -> None:
-    assert scenario().hostile == ()
-    assert scenario(who=3).hostile == ()
+    assert scenario().byzantine == ()
+    assert scenario(who=3).byzantine == ()
 
 
 @pytest.mark.parametrize(
@@ -89,12 +89,14 @@ def test_a_task_without_data_cannot_be_poisoned() -> None:
 
 def test_honest_nodes_learn_from_the_same_rows_whoever_is_poisoned() -> None:
     honest, poisoned = (Learners(scenario(attack=a)) for a in ("none", "label-flip"))
-    hostile = scenario(attack="label-flip").hostile
+    byzantine = scenario(attack="label-flip").byzantine
     for place in range(8):
         same = np.array_equal(honest._rows[place], poisoned._rows[place])
-        assert same is (place not in hostile)
-        start = honest.of(place, 0).initial()
-        a, b = (learners.of(place, 0).step(start, 3, None).delta for learners in (honest, poisoned))
+        assert same is (place not in byzantine)
+        start = honest.create(place, 0).initial()
+        a, b = (
+            learners.create(place, 0).step(start, 3, None).delta for learners in (honest, poisoned)
+        )
         assert np.array_equal(a, b) is same
 
 
@@ -108,14 +110,14 @@ def test_the_success_of_a_backdoor_is_measured_and_can_be_bounded() -> None:
     found = figures(trace)
     assert found["backdoor_success"] is not None
     assert 0 <= found["backdoor_success"] <= 1
-    assert passed(judged(trace), trace)
+    assert passed(check_expectations(trace), trace)
     assert {"backdoor_success", "suspended"} <= set(series(trace))
     assert len(summary(trace, [], "")["hostile"]) == 2
 
 
 def test_what_is_measured_of_attacks_follows_from_them() -> None:
     honest = simulate(scenario())
-    assert honest.hostile == ()
+    assert honest.byzantine == ()
     assert figures(honest)["suspended"] is None
     assert "suspended" not in series(honest)
     assert summary(honest, [], "")["hostile"] == []
@@ -129,7 +131,7 @@ def test_what_is_measured_of_attacks_follows_from_them() -> None:
 @pytest.mark.parametrize(("name", "cycles"), [("sign-flip", 150), ("alie-churn", 300)])
 def test_robust_mode_holds_what_its_scenarios_expect(name: str, cycles: int) -> None:
     trace = simulate(load(f"adversary-{name}", [f"duration.cycles={cycles}"]))
-    verdicts = judged(trace)
+    verdicts = check_expectations(trace)
     assert verdicts
     assert passed(verdicts, trace), [f"{v.name} {v.bound}: {v.value}" for v in verdicts]
 

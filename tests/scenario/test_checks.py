@@ -11,19 +11,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.scenario.checks import (
-    done_told,
+    actions_text,
+    check_expectations,
     figures,
-    judged,
     mean_accuracy,
+    nodes_up,
     nodewise,
     passed,
     recovery_s,
-    up,
     worst_tenth,
 )
 from p2pfl.scenario.spec import Expect
 from p2pfl.scenario.trace import Mark, Presence
-from p2pfl.scenario.wording import told
+from p2pfl.scenario.wording import figure_text
 from tests.scenario.traces import EXPECT, empty, made, made_scenario, without_accuracy
 
 
@@ -33,7 +33,7 @@ def test_every_expectation_that_can_be_written_has_a_figure() -> None:
 
 def test_a_run_as_expected_passes() -> None:
     trace = made()
-    verdicts = judged(trace)
+    verdicts = check_expectations(trace)
     assert [one.name for one in verdicts] == list(EXPECT)
     assert all(one.held for one in verdicts)
     assert passed(verdicts, trace)
@@ -41,16 +41,16 @@ def test_a_run_as_expected_passes() -> None:
 
 def test_one_missed_bound_fails_the_run() -> None:
     trace = made(scenario=made_scenario(expect=EXPECT | {"mean_accuracy": "> 0.99"}))
-    verdicts = judged(trace)
+    verdicts = check_expectations(trace)
     assert [one.name for one in verdicts if not one.held] == ["mean_accuracy"]
     assert not passed(verdicts, trace)
 
 
 def test_a_death_fails_a_run_that_expected_nothing_of_it() -> None:
     trace = made(scenario=made_scenario(expect={}), deaths={"n01": "gone"})
-    assert not passed(judged(trace), trace)
+    assert not passed(check_expectations(trace), trace)
     asked = made(scenario=made_scenario(expect={"deaths": "<= 1"}), deaths={"n01": "gone"})
-    assert passed(judged(asked), asked)
+    assert passed(check_expectations(asked), asked)
 
 
 def test_what_was_not_measured_is_unknown_and_no_bound_on_it_holds() -> None:
@@ -58,7 +58,7 @@ def test_what_was_not_measured_is_unknown_and_no_bound_on_it_holds() -> None:
     found = figures(trace)
     assert found["mean_accuracy"] is None
     assert found["recovery_s"] is None
-    missed = {one.name for one in judged(trace) if not one.held}
+    missed = {one.name for one in check_expectations(trace) if not one.held}
     assert missed == {"mean_accuracy", "worst_tenth_accuracy", "recovery_s"}
 
 
@@ -82,7 +82,9 @@ def test_final_figures_are_means_over_the_last_share_of_the_run() -> None:
 def test_models_that_ran_away_are_not_left_out_of_the_consensus_distance() -> None:
     distance = np.full(100, 1.0)
     distance[95:] = np.inf
-    verdict = {one.name: one for one in judged(made(distance=distance))}["consensus_distance"]
+    verdict = {one.name: one for one in check_expectations(made(distance=distance))}[
+        "consensus_distance"
+    ]
     assert verdict.value == math.inf
     assert not verdict.held
 
@@ -92,7 +94,7 @@ def test_nodes_that_are_not_up_do_not_count() -> None:
     trace = made(3, 2, marks=(), accuracy=accuracy)
     np.testing.assert_allclose(mean_accuracy(trace), [0.3, np.nan])
     presence = np.array([[1, 2, 3], [0, 1, 1]], np.int8)
-    assert up(replace(trace, presence=presence)).tolist() == [1.0, 2.0]
+    assert nodes_up(replace(trace, presence=presence)).tolist() == [1.0, 2.0]
 
 
 @given(st.lists(st.one_of(st.floats(0, 1), st.just(math.nan)), min_size=1, max_size=40))
@@ -139,9 +141,9 @@ def test_accuracy_that_does_not_come_back_has_recovered_never() -> None:
 
 def test_who_is_back_at_the_first_look_recovered_at_once() -> None:
     # looks fall on the end of a fault, but for the last digit
-    assert told("recovery_s", 1e-09) == "at once"
-    assert told("recovery_s", 2.5) == "2.5 s"
-    assert told("recovery_s", math.inf) == "never"
+    assert figure_text("recovery_s", 1e-09) == "at once"
+    assert figure_text("recovery_s", 2.5) == "2.5 s"
+    assert figure_text("recovery_s", math.inf) == "never"
 
 
 def test_without_a_fault_there_is_no_recovery_to_measure() -> None:
@@ -150,8 +152,8 @@ def test_without_a_fault_there_is_no_recovery_to_measure() -> None:
 
 def test_what_was_done_to_nodes_is_told_in_the_order_in_which_it_matters() -> None:
     done = {"frozen": 2, "started again": 1, "killed": 1, "joined late": 0}
-    assert done_told(made(done=done)) == "1 killed, 1 started again, 2 frozen"
-    assert done_told(made()) == ""
+    assert actions_text(made(done=done)) == "1 killed, 1 started again, 2 frozen"
+    assert actions_text(made()) == ""
 
 
 def test_a_builder_of_traces_keeps_its_promises() -> None:

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from numpy.typing import NDArray
 
 from p2pfl.errors import ConfigError
-from p2pfl.scenario.churn import absent, chosen, schedule, step_times
+from p2pfl.scenario.churn import initially_absent, schedule, select_nodes, step_times
 from p2pfl.scenario.spec import Compute, Scenario, names
 
 
@@ -161,7 +161,7 @@ def test_a_trace_that_is_not_there_is_one_sentence() -> None:
 
 
 def meant(who: Any, up: list[int], seed: int = 0, nodes: int = 10) -> list[int]:
-    return chosen(who, names(nodes), up, np.random.default_rng(seed))
+    return select_nodes(who, names(nodes), up, np.random.default_rng(seed))
 
 
 def test_names_mean_exactly_these_and_numbers_are_drawn_among_those_who_are_up() -> None:
@@ -179,12 +179,12 @@ def test_names_mean_exactly_these_and_numbers_are_drawn_among_those_who_are_up()
     ("who", "places"), [(None, []), (2, [4, 5]), (0.5, [3, 4, 5]), (["n2", "n4"], [1, 3])]
 )
 def test_those_who_come_later_are_the_last_ones_unless_named(who: Any, places: list[int]) -> None:
-    assert absent(scenario(6, absent=who)) == places
+    assert initially_absent(scenario(6, absent=who)) == places
 
 
 def test_somebody_must_be_there_at_the_beginning() -> None:
     with pytest.raises(ConfigError, match="all 4 nodes, at least one must be there"):
-        absent(scenario(4, absent=["all"]))
+        initially_absent(scenario(4, absent=["all"]))
 
 
 # --- how fast they are --------------------------------------------------------------------------

@@ -37,14 +37,18 @@ def test_nodes_that_average_begin_apart_with_history_and_learn_nothing() -> None
             assert found.initial is not None
             assert found.initial.std() == pytest.approx(2.0, rel=0.03)
             points.append(found.initial.copy())
-            saved = found.saved(2)
-            assert saved is not None
-            assert np.array_equal(saved.weights, found.initial[2])
-            assert saved.age > 0
-            assert (saved.momentum, saved.previous, saved.cycles) == (None, None, 0)
-            assert not found.of(2, 0).step(saved.weights, 5, None).delta.any()
+            initial_checkpoint = found.initial_checkpoint(2)
+            assert initial_checkpoint is not None
+            assert np.array_equal(initial_checkpoint.weights, found.initial[2])
+            assert initial_checkpoint.age > 0
+            assert (
+                initial_checkpoint.momentum,
+                initial_checkpoint.previous,
+                initial_checkpoint.cycles,
+            ) == (None, None, 0)
+            assert not found.create(2, 0).step(initial_checkpoint.weights, 5, None).delta.any()
             assert found.optimum is None
-            saved.weights[:] = 0
+            initial_checkpoint.weights[:] = 0
             assert found.initial[2].any(), "a disk's copy is its own"
     assert np.array_equal(points[0], points[1]), "a seed is a swarm"
     assert not np.array_equal(points[0], points[2])
@@ -52,11 +56,11 @@ def test_nodes_that_average_begin_apart_with_history_and_learn_nothing() -> None
 
 def test_quadratics_begin_at_zero_and_their_swarms_optimum_is_the_mean() -> None:
     with learners(name="quadratic", size=5, learning_rate=0.5) as found:
-        assert found.saved(0) is None
+        assert found.initial_checkpoint(0) is None
         assert found.initial is None
         own = []
         for place in range(4):
-            learner = found.of(place, 0)
+            learner = found.create(place, 0)
             x = learner.initial()
             assert not x.any()
             for _ in range(60):
@@ -77,11 +81,11 @@ def test_data_are_split_and_every_place_and_start_has_batches_of_its_own() -> No
     with learners(name="digits-numpy", partition="dirichlet:0.5") as found:
         rows = [set(row.tolist()) for row in found._rows]
         assert sum(map(len, rows)) == len(set.union(*rows))
-        assert len({found.of(place, 0).initial().tobytes() for place in range(4)}) == 1
-        assert found.saved(0) is None
-        x = found.of(0, 0).initial()
+        assert len({found.create(place, 0).initial().tobytes() for place in range(4)}) == 1
+        assert found.initial_checkpoint(0) is None
+        x = found.create(0, 0).initial()
         first, same, again, other = (
-            found.of(place, starts).step(x, 1, None).delta
+            found.create(place, starts).step(x, 1, None).delta
             for place, starts in ((0, 0), (0, 0), (0, 1), (1, 0))
         )
         assert np.array_equal(first, same)
@@ -91,7 +95,7 @@ def test_data_are_split_and_every_place_and_start_has_batches_of_its_own() -> No
 
 def test_models_are_judged_on_the_common_test_set() -> None:
     with learners(name="digits-numpy", partition="iid") as found:
-        learner = found.of(0, 0)
+        learner = found.create(0, 0)
         x = learner.initial()
         before = found.accuracy(x[None])[0]
         for _ in range(40):
@@ -110,15 +114,15 @@ def test_a_node_learns_as_a_real_one_with_its_shard() -> None:
                 alone = build_learner(
                     BUILT_IN["digits-numpy"], swarm="any", seed=_seed(1, place, 0), shard=shard
                 )
-                x = found.of(place, 0).initial()
-                ours, theirs = (one.step(x, 3, None) for one in (found.of(place, 0), alone))
+                x = found.create(place, 0).initial()
+                ours, theirs = (one.step(x, 3, None) for one in (found.create(place, 0), alone))
                 np.testing.assert_allclose(ours.delta, theirs.delta, atol=1e-6)
 
 
 def test_rate_and_batch_size_of_the_scenario_replace_the_tasks_own() -> None:
     def moved(**task: Any) -> float:
         with learners(name="digits-numpy", partition="iid", **task) as found:
-            learner = found.of(0, 0)
+            learner = found.create(0, 0)
             return float(np.linalg.norm(learner.step(learner.initial(), 1, None).delta))
 
     assert moved(learning_rate=0.2) == pytest.approx(2 * moved(learning_rate=0.1), rel=1e-4)

@@ -11,7 +11,7 @@ import pytest
 from p2pfl.core.events import Cycle, Event, Exchanged, Started
 from p2pfl.core.topology import parse_rule
 from p2pfl.lan.journal import SqliteJournal
-from p2pfl.scenario.observe import Recorder, from_journals, links
+from p2pfl.scenario.observe import Recorder, from_journals, topology_links
 from p2pfl.scenario.trace import STALENESS_EDGES
 
 
@@ -121,13 +121,15 @@ def test_journals_of_all_lives_are_counted_within_the_run(tmp_path: Path) -> Non
 )
 def test_links_are_those_of_the_rule(text: str, expected: set[tuple[int, int]]) -> None:
     ids = dict(enumerate("abcd"))
-    found = links(parse_rule(text), ids, ("n1", "n2", "n3", "n4"), np.random.default_rng(0))
+    found = topology_links(
+        parse_rule(text), ids, ("n1", "n2", "n3", "n4"), np.random.default_rng(0)
+    )
     assert set(found) == expected
 
 
 def test_of_a_rule_that_draws_there_is_an_example() -> None:
     ids = {place: f"{place:04}" for place in range(2000)}
     names = tuple(f"n{place}" for place in ids)
-    found = links(parse_rule("random-2"), ids, names, np.random.default_rng(0))
+    found = topology_links(parse_rule("random-2"), ids, names, np.random.default_rng(0))
     assert 3900 < len(found) <= 4000
-    assert links(parse_rule("ring"), ids, names, np.random.default_rng(0)) == ()
+    assert topology_links(parse_rule("ring"), ids, names, np.random.default_rng(0)) == ()

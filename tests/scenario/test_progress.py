@@ -13,8 +13,8 @@ import pytest
 from rich.console import Console
 
 from p2pfl.scenario import progress as shown
-from p2pfl.scenario.checks import judged
-from p2pfl.scenario.progress import Curves, line, screen, showing, tell
+from p2pfl.scenario.checks import check_expectations
+from p2pfl.scenario.progress import Curves, print_result, progress_display, screen, status_line
 from p2pfl.scenario.trace import NodeProgress, Progress, Trace
 from tests.scenario.traces import made, made_scenario
 
@@ -56,7 +56,7 @@ def test_without_a_terminal_a_line_comes_every_two_seconds_and_for_all_that_is_s
     clock: Clock,
 ) -> None:
     on = console()
-    with showing(on, "made-up") as show:
+    with progress_display(on, "made-up") as show:
         for i in range(1000):  # ten seconds
             show(replace(HALF, done=i / 1000, said=f"n{i} is [red]killed" * (i < 20)))
     lines = written(on).splitlines()
@@ -69,14 +69,14 @@ def test_without_a_terminal_a_line_comes_every_two_seconds_and_for_all_that_is_s
 def test_quiet_shows_nothing() -> None:
     on = console(terminal=True)
     on.quiet = True
-    with showing(on, "made-up") as show:
+    with progress_display(on, "made-up") as show:
         show(HALF)
     assert written(on) == ""
 
 
 def test_the_screen_ends_with_how_it_stood_last_even_if_that_came_too_soon(clock: Clock) -> None:
     on = console(terminal=True)
-    with showing(on, "made-up") as show:
+    with progress_display(on, "made-up") as show:
         for i in range(5):
             show(replace(HALF, cycles=1000.0 + i, said=f"event {i}"))
     text = written(on)
@@ -97,7 +97,7 @@ def test_drawing_takes_no_more_than_a_hundredth_of_the_time(clock: Clock) -> Non
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(shown, "screen", slow)
-        with showing(on, "made-up") as show:
+        with progress_display(on, "made-up") as show:
             for _ in range(50_000):
                 show(HALF)
     pauses = [after - before for before, after in pairwise(drawings[:-1])]  # the last is the end
@@ -107,7 +107,7 @@ def test_drawing_takes_no_more_than_a_hundredth_of_the_time(clock: Clock) -> Non
 
 def test_the_cursor_comes_back_when_the_run_fails_and_no_thread_is_started() -> None:
     on, before = console(terminal=True), set(threading.enumerate())
-    with pytest.raises(RuntimeError), showing(on, "made-up") as show:
+    with pytest.raises(RuntimeError), progress_display(on, "made-up") as show:
         show(HALF)
         assert set(threading.enumerate()) == before
         raise RuntimeError
@@ -117,7 +117,7 @@ def test_the_cursor_comes_back_when_the_run_fails_and_no_thread_is_started() -> 
 
 def test_ctrl_c_that_the_terminal_shows_shifts_nothing() -> None:
     on = console(terminal=True, width=60)
-    with showing(on, "made-up") as show:
+    with progress_display(on, "made-up") as show:
         show(HALF)
     drawn = re.split(r"\x1b\[[?0-9;]*[A-Za-z]|[\r\n]+", written(on))
     assert max(map(len, drawn)) == 58
@@ -125,8 +125,8 @@ def test_ctrl_c_that_the_terminal_shows_shifts_nothing() -> None:
 
 def test_a_line_says_how_it_stands_and_dashes_what_is_unknown() -> None:
     found = "19 up  mean 0.910  worst tenth 0.850  consensus distance 0.123  cycles 41.5"
-    assert line(HALF) == f" 50 %  t= 30.0 s  {found}"
-    assert "mean -" in line(Progress(0.0, 0.0, 0, None, None, None, 0.0))
+    assert status_line(HALF) == f" 50 %  t= 30.0 s  {found}"
+    assert "mean -" in status_line(Progress(0.0, 0.0, 0, None, None, None, 0.0))
 
 
 @pytest.mark.parametrize("width", [40, 60, 80, 200])
@@ -162,7 +162,7 @@ def test_few_nodes_have_a_row_each_with_a_curve_and_the_page_is_told() -> None:
 def test_without_a_terminal_the_page_is_told_once_and_each_node_by_its_accuracy() -> None:
     on, page = console(), "http://127.0.0.1:40000/"
     early = replace(HALF, has_begun=False, nodes=NODES)
-    with showing(on, "made-up") as show:
+    with progress_display(on, "made-up") as show:
         for one in (early, replace(early, page=page), replace(HALF, nodes=NODES, page=page)):
             show(one)
     lines = written(on).splitlines()
@@ -177,7 +177,7 @@ def test_without_a_terminal_the_page_is_told_once_and_each_node_by_its_accuracy(
 
 def told(trace: Trace, again: str = "replay it with: p2pfl replay runs/a", width: int = 80) -> str:
     on = console(width=width)
-    tell(trace, judged(trace), on, [Path("runs/a/report.html")], again)
+    print_result(trace, check_expectations(trace), on, [Path("runs/a/report.html")], again)
     return written(on)
 
 

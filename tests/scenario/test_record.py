@@ -20,7 +20,7 @@ from p2pfl.lan.journal import SqliteJournal
 from p2pfl.scenario.churn import step_times
 from p2pfl.scenario.load import load
 from p2pfl.scenario.record import Recording, estimate, read_journals, write_scenario
-from p2pfl.scenario.spec import Scenario, named
+from p2pfl.scenario.spec import Scenario, resolve_names
 from tests.scenario.journals import BOOTED, VALUES, WALL, Made
 
 
@@ -42,8 +42,10 @@ def done(scenario: Scenario) -> list[tuple[float, str, int]]:
         for what in ("kill", "stop", "start"):
             if (who := getattr(event, what)) is not None:
                 if event.lost_state:
-                    found += [(event.at, "wipe", place) for place in named(who, scenario.nodes)]
-                found += [(event.at, what, place) for place in named(who, scenario.nodes)]
+                    found += [
+                        (event.at, "wipe", place) for place in resolve_names(who, scenario.nodes)
+                    ]
+                found += [(event.at, what, place) for place in resolve_names(who, scenario.nodes)]
     return sorted(found, key=lambda action: action[0])
 
 
@@ -152,7 +154,7 @@ def test_whoever_was_up_is_up_in_the_replay(
     with TemporaryDirectory() as folder:
         scenario = replayed(record(*nodes), Path(folder))
         actions = done(scenario)
-    absent = named(scenario.churn.absent or (), scenario.nodes)  # type: ignore[arg-type]
+    absent = resolve_names(scenario.churn.absent or (), scenario.nodes)  # type: ignore[arg-type]
     for place, of_node in enumerate(lives):
         up: dict[float, bool] = {0.0: place not in absent}
         up |= {at: what == "start" for at, what, whom in actions if whom == place}

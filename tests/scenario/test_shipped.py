@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.scenario.checks import judged, passed
+from p2pfl.scenario.checks import check_expectations, passed
 from p2pfl.scenario.load import load
 from p2pfl.scenario.stage_sim import simulate
 
@@ -34,7 +34,7 @@ SHIPPED = sorted(path.stem for path in Path("scenarios").glob("*.toml"))
 
 def holds(name: str, seed: int, *changes: str) -> None:
     trace = simulate(load(name, [*changes, "measure.samples=30"], seed=seed))
-    verdicts = judged(trace)
+    verdicts = check_expectations(trace)
     missed = [f"{v.name} {v.bound}: {v.value}" for v in verdicts if not v.held]
     assert verdicts
     assert passed(verdicts, trace), f"p2pfl run {name} --seed {seed}: {missed} {trace.deaths}"
@@ -63,4 +63,4 @@ def test_every_shipped_scenario_loads_and_expects_something(name: str) -> None:
 def test_a_bound_that_is_not_reached_fails_a_run() -> None:
     """The twin: nothing can be learnt in two cycles."""
     trace = simulate(load("hello-8", ["duration.seconds=0.3"]))
-    assert not passed(judged(trace), trace)
+    assert not passed(check_expectations(trace), trace)

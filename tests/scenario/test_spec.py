@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from pydantic import ValidationError
 
 from p2pfl.errors import ConfigError
-from p2pfl.scenario.spec import FAULTS, Bound, Expect, FaultEvent, Scenario, named, names
+from p2pfl.scenario.spec import FAULTS, Bound, Expect, FaultEvent, Scenario, names, resolve_names
 
 
 def scenario(**values: Any) -> Scenario:
@@ -75,13 +75,13 @@ def test_names_sort_by_number() -> None:
     ],
 )
 def test_names_and_ranges_mean_places_in_order_each_once(who: list[str], places: list[int]) -> None:
-    assert named(who, 12) == places
+    assert resolve_names(who, 12) == places
 
 
 @pytest.mark.parametrize("who", ["n0", "n13", "n5-n3", "n0-n1"])
 def test_who_is_not_there_is_named(who: str) -> None:
     with pytest.raises(ConfigError, match=rf"'{who}' is not within n1 .. n12"):
-        named([who], 12)
+        resolve_names([who], 12)
 
 
 @pytest.mark.parametrize(

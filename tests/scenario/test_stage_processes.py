@@ -26,8 +26,8 @@ from p2pfl.core.messages import Model, Packet, Pull
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.scenario import stage_processes
 from p2pfl.scenario.guard import Guard
-from p2pfl.scenario.play import rng_of
-from p2pfl.scenario.process_config import config, needs_network, refuse
+from p2pfl.scenario.play import rng_for
+from p2pfl.scenario.process_config import check_supported, needs_network, node_config
 from p2pfl.scenario.processes import UNSAID_S, NodeProcess
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.stage_processes import ProcessStage, run_processes
@@ -327,7 +327,7 @@ async def test_what_cannot_be_done_to_real_processes_is_refused_before_anything_
 )
 def test_what_no_node_could_be_told_is_refused_too(changes: dict[str, Any], words: str) -> None:
     with pytest.raises(ConfigError, match=words):
-        refuse(scenario(**changes))
+        check_supported(scenario(**changes))
 
 
 @pytest.mark.parametrize(
@@ -353,7 +353,7 @@ def test_every_node_is_told_its_share_and_what_is_not_the_default() -> None:
     node = {"gossip": {"codec": "int8", "mixing_weight": 0.5}, "train": {"momentum": 0.0}}
     task = {"name": "digits-numpy", "learning_rate": 0.03, "partition": "classes:3", "minimum": 5}
     asked = scenario(12, node=node, task=task, seed=7, topology="ring")
-    found = [config(asked, place, 0.25) for place in range(12)]
+    found = [node_config(asked, place, 0.25) for place in range(12)]
     assert len({one.pop("seed") for one in found}) == 12
     assert found[2] == {
         "bind": "127.0.0.1",
@@ -369,11 +369,11 @@ def test_every_node_is_told_its_share_and_what_is_not_the_default() -> None:
     }
     assert from_mapping({"task": "digits", **found[2]}, DeviceConfig).gossip.codec == "int8"
     rare = scenario(node={"train": {"evaluate_every_s": 7.0}})
-    assert config(rare, 0, 0.25)["train"] == {"evaluate_every_s": 7.0}
+    assert node_config(rare, 0, 0.25)["train"] == {"evaluate_every_s": 7.0}
 
 
 def test_chance_is_the_same_as_in_the_simulator() -> None:
     world = sim.World.__new__(sim.World)
     world.seed = 7
     for concern in ("churn", "faults"):
-        assert rng_of(7, concern).random() == sim.World.rng(world, concern).random()
+        assert rng_for(7, concern).random() == sim.World.rng(world, concern).random()

@@ -12,15 +12,15 @@ import pytest
 from matplotlib.image import imread
 
 from p2pfl.errors import ConfigError
-from p2pfl.scenario.sweep import Run, Sweep, axis, held, known, planned
+from p2pfl.scenario.sweep import Run, Sweep, lock_folder, parse_axis, plan_sweep, read_summaries
 from p2pfl.scenario.sweep_table import (
     Estimate,
     as_json,
     draw,
     estimate,
+    main_figures,
     markdown,
     rows,
-    shown,
     write,
 )
 
@@ -46,7 +46,7 @@ def file(tmp_path: Path) -> Path:
 
 
 def grid(file: Path, *over: str, seeds: int = 2, changes: Sequence[str] = ()) -> Sweep:
-    return planned(str(file), over, changes, seeds)
+    return plan_sweep(str(file), over, changes, seeds)
 
 
 def answer(run: Run, distance: float | str | None = 0.1, *, ok: bool = True) -> dict[str, Any]:
@@ -90,9 +90,9 @@ def test_ids_are_folder_names_and_no_two_are_equal(file: Path) -> None:
 
 
 def test_a_comma_in_brackets_or_quotes_separates_nothing() -> None:
-    assert axis("compute.factors=[1, 2],[3]").values == ([1, 2], [3])
-    assert axis("k='a,b',c").values == ("a,b", "c")
-    assert axis("churn.offline = 0, 0.5").values == (0, 0.5)
+    assert parse_axis("compute.factors=[1, 2],[3]").values == ([1, 2], [3])
+    assert parse_axis("k='a,b',c").values == ("a,b", "c")
+    assert parse_axis("churn.offline = 0, 0.5").values == (0, 0.5)
 
 
 @pytest.mark.parametrize(
@@ -111,9 +111,9 @@ def test_a_comma_in_brackets_or_quotes_separates_nothing() -> None:
 )
 def test_a_mistaken_axis_is_named(file: Path, over: list[str], sentence: str) -> None:
     with pytest.raises(ConfigError, match=sentence):
-        planned(str(file), over, ["task.size=5"])
+        plan_sweep(str(file), over, ["task.size=5"])
     with pytest.raises(ConfigError, match=r"^(?!.*--over).*unknown key 'tsk'"):
-        planned(str(file), over[:0], ["tsk=1"])
+        plan_sweep(str(file), over[:0], ["tsk=1"])
 
 
 # --- what is run again --------------------------------------------------------------------------
@@ -146,19 +146,26 @@ def test_a_summary_that_is_damaged_is_none(file: Path) -> None:
     summary.parent.mkdir(parents=True)
     for text in ('{"figures": {"mean', "[1]", "[" * 10**5):
         summary.write_text(text)
-        assert known(file.parent, [run]) == {}
+        assert read_summaries(file.parent, [run]) == {}
     summary.write_text('{"figures": {}}')
-    assert list(known(file.parent, [run])) == [run.id]
+    assert list(read_summaries(file.parent, [run])) == [run.id]
 
 
 def test_a_folder_of_something_else_or_of_a_sweep_that_runs_is_left_alone(file: Path) -> None:
-    with pytest.raises(ConfigError, match="is not empty and holds no sweep"), held(file.parent):
+    with (
+        pytest.raises(ConfigError, match="is not empty and holds no sweep"),
+        lock_folder(file.parent),
+    ):
         pass
     assert [one.name for one in file.parent.iterdir()] == ["ring.toml"]
     path = file.parent / "out"
-    with held(path), pytest.raises(ConfigError, match="another sweep works in"), held(path):
+    with (
+        lock_folder(path),
+        pytest.raises(ConfigError, match="another sweep works in"),
+        lock_folder(path),
+    ):
         pass
-    with held(path):
+    with lock_folder(path):
         pass
 
 
@@ -232,7 +239,9 @@ def test_what_is_expected_is_shown_or_else_the_usual(file: Path) -> None:
     ):
         file.write_text(text, encoding="utf-8")
         sweep = grid(file)
-        assert shown(sweep, rows(sweep, {run.id: answer(run) for run in sweep.runs})) == names
+        assert (
+            main_figures(sweep, rows(sweep, {run.id: answer(run) for run in sweep.runs})) == names
+        )
 
 
 def test_tables_have_a_line_for_every_cell_and_every_run_that_was_tried(file: Path) -> None:

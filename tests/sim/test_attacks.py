@@ -259,7 +259,7 @@ def test_the_node_behind_a_liar_stays_sane(codec: str) -> None:
 
 def test_figures_are_about_honest_nodes_only() -> None:
     trace = ran("sign-flip").trace
-    assert trace.hostile == (2, 7)
+    assert trace.byzantine == (2, 7)
     for values in (trace.accuracy, trace.cycles, trace.age, trace.sent, trace.messages):
         assert np.isnan(values[:, [2, 7]]).all()
     assert np.isnan(trace.stalls[[2, 7]]).all()
