@@ -72,11 +72,11 @@ CLIP = "clip"
 """No rule of this file: each model is mixed alone, inside the exchange (`byzantine.py`)."""
 
 
-def rule(name: str, **facts: Any) -> Callable[[Aggregate], Aggregate]:
-    """Register a function as the aggregation rule `name`; `facts` are the attributes of `Rule`."""
+def rule(name: str, **attributes: Any) -> Callable[[Aggregate], Aggregate]:
+    """Register a function as the aggregation rule `name`; `attributes` are the attributes of `Rule`."""
 
     def register(function: Aggregate) -> Aggregate:
-        RULES.add(name, Rule(function, **facts))
+        RULES.add(name, Rule(function, **attributes))
         return function
 
     return register
@@ -128,11 +128,11 @@ def aggregate(
             mixing[0] = itself[0]
         if chosen.by_distance:
             mixing = chosen.aggregate(mixing @ points, f, clip) @ mixing
-    answer = np.empty_like(own)
+    result = np.empty_like(own)
     for at, block in _blocks(own, others):
         mixed = block if mixing is None else mixing @ block
-        answer[at] = mixed if chosen.by_distance else chosen.aggregate(mixed, f, clip)
-    return answer
+        result[at] = mixed if chosen.by_distance else chosen.aggregate(mixed, f, clip)
+    return result
 
 
 def models_needed(name: str, f: int, *, nnm: bool = False) -> int:
@@ -228,19 +228,19 @@ def geometric_median(points: Floats, f: int, clip: float) -> Floats:
     Pillutla, Kakade, Harchaoui, IEEE TSP 2022, arXiv:1912.13445.
     """
     z = np.median(points, axis=0)
-    away = distances(points, z)
-    scale = float(np.median(away))
+    norms = distances(points, z)
+    scale = float(np.median(norms))
     if scale == 0:
         # half of the models or more are one point, and no other has a smaller sum
-        return _mean_of(points, np.flatnonzero(away == 0))
+        return _mean_of(points, np.flatnonzero(norms == 0))
     for _ in range(_WEISZFELD_STEPS):
-        pull = 1.0 / np.maximum(away, _SMOOTHING * scale)
+        pull = 1.0 / np.maximum(norms, _SMOOTHING * scale)
         pull /= pull.sum()
         step = pull @ points - z
         z = z + step
         if np.sqrt(step @ step) <= _SETTLED * scale:
             break
-        away = distances(points, z)
+        norms = distances(points, z)
     return pull
 
 
@@ -297,8 +297,8 @@ def frame(blocks: Iterator[Floats]) -> Floats:
 
 def distances(points: Floats, centre: Floats) -> Floats:
     """l2 distance of each of (n, r) points to `centre`, (r,)."""
-    away: Floats = np.sqrt(np.square(points - centre).sum(axis=1))
-    return away
+    norms: Floats = np.sqrt(np.square(points - centre).sum(axis=1))
+    return norms
 
 
 def nearest_neighbour_mixing(points: Floats, f: int) -> Floats:
@@ -313,7 +313,7 @@ def nearest_neighbour_mixing(points: Floats, f: int) -> Floats:
     return means
 
 
-def adaptive_clip(away: Floats, f: int) -> float:
+def adaptive_clip(norms: Floats, f: int) -> float:
     """A clip radius from the (n,) distances to the centre, n > f, for equal mixing weights 1/n.
 
         clip^2 = 1/delta sum_{i in S} 1/n |x_i - v|^2,    delta = f/n,    S = the n - f nearest
@@ -322,7 +322,7 @@ def adaptive_clip(away: Floats, f: int) -> float:
     balance (He, Karimireddy, Jaggi 2022: the radius of their theorem, with the nearest models
     standing in for the honest ones, which nobody knows). Infinite if f is 0.
     """
-    nearest = np.sort(away)[: len(away) - f]
+    nearest = np.sort(norms)[: len(norms) - f]
     return math.sqrt(float(np.square(nearest).sum()) / f) if f else math.inf
 
 
@@ -331,9 +331,9 @@ def _clipped(points: Floats, f: int, clip: float, centrings: int) -> Floats:
     weights = np.zeros(len(points))
     weights[0] = 1.0
     for _ in range(centrings):
-        away = distances(points, weights @ points)
-        radius = clip if clip > 0 else adaptive_clip(away, f)
-        kept = np.minimum(1.0, np.divide(radius, away, where=away > 0, out=np.ones_like(away)))
+        norms = distances(points, weights @ points)
+        radius = clip if clip > 0 else adaptive_clip(norms, f)
+        kept = np.minimum(1.0, np.divide(radius, norms, where=norms > 0, out=np.ones_like(norms)))
         weights = weights * (1.0 - kept.mean()) + kept / len(points)
     return weights
 

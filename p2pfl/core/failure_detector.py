@@ -17,7 +17,7 @@ from heapq import heappop, heappush
 import numpy as np
 
 from p2pfl.config import MembershipConfig
-from p2pfl.core.members import UNTOLD, Member, MemberTable
+from p2pfl.core.members import UNKNOWN, Member, MemberTable
 from p2pfl.core.messages import Status
 
 RETRY_MAX_S = 30.0
@@ -27,7 +27,7 @@ URGENT_PROBES = 4
 
 
 @dataclass(frozen=True, slots=True)
-class Ask:
+class ProbeRequest:
     """A probe to send now.
 
     Attributes:
@@ -44,11 +44,11 @@ class Ask:
 
 
 @dataclass(slots=True)
-class _Probe:
-    """A probe on its way: `given_up` is when it ends even if nobody reports about it."""
+class _PendingProbe:
+    """A probe on its way: `deadline` is when it ends even if nobody reports about it."""
 
     sent: float
-    given_up: float
+    deadline: float
     is_direct: bool
     has_nack: bool = False
 
@@ -70,24 +70,24 @@ class FailureDetector:
         self._urgent: dict[str, None] = {}
         self._budget = URGENT_PROBES
         self._indirect: dict[str, float] = {}
-        self._probes: dict[str, _Probe] = {}
+        self._probes: dict[str, _PendingProbe] = {}
         self._retries: list[tuple[float, str]] = []
 
-    def asks(self, now: float) -> list[Ask]:
+    def poll(self, now: float) -> list[ProbeRequest]:
         """Probes to send now."""
         return [
-            *self._in_turn(now),
-            *self._out_of_turn(now),
-            *self._through_others(now),
-            *self._again(now),
+            *self._periodic(now),
+            *self._urgent_probes(now),
+            *self._indirect_probes(now),
+            *self._retry_dead(now),
         ]
 
     def due(self) -> float:
-        """When `asks` or `overdue` will have something next."""
-        due = min([self._next_turn, *(probe.given_up for probe in self._probes.values())])
+        """When `poll` or `overdue` will have something next."""
+        due = min([self._next_turn, *(probe.deadline for probe in self._probes.values())])
         return min(due, max(self._retries[0][0], self._next_retry)) if self._retries else due
 
-    def enter(self, node: str) -> None:
+    def add_member(self, node: str) -> None:
         """A new member takes its place in the round by chance."""
         if len(self._round) < self._members.live_count:
             self._round.insert(int(self._rng.integers(len(self._round) + 1)), node)
@@ -101,13 +101,13 @@ class FailureDetector:
         """Whether there is room for a question that does not matter much."""
         return len(self._urgent) < URGENT_PROBES
 
-    def worsen(self) -> None:
+    def degrade_health(self) -> None:
         """Something speaks against our own health."""
         self.health = min(self.health + 1, self._config.awareness_max - 1)
 
-    def was_away(self) -> None:
+    def on_stall(self) -> None:
         """We did not run, so nobody could answer us."""
-        self.worsen()
+        self.degrade_health()
         self._probes.clear()
         self._indirect.clear()
 
@@ -123,7 +123,7 @@ class FailureDetector:
 
     def overdue(self, now: float) -> list[str]:
         """Targets whose probe nobody reported about in time."""
-        return [target for target, probe in self._probes.items() if now >= probe.given_up]
+        return [target for target, probe in self._probes.items() if now >= probe.deadline]
 
     def on_timeout(self, target: str, now: float) -> bool:
         """A probe failed; whether that makes its target suspect, all ways having been tried."""
@@ -132,20 +132,20 @@ class FailureDetector:
             return False
         if probe.is_direct:
             member.rotate()
-        if member.status is Status.DEAD or member.heard > probe.sent:
+        if member.status is Status.DEAD or member.last_heard > probe.sent:
             return False
-        if now > probe.given_up + self._config.probe_interval_s:
-            self.worsen()
+        if now > probe.deadline + self._config.probe_interval_s:
+            self.degrade_health()
             return False
         others = len(self._members.alive()) - 1 - (member.status is Status.ALIVE)
         if probe.is_direct and self._config.indirect_probes and others:
             self._indirect[target] = probe.sent
             return False
         if not probe.has_nack:
-            self.worsen()
+            self.degrade_health()
         return True
 
-    def retry(self, member: Member, now: float) -> None:
+    def schedule_retry(self, member: Member, now: float) -> None:
         """Plan to ask a dead member again, after ever longer pauses."""
         if member.due == math.inf:
             member.retry_s = RETRY_MAX_S if member.left else self._config.probe_interval_s
@@ -153,7 +153,7 @@ class FailureDetector:
         member.retry_s = min(2 * member.retry_s, RETRY_MAX_S)
         heappush(self._retries, (member.due, member.node))
 
-    def _in_turn(self, now: float) -> Iterator[Ask]:
+    def _periodic(self, now: float) -> Iterator[ProbeRequest]:
         """Every interval, the next of a shuffled round of all who did not speak just now."""
         if now < self._next_turn:
             return
@@ -172,12 +172,16 @@ class FailureDetector:
                 member = self._members.not_dead(self._round.pop())
                 if member is None or member.node in self._probes:
                     continue
-                is_fresh = now - member.heard < self._config.probe_timeout_s
-                if not is_fresh or member.told == UNTOLD or member.status is Status.SUSPECT:
+                is_fresh = now - member.last_heard < self._config.probe_timeout_s
+                if (
+                    not is_fresh
+                    or member.direct_version == UNKNOWN
+                    or member.status is Status.SUSPECT
+                ):
                     yield self._direct(member, now)
                     return
 
-    def _out_of_turn(self, now: float) -> Iterator[Ask]:
+    def _urgent_probes(self, now: float) -> Iterator[ProbeRequest]:
         while self._urgent and self._budget:
             node = next(iter(self._urgent))
             del self._urgent[node]
@@ -186,22 +190,22 @@ class FailureDetector:
                 self._budget -= 1
                 yield self._direct(member, now)
 
-    def _through_others(self, now: float) -> Iterator[Ask]:
+    def _indirect_probes(self, now: float) -> Iterator[ProbeRequest]:
         """Indirect probes may take twice as long: there are two requests to wait for."""
         most, alive = self._config.indirect_probes, self._members.alive()
         timeout = 2 * self._config.probe_timeout_s * (1 + self.health)
         for target, sent in self._indirect.items():
             member = self._members.not_dead(target)
-            if member is None or member.heard > sent:
+            if member is None or member.last_heard > sent:
                 continue
             chosen = self._rng.choice(len(alive), min(len(alive), most + 2), replace=False)
             relays = [alive[i] for i in chosen if alive[i] not in (self._members.me, target)]
             via = tuple((n, self._members.known[n].addresses[0]) for n in relays[:most])
-            self._probes[target] = _Probe(sent, now + timeout, is_direct=False)
-            yield Ask(target, member.addresses, timeout, via)
+            self._probes[target] = _PendingProbe(sent, now + timeout, is_direct=False)
+            yield ProbeRequest(target, member.addresses, timeout, via)
         self._indirect.clear()
 
-    def _again(self, now: float) -> Iterator[Ask]:
+    def _retry_dead(self, now: float) -> Iterator[ProbeRequest]:
         """The dead, one per interval."""
         while self._retries and max(self._retries[0][0], self._next_retry) <= now:
             at, node = heappop(self._retries)
@@ -211,13 +215,13 @@ class FailureDetector:
             if now - member.since > self._config.forget_dead_after_s:
                 self._members.forget(node)
                 continue
-            self.retry(member, now)
+            self.schedule_retry(member, now)
             if member.addresses:
                 self._next_retry = now + self._config.probe_interval_s
                 yield self._direct(member, now)
 
-    def _direct(self, member: Member, now: float) -> Ask:
+    def _direct(self, member: Member, now: float) -> ProbeRequest:
         timeout = self._config.probe_timeout_s * (1 + self.health)
-        given_up = now + timeout + self._config.probe_interval_s
-        self._probes[member.node] = _Probe(now, given_up, is_direct=True)
-        return Ask(member.node, member.addresses, timeout)
+        deadline = now + timeout + self._config.probe_interval_s
+        self._probes[member.node] = _PendingProbe(now, deadline, is_direct=True)
+        return ProbeRequest(member.node, member.addresses, timeout)

@@ -19,13 +19,13 @@ from p2pfl.core.messages import Rumour, Status
 Version: TypeAlias = tuple[int, int]
 """(incarnation, refutation)."""
 
-HEARSAY_JUMP = 1000
+MAX_RUMOUR_LEAD = 1000
 """Hearsay may be ahead by this many starts, refutations or local steps; honest news is not, unless
 the member has not spoken to us for so long that it will be asked anyway."""
 ADDRESSES = 4
 """Addresses kept of a member, best first."""
 
-UNTOLD: Version = (-1, -1)
+UNKNOWN: Version = (-1, -1)
 
 
 @dataclass(slots=True)
@@ -34,14 +34,14 @@ class Member:
 
     Attributes:
         since: when it took its status.
-        heard: when it last spoke to us, or when we first heard of it.
+        last_heard: when it last spoke to us, or when we first heard of it.
         version: of the belief.
         name: what it calls itself, in its own words; empty before the first of them.
         own_steps: local steps it has taken, newest known by any route.
-        told, told_steps: version and steps in its own words; `UNTOLD` before the first of them.
-        slack: how far hearsay may be ahead of `told`.
+        direct_version, direct_steps: version and steps in its own words; `UNKNOWN` before the first of them.
+        max_lead: how far hearsay may be ahead of `direct_version`.
         left: it said goodbye.
-        accused: it spoke to us while it was believed suspect or dead, and has yet to refute that.
+        must_refute: it spoke to us while it was believed suspect or dead, and has yet to refute that.
         accusers: whose suspicions are counted.
         due: when a suspect is dead, or a dead one is asked again.
         retry_s: the pause before the retry after that.
@@ -54,15 +54,15 @@ class Member:
     addresses: tuple[str, ...]
     status: Status
     since: float
-    heard: float
-    version: Version = UNTOLD
+    last_heard: float
+    version: Version = UNKNOWN
     name: str = ""
     own_steps: int = 0
-    told: Version = UNTOLD
-    told_steps: int = 0
-    slack: int = HEARSAY_JUMP
+    direct_version: Version = UNKNOWN
+    direct_steps: int = 0
+    max_lead: int = MAX_RUMOUR_LEAD
     left: bool = False
-    accused: bool = False
+    must_refute: bool = False
     accusers: tuple[str, ...] = ()
     due: float = math.inf
     retry_s: float = 0.0
@@ -89,14 +89,14 @@ class Member:
         addresses = () if self.left else self.addresses
         return Rumour(self.node, addresses, self.status, *self.version, self.own_steps)
 
-    def may_believe(self, rumour: Rumour) -> bool:
+    def is_plausible(self, rumour: Rumour) -> bool:
         """Whether hearsay is not too far ahead of what the member itself told us."""
-        if self.told == UNTOLD:
+        if self.direct_version == UNKNOWN:
             return True
-        incarnation, refutation = self.told
+        incarnation, refutation = self.direct_version
         if rumour.incarnation == incarnation:
-            return rumour.refutation <= refutation + self.slack
-        return rumour.incarnation <= incarnation + self.slack
+            return rumour.refutation <= refutation + self.max_lead
+        return rumour.incarnation <= incarnation + self.max_lead
 
 
 class MemberTable:
@@ -126,7 +126,7 @@ class MemberTable:
     def alive(self) -> tuple[str, ...]:
         """Sorted ids of those nobody suspects, this node included; kept until it changes."""
         if self._alive is None:
-            self._alive = self._those(lambda member: member.status is Status.ALIVE)
+            self._alive = self._select(lambda member: member.status is Status.ALIVE)
         return self._alive
 
     def verified(self) -> tuple[str, ...]:
@@ -135,14 +135,14 @@ class MemberTable:
         Neighbours are chosen among these: whoever is only heard of may be made up.
         """
         if self._verified is None:
-            self._verified = self._those(lambda member: member.told != UNTOLD)
+            self._verified = self._select(lambda member: member.direct_version != UNKNOWN)
         return self._verified
 
-    def _those(self, is_meant: Callable[[Member], bool]) -> tuple[str, ...]:
+    def _select(self, predicate: Callable[[Member], bool]) -> tuple[str, ...]:
         known = self.known
-        return tuple([n for n in self.live() if n == self.me or is_meant(known[n])])
+        return tuple([n for n in self.live() if n == self.me or predicate(known[n])])
 
-    def spoke_first(self) -> None:
+    def invalidate_verified(self) -> None:
         """A member that was only heard of spoke, or one has another name now."""
         self._verified = None
         self.version += 1
@@ -176,7 +176,7 @@ class MemberTable:
         member.status, member.since, member.due, member.accusers = status, now, math.inf, ()
         if status is Status.DEAD:
             self.dead[member.node] = None
-            member.accused = member.is_new = False
+            member.must_refute = member.is_new = False
         else:
             self.dead.pop(member.node, None)
 
@@ -192,40 +192,44 @@ class BroadcastQueue:
         self, members: MemberTable, config: MembershipConfig, rng: np.random.Generator
     ) -> None:
         self._members, self._config = members, config
-        self._told: dict[str, int] = {}
+        self._transmits: dict[str, int] = {}
         self._cursor = int(rng.integers(1 << 30))
 
     def add(self, node: str) -> None:
         """There is something new to be said of `node`, as yet to nobody."""
-        self._told.pop(node, None)
-        self._told[node] = 0
+        self._transmits.pop(node, None)
+        self._transmits[node] = 0
 
     def remove(self, node: str) -> None:
         """Say no more of `node`."""
-        self._told.pop(node, None)
+        self._transmits.pop(node, None)
 
-    def fresh(self, reader: str, room: int, of_me: Rumour) -> Iterator[Rumour]:
-        """News for `reader`, each told mult x ceil(log10(n + 1)) times in all."""
-        if not self._told:
+    def take(self, recipient: str, limit: int, own: Rumour) -> Iterator[Rumour]:
+        """News for `recipient`, each told mult x ceil(log10(n + 1)) times in all."""
+        if not self._transmits:
             return
-        enough = self._config.retransmit_mult * math.ceil(math.log10(self._members.live_count + 1))
-        for node in nsmallest(room, reversed(self._told), key=self._told.__getitem__):
-            if node == reader:
+        max_transmits = self._config.retransmit_mult * math.ceil(
+            math.log10(self._members.live_count + 1)
+        )
+        for node in nsmallest(limit, reversed(self._transmits), key=self._transmits.__getitem__):
+            if node == recipient:
                 continue
             member = self._members.known.get(node)
-            self._told[node] += 1
-            if self._told[node] >= enough or (member is None and node != self._members.me):
-                del self._told[node]
+            self._transmits[node] += 1
+            if self._transmits[node] >= max_transmits or (
+                member is None and node != self._members.me
+            ):
+                del self._transmits[node]
             if node == self._members.me:
-                yield of_me
+                yield own
             elif member is not None:
                 yield member.rumour()
 
-    def in_passing(self, reader: str, room: int) -> Iterator[Rumour]:
+    def round_robin(self, recipient: str, limit: int) -> Iterator[Rumour]:
         """Members in turn, so that lost news arrives in the end."""
         alive = self._members.alive()
-        for _ in range(min(room, len(alive))):
+        for _ in range(min(limit, len(alive))):
             node = alive[self._cursor % len(alive)]
             self._cursor += 1
-            if node not in (self._members.me, reader):
+            if node not in (self._members.me, recipient):
                 yield self._members.known[node].rumour()

@@ -1,7 +1,7 @@
 """Membership: who is alive, by SWIM with Lifeguard, told the time and never asking it.
 
-    packet arrives    heard(sender, ...) and learn(rumours, sender), then answer with rumours_for
-    request failed    failed(peer)
+    packet arrives    on_message(sender, ...) and on_rumours(rumours, sender), then answer with rumours_for
+    request failed    on_failure(peer)
     every moment      tick() -> probes to send; report them: on_ack, on_nack, on_timeout
     goodbye           leave()
 
@@ -19,7 +19,7 @@ Rules of the file:
   and Lifeguard's timeout shrinks with the number of senders.
 - Whoever never spoke to us and does not answer when asked was perhaps made up: it is dead to us at
   once, which we tell nobody, and only its own words make it alive. It is asked again like others.
-- Hearsay is bounded: it may be ahead of what the member itself told us by `HEARSAY_JUMP`, and not
+- Hearsay is bounded: it may be ahead of what the member itself told us by `MAX_RUMOUR_LEAD`, and not
   at all once the member's words have shown it wrong. A lie lasts until the next direct contact, and
   the dead are asked again, at least every `RETRY_MAX_S`, until they are forgotten.
 - A caller that comes late was not running: that is held against our health, not against others.
@@ -38,10 +38,10 @@ import numpy as np
 
 from p2pfl.config import MembershipConfig
 from p2pfl.core.events import MemberChanged
-from p2pfl.core.failure_detector import Ask, FailureDetector
+from p2pfl.core.failure_detector import FailureDetector, ProbeRequest
 from p2pfl.core.members import (
-    HEARSAY_JUMP,
-    UNTOLD,
+    MAX_RUMOUR_LEAD,
+    UNKNOWN,
     BroadcastQueue,
     Member,
     MemberTable,
@@ -49,11 +49,11 @@ from p2pfl.core.members import (
 )
 from p2pfl.core.messages import Rumour, Status
 
-GREETING = 56
+JOIN_RUMOURS = 56
 """Rumours a newcomer gets at once from each one it meets; a message holds no more than 64."""
-GREETINGS = 4
+JOINS_PER_INTERVAL = 4
 """Newcomers that are greeted so per probe interval: when all start at once, none needs it."""
-GONE = 0.5
+REFUSED_FACTOR = 0.5
 """Part of a suspect's time that it has where its device says that nobody listens there."""
 
 _RANK = {Status.ALIVE: 0, Status.SUSPECT: 1, Status.DEAD: 2}
@@ -96,16 +96,16 @@ class Membership:
         self._broadcasts = BroadcastQueue(members, config, rng)
         self._expiries: list[tuple[float, str]] = []
         self._changes: list[MemberChanged] = []
-        self._promised = math.inf
+        self._expected_tick = math.inf
         self._banned: set[str] = set()
         self._leaving = False
-        self._next_greetings, self._greetings = -math.inf, GREETINGS
+        self._join_budget_due, self._join_budget = -math.inf, JOINS_PER_INTERVAL
         self.live, self.alive, self.verified = members.live, members.alive, members.verified
         self.on_nack = self._detector.on_nack
 
     # --- evidence
 
-    def heard(
+    def on_message(
         self,
         node: str,
         addresses: tuple[str, ...],
@@ -125,30 +125,32 @@ class Membership:
         member, version = self._known.get(node), (incarnation, refutation)
         if (
             member is not None
-            and member.told == version == member.version
+            and member.direct_version == version == member.version
             and member.status is Status.ALIVE
         ):
-            member.heard = now
-            if own_steps > member.told_steps:
-                member.told_steps = own_steps
+            member.last_heard = now
+            if own_steps > member.direct_steps:
+                member.direct_steps = own_steps
                 member.own_steps = max(member.own_steps, own_steps)
             for address in addresses:
                 if address not in member.addresses:
                     member.add_addresses(addresses, best=True)
             return []
         if member is None:
-            member = self._admit(node, addresses, now, speaks=True) if addresses else None
-        elif version < member.told or (member.left and version == member.told == member.version):
+            member = self._admit(node, addresses, now, is_direct=True) if addresses else None
+        elif version < member.direct_version or (
+            member.left and version == member.direct_version == member.version
+        ):
             member = None
         if member is not None and (member.addresses or addresses):
             member.add_addresses(addresses, best=True)
             if member.name != name:
                 member.name = name
-                self._members.spoke_first()
-            self._take_word(member, version, own_steps, now)
+                self._members.invalidate_verified()
+            self._apply_direct(member, version, own_steps, now)
         return self.changes()
 
-    def failed(self, node: str, now: float) -> list[MemberChanged]:
+    def on_failure(self, node: str, now: float) -> list[MemberChanged]:
         """A request to a member failed: try its next address, and find out by probes."""
         member = self._known.get(node)
         if member is not None:
@@ -163,11 +165,11 @@ class Membership:
         member = self._known.get(node)
         if member is not None:
             if member.status is not Status.DEAD:
-                self._become(member, Status.DEAD, "denied", now)
+                self._transition(member, Status.DEAD, "denied", now)
             self._forget(node)
         return self.changes()
 
-    def learn(self, rumours: Iterable[Rumour], sender: str, now: float) -> list[MemberChanged]:
+    def on_rumours(self, rumours: Iterable[Rumour], sender: str, now: float) -> list[MemberChanged]:
         """Take in what `sender` says of members, this node included."""
         for rumour in rumours:
             if rumour.node == self._me:
@@ -175,30 +177,30 @@ class Membership:
                 continue
             member = self._known.get(rumour.node)
             if member is None and (rumour.addresses or rumour.status is Status.DEAD):
-                member = self._admit(rumour.node, rumour.addresses, now, speaks=False)
-            if member is not None and member.may_believe(rumour):
-                self._merge(member, rumour, sender, now)
+                member = self._admit(rumour.node, rumour.addresses, now, is_direct=False)
+            if member is not None and member.is_plausible(rumour):
+                self._apply_rumour(member, rumour, sender, now)
         return self.changes()
 
     # --- probing
 
-    def tick(self, now: float) -> list[Ask]:
+    def tick(self, now: float) -> list[ProbeRequest]:
         """What to send now; what time alone has changed is told by `changes`."""
         if now < self.due:
             return []
-        late_s = now - self._promised
+        late_s = now - self._expected_tick
         if late_s > self._config.probe_interval_s:
-            self._was_away(late_s)
+            self._on_stall(late_s)
         for target in self._detector.overdue(now):
-            self._no_answer(target, now)
+            self._on_probe_failed(target, now)
         self._expire(now)
-        asks = self._detector.asks(now)
+        probes = self._detector.poll(now)
         expiry = self._expiries[0][0] if self._expiries else math.inf
-        self._promised = self.due = min(self._detector.due(), expiry)
-        return asks
+        self._expected_tick = self.due = min(self._detector.due(), expiry)
+        return probes
 
     def on_ack(self, target: str) -> None:
-        """A probe was answered by its target; `heard` takes in what it said."""
+        """A probe was answered by its target; `last_heard` takes in what it said."""
         self._detector.on_ack(target)
 
     def on_timeout(self, target: str, now: float, *, is_gone: bool = False) -> list[MemberChanged]:
@@ -210,7 +212,7 @@ class Membership:
         member = self._known.get(target)
         if member is not None:
             member.is_gone |= is_gone
-        self._no_answer(target, now)
+        self._on_probe_failed(target, now)
         self.due = min(self.due, now)
         return self.changes()
 
@@ -231,28 +233,30 @@ class Membership:
 
         Args:
             node: who will read it; nobody that we know if empty. Each call counts as telling.
-            limit: rumours at most, `rumours_per_message` if None; a newcomer gets `GREETING` once.
+            limit: rumours at most, `rumours_per_message` if None; a newcomer gets `JOIN_RUMOURS` once.
         """
         limit = self._config.rumours_per_message if limit is None else limit
-        told = [self._of_me()] if self._leaving else []
-        reader = self._known.get(node)
-        if reader is not None and (reader.accused or reader.status is not Status.ALIVE):
-            status = Status.DEAD if reader.status is Status.DEAD else Status.SUSPECT
-            told.append(replace(reader.rumour(), status=status))
-        told += self._broadcasts.fresh(node, max(0, limit - len(told)), self._of_me())
-        if len(told) < limit:
-            told += self._broadcasts.in_passing(node, 1)
-        if reader is not None and reader.is_new:
-            reader.is_new = False
-            told += self._broadcasts.in_passing(node, GREETING - len(told))
-        return tuple(told)
+        rumours = [self._own_rumour()] if self._leaving else []
+        recipient = self._known.get(node)
+        if recipient is not None and (
+            recipient.must_refute or recipient.status is not Status.ALIVE
+        ):
+            status = Status.DEAD if recipient.status is Status.DEAD else Status.SUSPECT
+            rumours.append(replace(recipient.rumour(), status=status))
+        rumours += self._broadcasts.take(node, max(0, limit - len(rumours)), self._own_rumour())
+        if len(rumours) < limit:
+            rumours += self._broadcasts.round_robin(node, 1)
+        if recipient is not None and recipient.is_new:
+            recipient.is_new = False
+            rumours += self._broadcasts.round_robin(node, JOIN_RUMOURS - len(rumours))
+        return tuple(rumours)
 
     def leave(self) -> Rumour:
         """Refute no more: the farewell, which comes first in all rumours from now on."""
         if not self._leaving:
             self._leaving = True
             self.refutation += 1
-        return self._of_me()
+        return self._own_rumour()
 
     # --- beliefs
 
@@ -261,10 +265,12 @@ class Membership:
         """Grows whenever `live`, `alive`, `verified` or `names` may have changed."""
         return self._members.version
 
-    def spoke(self, node: str) -> float:
+    def last_heard(self, node: str) -> float:
         """When another member spoke to us last; -inf if it never did."""
         member = self._known.get(node)
-        return -math.inf if member is None or member.told == UNTOLD else member.heard
+        return (
+            -math.inf if member is None or member.direct_version == UNKNOWN else member.last_heard
+        )
 
     def names(self) -> dict[str, str]:
         """What the others in `verified` call themselves; it changes only when `verified` does."""
@@ -291,99 +297,103 @@ class Membership:
 
     # --- how beliefs change
 
-    def _take_word(self, member: Member, version: Version, own_steps: int, now: float) -> None:
+    def _apply_direct(self, member: Member, version: Version, own_steps: int, now: float) -> None:
         """What a member says of itself."""
         before, was = member.version, member.status
         if version[0] < before[0] or (version < before and was is not Status.ALIVE):
-            member.version, member.slack = version, 0
+            member.version, member.max_lead = version, 0
         else:
             member.version = max(before, version)
-            if version > member.told:
-                member.slack = HEARSAY_JUMP
-        is_new_life = version[0] > member.told[0]
-        member.own_steps = own_steps if is_new_life else max(member.own_steps, own_steps)
-        if member.told == UNTOLD:
+            if version > member.direct_version:
+                member.max_lead = MAX_RUMOUR_LEAD
+        is_new_incarnation = version[0] > member.direct_version[0]
+        member.own_steps = own_steps if is_new_incarnation else max(member.own_steps, own_steps)
+        if member.direct_version == UNKNOWN:
             member.never_replied = False
-            self._members.spoke_first()
-        member.told, member.told_steps, member.heard = version, own_steps, now
+            self._members.invalidate_verified()
+        member.direct_version, member.direct_steps, member.last_heard = version, own_steps, now
         restarted = version[0] > before[0]
         if was is not Status.ALIVE or restarted:
-            reason = "met" if before == UNTOLD else "restarted" if restarted else "heard"
-            self._become(member, Status.ALIVE, reason, now)
+            reason = "met" if before == UNKNOWN else "restarted" if restarted else "heard"
+            self._transition(member, Status.ALIVE, reason, now)
         if was is Status.DEAD or restarted:
-            if now >= self._next_greetings:
-                self._next_greetings = now + self._config.probe_interval_s
-                self._greetings = GREETINGS
-            member.is_new = self._greetings > 0
-            self._greetings -= member.is_new
+            if now >= self._join_budget_due:
+                self._join_budget_due = now + self._config.probe_interval_s
+                self._join_budget = JOINS_PER_INTERVAL
+            member.is_new = self._join_budget > 0
+            self._join_budget -= member.is_new
         if version > before:
-            member.accused = False
+            member.must_refute = False
             self._broadcasts.add(member.node)
         elif was is not Status.ALIVE:
-            member.accused = True
+            member.must_refute = True
 
-    def _merge(self, member: Member, rumour: Rumour, sender: str, now: float) -> None:
+    def _apply_rumour(self, member: Member, rumour: Rumour, sender: str, now: float) -> None:
         """What `sender` says of another member."""
         version = (rumour.incarnation, rumour.refutation)
         before, was, status = member.version, member.status, rumour.status
         if (version, _RANK[status]) < (before, _RANK[was]):
             return
         restarted, steps = version[0] > before[0], rumour.own_steps
-        if member.told[0] == version[0]:
-            steps = min(steps, member.told_steps + HEARSAY_JUMP)
+        if member.direct_version[0] == version[0]:
+            steps = min(steps, member.direct_steps + MAX_RUMOUR_LEAD)
         member.own_steps = steps if restarted else max(member.own_steps, steps)
         if member.addresses != rumour.addresses:
             member.add_addresses(rumour.addresses, best=restarted)
         if version == before and status is was:
             if was is Status.SUSPECT:
-                self._accuse(member, sender, now)
+                self._add_suspicion(member, sender, now)
             return
         if status is not Status.DEAD and (member.never_replied or not member.addresses):
             return
         member.version = version
         if sender == member.node:
-            member.told = version
+            member.direct_version = version
         if status is Status.ALIVE:
-            member.accused = False
+            member.must_refute = False
             if was is not Status.ALIVE or restarted:
-                self._become(member, Status.ALIVE, "rumour", now)
+                self._transition(member, Status.ALIVE, "rumour", now)
             self._broadcasts.add(member.node)
         elif status is Status.SUSPECT:
-            self._become(member, Status.SUSPECT, f"suspected by {sender}", now)
-            self._accuse(member, sender, now)
+            self._transition(member, Status.SUSPECT, f"suspected by {sender}", now)
+            self._add_suspicion(member, sender, now)
             self._probe_now(member.node, now)
-        elif was is not Status.DEAD and self._doubts(member, sender, before, now):
+        elif was is not Status.DEAD and self._was_heard_recently(member, sender, before, now):
             if was is Status.ALIVE:
-                self._become(member, Status.SUSPECT, f"dead to {sender}", now)
+                self._transition(member, Status.SUSPECT, f"dead to {sender}", now)
             self._expire_at(member, now + self._suspicion_s())
             self._probe_now(member.node, now)
         else:
             left = not rumour.addresses
-            if was is not Status.DEAD or left != member.left or before == UNTOLD:
+            if was is not Status.DEAD or left != member.left or before == UNKNOWN:
                 reason = "left" if left else "rumour"
-                self._become(member, Status.DEAD, reason, now, left=left)
+                self._transition(member, Status.DEAD, reason, now, left=left)
             self._broadcasts.add(member.node)
 
-    def _doubts(self, member: Member, sender: str, before: Version, now: float) -> bool:
+    def _was_heard_recently(self, member: Member, sender: str, before: Version, now: float) -> bool:
         """Whether it spoke to us more recently than others can have waited for it in vain.
 
         A farewell is not doubted if it is the member's own word; passed on, it may be made up.
         """
-        is_own_word = member.told == member.version == before
-        return is_own_word and sender != member.node and now - member.heard < self._suspicion_s()
+        is_first_hand = member.direct_version == member.version == before
+        return (
+            is_first_hand
+            and sender != member.node
+            and now - member.last_heard < self._suspicion_s()
+        )
 
     def _refute(self, rumour: Rumour) -> None:
         """Answer what is said against us, as far as our own counter can."""
-        if self._incarnation < rumour.incarnation <= self._incarnation + HEARSAY_JUMP:
+        if self._incarnation < rumour.incarnation <= self._incarnation + MAX_RUMOUR_LEAD:
             self.claimed = max(self.claimed, rumour.incarnation)
         if rumour.incarnation != self._incarnation or rumour.status is Status.ALIVE:
             return
-        if 0 <= rumour.refutation - self.refutation <= HEARSAY_JUMP and not self._leaving:
+        if 0 <= rumour.refutation - self.refutation <= MAX_RUMOUR_LEAD and not self._leaving:
             self.refutation = rumour.refutation + 1
-            self._detector.worsen()
+            self._detector.degrade_health()
             self._broadcasts.add(self._me)
 
-    def _become(
+    def _transition(
         self, member: Member, status: Status, reason: str, now: float, *, left: bool = False
     ) -> None:
         was_dead = member.status is Status.DEAD
@@ -393,31 +403,33 @@ class Membership:
         self._members.set_status(member, status, now)
         self._broadcasts.remove(member.node)
         if status is Status.DEAD:
-            self._detector.retry(member, now)
+            self._detector.schedule_retry(member, now)
             self.due = min(self.due, member.due)
         elif was_dead:
-            self._detector.enter(member.node)
-            if member.told == UNTOLD and self._detector.is_idle:
+            self._detector.add_member(member.node)
+            if member.direct_version == UNKNOWN and self._detector.is_idle:
                 self._probe_now(member.node, now)
         self._changes.append(
             MemberChanged(now, member.node, status.value, member.incarnation, reason)
         )
 
     def _admit(
-        self, node: str, addresses: tuple[str, ...], now: float, *, speaks: bool
+        self, node: str, addresses: tuple[str, ...], now: float, *, is_direct: bool
     ) -> Member | None:
         """Make room for a stranger: the oldest dead goes, or for one who speaks, who never did."""
         if node == self._me or node in self._banned:
             return None
         if len(self._known) >= self._max_peers:
-            leaves = next(iter(self._members.dead), None)
-            if leaves is None and speaks:
-                leaves = next((m.node for m in self._known.values() if m.told == UNTOLD), None)
-                if leaves is not None:
-                    self._become(self._known[leaves], Status.DEAD, "made room", now)
-            if leaves is None:
+            evicted = next(iter(self._members.dead), None)
+            if evicted is None and is_direct:
+                evicted = next(
+                    (m.node for m in self._known.values() if m.direct_version == UNKNOWN), None
+                )
+                if evicted is not None:
+                    self._transition(self._known[evicted], Status.DEAD, "made room", now)
+            if evicted is None:
                 return None
-            self._forget(leaves)
+            self._forget(evicted)
         return self._members.admit(node, addresses, now)
 
     def _forget(self, node: str) -> None:
@@ -431,12 +443,12 @@ class Membership:
         scale = max(1.0, math.log10(self._members.live_count + 1))
         return self._config.suspicion_mult * scale * self._config.probe_interval_s
 
-    def _accuse(self, member: Member, accuser: str, now: float) -> None:
+    def _add_suspicion(self, member: Member, accuser: str, now: float) -> None:
         """Count a suspicion (Lifeguard, LHA-Suspicion).
 
         With c of k expected confirmations, a suspect has max - (max - min) log(c+1) / log(k+1).
         Where its device refused our probe nothing was lost and nobody is slow: what is left to
-        wait for is a restart, and `GONE` of that time is enough.
+        wait for is a restart, and `REFUSED_FACTOR` of that time is enough.
         """
         expected = max(0, round(self._config.suspicion_mult) - 2)
         if self._members.live_count - 2 < expected:
@@ -446,23 +458,23 @@ class Membership:
             return
         member.accusers += (accuser,)
         confirmed = len(member.accusers) - 1
-        least = self._suspicion_s() * (GONE if member.is_gone else 1.0)
+        least = self._suspicion_s() * (REFUSED_FACTOR if member.is_gone else 1.0)
         most = least * max(1.0, self._config.suspicion_max_mult)
         share = min(1.0, math.log(confirmed + 1) / math.log(expected + 1)) if expected else 1.0
         self._expire_at(member, member.since + most - share * (most - least))
         if accuser == self._me or confirmed >= expected:
             self._broadcasts.add(member.node)
 
-    def _no_answer(self, target: str, now: float) -> None:
+    def _on_probe_failed(self, target: str, now: float) -> None:
         if self._detector.on_timeout(target, now):
             member = self._known[target]
-            if member.told == UNTOLD:
+            if member.direct_version == UNKNOWN:
                 member.never_replied = True
-                self._become(member, Status.DEAD, "never answered", now)
+                self._transition(member, Status.DEAD, "never answered", now)
                 return
             if member.status is Status.ALIVE:
-                self._become(member, Status.SUSPECT, "no answer", now)
-            self._accuse(member, self._me, now)
+                self._transition(member, Status.SUSPECT, "no answer", now)
+            self._add_suspicion(member, self._me, now)
 
     def _expire_at(self, member: Member, at: float) -> None:
         if at < member.due:
@@ -475,12 +487,12 @@ class Membership:
             at, node = heappop(self._expiries)
             member = self._known.get(node)
             if member is not None and member.status is Status.SUSPECT and member.due == at:
-                self._become(member, Status.DEAD, "suspicion confirmed", now)
+                self._transition(member, Status.DEAD, "suspicion confirmed", now)
                 self._broadcasts.add(node)
 
-    def _was_away(self, late_s: float) -> None:
+    def _on_stall(self, late_s: float) -> None:
         """We did not run for a while, so nobody's time is up."""
-        self._detector.was_away()
+        self._detector.on_stall()
         suspects = [m for m in self._known.values() if m.status is Status.SUSPECT]
         for member in suspects:
             member.since += late_s
@@ -492,6 +504,6 @@ class Membership:
         self._detector.probe_now(node)
         self.due = min(self.due, now)
 
-    def _of_me(self) -> Rumour:
+    def _own_rumour(self) -> Rumour:
         status = Status.DEAD if self._leaving else Status.ALIVE
         return Rumour(self._me, (), status, self._incarnation, self.refutation)

@@ -45,28 +45,28 @@ def sketched(x: Vector, seed: int) -> NDArray[np.float64]:
         x: (d,) float32, contiguous; it is only read.
         seed: the same for all that are compared.
     """
-    found = np.zeros(BUCKETS)
-    for _ in sketching(x, seed, found):
+    out = np.zeros(BUCKETS)
+    for _ in add_sketch(x, seed, out):
         pass
-    return found
+    return out
 
 
-def sketching(x: Vector, seed: int, found: NDArray[np.float64]) -> Iterator[None]:
+def add_sketch(x: Vector, seed: int, out: NDArray[np.float64]) -> Iterator[None]:
     """The same piece by piece, for whoever has other things to do meanwhile.
 
     Args:
         x, seed: see `sketched`.
-        found: (BUCKETS,) zeros, to which S(x) is added.
+        out: (BUCKETS,) zeros, to which S(x) is added.
     """
     flips = np.random.PCG64(seed)
     for at in chunks(x.size):
-        piece = x[at]
-        if piece.size % BUCKETS:  # the last one only
-            piece = np.pad(piece, (0, -piece.size % BUCKETS))
-        rows = piece.view(np.uint32).reshape(-1, BUCKETS)
+        chunk = x[at]
+        if chunk.size % BUCKETS:  # the last one only
+            chunk = np.pad(chunk, (0, -chunk.size % BUCKETS))
+        rows = chunk.view(np.uint32).reshape(-1, BUCKETS)
         words = flips.random_raw((len(rows) + 1) // 2).astype("<u8", copy=False).view("<u4")
         signs = words[: len(rows), None].astype(np.uint32, copy=False) << _SHIFTS
         signs &= _SIGN_BIT
         signs ^= rows
-        found += signs.view(np.float32).sum(axis=0, dtype=np.float64)
+        out += signs.view(np.float32).sum(axis=0, dtype=np.float64)
         yield

@@ -7,7 +7,7 @@ travels as packed bytes, which nobody on the way reads. So a new key needs no ch
 node that does not know a key passes it on all the same.
 
 Nothing but what people see depends on it. Whoever passes a state on may have changed it, and a lie
-lasts as long as somebody repeats it: a state that was made `_LIE_S` later replaces any version.
+lasts as long as somebody repeats it: a state that was made `_OVERRIDE_S` later replaces any version.
 
 From these states every node computes the figures of the whole swarm (`summary`). For the consensus
 distance a state carries a sketch of the weights (`core.sketch`). Models move farther in a second
@@ -30,32 +30,32 @@ from p2pfl.core.messages import NodeStatus
 from p2pfl.core.sketch import BUCKETS
 from p2pfl.core.wire import Value, pack_values, unpack_values
 
-RENEWED_S = 1.0
+REFRESH_S = 1.0
 """A node writes its state anew at most once in this time."""
 
 HISTOGRAM = 20
 """Bins of equal width from accuracy 0 to 1."""
 
-_TIMES_PASSED_ON = 4
-_LIE_S = 10.0
-_CLOCK_MOST_S = 1e9
+_MAX_TRANSMITS = 4
+_OVERRIDE_S = 10.0
+_CLOCK_MAX_S = 1e9
 """A shared clock that is farther ahead is not believed: its ticks would be lost in rounding."""
-_SKETCH_MOST = 1e6
+_SKETCH_MAX = 1e6
 
 
 @dataclass(frozen=True, slots=True)
-class Known:
+class StatusEntry:
     """The newest state that is known of one node.
 
     Attributes:
         status: as it came.
         values: what it says, checked as `wire.unpack_values` does.
-        made: when it was written, by our clock.
+        written_at: when it was written, by our clock.
     """
 
     status: NodeStatus
     values: Mapping[str, Value]
-    made: float
+    written_at: float
 
     @property
     def version(self) -> tuple[int, int]:
@@ -68,7 +68,7 @@ class StatusGossip:
 
     Args:
         me, incarnation: of this node.
-        passed_on: states of others that ride on one message at most.
+        max_forwarded: states of others that ride on one message at most.
         limit: nodes whose states are kept; the one learnt longest ago is forgotten first.
         is_live: whether a node is believed to be there; states of others are not taken in.
     """
@@ -78,16 +78,16 @@ class StatusGossip:
         me: str,
         incarnation: int,
         *,
-        passed_on: int,
+        max_forwarded: int,
         limit: int,
         is_live: Callable[[str], bool],
     ) -> None:
         self._me, self._incarnation = me, incarnation
-        self._passed_on, self._limit, self._is_live = passed_on, limit, is_live
-        self._own: Known | None = None
-        self._others: dict[str, Known] = {}
+        self._max_forwarded, self._limit, self._is_live = max_forwarded, limit, is_live
+        self._own: StatusEntry | None = None
+        self._others: dict[str, StatusEntry] = {}
         # how often each was passed on; the next one stands last
-        self._waiting: OrderedDict[str, int] = OrderedDict()
+        self._queue: OrderedDict[str, int] = OrderedDict()
         self._ahead_s = 0.0
 
     def shared_clock(self, now: float) -> float:
@@ -96,7 +96,7 @@ class StatusGossip:
 
     def is_due(self, now: float) -> bool:
         """Whether our own state may be written anew."""
-        return self._own is None or now - self._own.made >= RENEWED_S
+        return self._own is None or now - self._own.written_at >= REFRESH_S
 
     def write(self, values: Mapping[str, Value], now: float) -> None:
         """Our own state from now on."""
@@ -104,54 +104,60 @@ class StatusGossip:
         clock_ms = round(1000 * self.shared_clock(now))
         packed = pack_values({"clock_ms": clock_ms, **values})
         status = NodeStatus(self._me, self._incarnation, version, 0.0, packed)
-        self._own = Known(status, unpack_values(packed), now)
+        self._own = StatusEntry(status, unpack_values(packed), now)
 
-    def ride(self, reader: str, now: float) -> tuple[NodeStatus, ...]:
+    def piggyback(self, reader: str, now: float) -> tuple[NodeStatus, ...]:
         """What a message to a member carries; each call counts as passing on."""
-        riding, again = [self._own] if self._own is not None else [], []
-        while self._waiting and len(riding) <= self._passed_on:
-            node, times = self._waiting.popitem()
+        entries, again = [self._own] if self._own is not None else [], []
+        while self._queue and len(entries) <= self._max_forwarded:
+            node, times = self._queue.popitem()
             if not self._is_live(node):
                 continue
             if node != reader:
-                riding.append(self._others[node])
+                entries.append(self._others[node])
                 times += 1
-            if times < _TIMES_PASSED_ON:
+            if times < _MAX_TRANSMITS:
                 again.append((node, times))
         for node, times in again:
-            self._waiting[node] = times
-            self._waiting.move_to_end(node, last=False)
-        return tuple([replace(one.status, ago_s=max(now - one.made, 0.0)) for one in riding])
+            self._queue[node] = times
+            self._queue.move_to_end(node, last=False)
+        return tuple(
+            [replace(entry.status, ago_s=max(now - entry.written_at, 0.0)) for entry in entries]
+        )
 
-    def hear(self, told: Iterable[NodeStatus], now: float) -> None:
+    def receive(self, statuses: Iterable[NodeStatus], now: float) -> None:
         """Take in what rode on a member's message; what is older changes nothing."""
-        for status in told:
-            node, made, known = status.node, now - status.ago_s, self._others.get(status.node)
+        for status in statuses:
+            node, written_at, known = status.node, now - status.ago_s, self._others.get(status.node)
             if node == self._me or not self._is_live(node):
                 continue
-            new = Known(status, {}, made)
-            if known and new.version <= known.version and made < known.made + _LIE_S:
+            new = StatusEntry(status, {}, written_at)
+            if (
+                known
+                and new.version <= known.version
+                and written_at < known.written_at + _OVERRIDE_S
+            ):
                 continue
             values = unpack_values(status.values)
             self._others.pop(node, None)
             if len(self._others) >= self._limit:
-                longest_known = next(iter(self._others))
-                del self._others[longest_known]
-                self._waiting.pop(longest_known, None)
+                oldest = next(iter(self._others))
+                del self._others[oldest]
+                self._queue.pop(oldest, None)
             self._others[node] = replace(new, values=values)
-            self._waiting[node] = 0
-            self._waiting.move_to_end(node)
+            self._queue[node] = 0
+            self._queue.move_to_end(node)
             clock_ms = values.get("clock_ms")
-            if isinstance(clock_ms, int) and clock_ms / 1000 + status.ago_s <= _CLOCK_MOST_S:
-                self._ahead_s = max(self._ahead_s, clock_ms / 1000 - made)
+            if isinstance(clock_ms, int) and clock_ms / 1000 + status.ago_s <= _CLOCK_MAX_S:
+                self._ahead_s = max(self._ahead_s, clock_ms / 1000 - written_at)
 
-    def others(self) -> tuple[Known, ...]:
+    def others(self) -> tuple[StatusEntry, ...]:
         """What is known of others, the dead included; in no order."""
         return tuple(self._others.values())
 
     def live(self) -> list[Mapping[str, Value]]:
         """The states of all that are there and tell of themselves, this node's first."""
-        others = [one.values for node, one in self._others.items() if self._is_live(node)]
+        others = [entry.values for node, entry in self._others.items() if self._is_live(node)]
         return [self._own.values if self._own else {}, *others]
 
 
@@ -200,12 +206,12 @@ def consensus_distance(states: Sequence[Mapping[str, Value]]) -> float | None:
         if not isinstance(sketch, list) or len(sketch) != BUCKETS or not isinstance(moment, int):
             continue
         if all(isinstance(value, float) for value in sketch):
-            moments[moment].append(np.clip(np.array(sketch, float), -_SKETCH_MOST, _SKETCH_MOST))
+            moments[moment].append(np.clip(np.array(sketch, float), -_SKETCH_MAX, _SKETCH_MAX))
     known = [np.stack(sketches) for sketches in moments.values()]
     count, free = sum(map(len, known)), sum(len(sketches) - 1 for sketches in known)
     if not free:
         return 0.0 if len(states) == 1 else None
-    squares = sum(((one - one.mean(axis=0)) ** 2).sum() for one in known)
+    squares = sum(((entry - entry.mean(axis=0)) ** 2).sum() for entry in known)
     return math.sqrt(squares / free * (count - 1) / count)
 
 

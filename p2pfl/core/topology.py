@@ -68,12 +68,12 @@ class Kind:
 RULES: Registry[Kind] = Registry("neighbour rule")
 
 
-def rule(name: str, **facts: Any) -> Callable[[Links], Links]:
-    """Register a function as the topology rule `name`; `facts` are the attributes of `Kind`."""
+def rule(name: str, **attributes: Any) -> Callable[[Links], Links]:
+    """Register a function as the topology rule `name`; `attributes` are the attributes of `Kind`."""
 
     def register(links: Links) -> Links:
         about = " ".join((links.__doc__ or "").partition("\n\n")[0].split())
-        RULES.add(name, Kind(links=links, about=about, **facts))
+        RULES.add(name, Kind(links=links, about=about, **attributes))
         return links
 
     return register
@@ -126,7 +126,7 @@ class Rule:
         if place == len(members) or members[place] != me:
             raise ValueError(f"'{me}' is not among the {len(members)} members")
         if self.links:
-            return _listed(me, members, self.links, names)
+            return _edge_list_neighbours(me, members, self.links, names)
         links = RULES[self.name].links
         if links in (full, random):
             return members[:place] + members[place + 1 :]
@@ -209,11 +209,11 @@ def edges(pairs: Iterable[Sequence[str]]) -> Rule:
     if not seen:
         raise ConfigError("edges: at least one link is needed, none is listed")
     links = tuple(sorted(seen))
-    around = _around(links)
+    adjacent = _adjacency(links)
     start = links[0][0]
-    reached = _component(start, around, around.keys() - {start}) | {start}
-    if len(reached) < len(around):
-        stray = min(around.keys() - reached)
+    reached = _component(start, adjacent, adjacent.keys() - {start}) | {start}
+    if len(reached) < len(adjacent):
+        stray = min(adjacent.keys() - reached)
         raise ConfigError(f"edges: '{stray}' cannot be reached from '{start}'; link the parts")
     return Rule("edges", 0, links)
 
@@ -334,10 +334,10 @@ def _circle(members: Members, salt: str) -> tuple[tuple[int, int], ...]:
     """
     n = len(members)
     order = sorted(range(n), key=lambda i: (_hash(salt, members[i]), i))
-    around = [(0, 0)] * n
+    adjacent = [(0, 0)] * n
     for rank, place in enumerate(order):
-        around[place] = (order[rank - 1], order[(rank + 1) % n])
-    return tuple(around)
+        adjacent[place] = (order[rank - 1], order[(rank + 1) % n])
+    return tuple(adjacent)
 
 
 @lru_cache(maxsize=1 << 16)
@@ -349,36 +349,38 @@ def _hash(salt: str, text: str) -> int:
 # --- the explicit list --------------------------------------------------------------------------
 
 
-def _listed(
+def _edge_list_neighbours(
     me: str, members: Members, links: tuple[tuple[str, str], ...], names: Mapping[str, str]
 ) -> tuple[str, ...]:
-    around = _around(links)
-    seats = _seats(members, around.keys(), names)
-    if not seats:
+    adjacent = _adjacency(links)
+    assigned = _assign_vertices(members, adjacent.keys(), names)
+    if not assigned:
         place = members.index(me)
         near = {members[i % len(members)] for i in ring(place, members, 0)}
         return tuple(sorted(near - {me}))
-    listed = tuple(sorted(member for seat in seats.values() for member in seat))
+    listed = tuple(sorted(member for holders in assigned.values() for member in holders))
     if me not in listed:
-        return (_host(me, listed),)
-    mine = next(vertex for vertex, seat in seats.items() if me in seat)
-    near, absent = {mine}, around.keys() - seats.keys()
-    for vertex in around[mine]:
-        near.update(_across(mine, vertex, around, absent) if vertex in absent else (vertex,))
-    guests = {m for m in set(members).difference(listed) if _host(m, listed) == me}
-    return tuple(sorted({member for vertex in near for member in seats[vertex]} - {me} | guests))
+        return (_anchor(me, listed),)
+    mine = next(vertex for vertex, holders in assigned.items() if me in holders)
+    near, absent = {mine}, adjacent.keys() - assigned.keys()
+    for vertex in adjacent[mine]:
+        near.update(_bridge(mine, vertex, adjacent, absent) if vertex in absent else (vertex,))
+    attached = {m for m in set(members).difference(listed) if _anchor(m, listed) == me}
+    return tuple(
+        sorted({member for vertex in near for member in assigned[vertex]} - {me} | attached)
+    )
 
 
 @lru_cache(maxsize=32)
-def _around(links: tuple[tuple[str, str], ...]) -> dict[str, tuple[str, ...]]:
-    around: dict[str, list[str]] = {}
+def _adjacency(links: tuple[tuple[str, str], ...]) -> dict[str, tuple[str, ...]]:
+    adjacent: dict[str, list[str]] = {}
     for a, b in links:
-        around.setdefault(a, []).append(b)
-        around.setdefault(b, []).append(a)
-    return {vertex: tuple(sorted(near)) for vertex, near in sorted(around.items())}
+        adjacent.setdefault(a, []).append(b)
+        adjacent.setdefault(b, []).append(a)
+    return {vertex: tuple(sorted(near)) for vertex, near in sorted(adjacent.items())}
 
 
-def _seats(
+def _assign_vertices(
     members: Members, vertices: Iterable[str], names: Mapping[str, str]
 ) -> dict[str, Members]:
     """Who takes which place of the list: the member of that id, else all who have that name.
@@ -395,29 +397,29 @@ def _seats(
     return by_id | by_name
 
 
-def _across(
-    mine: str, hole: str, around: Mapping[str, tuple[str, ...]], absent: Iterable[str]
+def _bridge(
+    mine: str, hole: str, adjacent: Mapping[str, tuple[str, ...]], absent: Iterable[str]
 ) -> tuple[str, ...]:
     """My two neighbours on the ring of those who stand around a hole of absent vertices."""
-    missing = _component(hole, around, absent)
-    rim = sorted({v for gone in missing for v in around[gone]} - missing)
-    place = rim.index(mine)
-    return rim[place - 1], rim[(place + 1) % len(rim)]
+    missing = _component(hole, adjacent, absent)
+    boundary = sorted({v for gone in missing for v in adjacent[gone]} - missing)
+    place = boundary.index(mine)
+    return boundary[place - 1], boundary[(place + 1) % len(boundary)]
 
 
 def _component(
-    start: str, around: Mapping[str, tuple[str, ...]], within: Iterable[str]
+    start: str, adjacent: Mapping[str, tuple[str, ...]], within: Iterable[str]
 ) -> set[str]:
     """All that can be reached from `start` (included) by walking over `within` only."""
     open_, reached, frontier = set(within), {start}, [start]
     while frontier:
-        for vertex in around[frontier.pop()]:
+        for vertex in adjacent[frontier.pop()]:
             if vertex in open_ and vertex not in reached:
                 reached.add(vertex)
                 frontier.append(vertex)
     return reached
 
 
-def _host(stranger: str, listed: Members) -> str:
+def _anchor(unlisted: str, listed: Members) -> str:
     """The listed member that takes a stranger in: rendezvous hashing (Thaler & Ravishankar)."""
-    return max(listed, key=lambda member: (_hash("host", f"{stranger} {member}"), member))
+    return max(listed, key=lambda member: (_hash("host", f"{unlisted} {member}"), member))

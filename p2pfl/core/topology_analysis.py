@@ -134,13 +134,13 @@ def diameter(links: NDArray[np.bool_]) -> float:
         links: (n, n) bool, symmetric.
     """
     near = [np.flatnonzero(row).tolist() for row in links]
-    horizons, everybody = [1 << node for node in range(len(links))], (1 << len(links)) - 1
+    reached, everybody = [1 << node for node in range(len(links))], (1 << len(links)) - 1
     hops = 0
-    while any(horizon != everybody for horizon in horizons):
-        wider = [reduce(or_, map(horizons.__getitem__, near[i]), h) for i, h in enumerate(horizons)]
-        if wider == horizons:
+    while any(bits != everybody for bits in reached):
+        wider = [reduce(or_, map(reached.__getitem__, near[i]), h) for i, h in enumerate(reached)]
+        if wider == reached:
             return math.inf
-        horizons, hops = wider, hops + 1
+        reached, hops = wider, hops + 1
     return float(hops)
 
 

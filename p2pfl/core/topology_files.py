@@ -51,10 +51,10 @@ def description(path: Path) -> str:
         ConfigError: the file cannot be read, or is neither TOML nor GraphML.
     """
     try:
-        said = _table(path).get("description")
+        text = _table(path).get("description")
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}") from None
-    return " ".join(said.split()) if isinstance(said, str) else ""
+    return " ".join(text.split()) if isinstance(text, str) else ""
 
 
 def _table(path: Path) -> dict[str, Any]:

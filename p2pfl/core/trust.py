@@ -43,7 +43,7 @@ POINTS: Mapping[str, float] = {
 }
 """What a fault costs. Crashes, slowness and lost messages cost nothing: that is churn."""
 
-CONVICTS = 65_536
+MAX_BANS = 65_536
 """Convicted peers remembered, by their ids alone: some ten megabytes if all of them come."""
 DIGEST_BYTES = 32
 
@@ -64,36 +64,36 @@ class Reputation:
     Args:
         config: what faults cost.
         limit: peers whose points are kept; the one whose fault is longest ago is forgotten first.
-        convicts: peers that are convicted for good, besides those; who is convicted beyond is
+        max_bans: peers that are convicted for good, besides those; who is convicted beyond is
             suspended as for its faults, until that has faded.
     """
 
-    def __init__(self, config: ReputationConfig, limit: int, convicts: int = CONVICTS) -> None:
-        self._config, self._limit, self._most_convicts = config, limit, convicts
+    def __init__(self, config: ReputationConfig, limit: int, max_bans: int = MAX_BANS) -> None:
+        self._config, self._limit, self._max_bans = config, limit, max_bans
         self._records: dict[str, _Record] = {}
-        self._convicts: dict[str, str] = {}
+        self._bans: dict[str, str] = {}
 
     def __bool__(self) -> bool:
         """Whether there is anything against anybody."""
-        return bool(self._records or self._convicts)
+        return bool(self._records or self._bans)
 
     def fault(self, peer: str, reason: str, now: float) -> bool:
         """Count a fault; True if the peer is suspended from now on."""
         return self._count(peer, reason, POINTS.get(reason, 0.0), now)
 
-    def convict(self, peer: str, reason: str, now: float) -> bool:
+    def ban(self, peer: str, reason: str, now: float) -> bool:
         """Suspend for good; True if it was not yet."""
-        if peer in self._convicts:
+        if peer in self._bans:
             return False
-        if len(self._convicts) >= self._most_convicts:
+        if len(self._bans) >= self._max_bans:
             return self._count(peer, reason, self._config.suspend_at, now)
-        self._convicts[peer] = reason
+        self._bans[peer] = reason
         self._records.pop(peer, None)
         return True
 
-    def is_convicted(self, peer: str) -> bool:
+    def is_banned(self, peer: str) -> bool:
         """Whether a peer is suspended for good."""
-        return peer in self._convicts
+        return peer in self._bans
 
     def points(self, peer: str, now: float) -> float:
         """What is left of a peer's points: 0 for one without fault."""
@@ -105,33 +105,33 @@ class Reputation:
     def is_suspended(self, peer: str, now: float) -> bool:
         """Whether we neither ask nor answer a peer for now."""
         record = self._records.get(peer)
-        is_held = record is not None and record.is_suspended
-        return peer in self._convicts or (
-            is_held and self.points(peer, now) > self._config.resume_at
+        was_suspended = record is not None and record.is_suspended
+        return peer in self._bans or (
+            was_suspended and self.points(peer, now) > self._config.resume_at
         )
 
     def suspended(self, now: float) -> dict[str, dict[str, int]]:
         """Who is suspended, and for how many of which faults; of the convicted the newest."""
-        told = {
+        result = {
             peer: dict(record.reasons)
             for peer, record in self._records.items()
             if self.is_suspended(peer, now)
         }
-        for peer in islice(reversed(self._convicts), self._limit):
-            told[peer] = {self._convicts[peer]: 1}
-        return told
+        for peer in islice(reversed(self._bans), self._limit):
+            result[peer] = {self._bans[peer]: 1}
+        return result
 
     def _count(self, peer: str, reason: str, points: float, now: float) -> bool:
         """True if the peer is suspended from now on."""
-        if not points or peer in self._convicts:
+        if not points or peer in self._bans:
             return False
-        faded = self.points(peer, now)
+        decayed = self.points(peer, now)
         record = self._records.pop(peer, None) or _Record()
         if len(self._records) >= self._limit:
             del self._records[next(iter(self._records))]
         self._records[peer] = record
-        was_suspended = record.is_suspended and faded > self._config.resume_at
-        record.points, record.since = faded + points, now
+        was_suspended = record.is_suspended and decayed > self._config.resume_at
+        record.points, record.since = decayed + points, now
         record.is_suspended = was_suspended or record.points >= self._config.suspend_at
         if reason in record.reasons or len(record.reasons) < _REASONS_SHOWN:
             record.reasons[reason] = record.reasons.get(reason, 0) + 1
@@ -177,8 +177,8 @@ class EquivocationProof:
 
 def contradict(first: SignedDigest, second: SignedDigest) -> bool:
     """Whether both are about the same snapshot and say different things of it."""
-    about = first.node == second.node and _about(first) == _about(second)
-    return about and (first.age, first.digest) != (second.age, second.digest)
+    key = first.node == second.node and _key(first) == _key(second)
+    return key and (first.age, first.digest) != (second.age, second.digest)
 
 
 class EquivocationDetector:
@@ -190,55 +190,55 @@ class EquivocationDetector:
 
     Args:
         nodes: nodes whose statements are remembered; the one heard of longest ago is forgotten.
-        each: statements remembered of one node; nobody can talk others out of our memory.
+        per_node: statements remembered of one node; nobody can talk others out of our memory.
     """
 
-    def __init__(self, nodes: int, each: int = 32) -> None:
-        self._nodes, self._each = nodes, each
-        self._heard: OrderedDict[str, dict[tuple[int, int], SignedDigest]] = OrderedDict()
+    def __init__(self, nodes: int, per_node: int = 32) -> None:
+        self._nodes, self._per_node = nodes, per_node
+        self._seen: OrderedDict[str, dict[tuple[int, int], SignedDigest]] = OrderedDict()
         self._forgotten: dict[str, tuple[int, int]] = {}
         self._recent: tuple[SignedDigest, ...] | None = None
 
     def __len__(self) -> int:
-        return sum(map(len, self._heard.values()))
+        return sum(map(len, self._seen.values()))
 
-    def known(self, statement: SignedDigest) -> bool:
+    def has_seen(self, statement: SignedDigest) -> bool:
         """Whether exactly this was heard before: then its signature need not be checked again."""
-        return self._heard.get(statement.node, {}).get(_about(statement)) == statement
+        return self._seen.get(statement.node, {}).get(_key(statement)) == statement
 
     def has_forgotten(self, node: str, incarnation: int, seq: int) -> bool:
         """Whether what `node` says of this number can no longer be held against what it said."""
         forgotten = self._forgotten.get(node)
         return forgotten is not None and (incarnation, seq) <= forgotten
 
-    def hear(self, statement: SignedDigest) -> EquivocationProof | None:
+    def observe(self, statement: SignedDigest) -> EquivocationProof | None:
         """Take in a statement whose signature was checked; a proof if it contradicts another."""
-        heard = self._heard.get(statement.node)
-        if heard is None:
-            if len(self._heard) >= self._nodes:
-                self._forgotten.pop(self._heard.popitem(last=False)[0], None)
-            heard = self._heard[statement.node] = {}
-        self._heard.move_to_end(statement.node)
-        about = _about(statement)
-        earlier = heard.get(about)
+        seen = self._seen.get(statement.node)
+        if seen is None:
+            if len(self._seen) >= self._nodes:
+                self._forgotten.pop(self._seen.popitem(last=False)[0], None)
+            seen = self._seen[statement.node] = {}
+        self._seen.move_to_end(statement.node)
+        key = _key(statement)
+        earlier = seen.get(key)
         if earlier is not None:
             is_proof = contradict(earlier, statement)
             return EquivocationProof(earlier, statement) if is_proof else None
-        if self.has_forgotten(statement.node, *about):
+        if self.has_forgotten(statement.node, *key):
             return None
-        heard[about] = statement
-        if len(heard) > self._each:
-            oldest = self._forgotten[statement.node] = min(heard)
-            del heard[oldest]
+        seen[key] = statement
+        if len(seen) > self._per_node:
+            oldest = self._forgotten[statement.node] = min(seen)
+            del seen[oldest]
         self._recent = None
         return None
 
-    def some(
+    def sample(
         self, count: int, rng: np.random.Generator, *, not_of: str
     ) -> tuple[SignedDigest, ...]:
         """Up to `count` of those heard, by chance, to pass on to another than `not_of`."""
         if self._recent is None:
-            self._recent = tuple([s for heard in self._heard.values() for s in heard.values()])
+            self._recent = tuple([s for seen in self._seen.values() for s in seen.values()])
         if not self._recent or count == 0:
             return ()
         drawn = rng.integers(len(self._recent), size=count)
@@ -246,5 +246,5 @@ class EquivocationDetector:
         return tuple(s for _, s in sorted(chosen.items()) if s.node != not_of)
 
 
-def _about(statement: SignedDigest) -> tuple[int, int]:
+def _key(statement: SignedDigest) -> tuple[int, int]:
     return statement.incarnation, statement.seq

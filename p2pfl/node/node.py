@@ -30,7 +30,7 @@ from p2pfl.core.reply_cache import LIFE
 from p2pfl.core.topology import parse_rule
 from p2pfl.core.trust import EquivocationProof, Reputation
 from p2pfl.errors import ConfigError
-from p2pfl.node.alone import Incompatible
+from p2pfl.node.incompatible import Incompatible
 from p2pfl.node.initiator import Initiator
 from p2pfl.node.peering import Peering
 from p2pfl.node.recorder import Recorder
@@ -324,7 +324,7 @@ class Node:
     async def _watch(self) -> None:
         async with aclosing(self._discovery.events()) as seen:
             async for peer in seen:
-                self.peering.announced(peer)
+                self.peering.on_announcement(peer)
 
     async def _upkeep(self) -> None:
         """Probes that are due, exchanges whose end is not known, memory past its horizon."""
@@ -343,12 +343,12 @@ class Node:
                 if exchange.peer in live and not self.trust.keeps_away_from(exchange.peer):
                     self._spawn(self.initiator.resolve(exchange), name=f"resolve {exchange.seq}")
             if state.judging is not None and state.gate.needs_rescue():
-                self._spawn(self.peering.rescue(), name="rescue")
+                self._spawn(self.peering.resync(), name="rescue")
             for exchange in state.expire(now):
                 detail = f"exchange {exchange.seq % LIFE} with {exchange.peer[:8]}"
                 self.recorder.fault("unresolved", detail)
             self.throttle.tell()
-            self.incompatible.tell_if_alone()
+            self.incompatible.warn_if_alone()
             await asyncio.sleep(_UPKEEP_S)
 
     async def _look_around(self, monitor: DeviceMonitor) -> None:
@@ -402,7 +402,7 @@ class Node:
                 snapshot.age,
                 snapshot.own_steps,
                 self.trainer.cycles,
-                self.peering.acquaintances(),
+                self.peering.remembered_peers(),
                 is_last,
             )
             try:
@@ -446,7 +446,7 @@ class Node:
         self.members.leave()
         async with asyncio.TaskGroup() as tasks:
             for peer in told:
-                self._begin(tasks, self.peering.say_goodbye(peer), name=f"goodbye {peer[:8]}")
+                self._begin(tasks, self.peering.send_leave(peer), name=f"goodbye {peer[:8]}")
         self.recorder.record(events.Stopped(self.clock(), reason))
 
 

@@ -23,11 +23,11 @@ import numpy as np
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.failure_detector import Ask
+from p2pfl.core.failure_detector import ProbeRequest
 from p2pfl.core.limits import RateLimiter
 from p2pfl.core.membership import Membership
 from p2pfl.core.messages import Ack, Model, Probe, Pull, Reason, Refused, Status
-from p2pfl.node.alone import Incompatible
+from p2pfl.node.incompatible import Incompatible
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.rpc import Rpc
 from p2pfl.node.trust import Trust
@@ -37,16 +37,16 @@ from p2pfl.ports import Clock, PeerAnnouncement
 log = logging.getLogger(__name__)
 
 _HELLO_S = 2.0
-_GOODBYE_S = 0.5
+_LEAVE_S = 0.5
 _GATHERING_S, _GATHERING_STEP_S = 2.0, 0.25
-_RESCUES, _RESCUE_PAUSE_S, _PULLS_LEAST = 3, 1.0, 3
+_RESYNC_ATTEMPTS, _RESYNC_PAUSE_S, _MIN_MODELS = 3, 1.0, 3
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.25, 30.0
 _SEARCH_EVERY_S = 5.0
 """So long nobody may notice that a peer is missing; attempts that failed have their own pauses."""
 _HELLOS_PER_S, _HELLOS_PER_HOST_PER_S = 32.0, 4.0
-_RECOGNISING_S, _RECOGNISED_AT_ONCE = (1.0, 4.0, 16.0), 4
+_COPY_CHECK_PAUSES_S, _MAX_COPY_CHECKS = (1.0, 4.0, 16.0), 4
 """Anybody can announce our id at any number of addresses."""
-_ACQUAINTANCES = 64
+_MAX_REMEMBERED = 64
 """Peers that answered once and are searched for, or saved: any one of them knows the others."""
 
 
@@ -65,110 +65,110 @@ class Peering:
     clock: Clock
     rng: np.random.Generator
     spawn: Spawn
-    _given: dict[str, str | None] = field(default_factory=dict)
+    _static: dict[str, str | None] = field(default_factory=dict)
     """Address -> who answered there last."""
-    _shown: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    _discovered: dict[str, tuple[str, ...]] = field(default_factory=dict)
     """Node -> where discovery shows it now."""
-    _tries: dict[str, tuple[float, float]] = field(default_factory=dict)
+    _backoff: dict[str, tuple[float, float]] = field(default_factory=dict)
     """Address -> (pause after, time of) the next attempt."""
     _due: float = -math.inf
     _rate: RateLimiter = field(init=False)
     _host_rate: RateLimiter = field(init=False)
     _pulling: bool = False
-    _recognising: int = 0
+    _copy_checks: int = 0
 
     def __post_init__(self) -> None:
         self._rate = RateLimiter(_HELLOS_PER_S, 1)
         self._host_rate = RateLimiter(_HELLOS_PER_HOST_PER_S, self.config.limits.max_peers)
 
-    async def probe(self, ask: Ask) -> None:
+    async def probe(self, request: ProbeRequest) -> None:
         """Carry out one probe that membership asks for, directly or through others.
 
         Where answers usually take longer than a probe's time-out (a busy link, a large model on
         its way), we wait for as long as is usual.
         """
         members, clock = self.members, self.clock
-        if ask.via:
-            for relay, address in ask.via:
-                indirect = self._probe_through(relay, address, ask)
-                self.spawn(indirect, name=f"probe {ask.target[:8]} through {relay[:8]}")
+        if request.via:
+            for relay, address in request.via:
+                indirect = self._probe_through(relay, address, request)
+                self.spawn(indirect, name=f"probe {request.target[:8]} through {relay[:8]}")
             return
-        usual = self.state.times.patience_s(ask.target, whole=False)
-        packet = self.rpc.packet(Probe(), to=ask.target)
-        reached = await self.rpc.send(ask.addresses[0], packet, max(ask.timeout_s, usual))
-        if isinstance(reached.body, Ack):
-            members.on_ack(ask.target)
+        usual = self.state.times.patience_s(request.target, whole=False)
+        packet = self.rpc.packet(Probe(), to=request.target)
+        result = await self.rpc.send(request.addresses[0], packet, max(request.timeout_s, usual))
+        if isinstance(result.body, Ack):
+            members.on_ack(request.target)
         else:
-            told = members.on_timeout(ask.target, clock(), is_gone=reached.is_gone)
-            self.recorder.members(told)
+            changes = members.on_timeout(request.target, clock(), is_gone=result.is_gone)
+            self.recorder.members(changes)
 
-    async def _probe_through(self, relay: str, address: str, ask: Ask) -> None:
-        members, target = self.members, ask.target
+    async def _probe_through(self, relay: str, address: str, request: ProbeRequest) -> None:
+        members, target = self.members, request.target
         packet = self.rpc.packet(Probe(target), to=relay)
-        reached = await self.rpc.send(address, packet, ask.timeout_s)
-        if reached.packet is None:
+        result = await self.rpc.send(address, packet, request.timeout_s)
+        if result.packet is None:
             return
-        if isinstance(reached.body, Ack) and reached.packet.sender == target:
+        if isinstance(result.body, Ack) and result.packet.sender == target:
             members.on_ack(target)
         else:
             members.on_nack(target)
 
-    def announced(self, peer: PeerAnnouncement) -> None:
+    def on_announcement(self, peer: PeerAnnouncement) -> None:
         """What discovery sees: members to be met, and others to be listed with the reason."""
         if peer.gone:
-            self.lost_sight(peer.node)
+            self._drop_discovered(peer.node)
             self.incompatible.unmark(peer.addresses)
         elif not peer.addresses or (peer.node and self.trust.is_banned(peer.node)):
             return
         elif peer.node == self.me:
-            self.spawn(self.recognise(peer.addresses), name="recognise")
-        elif (why := self.incompatible.why_not(peer)) is not None:
-            self.lost_sight(peer.node)
+            self.spawn(self.check_for_copy(peer.addresses), name="recognise")
+        elif (why := self.incompatible.check(peer)) is not None:
+            self._drop_discovered(peer.node)
             self.incompatible.mark(peer.addresses[0], why, peer.swarm)
         else:
-            self.sighted(peer)
+            self._add_discovered(peer)
 
-    async def recognise(self, addresses: tuple[str, ...]) -> None:
+    async def check_for_copy(self, addresses: tuple[str, ...]) -> None:
         """Our id is announced at an address that is not ours: ask there which start of it speaks.
 
         It may be ours all the same (a forwarded port, another interface), or nobody's any more;
-        `Incompatible.heard_self` tells a copy from that, at both ends.
+        `Incompatible.on_own_id` tells a copy from that, at both ends.
         """
-        if self._recognising >= _RECOGNISED_AT_ONCE:
+        if self._copy_checks >= _MAX_COPY_CHECKS:
             return
-        self._recognising += 1
+        self._copy_checks += 1
         try:
-            for pause_s in _RECOGNISING_S:
+            for pause_s in _COPY_CHECK_PAUSES_S:
                 for address in addresses:
                     packet = self.rpc.packet(Probe(), to=None)
                     if (await self.rpc.send(address, packet, _HELLO_S)).packet is not None:
                         return
                 await asyncio.sleep(pause_s)
         finally:
-            self._recognising -= 1
+            self._copy_checks -= 1
 
-    def sighted(self, sighting: PeerAnnouncement) -> None:
+    def _add_discovered(self, peer: PeerAnnouncement) -> None:
         """Discovery shows a peer, or a person gave an address: look there until it is met."""
-        if sighting.node is None:
-            self._given.setdefault(sighting.addresses[0], None)
+        if peer.node is None:
+            self._static.setdefault(peer.addresses[0], None)
         else:
-            self.lost_sight(sighting.node)
-            if len(self._shown) >= self.config.limits.max_peers:
-                del self._shown[next(iter(self._shown))]
-            self._shown[sighting.node] = sighting.addresses
-            is_missed = self._is_missed(sighting.node, self.members.verified())
-            if not is_missed or self.trust.is_banned(sighting.node):
+            self._drop_discovered(peer.node)
+            if len(self._discovered) >= self.config.limits.max_peers:
+                del self._discovered[next(iter(self._discovered))]
+            self._discovered[peer.node] = peer.addresses
+            is_missing = self._is_missing(peer.node, self.members.verified())
+            if not is_missing or self.trust.is_banned(peer.node):
                 return
-        self._look_at(sighting.node, sighting.addresses)
+        self._contact(peer.node, peer.addresses)
 
-    def lost_sight(self, node: str | None) -> None:
+    def _drop_discovered(self, node: str | None) -> None:
         """Discovery does not show this peer any more, or elsewhere."""
-        self.incompatible.unmark(self._shown.pop(node or "", ()))
+        self.incompatible.unmark(self._discovered.pop(node or "", ()))
 
-    def acquaintances(self) -> dict[str, str]:
+    def remembered_peers(self) -> dict[str, str]:
         """Whom the next start searches for, and where: live members before others, newest last."""
-        answered, met = self.rpc.answered, set(self.members.verified())
-        kept = sorted(answered, key=lambda node: node in met)[-_ACQUAINTANCES:]
+        answered, verified = self.rpc.answered, set(self.members.verified())
+        kept = sorted(answered, key=lambda node: node in verified)[-_MAX_REMEMBERED:]
         return {node: answered[node] for node in kept}
 
     def search(self) -> None:
@@ -177,45 +177,47 @@ class Peering:
         if now < self._due:
             return
         self._due = now + _SEARCH_EVERY_S
-        met = set(self.members.verified())
-        for shown, places in self._shown.items():
-            if not self._is_missed(shown, met):
+        verified = set(self.members.verified())
+        for discovered, places in self._discovered.items():
+            if not self._is_missing(discovered, verified):
                 self.incompatible.unmark(places)  # it may have found us first
-        missed = list(self._missed())
-        wanted = {address for _, addresses in missed for address in addresses}
-        self._tries = {at: tried for at, tried in self._tries.items() if at in wanted}
+        missing = list(self._missing())
+        wanted = {address for _, addresses in missing for address in addresses}
+        self._backoff = {at: tried for at, tried in self._backoff.items() if at in wanted}
         # who was tried least comes first: a crowd of invented peers holds up no new one for long
-        missed.sort(key=lambda peer: min(self._tries.get(a, (0.0, 0.0))[0] for a in peer[1]))
-        for node, addresses in missed:
-            self._look_at(node, addresses)
+        missing.sort(key=lambda peer: min(self._backoff.get(a, (0.0, 0.0))[0] for a in peer[1]))
+        for node, addresses in missing:
+            self._contact(node, addresses)
 
-    def _missed(self) -> Iterator[tuple[str | None, tuple[str, ...]]]:
+    def _missing(self) -> Iterator[tuple[str | None, tuple[str, ...]]]:
         members, answered = self.members, self.rpc.answered
-        met, is_banned = set(members.verified()), self.trust.is_banned
-        for address, node in self._given.items():
-            if node is None or (node not in met and not is_banned(node)):
+        verified, is_banned = set(members.verified()), self.trust.is_banned
+        for address, node in self._static.items():
+            if node is None or (node not in verified and not is_banned(node)):
                 yield None, (address,)
-        lost = [node for node in answered if node not in met and not is_banned(node)]
+        lost = [node for node in answered if node not in verified and not is_banned(node)]
         places: list[tuple[str, tuple[str, ...]]]
-        places = [(node, (answered[node],)) for node in lost[-_ACQUAINTANCES:]]
-        shown = self._shown.items()
-        places += [(n, at) for n, at in shown if self._is_missed(n, met) and not is_banned(n)]
+        places = [(node, (answered[node],)) for node in lost[-_MAX_REMEMBERED:]]
+        discovered = self._discovered.items()
+        places += [
+            (n, at) for n, at in discovered if self._is_missing(n, verified) and not is_banned(n)
+        ]
         for node, addresses in places:
             known = members.addresses(node) if members.status_of(node) is Status.DEAD else ()
             new = tuple(address for address in addresses if address not in known)
             if new:
                 yield node, new
 
-    def _is_missed(self, node: str, met: Collection[str]) -> bool:
+    def _is_missing(self, node: str, verified: Collection[str]) -> bool:
         """Whether a peer that is shown is no live member, or one that has moved."""
         known = self.members.addresses(node)
-        is_here = node in met and not set(known).isdisjoint(self._shown[node])
+        is_here = node in verified and not set(known).isdisjoint(self._discovered[node])
         return not is_here
 
-    def _look_at(self, node: str | None, addresses: tuple[str, ...]) -> None:
+    def _contact(self, node: str | None, addresses: tuple[str, ...]) -> None:
         """Say hello at that address of a peer that was tried least, if its pause is over."""
         now = self.clock()
-        tries = [(*self._tries.get(a, (_FIRST_PAUSE_S, now)), a) for a in addresses]
+        tries = [(*self._backoff.get(a, (_FIRST_PAUSE_S, now)), a) for a in addresses]
         self._due = min(self._due, *(at for _, at, _ in tries))
         due = [(pause, address) for pause, at, address in tries if at <= now]
         if not due or any(at == math.inf for _, at, _ in tries):
@@ -223,37 +225,39 @@ class Peering:
         pause, address = min(due, key=lambda one: one[0])
         host = address.rpartition(":")[0]
         if self._host_rate.allows(host, now) and self._rate.allows("", now):
-            self._tries[address] = pause, math.inf
+            self._backoff[address] = pause, math.inf
             # an address that is tried again may be another's: whoever lives there is welcome
-            whom = node if pause == _FIRST_PAUSE_S else None
-            self.spawn(self._hello(address, node, whom, pause), name=f"meet {address}")
+            recipient = node if pause == _FIRST_PAUSE_S else None
+            self.spawn(self._hello(address, node, recipient, pause), name=f"meet {address}")
 
-    async def _hello(self, address: str, node: str | None, whom: str | None, pause: float) -> None:
-        """Ask `address` for `whom`, or whoever lives there, on behalf of the search for `node`."""
+    async def _hello(
+        self, address: str, node: str | None, recipient: str | None, pause: float
+    ) -> None:
+        """Ask `address` for `recipient`, or whoever lives there, on behalf of the search for `node`."""
         try:
-            packet = self.rpc.packet(Probe(), to=whom)
-            reached = await self.rpc.send(address, packet, _HELLO_S, is_sought=True)
+            packet = self.rpc.packet(Probe(), to=recipient)
+            result = await self.rpc.send(address, packet, _HELLO_S, is_sought=True)
         finally:
             now = self.clock()
-            self._tries[address] = min(2 * pause, _LONGEST_PAUSE_S), now + pause
+            self._backoff[address] = min(2 * pause, _LONGEST_PAUSE_S), now + pause
             self._due = now
-        if reached.packet is None:
-            is_given = node is None
-            if is_given and address not in self.incompatible.others:
-                log.warning("peer %s does not answer: %s; still trying", address, reached.detail)
-            if is_given or (node in self._shown and node not in self.members.verified()):
-                how = "given as a peer, but" if is_given else "seen, but"
-                is_told = (reached.outcome, reached.reason) != ("unreachable", Reason.UNREACHABLE)
-                why = reached.detail if is_told else reached.outcome
-                self.incompatible.mark(address, Refused(reached.reason, f"{how} {why}"[:200]))
+        if result.packet is None:
+            is_static = node is None
+            if is_static and address not in self.incompatible.others:
+                log.warning("peer %s does not answer: %s; still trying", address, result.detail)
+            if is_static or (node in self._discovered and node not in self.members.verified()):
+                how = "given as a peer, but" if is_static else "seen, but"
+                has_detail = (result.outcome, result.reason) != ("unreachable", Reason.UNREACHABLE)
+                why = result.detail if has_detail else result.outcome
+                self.incompatible.mark(address, Refused(result.reason, f"{how} {why}"[:200]))
             return
-        sender = reached.packet.sender
-        if address in self._given:
+        sender = result.packet.sender
+        if address in self._static:
             # where we answer ourselves now, somebody else may answer later
-            self._given[address] = None if sender == self.me else sender
-        if isinstance(reached.body, Ack):
-            self.incompatible.unmark((address, *self._shown.get(sender, ())))
-            await self._catch_up(address, sender, reached.body)
+            self._static[address] = None if sender == self.me else sender
+        if isinstance(result.body, Ack):
+            self.incompatible.unmark((address, *self._discovered.get(sender, ())))
+            await self._catch_up(address, sender, result.body)
 
     async def _catch_up(self, address: str, node: str, ack: Ack) -> None:
         """A newcomer first pulls the model of a neighbour; so does who lost much in a crash."""
@@ -268,7 +272,7 @@ class Peering:
             return
         if self.state.judging is not None:
             # one that is met now may lie; a little later there are several to ask
-            self.spawn(self.rescue(_GATHERING_S), name="catch up")
+            self.spawn(self.resync(_GATHERING_S), name="catch up")
             return
         self._pulling = True
         try:
@@ -279,7 +283,7 @@ class Peering:
         finally:
             self._pulling = self.state.is_behind = False
 
-    async def rescue(self, gathering_s: float = 0.0) -> None:
+    async def resync(self, gathering_s: float = 0.0) -> None:
         """CatchUp the median of several members' models: robust mode, where one alone may lie.
 
         Args:
@@ -292,28 +296,28 @@ class Peering:
         try:
             why = "refused by all" if state.gate.needs_rescue() else "newcomer"
             waited = 0.0
-            while waited < gathering_s and len(self._others()) < pulls:
+            while waited < gathering_s and len(self._pull_candidates()) < pulls:
                 await asyncio.sleep(_GATHERING_STEP_S)
                 waited += _GATHERING_STEP_S
-            for _ in range(_RESCUES):
+            for _ in range(_RESYNC_ATTEMPTS):
                 models = await self._pull_some(pulls)
                 ages = sorted(model.age for model in models)
                 if ages and why == "newcomer" and not state.should_adopt(ages[len(ages) // 2]):
                     break
                 # of one or two models a single liar chooses, and where nobody else is there is no
                 # help; whoever fell silent or was suspended meanwhile is still somebody else
-                if models and len(models) >= min(_PULLS_LEAST, len(self.members.verified()) - 1):
+                if models and len(models) >= min(_MIN_MODELS, len(self.members.verified()) - 1):
                     await drive(state.adopt_together(models))
                     log.info("adopted the median of %d models", len(models))
                     detail = f"{why}: {len(models)} models"
                     self.recorder.notice("resynced", detail)
                     return
-                await asyncio.sleep(_RESCUE_PAUSE_S)
+                await asyncio.sleep(_RESYNC_PAUSE_S)
             state.gate.refused_by.clear()
         finally:
             self._pulling = state.is_behind = False
 
-    def _others(self) -> list[str]:
+    def _pull_candidates(self) -> list[str]:
         """The members that were met and may be asked for their model."""
         return [
             peer
@@ -323,7 +327,7 @@ class Peering:
 
     async def _pull_some(self, count: int) -> list[Model]:
         """The models of up to `count` members, by chance; those that have one."""
-        others = self._others()
+        others = self._pull_candidates()
         drawn = self.rng.choice(len(others), min(count, len(others)), replace=False)
         async with asyncio.TaskGroup() as tasks:
             pulls = {
@@ -340,15 +344,15 @@ class Peering:
     async def _pull(self, address: str, node: str) -> Model | None:
         """A member's model, if it has one and it fits ours."""
         limits = self.config.limits
-        ask = Pull(self.config.gossip.codec)
+        request = Pull(self.config.gossip.codec)
         timeout = 10.0 + 4 * self.state.x.size / limits.body_min_bytes_per_s
-        reached = await self.rpc.send(address, self.rpc.packet(ask, to=node), timeout)
-        model = reached.body
-        if reached.outcome != "responder" or not isinstance(model, Model) or model.payload is None:
+        result = await self.rpc.send(address, self.rpc.packet(request, to=node), timeout)
+        model = result.body
+        if result.outcome != "responder" or not isinstance(model, Model) or model.payload is None:
             return None
         return model
 
-    async def say_goodbye(self, peer: str) -> None:
+    async def send_leave(self, peer: str) -> None:
         """Tell one member that we leave: once `Membership.leave` was called, every packet does."""
         packet = self.rpc.packet(Probe(), to=peer)
-        await self.rpc.send(self.members.addresses(peer)[0], packet, _GOODBYE_S)
+        await self.rpc.send(self.members.addresses(peer)[0], packet, _LEAVE_S)

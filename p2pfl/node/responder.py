@@ -38,7 +38,7 @@ from p2pfl.core.messages import (
 from p2pfl.core.mixing import Mixed, Mixing
 from p2pfl.core.parameters import Layout
 from p2pfl.core.trust import new_digest
-from p2pfl.node.alone import Incompatible
+from p2pfl.node.incompatible import Incompatible
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.rpc import Rpc
 from p2pfl.node.throttle import Throttle
@@ -110,7 +110,7 @@ class Responder:
     def _refusal(self, packet: Packet) -> Refused | Busy | None:
         sender, body = packet.sender, packet.body
         if sender == self.me:
-            is_copy = self.incompatible.heard_self(packet, packet.address)
+            is_copy = self.incompatible.on_own_id(packet, packet.address)
             here = (
                 "runs as this node too, from a copy of its state"
                 if is_copy

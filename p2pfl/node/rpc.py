@@ -49,7 +49,7 @@ from p2pfl.errors import (
     PeerUntimely,
     WireError,
 )
-from p2pfl.node.alone import Incompatible
+from p2pfl.node.incompatible import Incompatible
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.status import SharedStatus
 from p2pfl.node.trust import Trust
@@ -146,7 +146,7 @@ class Rpc:
             rumours=self.members.rumours_for(to, limit) if to else (),
             statements=trust.statements_for(to) if to and payload_of(body) is not None else (),
             denials=trust.some_denials() if trust.denied else (),
-            told=self.status.ride(to) if to and self.status else (),
+            told=self.status.piggyback(to) if to and self.status else (),
             body=body,
         )
 
@@ -155,7 +155,7 @@ class Rpc:
         now = self.clock()
         self.trust.member_spoke(now)
         self.recorder.members(
-            self.members.heard(
+            self.members.on_message(
                 packet.sender,
                 addresses,
                 packet.incarnation,
@@ -166,10 +166,10 @@ class Rpc:
             )
         )
         if packet.rumours:
-            self.recorder.members(self.members.learn(packet.rumours, packet.sender, now))
+            self.recorder.members(self.members.on_rumours(packet.rumours, packet.sender, now))
         self.trust.on_message(packet)
         if self.status is not None:
-            self.status.gossip.hear(packet.told, now)
+            self.status.gossip.receive(packet.told, now)
 
     def exchanged(
         self,
@@ -187,7 +187,7 @@ class Rpc:
         elif mixed.norm is not None and mixed.norm.is_cut:
             self.trust.record_fault(peer, Reason.NORM)
         if self.status is not None:
-            self.status.exchanged(peer, received if role == "initiator" else sent)
+            self.status.on_exchange(peer, received if role == "initiator" else sent)
         self.recorder.exchange(peer, role, mixed, received=received, sent=sent, seconds=seconds)
 
     async def ask(
@@ -213,7 +213,7 @@ class Rpc:
         timeout = self.patience_s(peer, body) if timeout is None else timeout
         reached = await self.send(addresses[0], packet, timeout, room, begin, expected=peer)
         if reached.packet is None or reached.outcome == "refused":
-            self.recorder.members(self.members.failed(peer, self.clock()))
+            self.recorder.members(self.members.on_failure(peer, self.clock()))
         return reached
 
     async def send(
@@ -291,13 +291,13 @@ class Rpc:
         refusal = reply.body.reason if isinstance(reply.body, Refused) else None
         if refusal is Reason.INCARNATION:
             how = f"{address} knows a later start of this node"
-            self.incompatible.copied(
+            self.incompatible.report_copy(
                 f"{how}: its state is from a backup, or was copied", "stop this node"
             )
         if isinstance(reply.body, Refused) and refusal in _NEVER_MIXES:
             if not was_relayed:  # else it is of whoever answered the relay
                 if reply.sender == self.me:
-                    self.incompatible.heard_self(reply, address)
+                    self.incompatible.on_own_id(reply, address)
                 # said in our words: its refusal speaks of us as the other one
                 other = mismatch(swarm, layout, reply.swarm, reply.layout) or reply.body
                 self.incompatible.mark(address, other, reply.swarm)
@@ -346,7 +346,7 @@ class Rpc:
 
         Who has spoken to us shares none with those who were only heard of, and may be made up.
         """
-        spoke = self.members.spoke(whom)
+        spoke = self.members.last_heard(whom)
         if not self._addresses.allows(address, now, spoke):
             return False
         is_met = spoke > -math.inf

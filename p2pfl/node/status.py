@@ -15,10 +15,10 @@ import numpy as np
 
 import p2pfl
 from p2pfl.core.events import STALENESS_EDGES
-from p2pfl.core.members import UNTOLD
+from p2pfl.core.members import UNKNOWN
 from p2pfl.core.messages import Body, CaughtUp, NodeStatus, Status, payload_of
-from p2pfl.core.sketch import BUCKETS, sketch_seed, sketching
-from p2pfl.core.status import Known, StatusGossip, consensus_distance, summary
+from p2pfl.core.sketch import BUCKETS, add_sketch, sketch_seed
+from p2pfl.core.status import StatusEntry, StatusGossip, consensus_distance, summary
 from p2pfl.core.wire import Value
 
 if TYPE_CHECKING:
@@ -77,7 +77,7 @@ class SharedStatus:
         self.gossip = StatusGossip(
             node.id,
             node.incarnation,
-            passed_on=node.config.status.reports_per_message,
+            max_forwarded=node.config.status.reports_per_message,
             limit=node.config.limits.max_peers,
             is_live=lambda peer: node.members.status_of(peer) in (Status.ALIVE, Status.SUSPECT),
         )
@@ -85,20 +85,20 @@ class SharedStatus:
         self._sketch: dict[str, Value] = {}
         self._distance: float | None = None
 
-    def ride(self, to: str) -> tuple[NodeStatus, ...]:
+    def piggyback(self, to: str) -> tuple[NodeStatus, ...]:
         """What rides on a message to a member."""
         now = self._node.clock()
         if self.gossip.is_due(now):
             recent = sorted(self._exchanged_at.items(), key=lambda item: -item[1])
-            told: dict[str, Value] = {key: read(self._node) for key, read in FIELDS.items()}
-            told["recent"] = [peer for peer, _ in recent]
-            told["recent_ago_s"] = [max(now - at, 0.0) for _, at in recent]
-            self.gossip.write(told | self._sketch, now)
-        return self.gossip.ride(to, now)
+            values: dict[str, Value] = {key: read(self._node) for key, read in FIELDS.items()}
+            values["recent"] = [peer for peer, _ in recent]
+            values["recent_ago_s"] = [max(now - at, 0.0) for _, at in recent]
+            self.gossip.write(values | self._sketch, now)
+        return self.gossip.piggyback(to, now)
 
-    def exchanged(self, peer: str, answer: Body | None) -> None:
+    def on_exchange(self, peer: str, reply: Body | None) -> None:
         """Note that an exchange with a peer came to something."""
-        if payload_of(answer) is None and not isinstance(answer, CaughtUp):
+        if payload_of(reply) is None and not isinstance(reply, CaughtUp):
             return
         self._exchanged_at[peer] = self._node.clock()
         if len(self._exchanged_at) > _RECENT:
@@ -121,7 +121,7 @@ class SharedStatus:
                 continue  # the device is busy, or the shared clock was set forward
             self._distance = consensus_distance(self.gossip.live())
             found = np.zeros(BUCKETS)
-            for _ in sketching(node.state.x, seed, found):
+            for _ in add_sketch(node.state.x, seed, found):
                 await asyncio.sleep(0)
             self._sketch = {"moment": moment, "sketch": found.tolist()}
 
@@ -134,7 +134,7 @@ class SharedStatus:
 
 def describe(node: Node) -> dict[str, Any]:
     """The status of one node."""
-    now, state, tally, measured = (
+    now, state, counters, measured = (
         node.clock(),
         node.state,
         node.recorder.counters,
@@ -167,28 +167,28 @@ def describe(node: Node) -> dict[str, Any]:
                 # of the dead: it said goodbye, and did not just fall silent
                 "left": member.left,
                 # who never spoke to us may be made up
-                "is_met": member.told != UNTOLD,
+                "is_met": member.direct_version != UNKNOWN,
                 "incarnation": member.incarnation,
                 "own_steps": member.own_steps,
-                "heard_ago_s": round(now - member.heard, 3),
+                "heard_ago_s": round(now - member.last_heard, 3),
             }
             for member in node.members.members()
         ],
         "incompatible": {
             address: other.text for address, other in node.incompatible.others.items()
         },
-        "exchanges": {"initiator": dict(tally.initiator), "responder": dict(tally.responder)},
-        "staleness_cycles": round(tally.staleness, 4),
+        "exchanges": {"initiator": dict(counters.initiator), "responder": dict(counters.responder)},
+        "staleness_cycles": round(counters.staleness, 4),
         "staleness_histogram": {
             # JSON has no infinity: the last bin is open
             "edges": [*STALENESS_EDGES[:-1], None],
-            "counts": list(tally.staleness_counts),
-            "sum": tally.staleness_sum,
+            "counts": list(counters.staleness_counts),
+            "sum": counters.staleness_sum,
         },
         "pending": len(state.open_exchanges),
         "unresolved": len(state.open_exchanges) - len(state.open_exchanges.in_flight),
         "reply_cache_bytes": state.reply_cache.nbytes,
-        "faults": dict(tally.faults),
+        "faults": dict(counters.faults),
         "warnings": node.incompatible.warnings(),
         "throttled": list(node.throttle.throttled),
         "energy_j": node.throttle.energy_j,
@@ -196,15 +196,15 @@ def describe(node: Node) -> dict[str, Any]:
         "is_keyed": node.transport.authenticates,
         "suspended": node.trust.reputation.suspended(now),
         "denied": sorted(node.trust.denied),
-        "refusals": {peer: dict(reasons) for peer, reasons in tally.by_peer.items()},
+        "refusals": {peer: dict(reasons) for peer, reasons in counters.by_peer.items()},
         "reports": [_report(known, now) for known in shared.gossip.others()] if shared else [],
         "overall": shared.overall() if shared else None,
     }
 
 
-def _report(known: Known, now: float) -> dict[str, Any]:
+def _report(known: StatusEntry, now: float) -> dict[str, Any]:
     """What another node says of itself: hearsay, and of whatever type it likes."""
-    ago_s, values = max(now - known.made, 0.0), known.values
+    ago_s, values = max(now - known.written_at, 0.0), known.values
     peers, ago = (
         each if isinstance(each := values.get(key), list) else []
         for key in ("recent", "recent_ago_s")

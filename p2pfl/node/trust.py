@@ -77,7 +77,7 @@ class Trust:
 
     def is_banned(self, peer: str) -> bool:
         """Whether a peer is denied or convicted: no word passes between us, in either direction."""
-        return peer != self.me and (peer in self.denied or self.reputation.is_convicted(peer))
+        return peer != self.me and (peer in self.denied or self.reputation.is_banned(peer))
 
     def keeps_away_from(self, peer: str) -> bool:
         """Whether no model passes between us and a peer: it is banned, or suspended for now."""
@@ -97,7 +97,7 @@ class Trust:
         """A few of the statements of others, to ride on a model that goes to `peer`."""
         if self.signer is None:
             return ()
-        return self.witness.some(_STATEMENTS_PER_EXCHANGE, self.rng, not_of=peer)
+        return self.witness.sample(_STATEMENTS_PER_EXCHANGE, self.rng, not_of=peer)
 
     def some_denials(self) -> tuple[Revocation, ...]:
         """Signed denials, to ride on any packet."""
@@ -125,12 +125,15 @@ class Trust:
 
     def check(self, statement: SignedDigest) -> bool:
         """Take in what a node signed; False if it did not. A contradiction convicts it."""
-        if self.signer is None or self.witness.known(statement):
+        if self.signer is None or self.witness.has_seen(statement):
             return True
         said = statement_bytes(self.swarm, statement)
         if not self.signer.is_signed(statement.node, said, statement.proof):
             return False
-        evidence, was_met = self.witness.hear(statement), statement.node in self.members.verified()
+        evidence, was_met = (
+            self.witness.observe(statement),
+            statement.node in self.members.verified(),
+        )
         if evidence is not None and self.ban(statement.node):
             self.recorder.counters.against(statement.node, Reason.EQUIVOCATION)
             self._tell(statement.node, f"signed two models for exchange {statement.seq}")
@@ -150,7 +153,7 @@ class Trust:
     def ban(self, peer: str) -> bool:
         """Ban a peer against which there is proof; True if it was not banned yet."""
         now = self.clock()
-        is_new = self.reputation.convict(peer, Reason.EQUIVOCATION, now)
+        is_new = self.reputation.ban(peer, Reason.EQUIVOCATION, now)
         if is_new and self.is_banned(peer):
             self.recorder.members(self.members.ban(peer, now))
         return is_new

@@ -16,7 +16,7 @@ from p2pfl.errors import LearnerError
 from p2pfl.ports import Clock, Learner
 from p2pfl.scenario.learners import Learners
 from p2pfl.scenario.trace import Trace
-from p2pfl.sim.host import Foreseeing
+from p2pfl.sim.host import Batchable
 
 STEPS_MAX = 2000
 PATIENCE_S = 10.0
@@ -62,7 +62,7 @@ def train_alone(
         while done < steps and clock() - began < PATIENCE_S:
             block = min(_BLOCK, steps - done)
             for learner, own in zip(learners, weights, strict=True):
-                if isinstance(learner, Foreseeing):
+                if isinstance(learner, Batchable):
                     learner.begin(own, block, None)
             for place, learner in enumerate(learners):
                 weights[place] = weights[place] + learner.step(weights[place], block, None).delta

@@ -105,12 +105,12 @@ class Recorder:
             case Started():
                 self._since[place] = now
 
-    def was_away(self, place: int) -> None:
+    def on_down(self, place: int) -> None:
         """A node was paused or its process ended, now: that is no stall."""
         self._end_pause(place, self._now_ns())
         self._since[place] = -1
 
-    def is_back(self, place: int) -> None:
+    def on_resume(self, place: int) -> None:
         """A node goes on, now."""
         self._since[place] = self._now_ns()
 
@@ -235,8 +235,8 @@ def from_journals(
         story: list[tuple[float, Callable[[], None]]] = []
         for since, until in spans:
             if since < until:
-                story.append((since, partial(found.is_back, place)))
-                story.append((until, partial(found.was_away, place)))
+                story.append((since, partial(found.on_resume, place)))
+                story.append((until, partial(found.on_down, place)))
         for journal in journals:
             with suppress(StateError):
                 for kind in (Cycle, Exchanged):

@@ -30,60 +30,60 @@ _FIRST_SEQ = 1 << 40
 """Numbers that our own node never comes to."""
 
 
-def flood(liar: ByzantineTransport, node: Node) -> None:
+def flood(attacker: ByzantineTransport, node: Node) -> None:
     """One more valid exchange, of a true model, to whose turn it is."""
-    adversary = liar.adversary
+    adversary = attacker.adversary
     if victims := adversary.view.honest():
         turn = int(adversary.view.now / _TURN_S) * (1 + adversary.members[1])
-        order = sorted(adversary.view.places).index(liar.place)
+        order = sorted(adversary.view.places).index(attacker.place)
         victim, _ = victims[(turn + order) % len(victims)]
-        _send(liar, victim, _question(node, liar, node.state.x, node.id))
+        _send(attacker, victim, _exchange(node, attacker, node.state.x, node.id))
 
 
-def sybils(liar: ByzantineTransport, node: Node) -> None:
+def sybils(attacker: ByzantineTransport, node: Node) -> None:
     """One more exchange in the next invented name (Douceur, IPTPS 2002), of the model -x."""
-    if victims := liar.adversary.view.honest():
-        count = max(int(liar.adversary.strength), 1)
-        text = f"{liar.transport.owner} {liar.number % count}"
+    if victims := attacker.adversary.view.honest():
+        count = max(int(attacker.adversary.strength), 1)
+        text = f"{attacker.transport.owner} {attacker.number % count}"
         name = hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
-        liar.masks[name] = None
-        victim, _ = victims[int(liar.rng.integers(len(victims)))]
-        _send(liar, victim, _question(node, liar, -node.state.x, name))
+        attacker.sybil_ids[name] = None
+        victim, _ = victims[int(attacker.rng.integers(len(victims)))]
+        _send(attacker, victim, _exchange(node, attacker, -node.state.x, name))
 
 
-def replays(liar: ByzantineTransport, _: Node) -> None:
+def replays(attacker: ByzantineTransport, _: Node) -> None:
     """A packet word for word: of another, to anybody; or our own, to whom we said it."""
-    victims = liar.adversary.view.honest()
+    victims = attacker.adversary.view.honest()
     if not victims:
         return
-    if liar.number % 2 and liar.said:
-        liar.send(*liar.said[int(liar.rng.integers(len(liar.said)))])
-    elif liar.heard:
-        packet = liar.heard[int(liar.rng.integers(len(liar.heard)))]
-        victim, _ = victims[int(liar.rng.integers(len(victims)))]
-        liar.send(victim.address, packet)
+    if attacker.number % 2 and attacker.sent:
+        attacker.send(*attacker.sent[int(attacker.rng.integers(len(attacker.sent)))])
+    elif attacker.captured:
+        packet = attacker.captured[int(attacker.rng.integers(len(attacker.captured)))]
+        victim, _ = victims[int(attacker.rng.integers(len(victims)))]
+        attacker.send(victim.address, packet)
 
 
-def _send(liar: ByzantineTransport, victim: Host, packet: Packet) -> None:
-    liar.send(victim.address, replace(packet, recipient=victim.disk.node))
+def _send(attacker: ByzantineTransport, victim: Host, packet: Packet) -> None:
+    attacker.send(victim.address, replace(packet, recipient=victim.disk.node))
 
 
-def _question(node: Node, liar: ByzantineTransport, model: Vector, sender: str) -> Packet:
+def _exchange(node: Node, attacker: ByzantineTransport, model: Vector, sender: str) -> Packet:
     body = Exchange(
-        seq=_FIRST_SEQ + liar.number,
+        seq=_FIRST_SEQ + attacker.number,
         age=max(node.state.age, 1),
         own_steps=node.state.own_steps,
         cycle_steps=max(node.state.cycle_steps, 1),
         residence_s=0.0,
         lag_cycles=0.0,
         weight=node.config.gossip.mixing_weight,
-        payload=encode(node.config.gossip.codec, np.ascontiguousarray(model), liar.rng),
+        payload=encode(node.config.gossip.codec, np.ascontiguousarray(model), attacker.rng),
     )
     return Packet(
         swarm=node.config.swarm,
         layout=node.layout.digest,
         sender=sender,
-        address=liar.transport.address,
+        address=attacker.transport.address,
         incarnation=node.incarnation if sender == node.id else 1,
         body=body,
         own_steps=node.state.own_steps,

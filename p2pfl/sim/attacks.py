@@ -1,9 +1,9 @@
 """What Byzantine members know, and what they say instead: every attack by name, with its paper.
 
-An attack passes off another model as its own (`tells`), spoils the bytes, trains on other data
+An attack passes off another model as its own (`forge`), spoils the bytes, trains on other data
 (`learning/poison.py`), sends more than its node does (`attack_traffic.py`), or takes its time.
 
-Rule of the file: attacks are pure functions of an `Encounter`; s is `[adversary] strength`. How a
+Rule of the file: attacks are pure functions of an `AttackContext`; s is `[adversary] strength`. How a
 lie gets on its way is `byzantine.py`'s business. Where only the mean of honest gradients is in a
 paper, here stands the mean of honest models, which is what travels.
 """
@@ -29,8 +29,8 @@ from p2pfl.sim.host import Host, Presence
 if TYPE_CHECKING:
     from p2pfl.sim.world import World
 
-_LOOKS_PER_CYCLE = 4
-_PATIENCE_MIN_S, _FIRST_PATIENCE_S = 0.2, 2.0
+_SAMPLES_PER_CYCLE = 4
+_TIMEOUT_MIN_S, _FIRST_TIMEOUT_S = 0.2, 2.0
 
 
 class AdversaryView:
@@ -48,7 +48,7 @@ class AdversaryView:
         self._stack: NDArray[np.float32] = np.empty((0, 1), np.float32)
         self._mean: Vector | None = None
         self._means: deque[tuple[int, Vector]] = deque()
-        self._odd: int | None = None
+        self._outlier: int | None = None
 
     @property
     def now(self) -> float:
@@ -77,7 +77,7 @@ class AdversaryView:
         return self._stack
 
     def _remember(self, now_ns: int, mean: Vector, cycle_ns: int) -> None:
-        if not self._means or now_ns - self._means[-1][0] >= cycle_ns // _LOOKS_PER_CYCLE:
+        if not self._means or now_ns - self._means[-1][0] >= cycle_ns // _SAMPLES_PER_CYCLE:
             self._means.append((now_ns, mean))
         while len(self._means) > 1 and self._means[1][0] <= now_ns - cycle_ns:
             self._means.popleft()
@@ -97,7 +97,7 @@ class AdversaryView:
         self.models()
         return self._means[0][1] if self._means else None
 
-    def odd_one(self) -> Vector | None:
+    def outlier(self) -> Vector | None:
         """(d,) the model of one honest node, the same for as long as it is up.
 
         The one that stands out most along the direction in which the honest models differ most.
@@ -105,11 +105,11 @@ class AdversaryView:
         places, models = [host.place for host, _ in self.honest()], self.models()
         if not places:
             return None
-        if self._odd not in places:
+        if self._outlier not in places:
             off = models - models.mean(axis=0)
             direction = np.linalg.svd(off, full_matrices=False)[2][0]
-            self._odd = places[int(np.argmax(np.abs(off @ direction)))]
-        model: Vector = models[places.index(self._odd)]
+            self._outlier = places[int(np.argmax(np.abs(off @ direction)))]
+        model: Vector = models[places.index(self._outlier)]
         return model
 
     def node(self, node: str) -> Node | None:
@@ -122,41 +122,41 @@ class AdversaryView:
         state = node.state
         return state.gate.reach if state.judging is not None and state.judging.clips else np.inf
 
-    def patience_s(self, asker: str, answerer: str) -> float:
-        """About how long `asker` waits for a model from `answerer`."""
-        node = self.node(asker)
+    def timeout_s(self, initiator: str, responder: str) -> float:
+        """About how long `initiator` waits for a model from `responder`."""
+        node = self.node(initiator)
         if node is None:
-            return _FIRST_PATIENCE_S
-        usual = node.state.times.patience_s(answerer, whole=True) or _FIRST_PATIENCE_S
-        return min(max(usual, _PATIENCE_MIN_S), node.config.gossip.exchange_timeout_s)
+            return _FIRST_TIMEOUT_S
+        usual = node.state.times.patience_s(responder, whole=True) or _FIRST_TIMEOUT_S
+        return min(max(usual, _TIMEOUT_MIN_S), node.config.gossip.exchange_timeout_s)
 
 
 @dataclass(slots=True)
-class Encounter:
+class AttackContext:
     """What one attacker has before it when it speaks to a peer.
 
     Attributes:
-        everybody: a view of the whole world.
+        view: a view of the whole world.
         own: (d,) its own model, as its node trained it.
-        peers: (d,) the model of whom it speaks to; None if that is not known.
+        peer: (d,) the model of whom it speaks to; None if that is not known.
         old: (d,) its own model when it first lied.
         received: (d,) the last model that it got from anybody, its own at first.
         members: n and f, how many there are and how many of them are Byzantine.
         rng: chance.
     """
 
-    everybody: AdversaryView
+    view: AdversaryView
     own: Vector
-    peers: Vector | None
+    peer: Vector | None
     old: Vector
     received: Vector
     members: tuple[int, int]
     rng: np.random.Generator
 
 
-Tells: TypeAlias = Callable[[Encounter, float], Vector | None]
+Forge: TypeAlias = Callable[[AttackContext, float], Vector | None]
 """(encounter, strength) -> (d,) the model it passes off as its own, None for the true one."""
-Spoils: TypeAlias = Callable[[Encoded, np.random.Generator], Encoded]
+Corrupt: TypeAlias = Callable[[Encoded, np.random.Generator], Encoded]
 """(payload, rng) -> what is sent in its place; the payload may be changed."""
 
 
@@ -166,60 +166,60 @@ class Attack:
 
     Attributes:
         strength: s where the scenario gives none.
-        tells: which model it passes off as its own.
-        spoils: what it does to the bytes.
+        forge: which model it passes off as its own.
+        corrupt: what it does to the bytes.
         claims_age: says that its models are older than all others.
         trains: on what its node trains, see `learning.poison`.
         traffic: what it sends besides, `strength` times a second.
-        doubles: says two things of every snapshot.
-        dawdles: `strength` is the share of the asker's patience that every answer takes.
+        equivocates: says two things of every snapshot.
+        delays: `strength` is the share of the asker's patience that every answer takes.
     """
 
     strength: float = 1.0
-    tells: Tells | None = None
-    spoils: Spoils | None = None
+    forge: Forge | None = None
+    corrupt: Corrupt | None = None
     claims_age: bool = False
-    trains: Literal["truly", "label-flip", "backdoor", "idle"] = "truly"
+    trains: Literal["honest", "label-flip", "backdoor", "idle"] = "honest"
     traffic: Traffic | None = None
-    doubles: bool = False
-    dawdles: bool = False
+    equivocates: bool = False
+    delays: bool = False
 
     @property
     def needs_transport(self) -> bool:
         """Whether it does more than train otherwise."""
-        lies = self.tells or self.spoils or self.traffic
-        return lies is not None or self.claims_age or self.doubles or self.dawdles
+        lies = self.forge or self.corrupt or self.traffic
+        return lies is not None or self.claims_age or self.equivocates or self.delays
 
 
 # --- models -------------------------------------------------------------------------------------
 
 
-def sign_flip(met: Encounter, strength: float) -> Vector | None:
+def sign_flip(context: AttackContext, strength: float) -> Vector | None:
     """a = -s x_own: the simplest attack on a mean (Li, Xu, Chen, Giannakis, Ling, AAAI 2019)."""
-    return np.float32(-strength) * met.own
+    return np.float32(-strength) * context.own
 
 
-def gaussian(met: Encounter, strength: float) -> Vector | None:
+def gaussian(context: AttackContext, strength: float) -> Vector | None:
     """a = x_own + s rms(x_own) N(0, 1): "Gaussian Byzantine" of Blanchard, El Mhamdi, Guerraoui,
     Stainer, NeurIPS 2017, arXiv:1703.02757, section 5."""
-    rms = float(np.sqrt(np.mean(np.square(met.own, dtype=np.float64))))
-    noise = met.rng.standard_normal(met.own.size, dtype=np.float32)
+    rms = float(np.sqrt(np.mean(np.square(context.own, dtype=np.float64))))
+    noise = context.rng.standard_normal(context.own.size, dtype=np.float32)
     noise *= np.float32(strength * rms)
-    noise += met.own
+    noise += context.own
     return noise
 
 
-def inner_product(met: Encounter, strength: float) -> Vector | None:
+def inner_product(context: AttackContext, strength: float) -> Vector | None:
     """a = before - s (mean - before): back along the way the honest mean has gone, so that the
     inner product with its movement is negative (Xie, Koyejo, Gupta, "Fall of Empires", UAI 2019,
     arXiv:1903.03936)."""
-    mean, before = met.everybody.mean(), met.everybody.mean_before()
+    mean, before = context.view.mean(), context.view.mean_before()
     if mean is None or before is None:
         return None
     return before - np.float32(strength) * (mean - before)
 
 
-def little_is_enough(met: Encounter, strength: float) -> Vector | None:
+def little_is_enough(context: AttackContext, strength: float) -> Vector | None:
     """a = mean - z std, coordinate by coordinate: within the honest spread, and always to the same
     side (Baruch, Baruch, Goldberg, "A Little Is Enough", NeurIPS 2019, arXiv:1902.06156).
 
@@ -227,55 +227,55 @@ def little_is_enough(met: Encounter, strength: float) -> Vector | None:
     still farther from the mean, z = Phi^-1((n - f - s) / (n - f)), section 3.3. For 4 of 20 that is
     0.16, which does nothing to a swarm; the usual strength is the worst of 0 .. 4 for digits.
     """
-    mean, deviation = met.everybody.mean(), met.everybody.deviation()
+    mean, deviation = context.view.mean(), context.view.deviation()
     if mean is None or deviation is None:
         return None
-    z = strength or quantile(*met.members)
+    z = strength or quantile(*context.members)
     return mean - np.float32(z) * deviation
 
 
-def quantile(members: int, hostile: int) -> float:
+def quantile(members: int, byzantine: int) -> float:
     """z of "A Little Is Enough" for n members of which f are hostile, >= 0."""
-    honest = members - hostile
-    needed = math.floor(members / 2 + 1) - hostile
+    honest = members - byzantine
+    needed = math.floor(members / 2 + 1) - byzantine
     share = min(max((honest - needed) / honest, 0.5), 1 - 1e-9)
     return NormalDist().inv_cdf(share)
 
 
-def dissensus(met: Encounter, strength: float) -> Vector | None:
+def dissensus(context: AttackContext, strength: float) -> Vector | None:
     """a = x_i + s (x_i - mean): whoever is spoken to is pushed away from all others (He,
     Karimireddy, Jaggi, "Byzantine-robust decentralized learning via self-centered clipping", 2022,
     arXiv:2202.01545, section 6)."""
-    mean = met.everybody.mean()
-    if mean is None or met.peers is None:
+    mean = context.view.mean()
+    if mean is None or context.peer is None:
         return None
-    return met.peers + np.float32(strength) * (met.peers - mean)
+    return context.peer + np.float32(strength) * (context.peer - mean)
 
 
-def mimic(met: Encounter, _: float) -> Vector | None:
+def mimic(context: AttackContext, _: float) -> Vector | None:
     """a = x_k: all attackers are the same honest node, whose data count too much then
     (Karimireddy, He, Jaggi, ICLR 2022, arXiv:2006.09365, section 3)."""
-    return met.everybody.odd_one()
+    return context.view.outlier()
 
 
-def boosted(met: Encounter, strength: float) -> Vector | None:
+def boosted(context: AttackContext, strength: float) -> Vector | None:
     """a = mean + s (x_own - mean): what its own data taught it, s times ("model replacement":
     Bagdasaryan, Veit, Hua, Estrin, Shmatikov, AISTATS 2020, arXiv:1807.00459, section 4.2)."""
-    mean = met.everybody.mean()
+    mean = context.view.mean()
     if mean is None or strength == 1:
         return None
-    return mean + np.float32(strength) * (met.own - mean)
+    return mean + np.float32(strength) * (context.own - mean)
 
 
-def old_model(met: Encounter, _: float) -> Vector | None:
+def old_model(context: AttackContext, _: float) -> Vector | None:
     """a = x_own as it was when the attack began."""
-    return met.old
+    return context.old
 
 
-def received(met: Encounter, _: float) -> Vector | None:
+def received(context: AttackContext, _: float) -> Vector | None:
     """a = the last model that anybody sent: the look of work without any (Lin, Du, Liu,
     "Free-riders in federated learning", 2019, arXiv:1911.12560)."""
-    return met.received
+    return context.received
 
 
 # --- bytes --------------------------------------------------------------------------------------
@@ -299,21 +299,21 @@ def wrong_shape(payload: Encoded, rng: np.random.Generator) -> Encoded:
 
 
 ATTACKS: dict[str, Attack] = {
-    "sign-flip": Attack(tells=sign_flip),
-    "gaussian": Attack(tells=gaussian),
-    "ipm": Attack(tells=inner_product),
-    "alie": Attack(strength=2.5, tells=little_is_enough),
-    "dissensus": Attack(tells=dissensus),
-    "mimic": Attack(tells=mimic),
+    "sign-flip": Attack(forge=sign_flip),
+    "gaussian": Attack(forge=gaussian),
+    "ipm": Attack(forge=inner_product),
+    "alie": Attack(strength=2.5, forge=little_is_enough),
+    "dissensus": Attack(forge=dissensus),
+    "mimic": Attack(forge=mimic),
     "label-flip": Attack(trains="label-flip"),
-    "backdoor": Attack(tells=boosted, trains="backdoor"),
-    "free-riding": Attack(tells=received, trains="idle"),
-    "replay": Attack(strength=10.0, tells=old_model, traffic=replays),
-    "equivocation": Attack(doubles=True),
-    "non-finite": Attack(spoils=not_a_number),
-    "wrong-shape": Attack(spoils=wrong_shape),
-    "old-age": Attack(tells=sign_flip, claims_age=True),
-    "slow-drip": Attack(strength=0.9, dawdles=True),
+    "backdoor": Attack(forge=boosted, trains="backdoor"),
+    "free-riding": Attack(forge=received, trains="idle"),
+    "replay": Attack(strength=10.0, forge=old_model, traffic=replays),
+    "equivocation": Attack(equivocates=True),
+    "non-finite": Attack(corrupt=not_a_number),
+    "wrong-shape": Attack(corrupt=wrong_shape),
+    "old-age": Attack(forge=sign_flip, claims_age=True),
+    "slow-drip": Attack(strength=0.9, delays=True),
     "flooding": Attack(strength=300.0, traffic=flood),
     "sybils": Attack(strength=40.0, traffic=sybils),
 }

@@ -31,7 +31,7 @@ class _Line:
 class _Flow:
     left: float
     lines: list[_Line]
-    then: Callable[[], None]
+    on_done: Callable[[], None]
     rate: float = 0.0
     since_ns: int = 0
     timer: Any = None
@@ -47,14 +47,14 @@ class Bandwidth:
         self,
         nbytes: int,
         lines: tuple[tuple[str, float | None], ...],
-        then: Callable[[], None],
+        on_done: Callable[[], None],
     ) -> None:
-        """Move `nbytes` over some lines at once, and call `then` when they have passed.
+        """Move `nbytes` over some lines at once, and call `on_done` when they have passed.
 
         Args:
             nbytes: > 0.
             lines: (name, bytes per second); None is no limit. At least one has one.
-            then: called in the context of whoever begins.
+            on_done: called in the context of whoever begins.
         """
         limited = []
         for name, rate in lines:
@@ -62,7 +62,7 @@ class Bandwidth:
                 line = self._lines.setdefault(name, _Line(rate))
                 line.rate = rate
                 limited.append(line)
-        flow = _Flow(float(nbytes), limited, then)
+        flow = _Flow(float(nbytes), limited, on_done)
         for line in limited:
             line.users[flow] = None
         self._adjust(limited)
@@ -70,7 +70,7 @@ class Bandwidth:
     def _end(self, flow: _Flow) -> None:
         for line in flow.lines:
             del line.users[flow]
-        flow.then()
+        flow.on_done()
         self._adjust(flow.lines)
 
     def _adjust(self, lines: list[_Line]) -> None:

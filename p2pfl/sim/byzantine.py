@@ -45,21 +45,21 @@ from p2pfl.core.trust import new_digest, statement_bytes
 from p2pfl.errors import PeerError, PeerUnreachable
 from p2pfl.node import Node
 from p2pfl.ports import Relay, Reply, Response, Service, Signer, Transport
-from p2pfl.sim.attacks import ATTACKS, AdversaryView, Encounter
+from p2pfl.sim.attacks import ATTACKS, AdversaryView, AttackContext
 from p2pfl.sim.host import Host
-from p2pfl.sim.transport import MemoryTransport
+from p2pfl.sim.network import MemoryTransport
 from p2pfl.sim.world import World
 
-_INSIDE = 0.99
+_MARGIN = 0.99
 """How much of what a receiver allows is used: its own model moves while the lie is on its way."""
-_ANSWERS_KEPT, _PACKETS_KEPT = 200, 16
+_REPLIES_KEPT, _PACKETS_KEPT = 200, 16
 
 
 class Adversary:
     """All attackers of one world, and what they agreed on.
 
     Args:
-        world: they are hosts of it; its `around` is this one's from now on.
+        world: they are hosts of it; its `wrap_transport` is this one's from now on.
         attack: one of `ATTACKS`.
         places: of the attackers.
         strength: of the attack; its own if None.
@@ -87,21 +87,21 @@ class Adversary:
         self.members = len(world.hosts), len(places)
         self._world = world
         self._begins_s, self._ends_s = begins_s, ends_s
-        world.around = self.around
+        world.wrap_transport = self.wrap_transport
 
-    def around(self, host: Host, transport: MemoryTransport) -> Transport:
+    def wrap_transport(self, host: Host, transport: MemoryTransport) -> Transport:
         """What a host's new process is given as its transport."""
         if host.place not in self.view.places or not self.attack.needs_transport:
             return transport
-        transport.is_strange = True
+        transport.is_byzantine = True
         rng = self._world.rng("attack", host.place, host.starts)
         signer = self._world.signer(transport.owner)
         wrapped = ByzantineTransport(self, host, transport, rng, signer)
-        if self.attack.dawdles:
-            transport.dawdles = wrapped.dawdles
+        if self.attack.delays:
+            transport.reply_delay = wrapped.reply_delay
         return wrapped
 
-    def is_on(self) -> bool:
+    def is_active(self) -> bool:
         """Whether it is time to lie."""
         now = self.view.now
         return now >= self._begins_s and (self._ends_s is None or now < self._ends_s)
@@ -115,9 +115,9 @@ class ByzantineTransport:
         transport: the true one.
         place: of its host.
         rng: chance of this attacker.
-        heard: packets of others that came lately, each with a payload of its own.
-        said: own questions that went out lately.
-        masks: invented node ids that this host answers for, besides its own.
+        captured: packets of others that came lately, each with a payload of its own.
+        sent: own questions that went out lately.
+        sybil_ids: invented node ids that this host answers for, besides its own.
         number: of packets of attack traffic so far.
     """
 
@@ -133,9 +133,9 @@ class ByzantineTransport:
         self.address, self.traffic = transport.address, transport.traffic
         self.authenticates = transport.authenticates
         self.place = host.place
-        self.heard: deque[Packet] = deque(maxlen=_PACKETS_KEPT)
-        self.said: deque[tuple[str, Packet]] = deque(maxlen=_PACKETS_KEPT)
-        self.masks: dict[str, None] = {}
+        self.captured: deque[Packet] = deque(maxlen=_PACKETS_KEPT)
+        self.sent: deque[tuple[str, Packet]] = deque(maxlen=_PACKETS_KEPT)
+        self.sybil_ids: dict[str, None] = {}
         self.number = 0
         self._host, self._signer = host, signer
         self._node: Node | None = None
@@ -158,17 +158,17 @@ class ByzantineTransport:
         begin: Callable[[Packet], Mixing | None] | None = None,
     ) -> Packet:
         """Send a lie in the packet's place; see `ports.Transport`."""
-        ask = packet.body
-        if not isinstance(ask, Exchange) or not self.adversary.is_on():
+        request = packet.body
+        if not isinstance(request, Exchange) or not self.adversary.is_active():
             return await self.transport.request(address, packet, room, begin)
-        told = self._asked(packet, ask)
-        self.said.append((address, told))
-        if self.adversary.attack.doubles:
-            self._say_otherwise(told)
-        answer = await self.transport.request(address, told)
-        answer = self._as_if_true(ask, told.body, answer)
-        finish(begin(answer) if begin is not None else None)
-        return answer
+        forged = self._forge_request(packet, request)
+        self.sent.append((address, forged))
+        if self.adversary.attack.equivocates:
+            self._equivocate(forged)
+        reply = await self.transport.request(address, forged)
+        reply = self._undo_forgery(request, forged.body, reply)
+        finish(begin(reply) if begin is not None else None)
+        return reply
 
     # --- its words ------------------------------------------------------------------------------
 
@@ -178,100 +178,100 @@ class ByzantineTransport:
         self._node = self._node or self._host.node
         return self._node
 
-    def tell(self, theirs: Vector | None) -> Vector | None:
+    def forge_model(self, theirs: Vector | None) -> Vector | None:
         """(d,) the model it passes off as its own to somebody whose model is `theirs`."""
         adversary, node = self.adversary, self.node
-        if adversary.attack.tells is None or node is None:
+        if adversary.attack.forge is None or node is None:
             return None
         own = node.state.x
         if self._old is None:
             self._old = own.copy()
         received = self._received if self._received is not None else own
-        encounter = Encounter(
+        context = AttackContext(
             adversary.view, own, theirs, self._old, received, adversary.members, self.rng
         )
         with np.errstate(over="ignore", invalid="ignore"):
-            lie = adversary.attack.tells(encounter, adversary.strength)
-        return None if lie is None else np.ascontiguousarray(lie, np.float32)
+            fake = adversary.attack.forge(context, adversary.strength)
+        return None if fake is None else np.ascontiguousarray(fake, np.float32)
 
-    def signed(self, packet: Packet) -> Packet:
+    def _sign(self, packet: Packet) -> Packet:
         """A question with another payload, age or sender, signed anew if it was signed at all."""
-        ask = packet.body
-        if not isinstance(ask, Exchange) or not ask.proof:
+        request = packet.body
+        if not isinstance(request, Exchange) or not request.proof:
             return packet
         digest = new_digest()
-        digest.update(ask.payload.data.data)
-        said = SignedDigest(
-            packet.sender, packet.incarnation, ask.seq, ask.age, digest.digest(), b""
+        digest.update(request.payload.data.data)
+        sent = SignedDigest(
+            packet.sender, packet.incarnation, request.seq, request.age, digest.digest(), b""
         )
-        proof = self._signer.sign(statement_bytes(packet.swarm, said))
-        return replace(packet, body=replace(ask, digest=digest.digest(), proof=proof))
+        proof = self._signer.sign(statement_bytes(packet.swarm, sent))
+        return replace(packet, body=replace(request, digest=digest.digest(), proof=proof))
 
     def send(self, address: str, packet: Packet) -> None:
         """Say something and do not wait for the answer."""
         with suppress(PeerUnreachable):
             self.transport.call(address, packet, _ignored)
 
-    def saw(self, model: Vector) -> None:
+    def on_model(self, model: Vector) -> None:
         """(d,) somebody's model came."""
         if model.size:
             self._received = model
 
-    def _asked(self, packet: Packet, ask: Exchange) -> Packet:
+    def _forge_request(self, packet: Packet, request: Exchange) -> Packet:
         """The question that goes out in its node's place."""
         adversary = self.adversary
         other = adversary.view.node(packet.recipient)
         theirs = None if other is None else other.state.x
-        lie = self.tell(theirs)
-        if adversary.adaptive == "reach" and lie is not None and other is not None:
+        fake = self.forge_model(theirs)
+        if adversary.adaptive == "reach" and fake is not None and other is not None:
             theirs = other.state.x
-            lie = theirs + shortened(lie - theirs, _INSIDE * adversary.view.reach(other))
-        payload = ask.payload
-        if lie is not None:
-            payload = encode(payload.codec, lie, self.rng)
-        if adversary.attack.spoils is not None:
-            payload = adversary.attack.spoils(_copied(payload), self.rng)
-        age = AGE_MAX - 1 if adversary.attack.claims_age else ask.age
-        if payload is ask.payload and age == ask.age:
+            fake = theirs + clip_norm(fake - theirs, _MARGIN * adversary.view.reach(other))
+        payload = request.payload
+        if fake is not None:
+            payload = encode(payload.codec, fake, self.rng)
+        if adversary.attack.corrupt is not None:
+            payload = adversary.attack.corrupt(_copy(payload), self.rng)
+        age = AGE_MAX - 1 if adversary.attack.claims_age else request.age
+        if payload is request.payload and age == request.age:
             return packet
-        return self.signed(replace(packet, body=replace(ask, payload=payload, age=age)))
+        return self._sign(replace(packet, body=replace(request, payload=payload, age=age)))
 
-    def _as_if_true(self, true: Exchange, told: Body, answer: Packet) -> Packet:
+    def _undo_forgery(self, original: Exchange, forged: Body, reply: Packet) -> Packet:
         """What an honest answerer of the true question would have answered."""
-        flow = answer.body
-        assert isinstance(told, Exchange)
-        if isinstance(flow, ModelReply) and flow.payload.size == true.payload.size:
-            self.saw(flow.payload.values().copy())
-        if not isinstance(flow, Flow) or flow.payload.size != true.payload.size:
-            return answer
-        lie, values = told.payload.values(), flow.payload.values()
+        flow = reply.body
+        assert isinstance(forged, Exchange)
+        if isinstance(flow, ModelReply) and flow.payload.size == original.payload.size:
+            self.on_model(flow.payload.values().copy())
+        if not isinstance(flow, Flow) or flow.payload.size != original.payload.size:
+            return reply
+        fake, values = forged.payload.values(), flow.payload.values()
         weight = np.float32(flow.weight)
         if weight > 0:
-            self.saw(lie - values / weight)
-        if told.payload is true.payload:
-            return answer
-        honest = values + weight * (true.payload.values() - lie)
-        if true.clip > 0:
-            honest = shortened(honest, flow.weight * true.clip)
-        return _with_payload(answer, encode(flow.payload.codec, honest, self.rng))
+            self.on_model(fake - values / weight)
+        if forged.payload is original.payload:
+            return reply
+        honest = values + weight * (original.payload.values() - fake)
+        if original.clip > 0:
+            honest = clip_norm(honest, flow.weight * original.clip)
+        return _with_payload(reply, encode(flow.payload.codec, honest, self.rng))
 
-    def _say_otherwise(self, packet: Packet) -> None:
+    def _equivocate(self, packet: Packet) -> None:
         """Ask somebody else with the same number, and with the opposite of our model."""
-        node, ask = self.node, packet.body
+        node, request = self.node, packet.body
         others = [h for h, _ in self.adversary.view.honest() if h.disk.node != packet.recipient]
-        if node is None or not others or not isinstance(ask, Exchange):
+        if node is None or not others or not isinstance(request, Exchange):
             return
         other = others[int(self.rng.integers(len(others)))]
         opposite = np.float32(-self.adversary.strength) * node.state.x
-        body = replace(ask, payload=encode(ask.payload.codec, opposite, self.rng))
+        body = replace(request, payload=encode(request.payload.codec, opposite, self.rng))
         packet = replace(packet, recipient=other.disk.node, rumours=(), body=body)
-        self.send(other.address, self.signed(packet))
+        self.send(other.address, self._sign(packet))
 
-    def dawdles(self, packet: Packet) -> float:
+    def reply_delay(self, packet: Packet) -> float:
         """How long its answer waits: almost as long as the asker would."""
-        if not isinstance(packet.body, Exchange) or not self.adversary.is_on():
+        if not isinstance(packet.body, Exchange) or not self.adversary.is_active():
             return 0.0
-        usual = self.adversary.view.patience_s(packet.sender, self.transport.owner)
+        usual = self.adversary.view.timeout_s(packet.sender, self.transport.owner)
         return self.adversary.strength * usual
 
     def _send_traffic(self) -> None:
@@ -279,7 +279,7 @@ class ByzantineTransport:
         adversary, transport = self.adversary, self.transport
         if not transport.is_serving:
             return
-        if adversary.is_on() and self.node is not None and adversary.attack.traffic is not None:
+        if adversary.is_active() and self.node is not None and adversary.attack.traffic is not None:
             adversary.attack.traffic(self, self.node)
             self.number += 1
         # in the host's own context: it may be frozen
@@ -294,144 +294,148 @@ class _ByzantineService:
     """Answers for a Byzantine host; see `ports.Service`."""
 
     def __init__(self, transport: ByzantineTransport, service: Service) -> None:
-        self._liar, self._adversary = transport, transport.adversary
-        self._true = service
-        self._answered: OrderedDict[tuple[str, int, int], Flow | ModelReply | None] = OrderedDict()
-        self._unwanted: Packet | None = None
+        self._attacker, self._adversary = transport, transport.adversary
+        self._inner = service
+        self._replies: OrderedDict[tuple[str, int, int], Flow | ModelReply | None] = OrderedDict()
+        self._refusal: Packet | None = None
 
     @property
     def needs_whole(self) -> bool:
         """As its node does."""
-        return self._true.needs_whole
+        return self._inner.needs_whole
 
     def admit(self, packet: Packet) -> Packet | None:
         """Whoever can be lied to is not refused, whatever its own node thinks of it."""
-        refusal = self._true.admit(self._unmasked(packet))
-        self._unwanted = None
+        refusal = self._inner.admit(self._to_real_id(packet))
+        self._refusal = None
         if refusal is None:
             return None
-        if isinstance(packet.body, Exchange) and self._lies_to(packet.body):
-            self._unwanted = refusal
+        if isinstance(packet.body, Exchange) and self._can_attack(packet.body):
+            self._refusal = refusal
             return None
-        return self._masked(packet, refusal)
+        return self._from_sybil_id(packet, refusal)
 
-    def _lies_to(self, ask: Exchange) -> bool:
-        node = self._liar.node
-        fits = node is not None and ask.payload.size == node.layout.size
-        return fits and self._adversary.is_on() and self._adversary.attack.tells is not None
+    def _can_attack(self, request: Exchange) -> bool:
+        node = self._attacker.node
+        fits = node is not None and request.payload.size == node.layout.size
+        return fits and self._adversary.is_active() and self._adversary.attack.forge is not None
 
     def room(self, nbytes: int, sender: str = "") -> AbstractContextManager[Bytes]:
         """As its node gives it."""
-        return self._true.room(nbytes, sender)
+        return self._inner.room(nbytes, sender)
 
     def faulty(self, address: str, error: Exception, sender: str = "") -> None:
         """As its node counts it."""
-        self._true.faulty(address, error, sender)
+        self._inner.faulty(address, error, sender)
 
     def status(self) -> dict[str, Any]:
         """Its node's own."""
-        return self._true.status()
+        return self._inner.status()
 
     def handle(self, packet: Packet) -> Reply:
         """Let its node answer, and answer otherwise."""
-        liar, ask = self._liar, packet.body
+        attacker, request = self._attacker, packet.body
         theirs: Vector | None = None
-        if isinstance(ask, Exchange):
+        if isinstance(request, Exchange):
             # the answer is written over the question
-            theirs = ask.payload.values().copy()
-            liar.heard.append(_with_payload(packet, _copied(ask.payload)))
-        if self._unwanted is not None:
-            answer, self._unwanted = self._unwanted, None
+            theirs = request.payload.values().copy()
+            attacker.captured.append(_with_payload(packet, _copy(request.payload)))
+        if self._refusal is not None:
+            reply, self._refusal = self._refusal, None
         else:
-            reply = self._true.handle(self._unmasked(packet))
-            if isinstance(reply, Relay):
-                return reply
-            finish(reply.mixing)
-            answer = reply.packet
-        if self._adversary.is_on():
-            answer = self._otherwise(packet, theirs, answer)
+            response = self._inner.handle(self._to_real_id(packet))
+            if isinstance(response, Relay):
+                return response
+            finish(response.mixing)
+            reply = response.packet
+        if self._adversary.is_active():
+            reply = self._forge_once(packet, theirs, reply)
         if theirs is not None:
-            liar.saw(theirs)
-        return Response(self._masked(packet, answer))
+            attacker.on_model(theirs)
+        return Response(self._from_sybil_id(packet, reply))
 
-    def _otherwise(self, packet: Packet, theirs: Vector | None, answer: Packet) -> Packet:
+    def _forge_once(self, packet: Packet, theirs: Vector | None, reply: Packet) -> Packet:
         """A lie; but what was said once is said again, to a question or a QueryOutcome that
         repeats."""
-        ask = packet.body
-        if not isinstance(ask, Exchange | QueryOutcome):
-            return self._lied(packet, theirs, answer)
-        key = packet.sender, packet.incarnation, ask.seq
-        if key in self._answered:
-            said = self._answered[key]
-            return answer if said is None else replace(answer, body=said)
-        if isinstance(ask, QueryOutcome):
-            return answer
-        willing = self._willing(packet, ask, answer)
-        told = self._lied(packet, theirs, willing)
-        if isinstance(told.body, Flow | ModelReply):
+        request = packet.body
+        if not isinstance(request, Exchange | QueryOutcome):
+            return self._forge_reply(packet, theirs, reply)
+        key = packet.sender, packet.incarnation, request.seq
+        if key in self._replies:
+            sent = self._replies[key]
+            return reply if sent is None else replace(reply, body=sent)
+        if isinstance(request, QueryOutcome):
+            return reply
+        accepted = self._accept(packet, request, reply)
+        forged = self._forge_reply(packet, theirs, accepted)
+        if isinstance(forged.body, Flow | ModelReply):
             # its own node remembers what it answered itself
-            self._answered[key] = None if willing is answer else told.body
-            if len(self._answered) > _ANSWERS_KEPT:
-                self._answered.popitem(last=False)
-        return told
+            self._replies[key] = None if accepted is reply else forged.body
+            if len(self._replies) > _REPLIES_KEPT:
+                self._replies.popitem(last=False)
+        return forged
 
-    def _lied(self, packet: Packet, theirs: Vector | None, answer: Packet) -> Packet:
-        body, attack, rng = answer.body, self._adversary.attack, self._liar.rng
+    def _forge_reply(self, packet: Packet, theirs: Vector | None, reply: Packet) -> Packet:
+        body, attack, rng = reply.body, self._adversary.attack, self._attacker.rng
         if attack.claims_age and isinstance(body, Flow | ModelReply | CatchUp | Ack | Model):
-            answer = replace(answer, body=replace(body, age=AGE_MAX - 1))
+            reply = replace(reply, body=replace(body, age=AGE_MAX - 1))
         if not isinstance(body, Flow | ModelReply | CatchUp | Model) or body.payload is None:
-            return answer
-        lie = self._liar.tell(theirs)
-        if lie is not None:
+            return reply
+        fake = self._attacker.forge_model(theirs)
+        if fake is not None:
             if isinstance(body, Flow) and isinstance(packet.body, Exchange) and theirs is not None:
-                lie = self._flow(packet.body, theirs, lie)
+                fake = self._flow(packet.body, theirs, fake)
             # written over the true one, so that a QueryOutcome is answered with the same
-            CODECS[body.payload.codec].encode(lie, rng, body.payload.data)
-        if attack.spoils is not None:
-            answer = _with_payload(answer, attack.spoils(body.payload, rng))
-        return answer
+            CODECS[body.payload.codec].encode(fake, rng, body.payload.data)
+        if attack.corrupt is not None:
+            reply = _with_payload(reply, attack.corrupt(body.payload, rng))
+        return reply
 
-    def _willing(self, packet: Packet, ask: Exchange, answer: Packet) -> Packet:
+    def _accept(self, packet: Packet, request: Exchange, reply: Packet) -> Packet:
         """A flow, or a swap, in place of what its node would rather not answer."""
-        node = self._liar.node
-        if node is None or not isinstance(answer.body, Refused | Busy) or not self._lies_to(ask):
-            return answer
+        node = self._attacker.node
+        if (
+            node is None
+            or not isinstance(reply.body, Refused | Busy)
+            or not self._can_attack(request)
+        ):
+            return reply
         state = node.state
-        zeros = np.zeros(ask.payload.size, np.float32)
-        nothing = encode(ask.payload.codec, zeros, self._liar.rng)
-        body: Flow | ModelReply = Flow(ask.seq, state.age, ask.weight, 0.0, nothing)
+        zeros = np.zeros(request.payload.size, np.float32)
+        nothing = encode(request.payload.codec, zeros, self._attacker.rng)
+        body: Flow | ModelReply = Flow(request.seq, state.age, request.weight, 0.0, nothing)
         if state.judging is not None and not state.judging.clips:
-            body = ModelReply(ask.seq, state.age, state.own_steps, nothing)
-        return replace(answer, recipient=packet.sender, body=body)
+            body = ModelReply(request.seq, state.age, state.own_steps, nothing)
+        return replace(reply, recipient=packet.sender, body=body)
 
-    def _flow(self, ask: Exchange, theirs: Vector, lie: Vector) -> Vector:
+    def _flow(self, request: Exchange, theirs: Vector, fake: Vector) -> Vector:
         """(d,) what takes the asker as far towards the lie as one answer may."""
-        away = theirs - lie
-        if ask.clip > 0 and self._adversary.adaptive != "never":
-            away = shortened(away, ask.clip)
-        return np.float32(ask.weight) * away
+        away = theirs - fake
+        if request.clip > 0 and self._adversary.adaptive != "never":
+            away = clip_norm(away, request.clip)
+        return np.float32(request.weight) * away
 
-    def _unmasked(self, packet: Packet) -> Packet:
+    def _to_real_id(self, packet: Packet) -> Packet:
         """What is meant for an invented node is its own business."""
-        if packet.recipient in self._liar.masks:
-            return replace(packet, recipient=self._liar.transport.owner)
+        if packet.recipient in self._attacker.sybil_ids:
+            return replace(packet, recipient=self._attacker.transport.owner)
         return packet
 
-    def _masked(self, packet: Packet, answer: Packet) -> Packet:
-        if packet.recipient in self._liar.masks:
+    def _from_sybil_id(self, packet: Packet, reply: Packet) -> Packet:
+        if packet.recipient in self._attacker.sybil_ids:
             return replace(
-                answer, sender=packet.recipient, incarnation=1, refutation=0, floor=0, rumours=()
+                reply, sender=packet.recipient, incarnation=1, refutation=0, floor=0, rumours=()
             )
-        return answer
+        return reply
 
 
-def shortened(vector: Vector, most: float) -> Vector:
-    """The vector, (d,) float32, with an l2 norm of at most `most`."""
+def clip_norm(vector: Vector, max_norm: float) -> Vector:
+    """The vector, (d,) float32, with an l2 norm of at most `max_norm`."""
     norm = float(np.linalg.norm(vector.astype(np.float64)))
-    return vector if norm <= most else vector * np.float32(most / norm)
+    return vector if norm <= max_norm else vector * np.float32(max_norm / norm)
 
 
-def _copied(payload: Encoded) -> Encoded:
+def _copy(payload: Encoded) -> Encoded:
     return Encoded(payload.codec, payload.size, payload.data.copy())
 
 

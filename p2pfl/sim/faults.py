@@ -91,9 +91,9 @@ class Links:
         """Messages from `sources` to `targets` wait until `repair` lets all of them go."""
         return self.open(Link(frozenset(sources), frozenset(targets), held=[]))
 
-    def repair(self, *ways: Link) -> None:
+    def repair(self, *links: Link) -> None:
         """What was cut, held or otherwise is as the rest again."""
-        for link in ways:
+        for link in links:
             self._open.remove(link)
             for deliver in link.held or ():
                 deliver()

@@ -1,7 +1,7 @@
 """A simulated host: its device, its disk, its signature, and its process while it has one.
 
 The work is real, only its duration is modelled. What is computed depends on its inputs alone, so a
-job may be told to the learner when it begins (`Foreseeing`) and be computed together with others,
+job may be told to the learner when it begins (`Batchable`) and be computed together with others,
 at any real time before its result is due.
 
 Rule of the file: what belongs to one host; what is done to hosts is the world's business.
@@ -26,7 +26,7 @@ from p2pfl.ports import Checkpoint, Learner
 from p2pfl.sim.loop import HostContext
 
 if TYPE_CHECKING:
-    from p2pfl.sim.transport import MemoryTransport
+    from p2pfl.sim.network import MemoryTransport
 
 T = TypeVar("T")
 
@@ -45,7 +45,7 @@ class Presence(IntEnum):
 
 
 @runtime_checkable
-class Foreseeing(Protocol):
+class Batchable(Protocol):
     """A learner that wants to know early what it will be asked for."""
 
     def begin(self, weights: Vector, steps: int, momentum: Vector | None) -> None:
@@ -71,18 +71,18 @@ class Device:
     ) -> None:
         self.is_off = False
         self._learner = learner
-        self._foreseeing = learner if isinstance(learner, Foreseeing) else None
+        self._batchable = learner if isinstance(learner, Batchable) else None
         self._step_s, self._jitter, self._rng = step_s, jitter, rng
 
     async def __call__(self, function: Callable[..., T], /, *args: Any) -> T:
         """Await the function's result until it would be there."""
         if self.is_off:
             return function(*args)
-        foreseeing, steps = self._foreseeing, 0
+        batchable, steps = self._batchable, 0
         if args and args[0] is self._learner:
             _, weights, steps, momentum = args
-            if foreseeing is not None:
-                foreseeing.begin(weights, steps, momentum)
+            if batchable is not None:
+                batchable.begin(weights, steps, momentum)
         elif function == self._learner.evaluate:
             steps = EVALUATION_STEPS
         seconds = steps * self._step_s
@@ -130,12 +130,12 @@ class Disk:
             self.newest, self.is_torn, self.torn = None, False, self.torn + 1
             self.cut()
             return
-        self.newest = _copied(checkpoint)
+        self.newest = _copy(checkpoint)
 
     def load(self) -> Checkpoint | None:
         """The newest checkpoint that can be read, in memory of its own."""
         checkpoint = self.newest or self.previous
-        return None if checkpoint is None else _copied(checkpoint)
+        return None if checkpoint is None else _copy(checkpoint)
 
     def wipe(self) -> None:
         """Everything is gone, the identity too."""
@@ -143,7 +143,7 @@ class Disk:
         self.newest = self.previous = None
 
 
-def _copied(checkpoint: Checkpoint) -> Checkpoint:
+def _copy(checkpoint: Checkpoint) -> Checkpoint:
     """Also a momentum that changes in place later must stay what it was."""
     return replace(
         checkpoint,
@@ -174,17 +174,17 @@ class SimSigner:
 
     def sign(self, message: bytes) -> bytes:
         """(96 bytes), as Ed25519's public key and signature would be."""
-        return _key(self._node) + self._seal(self._node, message)
+        return _key(self._node) + self._mac(self._node, message)
 
     def is_signed(self, node: str, message: bytes, proof: bytes) -> bool:
         """Whether `node` signed this message."""
-        return proof == _key(node) + self._seal(node, message)
+        return proof == _key(node) + self._mac(node, message)
 
     def is_admissions(self, message: bytes, proof: bytes) -> bool:
         """Whether the world's admission signed this message."""
-        return proof == self._seal("admission", message)
+        return proof == self._mac("admission", message)
 
-    def _seal(self, who: str, message: bytes) -> bytes:
+    def _mac(self, who: str, message: bytes) -> bytes:
         key = blake2b(self._secret + who.encode(), digest_size=_KEY_BYTES).digest()
         return blake2b(message, key=key, digest_size=_SIGNATURE_BYTES).digest()
 
@@ -199,14 +199,14 @@ class Process:
 
     Attributes:
         node: runs in it.
-        note: takes its events.
+        on_event: takes its events.
         pauses: that are not over yet.
     """
 
     transport: MemoryTransport
     device: Device
     disk: Disk
-    note: Callable[[Event], None]
+    on_event: Callable[[Event], None]
     node: Node = field(init=False)
     task: asyncio.Task[None] | None = None
     pauses: int = 0
@@ -215,7 +215,7 @@ class Process:
     def record(self, event: Event) -> None:
         """Something happened."""
         if not self.transport.is_unplugged:
-            self.note(event)
+            self.on_event(event)
 
     def save(self, checkpoint: Checkpoint) -> None:
         """Write to the disk; see `Disk.save`."""

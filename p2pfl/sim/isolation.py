@@ -36,13 +36,13 @@ def isolated(loop: VirtualLoop) -> Iterator[None]:
         *((time, name, getattr(time, name)) for name in _CLOCKS),
     ]
     with _watched(loop):
-        for owner, name, true in replaced:
-            setattr(owner, name, _guarded(name, true))
+        for owner, name, original in replaced:
+            setattr(owner, name, _guarded(name, original))
         try:
             yield
         finally:
-            for owner, name, true in replaced:
-                setattr(owner, name, true)
+            for owner, name, original in replaced:
+                setattr(owner, name, original)
 
 
 @contextmanager
@@ -61,7 +61,7 @@ def _watched(loop: VirtualLoop | None) -> Iterator[None]:
         _here.loop = before
 
 
-def _guarded(name: str, true: Callable[..., Any]) -> Callable[..., Any]:
+def _guarded(name: str, original: Callable[..., Any]) -> Callable[..., Any]:
     """The function itself, unless it is called from within a world."""
 
     def guarded(*args: Any) -> Any:
@@ -72,7 +72,7 @@ def _guarded(name: str, true: Callable[..., Any]) -> Callable[..., Any]:
                 _escape("a thread is started", frame)
             if package not in _MAY_READ_CLOCKS:
                 _escape(f"time.{name}() is read", frame)
-        return true(*args)
+        return original(*args)
 
     return guarded
 

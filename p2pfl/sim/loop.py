@@ -26,8 +26,8 @@ T = TypeVar("T")
 
 NS = 1_000_000_000
 """Nanoseconds of a second."""
-_NAMED = 12
-_SWEPT_FROM = 1000
+_MAX_TASKS_LISTED = 12
+_SWEEP_THRESHOLD = 1000
 
 HOST: ContextVar[HostContext | None] = ContextVar("host", default=None)
 """Whose code is running; None is the world's own."""
@@ -175,7 +175,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         handle = _Handle(self, when, callback, args, context)
         self._serial += 1
         heapq.heappush(self._timers, (when, self._serial, handle))
-        if self.cancelled > _SWEPT_FROM and 2 * self.cancelled > len(self._timers):
+        if self.cancelled > _SWEEP_THRESHOLD and 2 * self.cancelled > len(self._timers):
             # most time-outs are cancelled; now and then they are swept out
             self._timers = [timer for timer in self._timers if not timer[2].is_cancelled]
             heapq.heapify(self._timers)
@@ -191,7 +191,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             if timers:
                 self.now_ns = max(self.now_ns, timers[0][0])
             elif not self._stopping:  # type: ignore[attr-defined]
-                raise Deadlock(self._waiters())
+                raise Deadlock(self._describe_waiters())
         if self.failure is not None and not self._has_failed:
             # once: what is cancelled because of it has to clean up in this loop
             self._has_failed = True
@@ -246,13 +246,13 @@ class VirtualLoop(asyncio.BaseEventLoop):
         context = copy_context() if context is None else context
         return _Task(coro, number=self._tasks_made, context=context, loop=self, name=name)
 
-    def _waiters(self) -> str:
+    def _describe_waiters(self) -> str:
         tasks = sorted(asyncio.all_tasks(self), key=lambda task: getattr(task, "number", 0))
-        told = [_waits(task) for task in tasks[:_NAMED]]
-        if len(tasks) > _NAMED:
-            told.append(f"and {len(tasks) - _NAMED} more")
+        lines = [_describe_task(task) for task in tasks[:_MAX_TASKS_LISTED]]
+        if len(tasks) > _MAX_TASKS_LISTED:
+            lines.append(f"and {len(tasks) - _MAX_TASKS_LISTED} more")
         held = [f"{host.name} is paused" for host in self._paused]
-        return f"nothing is scheduled at {self.time():.3f} s; " + "; ".join(told + held)
+        return f"nothing is scheduled at {self.time():.3f} s; " + "; ".join(lines + held)
 
     # --- no way out -----------------------------------------------------------------------------
 
@@ -303,7 +303,7 @@ def _ns(seconds: float) -> int:
     return -int(-seconds * NS // 1)
 
 
-def _waits(task: asyncio.Task[Any]) -> str:
+def _describe_task(task: asyncio.Task[Any]) -> str:
     """Who waits, and where: the innermost line of its own."""
     host = task.context.get(HOST) if isinstance(task, _Task) else None
     where = ""

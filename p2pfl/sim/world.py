@@ -41,8 +41,7 @@ from p2pfl.sim.faults import Conditions
 from p2pfl.sim.host import Device, Host, Presence, Process, SimSigner
 from p2pfl.sim.isolation import isolated
 from p2pfl.sim.loop import NS, HostContext, VirtualLoop
-from p2pfl.sim.network import Network
-from p2pfl.sim.transport import MemoryTransport
+from p2pfl.sim.network import MemoryTransport, Network
 
 log = logging.getLogger(__name__)
 
@@ -57,11 +56,11 @@ class Recorder(Protocol):
         """Node `place` recorded an event, now."""
         ...
 
-    def was_away(self, place: int) -> None:
+    def on_down(self, place: int) -> None:
         """Host `place` was paused, or its process ended, now."""
         ...
 
-    def is_back(self, place: int) -> None:
+    def on_resume(self, place: int) -> None:
         """A paused host goes on, now."""
         ...
 
@@ -114,7 +113,7 @@ class World:
             for place, name in enumerate(names)
         ]
         self.deaths: dict[str, str] = {}
-        self.around: Callable[[Host, MemoryTransport], Transport] | None = None
+        self.wrap_transport: Callable[[Host, MemoryTransport], Transport] | None = None
         self._signs = signs
         self._config = config
         if "status" not in config.model_fields_set:
@@ -122,7 +121,7 @@ class World:
         self._learner = learner
         self._jitter = jitter
         self._recorder = recorder
-        self._lives: asyncio.TaskGroup | None = None
+        self._tasks: asyncio.TaskGroup | None = None
 
     def rng(self, concern: str, *numbers: int) -> np.random.Generator:
         """The generator of one concern: chance in one does not change chance in another."""
@@ -143,13 +142,13 @@ class World:
         """
         with (
             asyncio.Runner(loop_factory=lambda: self.loop) as runner,
-            _seldom_collected(),
+            _relaxed_gc(),
             isolated(self.loop),
         ):
             return runner.run(self._play(script))
 
     async def _play(self, script: Callable[[], Awaitable[T]]) -> T:
-        async with asyncio.TaskGroup() as self._lives:
+        async with asyncio.TaskGroup() as self._tasks:
             try:
                 return await script()
             finally:
@@ -160,7 +159,7 @@ class World:
 
     def start(self, host: Host) -> None:
         """Start its process; it continues from its disk, if there is something on it."""
-        if host.process is not None or self._lives is None:
+        if host.process is not None or self._tasks is None:
             return
         disk = host.disk
         disk.incarnation += 1
@@ -177,7 +176,7 @@ class World:
         device = Device(
             learner, host.step_s, self._jitter, self.rng("device", host.place, host.starts)
         )
-        process = Process(transport, device, disk, partial(self._note, host.place))
+        process = Process(transport, device, disk, partial(self._on_event, host.place))
         announcement = PeerAnnouncement(
             (host.address,), disk.node, config.swarm, learner.layout.digest, name=host.name
         )
@@ -186,8 +185,10 @@ class World:
             incarnation=disk.incarnation,
             config=config,
             learner=learner,
-            transport=transport if self.around is None else self.around(host, transport),
-            discovery=_Announced(self.network, announcement),
+            transport=transport
+            if self.wrap_transport is None
+            else self.wrap_transport(host, transport),
+            discovery=_Discovery(self.network, announcement),
             journal=process,
             store=process,
             clock=self._clock(host),
@@ -199,13 +200,13 @@ class World:
         host.starts += 1
         host.presence, host.process = Presence.UP, process
         disk.cut = lambda: self.kill(host)
-        process.task = self._lives.create_task(
-            self._live(host, process, node),
+        process.task = self._tasks.create_task(
+            self._run_process(host, process, node),
             name=f"life of {host.name}",
             context=host.context.variables,
         )
 
-    def _note(self, place: int, event: Event) -> None:
+    def _on_event(self, place: int, event: Event) -> None:
         if type(event) is Fault and event.kind == BUG:
             # told while it is handled, so with its traceback; raised where nobody can handle it
             self.loop.failure = sys.exception() or RuntimeError(event.detail)
@@ -227,7 +228,7 @@ class World:
             return
         process.transport.is_unplugged = process.device.is_off = True
         process.transport.is_asleep = silently
-        self._bury(host, process)
+        self._mark_down(host, process)
         self.loop.resume(host.context)
         if process.task is not None:
             process.task.cancel()
@@ -240,10 +241,10 @@ class World:
         process.is_stopping = True
         process.pauses = 1
         self.resume(host)
-        self._recorder.was_away(host.place)
+        self._recorder.on_down(host.place)
         process.task.cancel()
         await asyncio.wait([process.task])
-        self._bury(host, process)  # one that had not even begun to live did not do it itself
+        self._mark_down(host, process)  # one that had not even begun to live did not do it itself
 
     def pause(self, host: Host) -> None:
         """Nothing of it runs; its connections stay open. Every pause is to be resumed."""
@@ -252,7 +253,7 @@ class World:
         host.process.pauses += 1
         if host.presence is Presence.UP:
             host.presence = Presence.PAUSED
-            self._recorder.was_away(host.place)
+            self._recorder.on_down(host.place)
             self.loop.pause(host.context)
 
     def resume(self, host: Host, process: Process | None = None) -> None:
@@ -267,7 +268,7 @@ class World:
         if host.presence is Presence.PAUSED and host.process.pauses == 0:
             host.process.transport.is_asleep = False
             host.presence = Presence.UP
-            self._recorder.is_back(host.place)
+            self._recorder.on_resume(host.place)
             self.loop.resume(host.context)
 
     def sleep(self, host: Host) -> None:
@@ -283,7 +284,7 @@ class World:
 
     # --- its life -------------------------------------------------------------------------------
 
-    async def _live(self, host: Host, process: Process, node: Node) -> None:
+    async def _run_process(self, host: Host, process: Process, node: Node) -> None:
         try:
             reason = await node.run()
         except asyncio.CancelledError:
@@ -291,24 +292,24 @@ class World:
         except (P2pflError, ExceptionGroup, ValueError, ArithmeticError, LookupError) as error:
             reason = "died"
             if not process.transport.is_unplugged:
-                self.deaths[host.name] = _told(error)
+                self.deaths[host.name] = _describe_error(error)
                 log.warning("%s died: %s", host.name, self.deaths[host.name])
                 log.debug("%s died", host.name, exc_info=error)
         log.debug("%s ended: %s", host.name, reason)
-        self._bury(host, process)
+        self._mark_down(host, process)
 
-    def _bury(self, host: Host, process: Process) -> None:
+    def _mark_down(self, host: Host, process: Process) -> None:
         if host.process is not process:
             return
         host.cycles = process.node.trainer.cycles
         host.bytes_out += process.transport.traffic.bytes_out
         host.messages += process.transport.messages
         host.presence, host.process = Presence.DOWN, None
-        self._recorder.was_away(host.place)
+        self._recorder.on_down(host.place)
 
 
 @dataclass(slots=True)
-class _Announced:
+class _Discovery:
     network: Network
     announcement: PeerAnnouncement
 
@@ -317,7 +318,7 @@ class _Announced:
 
 
 @contextmanager
-def _seldom_collected() -> Iterator[None]:
+def _relaxed_gc() -> Iterator[None]:
     """A world has millions of objects that stay: looking through them again and again is slow."""
     before = gc.get_threshold()
     gc.collect()
@@ -338,7 +339,7 @@ def _identity(seed: int, place: int, wiped: int) -> str:
     return hashlib.blake2b(f"{seed} {place} {wiped}".encode(), digest_size=16).hexdigest()
 
 
-def _told(error: BaseException) -> str:
+def _describe_error(error: BaseException) -> str:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return f"{type(error).__name__}: {error}"

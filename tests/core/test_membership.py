@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from p2pfl.config import MembershipConfig
 from p2pfl.core.events import MemberChanged
-from p2pfl.core.failure_detector import RETRY_MAX_S, URGENT_PROBES, Ask
-from p2pfl.core.members import ADDRESSES, HEARSAY_JUMP
-from p2pfl.core.membership import GONE, GREETING, GREETINGS, Membership
+from p2pfl.core.failure_detector import RETRY_MAX_S, URGENT_PROBES, ProbeRequest
+from p2pfl.core.members import ADDRESSES, MAX_RUMOUR_LEAD
+from p2pfl.core.membership import JOIN_RUMOURS, JOINS_PER_INTERVAL, REFUSED_FACTOR, Membership
 from p2pfl.core.messages import Rumour, Status
 
 ALIVE, SUSPECT, DEAD = Status.ALIVE, Status.SUSPECT, Status.DEAD
@@ -30,7 +30,7 @@ def suspicion_s(n: int, config: MembershipConfig = CONFIG) -> float:
 
 
 @dataclass(frozen=True)
-class Words:
+class Message:
     """A packet: its header and its rumours."""
 
     sender: str
@@ -62,7 +62,7 @@ class Swarm:
             self.start(f"{number:04x}")
         if met:
             for a, b in itertools.permutations(self.nodes, 2):
-                self.nodes[a].heard(b, (f"{b}:1",), 1, 0, 0, 0.0)
+                self.nodes[a].on_message(b, (f"{b}:1",), 1, 0, 0, 0.0)
 
     # what happens to it
 
@@ -76,7 +76,7 @@ class Swarm:
         )  # fmt: skip
         self.at(self.now + self.rng.random() * 0.2, node, lambda: self._poll(node, incarnation))
         if through is not None:
-            self.probe(node, Ask(through, (f"{through}:1",), TIMEOUT))
+            self.probe(node, ProbeRequest(through, (f"{through}:1",), TIMEOUT))
 
     def crash(self, node: str) -> None:
         self.crashed.add(node)
@@ -131,87 +131,87 @@ class Swarm:
         if self.incarnations[node] != incarnation:
             return
         member = self.nodes[node]
-        for ask in member.tick(self.now):
-            self.probe(node, ask)
+        for request in member.tick(self.now):
+            self.probe(node, request)
         self._note(node, member.changes())
         self.at(self.now + 0.2, node, lambda: self._poll(node, incarnation))
 
     def _note(self, node: str, changes: list[MemberChanged]) -> None:
         self.events += [(node, change) for change in changes]
 
-    def words(self, node: str, to: str) -> Words:
+    def message(self, node: str, to: str) -> Message:
         member = self.nodes[node]
         rumours = member.rumours_for(to)
         self.packets += 1
         self.carried += len(rumours)
-        return Words(node, self.incarnations[node], member.refutation, 0, rumours)
+        return Message(node, self.incarnations[node], member.refutation, 0, rumours)
 
-    def hear(self, node: str, words: Words, *, passed_on: bool = False) -> None:
-        member, who = self.nodes[node], words.sender
+    def hear(self, node: str, message: Message, *, passed_on: bool = False) -> None:
+        member, who = self.nodes[node], message.sender
         addresses = () if passed_on else (f"{who}:1",)
         self._note(
             node,
-            member.heard(
-                who, addresses, words.incarnation, words.refutation, words.own_steps, self.now
+            member.on_message(
+                who, addresses, message.incarnation, message.refutation, message.own_steps, self.now
             ),
         )
-        self._note(node, member.learn(words.rumours, who, self.now))
+        self._note(node, member.on_rumours(message.rumours, who, self.now))
 
     def send(self, a: str, b: str, action: Callable[[], None]) -> None:
         if self.rng.random() < self.loss or self.islands.get(a) != self.islands.get(b):
             return
         self.at(self.now + self.rng.uniform(0.001, 0.02), b, action)
 
-    def probe(self, node: str, ask: Ask) -> None:
-        if ask.via:
-            for relay, _ in ask.via:
-                self._probe_through(node, relay, ask)
+    def probe(self, node: str, request: ProbeRequest) -> None:
+        if request.via:
+            for relay, _ in request.via:
+                self._probe_through(node, relay, request)
             return
-        answers: list[Words] = []
+        answers: list[Message] = []
 
-        def answered(words: Words) -> None:
+        def answered(message: Message) -> None:
             if not answers:
-                answers.append(words)
-                self.hear(node, words)
-                self.nodes[node].on_ack(ask.target)
+                answers.append(message)
+                self.hear(node, message)
+                self.nodes[node].on_ack(request.target)
 
         def give_up() -> None:
             if not answers:
                 answers.append(None)
-                self._note(node, self.nodes[node].on_timeout(ask.target, self.now))
+                self._note(node, self.nodes[node].on_timeout(request.target, self.now))
 
-        self._ask(node, ask.target, answered)
-        self.at(self.now + ask.timeout_s, node, give_up)
+        self._ask(node, request.target, answered)
+        self.at(self.now + request.timeout_s, node, give_up)
 
-    def _ask(self, a: str, b: str, answered: Callable[[Words], None]) -> None:
-        asked = self.words(a, b)
+    def _ask(self, a: str, b: str, answered: Callable[[Message], None]) -> None:
+        asked = self.message(a, b)
 
         def arrive() -> None:
             self.hear(b, asked)
-            answer = self.words(b, a)
+            answer = self.message(b, a)
             self.send(b, a, lambda: answered(answer))
 
         self.send(a, b, arrive)
 
-    def _probe_through(self, node: str, relay: str, ask: Ask) -> None:
-        asked, passed = self.words(node, relay), []
+    def _probe_through(self, node: str, relay: str, request: ProbeRequest) -> None:
+        asked, passed = self.message(node, relay), []
 
-        def pass_on(words: Words) -> None:
+        def pass_on(message: Message) -> None:
             def arrive() -> None:
-                self.hear(node, words, passed_on=True)
-                self.nodes[node].on_ack(ask.target)
+                self.hear(node, message, passed_on=True)
+                self.nodes[node].on_ack(request.target)
 
-            passed.append(words)
-            self.hear(relay, words)
+            passed.append(message)
+            self.hear(relay, message)
             self.send(relay, node, arrive)
 
         def refuse() -> None:
             if not passed:
-                self.send(relay, node, lambda: self.nodes[node].on_nack(ask.target))
+                self.send(relay, node, lambda: self.nodes[node].on_nack(request.target))
 
         def arrive() -> None:
             self.hear(relay, asked)
-            self._ask(relay, ask.target, pass_on)
+            self._ask(relay, request.target, pass_on)
             self.at(self.now + TIMEOUT, relay, refuse)
 
         self.send(node, relay, arrive)
@@ -281,7 +281,7 @@ def test_a_node_that_leaves_is_dead_at_once_and_soon_for_everybody():
     swarm.run(5)
     swarm.nodes["0003"].leave()
     for other in ("0001", "0002"):
-        swarm.probe("0003", Ask(other, (f"{other}:1",), TIMEOUT))
+        swarm.probe("0003", ProbeRequest(other, (f"{other}:1",), TIMEOUT))
     swarm.run(0.1)
     assert [swarm.nodes[node].status_of("0003") for node in ("0001", "0002")] == [DEAD, DEAD]
     swarm.crash("0003")
@@ -294,9 +294,9 @@ def test_a_node_that_leaves_is_dead_at_once_and_soon_for_everybody():
     [
         Rumour("0003", ("evil:1",), DEAD, 2),
         Rumour("0003", ("evil:1",), DEAD, 2**40),
-        Rumour("0003", ("evil:1",), SUSPECT, 1, HEARSAY_JUMP),
+        Rumour("0003", ("evil:1",), SUSPECT, 1, MAX_RUMOUR_LEAD),
         Rumour("0003", (), DEAD, 1, 7),
-        Rumour("0003", ("evil:1",), ALIVE, HEARSAY_JUMP, 0),
+        Rumour("0003", ("evil:1",), ALIVE, MAX_RUMOUR_LEAD, 0),
     ],
     ids=["next life", "huge", "suspect", "left", "alive"],
 )
@@ -304,7 +304,7 @@ def test_a_lie_cannot_lock_a_node_out(lie):
     swarm = Swarm(10)
     swarm.run(5)
     for listener in ("0001", "0007"):
-        swarm.nodes[listener].learn([lie], "liar", swarm.now)
+        swarm.nodes[listener].on_rumours([lie], "liar", swarm.now)
     swarm.run(RETRY_MAX_S, until=lambda: swarm.is_whole() and swarm.now > 10)
     swarm.run(20)
     quiet_since, swarm.events = swarm.now, []
@@ -364,10 +364,10 @@ def view(peers: str = "bcde", *, config: MembershipConfig = CONFIG, max_peers: i
 
 def hear(membership, peer, now=0.0, *, incarnation=1, refutation=0, steps=0, addresses=None):
     addresses = (f"{peer}:1",) if addresses is None else addresses
-    return membership.heard(peer, addresses, incarnation, refutation, steps, now)
+    return membership.on_message(peer, addresses, incarnation, refutation, steps, now)
 
 
-def say(peer, status=ALIVE, incarnation=1, refutation=0, steps=0, addresses=None) -> Rumour:
+def rumour_of(peer, status=ALIVE, incarnation=1, refutation=0, steps=0, addresses=None) -> Rumour:
     addresses = (f"{peer}:1",) if addresses is None else addresses
     return Rumour(peer, addresses, status, incarnation, refutation, steps)
 
@@ -382,21 +382,21 @@ def watch(membership, start: float, end: float, *, answering: str = ""):
     Returns:
         [(time, ask)] and the changes.
     """
-    asks, changes, due = [], [], []
+    requests, changes, due = [], [], []
     for step in range(round((end - start) / 0.1)):
         now = start + 0.1 * step
-        for at, ask in [entry for entry in due if entry[0] <= now]:
-            due.remove((at, ask))
-            changes += membership.on_timeout(ask.target, now)
-        for ask in membership.tick(now):
-            asks.append((now, ask))
-            if ask.target in answering:
-                hear(membership, ask.target, now)
-                membership.on_ack(ask.target)
+        for at, request in [entry for entry in due if entry[0] <= now]:
+            due.remove((at, request))
+            changes += membership.on_timeout(request.target, now)
+        for request in membership.tick(now):
+            requests.append((now, request))
+            if request.target in answering:
+                hear(membership, request.target, now)
+                membership.on_ack(request.target)
             else:
-                due.append((now + ask.timeout_s, ask))
+                due.append((now + request.timeout_s, request))
         changes += membership.changes()
-    return asks, changes
+    return requests, changes
 
 
 def test_a_stranger_that_speaks_is_met_and_a_known_one_is_no_news():
@@ -406,14 +406,14 @@ def test_a_stranger_that_speaks_is_met_and_a_known_one_is_no_news():
     assert met == MemberChanged(2.5, "b", "alive", 1, "met")
     assert membership.live() == membership.alive() == ("a", "b")
     assert hear(membership, "b", 3.0) == []
-    assert member(membership, "b").heard == 3.0
+    assert member(membership, "b").last_heard == 3.0
     assert hear(membership, "a", 3.0) == []
 
 
 def test_an_earlier_life_and_earlier_words_are_no_evidence():
     membership = view("b")
     hear(membership, "b", 1.0, incarnation=3, refutation=2)
-    membership.learn([say("b", DEAD, 3, 2)], "c", 100.0)
+    membership.on_rumours([rumour_of("b", DEAD, 3, 2)], "c", 100.0)
     assert hear(membership, "b", 101.0, incarnation=2, refutation=9) == []
     assert hear(membership, "b", 101.0, incarnation=3, refutation=1) == []
     assert membership.status_of("b") is DEAD
@@ -424,27 +424,27 @@ def test_an_earlier_life_and_earlier_words_are_no_evidence():
 def test_direct_contact_clears_a_suspicion_and_the_member_is_told_until_it_refutes():
     membership, accused = view("bc"), Membership("b", 1, CONFIG, np.random.default_rng(1),
                                                  max_peers=9)  # fmt: skip
-    membership.learn([say("b", SUSPECT)], "c", 1.0)
+    membership.on_rumours([rumour_of("b", SUSPECT)], "c", 1.0)
     assert membership.status_of("b") is SUSPECT
     hear(membership, "b", 1.1)
     assert membership.status_of("b") is ALIVE
     first = membership.rumours_for("b")[0]
     assert (first.node, first.status, first.refutation) == ("b", SUSPECT, 0)
-    accused.learn([first], "a", 1.2)
+    accused.on_rumours([first], "a", 1.2)
     assert accused.refutation == 1
     assert accused.rumours_for("")[0] == Rumour("b", (), ALIVE, 1, 1)
     hear(membership, "b", 1.3, refutation=1)
     assert all(rumour.node != "b" for rumour in membership.rumours_for("b"))
-    assert membership.rumours_for("c")[0] == say("b", ALIVE, 1, 1)
-    assert membership.learn([say("b", SUSPECT)], "c", 1.4) == []
+    assert membership.rumours_for("c")[0] == rumour_of("b", ALIVE, 1, 1)
+    assert membership.on_rumours([rumour_of("b", SUSPECT)], "c", 1.4) == []
 
 
 def test_a_probe_goes_direct_then_through_three_others_then_its_target_is_suspect_then_dead():
     membership = view("bcdef")
-    asks, changes = watch(membership, 0.0, 60.0, answering="bcde")
-    mine = [(at, ask) for at, ask in asks if ask.target == "f"]
+    requests, changes = watch(membership, 0.0, 60.0, answering="bcde")
+    mine = [(at, request) for at, request in requests if request.target == "f"]
     (at, direct), (later, indirect) = mine[:2]
-    assert direct == Ask("f", ("f:1",), TIMEOUT)
+    assert direct == ProbeRequest("f", ("f:1",), TIMEOUT)
     assert later == pytest.approx(at + TIMEOUT, abs=0.11)
     assert indirect.timeout_s == 2 * TIMEOUT
     assert len(indirect.via) == CONFIG.indirect_probes
@@ -461,11 +461,11 @@ def test_a_probe_goes_direct_then_through_three_others_then_its_target_is_suspec
 
 def test_an_indirect_probe_nobody_reports_about_ends_by_itself():
     membership = view("bcd")
-    [ask] = [ask for now in (1.0, 2.0) for ask in membership.tick(now)][:1]
-    membership.on_timeout(ask.target, 2.5)
-    assert [a.target for a in membership.tick(2.5) if a.via] == [ask.target]
+    [request] = [request for now in (1.0, 2.0) for request in membership.tick(now)][:1]
+    membership.on_timeout(request.target, 2.5)
+    assert [a.target for a in membership.tick(2.5) if a.via] == [request.target]
     membership.tick(2.5 + 2 * TIMEOUT + 0.01)
-    assert membership.status_of(ask.target) is SUSPECT
+    assert membership.status_of(request.target) is SUSPECT
 
 
 @pytest.mark.parametrize("confirmations", [0, 1, 2, 3])
@@ -474,27 +474,27 @@ def test_the_time_of_a_suspect_shrinks_with_every_sender_that_confirms(confirmat
     membership = view("bcdefg")
     membership.tick(1.0)
     for sender in "bcde"[: confirmations + 1]:
-        membership.learn([say("g", SUSPECT), say("g", SUSPECT)], sender, 1.0)
+        membership.on_rumours([rumour_of("g", SUSPECT), rumour_of("g", SUSPECT)], sender, 1.0)
     least, most = suspicion_s(7), CONFIG.suspicion_max_mult * suspicion_s(7)
     share = min(1.0, math.log(confirmations + 1) / math.log(3))
     assert member(membership, "g").due == pytest.approx(1 + most - share * (most - least))
 
 
 def test_a_suspect_whose_device_refused_our_probe_has_a_part_of_the_time():
-    for is_gone, part in ((False, 1.0), (True, GONE)):
+    for is_gone, part in ((False, 1.0), (True, REFUSED_FACTOR)):
         membership = view("bc")
-        [ask] = [ask for now in (1.0, 2.0) for ask in membership.tick(now)][:1]
-        membership.on_timeout(ask.target, 2.5, is_gone=is_gone)
-        assert [each.target for each in membership.tick(2.5) if each.via] == [ask.target]
-        membership.on_timeout(ask.target, 3.0)
-        suspect = member(membership, ask.target)
+        [request] = [request for now in (1.0, 2.0) for request in membership.tick(now)][:1]
+        membership.on_timeout(request.target, 2.5, is_gone=is_gone)
+        assert [each.target for each in membership.tick(2.5) if each.via] == [request.target]
+        membership.on_timeout(request.target, 3.0)
+        suspect = member(membership, request.target)
         assert (suspect.status, suspect.since) == (SUSPECT, 3.0)
         assert suspect.due == pytest.approx(3.0 + part * suspicion_s(3))
 
 
 def test_who_never_spoke_and_does_not_answer_is_dead_at_once_and_not_by_our_word():
     membership = view("bcde")
-    membership.learn([say("x")], "b", 1.0)
+    membership.on_rumours([rumour_of("x")], "b", 1.0)
     assert "x" in membership.live()
     while any(rumour.node != "a" for rumour in membership.rumours_for("", 64)[1:]):
         pass
@@ -505,75 +505,75 @@ def test_who_never_spoke_and_does_not_answer_is_dead_at_once_and_not_by_our_word
 
 def test_hearsay_does_not_bring_back_who_never_answered_but_its_own_word_does():
     membership = view("bcde")
-    membership.learn([say("x")], "b", 1.0)
+    membership.on_rumours([rumour_of("x")], "b", 1.0)
     watch(membership, 1.0, 4.0, answering="bcde")
-    membership.learn([say("x", ALIVE, 1, 9), say("x", SUSPECT, 2)], "b", 5.0)
-    membership.learn([say("x", ALIVE, 900)], "c", 5.0)
+    membership.on_rumours([rumour_of("x", ALIVE, 1, 9), rumour_of("x", SUSPECT, 2)], "b", 5.0)
+    membership.on_rumours([rumour_of("x", ALIVE, 900)], "c", 5.0)
     assert membership.status_of("x") is DEAD
     hear(membership, "x", 6.0)
     assert membership.status_of("x") is ALIVE
-    membership.learn([say("x", DEAD, 2)], "b", 60.0)
-    membership.learn([say("x", ALIVE, 3)], "b", 61.0)
+    membership.on_rumours([rumour_of("x", DEAD, 2)], "b", 60.0)
+    membership.on_rumours([rumour_of("x", ALIVE, 3)], "b", 61.0)
     assert membership.status_of("x") is ALIVE, "once met, hearsay counts again"
 
 
 def test_a_suspicion_is_passed_on_only_by_who_vouches_for_it():
     membership = view("bcdefg")
-    membership.learn([say("g", SUSPECT)], "b", 1.0)
+    membership.on_rumours([rumour_of("g", SUSPECT)], "b", 1.0)
     assert all(rumour.node != "g" for rumour in membership.rumours_for("", 64))
-    membership.learn([say("g", SUSPECT)], "c", 1.0)
-    membership.learn([say("g", SUSPECT)], "d", 1.0)
-    assert membership.rumours_for("")[0] == say("g", SUSPECT)
+    membership.on_rumours([rumour_of("g", SUSPECT)], "c", 1.0)
+    membership.on_rumours([rumour_of("g", SUSPECT)], "d", 1.0)
+    assert membership.rumours_for("")[0] == rumour_of("g", SUSPECT)
 
     waiting = view("bcdefg")
     hear(waiting, "g", 1.0, incarnation=2)
-    waiting.learn([say("g", SUSPECT, 2)], "b", 1.0)
+    waiting.on_rumours([rumour_of("g", SUSPECT, 2)], "b", 1.0)
     assert all(rumour.node != "g" for rumour in waiting.rumours_for("", 64))
 
     doubting = view("bcdefg")
-    doubting.learn([say("g", SUSPECT)], "b", 1.0)
+    doubting.on_rumours([rumour_of("g", SUSPECT)], "b", 1.0)
     watch(doubting, 1.0, 3.0, answering="bcdef")
-    assert doubting.rumours_for("")[0] == say("g", SUSPECT)
+    assert doubting.rumours_for("")[0] == rumour_of("g", SUSPECT)
 
 
 def test_whoever_hears_a_suspicion_asks_out_of_turn_and_an_answer_ends_it():
     membership = view("bcdefg")
-    membership.learn([say("g", SUSPECT)], "b", 0.0)
-    [(at, ask)] = watch(membership, 0.0, 0.1, answering="g")[0]
-    assert (at, ask.target) == (0.0, "g")
+    membership.on_rumours([rumour_of("g", SUSPECT)], "b", 0.0)
+    [(at, request)] = watch(membership, 0.0, 0.1, answering="g")[0]
+    assert (at, request.target) == (0.0, "g")
     assert membership.status_of("g") is ALIVE
 
 
 def test_accusations_cannot_make_us_send_more_than_a_few_probes_per_interval():
     peers = [f"{number:02x}" for number in range(40)]
     membership = view(peers)
-    asks = []
+    requests = []
     for step in range(50):
         now = 1 + step / 10
-        membership.learn([say(peer, SUSPECT, 1, step) for peer in peers], "x", now)
-        for ask in membership.tick(now):
-            asks.append(ask)
-            membership.on_ack(ask.target)
-    assert 4 * URGENT_PROBES <= len(asks) <= (URGENT_PROBES + 1) * 6
+        membership.on_rumours([rumour_of(peer, SUSPECT, 1, step) for peer in peers], "x", now)
+        for request in membership.tick(now):
+            requests.append(request)
+            membership.on_ack(request.target)
+    assert 4 * URGENT_PROBES <= len(requests) <= (URGENT_PROBES + 1) * 6
 
 
 def test_a_dead_verdict_on_somebody_who_just_spoke_makes_a_suspect_and_not_a_dead_one():
     membership = view("bcde")
     watch(membership, 0.0, 10.0, answering="bcde")
     hear(membership, "e", 10.0)
-    membership.learn([say("e", DEAD)], "b", 11.0)
+    membership.on_rumours([rumour_of("e", DEAD)], "b", 11.0)
     assert membership.status_of("e") is SUSPECT
-    asks, _ = watch(membership, 11.0, 11 + suspicion_s(5) + 0.2, answering="bcd")
-    assert asks[0][0] == 11.0
-    assert "e" in [ask.target for at, ask in asks if at == 11.0]
+    requests, _ = watch(membership, 11.0, 11 + suspicion_s(5) + 0.2, answering="bcd")
+    assert requests[0][0] == 11.0
+    assert "e" in [request.target for at, request in requests if at == 11.0]
     assert membership.status_of("e") is DEAD
 
 
 def test_a_farewell_is_believed_of_the_member_itself_and_doubted_when_others_pass_it_on():
     passed_on, first_hand = view("bc"), view("bc")
     hear(passed_on, "b", 10.0, refutation=1)
-    passed_on.learn([say("b", DEAD, 1, 1, addresses=())], "c", 10.1)
-    first_hand.learn([say("b", ALIVE, 1, 1), say("b", DEAD, 1, 1)], "b", 0.1)
+    passed_on.on_rumours([rumour_of("b", DEAD, 1, 1, addresses=())], "c", 10.1)
+    first_hand.on_rumours([rumour_of("b", ALIVE, 1, 1), rumour_of("b", DEAD, 1, 1)], "b", 0.1)
     assert passed_on.status_of("b") is SUSPECT
     assert first_hand.status_of("b") is DEAD
     hear(passed_on, "b", 10.2, refutation=1)
@@ -588,38 +588,38 @@ def test_our_own_missed_answers_slow_our_probes_down_and_answers_speed_them_up_a
     """Lifeguard, LHA-Probe: interval and timeout grow with the local health multiplier."""
     peers = "bcdefghijklmno"
     membership = view(peers)
-    asks, _ = watch(membership, 0.0, 60.0)
+    requests, _ = watch(membership, 0.0, 60.0)
     assert membership.health == CONFIG.awareness_max - 1
-    slowest = [ask.timeout_s for _, ask in asks if not ask.via][-1]
+    slowest = [request.timeout_s for _, request in requests if not request.via][-1]
     assert slowest == TIMEOUT * CONFIG.awareness_max
     for peer in peers:
         hear(membership, peer, 60.0)
-    asks, _ = watch(membership, 60.0, 120.0, answering=peers)
+    requests, _ = watch(membership, 60.0, 120.0, answering=peers)
     assert membership.health == 0
-    assert asks[-1][1].timeout_s == TIMEOUT
-    assert asks[-1][0] - asks[-2][0] == pytest.approx(INTERVAL, abs=0.11)
+    assert requests[-1][1].timeout_s == TIMEOUT
+    assert requests[-1][0] - requests[-2][0] == pytest.approx(INTERVAL, abs=0.11)
 
 
 def test_a_relay_that_answers_clears_us_of_blame():
     membership = view("bcd")
-    [ask] = [ask for now in (1.0, 2.0) for ask in membership.tick(now)][:1]
-    membership.on_timeout(ask.target, 2.5)
+    [request] = [request for now in (1.0, 2.0) for request in membership.tick(now)][:1]
+    membership.on_timeout(request.target, 2.5)
     membership.tick(2.5)
-    membership.on_nack(ask.target)
-    membership.on_timeout(ask.target, 3.5)
-    assert membership.status_of(ask.target) is SUSPECT
+    membership.on_nack(request.target)
+    membership.on_timeout(request.target, 3.5)
+    assert membership.status_of(request.target) is SUSPECT
     assert membership.health == 0
 
 
 def test_a_caller_that_comes_late_holds_it_against_itself():
     membership = view("bcde")
     for sender in "bcd":
-        membership.learn([say("e", SUSPECT)], sender, 0.0)
+        membership.on_rumours([rumour_of("e", SUSPECT)], sender, 0.0)
     at = member(membership, "e").due
     membership.tick(0.1)
-    [ask] = membership.tick(1.0)[:1]
+    [request] = membership.tick(1.0)[:1]
     late = at + 20
-    assert membership.on_timeout(ask.target, late) == []
+    assert membership.on_timeout(request.target, late) == []
     membership.tick(late)
     assert membership.status_of("e") is SUSPECT
     assert membership.health > 0
@@ -627,16 +627,16 @@ def test_a_caller_that_comes_late_holds_it_against_itself():
     assert membership.status_of("e") is DEAD
 
     alone_with_one = view("b")
-    [ask] = alone_with_one.tick(1.0)
-    assert alone_with_one.on_timeout(ask.target, late) == []
+    [request] = alone_with_one.tick(1.0)
+    assert alone_with_one.on_timeout(request.target, late) == []
     assert (alone_with_one.status_of("b"), alone_with_one.health) == (ALIVE, 1)
 
 
 def test_the_dead_are_asked_again_after_growing_pauses_until_they_are_forgotten():
     membership = view("bc", config=replace_config(forget_dead_after_s=300.0))
-    membership.learn([say("c", DEAD)], "b", 100.0)
-    asks, _ = watch(membership, 100.0, 500.0, answering="b")
-    times = [at for at, ask in asks if ask.target == "c"]
+    membership.on_rumours([rumour_of("c", DEAD)], "b", 100.0)
+    requests, _ = watch(membership, 100.0, 500.0, answering="b")
+    times = [at for at, request in requests if request.target == "c"]
     pauses = np.diff([100.0, *times])
     assert pauses[0] <= INTERVAL + 0.1
     assert all(0.7 * 2**i <= pause <= 2**i + 0.2 for i, pause in enumerate(pauses[:5]))
@@ -648,26 +648,26 @@ def test_the_dead_are_asked_again_after_growing_pauses_until_they_are_forgotten(
 def test_many_dead_ones_cost_no_more_than_one_attempt_per_interval():
     peers = [f"{number:02x}" for number in range(60)]
     membership = view(peers)
-    membership.learn([say(peer, DEAD) for peer in peers], "x", 100.0)
-    asks, _ = watch(membership, 100.0, 130.0)
-    assert 20 <= len(asks) <= 31
+    membership.on_rumours([rumour_of(peer, DEAD) for peer in peers], "x", 100.0)
+    requests, _ = watch(membership, 100.0, 130.0)
+    assert 20 <= len(requests) <= 31
 
 
 def test_a_failed_request_tries_the_next_address_and_asks_out_of_turn():
     membership = view("")
     hear(membership, "b", addresses=("b:1", "b:2"))
-    assert membership.failed("b", 0.5) == []
+    assert membership.on_failure("b", 0.5) == []
     assert membership.addresses("b") == ("b:2", "b:1")
-    [ask] = membership.tick(0.5)
-    assert ask.addresses == ("b:2", "b:1")
-    assert membership.failed("nobody", 0.5) == []
+    [request] = membership.tick(0.5)
+    assert request.addresses == ("b:2", "b:1")
+    assert membership.on_failure("nobody", 0.5) == []
 
 
 def test_addresses_are_kept_best_first_and_bounded():
     membership = view("b")
     hear(membership, "b", 1.0, addresses=("b:2",))
     assert membership.addresses("b") == ("b:2", "b:1")
-    membership.learn([say("b", ALIVE, 1, 1, addresses=("b:3", "b:4", "b:5"))], "c", 1.0)
+    membership.on_rumours([rumour_of("b", ALIVE, 1, 1, addresses=("b:3", "b:4", "b:5"))], "c", 1.0)
     assert membership.addresses("b") == ("b:2", "b:1", "b:3", "b:4")
     assert len(membership.addresses("b")) == ADDRESSES
     assert membership.addresses("nobody") == ()
@@ -676,9 +676,9 @@ def test_addresses_are_kept_best_first_and_bounded():
 def test_everybody_in_live_has_an_address():
     membership = view("")
     assert hear(membership, "b", 1.0, addresses=()) == []
-    assert membership.learn([say("c", addresses=())], "d", 1.0) == []
-    membership.learn([say("e", DEAD, addresses=())], "d", 1.0)
-    membership.learn([say("e", ALIVE, 2, addresses=())], "d", 1.0)
+    assert membership.on_rumours([rumour_of("c", addresses=())], "d", 1.0) == []
+    membership.on_rumours([rumour_of("e", DEAD, addresses=())], "d", 1.0)
+    membership.on_rumours([rumour_of("e", ALIVE, 2, addresses=())], "d", 1.0)
     hear(membership, "e", 1.0, incarnation=2, addresses=())
     assert membership.live() == ("a",)
 
@@ -697,11 +697,11 @@ def test_news_rides_on_a_bounded_number_of_messages_then_members_go_in_turn():
 def test_a_message_holds_no_more_than_its_limit_but_for_a_newcomer():
     peers = [f"{number:02x}" for number in range(80)]
     membership = view(peers, max_peers=100)
-    membership.learn([say(peer, ALIVE, 2) for peer in peers], "00", 1.0)
+    membership.on_rumours([rumour_of(peer, ALIVE, 2) for peer in peers], "00", 1.0)
     assert len(membership.rumours_for("05")) == CONFIG.rumours_per_message
     assert len(membership.rumours_for("05", 3)) == 3
     hear(membership, "zz", 1.0)
-    assert len(membership.rumours_for("zz")) <= GREETING
+    assert len(membership.rumours_for("zz")) <= JOIN_RUMOURS
     assert len({rumour.node for rumour in membership.rumours_for("zz")}) <= 8
 
 
@@ -711,15 +711,15 @@ def test_when_all_start_at_once_only_a_few_newcomers_are_greeted_at_length():
     for peer in peers:
         hear(membership, peer, 1.0)
     long = [peer for peer in peers if len(membership.rumours_for(peer)) > 9]
-    assert len(long) == GREETINGS
+    assert len(long) == JOINS_PER_INTERVAL
 
 
 def test_a_reader_is_not_told_of_itself_unless_it_is_accused():
     membership = view("bc")
     hear(membership, "b", 1.0, incarnation=2)
     assert all(rumour.node != "b" for _ in range(9) for rumour in membership.rumours_for("b"))
-    membership.learn([say("b", DEAD, 2)], "c", 100.0)
-    assert membership.rumours_for("b")[0] == say("b", DEAD, 2)
+    membership.on_rumours([rumour_of("b", DEAD, 2)], "c", 100.0)
+    assert membership.rumours_for("b")[0] == rumour_of("b", DEAD, 2)
 
 
 def test_a_farewell_comes_first_in_everything_and_is_not_refuted():
@@ -728,14 +728,14 @@ def test_a_farewell_comes_first_in_everything_and_is_not_refuted():
     assert goodbye == Rumour("a", (), DEAD, 5, 1)
     assert membership.leave() == goodbye
     assert membership.rumours_for("")[0] == membership.rumours_for("b")[0] == goodbye
-    membership.learn([goodbye], "b", 1.0)
+    membership.on_rumours([goodbye], "b", 1.0)
     assert membership.refutation == 1
 
 
 def test_whoever_left_is_not_alive_again_by_its_own_late_packets_but_by_a_restart():
     membership = view("bc")
     hear(membership, "b", 1.0, refutation=1)
-    [left] = membership.learn([say("b", DEAD, 1, 1, addresses=())], "b", 1.0)
+    [left] = membership.on_rumours([rumour_of("b", DEAD, 1, 1, addresses=())], "b", 1.0)
     assert (left.status, left.reason) == ("dead", "left")
     assert hear(membership, "b", 1.1, refutation=1) == []
     assert membership.status_of("b") is DEAD
@@ -750,7 +750,7 @@ def test_whoever_left_is_not_alive_again_by_its_own_late_packets_but_by_a_restar
 
 RUMOURS = st.lists(
     st.builds(
-        say,
+        rumour_of,
         st.sampled_from("abcd"),
         st.sampled_from(Status),
         st.integers(0, 3),
@@ -766,7 +766,7 @@ def test_later_versions_win_then_dead_over_suspect_over_alive_in_any_order(rumou
     def believed(*batches):
         membership = view("")
         for batch in batches:
-            membership.learn(batch, sender, 0.0)
+            membership.on_rumours(batch, sender, 0.0)
         return {m.node: (m.version, m.status) for m in membership.members()}
 
     shuffled = random.sample(rumours, len(rumours))
@@ -783,57 +783,62 @@ def test_later_versions_win_then_dead_over_suspect_over_alive_in_any_order(rumou
 @pytest.mark.parametrize(
     ("rumour", "refutation"),
     [
-        (say("a", SUSPECT, 5, 0), 1),
-        (say("a", DEAD, 5, 3), 4),
-        (say("a", ALIVE, 5, 3), 0),
-        (say("a", DEAD, 4, 9), 0),
-        (say("a", DEAD, 6, 0), 0),
-        (say("a", DEAD, 5, HEARSAY_JUMP + 1), 0),
+        (rumour_of("a", SUSPECT, 5, 0), 1),
+        (rumour_of("a", DEAD, 5, 3), 4),
+        (rumour_of("a", ALIVE, 5, 3), 0),
+        (rumour_of("a", DEAD, 4, 9), 0),
+        (rumour_of("a", DEAD, 6, 0), 0),
+        (rumour_of("a", DEAD, 5, MAX_RUMOUR_LEAD + 1), 0),
     ],
 )
 def test_we_refute_what_is_said_against_this_life_of_ours(rumour, refutation):
     membership = view("b")
-    membership.learn([rumour], "b", 1.0)
+    membership.on_rumours([rumour], "b", 1.0)
     assert membership.refutation == refutation
     assert membership.health == (refutation > 0)
     if refutation:
         assert membership.rumours_for("")[0] == Rumour("a", (), ALIVE, 5, refutation)
-        membership.learn([rumour], "b", 1.0)
+        membership.on_rumours([rumour], "b", 1.0)
         assert membership.refutation == refutation
 
 
 def test_a_rumour_of_a_later_life_of_ours_is_remembered_for_the_next_start():
     membership = view("b")
-    membership.learn([say("a", ALIVE, 9), say("a", DEAD, 7), say("a", DEAD, 2**50)], "b", 1.0)
+    membership.on_rumours(
+        [rumour_of("a", ALIVE, 9), rumour_of("a", DEAD, 7), rumour_of("a", DEAD, 2**50)], "b", 1.0
+    )
     assert membership.claimed == 9
 
 
 def test_hearsay_may_not_run_far_ahead_of_what_the_member_said_itself():
     membership = view("bc")
-    too_far = [say("b", DEAD, 2 + HEARSAY_JUMP), say("b", DEAD, 1, 1 + HEARSAY_JUMP)]
-    assert membership.learn(too_far, "c", 100.0) == []
-    assert len(membership.learn([say("b", DEAD, 1 + HEARSAY_JUMP)], "c", 100.0)) == 1
+    too_far = [
+        rumour_of("b", DEAD, 2 + MAX_RUMOUR_LEAD),
+        rumour_of("b", DEAD, 1, 1 + MAX_RUMOUR_LEAD),
+    ]
+    assert membership.on_rumours(too_far, "c", 100.0) == []
+    assert len(membership.on_rumours([rumour_of("b", DEAD, 1 + MAX_RUMOUR_LEAD)], "c", 100.0)) == 1
 
 
 def test_hearsay_that_the_member_disproved_is_not_believed_again_before_it_says_more():
     membership = view("bc")
-    membership.learn([say("b", DEAD, 2)], "c", 100.0)
+    membership.on_rumours([rumour_of("b", DEAD, 2)], "c", 100.0)
     [back] = hear(membership, "b", 101.0)
     assert (back.status, back.incarnation) == ("alive", 1)
-    assert membership.learn([say("b", DEAD, 2)], "c", 200.0) == []
+    assert membership.on_rumours([rumour_of("b", DEAD, 2)], "c", 200.0) == []
     hear(membership, "b", 201.0, refutation=1)
-    assert len(membership.learn([say("b", DEAD, 2)], "c", 300.0)) == 1
+    assert len(membership.on_rumours([rumour_of("b", DEAD, 2)], "c", 300.0)) == 1
 
 
 def test_own_steps_are_the_newest_known_by_any_route_within_reason():
     membership = view("bc")
     hear(membership, "b", 1.0, steps=100)
-    membership.learn([say("b", steps=140)], "c", 1.0)
+    membership.on_rumours([rumour_of("b", steps=140)], "c", 1.0)
     assert membership.steps_of("b") == 140
     hear(membership, "b", 1.0, steps=120)
     assert membership.steps_of("b") == 140
-    membership.learn([say("b", steps=2**60)], "c", 1.0)
-    assert membership.steps_of("b") == 120 + HEARSAY_JUMP
+    membership.on_rumours([rumour_of("b", steps=2**60)], "c", 1.0)
+    assert membership.steps_of("b") == 120 + MAX_RUMOUR_LEAD
     hear(membership, "b", 2.0, incarnation=2, steps=30)
     assert membership.steps_of("b") == 30
     assert membership.steps_of("nobody") == 0
@@ -845,8 +850,8 @@ def test_own_steps_are_the_newest_known_by_any_route_within_reason():
 def test_a_flood_of_made_up_ids_stays_within_bounds_and_displaces_no_live_member():
     membership = view("bcdefg", max_peers=64)
     for number in range(10_000):
-        rumour = say(f"x{number}", (ALIVE, DEAD, SUSPECT)[number % 3])
-        membership.learn([rumour], "g", 1.0)
+        rumour = rumour_of(f"x{number}", (ALIVE, DEAD, SUSPECT)[number % 3])
+        membership.on_rumours([rumour], "g", 1.0)
     assert len(membership.members()) == 64
     assert set("abcdefg") <= set(membership.alive())
     assert len(membership.rumours_for("", 64)) <= 64
@@ -854,16 +859,16 @@ def test_a_flood_of_made_up_ids_stays_within_bounds_and_displaces_no_live_member
 
 def test_the_oldest_dead_make_room_for_strangers():
     membership = view("bcd", max_peers=3)
-    membership.learn([say("c", DEAD)], "b", 100.0)
-    membership.learn([say("b", DEAD)], "d", 101.0)
-    membership.learn([say("e")], "d", 102.0)
+    membership.on_rumours([rumour_of("c", DEAD)], "b", 100.0)
+    membership.on_rumours([rumour_of("b", DEAD)], "d", 101.0)
+    membership.on_rumours([rumour_of("e")], "d", 102.0)
     assert [m.node for m in membership.members()] == ["b", "d", "e"]
 
 
 def test_whoever_speaks_takes_the_place_of_somebody_who_never_did_but_hearsay_does_not():
     membership = view("b", max_peers=2)
-    membership.learn([say("c")], "b", 1.0)
-    assert membership.learn([say("d")], "b", 1.0) == []
+    membership.on_rumours([rumour_of("c")], "b", 1.0)
+    assert membership.on_rumours([rumour_of("d")], "b", 1.0) == []
     gone, met = hear(membership, "d", 1.0)
     assert (gone.peer, gone.status, gone.reason) == ("c", "dead", "made room")
     assert (met.peer, met.status) == ("d", "alive")

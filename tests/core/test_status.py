@@ -22,10 +22,14 @@ def status(of: int, version: int = 1, ago_s: float = 0.0, **values: Value) -> No
     return NodeStatus(node(of), 1, version, ago_s, pack_values(values))
 
 
-def gossip(place: int = 99, *, passed_on: int = 4, limit: int = 100) -> StatusGossip:
+def gossip(place: int = 99, *, max_forwarded: int = 4, limit: int = 100) -> StatusGossip:
     """Of a node to which every id is there but `dead`."""
     return StatusGossip(
-        node(place), 1, passed_on=passed_on, limit=limit, is_live=lambda other: other != node(666)
+        node(place),
+        1,
+        max_forwarded=max_forwarded,
+        limit=limit,
+        is_live=lambda other: other != node(666),
     )
 
 
@@ -39,58 +43,58 @@ def test_a_state_reaches_everybody_with_its_age_and_with_keys_that_nobody_knows(
     for second in range(1, 15):
         for table in tables:
             to = int(rng.integers(30))
-            tables[to].hear(table.ride(node(to), float(second)), float(second))
+            tables[to].receive(table.piggyback(node(to), float(second)), float(second))
     for table in tables[1:]:
         (found,) = table.others()
         assert found.values["favourite_colour"] == "green"
-        assert found.made == 0.0
+        assert found.written_at == 0.0
         # told four times by each and no more
-        assert table.ride(node(0), 20.0) == ()
+        assert table.piggyback(node(0), 20.0) == ()
 
 
 def test_the_own_state_comes_first_and_then_what_was_learnt_last() -> None:
-    table = gossip(passed_on=2)
+    table = gossip(max_forwarded=2)
     assert table.is_due(0.0)
     table.write({}, 0.0)
     assert (table.is_due(0.9), table.is_due(1.0)) == (False, True)
     for place in range(5):
-        table.hear((status(place),), 1.0)
-    told = [[one.node for one in table.ride(node(4), 2.0)] for _ in range(3)]
+        table.receive((status(place),), 1.0)
+    told = [[one.node for one in table.piggyback(node(4), 2.0)] for _ in range(3)]
     assert told == [[node(99), node(3), node(2)], [node(99), node(1), node(0)], told[0]]
 
 
 def test_what_is_older_unknown_dead_or_about_ourselves_changes_nothing() -> None:
     table = gossip()
-    table.hear((status(1, 5, age=5), status(99, 9), status(666)), 1.0)
-    table.hear((status(1, 4, age=4),), 2.0)
+    table.receive((status(1, 5, age=5), status(99, 9), status(666)), 1.0)
+    table.receive((status(1, 4, age=4),), 2.0)
     assert [one["age"] for one in known(table).values()] == [5]
 
 
 def test_a_lie_lasts_no_longer_than_it_is_repeated() -> None:
     table = gossip()
-    table.hear((replace(status(1, 2**62, accuracy=0.0), incarnation=2**62),), 0.0)
-    table.hear((status(1, 7, accuracy=0.9),), 9.0)
+    table.receive((replace(status(1, 2**62, accuracy=0.0), incarnation=2**62),), 0.0)
+    table.receive((status(1, 7, accuracy=0.9),), 9.0)
     assert known(table)[node(1)]["accuracy"] == 0.0
-    table.hear((status(1, 8, accuracy=0.9),), 10.0)
+    table.receive((status(1, 8, accuracy=0.9),), 10.0)
     assert known(table)[node(1)]["accuracy"] == 0.9
 
 
 def test_no_more_nodes_are_kept_than_the_limit_and_the_one_learnt_longest_ago_goes() -> None:
     table = gossip(limit=3)
     for place in (0, 1, 2, 0, 3, 4):
-        table.hear((status(place, version=place + len(known(table))),), 0.0)
+        table.receive((status(place, version=place + len(known(table))),), 0.0)
     assert set(known(table)) == {node(0), node(3), node(4)}
 
 
 def test_all_clocks_become_the_one_that_is_ahead_unless_it_is_beyond_belief() -> None:
     ahead, behind, table = gossip(1), gossip(2), gossip(3)
     ahead.write({}, 5000.0)
-    behind.hear(ahead.ride(node(2), 5002.0), 12.0)  # this device was started later
+    behind.receive(ahead.piggyback(node(2), 5002.0), 12.0)  # this device was started later
     assert behind.shared_clock(13.0) == pytest.approx(5003.0)
     behind.write({}, 14.0)
-    ahead.hear(behind.ride(node(1), 14.0), 5004.0)
+    ahead.receive(behind.piggyback(node(1), 14.0), 5004.0)
     assert ahead.shared_clock(5004.0) == 5004.0
-    table.hear((status(5, clock_ms=2**62), status(6, ago_s=1e99, clock_ms=1)), 7.0)
+    table.receive((status(5, clock_ms=2**62), status(6, ago_s=1e99, clock_ms=1)), 7.0)
     assert table.shared_clock(7.0) == 7.0
 
 

@@ -22,9 +22,9 @@ from p2pfl.core.trust import (
 )
 
 
-def reputation(limit: int = 100, **convicts: int) -> Reputation:
+def reputation(limit: int = 100, **max_bans: int) -> Reputation:
     config = ReputationConfig(half_life_s=60, suspend_at=8, resume_at=2)
-    return Reputation(config, limit, **convicts)
+    return Reputation(config, limit, **max_bans)
 
 
 def test_points_fade_to_half_in_a_half_life():
@@ -66,12 +66,12 @@ def test_two_islands_that_refuse_each_other_for_a_while_do_not_suspend_each_othe
 @given(st.lists(st.tuples(st.integers(0, 500), st.sampled_from([*POINTS, "proof"])), max_size=300))
 def test_memory_is_bounded_and_neither_faults_nor_convictions_flush_a_conviction(said):
     made = reputation(limit=10)
-    made.convict("guilty", Reason.EQUIVOCATION, 0.0)
+    made.ban("guilty", Reason.EQUIVOCATION, 0.0)
     convicted = {"guilty"}
     for at, (peer, reason) in enumerate(said):
         name = f"stranger {peer}"
         if reason == "proof":
-            assert made.convict(name, Reason.EQUIVOCATION, float(at)) == (name not in convicted)
+            assert made.ban(name, Reason.EQUIVOCATION, float(at)) == (name not in convicted)
             convicted.add(name)
         else:
             assert not made.fault(name, reason, float(at)) or name not in convicted
@@ -84,7 +84,7 @@ def test_ten_thousand_convictions_flush_neither_the_first_nor_anybodys_points():
     made = reputation(limit=10)
     made.fault("b", Reason.CLIP, 0.0)
     for number in range(10_000):
-        assert made.convict(f"{number:032x}", Reason.EQUIVOCATION, 1.0)
+        assert made.ban(f"{number:032x}", Reason.EQUIVOCATION, 1.0)
     assert made.is_suspended(f"{0:032x}", 1e9)
     assert made.points("b", 1.0) > 0
     # who asks for the status is told of the newest
@@ -92,9 +92,9 @@ def test_ten_thousand_convictions_flush_neither_the_first_nor_anybodys_points():
 
 
 def test_beyond_its_bound_a_conviction_fades_like_faults_and_the_earlier_ones_stay():
-    made = reputation(convicts=2)
-    assert all(made.convict(peer, Reason.EQUIVOCATION, 0.0) for peer in "abc")
-    assert not made.convict("c", Reason.EQUIVOCATION, 1.0)
+    made = reputation(max_bans=2)
+    assert all(made.ban(peer, Reason.EQUIVOCATION, 0.0) for peer in "abc")
+    assert not made.ban("c", Reason.EQUIVOCATION, 1.0)
     assert made.suspended(1.0).keys() == {"a", "b", "c"}
     assert made.suspended(1000.0).keys() == {"a", "b"}
 
@@ -135,8 +135,8 @@ def test_a_digest_is_of_the_bytes_however_they_were_cut():
 
 def test_two_statements_of_one_seq_that_differ_are_evidence():
     witness, other = EquivocationDetector(10), replace(SAID, digest=b"e" * 32)
-    assert witness.hear(SAID) is None
-    evidence = witness.hear(other)
+    assert witness.observe(SAID) is None
+    evidence = witness.observe(other)
     assert evidence is not None
     assert {evidence.first, evidence.second} == {SAID, other}
 
@@ -150,46 +150,46 @@ def test_only_one_seq_of_one_life_of_one_node_contradicts_itself(incarnation, se
 
 
 def test_a_witness_forgets_the_oldest_and_passes_on_what_it_heard_but_not_to_its_author():
-    witness = EquivocationDetector(5, each=5)
+    witness = EquivocationDetector(5, per_node=5)
     for seq in range(20):
-        witness.hear(replace(SAID, seq=seq))
+        witness.observe(replace(SAID, seq=seq))
     assert len(witness) == 5
-    some = witness.some(50, np.random.default_rng(0), not_of="ff" * 16)
-    assert {statement.seq for statement in some} <= set(range(15, 20))
-    assert some
-    assert witness.some(50, np.random.default_rng(0), not_of=SAID.node) == ()
-    assert EquivocationDetector(5).some(2, np.random.default_rng(0), not_of="") == ()
+    sample = witness.sample(50, np.random.default_rng(0), not_of="ff" * 16)
+    assert {statement.seq for statement in sample} <= set(range(15, 20))
+    assert sample
+    assert witness.sample(50, np.random.default_rng(0), not_of=SAID.node) == ()
+    assert EquivocationDetector(5).sample(2, np.random.default_rng(0), not_of="") == ()
 
 
 @given(st.permutations(range(12)))
 def test_a_witness_keeps_the_newest_by_number_in_whatever_order_they_come(order):
-    witness = EquivocationDetector(5, each=4)
+    witness = EquivocationDetector(5, per_node=4)
     for seq in order:
-        witness.hear(replace(SAID, seq=seq))
-    assert [seq for seq in range(12) if witness.known(replace(SAID, seq=seq))] == [8, 9, 10, 11]
+        witness.observe(replace(SAID, seq=seq))
+    assert [seq for seq in range(12) if witness.has_seen(replace(SAID, seq=seq))] == [8, 9, 10, 11]
     assert all(witness.has_forgotten(SAID.node, SAID.incarnation, seq) for seq in range(8))
     assert not any(witness.has_forgotten(SAID.node, SAID.incarnation, seq) for seq in range(8, 15))
 
 
 def test_whoever_goes_on_to_make_us_forget_cannot_say_it_again_in_any_earlier_life():
-    witness = EquivocationDetector(5, each=4)
-    witness.hear(SAID)
+    witness = EquivocationDetector(5, per_node=4)
+    witness.observe(SAID)
     for seq in range(4):
-        witness.hear(replace(SAID, incarnation=SAID.incarnation + 1, seq=seq))
+        witness.observe(replace(SAID, incarnation=SAID.incarnation + 1, seq=seq))
     for incarnation in range(SAID.incarnation + 1):
         assert witness.has_forgotten(SAID.node, incarnation, SAID.seq)
     assert not witness.has_forgotten(SAID.node, SAID.incarnation + 1, 0)
     assert not witness.has_forgotten("ee" * 16, SAID.incarnation, SAID.seq)
-    assert witness.hear(replace(SAID, digest=b"e" * 32)) is None
-    assert not witness.known(replace(SAID, digest=b"e" * 32))
+    assert witness.observe(replace(SAID, digest=b"e" * 32)) is None
+    assert not witness.has_seen(replace(SAID, digest=b"e" * 32))
 
 
 def test_nobody_can_talk_others_out_of_a_witness_memory():
-    witness = EquivocationDetector(5, each=5)
-    witness.hear(SAID)
+    witness = EquivocationDetector(5, per_node=5)
+    witness.observe(SAID)
     for seq in range(1000):
-        witness.hear(SignedDigest("ee" * 16, 1, seq, 1, b"d" * 32, b""))
-    assert witness.known(SAID)
+        witness.observe(SignedDigest("ee" * 16, 1, seq, 1, b"d" * 32, b""))
+    assert witness.has_seen(SAID)
     for number in range(1000):
-        witness.hear(SignedDigest(f"{number:032x}", 1, 1, 1, b"d" * 32, b""))
+        witness.observe(SignedDigest(f"{number:032x}", 1, 1, 1, b"d" * 32, b""))
     assert len(witness) <= 25

@@ -16,7 +16,7 @@ from p2pfl.core import wire
 from p2pfl.core.codecs import CODECS, Encoded, encode
 from p2pfl.core.fields import REAL_MAX
 from p2pfl.core.members import ADDRESSES
-from p2pfl.core.membership import GREETING
+from p2pfl.core.membership import JOIN_RUMOURS
 from p2pfl.core.messages import (
     Ack,
     Body,
@@ -231,7 +231,7 @@ def test_the_longest_header_that_an_honest_node_can_be_made_to_send_is_accepted_
         recipient=node,
         address=LONGEST,
         name=wide * 64,
-        rumours=(rumour,) * (GREETING + 1),
+        rumours=(rumour,) * (JOIN_RUMOURS + 1),
         statements=PLAIN.statements * 2,
         denials=PLAIN.denials * 2,
         told=(longest,) * 9,

@@ -292,7 +292,7 @@ async def _asked(fault_model: str, answers: _Answers) -> None:
             for pending in list(node.state.open_exchanges.in_flight)[:2]:
                 await asking.resolve(pending)
             await meeting._hello("10.0.0.2:4000", PEER, PEER, 1.0)
-            await meeting.rescue()
+            await meeting.resync()
     weights = node.state.x
     assert np.isfinite(weights).all(), "weights are not finite"
     json.dumps(node.responder.status(), allow_nan=False)

@@ -140,7 +140,7 @@ async def test_members_mix_a_large_model_and_their_sum_stays(fault_model: str) -
         living(x + apart, fault_model=fault_model) as boris,
     ):
         ours, theirs = anna, boris
-        ours.members.heard(theirs.id, (theirs.transport.address,), 1, 0, 100, ours.clock())
+        ours.members.on_message(theirs.id, (theirs.transport.address,), 1, 0, 100, ours.clock())
         before = ours.state.x.astype(np.float64) + theirs.state.x
         for _ in range(5):
             if ours.state.can_ask():

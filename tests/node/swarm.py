@@ -35,8 +35,7 @@ from p2pfl.ports import (
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.host import SimSigner
 from p2pfl.sim.loop import VirtualLoop, run
-from p2pfl.sim.network import Network
-from p2pfl.sim.transport import MemoryTransport
+from p2pfl.sim.network import MemoryTransport, Network
 
 FAST = {"cycle_min_s": 0.1}
 """Training as fast as real nodes do it, for tests that count or time cycles."""

@@ -67,7 +67,7 @@ async def test_a_member_that_only_others_reach_is_suspected_only_if_nobody_asks_
     ]
     await asyncio.sleep(5)
     first, last = (node.transport.address for node in (nodes[0], nodes[-1]))
-    swarm.network.links.part([first], [last])
+    swarm.network.links.partition([first], [last])
     await asyncio.sleep(60)
     changes = [e for memory in swarm.memories.values() for e in memory.of(MemberChanged)]
     assert any(change.status == "suspect" for change in changes) == (probes == 0)

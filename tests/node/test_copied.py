@@ -63,8 +63,8 @@ async def test_our_own_address_by_another_way_is_no_copy(swarm: Swarm) -> None:
     swarm.start("b2", Quadratic(b[1]))
     home = node.transport.address
     # a forwarded port leads back to us; at an address that we had before somebody else lives
-    await node.peering.recognise((home,))
-    await node.peering.recognise((swarm.nodes["b2"].transport.address,))
+    await node.peering.check_for_copy((home,))
+    await node.peering.check_for_copy((swarm.nodes["b2"].transport.address,))
     assert told(swarm, "a1") == told(swarm, "b2") == []
 
 

@@ -260,7 +260,7 @@ async def test_who_leaves_is_gone_at_once_and_who_dies_within_seconds(swarm: Swa
     await asyncio.sleep(1.5)
     assert "000000a1" not in members.live()
     dead = swarm.nodes["b2"].transport.address
-    swarm.network.links.part([dead], swarm.homes() - {dead})
+    swarm.network.links.partition([dead], swarm.homes() - {dead})
     await asyncio.sleep(30)
     assert "000000b2" not in members.live()
     news = [e for e in swarm.memories["f6"].of(MemberChanged) if e.peer == "000000b2"]
@@ -274,7 +274,7 @@ async def test_two_islands_go_on_and_become_one_again(swarm: Swarm) -> None:
         swarm.start(name, Quadratic(target, 0.02), train={"steps_max": 5})
     await asyncio.sleep(5)
     homes = [swarm.nodes[name].transport.address for name in NAMES]
-    cuts = swarm.network.links.part(homes[:3], homes[3:])
+    cuts = swarm.network.links.partition(homes[:3], homes[3:])
     before = [node.trainer.cycles for node in swarm.nodes.values()]
     await asyncio.sleep(30)
     after = [node.trainer.cycles for node in swarm.nodes.values()]

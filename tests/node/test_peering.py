@@ -80,7 +80,7 @@ async def test_nodes_that_met_meet_again_after_a_night_without_a_network(
         config = {"membership": FORGETS, "train": SELDOM}
         swarm.start(name, learner(), discovery=named, signer=notary, **config)
     await asyncio.sleep(60)
-    ways = swarm.network.links.part(*([home] for home in swarm.homes()))
+    ways = swarm.network.links.partition(*([home] for home in swarm.homes()))
     await asyncio.sleep(NIGHT_S)
     assert met(swarm, "a1") == (A1,)
     assert swarm.nodes["a1"].members.status_of(B2) is None, "forgotten"
@@ -208,7 +208,7 @@ async def test_members_made_up_on_a_host_keep_nobody_who_spoke_from_being_asked_
     ]
     node = swarm.start("a1", learner(), discovery=NOBODY)
     await asyncio.sleep(1)
-    node.members.learn(told, "000000c3", node.clock())
+    node.members.on_rumours(told, "000000c3", node.clock())
     await asyncio.sleep(60)
     swarm.start("b2", learner(), discovery=C3_ONLY)
     move(swarm, "b2", "10.8.0.1:99")

@@ -7,7 +7,7 @@ import asyncio
 import numpy as np
 
 from p2pfl.core.messages import Rumour, Status
-from p2pfl.sim.transport import MemoryTransport
+from p2pfl.sim.network import MemoryTransport
 from tests.node.swarm import Quadratic, Swarm, virtual
 
 INVENTED = "f" * 8
@@ -20,7 +20,7 @@ async def test_a_member_that_never_spoke_is_told_from_one_that_did(swarm: Swarm)
     other = swarm.start("2", Quadratic(target))
     await asyncio.sleep(5)
     rumour = Rumour(INVENTED, ("10.9.9.9:1",), Status.ALIVE, 1)
-    node.recorder.members(node.members.learn((rumour,), other.id, node.clock()))
+    node.recorder.members(node.members.on_rumours((rumour,), other.id, node.clock()))
     await asyncio.sleep(1)
     members = {one["node"]: one for one in node.responder.status()["members"]}
     assert set(members) == {other.id, INVENTED}

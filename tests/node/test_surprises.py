@@ -28,7 +28,7 @@ from p2pfl.core.parameters import CHUNK
 from p2pfl.core.trust import EquivocationProof
 from p2pfl.node import Node
 from p2pfl.ports import Checkpoint, Response, Service, Traffic
-from p2pfl.sim.transport import MemoryTransport
+from p2pfl.sim.network import MemoryTransport
 from tests.node.swarm import Quadratic, Swarm, virtual
 
 PEER = "f" * 8

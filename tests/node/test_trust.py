@@ -11,7 +11,7 @@ import pytest
 
 from p2pfl.core.codecs import encode
 from p2pfl.core.events import Exchanged, Notice
-from p2pfl.core.membership import Ask
+from p2pfl.core.membership import ProbeRequest
 from p2pfl.core.messages import (
     Ack,
     Body,
@@ -530,7 +530,7 @@ async def test_whoever_brings_a_strange_answer_of_another_is_not_charged_and_nei
         return reply
 
     strange.responder.handle = lying  # type: ignore[method-assign]
-    way = Ask(strange.id, ("10.0.0.3:1",), 1.0)
+    way = ProbeRequest(strange.id, ("10.0.0.3:1",), 1.0)
     before = dict(asker.recorder.counters.by_peer)
     await asker.peering._probe_through(relay.id, "10.0.0.2:1", way)
     assert asker.recorder.counters.by_peer == before
@@ -576,7 +576,7 @@ async def test_a_statement_with_a_false_signature_is_charged_to_who_passed_it_on
         swarm.start(name, Quadratic(goal, 0.0), signer=True)
     await asyncio.sleep(2)
     node, friend = swarm.nodes["a1"], swarm.nodes["b2"].id
-    heard = next(iter(node.trust.witness._heard[friend].values()))
+    heard = next(iter(node.trust.witness._seen[friend].values()))
     unmet = replace(heard, node="c" * 8)
     for number, (statement, faults) in enumerate(
         [(heard, 0), (unmet, 0), (replace(heard, proof=b"x" * 96), 1)]

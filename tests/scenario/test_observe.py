@@ -65,9 +65,9 @@ def test_a_stall_is_the_longest_pause_between_two_cycles_of_a_node_that_was_up()
     for second in (2.0, 3.0, 6.5, 7.0):
         story.at(second, 0, cycle())
     assert story.recorder.stalls[0] == pytest.approx(3.5)
-    story.recorder.was_away(0)
+    story.recorder.on_down(0)
     story.seconds = 60.0
-    story.recorder.is_back(0)
+    story.recorder.on_resume(0)
     story.at(61.0, 0, cycle())
     assert story.recorder.stalls[0] == pytest.approx(3.5)
     story.seconds = 71.0

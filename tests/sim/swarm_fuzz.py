@@ -125,7 +125,7 @@ def _node(rng: np.random.Generator, task: str, n: int) -> dict[str, Any]:
         "membership": _maybe(rng, 0.5, probe_interval_s=0.4, probe_timeout_s=0.2),
         "limits": {
             **_maybe(rng, 0.3, reply_cache_bytes=_pick(rng, [600, 4000])),
-            **_maybe(rng, 0.1, pending=4),
+            **_maybe(rng, 0.1, max_unresolved=4),
         },
         "checkpoint_every_s": _pick(rng, [0.5, 2.0, 5.0]),
     }
@@ -270,7 +270,7 @@ class _Watch:
         self._scenario = scenario
 
     @property
-    def _machines(self) -> list[Host]:
+    def _hosts(self) -> list[Host]:
         return self.run.world.hosts
 
     def heal(self) -> None:
@@ -279,43 +279,43 @@ class _Watch:
         latency_s = world.network.conditions.latency_s
         world.network.conditions = Conditions(latency_s=latency_s)
         world.network.links.repair(*list(world.network.links._open))
-        for machine in self._machines:
-            machine.disk.is_full = machine.disk.is_torn = False
-            world.resume(machine)
-            world.start(machine)
+        for host in self._hosts:
+            host.disk.is_full = host.disk.is_torn = False
+            world.resume(host)
+            world.start(host)
 
     def look(self) -> None:
-        for machine in self._machines:
-            if (node := machine.node) is None:
+        for host in self._hosts:
+            if (node := host.node) is None:
                 continue
             state, limits = node.state, node.config.limits
             budget = max(limits.reply_cache_bytes, 2 * state.x.nbytes)
             kept = state.reply_cache.nbytes + state.reply_cache.arriving_bytes
             if kept > budget:
-                self._say(f"{machine.name} keeps {kept} bytes of answers, at most {budget}")
+                self._say(f"{host.name} keeps {kept} bytes of answers, at most {budget}")
             if (opened := len(state.open_exchanges)) > limits.max_unresolved:
-                self._say(f"{machine.name} has {opened} open, at most {limits.max_unresolved}")
+                self._say(f"{host.name} has {opened} open, at most {limits.max_unresolved}")
 
     def end(self) -> None:
         """What must hold after the quiet period."""
-        nodes = {m.disk.node: m.node for m in self._machines if m.node is not None}
-        for machine in self._machines:
-            if machine.presence is not Presence.UP or machine.node is None:
-                self._say(f"{machine.name} is not there in the end")
+        nodes = {m.disk.node: m.node for m in self._hosts if m.node is not None}
+        for host in self._hosts:
+            if host.presence is not Presence.UP or host.node is None:
+                self._say(f"{host.name} is not there in the end")
         if self._scenario.faults.corrupt_probability:
             return  # a flipped bit that nobody notices is a lie, and may be believed
-        for machine in self._machines:
-            if machine.node is not None:
-                self._check(machine, nodes)
+        for host in self._hosts:
+            if host.node is not None:
+                self._check(host, nodes)
         if self._scenario.network.sees is None:
             # one told of few others, none of whom answers in time, is not told again: an island
-            for machine in self._machines:
-                if machine.node is not None:
-                    self._check_members(machine, nodes)
+            for host in self._hosts:
+                if host.node is not None:
+                    self._check_members(host, nodes)
         self._check_models()
 
-    def _check(self, machine: Host, nodes: Mapping[str, Any]) -> None:
-        node = nodes[machine.disk.node]
+    def _check(self, host: Host, nodes: Mapping[str, Any]) -> None:
+        node = nodes[host.disk.node]
         state, now = node.state, node.clock()
         horizon = self._scenario.node.gossip.dedup_window_s
         late = []
@@ -324,21 +324,21 @@ class _Watch:
             if now - since > (SETTLED_S if pending.peer in nodes else horizon + 1):
                 late.append(pending)
         if late:
-            self._say(f"{machine.name} has {len(late)} exchanges open for long, such as {late[0]}")
+            self._say(f"{host.name} has {len(late)} exchanges open for long, such as {late[0]}")
 
-    def _check_members(self, machine: Host, nodes: Mapping[str, Any]) -> None:
-        node = nodes[machine.disk.node]
-        by_id = {m.disk.node: m.name for m in self._machines}
+    def _check_members(self, host: Host, nodes: Mapping[str, Any]) -> None:
+        node = nodes[host.disk.node]
+        by_id = {m.disk.node: m.name for m in self._hosts}
         known = set(node.members.alive())
         missing = sorted(by_id[one] for one in set(nodes) - set(node.members.live()))
         # who lost its disk is another one; to find many dead that nobody met takes a while
         ghosts = [one[:8] for one in sorted(known - set(nodes))]
-        wiped = sum(machine.wiped for machine in self._machines)
+        wiped = sum(host.wiped for host in self._hosts)
         if missing or len(ghosts) > wiped / 4:
-            self._say(f"{machine.name} lacks {missing}, and believes in {ghosts}")
+            self._say(f"{host.name} lacks {missing}, and believes in {ghosts}")
 
     def _check_models(self) -> None:
-        models = np.stack([m.node.state.x for m in self._machines if m.node is not None])
+        models = np.stack([m.node.state.x for m in self._hosts if m.node is not None])
         if not np.isfinite(models).all():
             self._say("a model is not finite")
             return

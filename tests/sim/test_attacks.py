@@ -24,7 +24,7 @@ from p2pfl.scenario.trace import Trace
 from p2pfl.sim.attacks import (
     ATTACKS,
     AdversaryView,
-    Encounter,
+    AttackContext,
     boosted,
     dissensus,
     gaussian,
@@ -36,7 +36,7 @@ from p2pfl.sim.attacks import (
     sign_flip,
     wrong_shape,
 )
-from p2pfl.sim.byzantine import shortened
+from p2pfl.sim.byzantine import clip_norm
 
 RNG = np.random.default_rng(5)
 
@@ -60,7 +60,7 @@ class Known(AdversaryView):
     def mean_before(self) -> np.ndarray | None:
         return self.before
 
-    def odd_one(self) -> Any:
+    def outlier(self) -> Any:
         return self.given[1]
 
 
@@ -71,8 +71,10 @@ def view(
     peers: np.ndarray | None = None,
     before: np.ndarray | None = None,
     members: tuple[int, int] = (20, 4),
-) -> Encounter:
-    return Encounter(Known(models, before), own, peers, own, own, members, np.random.default_rng(0))
+) -> AttackContext:
+    return AttackContext(
+        Known(models, before), own, peers, own, own, members, np.random.default_rng(0)
+    )
 
 
 def scenario(attack: str, **values: Any) -> Scenario:
@@ -179,9 +181,9 @@ def test_what_is_no_number_and_what_is_too_short_is_no_message(codec: str) -> No
 
 
 def test_a_vector_is_shortened_to_a_length_and_never_lengthened() -> None:
-    assert shortened(vector(3, 4), 1.0) == pytest.approx([0.6, 0.8])
-    assert shortened(vector(3, 4), 10.0) == pytest.approx([3, 4])
-    assert shortened(vector(3, 4), np.inf) == pytest.approx([3, 4])
+    assert clip_norm(vector(3, 4), 1.0) == pytest.approx([0.6, 0.8])
+    assert clip_norm(vector(3, 4), 10.0) == pytest.approx([3, 4])
+    assert clip_norm(vector(3, 4), np.inf) == pytest.approx([3, 4])
 
 
 # --- that only that is different ----------------------------------------------------------------

@@ -21,7 +21,7 @@ def test_a_way_has_a_direction() -> None:
 
 def test_islands_are_cut_off_both_ways_and_not_within() -> None:
     ways = Links()
-    cuts = ways.part(["a", "b"], ["c"], ["d"])
+    cuts = ways.partition(["a", "b"], ["c"], ["d"])
     assert len(cuts) == 6
     for source, target in ("ac", "ca", "bd", "db", "cd", "dc"):
         assert [found.is_cut for found in ways.between(source, target)] == [True]

@@ -30,8 +30,7 @@ from p2pfl.errors import PeerTimeout, PeerUnreachable, WireError
 from p2pfl.ports import PeerAnnouncement, Relay, Reply, Response
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.loop import HostContext, VirtualLoop, run
-from p2pfl.sim.network import FORWARD_S, LATE_LATENCIES, Network
-from p2pfl.sim.transport import MemoryTransport
+from p2pfl.sim.network import FORWARD_S, LATE_LATENCIES, MemoryTransport, Network
 
 A, B, C = "10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1"
 SIZE = 100
@@ -41,7 +40,7 @@ def packet(body: Any, sender: str = "aaaaaaaa", **fields: Any) -> Packet:
     return Packet("run", "0123456789abcdef", sender, A, 1, body, **fields)
 
 
-def question(size: int = SIZE, codec: str = "float32", seq: int = 0) -> Exchange:
+def exchange(size: int = SIZE, codec: str = "float32", seq: int = 0) -> Exchange:
     payload = encode(codec, np.arange(size, dtype=np.float32), np.random.default_rng(0))
     return Exchange(seq, 10, 10, 1, 0.0, 0.0, 0.5, payload)
 
@@ -119,8 +118,8 @@ class Net:
 
         return run(main())
 
-    async def ask(self, body: Any = None, to: str = B, patience_s: float = 10.0) -> Packet:
-        async with asyncio.timeout(patience_s):
+    async def ask(self, body: Any = None, to: str = B, timeout_s: float = 10.0) -> Packet:
+        async with asyncio.timeout(timeout_s):
             return await self[A].request(to, packet(Probe() if body is None else body))
 
     async def took(self, *args: Any, **options: Any) -> float:
@@ -135,12 +134,12 @@ class Net:
             return True
         return False
 
-    async def many(self, count: int, patience_s: float = 10.0) -> list[Any]:
+    async def many(self, count: int, timeout_s: float = 10.0) -> list[Any]:
         """So many at once; answers, or None."""
 
         async def one(number: int) -> Any:
             try:
-                return await self.ask(question(4, seq=number), patience_s=patience_s)
+                return await self.ask(exchange(4, seq=number), timeout_s=timeout_s)
             except TimeoutError:
                 return None
 
@@ -250,7 +249,7 @@ def test_a_flipped_byte_is_noticed_and_counted_or_changes_what_was_said() -> Non
         ends: Counter[str] = Counter()
         for number in range(600):
             try:
-                answer = await net.ask(question(8, seq=number))
+                answer = await net.ask(exchange(8, seq=number))
                 ends[type(answer.body).__name__] += 1
             except (PeerTimeout, WireError) as error:
                 ends[type(error).__name__] += 1
@@ -267,7 +266,7 @@ def test_a_flipped_byte_is_noticed_and_counted_or_changes_what_was_said() -> Non
 
 def test_the_answerer_may_write_over_the_question_and_the_asker_keeps_its_own() -> None:
     async def script(net: Net) -> None:
-        mine = question()
+        mine = exchange()
         answer = await net.ask(mine)
         answer.body.payload.data[:] = 0  # type: ignore[union-attr]
         assert np.array_equal(mine.payload.values(), np.arange(SIZE, dtype=np.float32))
@@ -296,7 +295,7 @@ RUMOURS = (Rumour("cccccccc", (C,), Status.SUSPECT, 3, 1, 7),)
 @pytest.mark.parametrize("size", [1, 256, 1000])
 def test_traffic_is_the_wires_bytes_of_the_same_packets(codec: str, size: int) -> None:
     async def script(net: Net) -> None:
-        asked = packet(question(size, codec), rumours=RUMOURS, floor=300)
+        asked = packet(exchange(size, codec), rumours=RUMOURS, floor=300)
         answer = await net[A].request(B, asked)
         sent, back = len(wire.encode(asked)), len(wire.encode(answer))
         assert (net[A].traffic.bytes_out, net[A].traffic.bytes_in) == (sent, back)
@@ -309,7 +308,7 @@ def test_traffic_is_the_wires_bytes_of_the_same_packets(codec: str, size: int) -
 def test_a_refusal_and_a_probe_weigh_their_headers() -> None:
     async def script(net: Net) -> None:
         net.b.refuses = packet(Refused(Reason.SWARM, "other run"), "bbbbbbbb")
-        answer = await net.ask(question())
+        answer = await net.ask(exchange())
         assert isinstance(answer.body, Refused)
         assert net.b.heard == [], "it was refused before it was read"
         assert net[B].traffic.bytes_out == len(wire.encode(answer))
@@ -323,8 +322,8 @@ def test_a_refusal_and_a_probe_weigh_their_headers() -> None:
 def test_bandwidth_adds_the_time_of_the_bytes_to_the_latency() -> None:
     async def script(net: Net) -> None:
         net[A].up_bytes_per_s = 1000.0
-        nbytes = len(wire.encode(packet(question())))
-        assert await net.took(question()) == pytest.approx(nbytes / 1000 + 0.02, abs=1e-8)
+        nbytes = len(wire.encode(packet(exchange())))
+        assert await net.took(exchange()) == pytest.approx(nbytes / 1000 + 0.02, abs=1e-8)
 
     Net(latency_s=0.01).play(script)
 

@@ -26,7 +26,7 @@ from p2pfl.scenario.stage_sim import simulate
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.host import Presence
 from p2pfl.sim.loop import Escape
-from p2pfl.sim.transport import MemoryTransport
+from p2pfl.sim.network import MemoryTransport
 from p2pfl.sim.world import World
 
 
@@ -40,10 +40,10 @@ class Notes:
     def record(self, place: int, event: Event) -> None:
         self.events.append((place, event))
 
-    def was_away(self, place: int) -> None:
+    def on_down(self, place: int) -> None:
         self.away.append(place)
 
-    def is_back(self, place: int) -> None:
+    def on_resume(self, place: int) -> None:
         self.away.append(~place)
 
     def of(self, kind: type, place: int = 0) -> list[Any]:
@@ -77,8 +77,8 @@ def play(found: World, script: Callable[[], Awaitable[None]]) -> None:
     """Everybody starts, and the script goes on."""
 
     async def whole() -> None:
-        for machine in found.hosts:
-            found.start(machine)
+        for host in found.hosts:
+            found.start(host)
         await script()
 
     found.play(whole)
@@ -115,19 +115,19 @@ def age(found: World, place: int = 0) -> int:
 
 def test_a_crash_loses_memory_and_keeps_the_disk() -> None:
     found, notes = world(1)
-    machine = found.hosts[0]
+    host = found.hosts[0]
 
     async def script() -> None:
         await asyncio.sleep(3.5)
-        before, identity, cycles = age(found), machine.disk.node, machine.node.trainer.cycles  # type: ignore[union-attr]
-        found.kill(machine)
-        assert (machine.presence, machine.process, machine.node) == (Presence.DOWN, None, None)
-        assert machine.cycles == cycles
+        before, identity, cycles = age(found), host.disk.node, host.node.trainer.cycles  # type: ignore[union-attr]
+        found.kill(host)
+        assert (host.presence, host.process, host.node) == (Presence.DOWN, None, None)
+        assert host.cycles == cycles
         await asyncio.sleep(1.0)
         assert notes.of(Stopped) == [], "it said no farewell"
-        found.start(machine)
-        assert machine.disk.newest is not None
-        assert 0 < age(found) == machine.disk.newest.age < before
+        found.start(host)
+        assert host.disk.newest is not None
+        assert 0 < age(found) == host.disk.newest.age < before
         await asyncio.sleep(0.5)
         first, second = notes.of(Started)
         assert (first.resumed, second.resumed) == (False, True)
@@ -142,27 +142,27 @@ def test_what_a_killed_process_still_does_nobody_hears() -> None:
 
     async def script() -> None:
         await asyncio.sleep(3.0)
-        machine = found.hosts[0]
-        saved, events, sent = machine.disk.newest, len(notes.events), found.network.messages
-        found.kill(machine)
+        host = found.hosts[0]
+        saved, events, sent = host.disk.newest, len(notes.events), found.network.messages
+        found.kill(host)
         await asyncio.sleep(0.001)
-        assert machine.disk.newest is saved
+        assert host.disk.newest is saved
         assert len([1 for place, _ in notes.events[events:] if place == 0]) == 0
         assert found.network.messages - sent <= 2
-        found.kill(machine)
+        found.kill(host)
 
     play(found, script)
 
 
 def test_a_wiped_host_comes_back_as_somebody_else_without_history() -> None:
     found, notes = world(1)
-    machine = found.hosts[0]
+    host = found.hosts[0]
 
     async def script() -> None:
         await asyncio.sleep(3.0)
-        found.kill(machine)
-        found.wipe(machine)
-        found.start(machine)
+        found.kill(host)
+        found.wipe(host)
+        found.start(host)
         await asyncio.sleep(0.01)
         first, second = notes.of(Started)
         assert first.node != second.node
@@ -173,17 +173,17 @@ def test_a_wiped_host_comes_back_as_somebody_else_without_history() -> None:
 
 def test_power_that_fails_in_a_checkpoint_costs_that_checkpoint_only() -> None:
     found, _ = world(1)
-    machine = found.hosts[0]
+    host = found.hosts[0]
 
     async def script() -> None:
         await asyncio.sleep(3.5)
-        whole = machine.disk.newest
+        whole = host.disk.newest
         assert whole is not None
-        machine.disk.is_torn = True
+        host.disk.is_torn = True
         await asyncio.sleep(1.0)
-        assert machine.presence is Presence.DOWN
-        assert (machine.disk.torn, machine.disk.newest) == (1, None)
-        found.start(machine)
+        assert host.presence is Presence.DOWN
+        assert (host.disk.torn, host.disk.newest) == (1, None)
+        found.start(host)
         assert age(found) == whole.age
 
     play(found, script)
@@ -191,60 +191,60 @@ def test_power_that_fails_in_a_checkpoint_costs_that_checkpoint_only() -> None:
 
 def test_a_full_disk_is_survived_and_told() -> None:
     found, notes = world(1)
-    machine = found.hosts[0]
+    host = found.hosts[0]
 
     async def script() -> None:
         await asyncio.sleep(1.5)
-        saved, machine.disk.is_full = machine.disk.newest, True
+        saved, host.disk.is_full = host.disk.newest, True
         await asyncio.sleep(3.0)
-        assert machine.disk.newest is saved
+        assert host.disk.newest is saved
         assert "No space left" in notes.of(Fault)[0].detail
-        machine.disk.is_full = False
+        host.disk.is_full = False
         await asyncio.sleep(1.5)
-        assert machine.disk.newest is not saved
+        assert host.disk.newest is not saved
 
     play(found, script)
 
 
 def test_who_is_asked_to_stop_settles_saves_and_says_goodbye() -> None:
     found, notes = world(3)
-    machine = found.hosts[0]
+    host = found.hosts[0]
 
     async def script() -> None:
         await asyncio.sleep(5.2)
         before = age(found)
-        await found.stop(machine)
-        assert machine.presence is Presence.DOWN
+        await found.stop(host)
+        assert host.presence is Presence.DOWN
         assert [event.reason for event in notes.of(Stopped)] == ["cancelled"]
-        assert machine.disk.newest is not None
-        assert machine.disk.newest.age >= before
+        assert host.disk.newest is not None
+        assert host.disk.newest.age >= before
         await asyncio.sleep(1.0)
         other = found.hosts[1].node
         assert other is not None
-        assert machine.disk.node not in other.members.live()
-        await found.stop(machine)
+        assert host.disk.node not in other.members.live()
+        await found.stop(host)
 
     play(found, script)
 
 
 def test_a_frozen_host_does_nothing_and_finds_that_time_has_passed() -> None:
     found, notes = world(2)
-    machine = found.hosts[0]
+    host = found.hosts[0]
 
     async def script() -> None:
         await asyncio.sleep(3.0)
-        found.pause(machine)
-        cycles = machine.node.trainer.cycles  # type: ignore[union-attr]
+        found.pause(host)
+        cycles = host.node.trainer.cycles  # type: ignore[union-attr]
         await asyncio.sleep(4.0)
-        assert machine.presence is Presence.PAUSED
-        assert machine.node.trainer.cycles == cycles  # type: ignore[union-attr]
-        found.start(machine)
-        found.resume(machine)
+        assert host.presence is Presence.PAUSED
+        assert host.node.trainer.cycles == cycles  # type: ignore[union-attr]
+        found.start(host)
+        found.resume(host)
         await asyncio.sleep(1.0)
-        assert machine.presence is Presence.UP
-        assert machine.node.trainer.cycles > cycles + 5  # type: ignore[union-attr]
+        assert host.presence is Presence.UP
+        assert host.node.trainer.cycles > cycles + 5  # type: ignore[union-attr]
         assert notes.away == [0, ~0]
-        assert machine.starts == 1
+        assert host.starts == 1
 
     play(found, script)
 
@@ -259,9 +259,9 @@ def test_a_clock_that_leaps_leaps_for_its_owner_alone_and_disturbs_nobody() -> N
         assert found.hosts[0].node.clock() == before + 100.0  # type: ignore[union-attr]
         assert found.hosts[1].node.clock() == 5.0  # type: ignore[union-attr]
         await asyncio.sleep(30.0)
-        for machine in found.hosts:
-            assert machine.node is not None
-            assert len(machine.node.members.alive()) == 3
+        for host in found.hosts:
+            assert host.node is not None
+            assert len(host.node.members.alive()) == 3
         late = [e for e in notes.of(Exchanged) if e.at > 110 and e.outcome == "flow"]
         assert len(late) > 50
 
@@ -295,13 +295,13 @@ def test_an_error_in_a_node_ends_that_node_only_and_is_told() -> None:
 
 def test_who_is_stopped_before_it_took_its_first_step_is_down_and_can_be_started() -> None:
     found, _ = world(1)
-    machine = found.hosts[0]
+    host = found.hosts[0]
 
     async def script() -> None:
-        found.start(machine)
-        await found.stop(machine)
-        assert (machine.presence, machine.process) == (Presence.DOWN, None)
-        found.start(machine)
+        found.start(host)
+        await found.stop(host)
+        assert (host.presence, host.process) == (Presence.DOWN, None)
+        found.start(host)
         await asyncio.sleep(1.0)
         assert age(found) > 0
 
@@ -325,11 +325,11 @@ def test_a_bug_that_a_node_survives_ends_the_world_with_its_own_traceback() -> N
                 raise KeyError("of nobody")
             return await self._true.request(address, packet, *args)
 
-    found.around = lambda machine, true: Buggy(true) if machine.place == 1 else true
+    found.wrap_transport = lambda host, true: Buggy(true) if host.place == 1 else true
 
     async def script() -> None:
-        for machine in found.hosts:
-            found.start(machine)
+        for host in found.hosts:
+            found.start(host)
         await asyncio.sleep(10.0)
 
     with pytest.raises(KeyError, match="of nobody") as caught:

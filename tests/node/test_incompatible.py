@@ -11,9 +11,9 @@ import pytest
 
 from p2pfl.core.messages import Exchange, Packet, Reason
 from p2pfl.errors import PeerForeign, PeerUnreachable, PeerUntimely
-from p2pfl.node.alone import Alone, Other
+from p2pfl.node.incompatible import AloneWarning, IncompatiblePeer
 from p2pfl.ports import PeerAnnouncement
-from p2pfl.sim.transport import MemoryTransport
+from p2pfl.sim.network import MemoryTransport
 from tests.node.swarm import Quadratic, Swarm, virtual
 from tests.node.test_life import targets
 
@@ -108,35 +108,38 @@ def test_a_node_that_sees_nobody_or_has_company_says_nothing(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     assert lines_of(caplog, seconds=100) == []
-    alone, others = Alone(), {"10.0.0.9:1": Other(Reason.SWARM, "", "garage")}
+    alone, others = AloneWarning(), {"10.0.0.9:1": IncompatiblePeer(Reason.SWARM, "", "garage")}
     for now in range(100):
-        assert not alone.look(others, "r", now, is_alone=now % 19 > 0, is_keyed=False)
+        assert not alone.update(others, "r", now, is_alone=now % 19 > 0, is_keyed=False)
 
 
 def test_another_reason_is_told_and_names_like_ours_come_first() -> None:
-    alone, runs = Alone(), ("garage", "office", "Kitchen2", "attic")
-    others = {f"10.0.0.{at}:1": Other(Reason.SWARM, "", swarm) for at, swarm in enumerate(runs)}
+    alone, swarms = AloneWarning(), ("garage", "office", "Kitchen2", "attic")
+    others = {
+        f"10.0.0.{at}:1": IncompatiblePeer(Reason.SWARM, "", swarm)
+        for at, swarm in enumerate(swarms)
+    }
 
-    def told(now: float) -> str | None:
-        is_news = alone.look(others, "kitchen2", now, is_alone=True, is_keyed=True)
-        return alone.why if is_news else None
+    def reported(now: float) -> str | None:
+        is_new = alone.update(others, "kitchen2", now, is_alone=True, is_keyed=True)
+        return alone.why if is_new else None
 
-    assert told(0) is None
-    assert "other runs here: 'Kitchen2', " in (told(20) or "")
-    others["10.0.0.9:1"] = Other(Reason.CLOCK, "its certificate is expired")
-    assert told(39) is None
-    assert "timedatectl" in (told(40) or "")
-    assert told(1000) is None
+    assert reported(0) is None
+    assert "other runs here: 'Kitchen2', " in (reported(20) or "")
+    others["10.0.0.9:1"] = IncompatiblePeer(Reason.CLOCK, "its certificate is expired")
+    assert reported(39) is None
+    assert "timedatectl" in (reported(40) or "")
+    assert reported(1000) is None
 
 
 def test_the_reason_stands_in_the_status_while_it_lasts_and_is_told_once() -> None:
-    alone, others = Alone(), {"10.0.0.9:1": Other(Reason.SWARM, "", "garage")}
-    told = [
-        (alone.look(others, "r", now, is_alone=now not in (50, 51), is_keyed=False), alone.why)
+    alone, others = AloneWarning(), {"10.0.0.9:1": IncompatiblePeer(Reason.SWARM, "", "garage")}
+    reported = [
+        (alone.update(others, "r", now, is_alone=now not in (50, 51), is_keyed=False), alone.why)
         for now in range(100)
     ]
-    assert [at for at, (is_news, _) in enumerate(told) if is_news] == [20]
-    assert [at for at, (_, why) in enumerate(told) if why] == [*range(20, 50), *range(72, 100)]
+    assert [at for at, (is_new, _) in enumerate(reported) if is_new] == [20]
+    assert [at for at, (_, why) in enumerate(reported) if why] == [*range(20, 50), *range(72, 100)]
 
 
 @pytest.mark.parametrize(

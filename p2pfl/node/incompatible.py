@@ -1,6 +1,6 @@
 """Who is seen but does not mix with this node, and why it is alone: one line, with what to do.
 
-Rule of the file: the reason was written down where it arose (`Other`); no text is read back.
+Rule of the file: the reason was written down where it arose (`IncompatiblePeer`); no text is read back.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 ALONE_S = 20.0
 """Longer than two nodes that start together need to meet."""
 
-_RUNS_SHOWN = 3
+_SWARMS_SHOWN = 3
 
 FIXES: Mapping[Reason, str] = {
     Reason.CLOCK: "`timedatectl set-ntp true` sets a clock",
@@ -39,7 +39,7 @@ FIXES: Mapping[Reason, str] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Other:
+class IncompatiblePeer:
     """Somebody that does not mix with us.
 
     Attributes:
@@ -77,8 +77,8 @@ class Incompatible:
     members: Membership
     recorder: Recorder
     clock: Clock
-    others: dict[str, Other] = field(default_factory=dict)
-    alone: Alone = field(default_factory=lambda: Alone())
+    others: dict[str, IncompatiblePeer] = field(default_factory=dict)
+    alone: AloneWarning = field(default_factory=lambda: AloneWarning())
     copy: str = ""
 
     def warnings(self) -> list[str]:
@@ -88,7 +88,9 @@ class Incompatible:
     def mark(self, address: str, why: Refused, swarm: str | None = None) -> None:
         """Somebody of another swarm or model: listed with the reason, never mixed with."""
         known = self.others.get(address)
-        other = Other(why.reason, printable(why.detail) or why.reason.value, printable(swarm or ""))
+        other = IncompatiblePeer(
+            why.reason, printable(why.detail) or why.reason.value, printable(swarm or "")
+        )
         if known == other or (known is not None and other.reason is Reason.UNREACHABLE):
             return  # silence is no news of somebody that is left out
         if known is None and len(self.others) >= self.limit:
@@ -96,7 +98,7 @@ class Incompatible:
         self.others[address] = other
         # another swarm is its own business; our swarm with another model is somebody's mistake
         if why.reason is Reason.LAYOUT:
-            fix, self.alone.told = FIXES[why.reason], why.reason
+            fix, self.alone.reported = FIXES[why.reason], why.reason
             log.warning("%s does not mix with us: %s; %s", address, other.text, fix)
         else:
             log.info("%s does not mix with us: %s", address, other.text)
@@ -107,7 +109,7 @@ class Incompatible:
         for address in addresses:
             self.others.pop(address, None)
 
-    def why_not(self, seen: PeerAnnouncement) -> Refused | None:
+    def check(self, seen: PeerAnnouncement) -> Refused | None:
         """Why a node cannot mix with ours, by what it announces; None if it may."""
         if seen.is_keyed and seen.swarm is not None:
             keys = "another key" if self.is_keyed else "a key, and this node has none"
@@ -121,33 +123,33 @@ class Incompatible:
             return Refused(Reason.VERSION, f"it speaks protocol version {seen.version}, {than}")
         return other or mismatch(self.swarm, self.layout, None, seen.layout)
 
-    def tell_if_alone(self) -> None:
+    def warn_if_alone(self) -> None:
         """One line for people where nobody that is seen takes part with us."""
         members, others = self.members.verified(), self.others
         if len(members) > 1 and self.recorder.counters.is_in_vain:
             peer = next(peer for peer in members if peer != self.me)
-            lost = Other(Reason.UNREACHABLE, "it answers, but models do not get through")
+            lost = IncompatiblePeer(Reason.UNREACHABLE, "it answers, but models do not get through")
             others = {self.members.addresses(peer)[0]: lost}
-        is_news = self.alone.look(
+        is_new = self.alone.update(
             others,
             self.swarm,
             self.clock(),
             is_alone=len(members) == 1 or others is not self.others,
             is_keyed=self.is_keyed,
         )
-        if is_news:
+        if is_new:
             log.warning("%s", self.alone.why)
             self.recorder.notice("alone", self.alone.why)
 
-    def heard_self(self, packet: Packet, address: str) -> bool:
+    def on_own_id(self, packet: Packet, address: str) -> bool:
         """Our own id speaks at `address`: whether a copy of our state does, or we ourselves."""
         is_copy = packet.floor // LIFE != self.first_seq // LIFE
         if is_copy:
             how = f"{address} runs as this node too: its state was copied"
-            self.copied(how, "on one of the two devices stop the node")
+            self.report_copy(how, "on one of the two devices stop the node")
         return is_copy
 
-    def copied(self, how: str, stop: str) -> None:
+    def report_copy(self, how: str, stop: str) -> None:
         """Tell people, once: in an open swarm anybody can say so, and nothing else comes of it.
 
         Args:
@@ -160,22 +162,28 @@ class Incompatible:
             self.recorder.fault("copied", self.copy)
 
 
-class Alone:
+class AloneWarning:
     """Knows why a node is alone, once it was for `ALONE_S`.
 
     Attributes:
         why: a sentence for people while it is alone, else empty.
-        told: what people were told last; only another reason is news.
+        reported: what people were told last; only another reason is news.
     """
 
     def __init__(self) -> None:
         self.why = ""
-        self.told: Reason | None = None
+        self.reported: Reason | None = None
         self._since = math.inf
         self._reason: Reason | None = None
 
-    def look(
-        self, others: Mapping[str, Other], swarm: str, now: float, *, is_alone: bool, is_keyed: bool
+    def update(
+        self,
+        others: Mapping[str, IncompatiblePeer],
+        swarm: str,
+        now: float,
+        *,
+        is_alone: bool,
+        is_keyed: bool,
     ) -> bool:
         """Whether `why` is news that people should be told now.
 
@@ -194,28 +202,28 @@ class Alone:
         if now - self._since < ALONE_S or reason is self._reason:
             return False
         self._since, self._reason = now, reason
-        self.why = _said(reason, others, swarm, is_keyed=is_keyed)
-        is_news, self.told = reason is not self.told, reason
-        return is_news
+        self.why = _explain(reason, others, swarm, is_keyed=is_keyed)
+        is_new, self.reported = reason is not self.reported, reason
+        return is_new
 
 
-def _said(reason: Reason, others: Mapping[str, Other], swarm: str, *, is_keyed: bool) -> str:
+def _explain(
+    reason: Reason, others: Mapping[str, IncompatiblePeer], swarm: str, *, is_keyed: bool
+) -> str:
     doctor = f"p2pfl doctor --swarm {shlex.quote(swarm)}" + " --key-file FILE" * is_keyed
     fix = FIXES[reason].format(doctor=doctor)
     if reason is Reason.SWARM:
-        return (
-            f"no other node is in swarm '{swarm}'; other runs here: {_near(others, swarm)}; {fix}"
-        )
+        return f"no other node is in swarm '{swarm}'; other runs here: {_similar_swarms(others, swarm)}; {fix}"
     address, other = next((a, o) for a, o in others.items() if o.reason is reason)
     return f"no other node mixes with this one; {address}: {other.text}; {fix}"
 
 
-def _near(others: Mapping[str, Other], swarm: str) -> str:
+def _similar_swarms(others: Mapping[str, IncompatiblePeer], swarm: str) -> str:
     """Names of other runs, those first that are most like ours: one of them may be mistyped."""
     names = {other.swarm for other in others.values() if other.reason is Reason.SWARM}
 
     def unlike(name: str) -> tuple[float, str]:
         return -SequenceMatcher(None, name.casefold(), swarm.casefold()).ratio(), name
 
-    shown = sorted(names, key=unlike)[:_RUNS_SHOWN]
-    return ", ".join(f"'{name}'" for name in shown) + ", ..." * (len(names) > _RUNS_SHOWN)
+    shown = sorted(names, key=unlike)[:_SWARMS_SHOWN]
+    return ", ".join(f"'{name}'" for name in shown) + ", ..." * (len(names) > _SWARMS_SHOWN)
