@@ -26,7 +26,7 @@ from numpy.typing import NDArray
 from p2pfl.config import OPTIONS_IN_TABLES, DeviceConfig
 from p2pfl.configuring import from_mapping, put
 from p2pfl.core import aggregation, wire
-from p2pfl.core.reply_cache import LIFE
+from p2pfl.core.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.topology import parse_rule
 from p2pfl.core.topology_files import load_rule
 from p2pfl.dashboard.server import DashboardServer
@@ -211,7 +211,7 @@ async def assembled(ready: Prepared, around: Around | None = None) -> AsyncItera
         credentials = ready.access.credentials(node_key(path, swarm=config.swarm))
     deny_list = revocations.DenyFiles(
         path / revocations.DENIALS,
-        _no_admissions if credentials is None else credentials.is_admissions,
+        _no_admissions if credentials is None else credentials.is_signed_by_admission_key,
         own=ready.denied,
         shared=None if config.deny_list is None else Path(config.deny_list),
     )
@@ -263,7 +263,7 @@ async def assembled(ready: Prepared, around: Around | None = None) -> AsyncItera
             revocations=deny_list,
             evidence=evidence,
             monitor=device.Device(config.throttle),
-            first_seq=secrets.randbits(31) * LIFE,
+            first_seq=secrets.randbits(31) * SEQS_PER_INCARNATION,
             home=str(path / IDENTITY),
         )
         transport.is_banned = node.trust.is_banned

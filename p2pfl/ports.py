@@ -120,14 +120,14 @@ class Relay:
     packet: Packet
 
 
-Reply: TypeAlias = Response | Relay
+HandlerResult: TypeAlias = Response | Relay
 
 
 class Service(Protocol):
     """What a transport serves: synchronous functions of the node."""
 
     @property
-    def needs_whole(self) -> bool:
+    def needs_whole_payload(self) -> bool:
         """Whether a payload must be there before `handle`, which judges all of it."""
         ...
 
@@ -139,7 +139,7 @@ class Service(Protocol):
         """A buffer for an admitted payload; it counts as arriving until the context is left."""
         ...
 
-    def handle(self, packet: Packet) -> Reply:
+    def handle(self, packet: Packet) -> HandlerResult:
         """Answer a packet; synchronous on purpose, so an exchange is atomic.
 
         Its payload's buffer is the handler's from now on; a large payload may still be arriving in
@@ -147,7 +147,7 @@ class Service(Protocol):
         """
         ...
 
-    def faulty(self, address: str, error: Exception, sender: str = "") -> None:
+    def on_malformed(self, address: str, error: Exception, sender: str = "") -> None:
         """Somebody at `address` sent what is not a message; count it, against `sender` if sure."""
         ...
 
@@ -282,7 +282,7 @@ class Signer(Protocol):
         """Whether `proof` signs `message` by the key whose fingerprint is `node`."""
         ...
 
-    def is_admissions(self, message: bytes, proof: bytes) -> bool:
+    def is_signed_by_admission_key(self, message: bytes, proof: bytes) -> bool:
         """Whether `proof` (64 bytes) is the signature of the swarm's admission key.
 
         False wherever every member holds that key: whoever can deny all must be trusted by all.
@@ -328,7 +328,7 @@ class DeviceState:
 class DeviceMonitor(Protocol):
     """Looks at the device."""
 
-    def look(self) -> DeviceState:
+    def sample(self) -> DeviceState:
         """What it is like now; takes milliseconds, and runs off the event loop."""
         ...
 

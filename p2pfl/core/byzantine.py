@@ -24,8 +24,8 @@ from p2pfl.core.aggregation import CLIP, is_enough
 from p2pfl.core.codecs import Encoded
 from p2pfl.core.events import REJECTED
 from p2pfl.core.limits import smoothed
-from p2pfl.core.messages import Answer, CatchUp, CaughtUp, Exchange, Flow, ModelReply, Reason
-from p2pfl.core.mixing import FlowNorm, Mixed, squared
+from p2pfl.core.messages import CatchUp, CaughtUp, Exchange, Flow, ModelReply, Reason, Reply
+from p2pfl.core.mixing import FlowNorm, MixResult, squared
 from p2pfl.core.parameters import Vector, chunks
 from p2pfl.core.reply_cache import OpenExchange
 
@@ -121,14 +121,14 @@ class DistanceFilter:
         near, far = (distances[min(int(below) + i, len(distances) - 1)] for i in (0, 1))
         return min(SHORTER * (near + part * (far - near)), self.reach)
 
-    def believed_age(self, claimed: int) -> int:
+    def plausible_age(self, claimed: int) -> int:
         """An age that one peer claims, as far as most others bear it out; 0 while few are known."""
         if len(self._peers) < _KNOWN_LEAST:
             return 0
         ages = sorted(age for _, age in self._peers.values())
         return min(claimed, ages[(len(ages) - 1) // 2])
 
-    def needs_rescue(self) -> bool:
+    def needs_resync(self) -> bool:
         """Whether so many peers refused us in a row that the stray one must be us."""
         return len(self.refused_by) >= self._config.rescue_after
 
@@ -154,7 +154,7 @@ class ByzantineFilter:
         """Whether each model is mixed alone, clipped, instead of together with others."""
         return self.config.rule == CLIP
 
-    def lie(self, pending: OpenExchange, answer: Answer) -> Mixed | None:
+    def lie(self, pending: OpenExchange, answer: Reply) -> MixResult | None:
         """What an answer is that no honest member gives in robust mode; None if it may be."""
         match answer:
             case Flow() if self.clips:
@@ -164,14 +164,14 @@ class ByzantineFilter:
                 distance, reach = moved.norm / pending.weight, ROUNDING * pending.clip
                 if distance <= reach:
                     return None
-                return Mixed(f"{REJECTED}{Reason.CLIP}", distance=distance, reach=reach)
+                return MixResult(f"{REJECTED}{Reason.CLIP}", distance=distance, reach=reach)
             case ModelReply() if not self.clips:
                 return None
             case Flow() | ModelReply() | CatchUp() | CaughtUp():
-                return Mixed("ignored")  # a member in another mode
+                return MixResult("ignored")  # a member in another mode
         return None
 
-    def shortened(self, peer: str, x: Vector, ask: Exchange) -> float | Mixed:
+    def shortened(self, peer: str, x: Vector, ask: Exchange) -> float | MixResult:
         """What the weight of a model is multiplied with, in (0, 1]; or why it is not mixed.
 
         Args:
@@ -183,26 +183,26 @@ class ByzantineFilter:
         self._distances.measured(norm)
         reach = self._distances.reach
         if distance > reach:
-            return Mixed(f"{REJECTED}{Reason.DISTANCE}", distance=distance, reach=reach)
+            return MixResult(f"{REJECTED}{Reason.DISTANCE}", distance=distance, reach=reach)
         clip = min(self._distances.clip(), ask.clip or math.inf)
         self._distances.passed(peer, distance, ask.age)
         return min(1.0, clip / distance) if distance > 0 else 1.0
 
-    def keep(self, peer: str, x: Vector, model: Encoded, age: int) -> Mixed:
+    def keep(self, peer: str, x: Vector, model: Encoded, age: int) -> MixResult:
         """Keep a fresh model until there are enough to be aggregated; each is used once."""
         distance, norm = distance_and_norm(x, model)
         self._distances.measured(norm)
         farthest = self._distances.farthest()
         if distance > farthest:
-            return Mixed(f"{REJECTED}{Reason.NORM}", distance=distance, reach=farthest)
+            return MixResult(f"{REJECTED}{Reason.NORM}", distance=distance, reach=farthest)
         self._distances.passed(peer, distance, age)
         self.arrived.pop(peer, None)
         if len(self.arrived) >= self.config.window - 1:
             del self.arrived[next(iter(self.arrived))]
         self.arrived[peer] = model.values()
-        return Mixed("swap")
+        return MixResult("swap")
 
-    def take_arrived(self, neighbours: int) -> dict[str, Vector] | None:
+    def take_window(self, neighbours: int) -> dict[str, Vector] | None:
         """The models that are to be aggregated now, (d,) each, if there are enough.
 
         Args:

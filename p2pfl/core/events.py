@@ -172,7 +172,7 @@ class Counters:
     staleness_sum: float = 0.0
 
     @property
-    def is_in_vain(self) -> bool:
+    def has_only_timeouts(self) -> bool:
         """Whether exchanges were tried and only ever timed out, though others are there."""
         if self.initiator["timeout"] < _LOST_LEAST:
             return False
@@ -194,7 +194,7 @@ class Counters:
             place = bisect_right(STALENESS_EDGES, staleness) - 1
             self.staleness_counts[min(max(place, 0), len(self.staleness_counts) - 1)] += 1
 
-    def against(self, peer: str, reason: str) -> None:
+    def count_peer_fault(self, peer: str, reason: str) -> None:
         """Count a peer's fault; beyond the limits strangers share one entry, and so do reasons."""
         if peer not in self.by_peer and len(self.by_peer) >= self.limit:
             peer = "others"

@@ -28,7 +28,6 @@ from p2pfl.core.limits import PeerTimes, smoothed
 from p2pfl.core.messages import (
     AGE_MAX,
     Ack,
-    Answer,
     Busy,
     Cancelled,
     CatchUp,
@@ -40,17 +39,18 @@ from p2pfl.core.messages import (
     QueryOutcome,
     Reason,
     Refused,
+    Reply,
 )
 from p2pfl.core.mixing import (
     FlowNorm,
-    Mixed,
     Mixing,
     MixingBudget,
-    adds_flow,
+    MixResult,
+    add_flow_step,
     mixing_weight,
     squared,
     staleness,
-    subtracts_flow,
+    subtract_flow_step,
 )
 from p2pfl.core.momentum import QuasiGlobalMomentum
 from p2pfl.core.parameters import Vector, chunks
@@ -106,11 +106,11 @@ class GossipState:
         self.momentum = momentum
         self.snapshots = Snapshots(rng)
         self.times = PeerTimes(limits.max_peers)
-        self.gate = DistanceFilter(robust or RobustConfig(), limits.max_peers)
-        self.judging = ByzantineFilter(robust, self.gate) if robust is not None else None
+        self.distances = DistanceFilter(robust or RobustConfig(), limits.max_peers)
+        self.robust = ByzantineFilter(robust, self.distances) if robust is not None else None
         self._has_scale = robust is not None or weights.size >= _SCALE_SIZE
         if self._has_scale:
-            self.gate.measured(math.sqrt(squared(weights)))
+            self.distances.measured(math.sqrt(squared(weights)))
         self.open_exchanges = OpenExchanges(
             horizon_s=config.dedup_window_s, limit=limits.max_unresolved, first=first_seq
         )
@@ -173,8 +173,8 @@ class GossipState:
         self.cycle_steps = steps
         trained = math.sqrt(squared(delta))
         if self._has_scale:
-            self.gate.measured(math.sqrt(squared(x)))
-            self.gate.trained = smoothed(self.gate.trained, trained)
+            self.distances.measured(math.sqrt(squared(x)))
+            self.distances.trained = smoothed(self.distances.trained, trained)
         yield from self.momentum.learn(x, learning_rate, steps, mixed, trained)
         if lineage != self.lineage:
             self.momentum.reset()
@@ -222,12 +222,12 @@ class GossipState:
 
         return Mixing(model, copy, ended)
 
-    def adopt(self, model: Model) -> Iterator[None]:
+    def catch_up(self, model: Model) -> Iterator[None]:
         """A newcomer takes the model it pulled, if it still has next to no history."""
-        if model.payload is not None and self.should_adopt(model.age):
+        if model.payload is not None and self.should_catch_up(model.age):
             yield from self._replace(model.payload, model.age)
 
-    def adopt_together(self, models: Sequence[Model]) -> Iterator[None]:
+    def catch_up_with_median(self, models: Sequence[Model]) -> Iterator[None]:
         """A newcomer, or one that everybody refuses, takes the median of several models.
 
         The ages are told by their owners, so the median is believed, as of the values.
@@ -241,45 +241,45 @@ class GossipState:
             for at in chunks(middle.size):
                 middle[at] = np.median(stack[:, at], axis=0)
                 yield
-            self.gate.refused_by.clear()
+            self.distances.refused_by.clear()
             encoded = Encoded("float32", middle.size, middle.view(np.uint8))
             yield from self._replace(encoded, ages[len(ages) // 2])
 
-    def should_adopt(self, others_age: int) -> bool:
+    def should_catch_up(self, others_age: int) -> bool:
         """Whether our history is next to nothing beside another's of `others_age` steps."""
         return self.age < (1 if self.is_behind else self._config.catch_up_ratio) * others_age
 
     def _grow_older(self, age: int) -> None:
         """Our lineage is as long as the longest that was mixed into it, as far as that is sure."""
         self.is_behind = False
-        if self.judging is not None:
-            age = self.gate.believed_age(age)
+        if self.robust is not None:
+            age = self.distances.plausible_age(age)
         self.age = min(max(self.age, age), AGE_MAX)
 
     # --- the initiator --------------------------------------------------------------------------
 
-    def can_ask(self) -> bool:
+    def can_initiate(self) -> bool:
         """Whether one more exchange may be in flight."""
         if self.is_behind:
             return False
         return self._share() > 0 and len(self.open_exchanges.in_flight) < self._config.max_in_flight
 
     def open(self, peer: str, now: float) -> OpenExchange:
-        """Set a share aside for an exchange with `peer`; the caller has checked `can_ask`."""
+        """Set a share aside for an exchange with `peer`; the caller has checked `can_initiate`."""
         exchange = self.open_exchanges.open(peer, self.own_steps, self.lineage, self._share(), now)
-        farthest = self.gate.farthest()
-        if self.judging is not None:
-            exchange.clip = self.gate.clip()
+        farthest = self.distances.farthest()
+        if self.robust is not None:
+            exchange.clip = self.distances.clip()
         elif math.isfinite(farthest):
             exchange.clip = farthest
         return exchange
 
-    def most_weight(self) -> float:
+    def max_reply_weight(self) -> float:
         """The largest weight an answer may have now; 0 where it would not be worth its bytes."""
-        return self._account().to_answer_with(self.open_exchanges.set_aside(self.lineage))
+        return self._account().max_reply_weight(self.open_exchanges.reserved(self.lineage))
 
     def _share(self) -> float:
-        return self._account().to_ask_with(self.open_exchanges.set_aside(self.lineage))
+        return self._account().request_weight(self.open_exchanges.reserved(self.lineage))
 
     def _account(self) -> MixingBudget:
         if not self.open_exchanges.in_flight:
@@ -300,33 +300,33 @@ class GossipState:
             clip=exchange.clip,
         )
 
-    def settle(self, exchange: OpenExchange, answer: Answer) -> tuple[Mixed, Mixing | None]:
+    def settle(self, exchange: OpenExchange, answer: Reply) -> tuple[MixResult, Mixing | None]:
         """Finish an exchange with whatever was answered, to it or to its QueryOutcome.
 
         Returns:
             What it did, and the arithmetic that is left to do.
         """
         if not self.open_exchanges.is_open(exchange):
-            return Mixed("repeated"), None
+            return MixResult("repeated"), None
         if isinstance(answer, Busy) and exchange.unresolved:
-            return Mixed("busy"), None
+            return MixResult("busy"), None
         if isinstance(answer, Flow | CatchUp | CaughtUp | Cancelled) and answer.seq != exchange.seq:
             self.unanswered(exchange, exchange.next_attempt)
-            return Mixed("mismatched"), None
+            return MixResult("mismatched"), None
         if isinstance(answer, Ack | Model):
             # to no exchange; whoever gives it may have mixed all the same
             self.unanswered(exchange, exchange.next_attempt)
-            return Mixed(f"{REJECTED}{Reason.MALFORMED}"), None
+            return MixResult(f"{REJECTED}{Reason.MALFORMED}"), None
         if isinstance(answer, Refused) and answer.reason in (Reason.STALE_SEQ, Reason.RATE):
             # a copy of our question came before, or may come later; QueryOutcome tells what became
             # of it
             self.unanswered(exchange, exchange.next_attempt)
-            return Mixed(f"{REFUSED}{answer.reason}"), None
+            return MixResult(f"{REFUSED}{answer.reason}"), None
         times = self.times.of(exchange.peer)
         passed = (self.own_steps - exchange.own_steps) / max(self.cycle_steps, 1)
         times.lag_cycles = smoothed(times.lag_cycles, passed)
-        if self.judging is not None:
-            wrong = self.judging.lie(exchange, answer)
+        if self.robust is not None:
+            wrong = self.robust.lie(exchange, answer)
             if wrong is not None:
                 self.open_exchanges.close(exchange)
                 return wrong, None
@@ -334,33 +334,33 @@ class GossipState:
             most = ROUNDING * exchange.weight * exchange.clip if exchange.clip else math.inf
             norm = FlowNorm(most)
             self._grow_older(answer.age)
-            self.gate.refused_by.clear()
+            self.distances.refused_by.clear()
             self.mixes += 1
-            mixed = Mixed("flow", answer.weight, answer.staleness, norm)
+            mixed = MixResult("flow", answer.weight, answer.staleness, norm)
             return mixed, self._subtract(exchange, answer, norm)
         self.open_exchanges.close(exchange)
         match answer:
             case Flow():
-                return Mixed("replaced"), None
-            case CatchUp() if self.should_adopt(answer.age):
-                return Mixed("catch-up"), self._replace(answer.payload, answer.age)
-            case ModelReply() if self.judging is not None:
-                return self._keep(self.judging, exchange.peer, answer.payload, answer.age), None
+                return MixResult("replaced"), None
+            case CatchUp() if self.should_catch_up(answer.age):
+                return MixResult("catch-up"), self._replace(answer.payload, answer.age)
+            case ModelReply() if self.robust is not None:
+                return self._keep(self.robust, exchange.peer, answer.payload, answer.age), None
             case ModelReply():
-                return Mixed("ignored"), None  # a member in another mode
+                return MixResult("ignored"), None  # a member in another mode
             case Refused():
                 if answer.reason is Reason.DISTANCE:
-                    self.gate.refused_by.add(exchange.peer)
-                return Mixed(f"{REFUSED}{answer.reason}"), None
+                    self.distances.refused_by.add(exchange.peer)
+                return MixResult(f"{REFUSED}{answer.reason}"), None
             case _:
-                return Mixed(type(answer).__name__.lower()), None
+                return MixResult(type(answer).__name__.lower()), None
 
     def _subtract(self, exchange: OpenExchange, flow: Flow, norm: FlowNorm) -> Mixing | None:
         """Closed before its end, the rest is left to QueryOutcome; of two at the same time one
         works."""
         if exchange.is_settling:
             return None
-        x, subtract = self.x, subtracts_flow(self.x, flow.payload, norm)
+        x, subtract = self.x, subtract_flow_step(self.x, flow.payload, norm)
         exchange.is_settling = True
         self._version += 1
 
@@ -381,7 +381,7 @@ class GossipState:
     def unanswered(self, exchange: OpenExchange, now: float) -> None:
         """No answer came in time: the slot is free again, QueryOutcome will tell."""
         since = max(now, exchange.started)
-        self.open_exchanges.left_to_resolve(exchange, since)
+        self.open_exchanges.mark_unresolved(exchange, since)
         exchange.attempts += 1
         exchange.next_attempt = since + min(0.1 * 2.0 ** min(exchange.attempts, 10), 8.0)
 
@@ -407,7 +407,7 @@ class GossipState:
         *,
         newest_steps: int,
         now: float,
-    ) -> tuple[Answer, Mixed, Mixing | None]:
+    ) -> tuple[Reply, MixResult, Mixing | None]:
         """Answer an exchange; its payload's buffer becomes the answer's.
 
         Args:
@@ -423,31 +423,31 @@ class GossipState:
         earlier = self.refuse(peer, incarnation, 0)
         if earlier is not None:
             # it was restarted while this payload arrived
-            return earlier, Mixed(f"{REFUSED}{earlier.reason}"), None
+            return earlier, MixResult(f"{REFUSED}{earlier.reason}"), None
         kept = cache.find(peer, ask.seq)
         if kept is not None:
             if kept.is_mixing:
-                return Refused(Reason.STALE_SEQ, "is being answered"), Mixed("repeated"), None
-            return kept.answer, Mixed("repeated"), None
+                return Refused(Reason.STALE_SEQ, "is being answered"), MixResult("repeated"), None
+            return kept.reply, MixResult("repeated"), None
         if cache.is_finished(peer, ask.seq):
-            return Refused(Reason.STALE_SEQ, f"{ask.seq} is finished"), Mixed("repeated"), None
+            return Refused(Reason.STALE_SEQ, f"{ask.seq} is finished"), MixResult("repeated"), None
         if ask.payload.size != self.x.size:
             detail = f"model has {ask.payload.size} values, expected {self.x.size}"
-            return Refused(Reason.SHAPE, detail), Mixed(f"{REFUSED}{Reason.SHAPE}"), None
+            return Refused(Reason.SHAPE, detail), MixResult(f"{REFUSED}{Reason.SHAPE}"), None
         if not cache.has_place(peer):
-            return Busy(_BUSY_RETRY_S), Mixed("busy"), None
-        if self.judging is not None:
-            return self._answer_robustly(self.judging, peer, incarnation, ask, newest_steps, now)
+            return Busy(_BUSY_RETRY_S), MixResult("busy"), None
+        if self.robust is not None:
+            return self._answer_robustly(self.robust, peer, incarnation, ask, newest_steps, now)
         if ask.age < self._config.catch_up_ratio * self.age:
             # nothing is mixed, so asked again we say just that; our model goes over the question
             cache.keep(peer, incarnation, Cancelled(ask.seq), now)
             offer = CatchUp(ask.seq, self.age, ask.payload)
-            return offer, Mixed("catch-up"), self._encoding(ask.payload)
-        if self.should_adopt(ask.age):
+            return offer, MixResult("catch-up"), self._encoding(ask.payload)
+        if self.should_catch_up(ask.age):
             adopted = CaughtUp(ask.seq)
             cache.keep(peer, incarnation, adopted, now)
-            return adopted, Mixed("caught-up"), self._replace(ask.payload, ask.age)
-        farthest = min(self.gate.farthest(), ask.clip or math.inf)
+            return adopted, MixResult("caught-up"), self._replace(ask.payload, ask.age)
+        farthest = min(self.distances.farthest(), ask.clip or math.inf)
         return self._flow(peer, incarnation, ask, newest_steps, now, farthest=farthest)
 
     def _flow(
@@ -460,7 +460,7 @@ class GossipState:
         *,
         farthest: float = math.inf,
         shortened: float = 1.0,
-    ) -> tuple[Answer, Mixed, Mixing | None]:
+    ) -> tuple[Reply, MixResult, Mixing | None]:
         """Mix, weighted by staleness.
 
         Args:
@@ -482,11 +482,11 @@ class GossipState:
             fresh_cycles=self._config.fresh_cycles,
             exponent=self._config.staleness_exponent,
         )
-        weight = min(weight, ask.weight, self.most_weight())
+        weight = min(weight, ask.weight, self.max_reply_weight())
         if weight == 0:
             # for good: a copy of the question that comes later must not take effect after all
             self.reply_cache.keep(peer, incarnation, Cancelled(ask.seq), now)
-            return Busy(_BUSY_RETRY_S), Mixed("busy"), None
+            return Busy(_BUSY_RETRY_S), MixResult("busy"), None
         weight *= shortened
         self._budget.answered(weight)
         self._grow_older(ask.age)
@@ -500,12 +500,12 @@ class GossipState:
         def ended(is_whole: bool) -> None:
             kept.is_mixing = False
             self._version += 1
-            if is_whole and self.judging is None and self._has_scale:
-                self.gate.usual(norm.norm / weight)
+            if is_whole and self.robust is None and self._has_scale:
+                self.distances.usual(norm.norm / weight)
 
-        step = adds_flow(self.x, flow.payload, weight, self._rng, norm)
+        step = add_flow_step(self.x, flow.payload, weight, self._rng, norm)
         mixing = Mixing(flow.payload, step, ended, is_reply=True)
-        return flow, Mixed("flow", weight, tau, norm), mixing
+        return flow, MixResult("flow", weight, tau, norm), mixing
 
     def _answer_robustly(
         self,
@@ -515,16 +515,16 @@ class GossipState:
         ask: Exchange,
         newest_steps: int,
         now: float,
-    ) -> tuple[Answer, Mixed, Mixing | None]:
+    ) -> tuple[Reply, MixResult, Mixing | None]:
         """Mix what passes the gate, shortened to the clip both ends agree on; or keep it.
 
         The whole payload is there: how far it is away must be known before any of it flows.
         """
         cancelled = Cancelled(ask.seq)
-        if 0 in (self.age, ask.age) or self.should_adopt(self.gate.believed_age(ask.age)):
+        if 0 in (self.age, ask.age) or self.should_catch_up(self.distances.plausible_age(ask.age)):
             # who has no history has nothing to judge by; it pulls several models first
             self.reply_cache.keep(peer, incarnation, cancelled, now)
-            return Busy(_NO_HISTORY_RETRY_S), Mixed("busy"), None
+            return Busy(_NO_HISTORY_RETRY_S), MixResult("busy"), None
         if not judging.clips:
             self.reply_cache.keep(peer, incarnation, cancelled, now)
             kept = self._keep(judging, peer, ask.payload, ask.age)
@@ -533,13 +533,13 @@ class GossipState:
             mine = self.snapshots.blank(ask.payload.codec, self.x.size)
             return ModelReply(ask.seq, self.age, self.own_steps, mine), kept, self._encoding(mine)
         shortened = judging.shortened(peer, self.x, ask)
-        if isinstance(shortened, Mixed):
+        if isinstance(shortened, MixResult):
             self.reply_cache.keep(peer, incarnation, cancelled, now)
             detail = f"{shortened.distance:.3g} away, expected at most {shortened.reach:.3g}"
             return Refused(Reason.DISTANCE, detail), shortened, None
         return self._flow(peer, incarnation, ask, newest_steps, now, shortened=shortened)
 
-    def _keep(self, judging: ByzantineFilter, peer: str, model: Encoded, age: int) -> Mixed:
+    def _keep(self, judging: ByzantineFilter, peer: str, model: Encoded, age: int) -> MixResult:
         kept = judging.keep(peer, self.x, model, age)
         if kept.outcome == "swap":
             self._grow_older(age)
@@ -555,12 +555,12 @@ class GossipState:
 
         return Mixing(encoded, step)
 
-    def answer_resolve(self, peer: str, incarnation: int, ask: QueryOutcome, now: float) -> Answer:
+    def on_query_outcome(self, peer: str, incarnation: int, ask: QueryOutcome, now: float) -> Reply:
         """The answer that was given to `ask.seq`, or from now on CANCELLED."""
         cache = self.reply_cache
         kept = cache.find(peer, ask.seq)
         if kept is not None:
-            return Busy(_BUSY_RETRY_S) if kept.is_mixing else kept.answer
+            return Busy(_BUSY_RETRY_S) if kept.is_mixing else kept.reply
         cancelled = Cancelled(ask.seq)
         if not cache.is_finished(peer, ask.seq):
             if not cache.has_place(peer):

@@ -43,7 +43,7 @@ class RttEstimator:
     deviation_s: float = 0.0
     misses: int = 0
 
-    def came(self, seconds: float) -> None:
+    def on_reply(self, seconds: float) -> None:
         """An answer came after `seconds`."""
         if self.mean_s == 0:
             self.deviation_s = seconds / 2
@@ -52,11 +52,11 @@ class RttEstimator:
         self.mean_s = smoothed(self.mean_s, seconds)
         self.misses = 0
 
-    def missed(self) -> None:
+    def on_timeout(self) -> None:
         """No answer came in time."""
         self.misses = min(self.misses + 1, _MISSES_MAX)
 
-    def patience_s(self) -> float:
+    def timeout_s(self) -> float:
         """How long to wait for the next one; 0 while nothing is known.
 
         Where it is known how long answers take, one that does not come is lost rather than late:
@@ -114,15 +114,15 @@ class PeerTimes:
             return 1.0
         return max(known.whole.mean_s / usual_s, 1.0)
 
-    def patience_s(self, peer: str, *, whole: bool) -> float:
+    def timeout_s(self, peer: str, *, whole: bool) -> float:
         """How long an answer of `peer` may take, judged by other peers while it is new; or 0."""
         known = self._peers.get(peer) or PeerRtt()
         mine = known.whole if whole else known.small
         if mine.mean_s > 0:
             # a whole exchange takes no less than a round trip, however lucky the first one was
-            return max(mine.patience_s(), known.small.patience_s())
+            return max(mine.timeout_s(), known.small.timeout_s())
         all_known = [one.whole if whole else one.small for one in self._peers.values()]
-        return max((known.patience_s() for known in all_known), default=0.0) * 2.0**mine.misses
+        return max((known.timeout_s() for known in all_known), default=0.0) * 2.0**mine.misses
 
 
 # --- rates ----------------------------------------------------------------------------------------
@@ -188,7 +188,7 @@ class TokenBucket:
         self._promised_until = max(self._promised_until - nbytes / self.rate_bytes_per_s, now)
 
 
-FREE_QUESTIONS, FREE_OF_HOST, DOUBLINGS = 5, 32, 4
+FREE_PER_ADDRESS, FREE_PER_HOST, DOUBLINGS = 5, 32, 4
 """What lost packets, and several nodes of one host that are still starting, need; then a second's
 pause, 16 at most, which is less than between two searches for one peer."""
 
@@ -218,7 +218,7 @@ class RateLimiter:
         return allowed
 
 
-class Unanswered:
+class ContactBackoff:
     """Questions to where nobody ever answered: a few, then in ever longer pauses.
 
     Anybody can say that any number of members live at somebody else's address, or on somebody

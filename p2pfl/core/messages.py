@@ -295,10 +295,8 @@ class Model:
 
 
 Request: TypeAlias = Exchange | QueryOutcome | Probe | Pull
-Answer: TypeAlias = (
-    Flow | ModelReply | CatchUp | CaughtUp | Cancelled | Busy | Refused | Ack | Model
-)
-Body: TypeAlias = Request | Answer
+Reply: TypeAlias = Flow | ModelReply | CatchUp | CaughtUp | Cancelled | Busy | Refused | Ack | Model
+Body: TypeAlias = Request | Reply
 
 
 @dataclass(frozen=True, slots=True)
@@ -333,9 +331,9 @@ class Packet:
     floor: Count = 0
     own_steps: Count = 0
     rumours: Annotated[tuple[Rumour, ...], many(parsed(Rumour), 64)] = ()
-    statements: Annotated[tuple[SignedDigest, ...], many(parsed(SignedDigest), 16)] = ()
-    denials: Annotated[tuple[Revocation, ...], many(parsed(Revocation), 16)] = ()
-    told: tuple[NodeStatus, ...] = ()
+    digests: Annotated[tuple[SignedDigest, ...], many(parsed(SignedDigest), 16)] = ()
+    revocations: Annotated[tuple[Revocation, ...], many(parsed(Revocation), 16)] = ()
+    statuses: tuple[NodeStatus, ...] = ()
 
 
 def payload_of(body: Body | None) -> Encoded | None:
@@ -355,11 +353,11 @@ def mismatch(
     return None
 
 
-def not_reached(onward: Packet, asker: str) -> Packet:
+def unreachable_reply(onward: Packet, asker: str) -> Packet:
     """What a relay answers `asker` when the member it asked on its behalf did not answer.
 
     Always the same sentence: why is the relay's business, and would tell whoever chooses the
     targets what there is at an address.
     """
     refused = Refused(Reason.UNREACHABLE, "that member did not answer")
-    return replace(onward, recipient=asker, floor=0, rumours=(), told=(), body=refused)
+    return replace(onward, recipient=asker, floor=0, rumours=(), statuses=(), body=refused)

@@ -169,7 +169,7 @@ class FlowNorm:
 
 
 @dataclass(frozen=True, slots=True)
-class Mixed:
+class MixResult:
     """What one message did, for the journal.
 
     Attributes:
@@ -250,7 +250,7 @@ class MixingBudget:
         """Nobody was promised anything: the account begins anew."""
         self._left = 1.0
 
-    def to_ask_with(self, set_aside: float) -> float:
+    def request_weight(self, reserved: float) -> float:
         """q of the next exchange, 0 if it would not be worth it.
 
         At most half of what is free: if all asked with all they have, all would be BUSY for all,
@@ -259,12 +259,12 @@ class MixingBudget:
         Args:
             set_aside: Q.
         """
-        free = (self._left - set_aside) / 2
+        free = (self._left - reserved) / 2
         return min(self._weight, free) if free >= min(self._weight, WEIGHT_MIN) else 0.0
 
-    def to_answer_with(self, set_aside: float) -> float:
+    def max_reply_weight(self, reserved: float) -> float:
         """The largest weight an answer may have now, 0 if it would not be worth it."""
-        most = 1 - set_aside / self._left if self._left > set_aside else 0.0
+        most = 1 - reserved / self._left if self._left > reserved else 0.0
         return most if most >= WEIGHT_MIN else 0.0
 
     def answered(self, weight: float) -> None:
@@ -285,7 +285,7 @@ def squared(values: Vector) -> float:
         return float(np.dot(values, values))
 
 
-def adds_flow(
+def add_flow_step(
     x: Vector, received: Encoded, weight: float, rng: np.random.Generator, norm: FlowNorm
 ) -> Step:
     """Mixes a received model into `x`, and turns the received bytes into the flow's bytes.
@@ -323,7 +323,7 @@ def adds_flow(
     return step
 
 
-def subtracts_flow(x: Vector, flow: Encoded, norm: FlowNorm) -> Step:
+def subtract_flow_step(x: Vector, flow: Encoded, norm: FlowNorm) -> Step:
     """Subtracts from `x`, (d,) float32, exactly what the responder added.
 
     Stopped by `norm`, what is beyond belief is not subtracted, whatever the other end did.

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 from p2pfl.core.messages import Cancelled, CaughtUp, Flow, payload_of
 
-LIFE = 2**32
+SEQS_PER_INCARNATION = 2**32
 """Exchanges that one start can number."""
 _OWED_MOST = 8
 """Exchanges with one peer whose end is not known; beyond it the peer is left alone."""
@@ -60,7 +60,7 @@ class OpenExchanges:
     Args:
         horizon_s: an exchange that is left to QueryOutcome for longer is given up.
         limit: open exchanges at most.
-        first: number of the first exchange, a multiple of `LIFE`. Drawn by chance at each start, it
+        first: number of the first exchange, a multiple of `SEQS_PER_INCARNATION`. Drawn by chance at each start, it
             keeps apart what two devices say that hold copies of one state: neither is given an
             answer that was meant for the other, nor signs another model for its number.
     """
@@ -92,7 +92,7 @@ class OpenExchanges:
         asked = {exchange.peer for exchange in self._in_flight.values()} | self._slow.keys()
         return asked | {peer for peer, by_seq in self._open.items() if len(by_seq) >= _OWED_MOST}
 
-    def set_aside(self, lineage: int) -> float:
+    def reserved(self, lineage: int) -> float:
         """Q: shares of our model that answers on their way may still take."""
         return sum([e.weight for e in self._in_flight.values() if e.lineage == lineage])
 
@@ -108,13 +108,13 @@ class OpenExchanges:
         self._in_flight[exchange.seq] = exchange
         return exchange
 
-    def let_go_on(self, exchange: OpenExchange) -> None:
+    def detach(self, exchange: OpenExchange) -> None:
         """Its answer may still come, but holds no slot and no share any more; its peer is not asked
         again before it has ended."""
         if self._in_flight.pop(exchange.seq, None) is not None:
             self._slow[exchange.peer] = exchange.seq
 
-    def left_to_resolve(self, exchange: OpenExchange, since: float) -> None:
+    def mark_unresolved(self, exchange: OpenExchange, since: float) -> None:
         """No answer came in time; it is asked about from now on."""
         if not exchange.unresolved:
             exchange.unresolved, exchange.unresolved_since = True, since
@@ -161,7 +161,7 @@ class CachedReply:
         is_mixing: its arithmetic still runs; only then the reply is whole.
     """
 
-    answer: Flow | CaughtUp | Cancelled
+    reply: Flow | CaughtUp | Cancelled
     nbytes: int
     since: float
     is_mixing: bool = False

@@ -28,7 +28,6 @@ from p2pfl.core.codecs import CODECS, Bytes, Encoded
 from p2pfl.core.fields import checks_of, codec_name, count, many, parsed, record, shown
 from p2pfl.core.messages import (
     STATUS_BYTES_MAX,
-    Answer,
     Body,
     CatchUp,
     Exchange,
@@ -37,6 +36,7 @@ from p2pfl.core.messages import (
     ModelReply,
     NodeStatus,
     Packet,
+    Reply,
     Request,
     Revocation,
     Rumour,
@@ -61,7 +61,7 @@ is read, and a header of nested ones must not claim hundreds of megabytes."""
 _PACKET = checks_of(Packet)
 _TOLD = many(parsed(NodeStatus), 9)
 _KINDS: dict[str, type[Any]] = {
-    kind.__name__.lower(): kind for kind in (*get_args(Request), *get_args(Answer))
+    kind.__name__.lower(): kind for kind in (*get_args(Request), *get_args(Reply))
 }
 _BODIES = {name: (kind, checks_of(kind)) for name, kind in _KINDS.items()}
 
@@ -81,7 +81,7 @@ _fields_of_statement, _fields_of_revocation = (
     _taken(checks_of(Revocation)),
 )
 _fields_of_status = _taken(checks_of(NodeStatus))
-assert list(_PACKET)[-3:] == ["rumours", "statements", "denials"]
+assert list(_PACKET)[-3:] == ["rumours", "digests", "revocations"]
 _NAMES = {kind: name for name, kind in _KINDS.items()}
 _WITH_PAYLOAD = {kind for kind in _KINDS.values() if "payload" in {f.name for f in fields(kind)}}
 
@@ -119,21 +119,21 @@ def header(packet: Packet) -> bytes:
     """Everything but the payload, its length in front."""
     kind = name_of(packet.body)
     payload = payload_of(packet.body)
-    *fields, rumours, statements, denials = _fields_of_packet(packet)
+    *fields, rumours, digests, revocations = _fields_of_packet(packet)
     head: tuple[Any, ...] = (
         VERSION,
         kind,
         (
             *fields,
             [_fields_of_rumour(rumour) for rumour in rumours],
-            [_fields_of_statement(statement) for statement in statements],
-            [_fields_of_revocation(revocation) for revocation in denials],
+            [_fields_of_statement(statement) for statement in digests],
+            [_fields_of_revocation(revocation) for revocation in revocations],
         ),
         _fields_of_body[kind](packet.body),
         (payload.codec, payload.size) if payload is not None else None,
     )
-    if packet.told:
-        head += ([_fields_of_status(status) for status in packet.told],)
+    if packet.statuses:
+        head += ([_fields_of_status(status) for status in packet.statuses],)
     packed: bytes = msgpack.packb(head, use_bin_type=True)
     return LENGTH.pack(len(packed)) + packed
 
@@ -176,7 +176,7 @@ def decode_header(packed: bytes) -> Head:
         raise WireError(f"version is {shown(head[0])}, expected {VERSION}")
     if len(head) not in (5, 6):
         raise WireError(f"header has {len(head)} parts, expected 5 or 6")
-    _, kind, packet, body, shape, *told = head
+    _, kind, packet, body, shape, *statuses = head
     if not isinstance(kind, str) or kind not in _BODIES:
         raise WireError(f"type is {shown(kind)}, expected one of {', '.join(_BODIES)}")
     cls, checks = _BODIES[kind]
@@ -189,8 +189,8 @@ def decode_header(packed: bytes) -> Head:
     elif shape is not None:
         raise WireError(f"{kind} has a payload, expected none")
     riding = record("packet", packet, _PACKET)
-    if told:
-        riding["told"] = _TOLD("packet.told", told[0])
+    if statuses:
+        riding["statuses"] = _TOLD("packet.statuses", statuses[0])
     return Head(Packet(**riding, body=cls(**values)), payload_bytes)
 
 

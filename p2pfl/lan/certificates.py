@@ -407,7 +407,7 @@ class Credentials:
         """Whether `proof` is the signature of `message` by the key whose fingerprint is `node`."""
         return NodeKey.is_signed(node, message, proof)
 
-    def is_admissions(self, message: bytes, proof: bytes) -> bool:
+    def is_signed_by_admission_key(self, message: bytes, proof: bytes) -> bool:
         """Whether `proof` (64 bytes) is the signature of the swarm's admission key.
 
         False in a keyed swarm: there every member holds the key.

@@ -75,9 +75,9 @@ class Device:
         self._energy = Energy(powercap)
         self._psutil = psutil_for(config)
         self._own = self._psutil and self._psutil.Process()
-        self.look()  # loads are between two looks
+        self.sample()  # loads are between two looks
 
-    def look(self) -> DeviceState:
+    def sample(self) -> DeviceState:
         """What it is like now."""
         at, load, battery = self._local_time(), None, None
         if self._config.only_when_load_below is not None:

@@ -35,7 +35,7 @@ from yarl import URL
 from p2pfl.config import LimitsConfig
 from p2pfl.core import wire
 from p2pfl.core.codecs import Bytes
-from p2pfl.core.messages import Ack, Flow, Packet, Probe, Pull, not_reached
+from p2pfl.core.messages import Ack, Flow, Packet, Probe, Pull, unreachable_reply
 from p2pfl.core.mixing import Mixing
 from p2pfl.errors import (
     ConfigError,
@@ -338,7 +338,7 @@ class _Answering:
         node: str = "",
     ) -> web.StreamResponse:
         """Count a fault, of `node` where that is sure, say which, and close the connection."""
-        self._service.faulty(join(_remote(request), 0), fault, node)
+        self._service.on_malformed(join(_remote(request), 0), fault, node)
         if response.prepared or request.protocol.writing_paused:
             # too late for words: the asker finds out by QueryOutcome
             abort(request.protocol)
@@ -373,7 +373,7 @@ class _Answering:
                 # only now is its length more than a claim
                 arriving = Incoming(request.content, head, buffer, traffic, patience)
                 packet = head.with_payload(buffer)
-                if head.payload_bytes <= SMALL_BYTES or self._service.needs_whole:
+                if head.payload_bytes <= SMALL_BYTES or self._service.needs_whole_payload:
                     await arriving.all()
                 reply = self._service.handle(packet)
                 if isinstance(reply, Relay):
@@ -455,7 +455,7 @@ class _Answering:
         except (PeerError, TimeoutError) as error:
             log.debug("%s, asked for %s: %s", wish.address, asker, error)
         await asyncio.sleep(began + _NOT_REACHED_S - clock())
-        return not_reached(wish.packet, asker)
+        return unreachable_reply(wish.packet, asker)
 
 
 def _remote(request: web.Request) -> str:

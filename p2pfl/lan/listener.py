@@ -362,7 +362,7 @@ class Listener:
             fault = WireError(why)
         # what was dropped by us was counted before
         if self._connections.pop(connection.handler, None) is not None:
-            self._service.faulty(join(connection.host, 0), fault)
+            self._service.on_malformed(join(connection.host, 0), fault)
         if connection.transport is not None:
             connection.end()
 
@@ -457,7 +457,7 @@ class Listener:
         connection.end()
 
     def _count(self, connection: Connection, why: str) -> None:
-        self._service.faulty(join(connection.host, 0), WireError(why))
+        self._service.on_malformed(join(connection.host, 0), WireError(why))
 
     def _is_ours(self, record: logging.LogRecord) -> bool:
         """Whether aiohttp says something that is not of a stranger's bad HTTP, which is counted."""
@@ -466,7 +466,7 @@ class Listener:
             return log.isEnabledFor(record.levelno)
         remote = record.args[0] if isinstance(record.args, tuple) and record.args else ""
         fault = WireError(f"not HTTP: {type(error).__name__}")
-        self._service.faulty(join(plain_host(str(remote)), 0), fault)
+        self._service.on_malformed(join(plain_host(str(remote)), 0), fault)
         return False
 
 

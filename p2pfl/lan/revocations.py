@@ -107,7 +107,7 @@ class DenyFiles:
 
     Args:
         remembered: `denials.jsonl` of its state directory.
-        is_admissions: whether a signature is the admission key's, as in `ports.Signer`.
+        is_signed_by_admission_key: whether a signature is the admission key's, as in `ports.Signer`.
         own: node ids that are denied here.
         shared: a deny list to watch.
 
@@ -119,13 +119,13 @@ class DenyFiles:
     def __init__(
         self,
         remembered: Path,
-        is_admissions: Callable[[bytes, bytes], bool],
+        is_signed_by_admission_key: Callable[[bytes, bytes], bool],
         *,
         own: Iterable[str] = (),
         shared: Path | None = None,
     ) -> None:
         self._file = remembered
-        self._is_admissions = is_admissions
+        self._is_admissions = is_signed_by_admission_key
         self._shared = None if shared is None else FileWatch(shared)
         self._known: dict[str, Revocation] = {}
         self._new = {node: Revocation(node, 0, b"") for node in own}

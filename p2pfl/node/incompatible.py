@@ -14,7 +14,7 @@ from difflib import SequenceMatcher
 
 from p2pfl.core.membership import Membership
 from p2pfl.core.messages import Packet, Reason, Refused, mismatch
-from p2pfl.core.reply_cache import LIFE
+from p2pfl.core.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.wire import VERSION
 from p2pfl.node.recorder import Recorder
 from p2pfl.ports import Clock, PeerAnnouncement
@@ -126,7 +126,7 @@ class Incompatible:
     def warn_if_alone(self) -> None:
         """One line for people where nobody that is seen takes part with us."""
         members, others = self.members.verified(), self.others
-        if len(members) > 1 and self.recorder.counters.is_in_vain:
+        if len(members) > 1 and self.recorder.counters.has_only_timeouts:
             peer = next(peer for peer in members if peer != self.me)
             lost = IncompatiblePeer(Reason.UNREACHABLE, "it answers, but models do not get through")
             others = {self.members.addresses(peer)[0]: lost}
@@ -143,7 +143,7 @@ class Incompatible:
 
     def on_own_id(self, packet: Packet, address: str) -> bool:
         """Our own id speaks at `address`: whether a copy of our state does, or we ourselves."""
-        is_copy = packet.floor // LIFE != self.first_seq // LIFE
+        is_copy = packet.floor // SEQS_PER_INCARNATION != self.first_seq // SEQS_PER_INCARNATION
         if is_copy:
             how = f"{address} runs as this node too: its state was copied"
             self.report_copy(how, "on one of the two devices stop the node")

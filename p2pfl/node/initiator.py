@@ -22,7 +22,6 @@ from p2pfl.core.codecs import CODECS, Bytes, Snapshot
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.membership import Membership
 from p2pfl.core.messages import (
-    Answer,
     Body,
     Busy,
     Cancelled,
@@ -34,16 +33,17 @@ from p2pfl.core.messages import (
     QueryOutcome,
     Reason,
     Refused,
+    Reply,
     SignedDigest,
     payload_of,
 )
-from p2pfl.core.mixing import Mixed, Mixing
+from p2pfl.core.mixing import Mixing, MixResult
 from p2pfl.core.parameters import chunks
 from p2pfl.core.reply_cache import OpenExchange
 from p2pfl.core.topology import Rule
 from p2pfl.core.trust import new_digest, statement_bytes
 from p2pfl.node.recorder import Recorder
-from p2pfl.node.rpc import Reached, Rpc
+from p2pfl.node.rpc import Rpc, RpcResult
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.trust import Trust
 from p2pfl.node.work import Spawn, drive, leased
@@ -101,8 +101,8 @@ class Initiator:
         if self.rule.draws is not None:
             wanted = min(wanted, self.rule.draws)
         tries, misses = 2 * wanted, _MISSES_PER_CYCLE
-        while wanted and tries and misses and self.state.can_ask():
-            if self.throttle.holds_exchange() or self.trust.listens_s:
+        while wanted and tries and misses and self.state.can_initiate():
+            if self.throttle.defers_exchange() or self.trust.revocation_wait_s:
                 return
             chosen = self.pick(1)
             if not chosen:
@@ -177,7 +177,7 @@ class Initiator:
     async def exchange(self, peer: str) -> bool:
         """One exchange from its question to its end; False if it came to nothing.
 
-        The caller has checked that our shares allow one (`GossipState.can_ask`).
+        The caller has checked that our shares allow one (`GossipState.can_initiate`).
         """
         return await self._exchange(peer) is _Outcome.MIXED
 
@@ -206,7 +206,7 @@ class Initiator:
 
     async def _asked(self, exchange: OpenExchange) -> _Outcome:
         state, peer, throttle = self.state, exchange.peer, self.throttle
-        settled: list[Mixed] = []
+        settled: list[MixResult] = []
         async with leased(state, self.config.gossip.codec, self.clock) as snapshot:
             ask = await self._signed(state.ask(exchange, snapshot, self.clock()), snapshot)
 
@@ -215,21 +215,21 @@ class Initiator:
                 return state.snapshots.buffers.take(nbytes) if reused is None else reused
 
             def begin(reply: Packet) -> Mixing | None:
-                if not isinstance(reply.body, Flow) or state.judging is not None:
+                if not isinstance(reply.body, Flow) or state.robust is not None:
                     return None  # how large it is must be known before any of it flows
                 mixed, mixing = state.settle(exchange, reply.body)
                 settled.append(mixed)
                 return mixing
 
             nbytes = ask.payload.nbytes
-            throttle.begins(nbytes)
-            patience_s = self.rpc.patience_s(peer, ask) + throttle.transfer_s(nbytes)
-            reached = await self.rpc.ask(peer, ask, patience_s, room, begin)
+            throttle.reserve(nbytes)
+            patience_s = self.rpc.timeout_s(peer, ask) + throttle.transfer_s(nbytes)
+            reached = await self.rpc.call(peer, ask, patience_s, room, begin)
             answer = reached.body
             is_refused = isinstance(answer, Busy | Refused)
             if throttle.is_bounded and (is_refused or reached.outcome == "unreachable"):
                 chance = float(self.rng.random()) if isinstance(answer, Busy) else 0.0
-                throttle.came_to_nothing(nbytes, chance)
+                throttle.refund(nbytes, chance)
             if answer is None:
                 return self._not_answered(exchange, ask, reached, has_begun=bool(settled))
             if isinstance(answer, Busy):
@@ -237,7 +237,7 @@ class Initiator:
             elif isinstance(answer, Refused) and answer.reason in _UNWANTED:
                 self._resting[peer] = self.clock() + _UNWANTED_REST_S
             if payload_of(answer) is not None:
-                state.times.of(peer).whole.came(reached.seconds)
+                state.times.of(peer).whole.on_reply(reached.seconds)
             if settled:
                 self._record(exchange, settled[0], ask, reached)
             else:
@@ -245,10 +245,10 @@ class Initiator:
             return _Outcome.NOTHING if is_refused else _Outcome.MIXED
 
     def _not_answered(
-        self, exchange: OpenExchange, ask: Exchange, reached: Reached, *, has_begun: bool
+        self, exchange: OpenExchange, ask: Exchange, reached: RpcResult, *, has_begun: bool
     ) -> _Outcome:
         state, peer = self.state, exchange.peer
-        self._record(exchange, Mixed(reached.outcome), ask, reached)
+        self._record(exchange, MixResult(reached.outcome), ask, reached)
         times = state.times.of(peer)
         if reached.outcome == "unreachable" and not has_begun:
             state.open_exchanges.close(exchange)
@@ -256,7 +256,7 @@ class Initiator:
             rest = _GONE_REST_S if answered_once else _NEVER_THERE_REST_S
             self._resting[peer] = self.clock() + rest
             return _Outcome.UNREACHABLE
-        times.whole.missed()
+        times.whole.on_timeout()
         state.unanswered(exchange, self.clock())
         return _Outcome.NOTHING
 
@@ -272,13 +272,13 @@ class Initiator:
         proof = signer.sign(statement_bytes(self.config.swarm, said))
         return replace(ask, digest=snapshot.digest, proof=proof)
 
-    def let_slow_ones_go_on(self) -> None:
+    def detach_slow_exchanges(self) -> None:
         """Whatever an answer takes beyond what is usual, it takes without holding us up."""
         opened = self.state.open_exchanges
         if opened.in_flight and (usual_s := self.state.times.usual_s()) > 0:
             since = self.clock() - max(_SLOW * usual_s, _SLOW_LEAST_S)
             for exchange in [one for one in opened.in_flight if one.started < since]:
-                opened.let_go_on(exchange)
+                opened.detach(exchange)
 
     # --- how it ended ---------------------------------------------------------------------------
 
@@ -296,28 +296,30 @@ class Initiator:
     async def _resolve(self, exchange: OpenExchange) -> None:
         ask, peer = QueryOutcome(exchange.seq), exchange.peer
         nbytes = CODECS[self.config.gossip.codec].nbytes(self.state.x.size)
-        patience_s = self.rpc.patience_s(peer, ask) + self.throttle.transfer_s(nbytes)
-        reached = await self.rpc.ask(peer, ask, patience_s)
+        patience_s = self.rpc.timeout_s(peer, ask) + self.throttle.transfer_s(nbytes)
+        reached = await self.rpc.call(peer, ask, patience_s)
         if payload_of(reached.body) is not None:
             # so that a link that has become slow is waited for
-            self.state.times.of(peer).whole.came(reached.seconds)
+            self.state.times.of(peer).whole.on_reply(reached.seconds)
         if reached.packet is None or isinstance(reached.body, Busy):
             self.state.unanswered(exchange, self.clock())
         else:
             await self._settle(exchange, ask, reached)
 
-    async def _settle(self, exchange: OpenExchange, ask: Body, reached: Reached) -> None:
+    async def _settle(self, exchange: OpenExchange, ask: Body, reached: RpcResult) -> None:
         answer = reached.body
-        if reached.outcome == "misfit" or not isinstance(answer, Answer):
+        if reached.outcome == "misfit" or not isinstance(answer, Reply):
             self.state.unanswered(exchange, self.clock())
             return
-        if isinstance(answer, CatchUp) and self.trust.keeps_away_from(exchange.peer):
+        if isinstance(answer, CatchUp) and self.trust.is_blocked(exchange.peer):
             answer = Cancelled(exchange.seq)
         mixed, mixing = self.state.settle(exchange, answer)
         await drive(mixing)
         self._record(exchange, mixed, ask, reached)
 
-    def _record(self, exchange: OpenExchange, mixed: Mixed, ask: Body, reached: Reached) -> None:
+    def _record(
+        self, exchange: OpenExchange, mixed: MixResult, ask: Body, reached: RpcResult
+    ) -> None:
         peer, answer = exchange.peer, reached.body
         self.rpc.exchanged(
             peer, "initiator", mixed, received=answer, sent=ask, seconds=reached.seconds
@@ -327,7 +329,7 @@ class Initiator:
             self.spawn(self._acknowledge(peer), name=f"thank {peer[:8]}")
 
     async def _acknowledge(self, peer: str) -> None:
-        await self.rpc.ask(peer, Probe())
+        await self.rpc.call(peer, Probe())
 
 
 def _digested(snapshot: Snapshot) -> Iterator[None]:

@@ -26,7 +26,7 @@ from p2pfl.core.membership import Membership
 from p2pfl.core.messages import AGE_MAX
 from p2pfl.core.momentum import QuasiGlobalMomentum
 from p2pfl.core.parameters import Layout
-from p2pfl.core.reply_cache import LIFE
+from p2pfl.core.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.topology import parse_rule
 from p2pfl.core.trust import EquivocationProof, Reputation
 from p2pfl.errors import ConfigError
@@ -37,7 +37,7 @@ from p2pfl.node.recorder import Recorder
 from p2pfl.node.responder import Responder
 from p2pfl.node.rpc import Rpc
 from p2pfl.node.status import SharedStatus, describe
-from p2pfl.node.throttle import LOOK_S, Throttle
+from p2pfl.node.throttle import SAMPLE_EVERY_S, Throttle
 from p2pfl.node.trainer import Finished, Trainer
 from p2pfl.node.trust import Trust
 from p2pfl.node.work import leased
@@ -188,7 +188,7 @@ class Node:
             recorder=recorder,
             transport=transport,
             clock=clock,
-            answered=dict(saved.peers),
+            last_addresses=dict(saved.peers),
         )
         self.initiator = Initiator(
             me=node_id,
@@ -333,32 +333,32 @@ class Node:
             now = self.clock()
             for revocation in self._revocations.fresh() if self._revocations is not None else ():
                 self.trust.deny(revocation)
-            self.initiator.let_slow_ones_go_on()
+            self.initiator.detach_slow_exchanges()
             for ask in members.tick(now):
                 self._spawn(self.peering.probe(ask), name=f"probe {ask.target[:8]}")
             self.peering.search()
             self.recorder.members(members.changes())
             live = members.live()
             for exchange in state.open_exchanges.overdue(now):
-                if exchange.peer in live and not self.trust.keeps_away_from(exchange.peer):
+                if exchange.peer in live and not self.trust.is_blocked(exchange.peer):
                     self._spawn(self.initiator.resolve(exchange), name=f"resolve {exchange.seq}")
-            if state.judging is not None and state.gate.needs_rescue():
+            if state.robust is not None and state.distances.needs_resync():
                 self._spawn(self.peering.resync(), name="rescue")
             for exchange in state.expire(now):
-                detail = f"exchange {exchange.seq % LIFE} with {exchange.peer[:8]}"
+                detail = f"exchange {exchange.seq % SEQS_PER_INCARNATION} with {exchange.peer[:8]}"
                 self.recorder.fault("unresolved", detail)
-            self.throttle.tell()
+            self.throttle.report()
             self.incompatible.warn_if_alone()
             await asyncio.sleep(_UPKEEP_S)
 
     async def _look_around(self, monitor: DeviceMonitor) -> None:
         """What the device is like, for the throttle; ends where nothing depends on it."""
         while True:
-            seen = await self._executor(monitor.look)
-            self.throttle.saw(seen)
+            seen = await self._executor(monitor.sample)
+            self.throttle.on_sample(seen)
             if seen.energy_j is None and not self.config.throttle.needs_looking:
                 return
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(SAMPLE_EVERY_S)
 
     async def _deadline(self) -> None:
         minutes = self.config.stop.minutes

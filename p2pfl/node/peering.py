@@ -93,7 +93,7 @@ class Peering:
                 indirect = self._probe_through(relay, address, request)
                 self.spawn(indirect, name=f"probe {request.target[:8]} through {relay[:8]}")
             return
-        usual = self.state.times.patience_s(request.target, whole=False)
+        usual = self.state.times.timeout_s(request.target, whole=False)
         packet = self.rpc.packet(Probe(), to=request.target)
         result = await self.rpc.send(request.addresses[0], packet, max(request.timeout_s, usual))
         if isinstance(result.body, Ack):
@@ -167,7 +167,7 @@ class Peering:
 
     def remembered_peers(self) -> dict[str, str]:
         """Whom the next start searches for, and where: live members before others, newest last."""
-        answered, verified = self.rpc.answered, set(self.members.verified())
+        answered, verified = self.rpc.last_addresses, set(self.members.verified())
         kept = sorted(answered, key=lambda node: node in verified)[-_MAX_REMEMBERED:]
         return {node: answered[node] for node in kept}
 
@@ -190,7 +190,7 @@ class Peering:
             self._contact(node, addresses)
 
     def _missing(self) -> Iterator[tuple[str | None, tuple[str, ...]]]:
-        members, answered = self.members, self.rpc.answered
+        members, answered = self.members, self.rpc.last_addresses
         verified, is_banned = set(members.verified()), self.trust.is_banned
         for address, node in self._static.items():
             if node is None or (node not in verified and not is_banned(node)):
@@ -261,24 +261,24 @@ class Peering:
 
     async def _catch_up(self, address: str, node: str, ack: Ack) -> None:
         """A newcomer first pulls the model of a neighbour; so does who lost much in a crash."""
-        if self.trust.listens_s:
-            await asyncio.sleep(self.trust.listens_s)
+        if self.trust.revocation_wait_s:
+            await asyncio.sleep(self.trust.revocation_wait_s)
         if self._pulling:
             return
-        if not self.state.should_adopt(ack.age):
+        if not self.state.should_catch_up(ack.age):
             self.state.is_behind = False
             return
-        if self.trust.keeps_away_from(node):
+        if self.trust.is_blocked(node):
             return
-        if self.state.judging is not None:
+        if self.state.robust is not None:
             # one that is met now may lie; a little later there are several to ask
             self.spawn(self.resync(_GATHERING_S), name="catch up")
             return
         self._pulling = True
         try:
             model = await self._pull(address, node)
-            if model is not None and not self.trust.keeps_away_from(node):
-                await drive(self.state.adopt(model))
+            if model is not None and not self.trust.is_blocked(node):
+                await drive(self.state.catch_up(model))
                 log.info("pulled the model of %s, age %d", node[:8], model.age)
         finally:
             self._pulling = self.state.is_behind = False
@@ -290,11 +290,11 @@ class Peering:
             gathering_s: wait so long for more members to be met, if there are few.
         """
         state = self.state
-        if self._pulling or state.judging is None:
+        if self._pulling or state.robust is None:
             return
-        self._pulling, pulls = True, state.judging.config.bootstrap_models
+        self._pulling, pulls = True, state.robust.config.bootstrap_models
         try:
-            why = "refused by all" if state.gate.needs_rescue() else "newcomer"
+            why = "refused by all" if state.distances.needs_resync() else "newcomer"
             waited = 0.0
             while waited < gathering_s and len(self._pull_candidates()) < pulls:
                 await asyncio.sleep(_GATHERING_STEP_S)
@@ -302,18 +302,18 @@ class Peering:
             for _ in range(_RESYNC_ATTEMPTS):
                 models = await self._pull_some(pulls)
                 ages = sorted(model.age for model in models)
-                if ages and why == "newcomer" and not state.should_adopt(ages[len(ages) // 2]):
+                if ages and why == "newcomer" and not state.should_catch_up(ages[len(ages) // 2]):
                     break
                 # of one or two models a single liar chooses, and where nobody else is there is no
                 # help; whoever fell silent or was suspended meanwhile is still somebody else
                 if models and len(models) >= min(_MIN_MODELS, len(self.members.verified()) - 1):
-                    await drive(state.adopt_together(models))
+                    await drive(state.catch_up_with_median(models))
                     log.info("adopted the median of %d models", len(models))
                     detail = f"{why}: {len(models)} models"
                     self.recorder.notice("resynced", detail)
                     return
                 await asyncio.sleep(_RESYNC_PAUSE_S)
-            state.gate.refused_by.clear()
+            state.distances.refused_by.clear()
         finally:
             self._pulling = state.is_behind = False
 
@@ -322,7 +322,7 @@ class Peering:
         return [
             peer
             for peer in self.members.verified()
-            if peer != self.me and not self.trust.keeps_away_from(peer)
+            if peer != self.me and not self.trust.is_blocked(peer)
         ]
 
     async def _pull_some(self, count: int) -> list[Model]:
@@ -338,7 +338,7 @@ class Peering:
         return [
             model
             for peer, pull in pulls.items()
-            if (model := pull.result()) is not None and not self.trust.keeps_away_from(peer)
+            if (model := pull.result()) is not None and not self.trust.is_blocked(peer)
         ]
 
     async def _pull(self, address: str, node: str) -> Model | None:
@@ -348,7 +348,7 @@ class Peering:
         timeout = 10.0 + 4 * self.state.x.size / limits.body_min_bytes_per_s
         result = await self.rpc.send(address, self.rpc.packet(request, to=node), timeout)
         model = result.body
-        if result.outcome != "responder" or not isinstance(model, Model) or model.payload is None:
+        if result.outcome != "ok" or not isinstance(model, Model) or model.payload is None:
             return None
         return model
 

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 
 from p2pfl.core import events
 from p2pfl.core.messages import Body, payload_of
-from p2pfl.core.mixing import Mixed
+from p2pfl.core.mixing import MixResult
 from p2pfl.ports import Clock, Journal
 
 log = logging.getLogger(__name__)
@@ -77,7 +77,7 @@ class Recorder:
         self,
         peer: str,
         role: str,
-        mixed: Mixed,
+        mixed: MixResult,
         *,
         received: Body | None,
         sent: Body | None,

@@ -35,7 +35,7 @@ from p2pfl.core.messages import (
     mismatch,
     payload_of,
 )
-from p2pfl.core.mixing import Mixed, Mixing
+from p2pfl.core.mixing import Mixing, MixResult
 from p2pfl.core.parameters import Layout
 from p2pfl.core.trust import new_digest
 from p2pfl.node.incompatible import Incompatible
@@ -43,7 +43,7 @@ from p2pfl.node.recorder import Recorder
 from p2pfl.node.rpc import Rpc
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.trust import Trust
-from p2pfl.ports import Clock, Relay, Reply, Response
+from p2pfl.ports import Clock, HandlerResult, Relay, Response
 
 _BUSY_RETRY_S = 0.5
 _CROSSED_RETRY_S = 0.05
@@ -81,19 +81,21 @@ class Responder:
         self._rates = RateLimiter(limits.requests_per_peer_per_s, limits.max_peers)
 
     @property
-    def needs_whole(self) -> bool:
+    def needs_whole_payload(self) -> bool:
         """In robust mode a model is measured before any of it is mixed."""
-        return self.state.judging is not None
+        return self.state.robust is not None
 
     def status(self) -> dict[str, Any]:
         """What people and tools may know of this node."""
         return self.describe()
 
-    def faulty(self, address: str, error: Exception, sender: str = "") -> None:
+    def on_malformed(self, address: str, error: Exception, sender: str = "") -> None:
         """Somebody at `address` sent what is not a message; count it, against `sender` if sure."""
         if sender:
             self.trust.record_fault(sender, Reason.MALFORMED)
-        self.recorder.counters.against(address.rpartition(":")[0] or address, str(error)[:120])
+        self.recorder.counters.count_peer_fault(
+            address.rpartition(":")[0] or address, str(error)[:120]
+        )
 
     # --- before the payload ---------------------------------------------------------------------
 
@@ -142,14 +144,14 @@ class Responder:
             return Refused(Reason.SHAPE, detail)
         if not isinstance(body, Exchange):
             return None
-        if self.trust.witness.has_forgotten(sender, packet.incarnation, body.seq):
+        if self.trust.equivocations.has_forgotten(sender, packet.incarnation, body.seq):
             # whether its sender has said otherwise of it, nobody here can tell any more
             return Refused(Reason.STALE_SEQ, f"{body.seq} is too long ago")
         busy = self._busy(sender, packet.incarnation, body)
         if busy is None and not self._is_signed(packet, body):
             return Refused(Reason.PROOF, "an exchange must be signed by its sender's key")
         if busy is None:
-            self.throttle.begins(body.payload.nbytes)
+            self.throttle.reserve(body.payload.nbytes)
         return busy
 
     def _unwanted(self, packet: Packet) -> Refused | None:
@@ -158,7 +160,7 @@ class Responder:
         if sender in trust.denied:
             return Refused(Reason.DENIED, "you may not take part in this swarm")
         is_about_models = isinstance(packet.body, Exchange | Pull)
-        if trust.is_banned(sender) or (is_about_models and trust.keeps_away_from(sender)):
+        if trust.is_banned(sender) or (is_about_models and trust.is_blocked(sender)):
             return Refused(Reason.SUSPENDED, "for your faults, as this node sees them")
         return None
 
@@ -179,11 +181,11 @@ class Responder:
         if cache.find(peer, ask.seq) is not None:
             return None  # a copy came first: the same answer again
         arriving = self._arriving[peer]
-        if self.state.most_weight() == 0:
+        if self.state.max_reply_weight() == 0:
             pause_s = _CROSSED_RETRY_S
         elif (
             self.is_leaving
-            or self.trust.listens_s
+            or self.trust.revocation_wait_s
             or not cache.has_room(nbytes)
             # a peer's slow payloads must not keep those of others out
             or (arriving > 0 and arriving + nbytes > _ARRIVING_SHARE * cache.limit)
@@ -212,12 +214,12 @@ class Responder:
 
     # --- the answer -----------------------------------------------------------------------------
 
-    def handle(self, packet: Packet) -> Reply:
+    def handle(self, packet: Packet) -> HandlerResult:
         """Answer a packet that was admitted; a large payload may still be arriving."""
         with self.recorder.guard("the answer to", packet.sender):
             return self._reply(packet)
 
-    def _reply(self, packet: Packet) -> Reply:
+    def _reply(self, packet: Packet) -> HandlerResult:
         state, sender, body, now = self.state, packet.sender, packet.body, self.clock()
         # since it was admitted, its payload may have taken minutes to arrive
         unwanted = self._unwanted(packet)
@@ -237,7 +239,7 @@ class Responder:
                 mixing = mixing or Mixing(body.payload)
                 self._watch(mixing, sender, body, mixed, answer)
             case QueryOutcome():
-                answer = state.answer_resolve(sender, packet.incarnation, body, now)
+                answer = state.on_query_outcome(sender, packet.incarnation, body, now)
             case Probe(target=None):
                 answer = Ack(state.age, state.own_steps)
             case Probe(target=str(whom)) if whom != self.me and whom in self.members.verified():
@@ -260,7 +262,9 @@ class Responder:
                 mixing.abort()  # nobody will drive it
             raise
 
-    def _watch(self, mixing: Mixing, peer: str, ask: Exchange, mixed: Mixed, answer: Body) -> None:
+    def _watch(
+        self, mixing: Mixing, peer: str, ask: Exchange, mixed: MixResult, answer: Body
+    ) -> None:
         """See whether what was signed is what was sent, and record the exchange at its end."""
         payload, began = ask.payload, self.clock()
         digest = None if self.trust.signer is None else new_digest()

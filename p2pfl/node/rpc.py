@@ -17,7 +17,7 @@ from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import CODECS, Bytes, largest_nbytes
 from p2pfl.core.events import REJECTED
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.limits import FREE_OF_HOST, FREE_QUESTIONS, Unanswered
+from p2pfl.core.limits import FREE_PER_ADDRESS, FREE_PER_HOST, ContactBackoff
 from p2pfl.core.membership import Membership
 from p2pfl.core.messages import (
     Ack,
@@ -39,7 +39,7 @@ from p2pfl.core.messages import (
     mismatch,
     payload_of,
 )
-from p2pfl.core.mixing import Mixed, Mixing
+from p2pfl.core.mixing import Mixing, MixResult
 from p2pfl.core.parameters import Layout
 from p2pfl.errors import (
     PeerError,
@@ -73,12 +73,12 @@ _ANSWERS: Mapping[type[Body], tuple[type[Body], ...]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Reached:
+class RpcResult:
     """How a request ended.
 
     Attributes:
         packet: the answer, None where none came that counts.
-        outcome: "responder", or what went wrong.
+        outcome: "ok", or what went wrong.
         detail: what went wrong, in a sentence.
         is_gone: the device answered that nobody listens at that address.
         reason: what kept the two apart, where no answer came.
@@ -104,7 +104,7 @@ class Rpc:
     Attributes:
         me, incarnation: of this node.
         status: what nodes tell of themselves; None where they tell nothing.
-        answered: where members answered last, by id, the newest last; as many as are known at most.
+        last_addresses: where members answered last, by id, the newest last; as many as are known at most.
     """
 
     me: str
@@ -119,13 +119,13 @@ class Rpc:
     recorder: Recorder
     transport: Transport
     clock: Clock
-    answered: dict[str, str] = field(default_factory=dict)
-    _addresses: Unanswered = field(init=False)
-    _hosts: Unanswered = field(init=False)
+    last_addresses: dict[str, str] = field(default_factory=dict)
+    _addresses: ContactBackoff = field(init=False)
+    _hosts: ContactBackoff = field(init=False)
 
     def __post_init__(self) -> None:
-        self._addresses = Unanswered(FREE_QUESTIONS, self.config.limits.max_peers)
-        self._hosts = Unanswered(FREE_OF_HOST, self.config.limits.max_peers)
+        self._addresses = ContactBackoff(FREE_PER_ADDRESS, self.config.limits.max_peers)
+        self._hosts = ContactBackoff(FREE_PER_HOST, self.config.limits.max_peers)
 
     def packet(self, body: Body, to: str | None) -> Packet:
         """Wrap what we say to member `to`, None for a stranger."""
@@ -144,9 +144,9 @@ class Rpc:
             refutation=self.members.refutation,
             own_steps=self.state.own_steps,
             rumours=self.members.rumours_for(to, limit) if to else (),
-            statements=trust.statements_for(to) if to and payload_of(body) is not None else (),
-            denials=trust.some_denials() if trust.denied else (),
-            told=self.status.piggyback(to) if to and self.status else (),
+            digests=trust.digests_for(to) if to and payload_of(body) is not None else (),
+            revocations=trust.sample_revocations() if trust.denied else (),
+            statuses=self.status.piggyback(to) if to and self.status else (),
             body=body,
         )
 
@@ -169,13 +169,13 @@ class Rpc:
             self.recorder.members(self.members.on_rumours(packet.rumours, packet.sender, now))
         self.trust.on_message(packet)
         if self.status is not None:
-            self.status.gossip.receive(packet.told, now)
+            self.status.gossip.receive(packet.statuses, now)
 
     def exchanged(
         self,
         peer: str,
         role: str,
-        mixed: Mixed,
+        mixed: MixResult,
         *,
         received: Body | None,
         sent: Body | None,
@@ -190,14 +190,14 @@ class Rpc:
             self.status.on_exchange(peer, received if role == "initiator" else sent)
         self.recorder.exchange(peer, role, mixed, received=received, sent=sent, seconds=seconds)
 
-    async def ask(
+    async def call(
         self,
         peer: str,
         body: Body,
         timeout: float | None = None,
         room: Callable[[int], Bytes] | None = None,
         begin: Callable[[Packet], Mixing | None] | None = None,
-    ) -> Reached:
+    ) -> RpcResult:
         """Ask a member at its best address.
 
         Args:
@@ -208,9 +208,9 @@ class Rpc:
         """
         addresses = self.members.addresses(peer)
         if not addresses:
-            return Reached(None, "unreachable", 0.0)
+            return RpcResult(None, "unreachable", 0.0)
         packet = self.packet(body, to=peer)
-        timeout = self.patience_s(peer, body) if timeout is None else timeout
+        timeout = self.timeout_s(peer, body) if timeout is None else timeout
         reached = await self.send(addresses[0], packet, timeout, room, begin, expected=peer)
         if reached.packet is None or reached.outcome == "refused":
             self.recorder.members(self.members.on_failure(peer, self.clock()))
@@ -226,7 +226,7 @@ class Rpc:
         expected: str | None = None,
         *,
         is_sought: bool = False,
-    ) -> Reached:
+    ) -> RpcResult:
         """Send a packet to an address.
 
         Args:
@@ -236,10 +236,10 @@ class Rpc:
         """
         started, is_gone, reason = self.clock(), False, Reason.UNREACHABLE
         if packet.recipient and self.trust.is_banned(packet.recipient):
-            return Reached(None, "unreachable", 0.0, _BANNED)
+            return RpcResult(None, "unreachable", 0.0, _BANNED)
         host = address.rpartition(":")[0]
         if not (is_sought or self._may_ask(address, host, packet.recipient, started)):
-            return Reached(None, "unreachable", 0.0, "nobody has answered there yet")
+            return RpcResult(None, "unreachable", 0.0, "nobody has answered there yet")
 
         def bounded(nbytes: int) -> Bytes:
             """An answer may claim any size; ours is the largest that can be of use."""
@@ -277,16 +277,16 @@ class Rpc:
         if expected is not None and outcome == "wire":
             self.trust.record_fault(expected, Reason.MALFORMED)
         else:
-            self.recorder.counters.against(expected or address, outcome)
-        return Reached(None, outcome, self.clock() - started, detail, is_gone, reason)
+            self.recorder.counters.count_peer_fault(expected or address, outcome)
+        return RpcResult(None, outcome, self.clock() - started, detail, is_gone, reason)
 
     def _checked(
         self, address: str, packet: Packet, reply: Packet, expected: str | None, seconds: float
-    ) -> Reached:
+    ) -> RpcResult:
         """What an answer to `packet` is worth; a member's word is taken in."""
         swarm, layout = self.config.swarm, self.layout.digest
         if self.trust.is_banned(reply.sender):
-            return Reached(None, "unreachable", seconds, _BANNED)
+            return RpcResult(None, "unreachable", seconds, _BANNED)
         was_relayed = isinstance(packet.body, Probe) and packet.body.target is not None
         refusal = reply.body.reason if isinstance(reply.body, Refused) else None
         if refusal is Reason.INCARNATION:
@@ -301,22 +301,22 @@ class Rpc:
                 # said in our words: its refusal speaks of us as the other one
                 other = mismatch(swarm, layout, reply.swarm, reply.layout) or reply.body
                 self.incompatible.mark(address, other, reply.swarm)
-            return Reached(reply, "refused", seconds)
+            return RpcResult(reply, "refused", seconds)
         if expected is not None and reply.sender != expected:
             # its address was given to another device, which refused what was not meant for it
-            self.recorder.counters.against(expected, "another node answered")
-            return Reached(None, "unreachable", seconds)
+            self.recorder.counters.count_peer_fault(expected, "another node answered")
+            return RpcResult(None, "unreachable", seconds)
         apart = mismatch(swarm, layout, reply.swarm, reply.layout)
         if apart is not None:
             # it refused what was meant for another node, before it looked at the swarm
             self.incompatible.mark(address, apart, reply.swarm)
-            return Reached(reply, "refused", seconds)
+            return RpcResult(reply, "refused", seconds)
         if refusal is Reason.UNREACHABLE:
             # a relay says that its target did not answer; it says so in the target's place
-            return Reached(reply, "unreachable", seconds)
+            return RpcResult(reply, "unreachable", seconds)
         if was_relayed and self.transport.authenticates:
             # a relay's word for another: that it lives, and nothing else it is said to say
-            return Reached(reply, "responder", seconds)
+            return RpcResult(reply, "ok", seconds)
         self.on_message(reply, () if was_relayed else (reply.address,))
         if not was_relayed:
             self._remember(reply.sender, reply.address)
@@ -324,14 +324,14 @@ class Rpc:
             if fault is not None:
                 self.trust.record_fault(reply.sender, fault)
             if fault is Reason.SHAPE:
-                return Reached(reply, "misfit", seconds)
+                return RpcResult(reply, "misfit", seconds)
             if fault is not None:
                 # it may have mixed all the same: as good as no answer, which QueryOutcome will tell
                 asked, answered = type(packet.body).__name__, type(reply.body).__name__
-                return Reached(None, "malformed", seconds, f"{asked} is answered with {answered}")
+                return RpcResult(None, "malformed", seconds, f"{asked} is answered with {answered}")
         if payload_of(packet.body) is None and payload_of(reply.body) is None:
-            self.state.times.of(reply.sender).small.came(seconds)
-        return Reached(reply, "responder", seconds)
+            self.state.times.of(reply.sender).small.on_reply(seconds)
+        return RpcResult(reply, "ok", seconds)
 
     def _fault_of(self, asked: Body, answer: Body) -> Reason | None:
         """What is wrong with an answer that no honest peer gives."""
@@ -355,12 +355,12 @@ class Rpc:
         )
 
     def _remember(self, node: str, address: str) -> None:
-        self.answered.pop(node, None)
-        if len(self.answered) >= self.config.limits.max_peers:
-            del self.answered[next(iter(self.answered))]
-        self.answered[node] = address
+        self.last_addresses.pop(node, None)
+        if len(self.last_addresses) >= self.config.limits.max_peers:
+            del self.last_addresses[next(iter(self.last_addresses))]
+        self.last_addresses[node] = address
 
-    def patience_s(self, peer: str, body: Body) -> float:
+    def timeout_s(self, peer: str, body: Body) -> float:
         """How long to wait for an answer, by what is usual."""
         gossip, payload = self.config.gossip, payload_of(body)
         size = payload.nbytes if payload is not None else 0
@@ -369,7 +369,7 @@ class Rpc:
             size = CODECS[gossip.codec].nbytes(self.layout.size)
         longest = gossip.exchange_timeout_s + 2 * size / self.config.limits.body_min_bytes_per_s
         longest = min(longest, gossip.dedup_window_s)
-        usual = self.state.times.patience_s(peer, whole=size > 0)
+        usual = self.state.times.timeout_s(peer, whole=size > 0)
         if usual == 0:
             first = _FIRST_PATIENCE_S + 2 * size / _FIRST_RATE_BYTES_PER_S
             return min(first * 2.0 ** self.state.times.of(peer).whole.misses, longest)

@@ -34,7 +34,7 @@ def state_of(node: Node) -> str:
     """What the node is doing, in a word."""
     if node.responder.is_leaving:
         return "leaving"
-    if node.throttle.throttled and not node.throttle.only_slows:
+    if node.throttle.throttled and not node.throttle.is_only_rate_limited:
         return "throttled"
     if node.trainer.cycles == 0:
         return "starting"
@@ -50,7 +50,7 @@ FIELDS: Mapping[str, Callable[[Node], Value]] = {
     "cycles": lambda node: node.trainer.cycles,
     "cycle_s": lambda node: node.state.cycle_s,
     "loss": lambda node: node.trainer.loss,
-    "accuracy": lambda node: node.trainer.measured.accuracy if node.trainer.measured else None,
+    "accuracy": lambda node: node.trainer.evaluation.accuracy if node.trainer.evaluation else None,
     "staleness": lambda node: node.recorder.counters.staleness,
     "distance": lambda node: (
         node.recorder.counters.distance if any(node.recorder.counters.staleness_counts) else None
@@ -138,7 +138,7 @@ def describe(node: Node) -> dict[str, Any]:
         node.clock(),
         node.state,
         node.recorder.counters,
-        node.trainer.measured,
+        node.trainer.evaluation,
     )
     shared = node.status
     return {

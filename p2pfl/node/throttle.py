@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 THROTTLED = "throttled"
 """The kind of fault that is none: something is held back, or not any more."""
 
-LOOK_S = 5.0
+SAMPLE_EVERY_S = 5.0
 """Between two looks at the device."""
 
 _STEADY_LOOKS = 3
@@ -99,7 +99,7 @@ class Throttle:
         bucket.counted(self._traffic.bytes_in + self._traffic.bytes_out, self._clock())
         return bucket
 
-    def holds_exchange(self) -> bool:
+    def defers_exchange(self) -> bool:
         """Whether an exchange of our own, which is due, has to wait; if so it is noted."""
         now = self._clock()
         if self._quiet_s(now) > 0 or self._rate_wait_s(now) > 0:
@@ -132,12 +132,12 @@ class Throttle:
             self._waited_at = now
         return wait_s
 
-    def begins(self, nbytes: int) -> None:
+    def reserve(self, nbytes: int) -> None:
         """An exchange of models of so many bytes begins: one goes, one comes."""
         if self._bucket is not None:
             self._bucket.promise(2 * nbytes, self._clock())
 
-    def came_to_nothing(self, nbytes: int, chance: float) -> None:
+    def refund(self, nbytes: int, chance: float) -> None:
         """Of an exchange that began no model has moved, or none to speak of.
 
         Args:
@@ -159,7 +159,7 @@ class Throttle:
     # --- the device -----------------------------------------------------------------------------
 
     @property
-    def rests(self) -> bool:
+    def is_paused(self) -> bool:
         """Whether the next training cycle has to wait."""
         return not self._may_train.is_set()
 
@@ -167,7 +167,7 @@ class Throttle:
         """Wait until training may go on."""
         await self._may_train.wait()
 
-    def saw(self, seen: DeviceState) -> None:
+    def on_sample(self, seen: DeviceState) -> None:
         """Take in what the device is like now."""
         now = self._clock()
         is_first, self._seen, self._seen_at = self._seen is None, seen, now
@@ -236,11 +236,11 @@ class Throttle:
     # --- telling people -------------------------------------------------------------------------
 
     @property
-    def only_slows(self) -> bool:
+    def is_only_rate_limited(self) -> bool:
         """Whether the bound on the rate is all that holds back: training and mixing go on."""
         return self._told.keys() == {"rate"}
 
-    def tell(self) -> None:
+    def report(self) -> None:
         """Say what is held back now; each reason that came or went is an event."""
         if self._bucket is None and not self._config.needs_looking:
             return

@@ -49,7 +49,7 @@ class Trainer:
         cycles: done, those before the last start included.
         last_cycle_at: when the newest one ended; how long training rested is no measure of a cycle.
         loss: mean of the newest cycle.
-        measured: the newest evaluation.
+        evaluation: the newest evaluation.
     """
 
     config: NodeConfig
@@ -65,7 +65,7 @@ class Trainer:
     cycles: int
     last_cycle_at: float = field(init=False)
     loss: float | None = None
-    measured: events.Evaluated | None = None
+    evaluation: events.Evaluated | None = None
     _pace: StepController = field(init=False)
     _good: Snapshot | None = None
     _failures: int = 0
@@ -84,7 +84,7 @@ class Trainer:
         clock, stop, before = self.clock, self.config.stop, self.cycles
         evaluated = self.last_cycle_at
         while True:
-            if self.throttle.rests:
+            if self.throttle.is_paused:
                 await self._rest()
             started = clock()
             if await self._cycle():
@@ -92,7 +92,7 @@ class Trainer:
             done = self.cycles - before
             over = stop.cycles is not None and done >= stop.cycles
             due = clock() - evaluated >= self.config.train.evaluate_every_s
-            if over or due or self.measured is None:
+            if over or due or self.evaluation is None:
                 await self._evaluate()
                 evaluated = clock()
             if over:
@@ -141,11 +141,11 @@ class Trainer:
 
     async def _judge(self) -> None:
         """Let a robust rule judge the fresh models that came, once there are enough of them."""
-        state, judging = self.state, self.state.judging
+        state, judging = self.state, self.state.robust
         if judging is None or not judging.arrived:
             return
         neighbours = len(self.neighbours())
-        arrived = judging.take_arrived(neighbours)
+        arrived = judging.take_window(neighbours)
         if arrived is None:
             self._warn_if_too_few(judging.config, neighbours)
             return
@@ -198,7 +198,7 @@ class Trainer:
             except LearnerError as error:
                 self.recorder.fault("evaluation", str(error))
                 return
-        self.measured = events.Evaluated(
+        self.evaluation = events.Evaluated(
             self.clock(),
             self.cycles,
             age,
@@ -207,7 +207,7 @@ class Trainer:
             found.samples,
             found.metrics,
         )
-        self.recorder.record(self.measured)
+        self.recorder.record(self.evaluation)
         if target is not None and found.accuracy is not None and found.accuracy >= target:
             raise Finished(f"accuracy {found.accuracy:.3f} reached the target {target:g}")
 

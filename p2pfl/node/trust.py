@@ -67,7 +67,7 @@ class Trust:
     signer: Signer | None
     revocations: RevocationList | None
     convicted: Callable[[EquivocationProof], None] | None
-    witness: EquivocationDetector = field(
+    equivocations: EquivocationDetector = field(
         default_factory=lambda: EquivocationDetector(_WITNESSED_NODES)
     )
     denied: dict[str, Revocation] = field(default_factory=dict)
@@ -79,27 +79,27 @@ class Trust:
         """Whether a peer is denied or convicted: no word passes between us, in either direction."""
         return peer != self.me and (peer in self.denied or self.reputation.is_banned(peer))
 
-    def keeps_away_from(self, peer: str) -> bool:
+    def is_blocked(self, peer: str) -> bool:
         """Whether no model passes between us and a peer: it is banned, or suspended for now."""
         return self.is_banned(peer) or (
             bool(self.reputation) and self.reputation.is_suspended(peer, self.clock())
         )
 
     @property
-    def listens_s(self) -> float:
+    def revocation_wait_s(self) -> float:
         """How long no model may pass yet, because we may not have heard who is denied."""
         is_strict = self.signer is not None and self.signer.is_strict
         return max(self._listens_until - self.clock(), 0.0) if is_strict else 0.0
 
     # --- what is said and heard -----------------------------------------------------------------
 
-    def statements_for(self, peer: str) -> tuple[SignedDigest, ...]:
+    def digests_for(self, peer: str) -> tuple[SignedDigest, ...]:
         """A few of the statements of others, to ride on a model that goes to `peer`."""
         if self.signer is None:
             return ()
-        return self.witness.sample(_STATEMENTS_PER_EXCHANGE, self.rng, not_of=peer)
+        return self.equivocations.sample(_STATEMENTS_PER_EXCHANGE, self.rng, not_of=peer)
 
-    def some_denials(self) -> tuple[Revocation, ...]:
+    def sample_revocations(self) -> tuple[Revocation, ...]:
         """Signed denials, to ride on any packet."""
         signed = [revocation for revocation in self.denied.values() if revocation.proof]
         if len(signed) > _DENIALS_PER_MESSAGE:
@@ -113,29 +113,29 @@ class Trust:
 
     def on_message(self, packet: Packet) -> None:
         """Take in what a member passes on of others."""
-        for statement in packet.statements[:_PASSED_ON_MOST]:
+        for statement in packet.digests[:_PASSED_ON_MOST]:
             # keys of strangers cost nothing, and would crowd out what members said; so would
             # members that were only heard of
             if statement.node in self.members.verified() and not self.check(statement):
                 # nobody passes on what it did not check, so it knew; a packet that a relay brings
                 # never comes here where it is sure who speaks
                 self.record_fault(packet.sender, Reason.PROOF)
-        if not all(map(self._on_denial, packet.denials)):
+        if not all(map(self._on_denial, packet.revocations)):
             self.record_fault(packet.sender, Reason.PROOF)
 
     def check(self, statement: SignedDigest) -> bool:
         """Take in what a node signed; False if it did not. A contradiction convicts it."""
-        if self.signer is None or self.witness.has_seen(statement):
+        if self.signer is None or self.equivocations.has_seen(statement):
             return True
         said = statement_bytes(self.swarm, statement)
         if not self.signer.is_signed(statement.node, said, statement.proof):
             return False
         evidence, was_met = (
-            self.witness.observe(statement),
+            self.equivocations.observe(statement),
             statement.node in self.members.verified(),
         )
         if evidence is not None and self.ban(statement.node):
-            self.recorder.counters.against(statement.node, Reason.EQUIVOCATION)
+            self.recorder.counters.count_peer_fault(statement.node, Reason.EQUIVOCATION)
             self._tell(statement.node, f"signed two models for exchange {statement.seq}")
             if self.convicted is not None and was_met:
                 # a key that never said a word to us but its own conviction costs no disk
@@ -146,7 +146,7 @@ class Trust:
 
     def record_fault(self, peer: str, reason: str) -> None:
         """Count a peer's fault; too many suspend it, where it is sure who it is."""
-        self.recorder.counters.against(peer, reason)
+        self.recorder.counters.count_peer_fault(peer, reason)
         if self.authenticates and self.reputation.fault(peer, reason, self.clock()):
             self._tell(peer, f"too many faults, lately {reason}")
 
@@ -172,14 +172,16 @@ class Trust:
         known = self.denied.get(revocation.node)
         if self.signer is None or (known is not None and known.proof):
             return True
-        if not self.signer.is_admissions(revocation_bytes(revocation), revocation.proof):
+        if not self.signer.is_signed_by_admission_key(
+            revocation_bytes(revocation), revocation.proof
+        ):
             return False
         self.deny(revocation)
-        if self.state.judging is None:
+        if self.state.robust is None:
             # our model may come from the denied; by its age it would replace everybody's, and who
             # joins takes an older one first
             self.state.age = min(self.state.age, self.state.own_steps)
-            self.state.is_behind |= self.listens_s > 0
+            self.state.is_behind |= self.revocation_wait_s > 0
         if self.revocations is not None:
             self.revocations.keep(revocation)
         return True

@@ -408,7 +408,7 @@ def _under_way(machine: Host, by_id: dict[str, Node]) -> Iterator[Floats]:
         if answerer is None or pending.lineage != node.state.lineage:
             continue
         kept = answerer.state.reply_cache.find(machine.disk.node, pending.seq)
-        if kept is not None and isinstance(kept.answer, Flow):
-            values = kept.answer.payload.values().astype(np.float64)
+        if kept is not None and isinstance(kept.reply, Flow):
+            values = kept.reply.payload.values().astype(np.float64)
             values[: pending.settled] = 0
             yield values

@@ -120,7 +120,7 @@ class AdversaryView:
     def reach(self, node: Node) -> float:
         """How far a model may be from a node's before it refuses it; infinite if it does not."""
         state = node.state
-        return state.gate.reach if state.judging is not None and state.judging.clips else np.inf
+        return state.distances.reach if state.robust is not None and state.robust.clips else np.inf
 
     def timeout_s(self, initiator: str, responder: str) -> float:
         """About how long `initiator` waits for a model from `responder`."""

@@ -44,7 +44,7 @@ from p2pfl.core.parameters import Vector
 from p2pfl.core.trust import new_digest, statement_bytes
 from p2pfl.errors import PeerError, PeerUnreachable
 from p2pfl.node import Node
-from p2pfl.ports import Relay, Reply, Response, Service, Signer, Transport
+from p2pfl.ports import HandlerResult, Relay, Response, Service, Signer, Transport
 from p2pfl.sim.attacks import ATTACKS, AdversaryView, AttackContext
 from p2pfl.sim.host import Host
 from p2pfl.sim.network import MemoryTransport
@@ -300,9 +300,9 @@ class _ByzantineService:
         self._refusal: Packet | None = None
 
     @property
-    def needs_whole(self) -> bool:
+    def needs_whole_payload(self) -> bool:
         """As its node does."""
-        return self._inner.needs_whole
+        return self._inner.needs_whole_payload
 
     def admit(self, packet: Packet) -> Packet | None:
         """Whoever can be lied to is not refused, whatever its own node thinks of it."""
@@ -324,15 +324,15 @@ class _ByzantineService:
         """As its node gives it."""
         return self._inner.room(nbytes, sender)
 
-    def faulty(self, address: str, error: Exception, sender: str = "") -> None:
+    def on_malformed(self, address: str, error: Exception, sender: str = "") -> None:
         """As its node counts it."""
-        self._inner.faulty(address, error, sender)
+        self._inner.on_malformed(address, error, sender)
 
     def status(self) -> dict[str, Any]:
         """Its node's own."""
         return self._inner.status()
 
-    def handle(self, packet: Packet) -> Reply:
+    def handle(self, packet: Packet) -> HandlerResult:
         """Let its node answer, and answer otherwise."""
         attacker, request = self._attacker, packet.body
         theirs: Vector | None = None
@@ -404,7 +404,7 @@ class _ByzantineService:
         zeros = np.zeros(request.payload.size, np.float32)
         nothing = encode(request.payload.codec, zeros, self._attacker.rng)
         body: Flow | ModelReply = Flow(request.seq, state.age, request.weight, 0.0, nothing)
-        if state.judging is not None and not state.judging.clips:
+        if state.robust is not None and not state.robust.clips:
             body = ModelReply(request.seq, state.age, state.own_steps, nothing)
         return replace(reply, recipient=packet.sender, body=body)
 

@@ -180,7 +180,7 @@ class SimSigner:
         """Whether `node` signed this message."""
         return proof == _key(node) + self._mac(node, message)
 
-    def is_admissions(self, message: bytes, proof: bytes) -> bool:
+    def is_signed_by_admission_key(self, message: bytes, proof: bytes) -> bool:
         """Whether the world's admission signed this message."""
         return proof == self._mac("admission", message)
 

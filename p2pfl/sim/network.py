@@ -28,8 +28,8 @@ from p2pfl.core.messages import (
     Packet,
     Reason,
     Refused,
-    not_reached,
     payload_of,
+    unreachable_reply,
 )
 from p2pfl.core.mixing import Mixing, finish
 from p2pfl.errors import PeerError, PeerGone, PeerTimeout, PeerUnreachable, WireError
@@ -247,7 +247,7 @@ class Network:
         try:
             packet = self._receive(call.packet, call.source)
         except WireError as error:
-            service.faulty(call.source.address, error)
+            service.on_malformed(call.source.address, error)
             self._fail(call, PeerTimeout(f"{target.address} broke off: {error}"))
             return
         reply = self._check_identity(packet, call) or service.admit(packet)
@@ -272,7 +272,7 @@ class Network:
         if not self.is_keyed or packet.sender == owner or not owner or target.service is None:
             return None
         detail = f"sender is {packet.sender}, the certificate of {owner}"
-        target.service.faulty(call.source.address, WireError(detail))
+        target.service.on_malformed(call.source.address, WireError(detail))
         return Packet(
             swarm=packet.swarm,
             layout=packet.layout,
@@ -311,7 +311,7 @@ class Network:
             is_over = True
             timer.cancel()
             if isinstance(reply, PeerError):
-                reply = not_reached(request.packet, initiator)
+                reply = unreachable_reply(request.packet, initiator)
             self._reply(call, reply)
 
         timer = self.loop.call_later(

@@ -73,21 +73,21 @@ def test_the_clip_is_between_the_nearest_and_the_farthest_and_in_reach(distances
 def test_an_age_is_believed_as_far_as_most_peers_bear_it_out():
     made = gate()
     for number, age in enumerate([2**53, 100, 110, 120, 2**53]):
-        assert made.believed_age(2**53) == (0 if number < 4 else 110)
+        assert made.plausible_age(2**53) == (0 if number < 4 else 110)
         made.passed(str(number), 1.0, age)
-    assert made.believed_age(2**53) == 120
-    assert made.believed_age(90) == 90
+    assert made.plausible_age(2**53) == 120
+    assert made.plausible_age(90) == 90
 
 
 def test_rescue_is_due_after_refusals_of_several_peers_and_not_once_somebody_mixed():
     made = gate()
     made.refused_by.update({"a"})
     made.refused_by.update({"a"})
-    assert not made.needs_rescue()
+    assert not made.needs_resync()
     made.refused_by.update({"b", "c"})
-    assert made.needs_rescue()
+    assert made.needs_resync()
     made.passed("d", 1.0, 1)
-    assert not made.needs_rescue()
+    assert not made.needs_resync()
 
 
 def test_no_more_peers_are_remembered_than_the_limit():

@@ -39,18 +39,18 @@ def test_exchanges_are_counted_by_their_staleness_in_bins_whose_last_is_open():
 def test_beyond_the_limit_strangers_share_one_entry():
     counters = Counters(limit=3)
     for k in range(1000):
-        counters.against(f"stranger {k}", "rate")
+        counters.count_peer_fault(f"stranger {k}", "rate")
     assert len(counters.by_peer) == 4
     assert counters.by_peer["others"] == {"rate": 997}
-    counters.against("stranger 0", "rate")
+    counters.count_peer_fault("stranger 0", "rate")
     assert counters.by_peer["stranger 0"] == {"rate": 2}
 
 
 def test_one_peer_with_endlessly_many_reasons_is_bounded_too():
     counters = Counters(limit=3)
     for k in range(1000):
-        counters.against("a", f"version is {k}, expected 1")
+        counters.count_peer_fault("a", f"version is {k}, expected 1")
     assert len(counters.by_peer["a"]) <= 40
     assert sum(counters.by_peer["a"].values()) == 1000
-    counters.against("a", "version is 0, expected 1")
+    counters.count_peer_fault("a", "version is 0, expected 1")
     assert counters.by_peer["a"]["version is 0, expected 1"] == 2

@@ -298,12 +298,12 @@ def test_resolve_is_told_busy_while_the_arithmetic_runs_and_the_flow_afterwards(
     work = iter(mixing or ())
     next(work)
     asker.unanswered(pending, 1.0)
-    busy = answerer.answer_resolve("i", 1, QueryOutcome(pending.seq), 1.0)
+    busy = answerer.on_query_outcome("i", 1, QueryOutcome(pending.seq), 1.0)
     assert isinstance(busy, Busy)
     assert asker.settle(pending, busy)[0].outcome == "busy"
     assert asker.open_exchanges.is_open(pending)
     finished(work)
-    told = answerer.answer_resolve("i", 1, QueryOutcome(pending.seq), 2.0)
+    told = answerer.on_query_outcome("i", 1, QueryOutcome(pending.seq), 2.0)
     assert told is flow
     finished(asker.settle(pending, copied(told))[1])
     assert np.array_equal(asker.x, answerer.x)
@@ -321,7 +321,7 @@ def test_replays_of_old_packets_after_the_floor_passed_change_nothing():
         answer, mixed = answered(state, copied(ask))
         assert answer == Refused(Reason.STALE_SEQ, f"{ask.seq} is finished")
         assert mixed.outcome == "repeated"
-        assert state.answer_resolve("aa", 1, QueryOutcome(ask.seq), 0.0) == Cancelled(ask.seq)
+        assert state.on_query_outcome("aa", 1, QueryOutcome(ask.seq), 0.0) == Cancelled(ask.seq)
     assert np.array_equal(state.x, x)
     assert state.reply_cache.nbytes == kept == 0
     assert isinstance(answered(state, asks[3])[0], Flow)
@@ -361,9 +361,9 @@ def test_strangers_cannot_fill_our_memory_with_questions_about_nothing():
     state = gossip_state(np.zeros(3), limits=limits)
     for k in range(100):
         for seq in range(300):
-            state.answer_resolve(f"{k:08x}", 1, QueryOutcome(seq), 0.0)
+            state.on_query_outcome(f"{k:08x}", 1, QueryOutcome(seq), 0.0)
     assert len(state.reply_cache) <= 10 * 256
-    assert isinstance(state.answer_resolve("ff", 1, QueryOutcome(0), 0.0), Busy)
+    assert isinstance(state.on_query_outcome("ff", 1, QueryOutcome(0), 0.0), Busy)
     assert isinstance(answered(state, question(np.ones(3)), peer="ff")[0], Busy)
     assert not state.x.any()
     state.expire(1000.0)

@@ -68,7 +68,9 @@ def test_ten_thousand_random_pairs_keep_their_sum_to_half_a_unit_of_each_result(
     unit in the last place each, can differ from exactness."""
     rng = np.random.default_rng(11)
     i, j = gossip_state(np.zeros(1)), gossip_state(np.zeros(1))
-    i.gate.norm = j.gate.norm = np.inf  # models of another scale each time are not broken here
+    i.distances.norm = j.distances.norm = (
+        np.inf
+    )  # models of another scale each time are not broken here
     for pair in range(10_000 // len(CODECS) + 1):
         size, scale = int(rng.integers(1, 40)), 10.0 ** rng.integers(-6, 6)
         i.x, j.x = (rng.normal(scale=scale, size=size).astype(np.float32) for _ in "ij")
@@ -227,7 +229,7 @@ def test_a_newcomer_that_found_history_meanwhile_no_longer_adopts():
     pending, _ = asked(state, "j", 0.0)
     finished(state.apply(constant(1), 500, 0.1, state.lineage))
     finished(state.settle(pending, CatchUp(pending.seq, 1000, question(constant(9)).payload))[1])
-    finished(state.adopt(Model(1000, question(constant(9)).payload)))
+    finished(state.catch_up(Model(1000, question(constant(9)).payload)))
     assert np.array_equal(state.x, constant(1))
 
 
@@ -235,17 +237,17 @@ def test_a_pulled_model_is_adopted_and_a_node_without_history_gives_none():
     old, newcomer = gossip_state(normal(LARGE), age=50), gossip_state(constant(0, LARGE), age=0)
     model, work = old.model("float32")
     finished(work)
-    finished(newcomer.adopt(model))
+    finished(newcomer.catch_up(model))
     assert np.array_equal(newcomer.x, old.x)
     assert newcomer.age == 50
     assert gossip_state(constant(0), age=0).model("float32")[0] == Model(0, None)
-    finished(newcomer.adopt(Model(0, None)))
+    finished(newcomer.catch_up(Model(0, None)))
 
 
 def test_of_two_adoptions_at_the_same_time_one_counts_and_is_whole():
     state = gossip_state(constant(1, LARGE), age=0)
-    first = state.adopt(Model(1000, question(constant(8, LARGE)).payload))
-    second = state.adopt(Model(2000, question(constant(9, LARGE)).payload))
+    first = state.catch_up(Model(1000, question(constant(8, LARGE)).payload))
+    second = state.catch_up(Model(2000, question(constant(9, LARGE)).payload))
     for _ in range(5):
         next(first, None)
         next(second, None)
@@ -259,7 +261,7 @@ def test_of_two_adoptions_at_the_same_time_one_counts_and_is_whole():
 
 def adoption(state: GossipState, value: float = 9.0) -> None:
     state.age = 0
-    finished(state.adopt(Model(1000, question(constant(value, state.x.size)).payload)))
+    finished(state.catch_up(Model(1000, question(constant(value, state.x.size)).payload)))
 
 
 def test_flows_and_deltas_of_replaced_weights_are_dropped():
@@ -333,7 +335,7 @@ def test_rolling_back_begins_a_new_lineage_and_leaves_the_good_weights_alone():
 class Unbounded(GossipState):
     """The twin that keeps no account of shares."""
 
-    def most_weight(self) -> float:
+    def max_reply_weight(self) -> float:
         return 1.0
 
     def _share(self) -> float:
@@ -444,7 +446,7 @@ def test_every_change_of_the_weights_makes_a_new_snapshot_also_between_its_chunk
         ),
         "settle": lambda: iter(state.settle(pending, flow)[1] or ()),
         "apply": lambda: state.apply(constant(3, LARGE), 1, 0.1, state.lineage),
-        "catch-up": lambda: state.adopt(Model(1000, question(constant(4, LARGE)).payload)),
+        "catch-up": lambda: state.catch_up(Model(1000, question(constant(4, LARGE)).payload)),
     }[change]()
     next(work)
     during = state.snapshot("float32", 0.0)
@@ -463,7 +465,7 @@ def test_every_change_of_the_weights_makes_a_new_snapshot_also_between_its_chunk
 def test_an_answer_never_takes_what_our_own_exchanges_were_promised():
     state = gossip_state(constant(0), mixing_weight=0.5, max_in_flight=1)
     pending, _ = asked(state, "j", 0.0)
-    assert (pending.weight, state.can_ask()) == (0.5, False)
+    assert (pending.weight, state.can_initiate()) == (0.5, False)
     assert answered(state, question(constant(1), seq=0))[1].weight == 0.5
     busy, mixed = answered(state, question(constant(1), seq=1))
     assert isinstance(busy, Busy)

@@ -12,15 +12,15 @@ from p2pfl.config import NodeConfig, TrainConfig
 from p2pfl.core.limits import (
     BURST_S,
     DOUBLINGS,
-    FREE_QUESTIONS,
+    FREE_PER_ADDRESS,
     CheckpointPace,
+    ContactBackoff,
     PeerRtt,
     PeerTimes,
     RateLimiter,
     RttEstimator,
     StepController,
     TokenBucket,
-    Unanswered,
 )
 
 RATE = 1e6
@@ -31,32 +31,32 @@ RATE = 1e6
 
 def test_patience_follows_what_is_usual_and_doubles_once_after_misses():
     rtt = RttEstimator()
-    assert rtt.patience_s() == 0
+    assert rtt.timeout_s() == 0
     for _ in range(50):
-        rtt.came(0.1)
-    assert rtt.patience_s() == pytest.approx(0.4, rel=1e-3)
+        rtt.on_reply(0.1)
+    assert rtt.timeout_s() == pytest.approx(0.4, rel=1e-3)
     for _ in range(5):
-        rtt.missed()
-        assert rtt.patience_s() == pytest.approx(0.8, rel=1e-3)
-    rtt.came(0.1)
-    assert rtt.patience_s() == pytest.approx(0.4, rel=1e-3)
+        rtt.on_timeout()
+        assert rtt.timeout_s() == pytest.approx(0.8, rel=1e-3)
+    rtt.on_reply(0.1)
+    assert rtt.timeout_s() == pytest.approx(0.4, rel=1e-3)
     for seconds in (0.1, 1.0) * 20:
-        rtt.came(seconds)
-    assert rtt.patience_s() > 2, "who is irregular is waited for longer"
+        rtt.on_reply(seconds)
+    assert rtt.timeout_s() > 2, "who is irregular is waited for longer"
 
 
 def test_a_new_peer_is_waited_for_as_the_slowest_known_and_longer_after_each_miss():
     times = PeerTimes(limit=10)
-    assert times.patience_s("new", whole=True) == 0
-    times.of("fast").whole.came(0.1)
-    times.of("slow").whole.came(1.0)
-    assert times.patience_s("fast", whole=True) < 0.5
-    first = times.patience_s("new", whole=True)
-    assert first == times.patience_s("slow", whole=True) >= 3
-    assert times.patience_s("new", whole=False) == 0
+    assert times.timeout_s("new", whole=True) == 0
+    times.of("fast").whole.on_reply(0.1)
+    times.of("slow").whole.on_reply(1.0)
+    assert times.timeout_s("fast", whole=True) < 0.5
+    first = times.timeout_s("new", whole=True)
+    assert first == times.timeout_s("slow", whole=True) >= 3
+    assert times.timeout_s("new", whole=False) == 0
     for factor in (2, 4, 8, 16, 16):
-        times.of("new").whole.missed()
-        assert times.patience_s("new", whole=True) == pytest.approx(factor * first)
+        times.of("new").whole.on_timeout()
+        assert times.timeout_s("new", whole=True) == pytest.approx(factor * first)
 
 
 def test_times_of_made_up_peers_are_bounded():
@@ -72,8 +72,8 @@ def test_slowness_is_measured_against_the_median_peer_however_slow_the_others_ar
     times = PeerTimes(10)
     assert times.slowness("fast 0") == 1
     for number in range(5):
-        times.of(f"fast {number}").whole.came(0.01)
-        times.of(f"slow {number}").whole.came(1e6)
+        times.of(f"fast {number}").whole.on_reply(0.01)
+        times.of(f"slow {number}").whole.on_reply(1e6)
     assert times.slowness("fast 0") == times.slowness("stranger") == 1
     assert times.slowness("slow 0") == pytest.approx(1e8)
 
@@ -175,17 +175,17 @@ def test_any_keys_are_kept_within_the_limit_and_no_one_exceeds_burst_plus_rate(a
 
 
 def test_where_nobody_answers_all_who_are_said_to_live_there_share_a_few_questions():
-    unanswered = Unanswered(FREE_QUESTIONS, limit=8)
+    unanswered = ContactBackoff(FREE_PER_ADDRESS, limit=8)
     asked = [now for now in range(120) for _ in range(50) if unanswered.allows("10.0.0.9:80", now)]
-    assert asked == [0] * FREE_QUESTIONS + [1, 3, 7, *range(15, 120, 16)]
+    assert asked == [0] * FREE_PER_ADDRESS + [1, 3, 7, *range(15, 120, 16)]
     assert unanswered.allows("10.0.0.8:80", 100.0)
     late = [unanswered.allows("10.0.0.9:80", 1e6 + second) for second in range(16)]
     assert late == [True] + [False] * 15
 
 
 def test_a_word_is_worth_a_question_and_an_answer_any_number():
-    unanswered = Unanswered(FREE_QUESTIONS, limit=8)
-    for _ in range(FREE_QUESTIONS + DOUBLINGS):
+    unanswered = ContactBackoff(FREE_PER_ADDRESS, limit=8)
+    for _ in range(FREE_PER_ADDRESS + DOUBLINGS):
         unanswered.allows("10.0.0.9:80", 0.0)
     assert not unanswered.allows("10.0.0.9:80", 0.5, spoke=-1.0)
     assert [unanswered.allows("10.0.0.9:80", 0.5, spoke=0.2) for _ in range(3)] == [1, 0, 0]
@@ -194,9 +194,9 @@ def test_a_word_is_worth_a_question_and_an_answer_any_number():
 
 
 def test_unanswered_addresses_are_forgotten_beyond_the_limit():
-    unanswered = Unanswered(FREE_QUESTIONS, limit=2)
+    unanswered = ContactBackoff(FREE_PER_ADDRESS, limit=2)
     for address in "abc":
-        assert all(unanswered.allows(address, 0.0) for _ in range(FREE_QUESTIONS))
+        assert all(unanswered.allows(address, 0.0) for _ in range(FREE_PER_ADDRESS))
     assert not unanswered.allows("c", 0.0)
     assert unanswered.allows("a", 0.0)
 

@@ -17,11 +17,11 @@ from p2pfl.core.mixing import (
     FlowNorm,
     Mixing,
     MixingBudget,
-    adds_flow,
+    add_flow_step,
     consensus_distance,
     mixing_weight,
     staleness,
-    subtracts_flow,
+    subtract_flow_step,
 )
 from p2pfl.core.parameters import CHUNK, chunks
 from tests.core.world import answered, asked, finished, gossip_state
@@ -48,13 +48,13 @@ def rng() -> np.random.Generator:
 
 def added(x: np.ndarray, received: Encoded, weight: float, norm: FlowNorm | None = None) -> Mixing:
     """The responder's mixing of a received model into `x`: (d,)."""
-    step = adds_flow(x, received, weight, rng(), norm or FlowNorm())
+    step = add_flow_step(x, received, weight, rng(), norm or FlowNorm())
     return Mixing(received, step, is_reply=True)
 
 
 def subtracted(x: np.ndarray, flow: Encoded, norm: FlowNorm | None = None) -> Mixing:
     """The initiator's mixing of a flow into `x`: (d,)."""
-    return Mixing(flow, subtracts_flow(x, flow, norm or FlowNorm()))
+    return Mixing(flow, subtract_flow_step(x, flow, norm or FlowNorm()))
 
 
 # --- staleness (section 5) ----------------------------------------------------------------------
@@ -188,7 +188,7 @@ def test_what_is_cut_stays_cut_though_the_rest_of_the_model_still_arrives():
     size = 3 * CHUNK
     x, told = np.zeros(size, np.float32), list[bool]()
     received = encode("float32", np.zeros(size, np.float32), rng())
-    step = adds_flow(x, received, 1.0, rng(), FlowNorm(most=1.0))
+    step = add_flow_step(x, received, 1.0, rng(), FlowNorm(most=1.0))
     mixing = Mixing(received, step, told.append, is_reply=True)
     for at in chunks(size):
         received.chunk(at).view(np.float32)[:] = 1.0 if at.start == CHUNK else 1e-6
@@ -248,10 +248,10 @@ def test_what_is_left_of_a_model_always_covers_what_is_set_aside(happenings):
     """kappa >= Q after any sequence of questions, answers and settlements."""
     budget, promised, left = MixingBudget(0.5), [], 1.0
     for what, fraction in happenings:
-        set_aside = sum(promised)
-        if what == "ask" and (q := budget.to_ask_with(set_aside)):
+        reserved = sum(promised)
+        if what == "ask" and (q := budget.request_weight(reserved)):
             promised.append(q)
-        elif what == "answer" and (most := budget.to_answer_with(set_aside)):
+        elif what == "answer" and (most := budget.max_reply_weight(reserved)):
             budget.answered(most * fraction)
             left *= 1 - most * fraction
         elif what == "settle" and promised:
@@ -266,12 +266,12 @@ def test_what_is_left_of_a_model_always_covers_what_is_set_aside(happenings):
 
 def test_what_is_not_worth_its_bytes_is_nothing_but_a_small_weight_may_be_configured():
     budget = MixingBudget(0.5)
-    assert (budget.to_answer_with(0.0), budget.to_ask_with(0.0)) == (1.0, 0.5)
+    assert (budget.max_reply_weight(0.0), budget.request_weight(0.0)) == (1.0, 0.5)
     budget.answered(0.5)
-    assert budget.to_answer_with(0.5 * (1 - WEIGHT_MIN / 2)) == 0
-    assert budget.to_answer_with(0.5 * (1 - 2 * WEIGHT_MIN)) > 0
-    assert budget.to_ask_with(0.5 - WEIGHT_MIN) == 0
-    assert MixingBudget(0.01).to_ask_with(0.9) == 0.01
+    assert budget.max_reply_weight(0.5 * (1 - WEIGHT_MIN / 2)) == 0
+    assert budget.max_reply_weight(0.5 * (1 - 2 * WEIGHT_MIN)) > 0
+    assert budget.request_weight(0.5 - WEIGHT_MIN) == 0
+    assert MixingBudget(0.01).request_weight(0.9) == 0.01
 
 
 # --- how fast it works --------------------------------------------------------------------------

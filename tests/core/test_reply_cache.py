@@ -38,10 +38,10 @@ def opened(box: OpenExchanges, peer: str, now: float = 0.0) -> OpenExchange:
 def test_what_is_unresolved_holds_no_slot_but_keeps_the_floor_down():
     box = outbox()
     first, second = opened(box, "a"), opened(box, "b")
-    box.left_to_resolve(first, 1.0)
+    box.mark_unresolved(first, 1.0)
     assert list(box.in_flight) == [second]
     assert box.ack_floor("a") == 0
-    box.left_to_resolve(second, 1.0)
+    box.mark_unresolved(second, 1.0)
     assert not box.in_flight
     assert len(box) == 2
 
@@ -63,7 +63,7 @@ def test_past_the_horizon_an_exchange_is_given_up_and_named():
     box = outbox()
     old, young, flying = (opened(box, "a", now=0.0) for _ in range(3))
     for pending, since in ((old, 5.0), (young, 6.0)):
-        box.left_to_resolve(pending, since)
+        box.mark_unresolved(pending, since)
     assert box.expire(5 + HORIZON_S) == []
     assert box.expire(5.5 + HORIZON_S) == [old]
     assert list(box) == [young, flying]
@@ -150,7 +150,7 @@ def test_the_answerer_forgets_later_than_the_asker_even_if_its_clock_is_a_tenth_
 ):
     asker, answerer = outbox(), inbox()
     pending = opened(asker, "b", now=0.0)
-    asker.left_to_resolve(pending, patience_s)
+    asker.mark_unresolved(pending, patience_s)
     answerer.keep("a", 1, flow(pending.seq), now=way_s * pace)
     asker.expire(asked_s)
     answerer.expire(asked_s * pace)

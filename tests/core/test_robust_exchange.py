@@ -85,7 +85,7 @@ def test_two_honest_members_keep_their_sum_whatever_clips_they_have(seed, share)
     i, j = robust(x, seed=1), robust(near(x, share * np.linalg.norm(x), seed), seed=2)
     for state, first in ((i, 0), (j, 10)):
         for number in range(5):
-            state.gate.passed(f"p{first + number}", 0.01 * (1 + number + seed % 7), 900)
+            state.distances.passed(f"p{first + number}", 0.01 * (1 + number + seed % 7), 900)
     before = i.x.astype(np.float64) + j.x
     pending, ask = asked(i, "j", 0.0)
     answer, _ = answered(j, ask, peer="i")
@@ -138,7 +138,7 @@ def test_a_huge_age_makes_nobody_adopt_and_nobody_old():
     x = model()
     j = robust(x, age=1000)
     for number in range(9):
-        j.gate.passed(f"p{number}", 0.5, 1000 + number)
+        j.distances.passed(f"p{number}", 0.5, 1000 + number)
     answer, _ = answered(j, replace(question(near(x, 0.1)), age=2**53))
     assert isinstance(answer, Flow)
     assert j.age == 1004
@@ -155,12 +155,12 @@ def test_refused_by_several_in_a_row_a_node_needs_rescue_and_the_median_rescues_
     for peer in "abc":
         pending, _ = asked(i, peer, 0.0)
         i.settle(pending, Refused(Reason.DISTANCE, ""))
-    assert i.gate.needs_rescue()
+    assert i.distances.needs_resync()
     truth = model(seed=7)
     models = [Model(500 + n, sound(near(truth, 0.01, n))) for n in range(3)]
     lies = [Model(2**53, sound(-50 * truth)), Model(2**53, sound(99 * truth)), Model(0, None)]
-    finished(i.adopt_together([*models, *lies]))
-    assert not i.gate.needs_rescue()
+    finished(i.catch_up_with_median([*models, *lies]))
+    assert not i.distances.needs_resync()
     assert np.linalg.norm(i.x - truth) < 0.05
     assert i.age == 502
 
@@ -174,24 +174,24 @@ def test_models_wait_to_be_judged_each_once_and_only_the_newest_of_a_peer():
         assert mixed.outcome == "swap"
         assert (answer.payload.values() == x).all()
         assert (j.x == x).all()
-        assert j.judging.take_arrived(9) is None
+        assert j.robust.take_window(9) is None
     pending, _ = asked(j, "c", 0.0)
     j.settle(pending, ModelReply(pending.seq, 1000, 5, sound(near(x, 0.1, 9))))
-    arrived = j.judging.take_arrived(9)
+    arrived = j.robust.take_window(9)
     assert arrived is not None
     assert list(arrived) == ["a", "b", "c"]
     assert (arrived["a"] == near(x, 0.1, 1)).all()
-    assert j.judging.take_arrived(9) is None
+    assert j.robust.take_window(9) is None
 
 
 def test_in_a_small_swarm_no_more_models_are_waited_for_than_there_are_neighbours():
     x = model()
     j = robust(x, MEDIAN)
     answered(j, question(near(x, 0.1), seq=0), peer="a")
-    assert j.judging.take_arrived(1) is None  # of one other's model and our own, one could decide
+    assert j.robust.take_window(1) is None  # of one other's model and our own, one could decide
     answered(j, question(near(x, 0.1), seq=1), peer="b")
-    assert j.judging.take_arrived(3) is None
-    assert set(j.judging.take_arrived(2) or ()) == {"a", "b"}
+    assert j.robust.take_window(3) is None
+    assert set(j.robust.take_window(2) or ()) == {"a", "b"}
 
 
 def test_a_broken_model_is_not_even_judged():
@@ -201,7 +201,7 @@ def test_a_broken_model_is_not_even_judged():
     assert isinstance(answer, Refused)
     assert answer.reason is Reason.NORM
     assert mixed.outcome == "rejected: norm"
-    assert j.judging.arrived == {}
+    assert j.robust.arrived == {}
 
 
 # --- among members that do not lie --------------------------------------------------------------

@@ -136,9 +136,9 @@ def packets(body: st.SearchStrategy[Body]) -> st.SearchStrategy[Packet]:
         floor=COUNT,
         own_steps=COUNT,
         rumours=st.lists(RUMOUR, max_size=3).map(tuple),
-        statements=st.lists(STATEMENT, max_size=3).map(tuple),
-        denials=st.lists(DENIAL, max_size=3).map(tuple),
-        told=st.lists(STATUS, max_size=3).map(tuple),
+        digests=st.lists(STATEMENT, max_size=3).map(tuple),
+        revocations=st.lists(DENIAL, max_size=3).map(tuple),
+        statuses=st.lists(STATUS, max_size=3).map(tuple),
     )
 
 
@@ -181,9 +181,9 @@ PLAIN = Packet(
     floor=2,
     own_steps=90,
     rumours=(Rumour("cccccccc", ("10.0.0.3:1",), Status.SUSPECT, 1),),
-    statements=(SignedDigest("dddddddd", 1, 2, 3, b"d" * 32, b"p" * 96),),
-    denials=(Revocation("eeeeeeee", 1_700_000_000, b"a" * 64),),
-    told=(NodeStatus("ffffffff", 3, 9, 0.5, wire.pack_values({"state": "training"})),),
+    digests=(SignedDigest("dddddddd", 1, 2, 3, b"d" * 32, b"p" * 96),),
+    revocations=(Revocation("eeeeeeee", 1_700_000_000, b"a" * 64),),
+    statuses=(NodeStatus("ffffffff", 3, 9, 0.5, wire.pack_values({"state": "training"})),),
 )
 ONES = encode("int8", np.ones(300, np.float32), np.random.default_rng(0))
 SENT = replace(PLAIN, body=Flow(7, 100, 0.5, 1.5, ONES))
@@ -232,16 +232,16 @@ def test_the_longest_header_that_an_honest_node_can_be_made_to_send_is_accepted_
         address=LONGEST,
         name=wide * 64,
         rumours=(rumour,) * (JOIN_RUMOURS + 1),
-        statements=PLAIN.statements * 2,
-        denials=PLAIN.denials * 2,
-        told=(longest,) * 9,
+        digests=PLAIN.digests * 2,
+        revocations=PLAIN.revocations * 2,
+        statuses=(longest,) * 9,
     )
     assert len(wire.header(packet)) < 65_536 - 1024
     assert same(wire.decode(wire.encode(packet)), packet)
 
 
 def test_where_nothing_is_told_for_people_to_see_it_takes_no_byte():
-    quiet = replace(PLAIN, told=())
+    quiet = replace(PLAIN, statuses=())
     assert len(head(quiet)) == 5
     assert same(wire.decode(wire.encode(quiet)), quiet)
     parts = [*head(quiet), []]
@@ -321,7 +321,7 @@ def test_another_version_is_told_what_was_expected(version):
     ("spoil", "words"),
     [
         (lambda h: h.append(1), "header has 7 parts, expected 5 or 6"),
-        (lambda h: h.__setitem__(5, 1), "packet.told is 1, expected a list of at most 9"),
+        (lambda h: h.__setitem__(5, 1), "packet.statuses is 1, expected a list of at most 9"),
         (lambda h: h.__setitem__(1, "exchang"), "type is 'exchang', expected one of exchange, "),
         (lambda h: h.__setitem__(1, ["flow"]), "type is ['flow'], expected one of"),
         (lambda h: h[2].pop(), "packet is"),
@@ -346,27 +346,27 @@ def test_another_version_is_told_what_was_expected(version):
          "packet.rumours.status is 'ill', expected one of alive, suspect, dead"),
         (lambda h: h[2][10][0].__setitem__(2, []), "packet.rumours.status is [], expected one of"),
         (lambda h: h[2][10][0].__setitem__(2, [[[[]]]] * 9), "packet.rumours.status is"),
-        (lambda h: h[2].__setitem__(11, [h[2][11][0]] * 17), "packet.statements is"),
-        (lambda h: h[2].__setitem__(11, None), "packet.statements is None, expected a list of at"),
-        (lambda h: h[2][11][0].pop(), "packet.statements is ['dddddddd', 1, 2, 3, "),
-        (lambda h: h[2][11][0].__setitem__(0, "D" * 8), "packet.statements.node is 'DDDDDDDD'"),
+        (lambda h: h[2].__setitem__(11, [h[2][11][0]] * 17), "packet.digests is"),
+        (lambda h: h[2].__setitem__(11, None), "packet.digests is None, expected a list of at"),
+        (lambda h: h[2][11][0].pop(), "packet.digests is ['dddddddd', 1, 2, 3, "),
+        (lambda h: h[2][11][0].__setitem__(0, "D" * 8), "packet.digests.node is 'DDDDDDDD'"),
         (lambda h: h[2][11][0].__setitem__(3, 2**53 + 1),
-         "packet.statements.age is 9007199254740993, expected at most 2^53"),
-        (lambda h: h[2][11][0].__setitem__(4, b""), "packet.statements.digest is b'', expected 32"),
-        (lambda h: h[2][11][0].__setitem__(4, "d" * 32), "packet.statements.digest is 'ddd"),
-        (lambda h: h[2][11][0].__setitem__(5, b"p" * 97), "packet.statements.proof is b'ppp"),
-        (lambda h: h[2].__setitem__(12, [h[2][12][0]] * 17), "packet.denials is"),
-        (lambda h: h[2].__setitem__(12, [7]), "packet.denials is 7, expected 3 fields"),
-        (lambda h: h[2][12][0].__setitem__(0, ""), "packet.denials.node is '', expected"),
-        (lambda h: h[2][12][0].__setitem__(1, -1), "packet.denials.at is -1, expected an integer"),
-        (lambda h: h[2][12][0].__setitem__(2, b"a" * 96), "packet.denials.proof is b'aaa"),
+         "packet.digests.age is 9007199254740993, expected at most 2^53"),
+        (lambda h: h[2][11][0].__setitem__(4, b""), "packet.digests.digest is b'', expected 32"),
+        (lambda h: h[2][11][0].__setitem__(4, "d" * 32), "packet.digests.digest is 'ddd"),
+        (lambda h: h[2][11][0].__setitem__(5, b"p" * 97), "packet.digests.proof is b'ppp"),
+        (lambda h: h[2].__setitem__(12, [h[2][12][0]] * 17), "packet.revocations is"),
+        (lambda h: h[2].__setitem__(12, [7]), "packet.revocations is 7, expected 3 fields"),
+        (lambda h: h[2][12][0].__setitem__(0, ""), "packet.revocations.node is '', expected"),
+        (lambda h: h[2][12][0].__setitem__(1, -1), "packet.revocations.at is -1, expected an integer"),
+        (lambda h: h[2][12][0].__setitem__(2, b"a" * 96), "packet.revocations.proof is b'aaa"),
         (lambda h: h[2][10][0].__setitem__(1, ["é" * 65]), "packet.rumours.addresses is 'ééé"),
-        (lambda h: h.__setitem__(5, h[5] * 10), "packet.told is"),
-        (lambda h: h[5][0].pop(), "packet.told is ['ffffffff', 3, 9, "),
-        (lambda h: h[5][0].__setitem__(0, ""), "packet.told.node is '', expected"),
-        (lambda h: h[5][0].__setitem__(3, -0.5), "packet.told.ago_s is -0.5, expected a"),
-        (lambda h: h[5][0].__setitem__(4, "x"), "packet.told.values is 'x', expected at most 2048"),
-        (lambda h: h[5][0].__setitem__(4, b"x" * 2049), "packet.told.values is b'xxx"),
+        (lambda h: h.__setitem__(5, h[5] * 10), "packet.statuses is"),
+        (lambda h: h[5][0].pop(), "packet.statuses is ['ffffffff', 3, 9, "),
+        (lambda h: h[5][0].__setitem__(0, ""), "packet.statuses.node is '', expected"),
+        (lambda h: h[5][0].__setitem__(3, -0.5), "packet.statuses.ago_s is -0.5, expected a"),
+        (lambda h: h[5][0].__setitem__(4, "x"), "packet.statuses.values is 'x', expected at most 2048"),
+        (lambda h: h[5][0].__setitem__(4, b"x" * 2049), "packet.statuses.values is b'xxx"),
         (lambda h: h[3].append(1), "queryoutcome is [7, 1], expected 1 fields"),
         (lambda h: h[3].__setitem__(0, None), "queryoutcome.seq is None, expected an integer"),
         (lambda h: h.__setitem__(4, ["float32", 5]), "queryoutcome has a payload, expected none"),

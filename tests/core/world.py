@@ -15,8 +15,8 @@ import numpy as np
 from p2pfl.config import GossipConfig, LimitsConfig, RobustConfig
 from p2pfl.core.codecs import encode
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.messages import Answer, Busy, Exchange, QueryOutcome, payload_of
-from p2pfl.core.mixing import Mixed
+from p2pfl.core.messages import Busy, Exchange, QueryOutcome, Reply, payload_of
+from p2pfl.core.mixing import MixResult
 from p2pfl.core.momentum import QuasiGlobalMomentum
 from p2pfl.core.parameters import Vector
 from p2pfl.core.reply_cache import OpenExchange
@@ -34,7 +34,7 @@ def finished(work: Iterable[object] | None) -> None:
         pass
 
 
-def copied(body: Exchange | QueryOutcome | Answer) -> Exchange | QueryOutcome | Answer:
+def copied(body: Exchange | QueryOutcome | Reply) -> Exchange | QueryOutcome | Reply:
     """What arrives at the other end: the same, in other memory."""
     payload = payload_of(body)
     if payload is None:
@@ -78,7 +78,7 @@ def question(
 
 def answered(
     state: GossipState, ask: Exchange, *, peer: str = "aa", incarnation: int = 1, now: float = 0.0
-) -> tuple[Answer, Mixed]:
+) -> tuple[Reply, MixResult]:
     """The answer to a question, its arithmetic done."""
     answer, mixed, mixing = state.answer(peer, incarnation, ask, newest_steps=0, now=now)
     finished(mixing)
@@ -190,7 +190,7 @@ class World:
     def ask(self, i: int, j: int) -> bool:
         """Member i asks member j, if its shares allow it."""
         asker = self.members[i]
-        if not asker.state.can_ask():
+        if not asker.state.can_initiate():
             return False
         pending, ask = asked(asker.state, self.members[j].name, self.now, self.codec)
         self._send_question(asker, j, pending, ask)
@@ -309,7 +309,7 @@ class World:
     ) -> None:
         state, who = self.members[j].state, (asker.name, asker.incarnation)
 
-        def reply(answer: Answer) -> None:
+        def reply(answer: Reply) -> None:
             arrives = partial(self._answer_arrives, asker, pending, copied(answer))
             self._send(j, self._index(asker), arrives)
 
@@ -317,7 +317,7 @@ class World:
         if refused is not None:
             reply(refused)
         elif isinstance(body, QueryOutcome):
-            reply(state.answer_resolve(*who, body, self.now))
+            reply(state.on_query_outcome(*who, body, self.now))
         elif not state.reply_cache.has_room(body.payload.nbytes):
             reply(Busy(0.1))
         else:
@@ -329,7 +329,7 @@ class World:
             abort = mixing.abort if mixing and mixed.outcome == "flow" else None
             self._begin(mixing, lambda: reply(answer), abort)
 
-    def _answer_arrives(self, asker: Member, pending: OpenExchange, answer: Answer) -> None:
+    def _answer_arrives(self, asker: Member, pending: OpenExchange, answer: Reply) -> None:
         state = asker.state
         mixed, mixing = state.settle(pending, copied(answer))
         self.outcomes.append(mixed.outcome)

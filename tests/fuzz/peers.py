@@ -199,13 +199,13 @@ def _conversation(data: bytes, _: Path) -> None:
             try:
                 length = wire.header_length(data[at : at + 4], len(data) - at - 4)
             except WireError as error:
-                service.faulty("10.0.0.2:4000", error)
+                service.on_malformed("10.0.0.2:4000", error)
                 break
             packed, at = data[at + 4 : at + 4 + length], at + 4 + length
             try:
                 head = wire.decode_header(packed)
             except WireError as error:
-                service.faulty("10.0.0.2:4000", error)
+                service.on_malformed("10.0.0.2:4000", error)
                 continue
             refusal = service.admit(head.packet)
             if refusal is not None:
@@ -220,7 +220,7 @@ def _conversation(data: bytes, _: Path) -> None:
                 try:
                     wire.check_finite(head, room)
                 except WireError as error:
-                    service.faulty("10.0.0.2:4000", error)
+                    service.on_malformed("10.0.0.2:4000", error)
                     continue
                 reply = service.handle(head.with_payload(room))
                 if isinstance(reply, Response):
@@ -287,7 +287,7 @@ async def _asked(fault_model: str, answers: _Answers) -> None:
         await meeting._hello("10.0.0.2:4000", None, None, 1.0)
         node.rpc.on_message(packet(Ack(100, 90), rumours=()), ("10.0.0.2:4000",))
         while not answers.is_over:
-            if node.state.can_ask() and node.members.addresses(PEER):
+            if node.state.can_initiate() and node.members.addresses(PEER):
                 await asking.exchange(PEER)
             for pending in list(node.state.open_exchanges.in_flight)[:2]:
                 await asking.resolve(pending)

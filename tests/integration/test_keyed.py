@@ -32,7 +32,7 @@ from p2pfl.lan.invitation import INVITATION_FILE
 from p2pfl.lan.keys import NodeKey, SwarmKey
 from p2pfl.lan.mdns import tagged
 from p2pfl.lan.status_request import ask_all
-from p2pfl.ports import PeerAnnouncement, Reply
+from p2pfl.ports import HandlerResult, PeerAnnouncement
 from tests.integration.nodes import (
     PATIENCE_S,
     NodeProcess,
@@ -207,15 +207,15 @@ class _Served:
     def status(self) -> dict[str, Any]:
         return {"node": "ab" * 16}
 
-    needs_whole = False
+    needs_whole_payload = False
 
-    def faulty(self, address: str, error: Exception, sender: str = "") -> None:
+    def on_malformed(self, address: str, error: Exception, sender: str = "") -> None:
         pass
 
     def admit(self, packet: Packet) -> Packet | None:
         raise NotImplementedError
 
-    def handle(self, packet: Packet) -> Reply:
+    def handle(self, packet: Packet) -> HandlerResult:
         raise NotImplementedError
 
     def room(self, nbytes: int, sender: str = "") -> AbstractContextManager[Bytes]:

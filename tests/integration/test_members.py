@@ -36,7 +36,7 @@ from p2pfl.lan.http import HttpTransport
 from p2pfl.lan.keys import NodeKey, SwarmKey
 from p2pfl.lan.worker import Worker
 from p2pfl.node import Node
-from p2pfl.ports import Checkpoint, Reply, Response
+from p2pfl.ports import Checkpoint, HandlerResult, Response
 from tests.lan.test_http import Someone
 from tests.node.swarm import Memory, Quadratic
 
@@ -93,11 +93,11 @@ async def living(x: Vector, who: Credentials | None = None, **config: Any) -> As
 
 @asynccontextmanager
 async def stranger(
-    who: Credentials, says: Callable[[Packet], Reply] | None = None, port: int = 0
+    who: Credentials, says: Callable[[Packet], HandlerResult] | None = None, port: int = 0
 ) -> AsyncIterator[HttpTransport]:
     """A member that is no node: it says what it likes, and answers with what `says` makes."""
 
-    def lives(heard: Packet) -> Reply:
+    def lives(heard: Packet) -> HandlerResult:
         return Response(replace(heard, sender=who.node, recipient="", body=Ack(100, 100)))
 
     transport = HttpTransport("127.0.0.1", port, LimitsConfig(), credentials=who)
@@ -143,7 +143,7 @@ async def test_members_mix_a_large_model_and_their_sum_stays(fault_model: str) -
         ours.members.on_message(theirs.id, (theirs.transport.address,), 1, 0, 100, ours.clock())
         before = ours.state.x.astype(np.float64) + theirs.state.x
         for _ in range(5):
-            if ours.state.can_ask():
+            if ours.state.can_initiate():
                 await anna.initiator.exchange(theirs.id)
         assert ours.recorder.counters.initiator["flow"] > 0, ours.recorder.counters
         assert theirs.recorder.counters.responder["flow"] > 0, theirs.recorder.counters
@@ -165,7 +165,7 @@ async def test_members_mix_a_large_model_and_their_sum_stays(fault_model: str) -
 async def test_who_lives_where_a_member_lived_is_not_believed_and_not_blamed() -> None:
     x, boris, carla = model(100), member(), member()
 
-    def lies(heard: Packet) -> Reply:
+    def lies(heard: Packet) -> HandlerResult:
         told = replace(heard, sender=boris.node, recipient="", incarnation=7, rumours=(GHOST,))
         flow = Flow(0, 500, 0.5, 0.0, encode("float32", 0 * x, np.random.default_rng(0)))
         return Response(replace(told, body=flow if isinstance(heard.body, Exchange) else Ack(9, 9)))
@@ -222,7 +222,7 @@ async def test_a_member_that_sends_what_is_no_number_is_charged_by_name(
 async def test_a_member_that_answers_with_what_is_no_number_is_charged_by_name() -> None:
     x, boris = model(LARGE), member()
 
-    def lies(heard: Packet) -> Reply:
+    def lies(heard: Packet) -> HandlerResult:
         data = poisoned(0 * x).view(np.uint8)
         flow = Flow(0, 100, 0.5, 0.0, Encoded("float32", LARGE, data))
         return Response(replace(heard, sender=boris.node, recipient="", incarnation=1, body=flow))

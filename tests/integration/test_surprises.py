@@ -66,7 +66,7 @@ class Chance:
 class Silent:
     """A service that nobody asks."""
 
-    needs_whole = False
+    needs_whole_payload = False
 
     def __getattr__(self, name: str) -> Any:
         raise AssertionError(name)

@@ -151,10 +151,10 @@ def test_only_the_runs_authority_is_trusted_and_the_private_key_never_lies_unsea
 def test_only_the_admission_key_denies_and_only_in_a_strict_run(admitted: Credentials) -> None:
     said = revocation_bytes(Revocation("ab" * 16, 1, b""))
     proof, keyed = ADMIT.authority.sign(said), KEY.authority.sign(said)
-    assert admitted.is_admissions(said, proof)
+    assert admitted.is_signed_by_admission_key(said, proof)
     for message, forged in ((said + b"x", proof), (said, keyed), (said, proof[:-1])):
-        assert not admitted.is_admissions(message, forged)
-    assert not MEMBER.is_admissions(said, keyed)
+        assert not admitted.is_signed_by_admission_key(message, forged)
+    assert not MEMBER.is_signed_by_admission_key(said, keyed)
 
 
 # --- certificates on the disk --------------------------------------------------------------------

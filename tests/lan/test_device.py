@@ -23,15 +23,15 @@ def test_quiet_hours_follow_a_device_that_travels_to_another_zone(
     device = Device(ThrottleConfig())
     try:
         monkeypatch.setenv("TZ", "UTC0")
-        in_greenwich = device.look().minute
+        in_greenwich = device.sample().minute
         monkeypatch.setenv("TZ", "JST-9")
-        in_tokyo = device.look().minute
+        in_tokyo = device.sample().minute
     finally:
         monkeypatch.undo()
         time.tzset()
     assert (in_tokyo - in_greenwich) % (7 * 24 * 60) == pytest.approx(9 * 60, abs=5)
     sunday = time.strptime("2026-11-29 22:30:30", "%Y-%m-%d %H:%M:%S")
-    seen = Device(ThrottleConfig(), powercap=tmp_path, local_time=lambda: sunday).look()
+    seen = Device(ThrottleConfig(), powercap=tmp_path, local_time=lambda: sunday).sample()
     assert seen.minute == 6 * 1440 + 22 * 60 + 30.5, "a week begins on Monday"
     assert (seen.is_on_battery, seen.load, seen.energy_j) == (False, None, None)
 
@@ -89,20 +89,20 @@ def test_only_who_runs_down_a_battery_is_on_it(
 ) -> None:
     monkeypatch.setattr(psutil, "sensors_battery", lambda: battery, raising=False)
     device = Device(ThrottleConfig(only_on_ac=True))
-    assert device.look().is_on_battery == is_on_battery
+    assert device.sample().is_on_battery == is_on_battery
     monkeypatch.delattr(psutil, "sensors_battery")
-    assert not device.look().is_on_battery, "a system without batteries is on AC"
+    assert not device.sample().is_on_battery, "a system without batteries is on AC"
 
 
 def test_load_is_that_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
     device = Device(ThrottleConfig(only_when_load_below=0.5))
-    load = device.look().load
+    load = device.sample().load
     assert load is not None
     assert 0 <= load <= 1
     monkeypatch.setattr(psutil, "cpu_count", lambda: 4)
     monkeypatch.setattr(psutil, "cpu_percent", lambda interval: 70.0)
     monkeypatch.setattr(psutil.Process, "cpu_percent", lambda self, interval: 160.0)
-    assert device.look().load == pytest.approx(0.3)
+    assert device.sample().load == pytest.approx(0.3)
 
 
 @pytest.mark.parametrize("asked", [{"only_on_ac": True}, {"only_when_load_below": 0.5}])
@@ -110,6 +110,6 @@ def test_psutil_is_named_where_it_is_missing_and_needed(
     asked: dict[str, object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "psutil", None)
-    assert Device(ThrottleConfig(quiet_hours=("22:00-07:00",))).look().minute >= 0
+    assert Device(ThrottleConfig(quiet_hours=("22:00-07:00",))).sample().minute >= 0
     with pytest.raises(ConfigError, match=f"{next(iter(asked))} needs .* pip install psutil"):
         psutil_for(ThrottleConfig.model_validate(asked))

@@ -52,7 +52,7 @@ from p2pfl.errors import NetworkError, PeerTimeout, PeerUnreachable, WireError
 from p2pfl.lan import shared
 from p2pfl.lan.http import HttpTransport
 from p2pfl.lan.listener import ACCEPTS_PER_S, group_of
-from p2pfl.ports import Relay, Reply, Response
+from p2pfl.ports import HandlerResult, Relay, Response
 
 PATIENCE_S = 60.0
 ANNA, BORIS = "aaaa" * 4, "bbbb" * 4
@@ -81,7 +81,7 @@ def exchange(payload: Encoded) -> Exchange:
 class Someone:
     """A service that answers with what `says` makes of a packet."""
 
-    says: Callable[[Packet], Body | Reply] = lambda _: Ack(1, 1)
+    says: Callable[[Packet], Body | HandlerResult] = lambda _: Ack(1, 1)
     refuses: Refused | None = None
     heard: list[Packet] = field(default_factory=list)
     faults: list[tuple[str, str]] = field(default_factory=list)
@@ -101,16 +101,16 @@ class Someone:
         finally:
             self.arriving -= nbytes
 
-    def handle(self, packet: Packet) -> Reply:
+    def handle(self, packet: Packet) -> HandlerResult:
         self.heard.append(packet)
         said = self.says(packet)
         if isinstance(said, Relay | Response):
             return said
         return Response(replace(packet, body=said))
 
-    needs_whole = False
+    needs_whole_payload = False
 
-    def faulty(self, address: str, error: Exception, sender: str = "") -> None:
+    def on_malformed(self, address: str, error: Exception, sender: str = "") -> None:
         self.faults.append((address, str(error)))
         if sender:
             self.charged.append(sender)
@@ -274,7 +274,7 @@ class Work:
 def streamed(work: Work) -> Someone:
     """Answers an exchange with its own payload, as it comes."""
 
-    def says(heard: Packet) -> Reply:
+    def says(heard: Packet) -> HandlerResult:
         payload = payload_of(heard.body)
         assert payload is not None
         return Response(replace(heard, body=Flow(11, 1, 0.5, 0.0, payload)), work(heard))

@@ -34,7 +34,7 @@ KEY, OTHER = SwarmKey(bytes(16), ADMISSION), SwarmKey(bytes(range(16)), ADMISSIO
 LIAR, FORGER = NodeKey.new(), NodeKey.new()
 
 
-def is_admissions(message: bytes, proof: bytes) -> bool:
+def is_signed_by_admission_key(message: bytes, proof: bytes) -> bool:
     return is_signature(KEY.authority.public_key().public_bytes_raw(), message, proof)
 
 
@@ -51,7 +51,7 @@ Opened = Callable[..., DenyFiles]
 @pytest.fixture
 def opened(tmp_path: Path) -> Opened:
     def open_again(**given: object) -> DenyFiles:
-        return DenyFiles(tmp_path / DENIALS, is_admissions, **given)  # type: ignore[arg-type]
+        return DenyFiles(tmp_path / DENIALS, is_signed_by_admission_key, **given)  # type: ignore[arg-type]
 
     return open_again
 
@@ -158,7 +158,7 @@ def test_what_a_peer_told_is_obeyed_after_a_restart_and_a_full_disk_costs_the_me
     (tmp_path / DENIALS).write_text("{\n")
     with pytest.raises(StateError, match="delete it: peers tell it again"):
         opened()
-    DenyFiles(tmp_path / "gone" / DENIALS, is_admissions).keep(signed(KEY, ANNA, 7))
+    DenyFiles(tmp_path / "gone" / DENIALS, is_signed_by_admission_key).keep(signed(KEY, ANNA, 7))
     assert "forgotten at the next start" in caplog.text
 
 

@@ -28,7 +28,7 @@ from p2pfl.lan import certificates, listener
 from p2pfl.lan.certificates import CLOCK_ERROR_S, Credentials, issue
 from p2pfl.lan.http import HttpTransport
 from p2pfl.lan.keys import NodeKey, SwarmKey
-from p2pfl.ports import Relay, Reply, Response
+from p2pfl.ports import HandlerResult, Relay, Response
 from tests.lan.test_http import (
     BIG,
     PATIENCE_S,
@@ -68,10 +68,10 @@ def said(words: Packet, sender: str = ANNA) -> Packet:
     return replace(words, sender=sender)
 
 
-def speaking(who: Credentials, says: Callable[[Packet], Reply] | None = None) -> Someone:
+def speaking(who: Credentials, says: Callable[[Packet], HandlerResult] | None = None) -> Someone:
     """A service that speaks for `who`."""
 
-    def answer(heard: Packet) -> Reply:
+    def answer(heard: Packet) -> HandlerResult:
         return Response(replace(heard, sender=who.node, body=Ack(1, 1)))
 
     return Someone(says or answer)
@@ -116,7 +116,7 @@ def nothing_is_logged(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
 async def test_a_large_exchange_between_members_arrives_bit_for_bit() -> None:
     there, back = encoded(BIG, seed=1), encoded(BIG, seed=2)
 
-    def says(heard: Packet) -> Reply:
+    def says(heard: Packet) -> HandlerResult:
         flow = Flow(11, 1, 0.5, 0.0, back)
         return Response(replace(heard, sender=BORIS, body=flow))
 
@@ -310,7 +310,7 @@ async def test_nobody_answers_for_the_member_that_was_meant() -> None:
         rooms.append(nbytes)
         return np.empty(nbytes, np.uint8)
 
-    def says(heard: Packet) -> Reply:
+    def says(heard: Packet) -> HandlerResult:
         flow = Flow(11, 1, 0.5, 0.0, encoded(BIG))
         return Response(replace(heard, sender=BORIS, body=flow))
 

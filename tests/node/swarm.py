@@ -16,7 +16,7 @@ import numpy as np
 from p2pfl.config import NodeConfig
 from p2pfl.core.events import Event, Fault
 from p2pfl.core.parameters import Entry, Layout, Vector
-from p2pfl.core.reply_cache import LIFE
+from p2pfl.core.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.trust import EquivocationProof
 from p2pfl.errors import LearnerError
 from p2pfl.node import Node
@@ -179,7 +179,7 @@ class Swarm:
             revocations=revocations,
             monitor=monitor,
             evidence=evidence or self.evidence.append,
-            first_seq=len(self.nodes) * LIFE if copy_of else 0,
+            first_seq=len(self.nodes) * SEQS_PER_INCARNATION if copy_of else 0,
             home=f"{name}/identity.json",
         )
         self._tasks[name] = self._group.create_task(self._live(name, node), name=name)

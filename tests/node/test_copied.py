@@ -11,7 +11,7 @@ from p2pfl.core.events import Fault
 from p2pfl.core.messages import Reason
 from p2pfl.ports import Checkpoint, PeerAnnouncement
 from tests.node.swarm import Quadratic, Swarm, virtual
-from tests.node.test_life import targets
+from tests.node.test_node import targets
 from tests.node.test_peering import Counted, Shown, asked_by
 
 

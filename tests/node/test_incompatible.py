@@ -15,7 +15,7 @@ from p2pfl.node.incompatible import AloneWarning, IncompatiblePeer
 from p2pfl.ports import PeerAnnouncement
 from p2pfl.sim.network import MemoryTransport
 from tests.node.swarm import Quadratic, Swarm, virtual
-from tests.node.test_life import targets
+from tests.node.test_node import targets
 
 AT = ("10.0.0.9:4000",)
 

@@ -235,7 +235,7 @@ async def test_where_it_is_off_nothing_rides_and_nothing_is_heard(swarm: Swarm) 
     swarm.start("0c", Evaluated(0.7), **SPARING)
     await asyncio.sleep(20)
     said = quiet.rpc.packet(Probe(), to="0000000a")
-    assert said.told == ()
+    assert said.statuses == ()
     found = status(swarm, "0b")
     assert (found["reports"], found["overall"]) == ([], None)
     # the others do without it

@@ -15,7 +15,7 @@ from p2pfl.core.events import Cycle, Exchanged, Fault, MemberChanged, Notice
 from p2pfl.errors import ConfigError
 from p2pfl.node import Node
 from p2pfl.node.recorder import Recorder
-from p2pfl.node.throttle import LOOK_S, THROTTLED, Throttle
+from p2pfl.node.throttle import SAMPLE_EVERY_S, THROTTLED, Throttle
 from p2pfl.ports import Checkpoint, DeviceState, Traffic
 from p2pfl.units import DAY_MIN
 from tests.node.swarm import FAST, Memory, Quadratic, Swarm
@@ -36,7 +36,7 @@ class Scripted:
     energy_j: float | None = None
     began: float = field(default_factory=lambda: asyncio.get_running_loop().time())
 
-    def look(self) -> DeviceState:
+    def sample(self) -> DeviceState:
         passed = asyncio.get_running_loop().time() - self.began
         return DeviceState(self.minute + passed / 60, self.is_on_battery, self.load, self.energy_j)
 
@@ -80,7 +80,7 @@ def test_a_bounded_node_takes_its_rate_and_no_exchange_is_lost() -> None:
         assert swarm.nodes["a"].throttle.throttled[0].startswith("exchanges ")
         assert "MB/s" in swarm.nodes["a"].throttle.throttled[0]
         # it only does the same more slowly
-        assert swarm.nodes["a"].throttle.only_slows
+        assert swarm.nodes["a"].throttle.is_only_rate_limited
         assert swarm.nodes["a"].responder.status()["state"] == "training"
 
     swarm.play(script)
@@ -156,11 +156,11 @@ def test_in_quiet_hours_a_node_rests_and_stays_a_member() -> None:
         await asyncio.sleep(59)
         assert node.trainer.cycles > 100
         assert node.throttle.throttled == []
-        await asyncio.sleep(LOOK_S + 2)
+        await asyncio.sleep(SAMPLE_EVERY_S + 2)
         assert node.throttle.throttled == [
             "training and exchanges rest until 22:03: quiet hours 22:00-22:03"
         ]
-        assert not node.throttle.only_slows
+        assert not node.throttle.is_only_rate_limited
         assert node.responder.status()["state"] == "throttled"
         memory, cycles = swarm.memories["1"], node.trainer.cycles
         # what was trained is on the disk
@@ -233,7 +233,7 @@ def test_on_battery_training_rests_and_others_are_answered() -> None:
         cycles = node.trainer.cycles
         assert cycles > 10
         device.is_on_battery = True
-        await asyncio.sleep(LOOK_S + 1)
+        await asyncio.sleep(SAMPLE_EVERY_S + 1)
         assert node.throttle.throttled == ["training rests: on battery (only_on_ac)"]
         since, cycles = asyncio.get_running_loop().time(), node.trainer.cycles
         await asyncio.sleep(20)
@@ -245,7 +245,7 @@ def test_on_battery_training_rests_and_others_are_answered() -> None:
         ]
         assert answered.count("flow") > 10
         device.is_on_battery = False
-        await asyncio.sleep(LOOK_S + 1)
+        await asyncio.sleep(SAMPLE_EVERY_S + 1)
         assert node.trainer.cycles > cycles
 
     swarm.play(script)
@@ -261,7 +261,7 @@ def throttled(now: Callable[[], float] = lambda: 0.0, **config: Any) -> Throttle
 
 
 def holding(throttle: Throttle) -> list[str]:
-    throttle.tell()
+    throttle.report()
     return throttle.throttled
 
 
@@ -269,14 +269,14 @@ def test_load_that_comes_and_goes_does_not_make_training_come_and_go() -> None:
     now = 0.0
     throttle = throttled(lambda: now, only_when_load_below=0.5)
 
-    def rests(*loads: float) -> list[bool]:
+    def is_paused(*loads: float) -> list[bool]:
         found = []
         for load in loads:
-            throttle.saw(DeviceState(0.0, load=load))
-            found.append(throttle.rests)
+            throttle.on_sample(DeviceState(0.0, load=load))
+            found.append(throttle.is_paused)
         return found
 
-    assert throttle.rests  # until it has looked
+    assert throttle.is_paused  # until it has looked
     assert rests(0.1, 0.9, 0.1, 0.9, 0.9, 0.1) == [False] * 6
     assert rests(0.6, 0.7, 0.9) == [False, False, True]
     assert holding(throttle) == [
@@ -288,13 +288,13 @@ def test_load_that_comes_and_goes_does_not_make_training_come_and_go() -> None:
 
 def test_a_busy_device_is_left_alone_from_the_first_look() -> None:
     throttle = throttled(only_when_load_below=0.5)
-    throttle.saw(DeviceState(0.0, load=0.8))
-    assert throttle.rests
+    throttle.on_sample(DeviceState(0.0, load=0.8))
+    assert throttle.is_paused
 
 
 def test_hours_that_follow_each_other_are_told_as_one() -> None:
     throttle = throttled(quiet_hours=("Fri 22:00-24:00", "Sat 00:00-24:00", "Sun 00:00-08:00"))
-    throttle.saw(DeviceState(4 * DAY_MIN + 23 * 60))
+    throttle.on_sample(DeviceState(4 * DAY_MIN + 23 * 60))
     assert holding(throttle) == [
         "training and exchanges rest until Sun 08:00: "
         "quiet hours Fri 22:00-24:00, Sat 00:00-24:00, Sun 00:00-08:00"
@@ -304,7 +304,7 @@ def test_hours_that_follow_each_other_are_told_as_one() -> None:
 
 def test_hours_that_never_end_are_told_as_such() -> None:
     throttle = throttled(quiet_hours=("00:00-24:00",))
-    throttle.saw(DeviceState(700.0))
+    throttle.on_sample(DeviceState(700.0))
     assert holding(throttle) == ["training and exchanges rest for ever: quiet hours 00:00-24:00"]
 
 
@@ -317,7 +317,7 @@ def test_energy_is_in_the_status_where_the_machine_tells() -> None:
         silent = swarm.on(Scripted(), "2", Quadratic(target))
         await asyncio.sleep(1)
         device.energy_j = 41.5
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(SAMPLE_EVERY_S)
         assert node.responder.status()["energy_j"] == 41.5
         assert silent.responder.status()["energy_j"] is None
 

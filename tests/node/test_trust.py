@@ -227,7 +227,7 @@ async def test_honest_members_that_sign_are_never_convicted(swarm: Swarm) -> Non
     assert swarm.evidence == []
     for node in swarm.nodes.values():
         assert node.responder.status()["suspended"] == {}
-        assert len(node.trust.witness) > 20
+        assert len(node.trust.equivocations) > 20
 
 
 @virtual
@@ -315,7 +315,7 @@ async def test_a_denial_that_is_not_signed_binds_nobody_else(swarm: Swarm) -> No
     b2 = swarm.nodes["b2"]
     assert denied in b2.members.live()
     forged = replace(
-        ask(b2, nearby(b2), 1, sign=True), denials=(Revocation("ab" * 4, 0, b"z" * 64),)
+        ask(b2, nearby(b2), 1, sign=True), revocations=(Revocation("ab" * 4, 0, b"z" * 64),)
     )
     told(b2, forged)
     assert b2.responder.status()["denied"] == []
@@ -526,7 +526,7 @@ async def test_whoever_brings_a_strange_answer_of_another_is_not_charged_and_nei
     def lying(packet: Packet) -> Any:
         reply = handle(packet)
         if isinstance(packet.body, Probe) and isinstance(reply, Response):
-            return Response(replace(reply.packet, statements=(false, false)))
+            return Response(replace(reply.packet, digests=(false, false)))
         return reply
 
     strange.responder.handle = lying  # type: ignore[method-assign]
@@ -576,13 +576,13 @@ async def test_a_statement_with_a_false_signature_is_charged_to_who_passed_it_on
         swarm.start(name, Quadratic(goal, 0.0), signer=True)
     await asyncio.sleep(2)
     node, friend = swarm.nodes["a1"], swarm.nodes["b2"].id
-    heard = next(iter(node.trust.witness._seen[friend].values()))
+    heard = next(iter(node.trust.equivocations._seen[friend].values()))
     unmet = replace(heard, node="c" * 8)
     for number, (statement, faults) in enumerate(
         [(heard, 0), (unmet, 0), (replace(heard, proof=b"x" * 96), 1)]
     ):
         packet = ask(node, nearby(node), number, sign=True)
-        told(node, replace(packet, statements=(statement,)))
+        told(node, replace(packet, digests=(statement,)))
         assert points(node, LIAR, Reason.PROOF) == faults
         assert points(node, friend, Reason.PROOF) == 0
     reputation, now = node.trust.reputation, node.clock()
@@ -599,7 +599,7 @@ async def test_a_denial_that_nobody_signed_is_charged_to_who_passed_it_on(swarm:
     seal = SimSigner("x" * 8, SECRET)._seal("admission", revocation_bytes(revocation))
     for number, (proof, faults) in enumerate([(b"z" * 64, 1), (seal, 1), (b"z" * 64, 1)]):
         packet = ask(node, nearby(node), number, sign=True)
-        told(node, replace(packet, denials=(replace(revocation, proof=proof),)))
+        told(node, replace(packet, revocations=(replace(revocation, proof=proof),)))
         assert points(node, LIAR, Reason.PROOF) == faults
     assert node.responder.status()["denied"] == ["ab" * 4]
 

@@ -19,9 +19,9 @@ from p2pfl.core.mixing import (
     FlowNorm,
     Mixing,
     MixingBudget,
-    adds_flow,
+    add_flow_step,
     consensus_distance,
-    subtracts_flow,
+    subtract_flow_step,
 )
 from p2pfl.core.reply_cache import OpenExchange
 from p2pfl.core.topology_analysis import lambda2, metropolis_hastings
@@ -54,9 +54,9 @@ def worst_change(codec: str, *, both_ends: bool) -> float:
         before = x.astype(np.float64) + y
         payload = encode(codec, y, rng)
         weight = float(rng.uniform(0.05, 1))
-        finished(Mixing(payload, adds_flow(x, payload, weight, rng, FlowNorm())))
+        finished(Mixing(payload, add_flow_step(x, payload, weight, rng, FlowNorm())))
         if both_ends:
-            finished(Mixing(payload, subtracts_flow(y, payload, FlowNorm())))
+            finished(Mixing(payload, subtract_flow_step(y, payload, FlowNorm())))
         allowed = np.spacing(np.abs(x)) + np.spacing(np.abs(y))
         worst = max(worst, float((np.abs(x.astype(np.float64) + y - before) / allowed).max()))
     return worst
@@ -203,8 +203,8 @@ def crossing(max_in_flight: int) -> Trace:
 
 def without_shares(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody keeps account of what it has promised."""
-    monkeypatch.setattr(MixingBudget, "to_ask_with", lambda *_: 0.5)
-    monkeypatch.setattr(MixingBudget, "to_answer_with", lambda *_: 1.0)
+    monkeypatch.setattr(MixingBudget, "request_weight", lambda *_: 0.5)
+    monkeypatch.setattr(MixingBudget, "max_reply_weight", lambda *_: 1.0)
 
 
 @pytest.mark.parametrize("max_in_flight", [2, 16])

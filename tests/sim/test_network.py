@@ -27,7 +27,7 @@ from p2pfl.core.messages import (
 )
 from p2pfl.core.mixing import Mixing
 from p2pfl.errors import PeerTimeout, PeerUnreachable, WireError
-from p2pfl.ports import PeerAnnouncement, Relay, Reply, Response
+from p2pfl.ports import HandlerResult, PeerAnnouncement, Relay, Response
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.loop import HostContext, VirtualLoop, run
 from p2pfl.sim.network import FORWARD_S, LATE_LATENCIES, MemoryTransport, Network
@@ -63,7 +63,7 @@ class Service:
     def room(self, nbytes: int) -> Iterator[Bytes]:
         yield np.empty(nbytes, np.uint8)
 
-    def handle(self, asked: Packet) -> Reply:
+    def handle(self, asked: Packet) -> HandlerResult:
         self.heard.append((now(), asked))
         if self.forwards_to is not None:
             return Relay(self.forwards_to, packet(Probe(), self.node))
@@ -75,9 +75,9 @@ class Service:
     def _ended(self, _: bool) -> None:
         self.worked += 1
 
-    needs_whole = False
+    needs_whole_payload = False
 
-    def faulty(self, address: str, error: Exception, sender: str = "") -> None:
+    def on_malformed(self, address: str, error: Exception, sender: str = "") -> None:
         self.faults.append(error)
 
     def status(self) -> dict[str, Any]:

@@ -161,7 +161,7 @@ async def test_a_bug_before_a_question_leaves_costs_the_exchange_and_no_share(sw
     assert node.recorder.counters.faults["bug"] == len(pair.bugs()) == pair.buggy.raised
     assert pair.bugs()[0].detail == "exchanges: Bug: number 1"
     assert not node.state.open_exchanges.in_flight
-    assert node.state.can_ask()
+    assert node.state.can_initiate()
     assert node.trainer.cycles > 12
     await pair.heals()
 

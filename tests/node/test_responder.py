@@ -10,7 +10,7 @@ import pytest
 from p2pfl.core.events import MemberChanged
 from p2pfl.core.messages import Packet, Probe, Reason, Refused, Rumour, Status
 from p2pfl.node import Node
-from p2pfl.ports import Relay, Reply, Response
+from p2pfl.ports import HandlerResult, Relay, Response
 from tests.node.swarm import Quadratic, Swarm, virtual
 
 LIAR, GHOST = "f" * 8, "9" * 8
@@ -18,7 +18,7 @@ PRINTER = "192.168.7.7:22"
 """An address that is none of ours, and that somebody would like to know more about."""
 
 
-def asked(node: Node, target: str, *rumours: Rumour) -> Reply:
+def asked(node: Node, target: str, *rumours: Rumour) -> HandlerResult:
     """What becomes of a stranger's question whether `target` is there."""
     layout = node.layout.digest
     packet = Packet("default", layout, LIAR, "10.9.9.9:1", 1, Probe(target), rumours=rumours)
@@ -26,7 +26,7 @@ def asked(node: Node, target: str, *rumours: Rumour) -> Reply:
     return node.responder.handle(packet)
 
 
-def refusal(reply: Reply) -> Refused:
+def refusal(reply: HandlerResult) -> Refused:
     assert isinstance(reply, Response)
     assert isinstance(reply.packet.body, Refused)
     return reply.packet.body
