@@ -39,11 +39,11 @@ from p2pfl.lan.certificates import Credentials
 from p2pfl.lan.checkpoint_file import Checkpoints
 from p2pfl.lan.http import HttpTransport
 from p2pfl.lan.identity import IDENTITY, JOURNAL, StateDir, default_path, device_path, node_key
-from p2pfl.lan.interfaces import announced, survey, usable
+from p2pfl.lan.interfaces import announced_addresses, survey, usable
 from p2pfl.lan.invitation import Access, Invitation
 from p2pfl.lan.journal import SqliteJournal
 from p2pfl.lan.keys import parse_node
-from p2pfl.lan.mdns import Announcement, Mdns, tagged
+from p2pfl.lan.mdns import Announcement, Mdns, keyed_name
 from p2pfl.lan.revocations import EVIDENCE, EvidenceFiles
 from p2pfl.lan.worker import Worker
 from p2pfl.learning.partition import parse_partition, parse_shard
@@ -103,7 +103,7 @@ class Assembled:
     credentials: Credentials | None
 
 
-def prepared(
+def prepare(
     config: DeviceConfig,
     key: str | None = None,
     *,
@@ -159,7 +159,7 @@ def prepared(
         invitation.check_model(learner.layout)
     if config.step_s is not None:
         learner = SlowDevice(learner, config.step_s)
-    swarm = config.swarm if ours.tag is None else tagged(ours.tag)
+    swarm = config.swarm if ours.tag is None else keyed_name(ours.tag)
     announcement = Announcement(
         _NOBODY, config.name, swarm, learner.layout.digest, str(wire.VERSION)
     )
@@ -192,7 +192,7 @@ def state_path(config: DeviceConfig) -> Path:
 
 
 @asynccontextmanager
-async def assembled(ready: Prepared, around: Around | None = None) -> AsyncIterator[Assembled]:
+async def assemble(ready: Prepared, around: Around | None = None) -> AsyncIterator[Assembled]:
     """A node that is ready to run; all that belongs to it is closed on leaving.
 
     Args:
@@ -209,7 +209,7 @@ async def assembled(ready: Prepared, around: Around | None = None) -> AsyncItera
     credentials: Credentials | None = None
     if ready.access.tag is not None:
         credentials = ready.access.credentials(node_key(path, swarm=config.swarm))
-    deny_list = revocations.DenyFiles(
+    deny_list = revocations.RevocationFiles(
         path / revocations.DENIALS,
         _no_admissions if credentials is None else credentials.is_signed_by_admission_key,
         own=ready.denied,
@@ -267,7 +267,7 @@ async def assembled(ready: Prepared, around: Around | None = None) -> AsyncItera
             home=str(path / IDENTITY),
         )
         transport.is_banned = node.trust.is_banned
-        for convict in await asyncio.to_thread(lambda: list(evidence.convicts())):
+        for convict in await asyncio.to_thread(lambda: list(evidence.offenders())):
             node.trust.ban(convict)
         yield Assembled(node, journal, curves, credentials)
 
@@ -351,13 +351,13 @@ async def start_node(
         NetworkError: the port is taken.
     """
     given = {"swarm": swarm, "task": task, **options}
-    config = configured_by(given, where="start_node")
-    ready = await asyncio.to_thread(prepared, config, key, join=join, allow_code=True)
-    async with running(ready) as node:
+    config = config_from_options(given, where="start_node")
+    ready = await asyncio.to_thread(prepare, config, key, join=join, allow_code=True)
+    async with run_node(ready) as node:
         yield node
 
 
-def configured_by(
+def config_from_options(
     options: Mapping[str, Any], values: Mapping[str, Any] | None = None, *, where: str
 ) -> DeviceConfig:
     """The configuration of a node by options, which win over the values of a file.
@@ -388,17 +388,17 @@ def host_name() -> str:
 
 
 @asynccontextmanager
-async def running(ready: Prepared, around: Around | None = None) -> AsyncIterator[RunningNode]:
+async def run_node(ready: Prepared, around: Around | None = None) -> AsyncIterator[RunningNode]:
     """A node that runs while the block lasts; what ends it early is raised in the block's place.
 
     Args:
         ready: what was prepared.
-        around: see `assembled`.
+        around: see `assemble`.
 
     Raises:
-        as `assembled`.
+        as `assemble`.
     """
-    async with assembled(ready, around) as being:
+    async with assemble(ready, around) as being:
         try:
             async with asyncio.TaskGroup() as tasks:
                 living = tasks.create_task(_journalled(being), name="node")
@@ -432,7 +432,7 @@ async def _journalled(being: Assembled) -> str:
                 task.cancel()
 
 
-def pages(address: str, config: DeviceConfig) -> list[str]:
+def page_urls(address: str, config: DeviceConfig) -> list[str]:
     """Where the page of a node that serves at `address` is, best first."""
     return [f"http://{seen}/" for seen in _reached(*parse(address), config)]
 
@@ -442,7 +442,7 @@ def _reached(host: str, port: int, config: DeviceConfig) -> list[str]:
     if not ipaddress.ip_address(host.partition("%")[0]).is_unspecified:
         return [join(host, port)]
     try:
-        found = announced(usable(survey(config.interfaces)), host)
+        found = announced_addresses(usable(survey(config.interfaces)), host)
     except NetworkError:
         found = []
     # a browser cannot be told on which link an address is meant

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import p2pfl
-from p2pfl.build import assembled, prepared
+from p2pfl.build import assemble, prepare
 from p2pfl.config import DeviceConfig
 from p2pfl.lan.http import HttpTransport
 from p2pfl.lan.revocations import EVIDENCE, EvidenceFiles
@@ -21,7 +21,7 @@ HERE: dict[str, Any] = {"task": "digits-numpy", "bind": "127.0.0.1", "mdns": Fal
 
 
 async def port_of(config: DeviceConfig) -> int:
-    async with assembled(prepared(config)) as being:
+    async with assemble(prepare(config)) as being:
         transport = being.node.transport
         assert isinstance(transport, HttpTransport)
         return transport.port
@@ -70,7 +70,7 @@ async def test_a_node_listens_where_it_listened_last_so_that_its_page_is_found_a
 
 
 def test_an_interface_that_does_not_exist_yet_keeps_no_node_from_starting() -> None:
-    assert prepared(DeviceConfig(task="digits-numpy", interfaces=("wlan9",)))
+    assert prepare(DeviceConfig(task="digits-numpy", interfaces=("wlan9",)))
 
 
 async def test_a_conviction_outlives_a_restart(tmp_path: Path) -> None:
@@ -78,7 +78,7 @@ async def test_a_conviction_outlives_a_restart(tmp_path: Path) -> None:
     config = DeviceConfig(
         task="digits-numpy", swarm="kitchen", bind="127.0.0.1", mdns=False, state_dir=str(tmp_path)
     )
-    async with assembled(prepared(config)) as being:
+    async with assemble(prepare(config)) as being:
         assert being.node.trust.is_banned(LIAR.node)
         assert isinstance(being.node.transport, HttpTransport)
         assert being.node.transport.is_banned(LIAR.node)

@@ -91,11 +91,11 @@ def peers(
 
     A swarm with a key does not tell its name here: with a key, nodes fit whose swarm has the same.
     """
-    from p2pfl.lan.mdns import browse, tagged
+    from p2pfl.lan.mdns import browse, keyed_name
 
     layout = _layout(task, swarm)
     credentials = observer(**keys)
-    swarm = swarm if credentials is None else tagged(credentials.tag)
+    swarm = swarm if credentials is None else keyed_name(credentials.tag)
     rows = [_peer(seen, swarm, layout) for seen in asyncio.run(browse(seconds, interfaces))]
     if as_json:
         echo(json.dumps(rows))
@@ -110,9 +110,9 @@ def peers(
 
 def _peer(seen: PeerAnnouncement, swarm: str | None, layout: str | None) -> dict[str, str]:
     from p2pfl.core import wire
-    from p2pfl.lan.mdns import compatible, is_keyed
+    from p2pfl.lan.mdns import incompatibility, is_keyed
 
-    why_not = compatible(seen, swarm, layout, str(wire.VERSION))
+    why_not = incompatibility(seen, swarm, layout, str(wire.VERSION))
     if why_not is None and swarm is None and is_keyed(seen.swarm):
         why_not = "its swarm has a key; give it with --key-file, in a strict swarm with --cert"
     return {
@@ -168,7 +168,7 @@ def status(url: str | None, interfaces: tuple[str, ...], as_json: bool, **keys: 
     Nodes of a swarm with a key tell only who has it.
     """
     from p2pfl.cli.resolve import address_of, nearby
-    from p2pfl.lan.status_request import ask_all
+    from p2pfl.lan.status_request import request_statuses
 
     credentials = observer(**keys)
     if url is not None:
@@ -176,7 +176,7 @@ def status(url: str | None, interfaces: tuple[str, ...], as_json: bool, **keys: 
     else:
         seen = asyncio.run(nearby(interfaces, credentials))
         addresses = [one.addresses[0] for one in seen]
-    answers = asyncio.run(ask_all(addresses, credentials, _STATUS_TIMEOUT_S))
+    answers = asyncio.run(request_statuses(addresses, credentials, _STATUS_TIMEOUT_S))
     # mDNS remembers for minutes who died without a goodbye
     silent = [answer for answer in answers if answer.outcome != "node"]
     if len(silent) == len(answers):
@@ -204,7 +204,7 @@ def format_status(found: Mapping[str, Any]) -> str:
 
 
 def _lines(found: Mapping[str, Any]) -> Iterator[str]:
-    from p2pfl.lan.keys import grouped
+    from p2pfl.lan.keys import group_digits
 
     asked, answered = found["exchanges"]["initiator"], found["exchanges"]["responder"]
     accuracy = "" if found["accuracy"] is None else f"accuracy {found['accuracy']:.3f}, "
@@ -214,7 +214,7 @@ def _lines(found: Mapping[str, Any]) -> Iterator[str]:
         f"node       {found['name']} ({found['node'][:8]}), swarm '{found['swarm']}', p2pfl "
         f"{found['version']}, up {found['uptime_s']:.0f} s, start {found['incarnation']}"
     )
-    yield f"id         {grouped(found['node'])}"
+    yield f"id         {group_digits(found['node'])}"
     yield f"trust      {access}; {found['fault_model']}"
     yield (
         f"model      {found['parameters']:,} weights, layout {found['layout']}, age {found['age']}"
@@ -242,7 +242,7 @@ def _lines(found: Mapping[str, Any]) -> Iterator[str]:
     for title, key in (("faults of", "refusals"), ("suspended", "suspended")):
         for peer, reasons in found[key].items():
             yield f"{title}  {peer[:40]}: {_counts(reasons)}"
-    yield from (f"denied     {grouped(node)}" for node in found["denied"])
+    yield from (f"denied     {group_digits(node)}" for node in found["denied"])
     if found["faults"]:
         yield f"own faults {_counts(found['faults'])}"
 

@@ -154,7 +154,7 @@ def node(
     --swarm on this network by itself, trains on its own data, and mixes models with them. Ctrl-C
     stops it cleanly; started again, it goes on where it was.
     """
-    from p2pfl.build import prepared
+    from p2pfl.build import prepare
 
     is_typed = options["task"] is not None or any(
         parse_override(one)[0] == "task" for one in settings
@@ -162,7 +162,7 @@ def node(
     config = load_config(config_file, settings, options)
     _step_back(config.nice)
     try:
-        ready = prepared(config, key, join=join, allow_code=allow_code or is_typed)
+        ready = prepare(config, key, join=join, allow_code=allow_code or is_typed)
     except KeyboardInterrupt:
         echo("stopped while the task was being loaded; nothing was written", err=True)
         sys.exit(130)
@@ -201,9 +201,9 @@ def load_config(
         raise ConfigError(
             "no TASK given; try `p2pfl node digits`, or your own file from `p2pfl init my_task.py`"
         )
-    from p2pfl.build import configured_by
+    from p2pfl.build import config_from_options
 
-    return configured_by(options, values, where=where)
+    return config_from_options(options, values, where=where)
 
 
 def _step_back(nice: int) -> None:
@@ -234,7 +234,7 @@ async def _live(ready: Prepared, network: Path | None, *, quiet: bool) -> tuple[
     Args:
         network: file that says what the network is like, in an experiment.
     """
-    from p2pfl.build import running
+    from p2pfl.build import run_node
 
     task = asyncio.current_task()
     assert task is not None
@@ -256,7 +256,7 @@ async def _live(ready: Prepared, network: Path | None, *, quiet: bool) -> tuple[
             from p2pfl.scenario.faulty_transport import on_faulty_network
 
             around = on_faulty_network(network, ready.seed)
-        async with running(ready, around) as being, asyncio.TaskGroup() as tasks:
+        async with run_node(ready, around) as being, asyncio.TaskGroup() as tasks:
             telling = None if quiet else tasks.create_task(_tell(being, ready), name="tell")
             try:
                 return await being.stopped(), 0
@@ -276,8 +276,8 @@ async def _tell(being: RunningNode, ready: Prepared) -> None:
 
 def _introduction(being: RunningNode, ready: Prepared) -> str:
     """Who the node is, who can take part and read its data, and how to look at it."""
-    from p2pfl.build import pages, state_path
-    from p2pfl.lan.keys import grouped
+    from p2pfl.build import page_urls, state_path
+    from p2pfl.lan.keys import group_digits
 
     config, access, status = ready.config, ready.access, being.status()
     host, _, port = being.address.rpartition(":")
@@ -288,7 +288,7 @@ def _introduction(being: RunningNode, ready: Prepared) -> str:
             "`p2pfl key new` makes a key"
         )
         whose = "anybody on this network"
-        page, asking = "  ".join(pages(being.address, config)), f"http://{here}/v1/status"
+        page, asking = "  ".join(page_urls(being.address, config)), f"http://{here}/v1/status"
     else:
         is_strict = access.swarm_key is None
         who = "nodes that were admitted by the key of" if is_strict else "who has the key"
@@ -299,7 +299,7 @@ def _introduction(being: RunningNode, ready: Prepared) -> str:
     lines = {
         f"node {being.id[:8]}": f"'{config.name}' of swarm '{config.swarm}': "
         f"{status['parameters']:,} weights{again}",
-        "id:    ": grouped(being.id),
+        "id:    ": group_digits(being.id),
         "trust: ": trust,
         "data:  ": "neighbours can read training data out of the models that they receive; "
         f"{whose} can become a neighbour",

@@ -22,7 +22,7 @@ from p2pfl.errors import ConfigError, NetworkError, StateError
 from p2pfl.lan.addresses import join, parse
 from p2pfl.lan.identity import JOURNAL
 from p2pfl.lan.journal import read
-from p2pfl.lan.status_request import Answer, ask_all, session
+from p2pfl.lan.status_request import StatusReply, request_statuses, session
 from p2pfl.text import printable
 
 if TYPE_CHECKING:
@@ -127,7 +127,9 @@ def page(
             asyncio.run(proxy.serve())
 
 
-def _tell(found: Sequence[Answer], pages: Sequence[str], *, is_one: bool, as_json: bool) -> None:
+def _tell(
+    found: Sequence[StatusReply], pages: Sequence[str], *, is_one: bool, as_json: bool
+) -> None:
     """Print where the pages are, and whose where none was asked for."""
     keys = ("node", "name", "swarm")
     rows = [
@@ -154,7 +156,7 @@ async def _nodes(
     credentials: Credentials | None,
     *,
     is_page_needed: bool,
-) -> tuple[list[Answer], list[str]]:
+) -> tuple[list[StatusReply], list[str]]:
     """The nodes that are meant, and why others cannot be shown.
 
     Raises:
@@ -171,7 +173,7 @@ async def _nodes(
     found, errors = [], []
     scheme = "http" if credentials is None else "https"
     async with session(credentials, _TIMEOUT_S) as asker:
-        for answer in await ask_all(addresses, credentials, _TIMEOUT_S):
+        for answer in await request_statuses(addresses, credentials, _TIMEOUT_S):
             if answer.outcome != "node":
                 fix = "start a node there, or give the address that it prints"
                 is_keyed = answer.outcome == "keyed"
@@ -244,7 +246,7 @@ def _tls_config(credentials: Credentials, state_dir: str | None, out: Path | Non
         ConfigError: `out` exists, or cannot be written.
     """
     from p2pfl.cli.trust import write_secret
-    from p2pfl.lan.certificates import SERVER_NAME, Credentials, said
+    from p2pfl.lan.certificates import SERVER_NAME, Credentials, format_utc
     from p2pfl.lan.keys import NODE_KEY
 
     if credentials.swarm_key is not None and out is not None:
@@ -253,7 +255,7 @@ def _tls_config(credentials: Credentials, state_dir: str | None, out: Path | Non
     else:
         assert credentials.file is not None and state_dir is not None
         cert, key = credentials.file.path, Path(state_dir, NODE_KEY)
-    until = said(credentials.chain.owner.until)
+    until = format_utc(credentials.chain.owner.until)
     return [
         "    scheme: https",
         "    tls_config:",
@@ -266,9 +268,9 @@ def _tls_config(credentials: Credentials, state_dir: str | None, out: Path | Non
     ]
 
 
-def _scrape_configs(found: Sequence[Answer], tls: Sequence[str]) -> str:
+def _scrape_configs(found: Sequence[StatusReply], tls: Sequence[str]) -> str:
     """The part of prometheus.yml that reads these nodes; JSON's strings are YAML's too."""
-    job = f"p2pfl {printable(str(found[0].says('swarm')))}" if tls else "p2pfl"
+    job = f"p2pfl {printable(str(found[0].text('swarm')))}" if tls else "p2pfl"
     lines = [
         "scrape_configs:",
         f"  - job_name: {_quoted(job)}",

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from p2pfl.cli.trust import KEY_FIX
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.lan.addresses import join, parse
-from p2pfl.lan.mdns import browse, is_keyed, tagged
+from p2pfl.lan.mdns import browse, is_keyed, keyed_name
 
 if TYPE_CHECKING:
     from p2pfl.lan.certificates import Credentials
@@ -67,7 +67,7 @@ async def nearby(
             f"no node '{name}' was seen, but {', '.join(names)}; give one of these, an address "
             "HOST:PORT, or a state directory"
         )
-    wanted = swarm if credentials is None else tagged(credentials.tag)
+    wanted = swarm if credentials is None else keyed_name(credentials.tag)
     fits = [one for one in called if (one.swarm == wanted if wanted else not is_keyed(one.swarm))]
     if fits:
         return fits

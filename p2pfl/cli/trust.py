@@ -94,7 +94,7 @@ def observer(
         raise ConfigError("--cert needs the key that it is for; add --state-dir of that node")
     file = Path(state_dir, NODE_KEY)
     try:
-        return access.credentials(NodeKey.load(file), to_look=True)
+        return access.credentials(NodeKey.load(file), allow_read_only=True)
     except OSError as error:
         raise StateError(f"{file}: {error.strerror}; give the --state-dir of a node") from None
 
@@ -270,11 +270,11 @@ def _begin_strict(out: Path | None, as_json: bool) -> None:
 @_JSON
 def show(text: str | None, key_file: str | None, as_json: bool) -> None:
     """Show the tag that a key is known by; not the key itself."""
-    from p2pfl.lan.keys import ADMISSION, SWARM, SwarmKey, kind_of, text_in
+    from p2pfl.lan.keys import ADMISSION, SWARM, SwarmKey, kind_of, read_key_file
 
     if (text is None) == (key_file is None):
         raise ConfigError("give either --key TEXT or --key-file FILE")
-    text = text if text is not None else text_in(Path(str(key_file)))
+    text = text if text is not None else read_key_file(Path(str(key_file)))
     found = SwarmKey.parse(text, ADMISSION if kind_of(text) is ADMISSION else SWARM)
     _tell(as_json, f"{found.kind.what}, tag {found.tag}", kind=found.kind.what, tag=found.tag)
 
@@ -353,11 +353,11 @@ def identify(swarm: str, name: str | None, state_dir: Path | None, as_json: bool
     Options as you give them to `p2pfl node`. A node that never ran gets its key now.
     """
     from p2pfl.lan.identity import node_key
-    from p2pfl.lan.keys import grouped
+    from p2pfl.lan.keys import group_digits
 
     path = _state(swarm, name, state_dir)
     own = node_key(path, swarm=swarm)
-    text = f"node     {grouped(own.node)}\nstate    {path}\nrequest  {own.request}"
+    text = f"node     {group_digits(own.node)}\nstate    {path}\nrequest  {own.request}"
     _tell(as_json, text, node=own.node, request=own.request, state_dir=str(path))
 
 
@@ -398,7 +398,7 @@ def issue(
     node is replaced; a running node picks the new one up.
     """
     from p2pfl.lan import certificates
-    from p2pfl.lan.keys import ADMISSION, SwarmKey, fingerprint, grouped, parse_request
+    from p2pfl.lan.keys import ADMISSION, SwarmKey, fingerprint, group_digits, parse_request
 
     public = parse_request(request)
     admission, node = SwarmKey.load(Path(key_file), ADMISSION), fingerprint(public)
@@ -411,8 +411,8 @@ def issue(
     until = made.owner.until
     _tell(
         as_json,
-        f"node {grouped(node)}   compare with `p2pfl id` there\n"
-        f"wrote {out}, valid until {certificates.said(until)}; carry it there:\n"
+        f"node {group_digits(node)}   compare with `p2pfl id` there\n"
+        f"wrote {out}, valid until {certificates.format_utc(until)}; carry it there:\n"
         f"  p2pfl {'page --state-dir DIR' if read_only else 'node TASK'} --cert {out.name}",
         node=node,
         file=str(out),
@@ -458,18 +458,18 @@ def revoke(node_id: str, key_file: str, out: Path, as_json: bool) -> None:
     """
     from p2pfl.files import read_bounded
     from p2pfl.lan import revocations
-    from p2pfl.lan.keys import ADMISSION, SwarmKey, grouped, parse_node
+    from p2pfl.lan.keys import ADMISSION, SwarmKey, group_digits, parse_node
 
     node, admission = parse_node(node_id), SwarmKey.load(Path(key_file), ADMISSION)
     known, before = (revocations.read(out), read_bounded(out)) if out.exists() else ({}, b"")
     if before and not before.endswith(b"\n"):
         before += b"\n"
-    revocation = revocations.signed(admission, node, int(time.time()))
+    revocation = revocations.sign(admission, node, int(time.time()))
     _write(out, before + revocations.line(revocation))
     count = len(known.keys() | {node})
     _tell(
         as_json,
-        f"denied {grouped(node)}\n"
+        f"denied {group_digits(node)}\n"
         f"wrote {out} ({count} in all); any node of the swarm spreads it:\n"
         f"  p2pfl node TASK --cert ... --deny-list {out}",
         node=node,
@@ -506,11 +506,11 @@ def evidence(
     PATH is a state directory or one file of evidence, which proves itself to anybody; without it,
     options as you give them to `p2pfl node`. Exit code 1 if a file proves nothing.
     """
-    from p2pfl.lan.revocations import cases
+    from p2pfl.lan.revocations import evidence_paths
 
     if path is not None and state_dir is not None:
         raise ConfigError("PATH and --state-dir are the same thing twice; give one of them")
-    rows = [_verdict(file) for file in cases(path or _state(swarm, name, state_dir))]
+    rows = [_verdict(file) for file in evidence_paths(path or _state(swarm, name, state_dir))]
     if as_json:
         echo(json.dumps(rows))
     else:
@@ -522,11 +522,11 @@ def evidence(
 
 
 def _verdict(file: Path) -> dict[str, Any]:
-    from p2pfl.lan.keys import grouped
-    from p2pfl.lan.revocations import verified
+    from p2pfl.lan.keys import group_digits
+    from p2pfl.lan.revocations import verify_evidence
 
     try:
-        case = verified(file)
+        case = verify_evidence(file)
     except ConfigError as error:
         return {"file": str(file), "error": str(error)}
     first = case.statements[0]
@@ -537,7 +537,7 @@ def _verdict(file: Path) -> dict[str, Any]:
         "swarm": case.swarm,
         "incarnation": first.incarnation,
         "seq": first.seq,
-        "text": f"{grouped(first.node)} signed, in swarm '{printable(case.swarm)}', for exchange "
+        "text": f"{group_digits(first.node)} signed, in swarm '{printable(case.swarm)}', for exchange "
         f"{first.seq} of start {first.incarnation}:\n{''.join(said)}"
         f"  verified: {printable(str(file))}",
     }

@@ -25,7 +25,7 @@ from p2pfl.cli.resolve import address_of, nearby
 from p2pfl.cli.trust import KEY_FIX, looking, observer
 from p2pfl.cli.watch_view import View, clock
 from p2pfl.errors import NetworkError
-from p2pfl.lan.outgoing import failure
+from p2pfl.lan.outgoing import connection_error
 from p2pfl.lan.status_request import session
 from p2pfl.text import json_text, nfc, printable
 
@@ -238,7 +238,7 @@ async def _views(
                 if response.connection is not None and response.connection.transport is not None:
                     response.connection.transport.abort()
     except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
-        raise NetworkError(str(failure(error))) from None
+        raise NetworkError(str(connection_error(error))) from None
     except TimeoutError:
         raise NetworkError(f"it was silent for {silent_s:g} s") from None
     except (aiohttp.ClientError, OSError):

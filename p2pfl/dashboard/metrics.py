@@ -30,7 +30,7 @@ from p2pfl.core.messages import Reason, Status
 from p2pfl.dashboard import view
 from p2pfl.dashboard.state import DashboardState
 from p2pfl.dashboard.view import Field
-from p2pfl.lan.shared import Shared
+from p2pfl.lan.cache import Cached
 from p2pfl.ports import Clock
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -64,7 +64,7 @@ class Metrics:
         self._registry = CollectorRegistry(auto_describe=False)
         self._registry.register(self)
         ProcessCollector(registry=self._registry)
-        self.text = Shared(lambda: generate_latest(self._registry), _FRESH_S, clock)
+        self.text = Cached(lambda: generate_latest(self._registry), _FRESH_S, clock)
         """All of them now, in `CONTENT_TYPE`."""
 
     def describe(self) -> Iterator[Metric]:

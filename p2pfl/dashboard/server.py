@@ -38,7 +38,7 @@ from aiohttp import hdrs, web
 from p2pfl.dashboard.metrics import CONTENT_TYPE, Metrics
 from p2pfl.dashboard.state import DashboardState, Watcher, sent
 from p2pfl.lan.browsers import refusal
-from p2pfl.lan.listener import Listener, abort, gives_way, plain_host
+from p2pfl.lan.listener import Listener, abort, holder_to_evict, plain_host
 from p2pfl.ports import Service
 
 Handler: TypeAlias = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -168,7 +168,7 @@ class DashboardServer:
         watchers, watcher = self._state.watchers, Watcher(plain_host(request.remote or ""))
         if len(watchers) >= STREAMS:
             # an address that holds most of them gives way to another
-            greediest = gives_way([one.host for one in watchers], watcher.host)
+            greediest = holder_to_evict([one.host for one in watchers], watcher.host)
             if greediest is None:
                 why = f"this node has {STREAMS} live streams, which is the most: close a page"
                 return refused(HTTPStatus.SERVICE_UNAVAILABLE, why, {hdrs.RETRY_AFTER: "5"})

@@ -36,7 +36,7 @@ from p2pfl.core.messages import Status
 from p2pfl.dashboard import wording
 from p2pfl.dashboard.curves import Curves
 from p2pfl.dashboard.view import LINK_S, listed, number, reports, view
-from p2pfl.lan.shared import Shared
+from p2pfl.lan.cache import Cached
 from p2pfl.ports import Clock, Journal
 from p2pfl.text import json_text
 
@@ -131,7 +131,7 @@ class DashboardState:
         self._readings: deque[tuple[float, ...]] = deque([(clock(), 0, 0, 0)])
         self._curves = Curves()
         self._versions: dict[str, tuple[int, int]] = {}
-        self._look = Shared(self._looked, _FRESH_S, clock)
+        self._look = Cached(self._looked, _FRESH_S, clock)
 
     # --- what happens ---------------------------------------------------------------------------
 

@@ -45,12 +45,12 @@ _PAUSE_MOST_S = 1.0
 not to blame for it (`GRACE_S`)."""
 
 
-def patience_s(nbytes: int, limits: LimitsConfig) -> float:
+def transfer_timeout_s(nbytes: int, limits: LimitsConfig) -> float:
     """How long so many bytes may take on the slowest line that we bear."""
     return GRACE_S + nbytes / limits.body_min_bytes_per_s
 
 
-def hold_pieces() -> None:
+def tune_allocator() -> None:
     """Have the C library keep the memory of pieces that are done with, up to 4 MiB, for the next.
 
     What arrives comes in blocks of 256 KiB. glibc gives the end of its heap back to the kernel
@@ -78,7 +78,7 @@ class Patience:
     def awaits(self, nbytes: int) -> None:
         """From now on, so many bytes are expected to move."""
         now = asyncio.get_running_loop().time()
-        self._timeout.reschedule(now + patience_s(nbytes, self._limits))
+        self._timeout.reschedule(now + transfer_timeout_s(nbytes, self._limits))
 
 
 class Body(payload.Payload):

@@ -27,7 +27,7 @@ def refusal(headers: Mapping[str, str], names: Collection[str]) -> str | None:
         names: hosts, besides addresses and this device's own, by which we may be asked.
     """
     host, origin = headers.get(hdrs.HOST, ""), headers.get(hdrs.ORIGIN)
-    if not is_own(host, {*names, *device_names()}):
+    if not is_own_host(host, {*names, *device_names()}):
         return (
             f"'{printable(host[:80])}' is no address of this node: ask by its IP address, as in "
             "http://192.168.1.7:4000/"
@@ -40,7 +40,7 @@ def refusal(headers: Mapping[str, str], names: Collection[str]) -> str | None:
     return "pages of other sites may not ask a node" if is_foreign or is_embedded else None
 
 
-def is_of_a_page(headers: Mapping[str, str]) -> bool:
+def is_from_browser(headers: Mapping[str, str]) -> bool:
     """Whether a page sends this: browsers name the origin of every POST, nodes never do."""
     return hdrs.ORIGIN in headers
 
@@ -53,7 +53,7 @@ def device_names() -> set[str]:
     return {full, short, f"{short}.local"}
 
 
-def is_own(host: str, names: Collection[str]) -> bool:
+def is_own_host(host: str, names: Collection[str]) -> bool:
     """Whether a `Host` header names this device: by an address, or by a name of its own.
 
     Args:

@@ -160,7 +160,7 @@ def _date(wall: float) -> datetime:
     return datetime(1970, 1, 1, tzinfo=UTC) + timedelta(seconds=int(wall))
 
 
-def said(wall: float) -> str:
+def format_utc(wall: float) -> str:
     """A moment for people, in UTC."""
     return f"{_date(wall):%Y-%m-%d %H:%M} UTC"
 
@@ -444,7 +444,9 @@ class Credentials:
                 log.warning("the certificate is kept, the new one is of no use: %s", error)
             else:
                 self.chain, self._warn_s = found, WARN_S
-                log.info("this node's certificate was renewed, it ends %s", said(found.owner.until))
+                log.info(
+                    "this node's certificate was renewed, it ends %s", format_utc(found.owner.until)
+                )
                 return True
         until = self.chain.owner.until
         if until - now_wall < self._warn_s:
@@ -453,7 +455,7 @@ class Credentials:
             log.warning(
                 "this node's certificate %s %s: have it issued again (`p2pfl id`, `p2pfl cert "
                 "issue`) and replace %s",
-                *("is refused by peers, it ended" if is_over else "ends", said(until)),
+                *("is refused by peers, it ended" if is_over else "ends", format_utc(until)),
                 self.file.path,
             )
         return False
@@ -499,8 +501,8 @@ def _own(file: Path, node: str, now_wall: float, tag: str | None) -> Chain:
     since, until = found.leaf.not_valid_before_utc.timestamp(), found.owner.until
     if not since <= now_wall <= until:
         raise ConfigError(
-            f"certificate {file} is valid from {said(since)} to {said(until)}, the clock of this "
-            f"device says {said(now_wall)}; if that is wrong, set it (`timedatectl set-ntp true`); "
+            f"certificate {file} is valid from {format_utc(since)} to {format_utc(until)}, the clock of this "
+            f"device says {format_utc(now_wall)}; if that is wrong, set it (`timedatectl set-ntp true`); "
             "else have a new one issued (`p2pfl id`, `p2pfl cert issue`)"
         )
     return found

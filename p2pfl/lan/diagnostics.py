@@ -30,10 +30,10 @@ from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZerocon
 from p2pfl.errors import NetworkError
 from p2pfl.lan import status_request
 from p2pfl.lan.addresses import join, parse
-from p2pfl.lan.certificates import Credentials, said
+from p2pfl.lan.certificates import Credentials, format_utc
 from p2pfl.lan.interfaces import Interface, Verdict, multicast_addresses, scoped, survey, usable
-from p2pfl.lan.mdns import browse, compatible, is_keyed, tagged
-from p2pfl.lan.status_request import HOW, Answer, ask_all
+from p2pfl.lan.mdns import browse, incompatibility, is_keyed, keyed_name
+from p2pfl.lan.status_request import OUTCOME_TEXTS, StatusReply, request_statuses
 from p2pfl.ports import PeerAnnouncement
 from p2pfl.text import printable
 
@@ -200,7 +200,7 @@ async def diagnose(
         seconds: how long peers are listened for.
         credentials: of a swarm with a key; peers are then compared with its tag, not with `swarm`.
     """
-    swarm = swarm if credentials is None else tagged(credentials.tag)
+    swarm = swarm if credentials is None else keyed_name(credentials.tag)
     try:
         found = survey(interfaces)
     except NetworkError as error:
@@ -228,12 +228,12 @@ async def diagnose(
         (local if is_local else others).append(replace(peer, addresses=here) if is_local else peer)
     if port is not None:
         local = [PeerAnnouncement(tuple(join(host, port) for host in hosts))]
-    answers = await ask_all([a for peer in local for a in peer.addresses], credentials)
+    answers = await request_statuses([a for peer in local for a in peer.addresses], credentials)
     ours = next((answer for answer in answers if answer.outcome == "node"), None)
     if port is not None and ours is not None:
-        told = ours.says("node"), swarm or ours.says("swarm"), layout or ours.says("layout")
-        local = [PeerAnnouncement(local[0].addresses, *told, name=ours.says("name"))]
-    findings += [reached(peer, answers, "this device's node") for peer in local]
+        told = ours.text("node"), swarm or ours.text("swarm"), layout or ours.text("layout")
+        local = [PeerAnnouncement(local[0].addresses, *told, name=ours.text("name"))]
+    findings += [reachability_finding(peer, answers, "this device's node") for peer in local]
     if not local:
         findings += [await listener_finding(host) for host in hosts]
     if len({(peer.swarm, peer.layout, peer.version) for peer in local}) == 1:
@@ -242,7 +242,7 @@ async def diagnose(
         version = version or local[0].version
     findings += await peer_findings(others, swarm, layout, version, seconds, credentials, ours)
     if credentials is not None and credentials.is_strict:
-        findings.append(_found("time", now=said(time.time())))
+        findings.append(_found("time", now=format_utc(time.time())))
     return findings
 
 
@@ -343,7 +343,7 @@ async def listener_finding(host: str) -> Finding:
     return _found("connects", host=host)
 
 
-def own_findings(ours: Answer, theirs: Iterable[Answer]) -> list[Finding]:
+def own_findings(ours: StatusReply, theirs: Iterable[StatusReply]) -> list[Finding]:
     """What the status of this device's node and those of others tell of this device.
 
     No firewall drops what a device sends to itself, so that others cannot connect to it is seen by
@@ -353,7 +353,7 @@ def own_findings(ours: Answer, theirs: Iterable[Answer]) -> list[Finding]:
     uptime_s = ours.status.get("uptime_s")
     is_settled = isinstance(uptime_s, int | float) and uptime_s >= SETTLED_S
     if is_settled and not _inside(ours, "exchanges", "responder"):
-        node, failed = ours.says("node") or "", {"unreachable", "timeout"}
+        node, failed = ours.text("node") or "", {"unreachable", "timeout"}
         barred = [a.address for a in theirs if failed & _inside(a, "refusals", node).keys()]
         if barred:
             port = parse(ours.address)[1]
@@ -361,7 +361,7 @@ def own_findings(ours: Answer, theirs: Iterable[Answer]) -> list[Finding]:
     return findings
 
 
-def _inside(answer: Answer, *keys: str) -> Mapping[str, Any]:
+def _inside(answer: StatusReply, *keys: str) -> Mapping[str, Any]:
     """A table in a status; empty where there is none, as others may say anything."""
     found: Any = answer.status
     for key in keys:
@@ -387,7 +387,7 @@ async def peer_findings(
     version: str | None,
     seconds: float,
     credentials: Credentials | None = None,
-    ours: Answer | None = None,
+    ours: StatusReply | None = None,
 ) -> list[Finding]:
     """Who else is there, who of them fits, and whether those can be reached, and reach us.
 
@@ -396,7 +396,7 @@ async def peer_findings(
     """
     findings: list[Finding] = []
     asked = [peer for peer in others if swarm is None or peer.swarm in (None, swarm)]
-    answers = await ask_all([a for peer in asked for a in peer.addresses], credentials)
+    answers = await request_statuses([a for peer in asked for a in peer.addresses], credentials)
     answers = [
         replace(a, outcome="cut") if a.outcome == "silent" and await _says_little(a.address) else a
         for a in answers
@@ -411,22 +411,24 @@ async def peer_findings(
             check = ("open swarm" if is_keyed(swarm) else "other swarm") if is_open else key
             findings.append(_found(check, who=who, theirs=peer.swarm, swarm=swarm))
             continue
-        if why_not := compatible(peer, swarm, layout, version):
+        if why_not := incompatibility(peer, swarm, layout, version):
             is_version = version is not None and peer.version != version
             check = "other version" if is_version else "other model"
             findings.append(_found(check, who=who, why=why_not))
-        findings.append(reached(peer, answers, "peer"))
+        findings.append(reachability_finding(peer, answers, "peer"))
     of_ours = [] if ours is None else own_findings(ours, answers)
     if not others and not of_ours:
         findings.append(_found("nobody", seconds=seconds))
     return findings + of_ours
 
 
-def reached(peer: PeerAnnouncement, answers: Iterable[Answer], topic: str) -> Finding:
+def reachability_finding(
+    peer: PeerAnnouncement, answers: Iterable[StatusReply], topic: str
+) -> Finding:
     """Whether one of a peer's addresses, which all were asked, is its own."""
     own = [answer for answer in answers if answer.address in peer.addresses]
-    good = [a for a in own if a.outcome == "node" and peer.node in (None, a.says("node"))]
-    tried = "; ".join(f"{a.address} {HOW[a.outcome]}" for a in own if a not in good)
+    good = [a for a in own if a.outcome == "node" and peer.node in (None, a.text("node"))]
+    tried = "; ".join(f"{a.address} {OUTCOME_TEXTS[a.outcome]}" for a in own if a not in good)
     if good:
         where = ", ".join(a.address for a in good) + f" ({tried})" * bool(tried)
         return _found("answers", topic=topic, who=_named(peer), where=where)

@@ -51,23 +51,23 @@ from p2pfl.lan.bodies import (
     Body,
     Incoming,
     Patience,
-    hold_pieces,
     read_head,
+    tune_allocator,
 )
-from p2pfl.lan.browsers import is_of_a_page, refusal
+from p2pfl.lan.browsers import is_from_browser, refusal
+from p2pfl.lan.cache import Cached
 from p2pfl.lan.listener import (
     BUFFER_BYTES,
     Ban,
     Listener,
     Wall,
     abort,
-    gives_way,
-    group_of,
+    address_group,
+    holder_to_evict,
     listen,
     plain_host,
 )
-from p2pfl.lan.outgoing import Outgoing, failure
-from p2pfl.lan.shared import Shared
+from p2pfl.lan.outgoing import Outgoing, connection_error
 from p2pfl.ports import Relay, Service, Traffic
 from p2pfl.text import json_text
 
@@ -115,7 +115,7 @@ class HttpTransport:
         is_banned: which nodes are neither answered, shown anything, nor spoken to; to be set before
             `serve`, where there is a key. The service itself refuses their packets.
         names: hosts, besides addresses and this device's own name, by which it may be asked.
-        passes_on: sends what a peer wants a member to be asked; `request`, or what wraps it.
+        relay_request: sends what a peer wants a member to be asked; `request`, or what wraps it.
     """
 
     def __init__(
@@ -132,8 +132,8 @@ class HttpTransport:
         self.limits = limits
         self.credentials = credentials
         self.is_banned: Ban = lambda _: False
-        self.passes_on: Callable[[str, Packet, Callable[[int], Bytes]], Awaitable[Packet]]
-        self.passes_on = self.request
+        self.relay_request: Callable[[str, Packet, Callable[[int], Bytes]], Awaitable[Packet]]
+        self.relay_request = self.request
         self._mounts = tuple(mounts)
         self._wall = wall
         self.names = {bind.lower()} - {""}
@@ -143,7 +143,7 @@ class HttpTransport:
         self.address = elsewhere or join(host, self.port)
         self._session: aiohttp.ClientSession | None = None
         self._outgoing: Outgoing | None = None
-        hold_pieces()
+        tune_allocator()
 
     @property
     def authenticates(self) -> bool:
@@ -225,7 +225,7 @@ class HttpTransport:
                     mixing.abort()
                 return answer
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
-            found = failure(error)
+            found = connection_error(error)
             raise type(found)(f"cannot connect to {address}: {found}") from None
         except (aiohttp.ClientError, OSError) as error:
             raise PeerTimeout(f"{address} broke off: {error or type(error).__name__}") from None
@@ -287,7 +287,7 @@ class _Answering:
         self._transport = transport
         self._listener = listener
         self._pulls: dict[web.RequestHandler, tuple[str, str]] = {}
-        self._status = Shared(lambda: json_text(service.status()).encode())
+        self._status = Cached(lambda: json_text(service.status()).encode())
 
     async def status(self, request: web.Request) -> web.StreamResponse:
         """What people and tools may know, as JSON."""
@@ -307,7 +307,7 @@ class _Answering:
     async def message(self, request: web.Request) -> web.StreamResponse:
         """One packet there, one packet back."""
         node = await self._listener.rate_limit_packet(request)
-        if is_of_a_page(request.headers):
+        if is_from_browser(request.headers):
             return web.Response(status=HTTPStatus.FORBIDDEN, text="pages may not speak to nodes\n")
         try:
             return await self._answered(request, node)
@@ -406,10 +406,10 @@ class _Answering:
 
         Addresses share them first, then the members at one address.
         """
-        asker = group_of(_remote(request)), sender
+        asker = address_group(_remote(request)), sender
         if len(self._pulls) >= _PULLS_AT_ONCE:
             for by, own in enumerate(asker):
-                greediest = gives_way((holder[by] for holder in self._pulls.values()), own)
+                greediest = holder_to_evict((holder[by] for holder in self._pulls.values()), own)
                 if greediest is not None:
                     newest = [at for at, holder in self._pulls.items() if holder[by] == greediest][
                         -1
@@ -449,7 +449,7 @@ class _Answering:
         began = clock()
         try:
             async with asyncio.timeout(_FORWARD_S):
-                answer = await self._transport.passes_on(wish.address, wish.packet, _no_room)
+                answer = await self._transport.relay_request(wish.address, wish.packet, _no_room)
             if isinstance(answer.body, Ack) and answer.sender == wish.packet.recipient:
                 return answer
         except (PeerError, TimeoutError) as error:

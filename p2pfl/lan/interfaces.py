@@ -210,7 +210,7 @@ def scoped(address: Address) -> str:
     return f"{address.ip}%{scope}" if scope else str(address.ip)
 
 
-def announced(used: Iterable[Interface], host: str) -> list[str]:
+def announced_addresses(used: Iterable[Interface], host: str) -> list[str]:
     """The addresses at which a node that serves on `host` is reached through these interfaces.
 
     A link-local address is announced only by an interface that has no other.

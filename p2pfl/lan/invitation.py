@@ -25,7 +25,7 @@ from p2pfl.core.parameters import Layout
 from p2pfl.errors import ConfigError
 from p2pfl.lan.atomic_write import atomic_write
 from p2pfl.lan.certificates import Chain, Credentials, read_pem
-from p2pfl.lan.keys import INVITATION, NodeKey, SwarmKey, decode, encode, kind_of, text_in
+from p2pfl.lan.keys import INVITATION, NodeKey, SwarmKey, decode, encode, kind_of, read_key_file
 
 log = logging.getLogger(__name__)
 
@@ -100,12 +100,12 @@ class Access:
                 )
         return cls(None, Path(cert), found.tag)
 
-    def credentials(self, key: NodeKey, *, to_look: bool = False) -> Credentials:
+    def credentials(self, key: NodeKey, *, allow_read_only: bool = False) -> Credentials:
         """For the node that has this key.
 
         Args:
             key: the node's.
-            to_look: it is enough to be let in, without taking part.
+            allow_read_only: it is enough to be let in, without taking part.
 
         Raises:
             ConfigError: the certificate is another node's, no node's, or not valid now.
@@ -114,7 +114,7 @@ class Access:
             return Credentials.member(key, self.swarm_key)
         assert self.cert is not None, "an open swarm has no credentials"
         found = Credentials.issued(key, self.cert, time.time(), self.tag)
-        if not to_look and not found.chain.owner.takes_part:
+        if not allow_read_only and not found.chain.owner.takes_part:
             raise ConfigError(
                 f"certificate {self.cert} only lets its holder look; have one issued for this node "
                 "without --read-only"
@@ -164,7 +164,7 @@ class Invitation:
         """
         if kind_of(given) is None:
             with suppress(OSError):  # what is too long for a name is none
-                given = text_in(Path(given)) if Path(given).is_file() else given
+                given = read_key_file(Path(given)) if Path(given).is_file() else given
         data = decode(INVITATION, given)
         try:
             fields = msgpack.unpackb(data, use_list=False)

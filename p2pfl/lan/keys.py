@@ -131,7 +131,7 @@ def _bare(text: str) -> str:
     return "".join(char for char in kept if unicodedata.category(char) != "Pd").upper()
 
 
-def text_in(path: Path) -> str:
+def read_key_file(path: Path) -> str:
     """The text that a file holds: its first line that is neither empty nor begins with `#`.
 
     Raises:
@@ -194,7 +194,7 @@ class SwarmKey:
         Raises:
             ConfigError: it cannot be read, is of another kind, or has a typo.
         """
-        text = text_in(path)
+        text = read_key_file(path)
         try:
             return cls.parse(text, kind)
         except ConfigError as error:
@@ -335,7 +335,7 @@ def fingerprint(public: bytes) -> str:
     return hashlib.sha256(public).hexdigest()[:NODE_DIGITS]
 
 
-def grouped(digits: str) -> str:
+def group_digits(digits: str) -> str:
     """Hex digits for people who compare them: `3f2a 91c0 ...`."""
     return " ".join(digits[at : at + 4] for at in range(0, len(digits), 4))
 

@@ -38,8 +38,8 @@ from p2pfl.config import LimitsConfig
 from p2pfl.core.limits import RateLimiter
 from p2pfl.errors import NetworkError, PeerError, WireError
 from p2pfl.lan.addresses import join
-from p2pfl.lan.bodies import PIECE_BYTES, patience_s
-from p2pfl.lan.outgoing import IS_BANNED, why_refused
+from p2pfl.lan.bodies import PIECE_BYTES, transfer_timeout_s
+from p2pfl.lan.outgoing import IS_BANNED, handshake_failure
 from p2pfl.ports import Service
 
 if TYPE_CHECKING:
@@ -205,7 +205,7 @@ class Listener:
         self._context = None if credentials is None else credentials.server_context()
         self._patience_s = limits.idle_timeout_s
         # of a body, whoever sends it finds out first
-        self._unread_s = 2 * patience_s(PIECE_BYTES, limits)
+        self._unread_s = 2 * transfer_timeout_s(PIECE_BYTES, limits)
         self._most = limits.connections
         self._most_silent = min(max(limits.connections // 4, _SILENT_MIN), limits.connections)
         self._accepts_per_s = ACCEPTS_PER_S if credentials is None else HANDSHAKES_PER_S
@@ -317,7 +317,7 @@ class Listener:
     def _owner(self, connection: Connection) -> str:
         """The address, or the group of them, that a connection counts for."""
         host = connection.host
-        return host if host in self._known else group_of(host)
+        return host if host in self._known else address_group(host)
 
     def _greediest(self, connections: list[Connection]) -> list[Connection]:
         """Those of the address that has most beyond its due, oldest first.
@@ -358,7 +358,7 @@ class Listener:
         except OSError as error:
             _let_go(error)
             is_late = type(error) is TimeoutError
-            why = f"no handshake within {HANDSHAKE_S:g} s" if is_late else why_refused(error)
+            why = f"no handshake within {HANDSHAKE_S:g} s" if is_late else handshake_failure(error)
             fault = WireError(why)
         # what was dropped by us was counted before
         if self._connections.pop(connection.handler, None) is not None:
@@ -526,14 +526,14 @@ def plain_host(host: str) -> str:
     return host.removeprefix("::ffff:")
 
 
-def gives_way(holders: Iterable[str], asker: str) -> str | None:
+def holder_to_evict(holders: Iterable[str], asker: str) -> str | None:
     """Who holds most of all places, and is to leave one to `asker`; None where nobody has to."""
     counts = Counter(holders)
     greediest, most = counts.most_common(1)[0]
     return greediest if most > counts[asker] + 1 else None
 
 
-def group_of(host: str) -> str:
+def address_group(host: str) -> str:
     """One device may take any address of its /64, or of a link, so they count as one."""
     plain, _, link = host.partition("%")
     try:

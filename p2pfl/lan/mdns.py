@@ -31,7 +31,7 @@ from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.lan.addresses import join, parse
 from p2pfl.lan.interfaces import (
     Interface,
-    announced,
+    announced_addresses,
     best_first,
     multicast_addresses,
     scoped,
@@ -74,7 +74,7 @@ class Announcement:
     Attributes:
         node: its id: 8 to 57 hex digits, so that `p2pfl-<id>` is a host name of at most 63.
         name: a label for people; two nodes may have the same.
-        swarm: name of its swarm, or `tagged` if it has a key.
+        swarm: name of its swarm, or `keyed_name` if it has a key.
         layout: digest of its model's layout.
         version: of the protocol it speaks.
 
@@ -112,7 +112,9 @@ class Announcement:
         )
 
 
-def sighting(record: Mapping[str, str | None], addresses: Sequence[str]) -> PeerAnnouncement | None:
+def parse_record(
+    record: Mapping[str, str | None], addresses: Sequence[str]
+) -> PeerAnnouncement | None:
     """Read a stranger's TXT record.
 
     A node of another protocol version may announce other things, so only version and id must be
@@ -141,7 +143,7 @@ def _is_sound(key: str, value: str) -> bool:
     return 0 < len(value) <= 64 and value.isprintable() and len(value.encode()) <= 250
 
 
-def tagged(tag: str) -> str:
+def keyed_name(tag: str) -> str:
     """What is announced instead of the name of a swarm that has a key."""
     return f"key-{tag}"
 
@@ -151,7 +153,7 @@ def is_keyed(swarm: str | None) -> bool:
     return swarm is not None and _KEYED.fullmatch(swarm) is not None
 
 
-def compatible(
+def incompatibility(
     seen: PeerAnnouncement, swarm: str | None, layout: str | None, version: str | None
 ) -> str | None:
     """Why a peer cannot be mixed with; None if it can, or if nothing speaks against it.
@@ -288,7 +290,7 @@ class Mdns:
         if self._announcement is None:
             return None
         host, port = _served(self._address())
-        addresses = announced(self._used, host)
+        addresses = announced_addresses(self._used, host)
         if not addresses:
             used = ", ".join(str(interface) for interface in self._used)
             log.warning(
@@ -369,7 +371,7 @@ class Mdns:
         """What is new of an instance, if it is a node's."""
         addresses = best_first(info.parsed_scoped_addresses(), self._used)[:ADDRESSES_MAX]
         port, ours = info.port or 0, self._announcement
-        seen = sighting(info.decoded_properties, [join(address, port) for address in addresses])
+        seen = parse_record(info.decoded_properties, [join(address, port) for address in addresses])
         if seen is None or not port:
             return None
         if ours and seen.node == ours.node:

@@ -100,7 +100,7 @@ class Outgoing(aiohttp.TCPConnector):
             connection.close()
 
 
-def failure(
+def connection_error(
     error: aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError,
 ) -> PeerUnreachable:
     """Why no connection came about, in words for people; in those of TLS if that refused it."""
@@ -110,11 +110,11 @@ def failure(
     cause = error.__cause__
     if isinstance(cause, ssl.SSLCertVerificationError):
         is_dated = cause.verify_code in (_NOT_YET_VALID, _EXPIRED)
-        return (PeerUntimely if is_dated else PeerForeign)(why_refused(cause))
+        return (PeerUntimely if is_dated else PeerForeign)(handshake_failure(cause))
     if isinstance(cause, ssl.SSLError) and cause.reason in _OF_PLAIN_HTTP:
         return PeerForeign("it is not in a swarm with a key (it speaks plain HTTP)")
     if isinstance(cause, ssl.SSLError):
-        return PeerForeign(why_refused(cause))
+        return PeerForeign(handshake_failure(cause))
     if isinstance(error.os_error, ConnectionRefusedError):
         return PeerGone("nothing runs there")
     # asyncio's own text repeats the address; names that are not found have no system's code
@@ -123,7 +123,7 @@ def failure(
     return PeerUnreachable(str(said or error.os_error).lower())
 
 
-def why_refused(error: OSError) -> str:
+def handshake_failure(error: OSError) -> str:
     """What was wrong in a handshake, of whoever is at the other end."""
     if isinstance(error, ssl.SSLCertVerificationError):
         dated = {_NOT_YET_VALID: "not yet valid", _EXPIRED: "expired"}.get(error.verify_code)

@@ -53,7 +53,7 @@ class _Line(BaseModel):
     proof: Annotated[bytes, Field(min_length=SIGNATURE_BYTES, max_length=SIGNATURE_BYTES)]
 
 
-def signed(key: SwarmKey, node: str, at: int) -> Revocation:
+def sign(key: SwarmKey, node: str, at: int) -> Revocation:
     """A revocation for everybody in the swarm.
 
     Args:
@@ -102,7 +102,7 @@ def read(path: Path) -> dict[str, Revocation]:
     return found
 
 
-class DenyFiles:
+class RevocationFiles:
     """The `RevocationList` of a real node.
 
     Args:
@@ -244,11 +244,11 @@ class EvidenceFiles:
         else:
             log.warning("the evidence against %s is %s", node, path)
 
-    def convicts(self) -> Iterator[str]:
+    def offenders(self) -> Iterator[str]:
         """The nodes that the files convict; a file that convicts nobody is left out, and logged."""
         for path in sorted(self.folder.glob(_CASES)):
             try:
-                case = verified(path)
+                case = verify_evidence(path)
             except ConfigError as error:
                 log.warning("%s", error)
                 continue
@@ -256,7 +256,7 @@ class EvidenceFiles:
                 yield case.statements[0].node
 
 
-def verified(path: Path) -> Case:
+def verify_evidence(path: Path) -> Case:
     """Read a file of evidence and check all that it claims.
 
     Raises:
@@ -288,7 +288,7 @@ def _is_signed(swarm: str, statement: SignedDigest) -> bool:
     return NodeKey.is_signed(statement.node, said, statement.proof)
 
 
-def cases(path: Path) -> Iterator[Path]:
+def evidence_paths(path: Path) -> Iterator[Path]:
     """The files of evidence that a path stands for: itself, its own, or a state directory's.
 
     Raises:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 import aiohttp
 
 from p2pfl.errors import PeerForeign, PeerGone, PeerUnreachable, PeerUntimely
-from p2pfl.lan.outgoing import failure
+from p2pfl.lan.outgoing import connection_error
 from p2pfl.text import printable
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ Outcome: TypeAlias = Literal[
 STATUS_S = 2.0
 STATUS_BYTES = 1 << 20
 
-HOW: Mapping[Outcome, str] = {
+OUTCOME_TEXTS: Mapping[Outcome, str] = {
     "node": "answers as another node",
     "clock": "has a certificate that is not valid by this device's clock",
     "keyed": "answers only who has its swarm's key",
@@ -48,7 +48,7 @@ _OUTCOMES = {PeerGone: "refused", PeerUntimely: "clock", PeerForeign: "foreign"}
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class StatusReply:
     """What came of asking an address for its status.
 
     Attributes:
@@ -64,9 +64,11 @@ class Answer:
 
     def __str__(self) -> str:
         """For people: the address, and how it failed."""
-        return f"{self.address} {HOW[self.outcome]}{f': {self.detail}' * bool(self.detail)}"
+        return (
+            f"{self.address} {OUTCOME_TEXTS[self.outcome]}{f': {self.detail}' * bool(self.detail)}"
+        )
 
-    def says(self, key: str) -> str | None:
+    def text(self, key: str) -> str | None:
         """A field of the status, as text."""
         value = self.status.get(key)
         return value if isinstance(value, str) else str(value) if isinstance(value, int) else None
@@ -86,7 +88,7 @@ def session(credentials: Credentials | None, seconds: float) -> aiohttp.ClientSe
     )
 
 
-async def bounded(response: aiohttp.ClientResponse) -> bytes:
+async def read_body(response: aiohttp.ClientResponse) -> bytes:
     """What a stranger answers, read no farther than a status can be.
 
     Raises:
@@ -100,36 +102,38 @@ async def bounded(response: aiohttp.ClientResponse) -> bytes:
     return bytes(body)
 
 
-async def ask_all(
+async def request_statuses(
     addresses: Sequence[str], credentials: Credentials | None = None, seconds: float = STATUS_S
-) -> list[Answer]:
+) -> list[StatusReply]:
     """Ask each address, `host:port`, for its status, all at the same time."""
     scheme = "http" if credentials is None else "https"
     async with session(credentials, seconds) as asker:
         return await asyncio.gather(*(_ask(asker, scheme, at) for at in dict.fromkeys(addresses)))
 
 
-async def _ask(asker: aiohttp.ClientSession, scheme: str, address: str) -> Answer:
+async def _ask(asker: aiohttp.ClientSession, scheme: str, address: str) -> StatusReply:
     body = b""
     try:
         where = f"{scheme}://{address}/v1/status"
         async with asker.get(where, allow_redirects=False) as response:
-            body = await bounded(response)
+            body = await read_body(response)
         status = json.loads(body) if response.status == 200 else None
     except TimeoutError:
-        return Answer(address, "silent")
+        return StatusReply(address, "silent")
     except aiohttp.ClientConnectorError as error:
-        found = failure(error)
-        return Answer(address, _OUTCOMES.get(type(found), "unreachable"), detail=str(found))
+        found = connection_error(error)
+        return StatusReply(address, _OUTCOMES.get(type(found), "unreachable"), detail=str(found))
     except (aiohttp.ClientError, OSError, ValueError, RecursionError) as error:
-        return Answer(address, "stranger", detail=printable(str(error) or type(error).__name__))
+        return StatusReply(
+            address, "stranger", detail=printable(str(error) or type(error).__name__)
+        )
     if isinstance(status, dict) and isinstance(status.get("node"), str):
-        return Answer(address, "node", status)
+        return StatusReply(address, "node", status)
     said = (
         ""
         if response.status == 200
         else f"{response.status} {body[:_SAID_BYTES].decode(errors='replace')}"
     )
-    return Answer(
+    return StatusReply(
         address, "keyed" if _DECLINED in body else "stranger", detail=printable(said.strip())
     )

@@ -235,7 +235,7 @@ def on_faulty_network(path: Path, seed: int) -> Callable[[HttpTransport], Transp
 
     def around(transport: HttpTransport) -> Transport:
         faulty = FaultyTransport(transport, path, np.random.default_rng(seed))
-        transport.passes_on = faulty.request
+        transport.relay_request = faulty.request
         return faulty
 
     return around

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.build import Prepared, host_name, prepared, state_path
+from p2pfl.build import Prepared, host_name, prepare, state_path
 from p2pfl.cli.node import _exchanged, load_config
 from p2pfl.lan.identity import StateDir, default_path
 
@@ -31,7 +31,7 @@ def test_another_host_name_continues_the_node_and_a_name_that_was_typed_is_meant
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
 
     def ready(**options: str) -> Prepared:
-        return prepared(load_config(None, (), {"task": "digits-numpy", "mdns": False, **options}))
+        return prepare(load_config(None, (), {"task": "digits-numpy", "mdns": False, **options}))
 
     first, old = ready(), default_path("default", "old")
     assert state_path(first.config) == default_path("default", host_name())

@@ -22,7 +22,7 @@ import aiohttp
 import pytest
 from click.testing import CliRunner, Result
 
-from p2pfl.build import prepared
+from p2pfl.build import prepare
 from p2pfl.cli import cli
 from p2pfl.cli.node import _introduction
 from p2pfl.config import DeviceConfig
@@ -32,7 +32,7 @@ from p2pfl.lan.certificates import Credentials
 from p2pfl.lan.identity import JOURNAL
 from p2pfl.lan.journal import SqliteJournal
 from p2pfl.lan.keys import ADMISSION, NODE_KEY, NodeKey, SwarmKey
-from p2pfl.lan.mdns import tagged
+from p2pfl.lan.mdns import keyed_name
 from p2pfl.ports import PeerAnnouncement
 from tests.dashboard.page_nodes import Living, asking, living
 
@@ -236,7 +236,7 @@ async def test_prometheus_gets_a_certificate_of_a_run_with_a_key(
     out = tmp_path / 'a "certificate": ä.pem'
     scraping = ("--prometheus", "--key-file", key_file, "--out", str(out))
     async with living("anna", swarm_key=KEY) as anna:
-        sight(**{tagged(KEY.tag): anna})
+        sight(**{keyed_name(KEY.tag): anna})
         config = (await said(*scraping)).stdout
         quoted = json.dumps(str(out), ensure_ascii=False)
         dated = re.sub(r"until [-\d]{10} [:\d]{5} UTC", "until DATE", config)
@@ -405,7 +405,7 @@ def test_a_node_says_where_its_page_is_or_how_to_open_it(tmp_path: Path, key_fil
     def line(address: str, **config: Any) -> str:
         status = {"age": 0, "parameters": 650}
         being = SimpleNamespace(address=address, id="ab" * 16, status=lambda: status)
-        ready = prepared(DeviceConfig(task="digits-numpy", **config))
+        ready = prepare(DeviceConfig(task="digits-numpy", **config))
         said = _introduction(being, ready).splitlines()  # type: ignore[arg-type]
         return next((line for line in said if line.startswith("page:")), "")
 

@@ -9,11 +9,11 @@ from p2pfl.cli.resolve import address_of, nearby
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.lan.certificates import Credentials
 from p2pfl.lan.keys import SwarmKey
-from p2pfl.lan.mdns import tagged
+from p2pfl.lan.mdns import keyed_name
 from p2pfl.ports import PeerAnnouncement
 
 KEY = SwarmKey.new()
-KEYED, OTHER = tagged(KEY.tag), tagged(SwarmKey.new().tag)
+KEYED, OTHER = keyed_name(KEY.tag), keyed_name(SwarmKey.new().tag)
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from p2pfl.lan.certificates import Chain, authority_certificate, pem
 from p2pfl.lan.certificates import issue as issued
 from p2pfl.lan.identity import node_key
 from p2pfl.lan.invitation import INVITATION_FILE, Invitation
-from p2pfl.lan.keys import ADMISSION, NodeKey, SwarmKey, grouped, is_signature
+from p2pfl.lan.keys import ADMISSION, NodeKey, SwarmKey, group_digits, is_signature
 from p2pfl.lan.revocations import EVIDENCE, EvidenceFiles
 
 ADMIT = SwarmKey.new(ADMISSION)
@@ -143,7 +143,7 @@ def test_a_certificate_that_is_anothers_or_over_and_a_key_that_is_not_ours_end_a
 def test_a_denial_that_is_not_of_this_run_ends_a_node(
     here: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    foreign = revocations.signed(SwarmKey.new(ADMISSION), "ab" * 16, 1)
+    foreign = revocations.sign(SwarmKey.new(ADMISSION), "ab" * 16, 1)
     written(here / "denied", revocations.line(foreign))
     certificate(here / "me.crt", node_key(here / "state", swarm="default"))
     for options in (("--cert", "me.crt"), ("--key-file", "swarm.key"), ()):
@@ -258,13 +258,13 @@ def test_who_is_admitted_has_a_certificate_of_one_file_that_can_be_renewed(here:
     state = here / "anna"
     about = told("id", "--swarm", "kitchen", "--state-dir", state)
     done = p2pfl("id", "--swarm", "kitchen", "--state-dir", state)
-    assert grouped(about["node"]) in done.output
+    assert group_digits(about["node"]) in done.output
     assert about["request"] in done.output
     assert node_key(state, swarm="kitchen").node == about["node"]
 
     issue = ("cert", "issue", about["request"], "--key-file", "admission.key", "--out", "anna.crt")
     done = p2pfl(*issue)
-    assert grouped(about["node"]) in done.output
+    assert group_digits(about["node"]) in done.output
     found = Chain.read(here / "anna.crt")
     assert (found.owner.node, found.tag) == (about["node"], ADMIT.tag)
     assert found.owner.until == pytest.approx(time.time() + 30 * 86_400, abs=600)
@@ -284,7 +284,7 @@ def test_a_certificate_is_not_written_over_what_is_anothers(here: Path) -> None:
 @pytest.mark.usefixtures("here")
 def test_only_a_request_is_admitted_and_only_by_an_admission_key() -> None:
     key = NodeKey.new()
-    done = p2pfl("cert", "issue", grouped(key.node), "--key-file", "admission.key")
+    done = p2pfl("cert", "issue", group_digits(key.node), "--key-file", "admission.key")
     assert "only the fingerprint" in str(done.exception)
     done = p2pfl("cert", "issue", key.request[:-1], "--key-file", "admission.key")
     assert "a letter is wrong, swapped or missing" in str(done.exception)
@@ -294,7 +294,7 @@ def test_only_a_request_is_admitted_and_only_by_an_admission_key() -> None:
 
 def test_denials_gather_in_a_list_that_a_node_takes(here: Path) -> None:
     anna, boris = NodeKey.new().node, NodeKey.new().node
-    for text in (grouped(anna), boris.upper(), anna):
+    for text in (group_digits(anna), boris.upper(), anna):
         done = p2pfl("cert", "revoke", text, "--key-file", "admission.key")
         assert done.exit_code == 0, done.output
     found = revocations.read(here / "denied.jsonl")
@@ -325,7 +325,7 @@ def test_evidence_is_listed_verified_and_told_from_what_proves_nothing(tmp_path:
     done = p2pfl("evidence", "--state-dir", tmp_path)
     assert done.exit_code == 0
     assert done.output.startswith(
-        f"{grouped(liar.node)} signed, in swarm 'kitchen', for exchange 7"
+        f"{group_digits(liar.node)} signed, in swarm 'kitchen', for exchange 7"
     )
     (row,) = told("evidence", tmp_path)
     assert (row["node"], row["incarnation"], row["seq"]) == (liar.node, 3, 7)

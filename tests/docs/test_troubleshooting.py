@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl.lan.interfaces import Verdict
-from p2pfl.lan.status_request import HOW
+from p2pfl.lan.status_request import OUTCOME_TEXTS
 from tests.docs.reading import ROOT
 
 PAGE = (ROOT / "docs/troubleshooting.md").read_text(encoding="utf-8")
@@ -66,7 +66,7 @@ def test_what_is_quoted_of_status_and_errors_is_said(text: str) -> None:
 
 def test_no_way_to_fail_and_no_reason_to_skip_is_left_out() -> None:
     said = [text.split("...")[0].strip() for text in quoted(FOUND)]
-    for outcome, text in HOW.items():
+    for outcome, text in OUTCOME_TEXTS.items():
         if outcome != "node":
             assert any(text.startswith(one) for one in said if one), text
     for verdict in Verdict:

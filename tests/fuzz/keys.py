@@ -16,7 +16,7 @@ from p2pfl.lan import revocations
 from p2pfl.lan.certificates import Credentials, issue, peer_node, pem
 from p2pfl.lan.invitation import Access, Invitation
 from p2pfl.lan.keys import ADMISSION, NodeKey, SwarmKey, parse_node, parse_request
-from p2pfl.lan.revocations import EvidenceFiles, verified
+from p2pfl.lan.revocations import EvidenceFiles, verify_evidence
 from tests.fuzz.feeding import Target, scratch
 
 NOW = 1.7e9
@@ -113,14 +113,14 @@ def _deny_lists() -> list[bytes]:
     _, admission, key, _ = _run()
     lines = map(
         revocations.line,
-        (revocations.signed(admission, key.node, int(NOW)), Revocation("c" * 32, 0, b"")),
+        (revocations.sign(admission, key.node, int(NOW)), Revocation("c" * 32, 0, b"")),
     )
     return [b"# ours\n\n" + b"".join(lines)]
 
 
 def _evidence(data: bytes, folder: Path) -> None:
     (folder / "case.json").write_bytes(data)
-    verified(folder / "case.json")
+    verify_evidence(folder / "case.json")
 
 
 def _cases() -> list[bytes]:

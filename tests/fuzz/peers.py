@@ -45,7 +45,7 @@ from p2pfl.core.messages import (
 from p2pfl.core.mixing import finish
 from p2pfl.core.parameters import Entry, Layout
 from p2pfl.errors import NetworkError, PeerUnreachable, WireError
-from p2pfl.lan.mdns import SERVICE, Announcement, compatible, sighting
+from p2pfl.lan.mdns import SERVICE, Announcement, incompatibility, parse_record
 from p2pfl.node import Node
 from p2pfl.ports import Evaluation, PeerAnnouncement, Response, Traffic, Update
 from p2pfl.sim.faults import Conditions
@@ -320,10 +320,10 @@ def _answers() -> list[bytes]:
 
 def _announced(data: bytes, _: Path) -> None:
     heard = AsyncServiceInfo(SERVICE, f"stranger.{SERVICE}", properties=data)
-    seen = sighting(heard.decoded_properties, ["10.0.0.2:4000"])
+    seen = parse_record(heard.decoded_properties, ["10.0.0.2:4000"])
     if seen is not None:
         assert all(text.isprintable() for text in (seen.node, seen.swarm or "", seen.name or ""))
-        compatible(seen, SWARM, LAYOUT.digest, str(wire.VERSION))
+        incompatibility(seen, SWARM, LAYOUT.digest, str(wire.VERSION))
 
 
 def _announcements() -> list[bytes]:

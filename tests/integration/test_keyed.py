@@ -30,8 +30,8 @@ from p2pfl.lan.http import HttpTransport
 from p2pfl.lan.identity import node_key
 from p2pfl.lan.invitation import INVITATION_FILE
 from p2pfl.lan.keys import NodeKey, SwarmKey
-from p2pfl.lan.mdns import tagged
-from p2pfl.lan.status_request import ask_all
+from p2pfl.lan.mdns import keyed_name
+from p2pfl.lan.status_request import request_statuses
 from p2pfl.ports import HandlerResult, PeerAnnouncement
 from tests.integration.nodes import (
     PATIENCE_S,
@@ -187,7 +187,7 @@ async def test_looking_needs_the_key_and_says_so(nodes: Nodes, key: tuple[SwarmK
 def peer(done: Said, key: SwarmKey) -> dict[str, str]:
     """The one that announces this key."""
     assert done.code == 0, done.errors
-    (found,) = (row for row in json.loads(done.out) if row["swarm"] == tagged(key.tag))
+    (found,) = (row for row in json.loads(done.out) if row["swarm"] == keyed_name(key.tag))
     assert isinstance(found, dict)
     return found
 
@@ -243,9 +243,9 @@ async def test_the_doctor_tells_a_wrong_clock_another_key_and_none_apart(
     mine = None if ours == "none" else mine
     theirs = Credentials(key=own, chain=issue(key, own.public, begins, begins + 2 * DAY_S))
     async with serving(theirs) as address:
-        (answer,) = await ask_all([address], mine)
+        (answer,) = await request_statuses([address], mine)
         assert answer.outcome == outcome
-        swarm = tagged(key.tag)
+        swarm = keyed_name(key.tag)
         peer = PeerAnnouncement((address,), "ab" * 16, swarm, "0" * 16, "2", "anna")
         (finding,) = await peer_findings([peer], swarm, None, None, 1.0, mine)
         assert (finding.verdict == "ok") == (outcome == "node")
@@ -255,16 +255,16 @@ async def test_the_doctor_tells_a_wrong_clock_another_key_and_none_apart(
 async def test_an_open_node_is_told_from_one_with_a_key() -> None:
     mine = Credentials.observer(SwarmKey.new())
     async with serving(None) as address:
-        (answer,) = await ask_all([address], mine)
+        (answer,) = await request_statuses([address], mine)
         assert answer.outcome == "foreign"
-        assert (await ask_all([address]))[0].outcome == "node"
+        assert (await request_statuses([address]))[0].outcome == "node"
         peer = PeerAnnouncement((address,), "ab" * 16, "kitchen", "0" * 16, "2", "anna")
-        (finding,) = await peer_findings([peer], tagged(mine.tag), None, None, 1.0, mine)
+        (finding,) = await peer_findings([peer], keyed_name(mine.tag), None, None, 1.0, mine)
         assert "is of an open swarm, 'kitchen'" in finding.text
-        keyed = PeerAnnouncement((address,), "ab" * 16, tagged("0" * 16), "0" * 16, "2", "anna")
+        keyed = PeerAnnouncement((address,), "ab" * 16, keyed_name("0" * 16), "0" * 16, "2", "anna")
         (finding,) = await peer_findings([keyed], "kitchen", None, None, 1.0)
         assert "is of a swarm with a key (key-0000000000000000)" in finding.text
-        (finding,) = await peer_findings([keyed], tagged(mine.tag), None, None, 1.0, mine)
+        (finding,) = await peer_findings([keyed], keyed_name(mine.tag), None, None, 1.0, mine)
         assert "is of a swarm with another key" in finding.text
 
 

@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from p2pfl.build import prepared
+from p2pfl.build import prepare
 from p2pfl.config import DeviceConfig, LimitsConfig
 from p2pfl.errors import ConfigError
 from p2pfl.lan.http import HttpTransport
@@ -25,7 +25,7 @@ def test_the_advertised_address_is_the_one_that_others_are_told() -> None:
 def test_what_peers_could_not_answer_to_is_refused_before_anything_starts(address: str) -> None:
     config = DeviceConfig(task="digits-numpy", advertise=address)
     with pytest.raises(ConfigError, match=f"advertise is '{address}', expected IP:PORT"):
-        prepared(config)
+        prepare(config)
 
 
 def test_a_device_config_makes_the_learner_it_describes() -> None:
@@ -36,5 +36,5 @@ def test_a_device_config_makes_the_learner_it_describes() -> None:
         learning_rate=0.03,
         step_s=1e-6,
     )
-    learner = prepared(config).learner
+    learner = prepare(config).learner
     assert learner.step(learner.initial(), 1, None).learning_rate == 0.03

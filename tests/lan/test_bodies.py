@@ -10,7 +10,7 @@ import pytest
 
 _FAULTS = """
 import resource
-from p2pfl.lan.bodies import hold_pieces
+from p2pfl.lan.bodies import tune_allocator
 
 def faults():
     before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
@@ -19,7 +19,7 @@ def faults():
         del pieces
     return resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before
 
-hold_pieces()
+tune_allocator()
 print(faults(), faults())
 """
 

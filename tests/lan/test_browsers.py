@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from p2pfl.lan.browsers import is_own, refusal
+from p2pfl.lan.browsers import is_own_host, refusal
 
 OWN = (
     *("127.0.0.1", "127.0.0.1:4000", "192.168.1.7:4000", "[::1]:4000", "[fd00::7]", "::1"),
@@ -20,7 +20,7 @@ ANYBODYS = (
 
 def test_only_this_devices_addresses_and_names_are_its_own() -> None:
     ours = ("nas.example.org", "laptop", "laptop.local")
-    assert [host for host in (*OWN, *ANYBODYS) if is_own(host, ours)] == list(OWN)
+    assert [host for host in (*OWN, *ANYBODYS) if is_own_host(host, ours)] == list(OWN)
 
 
 def test_a_device_is_asked_by_its_plain_name_wherever_that_ends(

@@ -180,7 +180,7 @@ def test_a_certificate_is_of_one_node_and_one_run_and_one_purpose(tmp_path: Path
     with pytest.raises(ConfigError, match=f"for node {OWN.node}, but this node is {OTHER.node}"):
         access.credentials(OTHER)
     file.write_bytes(issue(ADMIT, OWN.public, takes_part=False).pem)
-    assert not access.credentials(OWN, to_look=True).chain.owner.takes_part
+    assert not access.credentials(OWN, allow_read_only=True).chain.owner.takes_part
     with pytest.raises(ConfigError, match="only lets its holder look"):
         access.credentials(OWN)
     issued(file, by=SwarmKey.new(ADMISSION))

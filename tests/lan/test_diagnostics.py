@@ -27,7 +27,7 @@ from p2pfl.lan.diagnostics import (
     render,
 )
 from p2pfl.lan.interfaces import Interface, Verdict
-from p2pfl.lan.status_request import Answer
+from p2pfl.lan.status_request import StatusReply
 from p2pfl.ports import PeerAnnouncement
 
 NODE, LAYOUT = "0123456789abcdef" * 2, "9a8b7c6d5e4f3a2b"
@@ -148,8 +148,8 @@ async def test_the_node_at_the_given_port_is_asked_and_its_run_compared_with() -
     assert "--bind 0.0.0.0" in wrong.fix
 
 
-def status(address: str, **says: object) -> Answer:
-    return Answer(address, "node", {"node": NODE, "uptime_s": 60.0, **says})
+def status(address: str, **says: object) -> StatusReply:
+    return StatusReply(address, "node", {"node": NODE, "uptime_s": 60.0, **says})
 
 
 @pytest.mark.parametrize(

@@ -49,9 +49,9 @@ from p2pfl.core.messages import (
 from p2pfl.core.mixing import Mixing
 from p2pfl.core.parameters import CHUNK
 from p2pfl.errors import NetworkError, PeerTimeout, PeerUnreachable, WireError
-from p2pfl.lan import shared
+from p2pfl.lan import cache
 from p2pfl.lan.http import HttpTransport
-from p2pfl.lan.listener import ACCEPTS_PER_S, group_of
+from p2pfl.lan.listener import ACCEPTS_PER_S, address_group
 from p2pfl.ports import HandlerResult, Relay, Response
 
 PATIENCE_S = 60.0
@@ -231,7 +231,7 @@ async def test_many_requests_at_once_do_not_mix_up_their_answers() -> None:
 
 
 async def test_many_who_ask_for_the_status_get_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shared, "PATIENCE", 1e9)
+    monkeypatch.setattr(cache, "TTL_FACTOR", 1e9)
     boris, asked = Someone(), []
     boris.status = lambda: {"initiator": asked.append(1), "ago_s": float("inf")}  # type: ignore[method-assign]
     async with serving(boris) as transport, aiohttp.ClientSession() as session:
@@ -831,10 +831,14 @@ async def test_whoever_has_spoken_keeps_its_seats_whatever_crowd_comes() -> None
 
 
 def test_the_addresses_that_one_device_may_take_count_as_one() -> None:
-    links = [group_of(f"fe80::bad:{place}%eth0") for place in range(3)]
-    assert len({*links, group_of("fe80::1%eth1"), group_of("2001:db8::1")}) == 3
-    assert group_of("2001:db8::1") == group_of("2001:db8::2:1") != group_of("2001:db8:0:1::1")
-    assert group_of("10.0.0.1") != group_of("10.0.0.2")
+    links = [address_group(f"fe80::bad:{place}%eth0") for place in range(3)]
+    assert len({*links, address_group("fe80::1%eth1"), address_group("2001:db8::1")}) == 3
+    assert (
+        address_group("2001:db8::1")
+        == address_group("2001:db8::2:1")
+        != address_group("2001:db8:0:1::1")
+    )
+    assert address_group("10.0.0.1") != address_group("10.0.0.2")
 
 
 async def test_an_address_that_knocks_too_fast_is_sent_away_and_others_are_not() -> None:

@@ -8,7 +8,7 @@ from p2pfl.errors import NetworkError
 from p2pfl.lan.interfaces import (
     Interface,
     Verdict,
-    announced,
+    announced_addresses,
     best_first,
     multicast_addresses,
     select,
@@ -117,8 +117,8 @@ def test_multicast_is_spoken_from_one_address_of_each_family() -> None:
 def test_what_is_announced_follows_from_where_the_node_serves(
     host: str, expected: list[str]
 ) -> None:
-    assert announced([ETH0], host) == expected
-    assert announced([made("eth0", "169.254.1.2/16")], "0.0.0.0") == ["169.254.1.2"]
+    assert announced_addresses([ETH0], host) == expected
+    assert announced_addresses([made("eth0", "169.254.1.2/16")], "0.0.0.0") == ["169.254.1.2"]
 
 
 HASSIO, NAT = made("hassio", "172.30.32.1/23"), made("enp0s3", "10.0.2.15/24")

@@ -17,7 +17,7 @@ from p2pfl.lan.keys import (
     NodeKey,
     SwarmKey,
     fingerprint,
-    grouped,
+    group_digits,
     parse_node,
     parse_request,
 )
@@ -129,7 +129,7 @@ def test_an_id_is_read_with_and_without_its_blanks_and_nothing_else_is_one(
     public: bytes, text: str
 ) -> None:
     node = fingerprint(public)
-    for typed in (node, grouped(node).upper(), f" {grouped(node)}\n"):
+    for typed in (node, group_digits(node).upper(), f" {group_digits(node)}\n"):
         assert parse_node(typed) == node
     with pytest.raises(ConfigError, match="32 hex digits"):
         parse_node(f"{text}x")
@@ -139,7 +139,7 @@ def test_a_request_holds_the_key_and_an_id_alone_is_refused_with_the_fix() -> No
     key = NodeKey.new()
     assert parse_request(key.request) == key.public
     with pytest.raises(ConfigError, match=r"only the fingerprint.*p2pfl-request"):
-        parse_request(grouped(key.node))
+        parse_request(group_digits(key.node))
 
 
 @given(st.binary(max_size=100), st.binary(max_size=100))

@@ -14,7 +14,7 @@ from zeroconf.asyncio import AsyncServiceInfo
 
 from p2pfl.errors import ConfigError
 from p2pfl.lan.interfaces import Interface, Verdict
-from p2pfl.lan.mdns import SERVICE, Announcement, Mdns, _shared_last, compatible, sighting
+from p2pfl.lan.mdns import SERVICE, Announcement, Mdns, _shared_last, incompatibility, parse_record
 from p2pfl.ports import PeerAnnouncement
 
 NODE = "0123456789abcdef0123456789abcdef"
@@ -39,7 +39,7 @@ def test_what_a_node_announces_is_what_others_read(ours: Announcement) -> None:
     assert len(label.encode()) <= 63
     # What zeroconf itself checks of a name, and makes of a record, that it receives.
     heard = AsyncServiceInfo(SERVICE, service.name, properties=service.text)
-    seen = sighting(heard.decoded_properties, ["10.0.0.5:4000"])
+    seen = parse_record(heard.decoded_properties, ["10.0.0.5:4000"])
     assert seen == PeerAnnouncement(
         ("10.0.0.5:4000",), ours.node, ours.swarm, ours.layout, ours.version, ours.name
     )
@@ -52,7 +52,7 @@ keys = st.sampled_from(["v", "node", "swarm", "layout", "name", "V", "", "x"])
 def test_any_record_is_a_sound_sighting_or_nothing(
     record: dict[str, str | None], is_node: bool
 ) -> None:
-    seen = sighting(record | ({"v": "1", "node": NODE} if is_node else {}), ["a:1"])
+    seen = parse_record(record | ({"v": "1", "node": NODE} if is_node else {}), ["a:1"])
     if seen is not None:
         told = [
             text for text in (seen.swarm, seen.name, seen.layout, seen.node) if text is not None
@@ -70,14 +70,14 @@ def test_any_record_is_a_sound_sighting_or_nothing(
     ids=str,
 )
 def test_an_unsound_record_is_ignored_and_none_is_announced(changes: dict[str, str | None]) -> None:
-    assert sighting(ANNOUNCEMENT.record() | changes, ["a:1"]) is None
+    assert parse_record(ANNOUNCEMENT.record() | changes, ["a:1"]) is None
     ours = {{"v": "version"}.get(key, key): value or "" for key, value in changes.items()}
     with pytest.raises(ConfigError, match="expected "):
         replace(ANNOUNCEMENT, **ours)
 
 
 def test_a_record_of_another_version_may_say_less_and_more() -> None:
-    seen = sighting({"v": "7", "node": NODE, "colour": "blue", "flag": None}, ["a:1"])
+    seen = parse_record({"v": "7", "node": NODE, "colour": "blue", "flag": None}, ["a:1"])
     assert seen == PeerAnnouncement(("a:1",), NODE, version="7")
 
 
@@ -99,7 +99,7 @@ def test_a_peer_that_cannot_be_mixed_with_is_told_why(
     version: str | None,
     reason: str | None,
 ) -> None:
-    assert compatible(seen, swarm, layout, version) == reason
+    assert incompatibility(seen, swarm, layout, version) == reason
 
 
 # --- what is shown now ---------------------------------------------------------------------------

@@ -16,17 +16,17 @@ from p2pfl.core.messages import Revocation, SignedDigest
 from p2pfl.core.trust import EquivocationProof, statement_bytes
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan import revocations
-from p2pfl.lan.keys import ADMISSION, NodeKey, SwarmKey, grouped, is_signature
+from p2pfl.lan.keys import ADMISSION, NodeKey, SwarmKey, group_digits, is_signature
 from p2pfl.lan.revocations import (
     DENIALS,
     EVIDENCE,
-    DenyFiles,
     EvidenceFiles,
-    cases,
+    RevocationFiles,
+    evidence_paths,
     line,
     read,
-    signed,
-    verified,
+    sign,
+    verify_evidence,
 )
 
 ANNA, BORIS, CARLA = ("a1" * 16, "b2" * 16, "c3" * 16)
@@ -45,13 +45,13 @@ def listed(path: Path, *lines: str | Revocation) -> Path:
     return path
 
 
-Opened = Callable[..., DenyFiles]
+Opened = Callable[..., RevocationFiles]
 
 
 @pytest.fixture
 def opened(tmp_path: Path) -> Opened:
-    def open_again(**given: object) -> DenyFiles:
-        return DenyFiles(tmp_path / DENIALS, is_signed_by_admission_key, **given)  # type: ignore[arg-type]
+    def open_again(**given: object) -> RevocationFiles:
+        return RevocationFiles(tmp_path / DENIALS, is_signed_by_admission_key, **given)  # type: ignore[arg-type]
 
     return open_again
 
@@ -62,8 +62,8 @@ def opened(tmp_path: Path) -> Opened:
 def test_a_line_is_a_signed_denial_an_id_as_people_write_it_a_comment_or_empty(
     tmp_path: Path,
 ) -> None:
-    carla = signed(KEY, CARLA, 7)
-    typed = f"  {grouped(ANNA).upper()} "
+    carla = sign(KEY, CARLA, 7)
+    typed = f"  {group_digits(ANNA).upper()} "
     path = listed(tmp_path / "x", "# of the kitchen", "", typed, BORIS, carla, CARLA)
     assert read(path) == {
         **{node: Revocation(node, 0, b"") for node in (ANNA, BORIS)},
@@ -100,14 +100,14 @@ def test_a_missing_or_endless_list_is_an_error(tmp_path: Path) -> None:
 
 
 def test_all_are_fresh_at_first_and_then_only_what_came(tmp_path: Path, opened: Opened) -> None:
-    boris = signed(KEY, BORIS, 7)
+    boris = sign(KEY, BORIS, 7)
     shared = listed(tmp_path / "x", boris)
     deny = opened(own=(ANNA,), shared=shared)
     assert set(deny.fresh()) == {Revocation(ANNA, 0, b""), boris}
     assert deny.fresh() == ()
     listed(shared, boris, CARLA)
     assert deny.fresh() == (Revocation(CARLA, 0, b""),)
-    anna = signed(KEY, ANNA, 7)
+    anna = sign(KEY, ANNA, 7)
     listed(shared, anna)
     assert deny.fresh() == (anna,), "an own opinion that turns out to be signed is told again"
     listed(shared, ANNA)
@@ -122,7 +122,7 @@ def test_a_damaged_foreign_or_vanished_list_is_said_once_and_the_last_good_one_s
     deny.fresh()
     for spoil in (
         lambda: listed(shared, BORIS, "nonsense"),
-        lambda: listed(shared, signed(OTHER, BORIS, 7), CARLA),
+        lambda: listed(shared, sign(OTHER, BORIS, 7), CARLA),
         shared.unlink,
     ):
         caplog.clear()
@@ -136,29 +136,31 @@ def test_a_damaged_foreign_or_vanished_list_is_said_once_and_the_last_good_one_s
 def test_a_denial_that_this_runs_admission_key_did_not_sign_is_refused(
     tmp_path: Path, opened: Opened
 ) -> None:
-    moved = Revocation(BORIS, 7, signed(KEY, ANNA, 7).proof)
-    for revocation in (signed(OTHER, ANNA, 7), moved):
+    moved = Revocation(BORIS, 7, sign(KEY, ANNA, 7).proof)
+    for revocation in (sign(OTHER, ANNA, 7), moved):
         with pytest.raises(ConfigError, match=f"{revocation.node} is not signed by this swarm's"):
             opened(shared=listed(tmp_path / "x", revocation))
-    shared = listed(tmp_path / "x", signed(KEY, ANNA, 7))
+    shared = listed(tmp_path / "x", sign(KEY, ANNA, 7))
     with pytest.raises(ConfigError, match="only a strict swarm has one"):
-        DenyFiles(tmp_path / DENIALS, lambda *_: False, shared=shared)
+        RevocationFiles(tmp_path / DENIALS, lambda *_: False, shared=shared)
 
 
 def test_what_a_peer_told_is_obeyed_after_a_restart_and_a_full_disk_costs_the_memory_alone(
     tmp_path: Path, opened: Opened, caplog: pytest.LogCaptureFixture
 ) -> None:
     first = opened()
-    for revocation in (signed(KEY, ANNA, 7), signed(KEY, ANNA, 7), signed(KEY, BORIS, 8)):
+    for revocation in (sign(KEY, ANNA, 7), sign(KEY, ANNA, 7), sign(KEY, BORIS, 8)):
         first.keep(revocation)
     assert first.fresh() == ()
     assert {d.node for d in opened().fresh()} == {ANNA, BORIS}
-    listed(tmp_path / DENIALS, signed(OTHER, ANNA, 7), signed(KEY, BORIS, 7))
+    listed(tmp_path / DENIALS, sign(OTHER, ANNA, 7), sign(KEY, BORIS, 7))
     assert {d.node for d in opened().fresh()} == {BORIS}, "of another key it has no weight"
     (tmp_path / DENIALS).write_text("{\n")
     with pytest.raises(StateError, match="delete it: peers tell it again"):
         opened()
-    DenyFiles(tmp_path / "gone" / DENIALS, is_signed_by_admission_key).keep(signed(KEY, ANNA, 7))
+    RevocationFiles(tmp_path / "gone" / DENIALS, is_signed_by_admission_key).keep(
+        sign(KEY, ANNA, 7)
+    )
     assert "forgotten at the next start" in caplog.text
 
 
@@ -177,30 +179,30 @@ def caught(key: NodeKey = LIAR, seq: int = 7) -> EquivocationProof:
 @pytest.fixture
 def case(tmp_path: Path) -> Path:
     EvidenceFiles(tmp_path / EVIDENCE, "kitchen")(caught())
-    (found,) = cases(tmp_path)
+    (found,) = evidence_paths(tmp_path)
     return found
 
 
 def test_what_was_kept_is_verified_from_its_file_alone_wherever_it_lies(
     case: Path, tmp_path: Path
 ) -> None:
-    found = verified(case)
+    found = verify_evidence(case)
     assert (found.swarm, EquivocationProof(*found.statements)) == ("kitchen", caught())
     for path in (tmp_path, tmp_path / EVIDENCE, case):
-        assert list(cases(path)) == [case]
+        assert list(evidence_paths(path)) == [case]
     with pytest.raises(ConfigError, match="give a state directory or a file of evidence"):
-        list(cases(tmp_path / "nowhere"))
+        list(evidence_paths(tmp_path / "nowhere"))
     os.mkfifo(tmp_path / "pipe")
     with pytest.raises(ConfigError, match="it convicts nobody"):
-        verified(tmp_path / "pipe")
+        verify_evidence(tmp_path / "pipe")
 
 
 def test_a_convict_stays_one_in_its_run_until_its_file_is_deleted(case: Path) -> None:
     case.with_name(f"{'0' * 32}-1-2.json").write_text("{}")
-    assert list(EvidenceFiles(case.parent, "kitchen").convicts()) == [LIAR.node]
-    assert list(EvidenceFiles(case.parent, "garden").convicts()) == []
+    assert list(EvidenceFiles(case.parent, "kitchen").offenders()) == [LIAR.node]
+    assert list(EvidenceFiles(case.parent, "garden").offenders()) == []
     case.unlink()
-    assert list(EvidenceFiles(case.parent, "kitchen").convicts()) == []
+    assert list(EvidenceFiles(case.parent, "kitchen").offenders()) == []
 
 
 def test_nobody_is_convicted_by_what_agrees_another_signed_or_was_said_elsewhere(
@@ -224,7 +226,7 @@ def test_nobody_is_convicted_by_what_agrees_another_signed_or_was_said_elsewhere
     ):
         case.write_text(json.dumps(good | fields))
         with pytest.raises(ConfigError, match=f"{complaint}.*; it convicts nobody"):
-            verified(case)
+            verify_evidence(case)
 
 
 def test_many_who_convict_themselves_again_and_again_do_not_fill_the_disk(
@@ -234,10 +236,10 @@ def test_many_who_convict_themselves_again_and_again_do_not_fill_the_disk(
     keep = EvidenceFiles(tmp_path / EVIDENCE, "kitchen")
     for seq in range(5):
         keep(caught(seq=seq))
-    assert len(list(cases(tmp_path))) == 1
+    assert len(list(evidence_paths(tmp_path))) == 1
     for _ in range(5):
         keep(caught(NodeKey.new()))
-    assert len(list(cases(tmp_path))) == 3
+    assert len(list(evidence_paths(tmp_path))) == 3
     assert "no more are kept" in caplog.text
 
 
@@ -248,7 +250,7 @@ def test_one_case_written_by_two_threads_at_once_is_whole_and_a_full_disk_costs_
     with ThreadPoolExecutor(4) as threads:
         list(threads.map(keep, [caught()] * 12))
     (path,) = (tmp_path / EVIDENCE).iterdir()
-    assert EquivocationProof(*verified(path).statements) == caught()
+    assert EquivocationProof(*verify_evidence(path).statements) == caught()
     assert "could not be kept" not in caplog.text
     EvidenceFiles(tmp_path / "gone" / EVIDENCE, "kitchen")(caught())
     assert "could not be kept" in caplog.text

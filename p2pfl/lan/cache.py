@@ -11,13 +11,13 @@ from typing import Generic, TypeVar
 
 from p2pfl.ports import Clock
 
-PATIENCE = 20.0
+TTL_FACTOR = 20.0
 """An answer is good for so many times the time that it took: 5 % of a processor at most."""
 
 T = TypeVar("T")
 
 
-class Shared(Generic[T]):
+class Cached(Generic[T]):
     """An answer that is made again when somebody asks and the last one has aged.
 
     Args:
@@ -40,5 +40,5 @@ class Shared(Generic[T]):
         if self._made is None or began > self._made[0]:
             found = self._make()
             took_s = self._clock() - began
-            self._made = began + max(self._fresh_s, PATIENCE * took_s), found
+            self._made = began + max(self._fresh_s, TTL_FACTOR * took_s), found
         return self._made[1]
