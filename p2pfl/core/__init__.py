@@ -1,1 +1,1 @@
-"""The protocol itself, pure: told the time, given its chance, never touching a socket."""
+"""The sans-I/O protocol core: time and randomness are arguments, and there are no sockets."""

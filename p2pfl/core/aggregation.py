@@ -1,4 +1,4 @@
-"""Robust aggregation: one new model from our own and several others, of which some may lie.
+"""Byzantine-robust aggregation rules, which combine the local model with those of peers.
 
 Each rule is one function, its paper in the docstring, registered under the name that
 `robust.rule` gives:
@@ -6,14 +6,13 @@ Each rule is one function, its paper in the docstring, registered under the name
     @rule("median", min_models=lambda f: 2 * f + 1)         sees the values: (n, k) -> (k,)
     @rule("krum", min_models=..., by_distance=True)         sees n points: (n, n) -> weights (n,)
 
-A rule by distance does not change when all models are turned or moved together. So it gets the
-models in a frame of their own: n numbers each however many weights a model has, with the same
-distances. One pass over the models makes the frame and one applies the weights; iterations in
-between cost nothing that grows with the models.
+A distance-based rule is invariant under rotation and translation. It therefore gets the n models as
+n-dimensional points with the same pairwise distances (`frame`). One pass over the models computes
+the points and one applies the weights, so iterating costs nothing that grows with the model size.
 
-Rules of the file: row 0 is our own model and honest, f of the others may be anything finite;
-float64 throughout; models are handled in blocks of columns, so that an aggregation needs its answer
-and a few megabytes, never a second stack.
+Row 0 is the local model and is honest; f of the others may hold any finite values. Arithmetic is
+float64. Models are processed in blocks of columns, so an aggregation allocates only its result and
+a few megabytes.
 """
 
 from __future__ import annotations
@@ -36,13 +35,12 @@ Aggregate: TypeAlias = Callable[[Floats, int, float], Floats]
 """(values (n, k) or points (n, n), f, clip radius or 0) -> values (k,) or weights (n,)."""
 
 CENTRINGS = 3
-"""Times that centred clipping moves its centre; the paper shows that few suffice from a good one,
-and our own model, which is honest, is good."""
+"""Iterations of centered clipping. The paper shows that a few suffice from a good starting point,
+such as the honest local model."""
 
 _BLOCK_PRODUCTS = 1 << 18
-"""Multiplications in a block's product of all models with all: too few for a linear algebra library
-to start threads, which would wait for each other on a busy device far longer than they compute. A
-block is then small enough for a processor's cache, too."""
+"""Multiplications in one block's Gram matrix. This fits the CPU cache and keeps BLAS from starting
+threads, which on a busy device would spend longer waiting than computing."""
 _TIE = 1e-9
 """Scores whose relative difference is smaller are equal: rounding must not choose a model."""
 _SMOOTHING, _SETTLED, _WEISZFELD_STEPS = 1e-6, 1e-8, 500
@@ -50,14 +48,14 @@ _SMOOTHING, _SETTLED, _WEISZFELD_STEPS = 1e-6, 1e-8, 500
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """An aggregation rule, as `rule` registers it.
+    """The registry entry of an aggregation rule.
 
     Attributes:
-        min_models: f -> models that it needs, our own included. With fewer, f Byzantine ones could
-            move the answer wherever they like (the breakdown point).
-        by_distance: it gets points and gives weights that are not negative and add up to one.
-        from_own: it starts from our own model, which nearest-neighbour mixing then leaves as it is:
-            otherwise a step could be longer than the clip radius allows.
+        min_models: f -> number of models required, including the local one. With fewer, f Byzantine
+            models could move the result arbitrarily (the breakdown point).
+        by_distance: the rule maps points to non-negative weights that sum to one.
+        from_own: the rule starts from the local model. Nearest-neighbour mixing then skips that
+            model, because a step could otherwise exceed the clip radius.
     """
 
     aggregate: Aggregate
@@ -69,11 +67,11 @@ class Rule:
 RULES: Registry[Rule] = Registry("aggregation rule")
 
 CLIP = "clip"
-"""No rule of this file: each model is mixed alone, inside the exchange (`byzantine.py`)."""
+"""The rule that clips each model within its exchange; implemented in `byzantine.py`."""
 
 
 def rule(name: str, **attributes: Any) -> Callable[[Aggregate], Aggregate]:
-    """Register a function as the aggregation rule `name`; `attributes` are the attributes of `Rule`."""
+    """Register a function as the aggregation rule `name`; see `Rule` for the attributes."""
 
     def register(function: Aggregate) -> Aggregate:
         RULES.add(name, Rule(function, **attributes))
@@ -91,15 +89,14 @@ def aggregate(
     clip: float = 0.0,
     nnm: bool = False,
 ) -> Vector:
-    """The new model by the rule of that name.
+    """Aggregate models with the rule `name`.
 
     Args:
         name: one of `RULES`.
         own: (d,) float32, our own weights.
         others: (m, d) float32, fresh models of m distinct peers, finite.
         f: how many of `others` may be Byzantine.
-        clip: l2 radius of the rules that clip, which 0 leaves to `adaptive_clip`; no other rule
-            looks at it.
+        clip: l2 radius for the clipping rules; 0 selects `adaptive_clip`.
         nnm: mix each model with its nearest neighbours first.
 
     Returns:
@@ -136,7 +133,7 @@ def aggregate(
 
 
 def models_needed(name: str, f: int, *, nnm: bool = False) -> int:
-    """How many models, our own included, a rule needs if f of them may be Byzantine.
+    """Return how many models a rule needs, including the local one, if f may be Byzantine.
 
     Raises:
         ConfigError: there is no such rule.
@@ -146,15 +143,15 @@ def models_needed(name: str, f: int, *, nnm: bool = False) -> int:
 
 
 def is_enough(config: RobustConfig, others: int) -> bool:
-    """Whether a rule holds with the models of so many others, of which the usual share lies."""
+    """Whether `others` peer models suffice for the configured rule and Byzantine fraction."""
     return 1 + others >= _needed(config, others)
 
 
 def check(config: NodeConfig) -> None:
-    """To be called before a node starts.
+    """Validate the aggregation settings before a node starts.
 
     Raises:
-        ConfigError: `robust.rule` names no rule, or one that is to aggregate too few models.
+        ConfigError: `robust.rule` is unknown, or `robust.window` is too small for it.
     """
     robust, others = config.robust, config.robust.window - 1
     if robust.rule == CLIP:
@@ -163,8 +160,8 @@ def check(config: NodeConfig) -> None:
     if config.fault_model == "byzantine" and not is_enough(robust, others):
         raise ConfigError(
             f"robust.window is {robust.window}; {robust.rule} with {_byzantine(robust, others)} of "
-            f"{others} others hostile needs at least {_needed(robust, others)}: raise it, or lower "
-            "robust.byzantine_fraction"
+            f"{others} others Byzantine needs at least {_needed(robust, others)}: raise it, "
+            "or lower robust.byzantine_fraction"
         )
 
 
@@ -176,7 +173,7 @@ def _needed(config: RobustConfig, others: int) -> int:
     return models_needed(config.rule, _byzantine(config, others), nnm=config.nnm)
 
 
-# --- rules that see the values ------------------------------------------------------------------
+# --- coordinate-wise rules ----------------------------------------------------------------------
 
 
 @rule("median", min_models=lambda f: 2 * f + 1)
@@ -198,14 +195,14 @@ def trimmed_mean(values: Floats, f: int, clip: float) -> Floats:
     return mean
 
 
-# --- rules that see the distances ---------------------------------------------------------------
+# --- distance-based rules -----------------------------------------------------------------------
 
 
 @rule("krum", min_models=lambda f: 2 * f + 3, by_distance=True)
 def krum(points: Floats, f: int, clip: float) -> Floats:
-    """The one model whose n - f - 2 nearest others are nearest, by the sum of squares.
+    """Select the model with the least sum of squared distances to its n - f - 2 nearest others.
 
-    Where scores are equal the first wins, so our own model does: a tie moves nobody.
+    The first model wins a tie, so a tie keeps the local model.
     Blanchard, El Mhamdi, Guerraoui, Stainer, NeurIPS 2017, arXiv:1703.02757.
     """
     return _mean_of_best(points, f, 1)
@@ -224,7 +221,7 @@ def geometric_median(points: Floats, f: int, clip: float) -> Floats:
         z <- sum_i b_i x_i / sum_i b_i,    b_i = 1 / max(nu, |x_i - z|)
 
     The start is the coordinate-wise median, so the largest outlier costs no more steps than a small
-    one. nu is a millionth of the median distance: the answer scales with the models.
+    one. nu is a millionth of the median distance: the result scales with the models.
     Pillutla, Kakade, Harchaoui, IEEE TSP 2022, arXiv:1912.13445.
     """
     z = np.median(points, axis=0)
@@ -246,7 +243,7 @@ def geometric_median(points: Floats, f: int, clip: float) -> Floats:
 
 @rule("centered-clipping", min_models=lambda f: 2 * f + 1, by_distance=True, from_own=True)
 def centered_clipping(points: Floats, f: int, clip: float) -> Floats:
-    """Move a centre to the mean of the models as seen from it, each shortened to the clip radius.
+    """Repeatedly move a centre by the mean of the clipped differences to it.
 
     v <- v + 1/n sum_i (x_i - v) min(1, clip / |x_i - v|),    v = our own model at first
     Karimireddy, He, Jaggi, ICML 2021, arXiv:2012.10333.
@@ -256,7 +253,7 @@ def centered_clipping(points: Floats, f: int, clip: float) -> Floats:
 
 @rule("clipped-gossip", min_models=lambda f: f + 2, by_distance=True, from_own=True)
 def clipped_gossip(points: Floats, f: int, clip: float) -> Floats:
-    """Average with equal weights after each difference to our own model is shortened.
+    """Add the mean of the clipped differences to the local model.
 
     x_0 + 1/n sum_j (x_j - x_0) min(1, clip / |x_j - x_0|)
     It needs no majority, since its radius bounds every step; an adaptive one needs an honest peer.
@@ -265,15 +262,15 @@ def clipped_gossip(points: Floats, f: int, clip: float) -> Floats:
     return _clipped(points, f, clip, 1)
 
 
-# --- what the rules share -----------------------------------------------------------------------
+# --- shared functions ---------------------------------------------------------------------------
 
 
 def frame(blocks: Iterator[Floats]) -> Floats:
-    """The models in an orthonormal frame of the space that they span.
+    """Express the models in an orthonormal basis of the space that they span.
 
-    The Gram matrix of the differences to our own model, scaled to a unit diagonal so that no
-    model's size costs another one's digits, has the factor C C^T by its eigenvectors; the rows of
-    C, scaled back, are the points.
+    The Gram matrix of the differences to the local model is scaled to a unit diagonal, so that a
+    huge model does not cost the others precision. Its eigendecomposition gives C C^T, and the rows
+    of C, scaled back, are the points.
 
     Args:
         blocks: (n, k) columns of the models, at least one block; overwritten.
@@ -318,9 +315,9 @@ def adaptive_clip(norms: Floats, f: int) -> float:
 
         clip^2 = 1/delta sum_{i in S} 1/n |x_i - v|^2,    delta = f/n,    S = the n - f nearest
 
-    The radius for which the bias of clipping the honest and what the Byzantine can do are in
-    balance (He, Karimireddy, Jaggi 2022: the radius of their theorem, with the nearest models
-    standing in for the honest ones, which nobody knows). Infinite if f is 0.
+    This radius balances the bias from clipping honest models against the influence of Byzantine
+    ones. It is the radius of the theorem in He, Karimireddy, Jaggi 2022, with the nearest models in
+    place of the unknown honest set. It is infinite if f is 0.
     """
     nearest = np.sort(norms)[: len(norms) - f]
     return math.sqrt(float(np.square(nearest).sum()) / f) if f else math.inf
@@ -339,7 +336,7 @@ def _clipped(points: Floats, f: int, clip: float, centrings: int) -> Floats:
 
 
 def _squared_distances(points: Floats) -> Floats:
-    """(n, n), between every two of (n, r) points."""
+    """Return the (n, n) pairwise squared distances of (n, r) points."""
     return np.stack([np.square(points - point).sum(axis=1) for point in points])
 
 
@@ -361,7 +358,7 @@ def _mean_of(points: Floats, chosen: NDArray[np.intp]) -> Floats:
 
 
 def _blocks(own: Vector, others: NDArray[np.float32]) -> Iterator[tuple[slice, Floats]]:
-    """All models, our own in row 0, block by block: places, and (n, k) values in new memory."""
+    """Yield (column slice, (n, k) copy) of all models, with the local one in row 0."""
     for at in chunks(own.size, max(_BLOCK_PRODUCTS // (1 + len(others)) ** 2, 1)):
         block = np.empty((1 + len(others), at.stop - at.start))
         block[0], block[1:] = own[at], others[:, at]

@@ -1,10 +1,8 @@
-"""Failure detector: which member is probed, and when a probe that failed counts (SWIM, Lifeguard).
+"""Failure detector: schedules probes and decides when a member is suspect (SWIM, Lifeguard).
 
-Every probe interval one member in turn, a bounded number out of turn, and one attempt to reach
-somebody dead. A direct probe that fails is tried through others before it counts. The worse our own
-health, the slower and the more patient (Lifeguard, LHA-Probe).
-
-Rule of the file: it says whom to ask and never sends; time is `now`, chance is `rng`.
+Each probe interval allows one round-robin probe, a bounded number of urgent probes, and one retry
+of a dead member. A failed direct probe is repeated through relays before it counts. Intervals and
+timeouts grow as local health degrades (Lifeguard, LHA-Probe). The caller sends the probes.
 """
 
 from __future__ import annotations
@@ -21,20 +19,20 @@ from p2pfl.core.members import UNKNOWN, Member, MemberTable
 from p2pfl.core.messages import Status
 
 RETRY_MAX_S = 30.0
-"""Longest pause between two attempts to reach a dead member, and so how long healing may take."""
+"""Longest pause between two probes of a dead member; it bounds the time to heal a partition."""
 URGENT_PROBES = 4
-"""Members asked out of turn per probe interval: the most that accusations make us send."""
+"""Urgent probes per probe interval; it bounds the traffic that suspicions can trigger."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProbeRequest:
-    """A probe to send now.
+    """A probe that the caller should send now.
 
     Attributes:
-        target: who is asked for.
-        addresses: where it is reached, best first; trying the first one is enough.
-        timeout_s: how long to wait before it has failed.
-        via: (id, address) of the members to ask for an indirect probe; empty for a direct one.
+        target: id of the member to probe.
+        addresses: its addresses, best first; trying the first one is enough.
+        timeout_s: how long to wait for the ack.
+        via: (id, address) of each relay of an indirect probe; empty for a direct one.
     """
 
     target: str
@@ -45,7 +43,7 @@ class ProbeRequest:
 
 @dataclass(slots=True)
 class _PendingProbe:
-    """A probe on its way: `deadline` is when it ends even if nobody reports about it."""
+    """A probe in flight; it fails at `deadline` even if the caller reports no outcome."""
 
     sent: float
     deadline: float
@@ -54,10 +52,10 @@ class _PendingProbe:
 
 
 class FailureDetector:
-    """Probes members in turn, out of turn, through others, and again once they are dead.
+    """Schedules periodic, urgent and indirect probes, and retries of dead members.
 
     Attributes:
-        health: Lifeguard's local health, 0 is well; probes take 1 + health times as long.
+        health: Lifeguard's local health, 0 is best; intervals and timeouts scale by 1 + health.
     """
 
     def __init__(
@@ -74,7 +72,7 @@ class FailureDetector:
         self._retries: list[tuple[float, str]] = []
 
     def poll(self, now: float) -> list[ProbeRequest]:
-        """Probes to send now."""
+        """Return the probes to send now."""
         return [
             *self._periodic(now),
             *self._urgent_probes(now),
@@ -83,50 +81,50 @@ class FailureDetector:
         ]
 
     def due(self) -> float:
-        """When `poll` or `overdue` will have something next."""
+        """Return the next time at which `poll` or `overdue` has work."""
         due = min([self._next_turn, *(probe.deadline for probe in self._probes.values())])
         return min(due, max(self._retries[0][0], self._next_retry)) if self._retries else due
 
     def add_member(self, node: str) -> None:
-        """A new member takes its place in the round by chance."""
+        """Insert a new member at a random position of the current round."""
         if len(self._round) < self._members.live_count:
             self._round.insert(int(self._rng.integers(len(self._round) + 1)), node)
 
     def probe_now(self, node: str) -> None:
-        """Ask a member out of turn."""
+        """Queue an urgent probe of a member."""
         self._urgent[node] = None
 
     @property
     def is_idle(self) -> bool:
-        """Whether there is room for a question that does not matter much."""
+        """Whether the urgent queue has room for a low-priority probe."""
         return len(self._urgent) < URGENT_PROBES
 
     def degrade_health(self) -> None:
-        """Something speaks against our own health."""
+        """Count one sign that this node itself is slow or cut off."""
         self.health = min(self.health + 1, self._config.awareness_max - 1)
 
     def on_stall(self) -> None:
-        """We did not run, so nobody could answer us."""
+        """Drop pending probes after this process was stalled and could not receive acks."""
         self.degrade_health()
         self._probes.clear()
         self._indirect.clear()
 
     def on_ack(self, target: str) -> None:
-        """A probe succeeded."""
+        """Record a successful probe."""
         if self._probes.pop(target, None) is not None:
             self.health = max(0, self.health - 1)
 
     def on_nack(self, target: str) -> None:
-        """Somebody asked to probe for us told that it could not: our own network works."""
+        """Record that a relay could not reach the target, which shows that our network works."""
         if target in self._probes:
             self._probes[target].has_nack = True
 
     def overdue(self, now: float) -> list[str]:
-        """Targets whose probe nobody reported about in time."""
+        """Return the targets whose probe has passed its deadline."""
         return [target for target, probe in self._probes.items() if now >= probe.deadline]
 
     def on_timeout(self, target: str, now: float) -> bool:
-        """A probe failed; whether that makes its target suspect, all ways having been tried."""
+        """Record a failed probe; return True if no route is left and the target is suspect."""
         probe, member = self._probes.pop(target, None), self._members.known.get(target)
         if probe is None or member is None:
             return False
@@ -146,7 +144,7 @@ class FailureDetector:
         return True
 
     def schedule_retry(self, member: Member, now: float) -> None:
-        """Plan to ask a dead member again, after ever longer pauses."""
+        """Schedule the next probe of a dead member, with exponential backoff and jitter."""
         if member.due == math.inf:
             member.retry_s = RETRY_MAX_S if member.left else self._config.probe_interval_s
         member.due = now + member.retry_s * self._rng.uniform(0.75, 1.0)
@@ -154,7 +152,7 @@ class FailureDetector:
         heappush(self._retries, (member.due, member.node))
 
     def _periodic(self, now: float) -> Iterator[ProbeRequest]:
-        """Every interval, the next of a shuffled round of all who did not speak just now."""
+        """Probe the next member of a shuffled round, skipping those just heard from."""
         if now < self._next_turn:
             return
         interval = self._config.probe_interval_s
@@ -191,7 +189,7 @@ class FailureDetector:
                 yield self._direct(member, now)
 
     def _indirect_probes(self, now: float) -> Iterator[ProbeRequest]:
-        """Indirect probes may take twice as long: there are two requests to wait for."""
+        """Probe through relays, with a doubled timeout because there are two hops."""
         most, alive = self._config.indirect_probes, self._members.alive()
         timeout = 2 * self._config.probe_timeout_s * (1 + self.health)
         for target, sent in self._indirect.items():
@@ -206,7 +204,7 @@ class FailureDetector:
         self._indirect.clear()
 
     def _retry_dead(self, now: float) -> Iterator[ProbeRequest]:
-        """The dead, one per interval."""
+        """Probe at most one dead member per interval."""
         while self._retries and max(self._retries[0][0], self._next_retry) <= now:
             at, node = heappop(self._retries)
             member = self._members.known.get(node)

@@ -1,6 +1,6 @@
-"""The member table: what is believed of every other member, who is live, and what news there is.
+"""The member table and the queue of membership rumours to broadcast.
 
-Rule of the file: tables and no decisions; `membership` decides, `failure_detector` reads.
+These are data structures only: `membership` makes the state transitions.
 """
 
 from __future__ import annotations
@@ -20,34 +20,35 @@ Version: TypeAlias = tuple[int, int]
 """(incarnation, refutation)."""
 
 MAX_RUMOUR_LEAD = 1000
-"""Hearsay may be ahead by this many starts, refutations or local steps; honest news is not, unless
-the member has not spoken to us for so long that it will be asked anyway."""
+"""How many incarnations, refutations or local steps a rumour may be ahead of first-hand knowledge.
+An honest rumour exceeds this only after so long a silence that the member is probed anyway."""
 ADDRESSES = 4
-"""Addresses kept of a member, best first."""
+"""Maximum number of addresses kept per member."""
 
 UNKNOWN: Version = (-1, -1)
 
 
 @dataclass(slots=True)
 class Member:
-    """What is believed of one member.
+    """The local view of one member.
 
     Attributes:
-        since: when it took its status.
-        last_heard: when it last spoke to us, or when we first heard of it.
-        version: of the belief.
-        name: what it calls itself, in its own words; empty before the first of them.
+        since: time of the last status change.
+        last_heard: time of its last message, or of the first rumour about it.
+        version: version of this entry, from any source.
+        name: the name in its own messages; empty before the first one.
         own_steps: local steps it has taken, newest known by any route.
-        direct_version, direct_steps: version and steps in its own words; `UNKNOWN` before the first of them.
-        max_lead: how far hearsay may be ahead of `direct_version`.
-        left: it said goodbye.
-        must_refute: it spoke to us while it was believed suspect or dead, and has yet to refute that.
-        accusers: whose suspicions are counted.
-        due: when a suspect is dead, or a dead one is asked again.
-        retry_s: the pause before the retry after that.
-        is_new: it has to be told who else there is.
-        is_gone: since it spoke last, its device refused a direct probe: nobody listens there.
-        never_replied: we were told of it and asked it, and it never spoke to us.
+        direct_version, direct_steps: version and steps in its own last message; the version is
+            `UNKNOWN` before the first one.
+        max_lead: how far a rumour may be ahead of `direct_version`.
+        left: it announced its shutdown.
+        must_refute: it contacted us while suspect or dead and has not refuted that yet.
+        accusers: members whose suspicions have been counted.
+        due: when a suspect is declared dead, or a dead member is probed again.
+        retry_s: the next backoff between probes of a dead member.
+        is_new: it has just joined and still needs the member list.
+        is_gone: its host has refused a direct probe since its last message.
+        never_replied: it is known only from rumours and has failed a probe.
     """
 
     node: str
@@ -72,25 +73,25 @@ class Member:
 
     @property
     def incarnation(self) -> int:
-        """How often it was started."""
+        """How many times the member has been started."""
         return self.version[0]
 
     def add_addresses(self, addresses: tuple[str, ...], *, best: bool) -> None:
-        """Add addresses, in front of the known ones if they are the best."""
+        """Add addresses: before the known ones if `best`, otherwise after them."""
         order = (*addresses, *self.addresses) if best else (*self.addresses, *addresses)
         self.addresses = tuple(dict.fromkeys(order))[:ADDRESSES]
 
     def rotate(self) -> None:
-        """The first address failed; another one's turn."""
+        """Move the first address to the end after it has failed."""
         self.addresses = self.addresses[1:] + self.addresses[:1]
 
     def rumour(self) -> Rumour:
-        """The belief, as others are told of it."""
+        """Return this entry as a rumour."""
         addresses = () if self.left else self.addresses
         return Rumour(self.node, addresses, self.status, *self.version, self.own_steps)
 
     def is_plausible(self, rumour: Rumour) -> bool:
-        """Whether hearsay is not too far ahead of what the member itself told us."""
+        """Whether a rumour is within `max_lead` of the member's own last message."""
         if self.direct_version == UNKNOWN:
             return True
         incarnation, refutation = self.direct_version
@@ -100,11 +101,11 @@ class Member:
 
 
 class MemberTable:
-    """All members but this node.
+    """All known members except this node.
 
     Attributes:
-        known: by id.
-        dead: ids of the dead, the oldest first.
+        known: members by id.
+        dead: ids of dead members, oldest first.
         version: grows whenever `live`, `alive` or `verified`, or a name, may have changed.
     """
 
@@ -118,21 +119,21 @@ class MemberTable:
         self._verified: tuple[str, ...] | None = None
 
     def live(self) -> tuple[str, ...]:
-        """Sorted ids of the alive and the suspect, this node included; kept until it changes."""
+        """Return the sorted ids of alive and suspect members, including this node (cached)."""
         if self._live is None:
             self._live = tuple(sorted([self.me, *(self.known.keys() - self.dead.keys())]))
         return self._live
 
     def alive(self) -> tuple[str, ...]:
-        """Sorted ids of those nobody suspects, this node included; kept until it changes."""
+        """Return the sorted ids of alive members, including this node (cached)."""
         if self._alive is None:
             self._alive = self._select(lambda member: member.status is Status.ALIVE)
         return self._alive
 
     def verified(self) -> tuple[str, ...]:
-        """Of `live`, those that ever spoke to us, this node included; kept until it changes.
+        """Return the live members that have contacted us, including this node (cached).
 
-        Neighbours are chosen among these: whoever is only heard of may be made up.
+        Neighbours are chosen among these, because a member known only from rumours may be fake.
         """
         if self._verified is None:
             self._verified = self._select(lambda member: member.direct_version != UNKNOWN)
@@ -143,32 +144,32 @@ class MemberTable:
         return tuple([n for n in self.live() if n == self.me or predicate(known[n])])
 
     def invalidate_verified(self) -> None:
-        """A member that was only heard of spoke, or one has another name now."""
+        """Drop the cache after a member's first message or a change of its name."""
         self._verified = None
         self.version += 1
 
     @property
     def live_count(self) -> int:
-        """How many are in `live`, without sorting them."""
+        """The length of `live`, computed without sorting."""
         return len(self.known) - len(self.dead) + 1
 
     def not_dead(self, node: str) -> Member | None:
-        """A member that is alive or suspect."""
+        """Return a member if it is alive or suspect."""
         member = self.known.get(node)
         return None if member is None or member.status is Status.DEAD else member
 
     def admit(self, node: str, addresses: tuple[str, ...], now: float) -> Member:
-        """Enter a stranger: dead until something better is said of it."""
+        """Add an unknown member, initially as dead."""
         member = self.known[node] = Member(node, addresses[:ADDRESSES], Status.DEAD, now, now)
         self.dead[node] = None
         return member
 
     def forget(self, node: str) -> None:
-        """Strike a dead member off."""
+        """Remove a dead member."""
         del self.known[node], self.dead[node]
 
     def set_status(self, member: Member, status: Status, now: float) -> None:
-        """Change a status, and begin all that is counted from that moment anew."""
+        """Change a member's status and reset its timers and suspicions."""
         if (member.status is Status.DEAD) != (status is Status.DEAD):
             self._live = self._verified = None
         self._alive = None
@@ -182,10 +183,10 @@ class MemberTable:
 
 
 class BroadcastQueue:
-    """What rides on messages: infection-style dissemination (SWIM, section 4.1).
+    """Rumours to piggyback on messages: infection-style dissemination (SWIM, section 4.1).
 
-    A rumour is made when it is told, from what is believed then; the queue knows only of whom there
-    is news, and how often it was told. The least often told goes first, and the newest of these.
+    The queue holds only ids and transmit counts; a rumour is built from the table when it is sent.
+    The least transmitted goes first, and the newest wins a tie.
     """
 
     def __init__(
@@ -196,16 +197,16 @@ class BroadcastQueue:
         self._cursor = int(rng.integers(1 << 30))
 
     def add(self, node: str) -> None:
-        """There is something new to be said of `node`, as yet to nobody."""
+        """Queue a rumour about `node`, resetting its transmit count."""
         self._transmits.pop(node, None)
         self._transmits[node] = 0
 
     def remove(self, node: str) -> None:
-        """Say no more of `node`."""
+        """Stop broadcasting about `node`."""
         self._transmits.pop(node, None)
 
     def take(self, recipient: str, limit: int, own: Rumour) -> Iterator[Rumour]:
-        """News for `recipient`, each told mult x ceil(log10(n + 1)) times in all."""
+        """Yield rumours for `recipient`; each is sent mult x ceil(log10(n + 1)) times in all."""
         if not self._transmits:
             return
         max_transmits = self._config.retransmit_mult * math.ceil(
@@ -226,7 +227,7 @@ class BroadcastQueue:
                 yield member.rumour()
 
     def round_robin(self, recipient: str, limit: int) -> Iterator[Rumour]:
-        """Members in turn, so that lost news arrives in the end."""
+        """Yield rumours about alive members in turn, to repair lost broadcasts (anti-entropy)."""
         alive = self._members.alive()
         for _ in range(min(limit, len(alive))):
             node = alive[self._cursor % len(alive)]

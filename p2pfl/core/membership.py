@@ -1,28 +1,26 @@
-"""Membership: who is alive, by SWIM with Lifeguard, told the time and never asking it.
+"""Group membership by SWIM with the Lifeguard extensions, as a sans-I/O state machine.
 
-    packet arrives    on_message(sender, ...) and on_rumours(rumours, sender), then answer with rumours_for
+    packet arrives    on_message(sender, ...), on_rumours(...); reply with rumours_for
     request failed    on_failure(peer)
-    every moment      tick() -> probes to send; report them: on_ack, on_nack, on_timeout
-    goodbye           leave()
+    periodically      tick() -> probes to send; report them: on_ack, on_nack, on_timeout
+    shutdown          leave()
 
-Beliefs are ordered by version = (incarnation, refutation), then by status, dead over suspect over
-alive; the larger one wins, so rumours may come in any order and any number of times. Only the
-member itself makes versions: an incarnation when it starts, a refutation when it learns that it is
-suspected, or when it leaves (it is dead then, and has no address).
+Entries are ordered by version = (incarnation, refutation), then by status (dead > suspect > alive).
+The larger one wins, so rumours may be reordered and duplicated. Only the member itself creates
+versions: an incarnation when it starts, and a refutation when it is suspected or when it leaves. A
+member that has left is dead and has no address.
 
-Rules of the file:
-- Direct contact is proof. Whoever speaks to us is alive for us at once, whatever is said of it. The
-  others learn it from the member: we tell it first thing (`rumours_for`) that it is suspected, it
-  takes the next refutation, and that rides on everything it says and spreads as news.
-- A suspicion is vouched for, never just passed on: who hears one asks the member itself, and
-  spreads it only if that fails or enough others vouch. So whoever sends us a suspicion confirms it,
-  and Lifeguard's timeout shrinks with the number of senders.
-- Whoever never spoke to us and does not answer when asked was perhaps made up: it is dead to us at
-  once, which we tell nobody, and only its own words make it alive. It is asked again like others.
-- Hearsay is bounded: it may be ahead of what the member itself told us by `MAX_RUMOUR_LEAD`, and not
-  at all once the member's words have shown it wrong. A lie lasts until the next direct contact, and
-  the dead are asked again, at least every `RETRY_MAX_S`, until they are forgotten.
-- A caller that comes late was not running: that is held against our health, not against others.
+Invariants:
+- A direct message makes its sender alive at once, whatever rumours say. Our next message informs it
+  of the suspicion (`rumours_for`); it then increments its refutation counter and broadcasts that.
+- A suspicion is forwarded only after our own probe has failed or enough others have confirmed it.
+  So every sender counts as a confirmation, and each one shortens Lifeguard's timeout.
+- A member known only from rumours that fails a probe may be fake. It is marked dead at once,
+  without a broadcast. It is retried like any dead member, but only its own message revives it.
+- A rumour may be at most `MAX_RUMOUR_LEAD` ahead of the member's own last message, and not ahead at
+  all once the member has disproved one. A false rumour lasts until the next direct contact: dead
+  members are probed at least every `RETRY_MAX_S` until they are forgotten.
+- A late `tick` means that this process was stalled. It counts against local health, not peers.
 
 SWIM: Das, Gupta & Motivala, DSN 2002. Lifeguard: Dadgar, Phillips & Currey, arXiv:1707.00788.
 """
@@ -50,27 +48,27 @@ from p2pfl.core.members import (
 from p2pfl.core.messages import Rumour, Status
 
 JOIN_RUMOURS = 56
-"""Rumours a newcomer gets at once from each one it meets; a message holds no more than 64."""
+"""Rumours in the first message to a joining member; a message holds at most 64."""
 JOINS_PER_INTERVAL = 4
-"""Newcomers that are greeted so per probe interval: when all start at once, none needs it."""
+"""Members per probe interval that get `JOIN_RUMOURS`; a simultaneous start does not need them."""
 REFUSED_FACTOR = 0.5
-"""Part of a suspect's time that it has where its device says that nobody listens there."""
+"""Scales the suspicion timeout of a member whose host refuses connections."""
 
 _RANK = {Status.ALIVE: 0, Status.SUSPECT: 1, Status.DEAD: 2}
 
 
 class Membership:
-    """One node's view of all others.
+    """One node's view of the swarm's members.
 
     Args:
-        me: own id.
-        incarnation: how often this id was started.
+        me: this node's id.
+        incarnation: how many times this node has been started.
         config: intervals, timeouts and multipliers.
-        rng: chance.
-        max_peers: others known at most, alive or dead.
+        rng: source of randomness.
+        max_peers: maximum size of the member table, dead members included.
 
     Attributes:
-        refutation: how often this incarnation had to say that it is alive; goes into every packet.
+        refutation: this incarnation's refutation counter; every packet carries it.
         claimed: the largest incarnation that rumours give this id. More than our own means that
             our state was set back or copied: the next start needs a larger one still.
         due: when `tick` has something to do; before that it returns at once.
@@ -103,7 +101,7 @@ class Membership:
         self.live, self.alive, self.verified = members.live, members.alive, members.verified
         self.on_nack = self._detector.on_nack
 
-    # --- evidence
+    # --- input
 
     def on_message(
         self,
@@ -115,12 +113,13 @@ class Membership:
         now: float,
         name: str = "",
     ) -> list[MemberChanged]:
-        """A member spoke to us: a request or an answer of its own, with these fields.
+        """Process the header of a request or reply from a member.
 
-        Words older than its last ones change nothing: the packet was late, or of an earlier life.
+        A version older than its last message is ignored: the packet was delayed, or comes from an
+        earlier incarnation.
 
         Args:
-            addresses: where it was reached or says it serves; empty if others passed it on.
+            addresses: where it was reached or claims to listen; empty for a relayed message.
         """
         member, version = self._known.get(node), (incarnation, refutation)
         if (
@@ -151,7 +150,7 @@ class Membership:
         return self.changes()
 
     def on_failure(self, node: str, now: float) -> list[MemberChanged]:
-        """A request to a member failed: try its next address, and find out by probes."""
+        """Handle a failed request: switch to the member's next address and probe it."""
         member = self._known.get(node)
         if member is not None:
             member.rotate()
@@ -160,7 +159,7 @@ class Membership:
         return self.changes()
 
     def ban(self, node: str, now: float) -> list[MemberChanged]:
-        """Whatever this member or others say from now on, it does not exist for us."""
+        """Remove a member and ignore all further messages from it and rumours about it."""
         self._banned.add(node)
         member = self._known.get(node)
         if member is not None:
@@ -170,7 +169,7 @@ class Membership:
         return self.changes()
 
     def on_rumours(self, rumours: Iterable[Rumour], sender: str, now: float) -> list[MemberChanged]:
-        """Take in what `sender` says of members, this node included."""
+        """Merge rumours from `sender`, and refute those that accuse this node."""
         for rumour in rumours:
             if rumour.node == self._me:
                 self._refute(rumour)
@@ -185,7 +184,7 @@ class Membership:
     # --- probing
 
     def tick(self, now: float) -> list[ProbeRequest]:
-        """What to send now; what time alone has changed is told by `changes`."""
+        """Run the timers and return the probes to send; `changes` has the status changes."""
         if now < self.due:
             return []
         late_s = now - self._expected_tick
@@ -200,14 +199,14 @@ class Membership:
         return probes
 
     def on_ack(self, target: str) -> None:
-        """A probe was answered by its target; `last_heard` takes in what it said."""
+        """Record a successful probe; the ack's header goes to `on_message`."""
         self._detector.on_ack(target)
 
     def on_timeout(self, target: str, now: float, *, is_gone: bool = False) -> list[MemberChanged]:
-        """A probe failed; an indirect one also ends by itself if nobody says so.
+        """Record a failed probe. Indirect probes also expire without this call.
 
         Args:
-            is_gone: a direct one was refused by the device: no process listens there.
+            is_gone: the host refused a direct probe's connection, so no process listens there.
         """
         member = self._known.get(target)
         if member is not None:
@@ -217,23 +216,24 @@ class Membership:
         return self.changes()
 
     def changes(self) -> list[MemberChanged]:
-        """What changed since somebody was last told."""
+        """Return and clear the status changes since the last call."""
         changes, self._changes = self._changes, []
         return changes
 
     @property
     def health(self) -> int:
-        """Lifeguard's local health: 0 is well; probes take 1 + health times as long."""
+        """Lifeguard's local health; see `FailureDetector`."""
         return self._detector.health
 
     # --- rumours
 
     def rumours_for(self, node: str, limit: int | None = None) -> tuple[Rumour, ...]:
-        """News for a member, and before all others what it should refute: the belief about itself.
+        """Return the rumours to piggyback for a member, starting with any that it must refute.
 
         Args:
-            node: who will read it; nobody that we know if empty. Each call counts as telling.
-            limit: rumours at most, `rumours_per_message` if None; a newcomer gets `JOIN_RUMOURS` once.
+            node: the recipient; empty if unknown. Each call counts as a transmission.
+            limit: maximum number, by default `rumours_per_message`. A joining member gets
+                `JOIN_RUMOURS` once.
         """
         limit = self._config.rumours_per_message if limit is None else limit
         rumours = [self._own_rumour()] if self._leaving else []
@@ -252,13 +252,13 @@ class Membership:
         return tuple(rumours)
 
     def leave(self) -> Rumour:
-        """Refute no more: the farewell, which comes first in all rumours from now on."""
+        """Stop refuting and return the leave rumour, which every later message carries first."""
         if not self._leaving:
             self._leaving = True
             self.refutation += 1
         return self._own_rumour()
 
-    # --- beliefs
+    # --- queries
 
     @property
     def version(self) -> int:
@@ -266,39 +266,39 @@ class Membership:
         return self._members.version
 
     def last_heard(self, node: str) -> float:
-        """When another member spoke to us last; -inf if it never did."""
+        """Return the time of a member's last message, or -inf if there was none."""
         member = self._known.get(node)
         return (
             -math.inf if member is None or member.direct_version == UNKNOWN else member.last_heard
         )
 
     def names(self) -> dict[str, str]:
-        """What the others in `verified` call themselves; it changes only when `verified` does."""
+        """Return the names of the other verified members, by id."""
         return {node: self._known[node].name for node in self.verified() if node != self._me}
 
     def members(self) -> tuple[Member, ...]:
-        """Copies of all beliefs, in the order of the ids."""
+        """Return copies of all entries, sorted by id."""
         return tuple(replace(self._known[node]) for node in sorted(self._known))
 
     def status_of(self, node: str) -> Status | None:
-        """What is believed of a member; None for a stranger."""
+        """Return a member's status, or None if it is unknown."""
         member = self._known.get(node)
         return None if member is None else member.status
 
     def steps_of(self, node: str) -> int:
-        """Local steps a member has taken itself, newest known by any route; 0 for a stranger."""
+        """Return a member's latest known count of local steps, or 0 if it is unknown."""
         member = self._known.get(node)
         return 0 if member is None else member.own_steps
 
     def addresses(self, node: str) -> tuple[str, ...]:
-        """Where a member is reached, best first; never empty for those in `live`."""
+        """Return a member's addresses, best first; never empty for a live member."""
         member = self._known.get(node)
         return () if member is None else member.addresses
 
-    # --- how beliefs change
+    # --- state transitions
 
     def _apply_direct(self, member: Member, version: Version, own_steps: int, now: float) -> None:
-        """What a member says of itself."""
+        """Update an entry from the member's own message."""
         before, was = member.version, member.status
         if version[0] < before[0] or (version < before and was is not Status.ALIVE):
             member.version, member.max_lead = version, 0
@@ -329,7 +329,7 @@ class Membership:
             member.must_refute = True
 
     def _apply_rumour(self, member: Member, rumour: Rumour, sender: str, now: float) -> None:
-        """What `sender` says of another member."""
+        """Update an entry from a rumour that `sender` forwarded."""
         version = (rumour.incarnation, rumour.refutation)
         before, was, status = member.version, member.status, rumour.status
         if (version, _RANK[status]) < (before, _RANK[was]):
@@ -371,9 +371,9 @@ class Membership:
             self._broadcasts.add(member.node)
 
     def _was_heard_recently(self, member: Member, sender: str, before: Version, now: float) -> bool:
-        """Whether it spoke to us more recently than others can have waited for it in vain.
+        """Whether a rumour of death conflicts with a message within the suspicion timeout.
 
-        A farewell is not doubted if it is the member's own word; passed on, it may be made up.
+        A leave rumour from the member itself is always accepted; a forwarded one may be forged.
         """
         is_first_hand = member.direct_version == member.version == before
         return (
@@ -383,7 +383,7 @@ class Membership:
         )
 
     def _refute(self, rumour: Rumour) -> None:
-        """Answer what is said against us, as far as our own counter can."""
+        """Refute a rumour that this incarnation is suspect or dead."""
         if self._incarnation < rumour.incarnation <= self._incarnation + MAX_RUMOUR_LEAD:
             self.claimed = max(self.claimed, rumour.incarnation)
         if rumour.incarnation != self._incarnation or rumour.status is Status.ALIVE:
@@ -416,7 +416,10 @@ class Membership:
     def _admit(
         self, node: str, addresses: tuple[str, ...], now: float, *, is_direct: bool
     ) -> Member | None:
-        """Make room for a stranger: the oldest dead goes, or for one who speaks, who never did."""
+        """Add an unknown member if there is room.
+
+        A full table evicts its oldest dead member; on direct contact also an unverified one.
+        """
         if node == self._me or node in self._banned:
             return None
         if len(self._known) >= self._max_peers:
@@ -439,16 +442,16 @@ class Membership:
     # --- suspicion
 
     def _suspicion_s(self) -> float:
-        """How long a suspect has at least: mult x log10(n + 1) intervals, and at least mult."""
+        """Return the minimum suspicion timeout: mult x max(1, log10(n + 1)) probe intervals."""
         scale = max(1.0, math.log10(self._members.live_count + 1))
         return self._config.suspicion_mult * scale * self._config.probe_interval_s
 
     def _add_suspicion(self, member: Member, accuser: str, now: float) -> None:
         """Count a suspicion (Lifeguard, LHA-Suspicion).
 
-        With c of k expected confirmations, a suspect has max - (max - min) log(c+1) / log(k+1).
-        Where its device refused our probe nothing was lost and nobody is slow: what is left to
-        wait for is a restart, and `REFUSED_FACTOR` of that time is enough.
+        With c of k expected confirmations, the timeout is max - (max - min) log(c+1) / log(k+1). A
+        refused connection rules out loss and slowness, so only a restart is worth waiting for and
+        the timeout is scaled by `REFUSED_FACTOR`.
         """
         expected = max(0, round(self._config.suspicion_mult) - 2)
         if self._members.live_count - 2 < expected:
@@ -491,7 +494,7 @@ class Membership:
                 self._broadcasts.add(node)
 
     def _on_stall(self, late_s: float) -> None:
-        """We did not run for a while, so nobody's time is up."""
+        """Extend all suspicion timeouts by the time for which this process was stalled."""
         self._detector.on_stall()
         suspects = [m for m in self._known.values() if m.status is Status.SUSPECT]
         for member in suspects:

@@ -1,4 +1,4 @@
-"""How far models are apart, without sending them: a random projection that all nodes share.
+"""Count sketch: a shared random projection that estimates distances between models.
 
     bucket b of S(x) = sum of sign(c) x[c] over the coordinates c with c mod 32 = b
 
@@ -10,8 +10,8 @@ for each coordinate: the signs alone make it unbiased, and neighbouring coordina
 bucket. That lengths survive random projections: Johnson & Lindenstrauss 1984; Achlioptas, JCSS
 66(4), 2003.
 
-Rule of the file: the same bits on every device and with every numpy: raw output of PCG64, whose
-stream numpy promises never to change. One pass over x, piece by piece; no sign is kept; sums are
+The signs are identical on every device and numpy version, because they are the raw output of PCG64,
+whose stream numpy guarantees. A sketch takes one chunked pass over x, stores no signs and sums in
 float64.
 """
 
@@ -33,7 +33,7 @@ _SHIFTS = np.arange(BUCKETS - 1, -1, -1, dtype=np.uint32)
 
 
 def sketch_seed(swarm: str, layout: str) -> int:
-    """What all nodes of a swarm whose model has this layout seed their signs with."""
+    """Return the seed shared by all nodes with this swarm name and model layout."""
     text = f"p2pfl-sketch-1\n{layout}\n{swarm}"
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:16], "big")
 
@@ -52,11 +52,11 @@ def sketched(x: Vector, seed: int) -> NDArray[np.float64]:
 
 
 def add_sketch(x: Vector, seed: int, out: NDArray[np.float64]) -> Iterator[None]:
-    """The same piece by piece, for whoever has other things to do meanwhile.
+    """Add S(x) to `out`, yielding after each chunk so that the caller can do other work.
 
     Args:
-        x, seed: see `sketched`.
-        out: (BUCKETS,) zeros, to which S(x) is added.
+        x: (d,) float32, contiguous; not modified.
+        out: (BUCKETS,) float64.
     """
     flips = np.random.PCG64(seed)
     for at in chunks(x.size):

@@ -1,18 +1,17 @@
-"""Gossip of node status: a small key-value state of every node, which all nodes come to know.
+"""Status gossip: a small versioned key-value state per node, replicated to all nodes.
 
-A node writes its own state and gives it a new version. It rides on messages that are sent anyway:
-the sender's own on each, and a few of others, those learnt last first, each passed on a few times
-(rumours, as in SWIM, section 4.1; versioned states of nodes, as in quickwit-oss/chitchat). A state
-travels as packed bytes, which nobody on the way reads. So a new key needs no change here, and a
-node that does not know a key passes it on all the same.
+States are piggybacked on other messages. Each message carries the sender's state and a few others,
+most recently received first, each forwarded a few times (as in SWIM, section 4.1, and
+quickwit-oss/chitchat). They are forwarded as opaque bytes, so a new key needs no change here and
+passes through nodes that do not know it.
 
-Nothing but what people see depends on it. Whoever passes a state on may have changed it, and a lie
-lasts as long as somebody repeats it: a state that was made `_OVERRIDE_S` later replaces any version.
+Status is for display only and is not authenticated. A forged state lasts only while it is repeated,
+because a state written `_OVERRIDE_S` later replaces any version.
 
-From these states every node computes the figures of the whole swarm (`summary`). For the consensus
-distance a state carries a sketch of the weights (`core.sketch`). Models move farther in a second
-than they are apart, so all sketch at the same moment, on a clock that all come to share: each sets
-its own forward to the latest that it hears of, as in Lamport's clocks (CACM 21(7), 1978).
+Every node computes swarm-wide statistics from the states (`summary`). For the consensus distance, a
+state includes a sketch of the weights (`core.sketch`). Models move farther in a second than they
+are apart, so all nodes sketch at the same time on a shared clock: each advances its clock to the
+latest one it receives (Lamport, CACM 21(7), 1978).
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from p2pfl.core.sketch import BUCKETS
 from p2pfl.core.wire import Value, pack_values, unpack_values
 
 REFRESH_S = 1.0
-"""A node writes its state anew at most once in this time."""
+"""Minimum interval between two updates of a node's own state."""
 
 HISTOGRAM = 20
 """Bins of equal width from accuracy 0 to 1."""
@@ -39,18 +38,18 @@ HISTOGRAM = 20
 _MAX_TRANSMITS = 4
 _OVERRIDE_S = 10.0
 _CLOCK_MAX_S = 1e9
-"""A shared clock that is farther ahead is not believed: its ticks would be lost in rounding."""
+"""Larger clock values are ignored, because rounding would lose their increments."""
 _SKETCH_MAX = 1e6
 
 
 @dataclass(frozen=True, slots=True)
 class StatusEntry:
-    """The newest state that is known of one node.
+    """The latest known state of one node.
 
     Attributes:
-        status: as it came.
-        values: what it says, checked as `wire.unpack_values` does.
-        written_at: when it was written, by our clock.
+        status: the message as received.
+        values: its content, validated by `wire.unpack_values`.
+        written_at: when it was written, on the local clock.
     """
 
     status: NodeStatus
@@ -59,18 +58,18 @@ class StatusEntry:
 
     @property
     def version(self) -> tuple[int, int]:
-        """The larger one is newer."""
+        """(incarnation, version); larger is newer."""
         return self.status.incarnation, self.status.version
 
 
 class StatusGossip:
-    """The states that one node knows, and what it passes on of them.
+    """Stores the states of all nodes and selects those to forward.
 
     Args:
         me, incarnation: of this node.
-        max_forwarded: states of others that ride on one message at most.
-        limit: nodes whose states are kept; the one learnt longest ago is forgotten first.
-        is_live: whether a node is believed to be there; states of others are not taken in.
+        max_forwarded: maximum number of other nodes' states per message.
+        limit: maximum number of states stored; the least recently updated is evicted.
+        is_live: whether a node is a live member; states of other nodes are ignored.
     """
 
     def __init__(
@@ -86,20 +85,20 @@ class StatusGossip:
         self._max_forwarded, self._limit, self._is_live = max_forwarded, limit, is_live
         self._own: StatusEntry | None = None
         self._others: dict[str, StatusEntry] = {}
-        # how often each was passed on; the next one stands last
+        # node -> transmit count; the last entry is sent next
         self._queue: OrderedDict[str, int] = OrderedDict()
         self._ahead_s = 0.0
 
     def shared_clock(self, now: float) -> float:
-        """Seconds on the clock that all nodes share, but for what messages take."""
+        """Return the time on the swarm's shared clock, accurate up to message latency."""
         return now + self._ahead_s
 
     def is_due(self, now: float) -> bool:
-        """Whether our own state may be written anew."""
+        """Whether this node's state is due for an update."""
         return self._own is None or now - self._own.written_at >= REFRESH_S
 
     def write(self, values: Mapping[str, Value], now: float) -> None:
-        """Our own state from now on."""
+        """Replace this node's state and increment its version."""
         version = 1 if self._own is None else self._own.status.version + 1
         clock_ms = round(1000 * self.shared_clock(now))
         packed = pack_values({"clock_ms": clock_ms, **values})
@@ -107,7 +106,7 @@ class StatusGossip:
         self._own = StatusEntry(status, unpack_values(packed), now)
 
     def piggyback(self, reader: str, now: float) -> tuple[NodeStatus, ...]:
-        """What a message to a member carries; each call counts as passing on."""
+        """Return the states for a message to `reader`; each call counts as a transmission."""
         entries, again = [self._own] if self._own is not None else [], []
         while self._queue and len(entries) <= self._max_forwarded:
             node, times = self._queue.popitem()
@@ -126,7 +125,7 @@ class StatusGossip:
         )
 
     def receive(self, statuses: Iterable[NodeStatus], now: float) -> None:
-        """Take in what rode on a member's message; what is older changes nothing."""
+        """Merge the states from a member's message, ignoring outdated ones."""
         for status in statuses:
             node, written_at, known = status.node, now - status.ago_s, self._others.get(status.node)
             if node == self._me or not self._is_live(node):
@@ -152,20 +151,20 @@ class StatusGossip:
                 self._ahead_s = max(self._ahead_s, clock_ms / 1000 - written_at)
 
     def others(self) -> tuple[StatusEntry, ...]:
-        """What is known of others, the dead included; in no order."""
+        """Return the states of other nodes, including dead ones, in no particular order."""
         return tuple(self._others.values())
 
     def live(self) -> list[Mapping[str, Value]]:
-        """The states of all that are there and tell of themselves, this node's first."""
+        """Return the states of live nodes, starting with this node's."""
         others = [entry.values for node, entry in self._others.items() if self._is_live(node)]
         return [self._own.values if self._own else {}, *others]
 
 
 def summary(states: Sequence[Mapping[str, Value]]) -> dict[str, Any]:
-    """Figures of the whole swarm.
+    """Compute swarm-wide statistics.
 
     Args:
-        states: of all nodes, at least one; the keys `accuracy` and `loss` count.
+        states: one per node, at least one; only `accuracy` and `loss` are read.
 
     Returns:
         `count` of the nodes, `reporting` (the share that has an accuracy), `mean_accuracy`,
@@ -191,8 +190,8 @@ def summary(states: Sequence[Mapping[str, Value]]) -> dict[str, Any]:
 def consensus_distance(states: Sequence[Mapping[str, Value]]) -> float | None:
     """Root mean square distance of the models to their mean, estimated from sketches.
 
-    Only sketches of one moment can be compared. Those of several moments, as they are known while
-    news are under way, are pooled: the variance within each moment counts (analysis of variance).
+    Only sketches taken at the same moment are comparable. While updates are still spreading, the
+    variances within each moment are pooled (analysis of variance).
 
     Args:
         states: of all nodes; `moment` is when `sketch` was made, on the shared clock.
@@ -221,7 +220,7 @@ def _numbers(
     least: float = -math.inf,
     most: float = math.inf,
 ) -> NDArray[np.float64]:
-    """The numbers that states have for a key, moved to the nearer bound, the smallest first."""
+    """Return the numeric values of a key, clamped to the bounds and sorted."""
     found = [
         min(max(float(value), least), most)
         for state in states

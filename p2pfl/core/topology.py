@@ -1,22 +1,22 @@
-"""Topology rules: who talks to whom, as a pure function of the members that are alive.
+"""Topology rules: a node's neighbours as a pure function of the live members.
 
-    full              everybody
-    random-S          everybody too, but at most S are asked per cycle
+    full              all other members
+    random-S          all other members, of which at most S are sampled per cycle
     ring              the next and the previous of the sorted ids
     torus-C           a grid of C columns over the sorted ids, closed in both directions
     exponential       1, 2, 4, ... places away in both directions
     small-world-K     the K nearest on the ring, and long links chosen by hash
     random-regular-K  next and previous on K/2 circles, each in the order of another hash
-    star              the smallest id is everybody's only neighbour
+    star              the smallest id is the hub
     edges:A--B,B--C   exactly these links, between ids or names
 
-Each but the last is one function, registered with `@rule("name")`: it gets its place among the
-sorted members, and gives the places of its neighbours.
+Every rule except `edges` is one function registered with `@rule("name")`. It maps a node's index
+(`place`) among the sorted members to the indices of its neighbours.
 
-Rule of the file: every node works this out for itself, so a rule is deterministic, symmetric (j is
-a neighbour of i exactly if i is one of j), and connected for any number of members; when somebody
-leaves, the others close the gap without a word. Hashes are BLAKE2b: equal on every device and in
-every process.
+Each node evaluates the rule independently. A rule must therefore be deterministic, symmetric (j is
+a neighbour of i if and only if i is one of j) and connected for any number of members. The graph
+then repairs itself without coordination when a member leaves. Hashes use BLAKE2b, which is stable
+across devices and processes.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from p2pfl.text import nfc
 
 Members: TypeAlias = tuple[str, ...]
 Links: TypeAlias = Callable[[int, Members, int], Iterable[int]]
-"""(own place, sorted members, parameter) -> places; the own one may be among them."""
+"""(own index, sorted members, parameter) -> neighbour indices; the own index is ignored."""
 
 EDGES = "edges:"
 _VERTEX = re.compile(r"(?!.*--)[^,\s]([^,]*[^,\s])?")
@@ -46,14 +46,14 @@ _NO_NAMES: Mapping[str, str] = MappingProxyType({})
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Kind:
-    """What is registered of one rule.
+    """The registry entry of a topology rule.
 
     Attributes:
-        links: the rule itself.
-        about: it in a sentence, from its docstring.
-        parameter: what its number means, as topology files call it; None if it takes none.
-        default, least, most: of that number; a default of 0 stands for "as the rule sees fit".
-        even: whether it must be even.
+        links: the rule's function.
+        about: the first paragraph of its docstring.
+        parameter: name of its integer parameter in topology files; None if it has none.
+        default, least, most: default and bounds of the parameter; with 0 the rule chooses.
+        even: whether the parameter must be even.
     """
 
     links: Links
@@ -69,7 +69,7 @@ RULES: Registry[Kind] = Registry("neighbour rule")
 
 
 def rule(name: str, **attributes: Any) -> Callable[[Links], Links]:
-    """Register a function as the topology rule `name`; `attributes` are the attributes of `Kind`."""
+    """Register a function as the topology rule `name`; see `Kind` for the attributes."""
 
     def register(links: Links) -> Links:
         about = " ".join((links.__doc__ or "").partition("\n\n")[0].split())
@@ -95,28 +95,27 @@ class Rule:
 
     @property
     def text(self) -> str:
-        """The rule in words: `parse_rule(text)` gives an equal one."""
+        """The rule as a string that `parse_rule` accepts."""
         if self.links:
             return EDGES + ",".join(f"{a}--{b}" for a, b in self.links)
         return f"{self.name}-{self.parameter}" if self.parameter else self.name
 
     @property
     def draws(self) -> int | None:
-        """How many neighbours are asked per cycle at most; None leaves that to others."""
+        """Maximum number of neighbours sampled per cycle; None if the rule sets no limit."""
         return self.parameter if self.name == "random" else None
 
     def neighbours(
         self, me: str, members: Sequence[str], names: Mapping[str, str] = _NO_NAMES
     ) -> tuple[str, ...]:
-        """The neighbours of `me`, sorted.
+        """Return the sorted neighbours of `me`.
 
-        O(n) for n members, and a function of the arguments alone: whoever asks often keeps the
-        answer for as long as it is given the same members.
+        This takes O(n) for n members. The result depends only on the arguments and can be cached.
 
         Args:
             me: one of the members.
             members: ids of the live members, sorted, no duplicates.
-            names: id -> name, as far as known; only an edge list looks at it.
+            names: id -> name, where known; used only by edge lists.
 
         Raises:
             ValueError: `me` is not among the members.
@@ -136,7 +135,7 @@ class Rule:
 
 
 def parse_rule(text: str) -> Rule:
-    """The rule that `text` names, as in `ring`, `random-2` or `edges:a--b,b--c`.
+    """Parse a rule such as `ring`, `random-2` or `edges:a--b,b--c`.
 
     Raises:
         ConfigError: no such rule (with the nearest known one and the list), or a parameter that is
@@ -155,7 +154,7 @@ def with_parameter(name: str, number: int | None, where: str) -> Rule:
     Args:
         name: a key of `RULES`.
         number: its parameter.
-        where: what asked for it, for the error's text.
+        where: prefix for error messages.
 
     Raises:
         ConfigError: as for `parse_rule`.
@@ -174,17 +173,17 @@ def with_parameter(name: str, number: int | None, where: str) -> Rule:
 
 
 def known() -> list[str]:
-    """How every rule is written, for help texts."""
+    """Return the syntax of every rule, for help texts."""
     names = (f"{n}-{k.parameter.upper()}" if k.parameter else n for n, k in RULES.items())
     return [*sorted(names), f"{EDGES}A--B,B--C"]
 
 
 def edges(pairs: Iterable[Sequence[str]]) -> Rule:
-    """The rule of an explicit list of links between ids or names.
+    """Build a rule from an explicit list of links between ids or names.
 
-    What the list does not foresee is repaired, so that nobody is ever cut off. Where listed members
-    are absent, those around the hole close it as a ring. A member that is not listed at all is tied
-    to one listed member, chosen by hash; if no listed one is there, the others form a ring.
+    The graph stays connected when the members differ from the list. The neighbours of absent
+    members link up in a ring. An unlisted member is attached to one listed member, chosen by hash.
+    If no listed member is present, all members form a ring.
 
     Args:
         pairs: pairs of ids or names, in any order and direction.
@@ -233,13 +232,13 @@ def _pairs(text: str) -> list[tuple[str, str]]:
 
 @rule("full")
 def full(_place: int, members: Members, _: int) -> Iterable[int]:
-    """Everybody is everybody's neighbour."""
+    """Every node is linked to every other node."""
     return range(len(members))
 
 
 @rule("random", parameter="draws", default=3)
 def random(_place: int, members: Members, _draws: int) -> Iterable[int]:
-    """Everybody too, but only DRAWS of them are asked a cycle, drawn anew.
+    """Like full, but only DRAWS neighbours are sampled per cycle.
 
     Epidemic Learning: de Vos et al., NeurIPS 2023, arXiv:2310.01972.
     """
@@ -254,13 +253,13 @@ def ring(place: int, members: Members, _: int) -> Iterable[int]:
 
 @rule("star")
 def star(place: int, members: Members, _: int) -> Iterable[int]:
-    """The smallest id is everybody's only neighbour."""
+    """The node with the smallest id is the hub of all others."""
     return (0,) if place else range(len(members))
 
 
 @rule("exponential")
 def exponential(place: int, members: Members, _: int) -> Iterable[int]:
-    """Those 1, 2, 4, ... places away, in both directions.
+    """Nodes at distance 1, 2, 4, ... on the ring, in both directions.
 
     Ying et al., NeurIPS 2021, arXiv:2110.13363.
     """
@@ -271,10 +270,10 @@ def exponential(place: int, members: Members, _: int) -> Iterable[int]:
 
 @rule("torus", parameter="columns", least=2)
 def torus(place: int, members: Members, columns: int) -> Iterable[int]:
-    """A grid closed in both directions, of COLUMNS columns.
+    """A grid of COLUMNS columns that wraps around in both directions.
 
-    0 columns are the square root of n, rounded up; the last row may be short. Rows and columns
-    close on themselves, each as long as it has members.
+    0 columns means ceil(sqrt(n)). The last row may be short; each row and column wraps around at
+    its own length.
     """
     n = len(members)
     columns = min(columns or math.isqrt(n - 1) + 1, n)
@@ -305,10 +304,10 @@ def small_world(place: int, members: Members, nearest: int) -> Iterable[int]:
 
 @rule("random-regular", parameter="degree", default=4, least=2, most=64)
 def random_regular(place: int, members: Members, degree: int) -> Iterable[int]:
-    """DEGREE links each, as circles in the order of hashes.
+    """DEGREE links per node, from rings ordered by hash.
 
-    Unions of random circles are random regular graphs in all but name (Law & Siu, INFOCOM 2003),
-    and unlike a choice of the best-ranked partners they cost O(n) and cannot fall apart.
+    A union of random cycles behaves like a random regular graph (Law & Siu, INFOCOM 2003). Unlike
+    choosing the best-ranked partners, it costs O(n) and is always connected.
     """
     for number in range(degree // 2):
         yield from _circle(members, f"circle {number}")[place]
@@ -317,7 +316,7 @@ def random_regular(place: int, members: Members, degree: int) -> Iterable[int]:
 
 
 def _half_circle(place: int, members: Members, salt: str) -> Iterable[int]:
-    """The links of a circle that a coin tossed by both ids keeps: one per node on average."""
+    """Keep each link of a hash ring with probability 1/2, decided by a hash of both ids."""
     me = members[place]
     for other in _circle(members, salt)[place]:
         low, high = sorted((me, members[other]))
@@ -327,10 +326,10 @@ def _half_circle(place: int, members: Members, salt: str) -> Iterable[int]:
 
 @lru_cache(maxsize=32)
 def _circle(members: Members, salt: str) -> tuple[tuple[int, int], ...]:
-    """Every place's previous and next one on the circle of the members' hashes.
+    """Return each member's predecessor and successor on a hash ring.
 
-    Somebody who leaves changes nothing but that its two neighbours on the circle find each other.
-    In a simulator many nodes see the same members, so a few orders are kept for all of them.
+    When a member leaves, only its two neighbours change. The result is cached because many
+    simulated nodes see the same members.
     """
     n = len(members)
     order = sorted(range(n), key=lambda i: (_hash(salt, members[i]), i))
@@ -383,9 +382,9 @@ def _adjacency(links: tuple[tuple[str, str], ...]) -> dict[str, tuple[str, ...]]
 def _assign_vertices(
     members: Members, vertices: Iterable[str], names: Mapping[str, str]
 ) -> dict[str, Members]:
-    """Who takes which place of the list: the member of that id, else all who have that name.
+    """Map each vertex to the member with that id, or else to all members with that name.
 
-    Names are claims. If one of them had the place alone, a liar could take it from its owner.
+    Names are not authenticated: with one member per vertex, an impostor could displace the owner.
     """
     wanted = set(vertices)
     by_id = {member: (member,) for member in members if member in wanted}
@@ -400,7 +399,7 @@ def _assign_vertices(
 def _bridge(
     mine: str, hole: str, adjacent: Mapping[str, tuple[str, ...]], absent: Iterable[str]
 ) -> tuple[str, ...]:
-    """My two neighbours on the ring of those who stand around a hole of absent vertices."""
+    """Return the two neighbours of `mine` on the ring around a component of absent vertices."""
     missing = _component(hole, adjacent, absent)
     boundary = sorted({v for gone in missing for v in adjacent[gone]} - missing)
     place = boundary.index(mine)
@@ -410,7 +409,7 @@ def _bridge(
 def _component(
     start: str, adjacent: Mapping[str, tuple[str, ...]], within: Iterable[str]
 ) -> set[str]:
-    """All that can be reached from `start` (included) by walking over `within` only."""
+    """Return `start` and the vertices reachable from it through `within`."""
     open_, reached, frontier = set(within), {start}, [start]
     while frontier:
         for vertex in adjacent[frontier.pop()]:
@@ -421,5 +420,5 @@ def _component(
 
 
 def _anchor(unlisted: str, listed: Members) -> str:
-    """The listed member that takes a stranger in: rendezvous hashing (Thaler & Ravishankar)."""
+    """Choose the listed member to attach to, by rendezvous hashing (Thaler & Ravishankar)."""
     return max(listed, key=lambda member: (_hash("host", f"{unlisted} {member}"), member))

@@ -1,15 +1,15 @@
-"""What a topology rule is worth on n nodes: degrees, diameter, spectral gap.
+"""Graph metrics of a topology rule: degrees, diameter and spectral gap.
 
 Mixing is judged by the Metropolis-Hastings matrix of the graph (the Metropolis weights of Xiao,
 Boyd & Lall, "A scheme for robust distributed sensor fusion", IPSN 2005):
 
     W_ij = 1 / (1 + max(d_i, d_j))  for neighbours,    W_ii = 1 - sum_j W_ij,    0 elsewhere
 
-It is symmetric and doubly stochastic, so x(t+1) = W x(t) keeps the mean, and the squared consensus
-distance shrinks by λ2² a step in the end, λ2 being the second largest eigenvalue by modulus. Where
-a partner is drawn anew for each exchange, `exchange_contraction` says what one exchange is worth.
+W is symmetric and doubly stochastic, so x(t+1) = W x(t) preserves the mean. The squared consensus
+distance shrinks asymptotically by λ2² per step, where λ2 is the second largest eigenvalue modulus.
+For partners sampled per exchange, see `exchange_contraction`.
 
-Rule of the file: analysis only; a running node needs nothing of it.
+A running node does not import this module.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from p2pfl.errors import ConfigError
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """What a graph is like.
+    """Metrics of a graph.
 
     Attributes:
-        nodes, links: how many.
+        nodes, links: their counts.
         degree_min, degree_mean, degree_max: neighbours of a node.
-        diameter: hops between the two nodes furthest apart; inf if there is no way.
+        diameter: longest shortest path in hops; inf if the graph is disconnected.
         lambda2: second largest modulus of an eigenvalue of the Metropolis-Hastings matrix.
         gap: 1 - lambda2, the spectral gap.
         mixing_steps: synchronous steps until the consensus distance is down to 1/e of itself, as
@@ -53,12 +53,12 @@ class Shape:
 
 
 def ids(count: int) -> tuple[str, ...]:
-    """Made-up member ids, sorted, as an analysis needs them."""
+    """Return `count` sorted placeholder ids."""
     return tuple(f"{number:08x}" for number in range(count))
 
 
 def adjacency(topology: Rule, members: Sequence[str]) -> NDArray[np.bool_]:
-    """Who is whose neighbour: (n, n) bool, symmetric, False on the diagonal.
+    """Return the adjacency matrix: (n, n) bool, symmetric, False on the diagonal.
 
     Args:
         topology: the rule.
@@ -94,7 +94,7 @@ def lambda2(mixing: NDArray[np.float64]) -> float:
 
 
 def shape(topology: Rule, members: Sequence[str] | None = None) -> Shape:
-    """Measure a rule on some members; an edge list's default is the members it lists.
+    """Compute a rule's metrics on `members`, by default those that an edge list names.
 
     Args:
         topology: the rule.
@@ -125,10 +125,9 @@ def shape(topology: Rule, members: Sequence[str] | None = None) -> Shape:
 
 
 def diameter(links: NDArray[np.bool_]) -> float:
-    """Hops between the two nodes furthest apart; inf if there is no way.
+    """Return the longest shortest path in hops; inf if the graph is disconnected.
 
-    All nodes widen their horizon together, a hop at a time; a horizon is one long integer, so
-    that a union is one machine word for 64 nodes.
+    This is a breadth-first search from all nodes at once, with one integer bitset per node.
 
     Args:
         links: (n, n) bool, symmetric.
@@ -145,11 +144,11 @@ def diameter(links: NDArray[np.bool_]) -> float:
 
 
 def steps(contraction: float, to: float = 1 / math.e) -> float:
-    """How many steps shrink a distance to the part `to` of itself: ln(to) / ln(contraction).
+    """Return the number of steps that scale a distance by `to`: ln(to) / ln(contraction).
 
     Args:
         contraction: what one step multiplies the distance by, in [0, 1].
-        to: the part that is to be left, in (0, 1).
+        to: the remaining fraction, in (0, 1).
 
     Returns:
         A real number; 0 if one step leaves nothing, inf if steps do nothing.
@@ -160,14 +159,14 @@ def steps(contraction: float, to: float = 1 / math.e) -> float:
 
 
 def exchange_contraction(nodes: int, weight: float = 0.5) -> float:
-    """What one exchange of two random nodes multiplies the *squared* consensus distance by.
+    """Return the factor by which one random exchange scales the *squared* consensus distance.
 
-    The expectation on the complete graph: 1 - 4c(1 - c) / (n - 1) for weight c. A cycle in which
-    every node asks is worth a little more than as many random exchanges, as nobody is left out: its
-    logarithm is 1.1 to 1.2 times theirs.
+    This is the expectation on the complete graph: 1 - 4c(1 - c) / (n - 1). A cycle in which every
+    node initiates contracts slightly more than n random exchanges, because no node is left out: its
+    logarithm is 1.1 to 1.2 times as large.
 
     Args:
         nodes: n >= 2.
-        weight: c, what both ends take of the difference, in (0, 1).
+        weight: the mixing weight c, in (0, 1).
     """
     return 1.0 - 4.0 * weight * (1.0 - weight) / (nodes - 1)

@@ -1,6 +1,6 @@
-"""Topology rules that come from files: TOML, and GraphML as networkx reads it.
+"""Reads topology rules from TOML and GraphML files.
 
-Rule of the file: networkx is imported where it is used, so that a node does not pay for it.
+networkx is imported lazily, to keep a node's start fast.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from p2pfl.toml import parse_toml
 
 
 def load_rule(text: str) -> Rule:
-    """The rule that `text` names, or that the file `text` holds (`.toml`, `.graphml`).
+    """Parse `text` as a rule, or read it as a file if it ends in `.toml` or `.graphml`.
 
     Raises:
         ConfigError: as for `read_rule` and `p2pfl.core.topology.parse_rule`.
@@ -30,7 +30,7 @@ def read_rule(path: Path) -> Rule:
     """Read a topology file.
 
     TOML: `rule = "torus"` with its parameter under its own name (`columns = 4`), or
-    `edges = [["a", "b"], ...]` with ids or names; `description` is for people. GraphML: an
+    `edges = [["a", "b"], ...]` with ids or names; `description` is free text. GraphML: an
     undirected graph whose node ids are ids or names.
 
     Raises:
@@ -43,7 +43,7 @@ def read_rule(path: Path) -> Rule:
 
 
 def description(path: Path) -> str:
-    """What a topology file says of itself, in one line; empty if it says nothing.
+    """Return a topology file's description as one line; empty if it has none.
 
     TOML: the key `description`. GraphML: the attribute `description` of the graph.
 
@@ -63,7 +63,7 @@ def _table(path: Path) -> dict[str, Any]:
     except OSError as error:
         raise ConfigError(f"cannot be read: {error.strerror}") from None
     except ValueError as error:
-        # a path that no file can have
+        # an invalid path, such as one with a NUL byte
         raise ConfigError(f"cannot be read: {error}") from None
     return _graphml(content) if path.suffix == ".graphml" else parse_toml(content)
 
@@ -103,7 +103,7 @@ def _reject_unknown(values: Mapping[str, Any], allowed: list[str]) -> None:
 
 
 def _graphml(content: bytes) -> dict[str, Any]:
-    """A GraphML file as if it had been written in TOML."""
+    """Convert GraphML to the table that the equivalent TOML file would give."""
     import networkx as nx
 
     try:

@@ -1,21 +1,19 @@
-"""Trust: what a peer's faults cost it, and proof that a node signed two things of one snapshot.
+"""Peer reputation and equivocation detection.
 
-Reputation is a local opinion, points that fade. It is never told to others as truth, because
-whoever can ruin a reputation by words needs no other attack (bad-mouthing; Hoffman, Zage & Nita-
-Rotaru, ACM Computing Surveys 42(1), 2009). One fault proves nothing: after a partition honest
-models are refused for their distance.
+Reputation is a local penalty score with exponential decay. It is never gossiped, because that would
+allow bad-mouthing (Hoffman, Zage & Nita-Rotaru, ACM Computing Surveys 42(1), 2009). A single fault
+proves nothing: after a partition, honest models are refused for their distance.
 
-Equivocation is proved for good. Every EXCHANGE carries (swarm, node, incarnation, seq, age, digest
-of its payload), signed by the sender's key, and an honest node never uses a number twice. Whoever
-signs two statements for one (incarnation, seq) that differ is caught by anyone who sees both, and
-everybody can check the two: the node's id is the fingerprint of the key that signed them. Nodes
-therefore pass on a few of the statements they heard, as Certificate Transparency's logs do (RFC
-9162; fork consistency: Li, Krohn, Mazieres, Shasha, SUNDR, OSDI 2004). A node hears only statements
-of members that spoke to it and of whoever asks it, whose certificate the swarm accepts; so each
-conviction costs an attacker a key that the swarm admitted.
+Equivocation is provable and leads to a permanent ban. Every exchange carries a signed statement
+(swarm, node, incarnation, seq, age, payload digest), and an honest node never reuses a seq. Two
+different statements for one (incarnation, seq) are a proof that any node can verify, since a node
+id is the fingerprint of its signing key. Nodes therefore forward a sample of the statements they
+receive, as in Certificate Transparency (RFC 9162; fork consistency: Li, Krohn, Mazieres, Shasha,
+SUNDR, OSDI 2004). Statements are accepted only about verified members and authenticated initiators,
+so each ban costs an attacker one admitted key.
 
-Rule of the file: bounded, because strangers choose the keys, and what is proved is never pushed out
-by what is not; time is `now`; signatures are checked by the caller (`ports.Signer`).
+All tables are bounded, because peers choose their keys, and penalties never evict a ban. The caller
+verifies signatures (`ports.Signer`).
 """
 
 from __future__ import annotations
@@ -41,10 +39,10 @@ POINTS: Mapping[str, float] = {
     Reason.RATE: 0.1,
     Reason.DISTANCE: 0.1,
 }
-"""What a fault costs. Crashes, slowness and lost messages cost nothing: that is churn."""
+"""Penalty points per fault. Crashes, slowness and message loss are churn and cost nothing."""
 
 MAX_BANS = 65_536
-"""Convicted peers remembered, by their ids alone: some ten megabytes if all of them come."""
+"""Maximum number of banned ids stored; about ten megabytes when full."""
 DIGEST_BYTES = 32
 
 _REASONS_SHOWN = 8
@@ -59,13 +57,12 @@ class _Record:
 
 
 class Reputation:
-    """What is held against peers.
+    """Tracks the penalty points, suspensions and bans of peers.
 
     Args:
-        config: what faults cost.
-        limit: peers whose points are kept; the one whose fault is longest ago is forgotten first.
-        max_bans: peers that are convicted for good, besides those; who is convicted beyond is
-            suspended as for its faults, until that has faded.
+        config: half-life and thresholds.
+        limit: maximum number of peers with points; the one with the oldest fault is evicted.
+        max_bans: maximum number of permanent bans; further bans become temporary suspensions.
     """
 
     def __init__(self, config: ReputationConfig, limit: int, max_bans: int = MAX_BANS) -> None:
@@ -74,15 +71,15 @@ class Reputation:
         self._bans: dict[str, str] = {}
 
     def __bool__(self) -> bool:
-        """Whether there is anything against anybody."""
+        """Whether any peer has points or is banned."""
         return bool(self._records or self._bans)
 
     def fault(self, peer: str, reason: str, now: float) -> bool:
-        """Count a fault; True if the peer is suspended from now on."""
+        """Record a fault; return True if it starts a suspension."""
         return self._count(peer, reason, POINTS.get(reason, 0.0), now)
 
     def ban(self, peer: str, reason: str, now: float) -> bool:
-        """Suspend for good; True if it was not yet."""
+        """Suspend a peer permanently; return True if the ban is new."""
         if peer in self._bans:
             return False
         if len(self._bans) >= self._max_bans:
@@ -92,18 +89,18 @@ class Reputation:
         return True
 
     def is_banned(self, peer: str) -> bool:
-        """Whether a peer is suspended for good."""
+        """Whether a peer is permanently suspended."""
         return peer in self._bans
 
     def points(self, peer: str, now: float) -> float:
-        """What is left of a peer's points: 0 for one without fault."""
+        """Return a peer's penalty points after decay."""
         record = self._records.get(peer)
         if record is None:
             return 0.0
         return float(record.points * 0.5 ** ((now - record.since) / self._config.half_life_s))
 
     def is_suspended(self, peer: str, now: float) -> bool:
-        """Whether we neither ask nor answer a peer for now."""
+        """Whether requests to and from a peer are currently blocked."""
         record = self._records.get(peer)
         was_suspended = record is not None and record.is_suspended
         return peer in self._bans or (
@@ -111,7 +108,7 @@ class Reputation:
         )
 
     def suspended(self, now: float) -> dict[str, dict[str, int]]:
-        """Who is suspended, and for how many of which faults; of the convicted the newest."""
+        """Return fault counts by reason for suspended peers and the most recently banned ones."""
         result = {
             peer: dict(record.reasons)
             for peer, record in self._records.items()
@@ -122,7 +119,7 @@ class Reputation:
         return result
 
     def _count(self, peer: str, reason: str, points: float, now: float) -> bool:
-        """True if the peer is suspended from now on."""
+        """Add penalty points; return True if they start a suspension."""
         if not points or peer in self._bans:
             return False
         decayed = self.points(peer, now)
@@ -138,11 +135,11 @@ class Reputation:
         return record.is_suspended and not was_suspended
 
 
-# --- what is signed -----------------------------------------------------------------------------
+# --- signatures ---------------------------------------------------------------------------------
 
 
 def new_digest() -> blake3:
-    """To be told a payload piece by piece.
+    """Return an incremental hasher for payloads.
 
     BLAKE3 (O'Connor, Aumasson, Neves, Wilcox-O'Hearn 2020): several times as fast as SHA-256, also
     on small devices, whose processors have no instructions for the latter.
@@ -151,7 +148,7 @@ def new_digest() -> blake3:
 
 
 def statement_bytes(swarm: str, statement: SignedDigest) -> bytes:
-    """What the node signs: every field but the proof, for one swarm and for nothing else."""
+    """Return the bytes that a node signs: a domain tag, the swarm and all fields but the proof."""
     said = statement
     fields = (swarm, said.node, said.incarnation, said.seq, said.age, said.digest)
     packed: bytes = msgpack.packb(("p2pfl-snapshot-1", *fields), use_bin_type=True)
@@ -159,8 +156,7 @@ def statement_bytes(swarm: str, statement: SignedDigest) -> bytes:
 
 
 def revocation_bytes(revocation: Revocation) -> bytes:
-    """What the admission key signs; the key is of one swarm only, so the swarm need not be
-    named."""
+    """Return the bytes that the admission key signs; the key itself identifies the swarm."""
     packed: bytes = msgpack.packb(
         ("p2pfl-revocation-1", revocation.node, revocation.at), use_bin_type=True
     )
@@ -169,28 +165,28 @@ def revocation_bytes(revocation: Revocation) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class EquivocationProof:
-    """Two statements of one node for one seq: no honest node makes them."""
+    """Two conflicting statements that one node signed for the same seq."""
 
     first: SignedDigest
     second: SignedDigest
 
 
 def contradict(first: SignedDigest, second: SignedDigest) -> bool:
-    """Whether both are about the same snapshot and say different things of it."""
+    """Whether two statements about the same snapshot differ in age or digest."""
     key = first.node == second.node and _key(first) == _key(second)
     return key and (first.age, first.digest) != (second.age, second.digest)
 
 
 class EquivocationDetector:
-    """Remembers the newest statements of each node, and notices a contradiction.
+    """Stores each node's latest statements and detects contradictions.
 
-    Newest by (incarnation, seq), in whatever order they came: a node moves us to forget one of its
-    own only by going on to later ones, and what is as old as what was forgotten is `has_forgotten`
-    from then on, so it cannot be said a second time to us.
+    Statements are ordered by (incarnation, seq), not by arrival. A node can evict its own
+    statements only by sending later ones. `has_forgotten` then reports the evicted range, so those
+    numbers cannot be reused.
 
     Args:
-        nodes: nodes whose statements are remembered; the one heard of longest ago is forgotten.
-        per_node: statements remembered of one node; nobody can talk others out of our memory.
+        nodes: maximum number of nodes tracked; the least recently seen is evicted.
+        per_node: statements kept per node, so that one node cannot evict those of others.
     """
 
     def __init__(self, nodes: int, per_node: int = 32) -> None:
@@ -203,16 +199,16 @@ class EquivocationDetector:
         return sum(map(len, self._seen.values()))
 
     def has_seen(self, statement: SignedDigest) -> bool:
-        """Whether exactly this was heard before: then its signature need not be checked again."""
+        """Whether this exact statement is stored, so its signature needs no second check."""
         return self._seen.get(statement.node, {}).get(_key(statement)) == statement
 
     def has_forgotten(self, node: str, incarnation: int, seq: int) -> bool:
-        """Whether what `node` says of this number can no longer be held against what it said."""
+        """Whether this number is too old to be checked against the node's earlier statements."""
         forgotten = self._forgotten.get(node)
         return forgotten is not None and (incarnation, seq) <= forgotten
 
     def observe(self, statement: SignedDigest) -> EquivocationProof | None:
-        """Take in a statement whose signature was checked; a proof if it contradicts another."""
+        """Store a verified statement; return a proof if it contradicts an earlier one."""
         seen = self._seen.get(statement.node)
         if seen is None:
             if len(self._seen) >= self._nodes:
@@ -236,7 +232,7 @@ class EquivocationDetector:
     def sample(
         self, count: int, rng: np.random.Generator, *, not_of: str
     ) -> tuple[SignedDigest, ...]:
-        """Up to `count` of those heard, by chance, to pass on to another than `not_of`."""
+        """Return up to `count` random statements to forward, excluding those by `not_of`."""
         if self._recent is None:
             self._recent = tuple([s for seen in self._seen.values() for s in seen.values()])
         if not self._recent or count == 0:

@@ -1,6 +1,6 @@
-"""Who is seen but does not mix with this node, and why it is alone: one line, with what to do.
+"""Tracks incompatible peers, and warns with a cause and a fix when this node stays alone.
 
-Rule of the file: the reason was written down where it arose (`IncompatiblePeer`); no text is read back.
+The cause is recorded as a `Reason` where it arises; message texts are never parsed.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from p2pfl.text import printable
 log = logging.getLogger(__name__)
 
 ALONE_S = 20.0
-"""Longer than two nodes that start together need to meet."""
+"""Delay before the warning; longer than two nodes that start together need to connect."""
 
 _SWARMS_SHOWN = 3
 
@@ -31,19 +31,19 @@ FIXES: Mapping[Reason, str] = {
     Reason.CLOCK: "`timedatectl set-ntp true` sets a clock",
     Reason.LAYOUT: "start both with the same TASK",
     Reason.VERSION: "install the newer p2pfl on both devices",
-    Reason.UNREACHABLE: "`{doctor}` tells what is in the way, such as a firewall",
+    Reason.UNREACHABLE: "`{doctor}` finds what blocks the connection, such as a firewall",
     Reason.KEY: "if they belong together, start both with the same --key-file",
     Reason.SWARM: "if they belong together, start both with the same --swarm",
 }
-"""The first that anybody is left out for is told: those of our swarm come first."""
+"""The fix for each reason, by priority: problems within our own swarm come first."""
 
 
 @dataclass(frozen=True, slots=True)
 class IncompatiblePeer:
-    """Somebody that does not mix with us.
+    """A peer that this node cannot exchange models with.
 
     Attributes:
-        text: why, for people.
+        text: a human-readable explanation.
         swarm: the name of its swarm, where that is known.
     """
 
@@ -54,17 +54,17 @@ class IncompatiblePeer:
 
 @dataclass(kw_only=True)
 class Incompatible:
-    """Keeps who does not mix with this node, and what a person should mend.
+    """The list of incompatible peers, and the warnings derived from it.
 
     Attributes:
-        me: own id.
-        swarm, layout: ours; others do not mix with us.
+        me: this node's id.
+        swarm, layout: this node's swarm name and model digest, which peers must match.
         is_keyed: our swarm has a key.
-        limit: addresses kept.
-        first_seq: number of our first exchange, by which a copy of this node is told from it.
-        home: the file that makes this node who it is, for people.
-        others: who is left out, by address.
-        copy: what people were told when somebody else was found to be this node too.
+        limit: maximum number of addresses kept.
+        first_seq: seq of this process's first exchange, which distinguishes it from a copy.
+        home: path of the identity file, for messages.
+        others: incompatible peers by address.
+        copy: the warning about another process with this node's id; empty if there is none.
     """
 
     me: str
@@ -82,21 +82,21 @@ class Incompatible:
     copy: str = ""
 
     def warnings(self) -> list[str]:
-        """What a person should mend now, a sentence each."""
+        """Return the current warnings for the user, one sentence each."""
         return [sentence for sentence in (self.copy, self.alone.why) if sentence]
 
     def mark(self, address: str, why: Refused, swarm: str | None = None) -> None:
-        """Somebody of another swarm or model: listed with the reason, never mixed with."""
+        """List the peer at `address` as incompatible, and log the reason if it is new."""
         known = self.others.get(address)
         other = IncompatiblePeer(
             why.reason, printable(why.detail) or why.reason.value, printable(swarm or "")
         )
         if known == other or (known is not None and other.reason is Reason.UNREACHABLE):
-            return  # silence is no news of somebody that is left out
+            return  # a timeout must not replace a more specific reason
         if known is None and len(self.others) >= self.limit:
             del self.others[next(iter(self.others))]
         self.others[address] = other
-        # another swarm is its own business; our swarm with another model is somebody's mistake
+        # another swarm is normal, but another model in our swarm is a configuration error
         if why.reason is Reason.LAYOUT:
             fix, self.alone.reported = FIXES[why.reason], why.reason
             log.warning("%s does not mix with us: %s; %s", address, other.text, fix)
@@ -105,12 +105,12 @@ class Incompatible:
         self.recorder.notice("incompatible", other.text, address)
 
     def unmark(self, addresses: Iterable[str]) -> None:
-        """Nobody is left out at these addresses any more."""
+        """Remove these addresses from the list."""
         for address in addresses:
             self.others.pop(address, None)
 
     def check(self, seen: PeerAnnouncement) -> Refused | None:
-        """Why a node cannot mix with ours, by what it announces; None if it may."""
+        """Return why an announced peer is incompatible, or None if it is compatible."""
         if seen.is_keyed and seen.swarm is not None:
             keys = "another key" if self.is_keyed else "a key, and this node has none"
             return Refused(Reason.KEY, f"its swarm has {keys} ({seen.swarm})")
@@ -124,7 +124,7 @@ class Incompatible:
         return other or mismatch(self.swarm, self.layout, None, seen.layout)
 
     def warn_if_alone(self) -> None:
-        """One line for people where nobody that is seen takes part with us."""
+        """Log a warning if peers are visible but none exchanges models with this node."""
         members, others = self.members.verified(), self.others
         if len(members) > 1 and self.recorder.counters.has_only_timeouts:
             peer = next(peer for peer in members if peer != self.me)
@@ -142,7 +142,7 @@ class Incompatible:
             self.recorder.notice("alone", self.alone.why)
 
     def on_own_id(self, packet: Packet, address: str) -> bool:
-        """Our own id speaks at `address`: whether a copy of our state does, or we ourselves."""
+        """Handle a packet with this node's id; return True if a copy of this node sent it."""
         is_copy = packet.floor // SEQS_PER_INCARNATION != self.first_seq // SEQS_PER_INCARNATION
         if is_copy:
             how = f"{address} runs as this node too: its state was copied"
@@ -150,11 +150,11 @@ class Incompatible:
         return is_copy
 
     def report_copy(self, how: str, stop: str) -> None:
-        """Tell people, once: in an open swarm anybody can say so, and nothing else comes of it.
+        """Warn once about a copied identity. No action follows, since the claim may be forged.
 
         Args:
-            how: it was found.
-            stop: which node should become a new one.
+            how: how the copy was detected.
+            stop: the instruction that says which node to stop.
         """
         if not self.copy:
             fix = f"{stop}, delete {self.home} and start it again"
@@ -163,11 +163,11 @@ class Incompatible:
 
 
 class AloneWarning:
-    """Knows why a node is alone, once it was for `ALONE_S`.
+    """Explains why a node is alone, once that has lasted for `ALONE_S`.
 
     Attributes:
-        why: a sentence for people while it is alone, else empty.
-        reported: what people were told last; only another reason is news.
+        why: the current warning; empty if there is none.
+        reported: the last reason logged, which is not logged again.
     """
 
     def __init__(self) -> None:
@@ -185,12 +185,12 @@ class AloneWarning:
         is_alone: bool,
         is_keyed: bool,
     ) -> bool:
-        """Whether `why` is news that people should be told now.
+        """Update `why`; return True if it should be logged now.
 
         Args:
-            others: who is left out, by address.
-            swarm: name of ours.
-            is_alone: no member is there that has ever spoken to us.
+            others: incompatible peers by address.
+            swarm: this node's swarm name.
+            is_alone: there is no other verified member.
             is_keyed: our swarm has a key.
         """
         reasons = {other.reason for other in others.values()} if is_alone else set()
@@ -213,13 +213,14 @@ def _explain(
     doctor = f"p2pfl doctor --swarm {shlex.quote(swarm)}" + " --key-file FILE" * is_keyed
     fix = FIXES[reason].format(doctor=doctor)
     if reason is Reason.SWARM:
-        return f"no other node is in swarm '{swarm}'; other runs here: {_similar_swarms(others, swarm)}; {fix}"
+        similar = _similar_swarms(others, swarm)
+        return f"no other node is in swarm '{swarm}'; other swarms here: {similar}; {fix}"
     address, other = next((a, o) for a, o in others.items() if o.reason is reason)
     return f"no other node mixes with this one; {address}: {other.text}; {fix}"
 
 
 def _similar_swarms(others: Mapping[str, IncompatiblePeer], swarm: str) -> str:
-    """Names of other runs, those first that are most like ours: one of them may be mistyped."""
+    """List other swarm names, most similar first, to reveal a typo."""
     names = {other.swarm for other in others.values() if other.reason is Reason.SWARM}
 
     def unlike(name: str) -> tuple[float, str]:

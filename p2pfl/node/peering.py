@@ -1,14 +1,13 @@
-"""Keeping up with the members: probes, the search for peers, a newcomer's first pull, and goodbyes.
+"""Peer management: sends probes, connects to missing peers, and pulls a model to catch up.
 
-Three kinds of peers are searched for without end, whenever they are not live members: who once
-answered us (also before our last start), who lives at an address that a person gave, and whom
-discovery shows now. The dead are asked by membership itself as long as it remembers them, so the
-search asks these only at addresses that membership does not know.
+Three kinds of peers are retried indefinitely while they are not live members: peers that have
+replied before (also in an earlier incarnation), static addresses from the user, and peers that
+discovery currently announces. The failure detector retries dead members itself, so these are
+contacted here only at addresses that it does not know.
 
-Rules of the file: membership decides (`core/membership.py`), discovery suggests, and what is said
-here only carries that out. The pauses belong to addresses, not to peers, and the attempts a second
-are bounded for each host and in all: whoever announces a thousand peers at one address causes one
-attempt in a pause.
+Discovery only suggests peers; `core/membership.py` decides their status. Backoff is per address,
+and attempts are rate-limited per host and in total, so announcing a thousand peers at one address
+causes one attempt per backoff period.
 """
 
 from __future__ import annotations
@@ -42,17 +41,17 @@ _GATHERING_S, _GATHERING_STEP_S = 2.0, 0.25
 _RESYNC_ATTEMPTS, _RESYNC_PAUSE_S, _MIN_MODELS = 3, 1.0, 3
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.25, 30.0
 _SEARCH_EVERY_S = 5.0
-"""So long nobody may notice that a peer is missing; attempts that failed have their own pauses."""
+"""Interval between checks for missing peers; failed attempts have their own backoff."""
 _HELLOS_PER_S, _HELLOS_PER_HOST_PER_S = 32.0, 4.0
 _COPY_CHECK_PAUSES_S, _MAX_COPY_CHECKS = (1.0, 4.0, 16.0), 4
-"""Anybody can announce our id at any number of addresses."""
+"""Bounded, because an attacker can announce our id at any number of addresses."""
 _MAX_REMEMBERED = 64
-"""Peers that answered once and are searched for, or saved: any one of them knows the others."""
+"""Maximum number of earlier peers to retry and to checkpoint; one is enough to rejoin."""
 
 
 @dataclass(kw_only=True)
 class Peering:
-    """Meets, probes and leaves; `spawn` runs its tasks in the node's group."""
+    """Connects to peers and probes them; `spawn` starts tasks in the node's task group."""
 
     me: str
     config: NodeConfig
@@ -66,11 +65,11 @@ class Peering:
     rng: np.random.Generator
     spawn: Spawn
     _static: dict[str, str | None] = field(default_factory=dict)
-    """Address -> who answered there last."""
+    """Static address -> id of the node that last replied there."""
     _discovered: dict[str, tuple[str, ...]] = field(default_factory=dict)
-    """Node -> where discovery shows it now."""
+    """Node id -> addresses that discovery currently announces."""
     _backoff: dict[str, tuple[float, float]] = field(default_factory=dict)
-    """Address -> (pause after, time of) the next attempt."""
+    """Address -> (pause after the next attempt, time of that attempt)."""
     _due: float = -math.inf
     _rate: RateLimiter = field(init=False)
     _host_rate: RateLimiter = field(init=False)
@@ -82,10 +81,9 @@ class Peering:
         self._host_rate = RateLimiter(_HELLOS_PER_HOST_PER_S, self.config.limits.max_peers)
 
     async def probe(self, request: ProbeRequest) -> None:
-        """Carry out one probe that membership asks for, directly or through others.
+        """Send one direct or indirect probe and report its outcome to membership.
 
-        Where answers usually take longer than a probe's time-out (a busy link, a large model on
-        its way), we wait for as long as is usual.
+        The timeout is extended if the peer's round-trip time is usually longer, as on a busy link.
         """
         members, clock = self.members, self.clock
         if request.via:
@@ -114,7 +112,7 @@ class Peering:
             members.on_nack(target)
 
     def on_announcement(self, peer: PeerAnnouncement) -> None:
-        """What discovery sees: members to be met, and others to be listed with the reason."""
+        """Handle a discovery event: contact the peer, forget it, or list it as incompatible."""
         if peer.gone:
             self._drop_discovered(peer.node)
             self.incompatible.unmark(peer.addresses)
@@ -129,10 +127,10 @@ class Peering:
             self._add_discovered(peer)
 
     async def check_for_copy(self, addresses: tuple[str, ...]) -> None:
-        """Our id is announced at an address that is not ours: ask there which start of it speaks.
+        """Probe foreign addresses at which this node's id is announced.
 
-        It may be ours all the same (a forwarded port, another interface), or nobody's any more;
-        `Incompatible.on_own_id` tells a copy from that, at both ends.
+        Such an address may be stale or lead back to us (a forwarded port, another interface).
+        `Incompatible.on_own_id` distinguishes that from a copied identity, at both ends.
         """
         if self._copy_checks >= _MAX_COPY_CHECKS:
             return
@@ -148,7 +146,7 @@ class Peering:
             self._copy_checks -= 1
 
     def _add_discovered(self, peer: PeerAnnouncement) -> None:
-        """Discovery shows a peer, or a person gave an address: look there until it is met."""
+        """Add a discovered peer or a static address, and contact it if it is missing."""
         if peer.node is None:
             self._static.setdefault(peer.addresses[0], None)
         else:
@@ -162,17 +160,17 @@ class Peering:
         self._contact(peer.node, peer.addresses)
 
     def _drop_discovered(self, node: str | None) -> None:
-        """Discovery does not show this peer any more, or elsewhere."""
+        """Forget the addresses that discovery announced for a peer."""
         self.incompatible.unmark(self._discovered.pop(node or "", ()))
 
     def remembered_peers(self) -> dict[str, str]:
-        """Whom the next start searches for, and where: live members before others, newest last."""
+        """Return id -> address of the peers to checkpoint, preferring live ones; newest last."""
         answered, verified = self.rpc.last_addresses, set(self.members.verified())
         kept = sorted(answered, key=lambda node: node in verified)[-_MAX_REMEMBERED:]
         return {node: answered[node] for node in kept}
 
     def search(self) -> None:
-        """Say hello where missing peers may be, if anything is due; to be called often."""
+        """Contact missing peers whose backoff has expired. Call this periodically."""
         now = self.clock()
         if now < self._due:
             return
@@ -184,7 +182,7 @@ class Peering:
         missing = list(self._missing())
         wanted = {address for _, addresses in missing for address in addresses}
         self._backoff = {at: tried for at, tried in self._backoff.items() if at in wanted}
-        # who was tried least comes first: a crowd of invented peers holds up no new one for long
+        # least-tried first, so that many fake peers cannot starve a new one
         missing.sort(key=lambda peer: min(self._backoff.get(a, (0.0, 0.0))[0] for a in peer[1]))
         for node, addresses in missing:
             self._contact(node, addresses)
@@ -209,31 +207,31 @@ class Peering:
                 yield node, new
 
     def _is_missing(self, node: str, verified: Collection[str]) -> bool:
-        """Whether a peer that is shown is no live member, or one that has moved."""
+        """Whether a discovered peer is not a verified member or has changed its address."""
         known = self.members.addresses(node)
         is_here = node in verified and not set(known).isdisjoint(self._discovered[node])
         return not is_here
 
     def _contact(self, node: str | None, addresses: tuple[str, ...]) -> None:
-        """Say hello at that address of a peer that was tried least, if its pause is over."""
+        """Probe a peer's least-tried address, if backoff and rate limits allow it."""
         now = self.clock()
         tries = [(*self._backoff.get(a, (_FIRST_PAUSE_S, now)), a) for a in addresses]
         self._due = min(self._due, *(at for _, at, _ in tries))
         due = [(pause, address) for pause, at, address in tries if at <= now]
         if not due or any(at == math.inf for _, at, _ in tries):
-            return  # all had their turn just now, or one has it
+            return  # all addresses are backing off, or an attempt is in flight
         pause, address = min(due, key=lambda one: one[0])
         host = address.rpartition(":")[0]
         if self._host_rate.allows(host, now) and self._rate.allows("", now):
             self._backoff[address] = pause, math.inf
-            # an address that is tried again may be another's: whoever lives there is welcome
+            # the address may have been reassigned, so a retry accepts any node
             recipient = node if pause == _FIRST_PAUSE_S else None
             self.spawn(self._hello(address, node, recipient, pause), name=f"meet {address}")
 
     async def _hello(
         self, address: str, node: str | None, recipient: str | None, pause: float
     ) -> None:
-        """Ask `address` for `recipient`, or whoever lives there, on behalf of the search for `node`."""
+        """Probe `address` in search of `node`; any node may reply if `recipient` is None."""
         try:
             packet = self.rpc.packet(Probe(), to=recipient)
             result = await self.rpc.send(address, packet, _HELLO_S, is_sought=True)
@@ -253,14 +251,14 @@ class Peering:
             return
         sender = result.packet.sender
         if address in self._static:
-            # where we answer ourselves now, somebody else may answer later
+            # an address that is ours now may be reassigned later
             self._static[address] = None if sender == self.me else sender
         if isinstance(result.body, Ack):
             self.incompatible.unmark((address, *self._discovered.get(sender, ())))
             await self._catch_up(address, sender, result.body)
 
     async def _catch_up(self, address: str, node: str, ack: Ack) -> None:
-        """A newcomer first pulls the model of a neighbour; so does who lost much in a crash."""
+        """Pull a peer's model if ours is far behind, as after joining or a crash."""
         if self.trust.revocation_wait_s:
             await asyncio.sleep(self.trust.revocation_wait_s)
         if self._pulling:
@@ -271,7 +269,7 @@ class Peering:
         if self.trust.is_blocked(node):
             return
         if self.state.robust is not None:
-            # one that is met now may lie; a little later there are several to ask
+            # a single peer may be Byzantine, so wait for several
             self.spawn(self.resync(_GATHERING_S), name="catch up")
             return
         self._pulling = True
@@ -284,10 +282,10 @@ class Peering:
             self._pulling = self.state.is_behind = False
 
     async def resync(self, gathering_s: float = 0.0) -> None:
-        """CatchUp the median of several members' models: robust mode, where one alone may lie.
+        """Replace the model with the median of several members' models (Byzantine fault model).
 
         Args:
-            gathering_s: wait so long for more members to be met, if there are few.
+            gathering_s: how long to wait for more members if there are too few.
         """
         state = self.state
         if self._pulling or state.robust is None:
@@ -304,11 +302,11 @@ class Peering:
                 ages = sorted(model.age for model in models)
                 if ages and why == "newcomer" and not state.should_catch_up(ages[len(ages) // 2]):
                     break
-                # of one or two models a single liar chooses, and where nobody else is there is no
-                # help; whoever fell silent or was suspended meanwhile is still somebody else
+                # one attacker controls the median of one or two models, so accept that few only if
+                # there are no more members; silent and suspended ones count too
                 if models and len(models) >= min(_MIN_MODELS, len(self.members.verified()) - 1):
                     await drive(state.catch_up_with_median(models))
-                    log.info("adopted the median of %d models", len(models))
+                    log.info("caught up to the median of %d models", len(models))
                     detail = f"{why}: {len(models)} models"
                     self.recorder.notice("resynced", detail)
                     return
@@ -318,7 +316,7 @@ class Peering:
             self._pulling = state.is_behind = False
 
     def _pull_candidates(self) -> list[str]:
-        """The members that were met and may be asked for their model."""
+        """Return the verified members whose model may be pulled."""
         return [
             peer
             for peer in self.members.verified()
@@ -326,7 +324,7 @@ class Peering:
         ]
 
     async def _pull_some(self, count: int) -> list[Model]:
-        """The models of up to `count` members, by chance; those that have one."""
+        """Pull from up to `count` random members and return the models received."""
         others = self._pull_candidates()
         drawn = self.rng.choice(len(others), min(count, len(others)), replace=False)
         async with asyncio.TaskGroup() as tasks:
@@ -342,7 +340,7 @@ class Peering:
         ]
 
     async def _pull(self, address: str, node: str) -> Model | None:
-        """A member's model, if it has one and it fits ours."""
+        """Pull a member's model; return None if it has none or the reply is invalid."""
         limits = self.config.limits
         request = Pull(self.config.gossip.codec)
         timeout = 10.0 + 4 * self.state.x.size / limits.body_min_bytes_per_s
@@ -353,6 +351,6 @@ class Peering:
         return model
 
     async def send_leave(self, peer: str) -> None:
-        """Tell one member that we leave: once `Membership.leave` was called, every packet does."""
+        """Notify a member of our shutdown; after `Membership.leave`, any packet does that."""
         packet = self.rpc.packet(Probe(), to=peer)
         await self.rpc.send(self.members.addresses(peer)[0], packet, _LEAVE_S)

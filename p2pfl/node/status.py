@@ -1,8 +1,7 @@
-"""What a node tells of itself: `FIELDS` to other nodes, `describe` to people and tools.
+"""Node status: `FIELDS` are gossiped to peers, and `describe` builds the status JSON.
 
-Rule of the file: reading only, nothing here decides what the node does; every key says its unit;
-ids are whole, names are labels. Where `status.enabled` is off, nothing is told to others, and
-nothing that they tell is kept.
+Nothing here affects the node's behaviour. Keys include their unit, ids are never abbreviated, and
+names are only labels. If `status.enabled` is off, no status is sent or stored.
 """
 
 from __future__ import annotations
@@ -27,11 +26,11 @@ if TYPE_CHECKING:
 _RECENT = 3
 _SKETCH_EVERY_S, _LATE_S = 4.0, 0.1
 _REST_S_PER_WEIGHT = 5e-7
-"""Between two sketches: fifty times what one takes on a laptop, ten times on a small device."""
+"""Pause between sketches: 50 times a sketch's cost on a laptop, 10 times on a small device."""
 
 
 def state_of(node: Node) -> str:
-    """What the node is doing, in a word."""
+    """Return the node's current activity as one word."""
     if node.responder.is_leaving:
         return "leaving"
     if node.throttle.throttled and not node.throttle.is_only_rate_limited:
@@ -59,14 +58,14 @@ FIELDS: Mapping[str, Callable[[Node], Value]] = {
     "bytes_out": lambda node: node.transport.traffic.bytes_out,
     "throttled": lambda node: "; ".join(node.throttle.throttled),
 }
-"""What every node tells all others of itself; how it is shown stands in `dashboard.view`."""
+"""The status fields that every node gossips; `dashboard.view` defines how they are shown."""
 
 
 class SharedStatus:
-    """What this node tells the others, and what they tell of themselves.
+    """Publishes this node's status and collects that of its peers.
 
     Args:
-        node: this one.
+        node: the local node.
 
     Attributes:
         gossip: the states of all nodes.
@@ -86,7 +85,7 @@ class SharedStatus:
         self._distance: float | None = None
 
     def piggyback(self, to: str) -> tuple[NodeStatus, ...]:
-        """What rides on a message to a member."""
+        """Return the states for a message to a member, refreshing our own if it is due."""
         now = self._node.clock()
         if self.gossip.is_due(now):
             recent = sorted(self._exchanged_at.items(), key=lambda item: -item[1])
@@ -97,7 +96,7 @@ class SharedStatus:
         return self.gossip.piggyback(to, now)
 
     def on_exchange(self, peer: str, reply: Body | None) -> None:
-        """Note that an exchange with a peer came to something."""
+        """Record a peer as a recent partner if the exchange transferred a model."""
         if payload_of(reply) is None and not isinstance(reply, CaughtUp):
             return
         self._exchanged_at[peer] = self._node.clock()
@@ -105,10 +104,10 @@ class SharedStatus:
             del self._exchanged_at[min(self._exchanged_at, key=self._exchanged_at.__getitem__)]
 
     async def sketch(self) -> None:
-        """Sketch the weights whenever all nodes do, and compare the sketches of the time before.
+        """Periodically sketch the weights and estimate the consensus distance, until cancelled.
 
-        It never ends. It costs next to nothing, whatever the size of the model: piece by piece on
-        the event loop, and then a long rest.
+        All nodes sketch at the same time and compare the previous period's sketches. The work runs
+        in chunks on the event loop, and the period grows with the model size.
         """
         node, clock = self._node, self.gossip.shared_clock
         seed = sketch_seed(node.config.swarm, node.layout.digest)
@@ -126,14 +125,14 @@ class SharedStatus:
             self._sketch = {"moment": moment, "sketch": found.tolist()}
 
     def overall(self) -> dict[str, Any]:
-        """Figures of the whole swarm, as this node knows it."""
+        """Return swarm-wide statistics from the states known to this node."""
         own: dict[str, Value] = {key: read(self._node) for key, read in FIELDS.items()}
         _, *others = self.gossip.live()
         return {**summary([own, *others]), "consensus_distance": self._distance}
 
 
 def describe(node: Node) -> dict[str, Any]:
-    """The status of one node."""
+    """Return a node's full status as JSON-compatible data."""
     now, state, counters, measured = (
         node.clock(),
         node.state,
@@ -164,9 +163,9 @@ def describe(node: Node) -> dict[str, Any]:
                 "name": member.name or None,
                 "addresses": list(member.addresses),
                 "status": member.status.value,
-                # of the dead: it said goodbye, and did not just fall silent
+                # distinguishes a clean shutdown from a failure
                 "left": member.left,
-                # who never spoke to us may be made up
+                # a member known only from rumours may be fake
                 "is_met": member.direct_version != UNKNOWN,
                 "incarnation": member.incarnation,
                 "own_steps": member.own_steps,
@@ -203,7 +202,7 @@ def describe(node: Node) -> dict[str, Any]:
 
 
 def _report(known: StatusEntry, now: float) -> dict[str, Any]:
-    """What another node says of itself: hearsay, and of whatever type it likes."""
+    """Convert a peer's gossiped state, whose values are untrusted and may have any type."""
     ago_s, values = max(now - known.written_at, 0.0), known.values
     peers, ago = (
         each if isinstance(each := values.get(key), list) else []

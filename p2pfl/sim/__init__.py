@@ -1,1 +1,1 @@
-"""The same ports in memory and virtual time."""
+"""The simulator: in-memory implementations of the ports, in virtual time."""

@@ -22,16 +22,16 @@ if TYPE_CHECKING:
     from p2pfl.sim.host import Host
 
 Traffic: TypeAlias = "Callable[[ByzantineTransport, Node], None]"
-"""Sends one packet more."""
+"""Sends one extra packet, without waiting for a reply."""
 
 _TURN_S = 5.0
-"""A flood stays with one victim for so long: longer than a burst is let pass."""
+"""Time for which a flood targets one victim; longer than the rate limiter's burst."""
 _FIRST_SEQ = 1 << 40
-"""Numbers that our own node never comes to."""
+"""Start of a seq range that the attacker's own node never reaches."""
 
 
 def flood(attacker: ByzantineTransport, node: Node) -> None:
-    """One more valid exchange, of a true model, to whose turn it is."""
+    """Send a valid exchange with the real model to the current victim."""
     adversary = attacker.adversary
     if victims := adversary.view.honest():
         turn = int(adversary.view.now / _TURN_S) * (1 + adversary.members[1])
@@ -41,7 +41,7 @@ def flood(attacker: ByzantineTransport, node: Node) -> None:
 
 
 def sybils(attacker: ByzantineTransport, node: Node) -> None:
-    """One more exchange in the next invented name (Douceur, IPTPS 2002), of the model -x."""
+    """Send the model -x under the next fake identity (Douceur, IPTPS 2002)."""
     if victims := attacker.adversary.view.honest():
         count = max(int(attacker.adversary.strength), 1)
         text = f"{attacker.transport.owner} {attacker.number % count}"
@@ -52,7 +52,7 @@ def sybils(attacker: ByzantineTransport, node: Node) -> None:
 
 
 def replays(attacker: ByzantineTransport, _: Node) -> None:
-    """A packet word for word: of another, to anybody; or our own, to whom we said it."""
+    """Replay a captured packet to a random node, or an own packet to its original recipient."""
     victims = attacker.adversary.view.honest()
     if not victims:
         return

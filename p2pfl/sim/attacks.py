@@ -1,11 +1,10 @@
-"""What Byzantine members know, and what they say instead: every attack by name, with its paper.
+"""The simulator's Byzantine attacks, each with its paper.
 
-An attack passes off another model as its own (`forge`), spoils the bytes, trains on other data
-(`learning/poison.py`), sends more than its node does (`attack_traffic.py`), or takes its time.
+An attack forges models, corrupts payloads, trains on poisoned data (`learning/poison.py`), sends
+extra traffic, or delays replies. `byzantine.py` applies it to a node's messages.
 
-Rule of the file: attacks are pure functions of an `AttackContext`; s is `[adversary] strength`. How a
-lie gets on its way is `byzantine.py`'s business. Where only the mean of honest gradients is in a
-paper, here stands the mean of honest models, which is what travels.
+In the formulas, a is the forged model and s is `[adversary] strength`. Where a paper uses the mean
+of honest gradients, these use the mean of honest models, because nodes exchange models.
 """
 
 from __future__ import annotations
@@ -34,11 +33,11 @@ _TIMEOUT_MIN_S, _FIRST_TIMEOUT_S = 0.2, 2.0
 
 
 class AdversaryView:
-    """What Byzantine members know: everything, the worst case.
+    """The omniscient (worst-case) view that attackers have of the swarm.
 
     Args:
-        world: whose hosts they are.
-        places: of the attackers.
+        world: the simulated world.
+        places: indices of the attackers.
     """
 
     def __init__(self, world: World, places: Collection[int]) -> None:
@@ -93,14 +92,14 @@ class AdversaryView:
         return models.std(axis=0) if len(models) else None
 
     def mean_before(self) -> Vector | None:
-        """(d,) what the honest mean was one cycle ago, or when it was first looked at."""
+        """(d,) the honest mean one cycle ago, or the earliest one sampled."""
         self.models()
         return self._means[0][1] if self._means else None
 
     def outlier(self) -> Vector | None:
-        """(d,) the model of one honest node, the same for as long as it is up.
+        """(d,) the model of the honest node farthest out along the first principal component.
 
-        The one that stands out most along the direction in which the honest models differ most.
+        The same node is used for as long as it is up.
         """
         places, models = [host.place for host, _ in self.honest()], self.models()
         if not places:
@@ -118,12 +117,12 @@ class AdversaryView:
         return next(found, None)
 
     def reach(self, node: Node) -> float:
-        """How far a model may be from a node's before it refuses it; infinite if it does not."""
+        """Return the largest model distance that a node accepts; inf if it has no limit."""
         state = node.state
         return state.distances.reach if state.robust is not None and state.robust.clips else np.inf
 
     def timeout_s(self, initiator: str, responder: str) -> float:
-        """About how long `initiator` waits for a model from `responder`."""
+        """Estimate the timeout of an exchange from `initiator` to `responder`."""
         node = self.node(initiator)
         if node is None:
             return _FIRST_TIMEOUT_S
@@ -133,16 +132,16 @@ class AdversaryView:
 
 @dataclass(slots=True)
 class AttackContext:
-    """What one attacker has before it when it speaks to a peer.
+    """The inputs from which an attacker forges a model for one peer.
 
     Attributes:
-        view: a view of the whole world.
-        own: (d,) its own model, as its node trained it.
-        peer: (d,) the model of whom it speaks to; None if that is not known.
-        old: (d,) its own model when it first lied.
-        received: (d,) the last model that it got from anybody, its own at first.
-        members: n and f, how many there are and how many of them are Byzantine.
-        rng: chance.
+        view: the state of the whole swarm.
+        own: (d,) the attacker's real model.
+        peer: (d,) the victim's model; None if unknown.
+        old: (d,) the attacker's model when the attack began.
+        received: (d,) the last model received from any peer; initially `own`.
+        members: (n, f), the numbers of all members and of Byzantine ones.
+        rng: the attacker's generator.
     """
 
     view: AdversaryView
@@ -155,24 +154,24 @@ class AttackContext:
 
 
 Forge: TypeAlias = Callable[[AttackContext, float], Vector | None]
-"""(encounter, strength) -> (d,) the model it passes off as its own, None for the true one."""
+"""(context, strength) -> (d,) forged model, or None to send the real one."""
 Corrupt: TypeAlias = Callable[[Encoded, np.random.Generator], Encoded]
-"""(payload, rng) -> what is sent in its place; the payload may be changed."""
+"""(payload, rng) -> the payload to send; the argument may be modified."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Attack:
-    """One way to do harm.
+    """The definition of an attack.
 
     Attributes:
-        strength: s where the scenario gives none.
-        forge: which model it passes off as its own.
-        corrupt: what it does to the bytes.
-        claims_age: says that its models are older than all others.
-        trains: on what its node trains, see `learning.poison`.
-        traffic: what it sends besides, `strength` times a second.
-        equivocates: says two things of every snapshot.
-        delays: `strength` is the share of the asker's patience that every answer takes.
+        strength: the default of s.
+        forge: computes the model to send.
+        corrupt: damages the encoded payload.
+        claims_age: claims the maximum model age.
+        trains: how the attacker's node trains; see `learning.poison`.
+        traffic: sends extra packets, `strength` times per second.
+        equivocates: signs two different models for every seq.
+        delays: delays each reply by `strength` times the initiator's timeout.
     """
 
     strength: float = 1.0
@@ -186,7 +185,7 @@ class Attack:
 
     @property
     def needs_transport(self) -> bool:
-        """Whether it does more than train otherwise."""
+        """Whether the attack changes messages and not only training."""
         lies = self.forge or self.corrupt or self.traffic
         return lies is not None or self.claims_age or self.equivocates or self.delays
 
@@ -195,13 +194,15 @@ class Attack:
 
 
 def sign_flip(context: AttackContext, strength: float) -> Vector | None:
-    """a = -s x_own: the simplest attack on a mean (Li, Xu, Chen, Giannakis, Ling, AAAI 2019)."""
+    """Sign flipping: a = -s x_own (Li, Xu, Chen, Giannakis, Ling, AAAI 2019)."""
     return np.float32(-strength) * context.own
 
 
 def gaussian(context: AttackContext, strength: float) -> Vector | None:
-    """a = x_own + s rms(x_own) N(0, 1): "Gaussian Byzantine" of Blanchard, El Mhamdi, Guerraoui,
-    Stainer, NeurIPS 2017, arXiv:1703.02757, section 5."""
+    """Gaussian noise: a = x_own + s rms(x_own) N(0, 1).
+
+    Blanchard, El Mhamdi, Guerraoui, Stainer, NeurIPS 2017, arXiv:1703.02757, section 5.
+    """
     rms = float(np.sqrt(np.mean(np.square(context.own, dtype=np.float64))))
     noise = context.rng.standard_normal(context.own.size, dtype=np.float32)
     noise *= np.float32(strength * rms)
@@ -210,9 +211,10 @@ def gaussian(context: AttackContext, strength: float) -> Vector | None:
 
 
 def inner_product(context: AttackContext, strength: float) -> Vector | None:
-    """a = before - s (mean - before): back along the way the honest mean has gone, so that the
-    inner product with its movement is negative (Xie, Koyejo, Gupta, "Fall of Empires", UAI 2019,
-    arXiv:1903.03936)."""
+    """Inner product manipulation: a = before - s (mean - before) reverses the honest progress.
+
+    Xie, Koyejo, Gupta, "Fall of Empires", UAI 2019, arXiv:1903.03936.
+    """
     mean, before = context.view.mean(), context.view.mean_before()
     if mean is None or before is None:
         return None
@@ -220,12 +222,12 @@ def inner_product(context: AttackContext, strength: float) -> Vector | None:
 
 
 def little_is_enough(context: AttackContext, strength: float) -> Vector | None:
-    """a = mean - z std, coordinate by coordinate: within the honest spread, and always to the same
-    side (Baruch, Baruch, Goldberg, "A Little Is Enough", NeurIPS 2019, arXiv:1902.06156).
+    """ALIE: a = mean - z std per coordinate, a constant bias within the honest spread.
 
-    Of strength 0, z is the paper's: the largest with which s = floor(n/2 + 1) - f honest models are
-    still farther from the mean, z = Phi^-1((n - f - s) / (n - f)), section 3.3. For 4 of 20 that is
-    0.16, which does nothing to a swarm; the usual strength is the worst of 0 .. 4 for digits.
+    z is the strength. Strength 0 selects the paper's z = Phi^-1((n - f - k) / (n - f)), the largest
+    for which k = floor(n/2 + 1) - f honest models lie farther from the mean. For 4 of 20 that is a
+    harmless 0.16; the default strength is the most harmful in 0 .. 4 on digits.
+    Baruch, Baruch, Goldberg, "A Little Is Enough", NeurIPS 2019, arXiv:1902.06156, section 3.3.
     """
     mean, deviation = context.view.mean(), context.view.deviation()
     if mean is None or deviation is None:
@@ -235,7 +237,7 @@ def little_is_enough(context: AttackContext, strength: float) -> Vector | None:
 
 
 def quantile(members: int, byzantine: int) -> float:
-    """z of "A Little Is Enough" for n members of which f are hostile, >= 0."""
+    """Return the z >= 0 of "A Little Is Enough" for n members of which f are Byzantine."""
     honest = members - byzantine
     needed = math.floor(members / 2 + 1) - byzantine
     share = min(max((honest - needed) / honest, 0.5), 1 - 1e-9)
@@ -243,9 +245,11 @@ def quantile(members: int, byzantine: int) -> float:
 
 
 def dissensus(context: AttackContext, strength: float) -> Vector | None:
-    """a = x_i + s (x_i - mean): whoever is spoken to is pushed away from all others (He,
-    Karimireddy, Jaggi, "Byzantine-robust decentralized learning via self-centered clipping", 2022,
-    arXiv:2202.01545, section 6)."""
+    """Dissensus: a = x_i + s (x_i - mean) pushes the victim i away from the others.
+
+    He, Karimireddy, Jaggi, "Byzantine-robust decentralized learning via self-centered clipping",
+    2022, arXiv:2202.01545, section 6.
+    """
     mean = context.view.mean()
     if mean is None or context.peer is None:
         return None
@@ -253,14 +257,18 @@ def dissensus(context: AttackContext, strength: float) -> Vector | None:
 
 
 def mimic(context: AttackContext, _: float) -> Vector | None:
-    """a = x_k: all attackers are the same honest node, whose data count too much then
-    (Karimireddy, He, Jaggi, ICLR 2022, arXiv:2006.09365, section 3)."""
+    """Mimic: a = x_k, so all attackers copy one honest node and overweight its data.
+
+    Karimireddy, He, Jaggi, ICLR 2022, arXiv:2006.09365, section 3.
+    """
     return context.view.outlier()
 
 
 def boosted(context: AttackContext, strength: float) -> Vector | None:
-    """a = mean + s (x_own - mean): what its own data taught it, s times ("model replacement":
-    Bagdasaryan, Veit, Hua, Estrin, Shmatikov, AISTATS 2020, arXiv:1807.00459, section 4.2)."""
+    """Model replacement: a = mean + s (x_own - mean) amplifies the attacker's own update.
+
+    Bagdasaryan, Veit, Hua, Estrin, Shmatikov, AISTATS 2020, arXiv:1807.00459, section 4.2.
+    """
     mean = context.view.mean()
     if mean is None or strength == 1:
         return None
@@ -273,8 +281,10 @@ def old_model(context: AttackContext, _: float) -> Vector | None:
 
 
 def received(context: AttackContext, _: float) -> Vector | None:
-    """a = the last model that anybody sent: the look of work without any (Lin, Du, Liu,
-    "Free-riders in federated learning", 2019, arXiv:1911.12560)."""
+    """Free-riding: a = the last model received.
+
+    Lin, Du, Liu, "Free-riders in federated learning", 2019, arXiv:1911.12560.
+    """
     return context.received
 
 
@@ -282,7 +292,7 @@ def received(context: AttackContext, _: float) -> Vector | None:
 
 
 def not_a_number(payload: Encoded, rng: np.random.Generator) -> Encoded:
-    """The first value (of int8: the first scale) is NaN or infinite."""
+    """Set the first value (for int8, the first scale) to NaN or infinity."""
     value = (np.nan, np.inf, -np.inf)[int(rng.integers(3))]
     kind = np.float16 if payload.codec == "float16" else np.float32
     raw = np.array([value], kind).view(np.uint8)
@@ -291,7 +301,7 @@ def not_a_number(payload: Encoded, rng: np.random.Generator) -> Encoded:
 
 
 def wrong_shape(payload: Encoded, rng: np.random.Generator) -> Encoded:
-    """Half of the values, said to be half of them; or all of them, with bytes missing."""
+    """Return either a well-formed payload of half the size, or a truncated one."""
     half = Encoded(payload.codec, max(payload.size // 2, 1), payload.data)
     if rng.random() < 0.5:
         return Encoded(half.codec, half.size, payload.data[: half.nbytes])
@@ -317,4 +327,4 @@ ATTACKS: dict[str, Attack] = {
     "flooding": Attack(strength=300.0, traffic=flood),
     "sybils": Attack(strength=40.0, traffic=sybils),
 }
-"""By the name that a scenario gives; a new one is a line here."""
+"""All attacks by their name in scenarios. An entry here is all that a new attack needs."""

@@ -1,9 +1,8 @@
-"""Bandwidth that transfers share: each goes as fast as the slower of its two ends lets it.
+"""Bandwidth sharing between simulated transfers.
 
-A line that n transfers use gives each of them 1/n of its rate: processor sharing, which is what
-TCP's fairness comes to on a home's uplink. Rates change only when a transfer begins or ends.
-
-Rule of the file: exact arithmetic over virtual time, nothing by chance; ordered containers.
+A line with n transfers gives each 1/n of its rate (processor sharing, which approximates TCP
+fairness on a home uplink). A transfer runs at the rate of its slower end. Rates change only when a
+transfer begins or ends, and nothing is random.
 """
 
 from __future__ import annotations
@@ -49,12 +48,12 @@ class Bandwidth:
         lines: tuple[tuple[str, float | None], ...],
         on_done: Callable[[], None],
     ) -> None:
-        """Move `nbytes` over some lines at once, and call `on_done` when they have passed.
+        """Transfer `nbytes` over all `lines` at once, then call `on_done`.
 
         Args:
             nbytes: > 0.
-            lines: (name, bytes per second); None is no limit. At least one has one.
-            on_done: called in the context of whoever begins.
+            lines: (name, bytes per second or None for unlimited); at least one must be limited.
+            on_done: called outside any host's context, so a paused host does not delay it.
         """
         limited = []
         for name, rate in lines:
@@ -74,7 +73,7 @@ class Bandwidth:
         self._adjust(flow.lines)
 
     def _adjust(self, lines: list[_Line]) -> None:
-        """Give everybody on these lines the rate that is now theirs."""
+        """Recompute the rate and completion time of every transfer on these lines."""
         loop = asyncio.get_running_loop()
         assert isinstance(loop, VirtualLoop)
         for flow in dict.fromkeys(flow for line in lines for flow in line.users):

@@ -1,16 +1,13 @@
-"""Byzantine members: a wrapper round a node's transport that lies for it.
+"""Byzantine nodes, implemented as a transport wrapper that forges an ordinary node's messages.
 
-    its node ── question ──► ByzantineTransport ── another model, age, bytes ──► the network
-    its node ◄─ what it would have got ── ByzantineTransport ◄── answer ──────── the network
-    the network ── question ──► its node's own answer ──► another ──► the network
+The wrapper replaces the model, age or bytes of outgoing requests and replies as the attack
+specifies (`attacks.py`). It removes the effect of the forgery from incoming flows. The wrapped
+`Node` therefore trains normally (except for `learning.poison`) and knows what an honest member
+would know.
 
-Its node is an ordinary `Node` that trains truly (but for `learning.poison`) and never notices: what
-the lies did to the flows is taken out again before it sees them, so the attacker always knows what
-an honest member would. What is said is an attack's business (`attacks.py`).
-
-Rule of the file: a wrapper, never a subclass of Node; all attackers of a world share one view of it
-and agree without talking; looking changes nothing and takes no virtual time; chance is each
-attacker's own, and outside the time of the attack nothing is touched.
+Attackers collude through one shared view of the world; reading it has no side effects and takes no
+virtual time. Each attacker has its own generator. Outside the attack's time window, messages pass
+unchanged.
 """
 
 from __future__ import annotations
@@ -51,22 +48,22 @@ from p2pfl.sim.network import MemoryTransport
 from p2pfl.sim.world import World
 
 _MARGIN = 0.99
-"""How much of what a receiver allows is used: its own model moves while the lie is on its way."""
+"""Fraction of the victim's distance limit to use, since its model moves during the transfer."""
 _REPLIES_KEPT, _PACKETS_KEPT = 200, 16
 
 
 class Adversary:
-    """All attackers of one world, and what they agreed on.
+    """The colluding attackers of one world, and their settings.
 
     Args:
-        world: they are hosts of it; its `wrap_transport` is this one's from now on.
+        world: the world to attack; its `wrap_transport` is replaced.
         attack: one of `ATTACKS`.
-        places: of the attackers.
-        strength: of the attack; its own if None.
-        begins_s, ends_s: when they lie; None is for ever.
-        adaptive: what they shorten so that a receiver in robust mode takes it: "never" anything,
-            answers to the "clip" that the question names, or questions to the receiver's "reach" as
-            well, which they need its model for.
+        places: indices of the attackers.
+        strength: None selects the attack's default.
+        begins_s, ends_s: the attack's time window; None never ends.
+        adaptive: how forgeries evade a robust victim's checks. "never": not at all. "clip": replies
+            stay within the request's clip radius. "reach": requests also stay within the victim's
+            distance limit, which requires knowing its model.
     """
 
     def __init__(
@@ -90,7 +87,7 @@ class Adversary:
         world.wrap_transport = self.wrap_transport
 
     def wrap_transport(self, host: Host, transport: MemoryTransport) -> Transport:
-        """What a host's new process is given as its transport."""
+        """Wrap the transport of a new process if its host is an attacker."""
         if host.place not in self.view.places or not self.attack.needs_transport:
             return transport
         transport.is_byzantine = True
@@ -102,7 +99,7 @@ class Adversary:
         return wrapped
 
     def is_active(self) -> bool:
-        """Whether it is time to lie."""
+        """Whether the current time is within the attack's window."""
         now = self.view.now
         return now >= self._begins_s and (self._ends_s is None or now < self._ends_s)
 
@@ -111,14 +108,14 @@ class ByzantineTransport:
     """The `Transport` of one process of a Byzantine host.
 
     Attributes:
-        adversary: what all attackers agreed on.
-        transport: the true one.
-        place: of its host.
-        rng: chance of this attacker.
-        captured: packets of others that came lately, each with a payload of its own.
-        sent: own questions that went out lately.
-        sybil_ids: invented node ids that this host answers for, besides its own.
-        number: of packets of attack traffic so far.
+        adversary: the settings shared by all attackers.
+        transport: the wrapped transport.
+        place: index of the host.
+        rng: this attacker's generator.
+        captured: copies of recently received requests.
+        sent: recently sent requests with their addresses.
+        sybil_ids: fake node ids for which this host also replies.
+        number: count of extra packets so far.
     """
 
     def __init__(
@@ -144,7 +141,7 @@ class ByzantineTransport:
 
     @asynccontextmanager
     async def serve(self, service: Service) -> AsyncIterator[None]:
-        """Answer requests with lies while the context is open."""
+        """Serve requests with forged replies while the context is open."""
         async with self.transport.serve(_ByzantineService(self, service)):
             if self.adversary.attack.traffic is not None:
                 self._send_traffic()
@@ -157,7 +154,7 @@ class ByzantineTransport:
         room: Callable[[int], Bytes] | None = None,
         begin: Callable[[Packet], Mixing | None] | None = None,
     ) -> Packet:
-        """Send a lie in the packet's place; see `ports.Transport`."""
+        """Send a forged version of the packet; see `ports.Transport`."""
         request = packet.body
         if not isinstance(request, Exchange) or not self.adversary.is_active():
             return await self.transport.request(address, packet, room, begin)
@@ -170,16 +167,16 @@ class ByzantineTransport:
         finish(begin(reply) if begin is not None else None)
         return reply
 
-    # --- its words ------------------------------------------------------------------------------
+    # --- forgery --------------------------------------------------------------------------------
 
     @property
     def node(self) -> Node | None:
-        """The node behind it; None before it is there."""
+        """The wrapped node; None until it has been built."""
         self._node = self._node or self._host.node
         return self._node
 
     def forge_model(self, theirs: Vector | None) -> Vector | None:
-        """(d,) the model it passes off as its own to somebody whose model is `theirs`."""
+        """Return the (d,) model for a peer whose model is `theirs`; None for the real one."""
         adversary, node = self.adversary, self.node
         if adversary.attack.forge is None or node is None:
             return None
@@ -195,7 +192,7 @@ class ByzantineTransport:
         return None if fake is None else np.ascontiguousarray(fake, np.float32)
 
     def _sign(self, packet: Packet) -> Packet:
-        """A question with another payload, age or sender, signed anew if it was signed at all."""
+        """Sign a modified request again, if the original was signed."""
         request = packet.body
         if not isinstance(request, Exchange) or not request.proof:
             return packet
@@ -208,17 +205,17 @@ class ByzantineTransport:
         return replace(packet, body=replace(request, digest=digest.digest(), proof=proof))
 
     def send(self, address: str, packet: Packet) -> None:
-        """Say something and do not wait for the answer."""
+        """Send a packet without waiting for the reply."""
         with suppress(PeerUnreachable):
             self.transport.call(address, packet, _ignored)
 
     def on_model(self, model: Vector) -> None:
-        """(d,) somebody's model came."""
+        """Remember the last (d,) model received."""
         if model.size:
             self._received = model
 
     def _forge_request(self, packet: Packet, request: Exchange) -> Packet:
-        """The question that goes out in its node's place."""
+        """Return the request to send in place of the node's own."""
         adversary = self.adversary
         other = adversary.view.node(packet.recipient)
         theirs = None if other is None else other.state.x
@@ -237,7 +234,7 @@ class ByzantineTransport:
         return self._sign(replace(packet, body=replace(request, payload=payload, age=age)))
 
     def _undo_forgery(self, original: Exchange, forged: Body, reply: Packet) -> Packet:
-        """What an honest answerer of the true question would have answered."""
+        """Reconstruct the reply that the original request would have received."""
         flow = reply.body
         assert isinstance(forged, Exchange)
         if isinstance(flow, ModelReply) and flow.payload.size == original.payload.size:
@@ -256,7 +253,7 @@ class ByzantineTransport:
         return _with_payload(reply, encode(flow.payload.codec, honest, self.rng))
 
     def _equivocate(self, packet: Packet) -> None:
-        """Ask somebody else with the same number, and with the opposite of our model."""
+        """Send the negated model to another node under the same seq."""
         node, request = self.node, packet.body
         others = [h for h, _ in self.adversary.view.honest() if h.disk.node != packet.recipient]
         if node is None or not others or not isinstance(request, Exchange):
@@ -268,14 +265,14 @@ class ByzantineTransport:
         self.send(other.address, self._sign(packet))
 
     def reply_delay(self, packet: Packet) -> float:
-        """How long its answer waits: almost as long as the asker would."""
+        """Return a delay just below the initiator's timeout."""
         if not isinstance(packet.body, Exchange) or not self.adversary.is_active():
             return 0.0
         usual = self.adversary.view.timeout_s(packet.sender, self.transport.owner)
         return self.adversary.strength * usual
 
     def _send_traffic(self) -> None:
-        """One packet more, and the next one in a while, as long as the host lives."""
+        """Send one extra packet and schedule the next, while the host is serving."""
         adversary, transport = self.adversary, self.transport
         if not transport.is_serving:
             return
@@ -291,7 +288,7 @@ class ByzantineTransport:
 
 
 class _ByzantineService:
-    """Answers for a Byzantine host; see `ports.Service`."""
+    """Wraps a node's `ports.Service` and forges its replies."""
 
     def __init__(self, transport: ByzantineTransport, service: Service) -> None:
         self._attacker, self._adversary = transport, transport.adversary
@@ -301,11 +298,11 @@ class _ByzantineService:
 
     @property
     def needs_whole_payload(self) -> bool:
-        """As its node does."""
+        """Delegate to the node."""
         return self._inner.needs_whole_payload
 
     def admit(self, packet: Packet) -> Packet | None:
-        """Whoever can be lied to is not refused, whatever its own node thinks of it."""
+        """Admit every exchange that can be attacked, even if the node would refuse it."""
         refusal = self._inner.admit(self._to_real_id(packet))
         self._refusal = None
         if refusal is None:
@@ -321,23 +318,23 @@ class _ByzantineService:
         return fits and self._adversary.is_active() and self._adversary.attack.forge is not None
 
     def room(self, nbytes: int, sender: str = "") -> AbstractContextManager[Bytes]:
-        """As its node gives it."""
+        """Delegate to the node."""
         return self._inner.room(nbytes, sender)
 
     def on_malformed(self, address: str, error: Exception, sender: str = "") -> None:
-        """As its node counts it."""
+        """Delegate to the node."""
         self._inner.on_malformed(address, error, sender)
 
     def status(self) -> dict[str, Any]:
-        """Its node's own."""
+        """Delegate to the node."""
         return self._inner.status()
 
     def handle(self, packet: Packet) -> HandlerResult:
-        """Let its node answer, and answer otherwise."""
+        """Let the node handle a request, then forge its reply."""
         attacker, request = self._attacker, packet.body
         theirs: Vector | None = None
         if isinstance(request, Exchange):
-            # the answer is written over the question
+            # copied, because the reply overwrites the request's payload
             theirs = request.payload.values().copy()
             attacker.captured.append(_with_payload(packet, _copy(request.payload)))
         if self._refusal is not None:
@@ -355,8 +352,7 @@ class _ByzantineService:
         return Response(self._from_sybil_id(packet, reply))
 
     def _forge_once(self, packet: Packet, theirs: Vector | None, reply: Packet) -> Packet:
-        """A lie; but what was said once is said again, to a question or a QueryOutcome that
-        repeats."""
+        """Forge a reply, and repeat it for a duplicate request or a `QueryOutcome`."""
         request = packet.body
         if not isinstance(request, Exchange | QueryOutcome):
             return self._forge_reply(packet, theirs, reply)
@@ -369,7 +365,7 @@ class _ByzantineService:
         accepted = self._accept(packet, request, reply)
         forged = self._forge_reply(packet, theirs, accepted)
         if isinstance(forged.body, Flow | ModelReply):
-            # its own node remembers what it answered itself
+            # the node's reply cache already has the replies that the node made itself
             self._replies[key] = None if accepted is reply else forged.body
             if len(self._replies) > _REPLIES_KEPT:
                 self._replies.popitem(last=False)
@@ -385,14 +381,14 @@ class _ByzantineService:
         if fake is not None:
             if isinstance(body, Flow) and isinstance(packet.body, Exchange) and theirs is not None:
                 fake = self._flow(packet.body, theirs, fake)
-            # written over the true one, so that a QueryOutcome is answered with the same
+            # overwrite the cached reply, so that a QueryOutcome gets the same forgery
             CODECS[body.payload.codec].encode(fake, rng, body.payload.data)
         if attack.corrupt is not None:
             reply = _with_payload(reply, attack.corrupt(body.payload, rng))
         return reply
 
     def _accept(self, packet: Packet, request: Exchange, reply: Packet) -> Packet:
-        """A flow, or a swap, in place of what its node would rather not answer."""
+        """Replace a `Refused` or `Busy` with an empty reply that can carry a forgery."""
         node = self._attacker.node
         if (
             node is None
@@ -409,14 +405,14 @@ class _ByzantineService:
         return replace(reply, recipient=packet.sender, body=body)
 
     def _flow(self, request: Exchange, theirs: Vector, fake: Vector) -> Vector:
-        """(d,) what takes the asker as far towards the lie as one answer may."""
+        """Return the largest permitted (d,) flow that moves the initiator towards `fake`."""
         away = theirs - fake
         if request.clip > 0 and self._adversary.adaptive != "never":
             away = clip_norm(away, request.clip)
         return np.float32(request.weight) * away
 
     def _to_real_id(self, packet: Packet) -> Packet:
-        """What is meant for an invented node is its own business."""
+        """Readdress a packet for a Sybil identity to the real node."""
         if packet.recipient in self._attacker.sybil_ids:
             return replace(packet, recipient=self._attacker.transport.owner)
         return packet
@@ -430,7 +426,7 @@ class _ByzantineService:
 
 
 def clip_norm(vector: Vector, max_norm: float) -> Vector:
-    """The vector, (d,) float32, with an l2 norm of at most `max_norm`."""
+    """Scale a (d,) float32 vector down to an l2 norm of at most `max_norm`."""
     norm = float(np.linalg.norm(vector.astype(np.float64)))
     return vector if norm <= max_norm else vector * np.float32(max_norm / norm)
 

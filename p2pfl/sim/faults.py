@@ -1,9 +1,7 @@
-"""Network faults: by chance (`Conditions`), or on certain links for a while (`Links`).
+"""Network faults: random ones (`Conditions`) and temporary overrides of links (`Links`).
 
-The words are turmoil's: partition and repair, hold and release. What goes wrong with a host
-(crash, pause, a disk, a clock) is done to it by the world.
-
-Rule of the file: descriptions only; the network asks them for every message.
+The network consults both for every message. The terms partition, repair and hold come from turmoil.
+Host faults (crash, pause, disk, clock) are in `world.py`.
 """
 
 from __future__ import annotations
@@ -14,15 +12,15 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class Conditions:
-    """What the network is like; may be changed while it runs.
+    """Network-wide settings, which may be changed during a run.
 
     Attributes:
-        latency_s: one link, median, where a host has no latency of its own.
+        latency_s: median one-way latency, unless a host has its own.
         latency_sigma: of its lognormal spread from message to message.
         loss_probability, duplicate_probability, reorder_probability, corrupt_probability: of each
             message; only requests are duplicated.
         fifo: messages of one host to another do not overtake each other.
-        sees: other hosts that discovery tells a newcomer of, at most.
+        sees: maximum number of hosts that discovery reports to a joining node; None for all.
     """
 
     latency_s: float = 0.002
@@ -37,12 +35,12 @@ class Conditions:
 
 @dataclass(slots=True, eq=False)
 class Link:
-    """How a link differs from the rest: from some hosts to others, in this direction only.
+    """A one-way override of the conditions from `sources` to `targets`.
 
     Attributes:
-        latency_s, loss_probability: None where it does not differ.
-        is_cut: nothing gets through.
-        held: messages wait here until it is over; None if they do not.
+        latency_s, loss_probability: None keeps the default.
+        is_cut: all messages are dropped.
+        held: messages queued until the repair; None if the link does not hold messages.
     """
 
     sources: frozenset[str]
@@ -54,45 +52,45 @@ class Link:
 
 
 class Links:
-    """The links that differ from the rest; over the same pair a cut wins, then the last one."""
+    """The active link overrides. Where they overlap, a cut wins, and otherwise the latest."""
 
     def __init__(self) -> None:
         self._open: list[Link] = []
 
     def __iter__(self) -> Iterator[Link]:
-        """All of them, in the order in which they were opened."""
+        """Iterate over the overrides, oldest first."""
         return iter(self._open)
 
     def between(self, source: str, target: str) -> Iterable[Link]:
-        """Those that a message from `source` to `target` goes."""
+        """Return the overrides that apply from `source` to `target`."""
         if not self._open:
             return ()
         return [link for link in self._open if source in link.sources and target in link.targets]
 
     def is_cut(self, source: str, target: str) -> bool:
-        """Whether nothing gets from `source` to `target`."""
+        """Whether messages from `source` to `target` are dropped."""
         return any(link.is_cut for link in self.between(source, target))
 
     def open(self, link: Link) -> Link:
-        """From now on it is like this; `repair` ends it."""
+        """Activate an override until `repair` is called."""
         self._open.append(link)
         return link
 
     def cut(self, sources: Iterable[str], targets: Iterable[str]) -> Link:
-        """From now on nothing gets from `sources` to `targets`."""
+        """Drop all messages from `sources` to `targets`."""
         return self.open(Link(frozenset(sources), frozenset(targets), is_cut=True))
 
-    def part(self, *islands: Iterable[str]) -> list[Link]:
-        """Islands that do not hear each other; each link is to be repaired."""
+    def partition(self, *islands: Iterable[str]) -> list[Link]:
+        """Cut all links between the groups, and return them for `repair`."""
         sets = [frozenset(island) for island in islands]
         return [self.cut(a, b) for a in sets for b in sets if a is not b]
 
     def hold(self, sources: Iterable[str], targets: Iterable[str]) -> Link:
-        """Messages from `sources` to `targets` wait until `repair` lets all of them go."""
+        """Queue messages from `sources` to `targets` until `repair` releases them."""
         return self.open(Link(frozenset(sources), frozenset(targets), held=[]))
 
     def repair(self, *links: Link) -> None:
-        """What was cut, held or otherwise is as the rest again."""
+        """Remove overrides and release the messages that they held."""
         for link in links:
             self._open.remove(link)
             for deliver in link.held or ():

@@ -1,10 +1,8 @@
-"""A simulated host: its device, its disk, its signature, and its process while it has one.
+"""A simulated host: its compute device, disk, signer and process.
 
-The work is real, only its duration is modelled. What is computed depends on its inputs alone, so a
-job may be told to the learner when it begins (`Batchable`) and be computed together with others,
-at any real time before its result is due.
-
-Rule of the file: what belongs to one host; what is done to hosts is the world's business.
+Computation is real; only its duration is modelled. A result depends only on its inputs, so a job
+can be announced to the learner when it begins (`Batchable`) and computed in a batch at any real
+time before it is due. Operations on hosts are in `world.py`.
 """
 
 from __future__ import annotations
@@ -31,12 +29,12 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 EVALUATION_STEPS = 2
-"""An evaluation takes as long as so many local steps."""
+"""Duration of an evaluation, in local steps."""
 _KEY_BYTES, _SIGNATURE_BYTES = 32, 64
 
 
 class Presence(IntEnum):
-    """Whether a host is there, as numbers that arrays over time and hosts can hold."""
+    """A host's state, as an integer that can be stored in arrays."""
 
     ABSENT = 0  # was never started
     UP = 1
@@ -46,24 +44,24 @@ class Presence(IntEnum):
 
 @runtime_checkable
 class Batchable(Protocol):
-    """A learner that wants to know early what it will be asked for."""
+    """A learner that accepts jobs in advance, so that it can batch them."""
 
     def begin(self, weights: Vector, steps: int, momentum: Vector | None) -> None:
-        """`step` will be called with these arguments, whose values it may take now."""
+        """Announce a `step` call with these arguments; the learner may read them now."""
         ...
 
 
 class Device:
-    """The port `Executor` of one process.
+    """The `Executor` of one simulated process.
 
     Args:
-        learner: the node's; its jobs are recognised by it.
+        learner: the node's learner, used to recognise training and evaluation jobs.
         step_s: median time of a local step.
         jitter: sigma of the lognormal spread from job to job.
-        rng: chance.
+        rng: source of the jitter.
 
     Attributes:
-        is_off: the process was killed; what it still does takes no time and means nothing.
+        is_off: the process was killed, so its remaining jobs take no virtual time.
     """
 
     def __init__(
@@ -75,7 +73,7 @@ class Device:
         self._step_s, self._jitter, self._rng = step_s, jitter, rng
 
     async def __call__(self, function: Callable[..., T], /, *args: Any) -> T:
-        """Await the function's result until it would be there."""
+        """Wait for the job's modelled duration, then run it."""
         if self.is_off:
             return function(*args)
         batchable, steps = self._batchable, 0
@@ -94,18 +92,18 @@ class Device:
 
 @dataclass(slots=True)
 class Disk:
-    """A simulated disk: what survives a crash, and how it can fail.
+    """A simulated disk, which survives crashes and can fail.
 
-    As on a real one a checkpoint is complete or not there, and the previous one is kept; a power
-    cut in the middle leaves a newest that cannot be read.
+    As on a real disk, checkpoints are atomic and the previous one is kept. A power cut during a
+    write leaves the newest checkpoint unreadable.
 
     Attributes:
         incarnation: starts so far; written at each start, before anything else.
         node: the node's id, made at the first start.
-        newest, previous: checkpoints; a torn newest is None though something was written.
+        newest, previous: the last two checkpoints; `newest` is None after a torn write.
         is_full: nothing can be written.
-        is_torn: the next checkpoint breaks off, and the power with it (`cut`).
-        torn: checkpoints that broke off.
+        is_torn: the next write is interrupted by a power cut, which calls `cut`.
+        torn: number of interrupted writes.
     """
 
     incarnation: int = 0
@@ -121,7 +119,7 @@ class Disk:
         """Write a checkpoint.
 
         Raises:
-            OSError: the disk is full; what was there is intact.
+            OSError: the disk is full; existing checkpoints are intact.
         """
         if self.is_full:
             raise OSError(ENOSPC, "No space left on device")
@@ -133,18 +131,18 @@ class Disk:
         self.newest = _copy(checkpoint)
 
     def load(self) -> Checkpoint | None:
-        """The newest checkpoint that can be read, in memory of its own."""
+        """Return a copy of the newest readable checkpoint."""
         checkpoint = self.newest or self.previous
         return None if checkpoint is None else _copy(checkpoint)
 
     def wipe(self) -> None:
-        """Everything is gone, the identity too."""
+        """Erase the checkpoints and the identity."""
         self.incarnation, self.node = 0, ""
         self.newest = self.previous = None
 
 
 def _copy(checkpoint: Checkpoint) -> Checkpoint:
-    """Also a momentum that changes in place later must stay what it was."""
+    """Copy all arrays, since the node updates them in place."""
     return replace(
         checkpoint,
         weights=checkpoint.weights.copy(),
@@ -154,14 +152,14 @@ def _copy(checkpoint: Checkpoint) -> Checkpoint:
 
 
 class SimSigner:
-    """The port `Signer` of a simulated host: a keyed hash that only the host can ask for.
+    """The `Signer` of a simulated host, using a keyed hash in place of Ed25519.
 
-    It costs a thousandth of Ed25519, and within one world it means the same: nobody else's hand can
-    make it. No cryptography: secrecy is that of the world's own seed.
+    It is a thousand times cheaper, and other hosts of the same world cannot forge it. It is not
+    secure outside a simulation, because the key derives from the seed.
 
     Args:
         node: the host's node id.
-        secret: of the world.
+        secret: shared by the whole world.
 
     Attributes:
         is_strict: see `ports.Signer`.
@@ -173,7 +171,7 @@ class SimSigner:
         self._node, self._secret = node, secret
 
     def sign(self, message: bytes) -> bytes:
-        """(96 bytes), as Ed25519's public key and signature would be."""
+        """Return a 96-byte proof, the size of an Ed25519 public key plus signature."""
         return _key(self._node) + self._mac(self._node, message)
 
     def is_signed(self, node: str, message: bytes, proof: bytes) -> bool:
@@ -195,12 +193,12 @@ def _key(node: str) -> bytes:
 
 @dataclass(slots=True, eq=False)
 class Process:
-    """One start of a host's program; the ports `Journal` and `Store` of its node.
+    """One incarnation of a host's node; also serves as its `Journal` and `Store`.
 
     Attributes:
-        node: runs in it.
-        on_event: takes its events.
-        pauses: that are not over yet.
+        node: the running node.
+        on_event: receives its events.
+        pauses: number of pauses still in effect.
     """
 
     transport: MemoryTransport
@@ -213,7 +211,7 @@ class Process:
     is_stopping: bool = False
 
     def record(self, event: Event) -> None:
-        """Something happened."""
+        """Forward an event, unless the process was killed."""
         if not self.transport.is_unplugged:
             self.on_event(event)
 
@@ -225,20 +223,20 @@ class Process:
 
 @dataclass(slots=True, eq=False)
 class Host:
-    """One host.
+    """The state of a simulated host that outlives its processes.
 
     Attributes:
-        place: its number, from 0.
+        place: its index, from 0.
         address: the same for all its processes.
         step_s: median time of a local step.
-        context: everything of it runs in this.
-        latency_s, loss_probability, up_bytes_per_s, down_bytes_per_s: of its connection, None
-            where it is like all.
+        context: the event loop context of all its tasks.
+        latency_s, loss_probability, up_bytes_per_s, down_bytes_per_s: overrides for its connection;
+            None keeps the default.
         clock_ahead_s: how far its clock is ahead of virtual time.
         process: None while it is down.
-        wiped, starts: how often.
-        cycles: done when it was last up.
-        bytes_out, messages: of its earlier processes together.
+        wiped, starts: number of disk wipes and of starts.
+        cycles: cycles completed when it last went down.
+        bytes_out, messages: totals of its earlier processes.
     """
 
     place: int

@@ -1,8 +1,8 @@
-"""Keeps a simulation from depending on more than its seed: what reaches out of it fails loudly.
+"""Guards that keep a simulation deterministic by rejecting access to the real world.
 
-While a world runs, its thread may start no thread or process, make no socket, and read no real
-clock but in packages that only measure or log. Whoever does gets an `Escape` where it happens, and
-the loop raises it again, so that nobody can swallow it.
+While a world runs, its thread may not start threads or processes, create sockets, or read a real
+clock (except in a few allowed packages). A violation raises `Escape` at the call site and again
+from the event loop, so it cannot be swallowed.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ _EVENTS = {"socket.__new__": "a socket is made", "subprocess.Popen": "a process 
 _MAY_READ_CLOCKS = frozenset(
     {"logging", "torch", "numpy", "rich", "threading", "concurrent", "queue", "gc", "ray"}
 )
-"""Packages that read a clock for what changes nothing: a log line's time, a lock's patience."""
+"""Packages whose clock reads do not affect results, such as log timestamps and lock timeouts."""
 
 _here = threading.local()
-"""`loop` of the world that this thread runs; other threads may do what they like."""
+"""Holds the `loop` of the world running in this thread; other threads are unrestricted."""
 
 
 @contextmanager
 def isolated(loop: VirtualLoop) -> Iterator[None]:
-    """While it is open, threads, sockets, processes and real clocks raise `Escape`."""
+    """Make threads, sockets, processes and real clocks raise `Escape` within this context."""
     replaced: list[tuple[Any, str, Callable[..., Any]]] = [
         (threading.Thread, "start", threading.Thread.start),
         *((time, name, getattr(time, name)) for name in _CLOCKS),
@@ -47,7 +47,7 @@ def isolated(loop: VirtualLoop) -> Iterator[None]:
 
 @contextmanager
 def outside() -> Iterator[None]:
-    """The world's own instruments may look at a clock in here: progress, pictures, files."""
+    """Suspend the guards, for progress reports, plots and file output."""
     with _watched(None):
         yield
 
@@ -62,7 +62,7 @@ def _watched(loop: VirtualLoop | None) -> Iterator[None]:
 
 
 def _guarded(name: str, original: Callable[..., Any]) -> Callable[..., Any]:
-    """The function itself, unless it is called from within a world."""
+    """Wrap a function so that it raises `Escape` when called from a simulation."""
 
     def guarded(*args: Any) -> Any:
         if getattr(_here, "loop", None) is not None:
@@ -82,11 +82,11 @@ def _audit(event: str, _: tuple[Any, ...]) -> None:
         _escape(_EVENTS[event], sys._getframe(1))
 
 
-sys.addaudithook(_audit)  # cannot be taken back; it does nothing while no world runs
+sys.addaudithook(_audit)  # cannot be removed, but is inactive outside a simulation
 
 
 def _escape(what: str, frame: Any) -> NoReturn:
     place = f"{frame.f_code.co_filename}:{frame.f_lineno}"
-    error = Escape(f"{what} in {place}; a simulated node has only what it is given")
+    error = Escape(f"{what} in {place}; a simulated node may use only its injected ports")
     _here.loop.failure = error
     raise error

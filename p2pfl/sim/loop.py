@@ -1,12 +1,11 @@
-"""An asyncio event loop in virtual time: when everybody waits, time jumps to who waits least.
+"""An asyncio event loop in virtual time, which jumps to the next timer when all tasks wait.
 
-    host context    whatever is begun in it, and by that, belongs to one host
-    pause           nothing of a host runs; what was due is held, and runs when it is resumed
+Tasks and callbacks inherit a `HostContext`. While a host is paused, its callbacks are held; they
+run when it resumes.
 
-Rules of the file: time is integer nanoseconds and moves only here; what is due at the same time
-runs in the order in which it was scheduled; a world in which everybody waits for nothing is an
-error that names the waiters, not a hang. There is no selector, so a real socket cannot be used, and
-no executor, so no thread can answer.
+Time is in integer nanoseconds. Callbacks due at the same time run in the order of scheduling. If
+all tasks wait and no timer is set, the loop raises `Deadlock` and names the tasks. It has no
+selector and no executor, so real sockets and threads are unavailable.
 """
 
 from __future__ import annotations
@@ -25,30 +24,30 @@ from p2pfl.errors import P2pflError
 T = TypeVar("T")
 
 NS = 1_000_000_000
-"""Nanoseconds of a second."""
+"""Nanoseconds per second."""
 _MAX_TASKS_LISTED = 12
 _SWEEP_THRESHOLD = 1000
 
 HOST: ContextVar[HostContext | None] = ContextVar("host", default=None)
-"""Whose code is running; None is the world's own."""
+"""The host whose code is running; None for the simulator's own code."""
 
 
 class Deadlock(RuntimeError):  # noqa: N818 (the name says it)
-    """Everybody waits and nothing is scheduled: the world is stuck."""
+    """All tasks are waiting and no timer is scheduled."""
 
 
 class Escape(P2pflError):  # noqa: N818
-    """Something inside the simulation reached for the real world."""
+    """Simulated code used a real clock, socket, thread or process."""
 
 
 class HostContext:
-    """What the loop knows of one host: whether it is paused, and what waits for it.
+    """The loop's state for one host: whether it is paused, and its held callbacks.
 
     Args:
-        name: for people.
+        name: shown in error messages.
 
     Attributes:
-        variables: what is begun in this context belongs to the host.
+        variables: tasks and callbacks started in this context belong to the host.
     """
 
     def __init__(self, name: str) -> None:
@@ -60,7 +59,7 @@ class HostContext:
 
 
 class _Handle:
-    """What is to be called; as asyncio's own, without what it keeps for debugging."""
+    """A scheduled callback, like `asyncio.TimerHandle` without the debugging state."""
 
     __slots__ = ("args", "callback", "context", "is_cancelled", "loop", "when_ns")
 
@@ -77,7 +76,7 @@ class _Handle:
         self.is_cancelled = False
 
     def cancel(self) -> None:
-        """It will not be called."""
+        """Cancel the callback and release its arguments."""
         if not self.is_cancelled:
             self.is_cancelled = True
             self.callback, self.args = _nothing, ()
@@ -93,7 +92,7 @@ class _Handle:
 
 
 class _Task(asyncio.Task[Any]):
-    """Hashed by its number: task groups keep sets, and cancel in their order."""
+    """A task hashed by creation order, so that a task group's set cancels deterministically."""
 
     def __init__(self, coro: Any, *, number: int, context: Context, **options: Any) -> None:
         # before asyncio enters the task in its own set of all
@@ -105,17 +104,17 @@ class _Task(asyncio.Task[Any]):
 
 
 class VirtualLoop(asyncio.BaseEventLoop):
-    """Virtual time starts at 0 and costs nothing.
+    """An event loop whose clock starts at 0 and advances without waiting.
 
     Attributes:
-        now_ns: the present.
-        cancelled: timers that are still kept, and will not be called.
-        failure: what reached for the real world, or was handled by nobody; raised by the loop
-            itself at the next moment, so that it cannot be swallowed.
+        now_ns: the current virtual time.
+        cancelled: number of cancelled timers still in the heap.
+        failure: an `Escape` or unhandled exception. The loop raises it on its next iteration, so it
+            cannot be swallowed.
 
     Raises:
-        Deadlock: from `run_until_complete`, when nothing can ever happen any more.
-        Escape: from what would leave virtual time: sockets, subprocesses, executors.
+        Deadlock: from `run_until_complete`, if no task can ever continue.
+        Escape: on use of sockets, subprocesses or executors.
     """
 
     def __init__(self) -> None:
@@ -139,7 +138,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def call_soon(  # type: ignore[override]
         self, callback: Callable[..., Any], *args: Any, context: Context | None = None
     ) -> _Handle:
-        """Run it now, after what is due already."""
+        """Schedule a callback after those that are already due."""
         handle = _Handle(self, self.now_ns, callback, args, context)
         self._due.append(handle)
         return handle
@@ -147,10 +146,10 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def call_soon_threadsafe(  # type: ignore[override]
         self, callback: Callable[..., Any], *args: Any, context: Context | None = None
     ) -> _Handle:
-        """As `call_soon`: Ctrl-C comes this way, but nothing comes from other threads.
+        """Like `call_soon`; asyncio's Ctrl-C handler uses it.
 
         Raises:
-            Escape: there, and in the loop.
+            Escape: if called from another thread; the loop raises it too.
         """
         if threading.get_ident() != self._thread_id:  # type: ignore[attr-defined]
             self._refuse(f"another thread calls {callback!r}; a simulation has only one")
@@ -159,24 +158,24 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def call_later(  # type: ignore[override]
         self, delay: float, callback: Callable[..., Any], *args: Any, context: Context | None = None
     ) -> _Handle:
-        """Run it `delay` seconds from now."""
+        """Schedule a callback `delay` seconds from now."""
         return self.call_at_ns(self.now_ns + _ns(delay), callback, *args, context=context)
 
     def call_at(  # type: ignore[override]
         self, when: float, callback: Callable[..., Any], *args: Any, context: Context | None = None
     ) -> _Handle:
-        """Run it when it is `when` seconds."""
+        """Schedule a callback at `when` seconds."""
         return self.call_at_ns(_ns(when), callback, *args, context=context)
 
     def call_at_ns(
         self, when: int, callback: Callable[..., Any], *args: Any, context: Context | None = None
     ) -> _Handle:
-        """Run it when it is `when` nanoseconds; what is due at the same time runs in this order."""
+        """Schedule a callback at `when` nanoseconds; ties run in the order of scheduling."""
         handle = _Handle(self, when, callback, args, context)
         self._serial += 1
         heapq.heappush(self._timers, (when, self._serial, handle))
         if self.cancelled > _SWEEP_THRESHOLD and 2 * self.cancelled > len(self._timers):
-            # most time-outs are cancelled; now and then they are swept out
+            # most timeouts get cancelled, so compact the heap occasionally
             self._timers = [timer for timer in self._timers if not timer[2].is_cancelled]
             heapq.heapify(self._timers)
             self.cancelled = 0
@@ -193,7 +192,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             elif not self._stopping:  # type: ignore[attr-defined]
                 raise Deadlock(self._describe_waiters())
         if self.failure is not None and not self._has_failed:
-            # once: what is cancelled because of it has to clean up in this loop
+            # raise only once: the tasks that get cancelled still need the loop to clean up
             self._has_failed = True
             raise self.failure
         while timers and timers[0][0] <= self.now_ns:
@@ -211,22 +210,22 @@ class VirtualLoop(asyncio.BaseEventLoop):
                 handle.context.run(handle.callback, *handle.args)
             except (SystemExit, KeyboardInterrupt):
                 raise
-            except BaseException as error:  # whatever it is, it ends the world
+            except BaseException as error:  # any exception fails the simulation
                 self.failure = error
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """An error that nobody handles ends the world: in a real one it would only be logged."""
+        """Fail the simulation on an unhandled exception, which asyncio would only log."""
         self.failure = context.get("exception") or RuntimeError(context.get("message"))
 
     # --- hosts ----------------------------------------------------------------------------------
 
     def pause(self, host: HostContext) -> None:
-        """From now on nothing of a host runs."""
+        """Hold all callbacks of a host."""
         host.is_paused = True
         self._paused[host] = None
 
     def resume(self, host: HostContext) -> None:
-        """What was held runs now, in its order."""
+        """Release a host's held callbacks, in order."""
         if host.is_paused:
             host.is_paused = False
             del self._paused[host]
@@ -241,7 +240,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         context: Context | None = None,
         **_: Any,
     ) -> asyncio.Task[Any]:
-        """As in asyncio, and deterministic in what sets of tasks do."""
+        """Create a task with a deterministic hash."""
         self._tasks_made += 1
         context = copy_context() if context is None else context
         return _Task(coro, number=self._tasks_made, context=context, loop=self, name=name)
@@ -254,25 +253,25 @@ class VirtualLoop(asyncio.BaseEventLoop):
         held = [f"{host.name} is paused" for host in self._paused]
         return f"nothing is scheduled at {self.time():.3f} s; " + "; ".join(lines + held)
 
-    # --- no way out -----------------------------------------------------------------------------
+    # --- isolation ------------------------------------------------------------------------------
 
     def _refuse(self, what: str) -> NoReturn:
-        """Raised here, and again at the next moment."""
+        """Raise `Escape` here and again on the loop's next iteration."""
         self.failure = error = Escape(what)
         raise error
 
     def run_in_executor(  # type: ignore[override]
         self, executor: Any, func: Any, *args: Any
     ) -> NoReturn:
-        """Threads have their own time.
+        """Reject threads, which run in real time.
 
         Raises:
             Escape: always.
         """
-        self._refuse(f"{func!r} wants a thread; inside a simulation use the injected `run`")
+        self._refuse(f"{func!r} wants a thread; inside a simulation use the injected executor")
 
     async def _no_socket(self, *_: Any, **__: Any) -> NoReturn:
-        """Real sockets have their own time.
+        """Reject sockets, which run in real time.
 
         Raises:
             Escape: always.
@@ -289,22 +288,22 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
 
 def run(main: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine to its end in a virtual world of its own."""
+    """Run a coroutine to completion on a new virtual loop."""
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         return runner.run(main)
 
 
 def _nothing() -> None:
-    """What a cancelled handle holds instead of what it would have called."""
+    """Replace the callback of a cancelled handle."""
 
 
 def _ns(seconds: float) -> int:
-    """Rounded up, so that a timer that is waited for is due afterwards."""
+    """Convert to nanoseconds, rounding up so that a timer never fires early."""
     return -int(-seconds * NS // 1)
 
 
 def _describe_task(task: asyncio.Task[Any]) -> str:
-    """Who waits, and where: the innermost line of its own."""
+    """Name a waiting task, its host and its innermost await."""
     host = task.context.get(HOST) if isinstance(task, _Task) else None
     where = ""
     step: Any = task.get_coro()

@@ -1,12 +1,12 @@
-"""What becomes of a message in memory: latency, loss, bandwidth, cuts and holds; and Discovery.
+"""The simulated network: transport, discovery, latency, loss, bandwidth and partitions.
 
-Rules of the file: all chance is one generator; what is lost is lost silently, as on a real network,
-and the asker's time-out tells; a host that is up but serves nothing refuses, as a closed port does;
-a request that was on its way to a process that ended breaks off. Sizes are those of the real codec,
-and one message in a hundred really goes through the wire's encode and decode, so that what is
-simulated is what travels; of a host whose words may be no message (`is_byzantine`) all do. What
-arrives is run in the context of the host it arrives at, so that a paused host is silent, and
-answers late. A host speaks for itself only, unless the network is one without keys.
+Failures look as they do on a real network. Loss is silent and shows only as the initiator's
+timeout, a host without a process refuses connections, and a request to a process that has just
+ended is aborted. Messages are delivered in the receiver's context, so a paused host replies late.
+In a keyed network, a host can send only under its own id.
+
+Message sizes are those of the wire format. One message in a hundred, and every message from a
+Byzantine host, is really encoded and decoded. All randomness comes from one generator.
 """
 
 from __future__ import annotations
@@ -41,20 +41,20 @@ from p2pfl.sim.loop import NS, HostContext, VirtualLoop
 T = TypeVar("T")
 
 FORWARD_S = 0.5
-"""A relay waits so long for the member it asks on another's behalf, as the real transport does."""
+"""A relay's timeout for an indirect probe, as in the real transport."""
 LATE_LATENCIES = 10
-"""A reordered message is late by up to so many latencies."""
+"""Maximum extra delay of a reordered message, in multiples of the latency."""
 
 _CHECKED_EVERY = 100
 
 
 Done: TypeAlias = Callable[[Packet | PeerError], None]
-"""Told the answer, or what went wrong."""
+"""Callback that receives the reply or the error."""
 
 
 @dataclass(slots=True, eq=False)
 class Call:
-    """A request on its way; `done` gets the answer or what went wrong, at the asker."""
+    """A request in flight; `done` runs at the initiator."""
 
     source: MemoryTransport
     target: MemoryTransport
@@ -64,17 +64,17 @@ class Call:
 
 @dataclass(slots=True, eq=False)
 class MemoryTransport:
-    """The `Transport` of one life of a simulated host; a request to an earlier one breaks off.
+    """The `Transport` of one simulated process.
 
     Attributes:
-        is_unplugged: its process was killed: it hears nothing and nobody hears it.
-        is_asleep: its device sleeps: what is sent to it is lost.
-        latency_s, loss_probability: of this host's connection, where it differs.
+        is_unplugged: the process was killed and neither sends nor receives.
+        is_asleep: the device is suspended, so messages to it are lost.
+        latency_s, loss_probability: overrides for this host's connection.
         up_bytes_per_s, down_bytes_per_s: None is no limit.
-        messages: sent.
-        owner: id of the node that lives here; nobody in particular if empty.
-        is_byzantine: what it sends may be no message, and always travels as real bytes.
-        reply_delay: how many seconds its answer to a packet waits; None for none.
+        messages: number sent.
+        owner: the node id that this transport is authenticated as; empty allows any.
+        is_byzantine: its packets may be malformed, so they are always encoded and decoded.
+        reply_delay: returns the seconds by which to delay the reply to a packet.
     """
 
     network: Network
@@ -95,22 +95,22 @@ class MemoryTransport:
 
     @property
     def is_special(self) -> bool:
-        """Whether its connection differs from the rest's."""
+        """Whether this host overrides latency or loss."""
         return self.latency_s is not None or self.loss_probability is not None
 
     @property
     def authenticates(self) -> bool:
-        """Whether a simulated host is who it says it is."""
+        """Whether sender ids are authenticated."""
         return self.network.is_keyed
 
     @property
     def is_serving(self) -> bool:
-        """Whether somebody answers here."""
+        """Whether this transport accepts requests."""
         return self.service is not None and not self.is_unplugged
 
     @asynccontextmanager
     async def serve(self, service: Service) -> AsyncIterator[None]:
-        """Answer requests while the context is open."""
+        """Serve requests while the context is open."""
         self.service = service
         try:
             yield
@@ -124,7 +124,7 @@ class MemoryTransport:
         room: Callable[[int], Bytes] | None = None,
         begin: Callable[[Packet], Mixing | None] | None = None,
     ) -> Packet:
-        """Send a packet and await the answer; see `ports.Transport`."""
+        """Send a packet and await the reply; see `ports.Transport`."""
         waiter: asyncio.Future[Packet] = self.network.loop.create_future()
 
         def done(reply: Packet | PeerError) -> None:
@@ -143,29 +143,29 @@ class MemoryTransport:
         return reply
 
     def call(self, address: str, packet: Packet, done: Done) -> None:
-        """Send a packet; `done` is told how it ended, if anybody ever knows.
+        """Send a packet; `done` gets the outcome, or is never called if a message is lost.
 
         Raises:
-            PeerUnreachable: this host is unplugged, or nobody has such an address.
+            PeerUnreachable: this host is unplugged, or the address does not exist.
         """
         target = self.network.hosts.get(address)
         if self.is_unplugged or target is None:
-            raise PeerUnreachable(f"there is no way to {address}")
+            raise PeerUnreachable(f"no route to {address}")
         self.network.send(Call(self, target, packet, done))
 
 
 class Network:
-    """All hosts of one world.
+    """Delivers messages between the hosts of one world.
 
     Args:
-        rng: chance.
-        conditions: what it is like.
+        rng: source of randomness.
+        conditions: network-wide latency and fault rates.
 
     Attributes:
-        hosts: by address, each in its newest life.
-        links: where it is otherwise than that.
+        hosts: the latest transport at each address.
+        links: overrides of `conditions`.
         messages: sent so far.
-        is_keyed: members have keys, as with mutual TLS: nobody can speak for another.
+        is_keyed: senders are authenticated, as with mutual TLS.
     """
 
     def __init__(self, rng: np.random.Generator, conditions: Conditions | None = None) -> None:
@@ -181,14 +181,14 @@ class Network:
         self._last: dict[tuple[str, str], int] = {}
 
     def attach(self, address: str, context: HostContext | None = None) -> MemoryTransport:
-        """The transport of one process at `host:port`; a new one replaces that of an earlier."""
+        """Create a transport at `host:port`, replacing any earlier one."""
         context = context or HostContext(address)
         transport = self.hosts[address] = MemoryTransport(self, address, context)
         return transport
 
     @cached_property
     def loop(self) -> VirtualLoop:
-        """Of the world; asked for once, because asking is a system call."""
+        """The running loop, cached because looking it up makes a system call."""
         loop = asyncio.get_running_loop()
         assert isinstance(loop, VirtualLoop)
         return loop
@@ -198,7 +198,7 @@ class Network:
     async def announce(
         self, announcement: PeerAnnouncement
     ) -> AsyncGenerator[PeerAnnouncement, None]:
-        """A discovery that everybody hears at once, or as many as `Conditions.sees` says."""
+        """Announce a node and yield the others: all, or a sample of `Conditions.sees`."""
         me, inbox = announcement.addresses[0], asyncio.Queue[PeerAnnouncement]()
         others, sees = list(self._announced.values()), self.conditions.sees
         if sees is not None and len(others) > sees:
@@ -221,10 +221,10 @@ class Network:
     # --- messages -------------------------------------------------------------------------------
 
     def send(self, call: Call) -> None:
-        """Carry a request; `call.done` will be called, or never if something is lost."""
+        """Transmit a request, and possibly a duplicate."""
         source, target = call.source, call.target
         if not target.is_serving:
-            # a closed port answers at once, unless the answer gets lost too
+            # a closed port refuses at once, but the refusal can be lost too
             refused = PeerGone(f"{target.address} refuses connections")
             self._transmit(source, target, 0, target, self._fail, call, refused)
             return
@@ -237,18 +237,18 @@ class Network:
             self._transmit(source, target, nbytes, target, self._deliver_request, again)
 
     def _deliver_request(self, call: Call) -> None:
-        """At the target: its service answers, synchronously."""
+        """Pass a request to the target's service and send its reply."""
         target, service = call.target, call.target.service
         if target.is_asleep:
             return
         if service is None or target.is_unplugged:
-            self._fail(call, PeerTimeout(f"{target.address} broke off"))
+            self._fail(call, PeerTimeout(f"{target.address} aborted the connection"))
             return
         try:
             packet = self._receive(call.packet, call.source)
         except WireError as error:
             service.on_malformed(call.source.address, error)
-            self._fail(call, PeerTimeout(f"{target.address} broke off: {error}"))
+            self._fail(call, PeerTimeout(f"{target.address} aborted the connection: {error}"))
             return
         reply = self._check_identity(packet, call) or service.admit(packet)
         if reply is None:
@@ -267,7 +267,7 @@ class Network:
             self._reply(call, reply)
 
     def _check_identity(self, packet: Packet, call: Call) -> Packet | None:
-        """What somebody is told who speaks for another, though everybody has a key."""
+        """Return a refusal if the sender uses another node's id in a keyed network."""
         owner, target = call.source.owner, call.target
         if not self.is_keyed or packet.sender == owner or not owner or target.service is None:
             return None
@@ -297,11 +297,11 @@ class Network:
             call.done(error)
 
     def _fail(self, call: Call, error: PeerError) -> None:
-        """The asker's own system tells it that a connection broke."""
+        """Report a connection error to the initiator after one latency."""
         self._transmit(call.target, call.source, 0, call.source, call.done, error)
 
     def _forward(self, call: Call, request: Relay, initiator: str) -> None:
-        """The relay asks on the asker's behalf, and passes on what it hears in time."""
+        """Relay an indirect probe, and reply with the target's ack or with a nack."""
         relay, is_over = call.target, False
 
         def done(reply: Packet | PeerError) -> None:
@@ -337,10 +337,10 @@ class Network:
         deliver: Callable[..., None],
         *args: Any,
     ) -> None:
-        """One message's way: `deliver(*args)` is run when it arrives, or never if it is lost.
+        """Apply the network conditions; run `deliver(*args)` on arrival, unless it is lost.
 
         Args:
-            nbytes: that bandwidth is needed for.
+            nbytes: size that counts against bandwidth.
             at: in whose context it is run.
         """
         if target.is_asleep:
@@ -360,7 +360,7 @@ class Network:
             loss = link.loss_probability if link.loss_probability is not None else loss
             held = link.held if link.held is not None else held
         if held is not None:
-            # let go, it finds its way as if it had been sent then
+            # on release, it is treated as newly sent
             held.append(partial(self._transmit, source, target, nbytes, at, deliver, *args))
             return
         if loss and rng.random() < loss:
@@ -392,11 +392,11 @@ class Network:
         deliver: Callable[..., None],
         args: tuple[Any, ...],
     ) -> None:
-        """The last part of a message's way: its bytes have left, now the latency begins.
+        """Schedule delivery once the last byte has left the sender.
 
         Args:
-            source: who sent data; None for what costs no bytes.
-            pair: of addresses between which it overtakes nothing; None where it may.
+            source: the sender; None for a message without bytes.
+            pair: addresses between which order is preserved; None allows overtaking.
         """
         if source is not None and source.is_unplugged:
             return  # killed while it was sending
@@ -406,12 +406,12 @@ class Network:
         self.loop.call_at_ns(when, deliver, *args, context=at.context.variables)
 
     def _receive(self, packet: Packet, source: MemoryTransport) -> Packet:
-        """What arrives: a question's payload in memory of its own, now and then by real bytes.
+        """Return a packet as the receiver sees it, possibly corrupted.
 
-        The answerer writes its answer over the question; nobody writes over an answer.
+        A request's payload is copied, because the responder overwrites it with the reply.
 
         Raises:
-            WireError: a flipped byte was noticed, or `source` sent what is no message.
+            WireError: corruption was detected, or `source` sent a malformed packet.
         """
         corrupt = self.conditions.corrupt_probability
         if corrupt and self.rng.random() < corrupt:
@@ -429,7 +429,7 @@ class Network:
 
 
 def nbytes_of(packet: Packet) -> int:
-    """How many bytes the real codec would make of a packet."""
+    """Return a packet's size on the wire."""
     payload = payload_of(packet.body)
     return len(wire.header(packet)) + (payload.nbytes if payload is not None else 0)
 
@@ -451,4 +451,4 @@ def _fields(kind: type, name: str) -> tuple[Callable[[Any], tuple[Any, ...]], in
 
 
 def discard(_: Packet | PeerError) -> None:
-    """The answer to a request that nobody sent."""
+    """Ignore a reply that no caller waits for."""

@@ -1,16 +1,16 @@
-"""A world of simulated hosts: the composition root of the simulator, and what can be done to hosts.
+"""The simulator's composition root: builds nodes on simulated hosts and controls the hosts.
 
     start ──► UP ── pause ──► PAUSED ── resume ──► UP
-               │ stop: it settles, saves, says goodbye      │ kill: memory is lost, the disk is not
+               │ stop: graceful shutdown                    │ kill: memory is lost, the disk is not
                ▼                                            ▼
               DOWN ── start ──► UP, from its disk          DOWN
 
-The node is the very class that runs on devices; only what it is given differs. A killed process is
-one whose ports were unplugged before it was cancelled: what it still does, nobody hears.
+Hosts run the same `Node` class as real devices, with other ports. Killing a process disconnects its
+ports before cancelling it, so its shutdown code has no effect.
 
-Rules of the file: one generator per concern, made from the seed and a name; ordered containers; an
-error in a loop of a node ends that node only; an `Escape` ends the world, and so does a bug that
-the node survives, as it would on a device: a simulation is there to find it.
+For determinism, each concern has its own seeded generator and all containers are ordered. An error
+in one of a node's loops ends only that node. An `Escape` fails the whole simulation, and so does an
+unexpected exception that a real node would survive: simulations exist to find those.
 """
 
 from __future__ import annotations
@@ -50,31 +50,30 @@ _PORT = 4000
 
 
 class Recorder(Protocol):
-    """Takes what happens: every event of every node, and to every host."""
+    """Receives the events of all nodes and the state changes of hosts."""
 
     def record(self, place: int, event: Event) -> None:
-        """Node `place` recorded an event, now."""
+        """Handle an event of node `place`."""
         ...
 
     def on_down(self, place: int) -> None:
-        """Host `place` was paused, or its process ended, now."""
+        """Note that host `place` was paused or its process ended."""
         ...
 
     def on_resume(self, place: int) -> None:
-        """A paused host goes on, now."""
+        """Note that host `place` resumed from a pause."""
         ...
 
 
 class World:
-    """Hosts, their network and their time.
+    """A set of simulated hosts with their network and event loop.
 
     Args:
-        seed: of everything that happens by chance.
-        names: of the hosts, n of them.
-        config: of every node; its name is replaced. Where it does not say otherwise, nodes tell
-            nothing for people to see (`figures`): the simulator sees everything itself, and telling
-            would cost it time and memory.
-        learner: makes a node's learner: (place, starts so far).
+        seed: determines all randomness.
+        names: the n host names.
+        config: shared by all nodes, except for the name. Status gossip is off unless `status` is
+            set: it costs time and memory, and the simulator can inspect nodes directly.
+        learner: (place, starts so far) -> the node's learner.
         step_s: (n,) median seconds of a local step.
         jitter: sigma of its lognormal spread from job to job.
         conditions: of the network.
@@ -82,12 +81,11 @@ class World:
         signs: every node signs its snapshots and checks those of others.
 
     Raises:
-        ConfigError: `config` names a rule that there is not, or one that it gives too few models.
+        ConfigError: `config` names an unknown rule, or its window is too small for the rule.
 
     Attributes:
-        deaths: hosts whose node ended though nobody asked it to, and why.
-        around: puts something around the transport of a host's new process (`byzantine.py`); None
-            leaves it as it is.
+        deaths: host name -> error, for nodes that ended unexpectedly.
+        wrap_transport: optionally wraps the transport of each new process; see `byzantine.py`.
     """
 
     def __init__(
@@ -124,21 +122,21 @@ class World:
         self._tasks: asyncio.TaskGroup | None = None
 
     def rng(self, concern: str, *numbers: int) -> np.random.Generator:
-        """The generator of one concern: chance in one does not change chance in another."""
+        """Return an independent generator for one concern."""
         digest = hashlib.blake2b(concern.encode(), digest_size=8).digest()
         return np.random.default_rng([self.seed, int.from_bytes(digest, "big"), *numbers])
 
     def signer(self, node: str) -> SimSigner:
-        """The signature of the node with that id."""
+        """Return the signer for a node id."""
         return SimSigner(node, f"secret {self.seed}".encode())
 
     def play(self, script: Callable[[], Awaitable[T]]) -> T:
-        """Run a script in this world, once; hosts that still live at its end are killed.
+        """Run a script, then kill the remaining hosts. A world can be played only once.
 
         Raises:
-            Deadlock: everybody waits for nothing.
-            Escape: something reached for the real world.
-            Exception: whatever bug surprised a node.
+            Deadlock: all tasks wait and no timer is scheduled.
+            Escape: simulated code accessed the real world.
+            Exception: any unexpected exception in a node.
         """
         with (
             asyncio.Runner(loop_factory=lambda: self.loop) as runner,
@@ -155,10 +153,10 @@ class World:
                 for host in self.hosts:
                     self.kill(host)
 
-    # --- what can be done to a host -------------------------------------------------------------
+    # --- host operations ------------------------------------------------------------------------
 
     def start(self, host: Host) -> None:
-        """Start its process; it continues from its disk, if there is something on it."""
+        """Start a host's process, resuming from its checkpoint if there is one."""
         if host.process is not None or self._tasks is None:
             return
         disk = host.disk
@@ -202,13 +200,13 @@ class World:
         disk.cut = lambda: self.kill(host)
         process.task = self._tasks.create_task(
             self._run_process(host, process, node),
-            name=f"life of {host.name}",
+            name=f"process of {host.name}",
             context=host.context.variables,
         )
 
     def _on_event(self, place: int, event: Event) -> None:
         if type(event) is Fault and event.kind == BUG:
-            # told while it is handled, so with its traceback; raised where nobody can handle it
+            # recorded inside the except block, so the traceback is still available
             self.loop.failure = sys.exception() or RuntimeError(event.detail)
         else:
             self._recorder.record(place, event)
@@ -218,10 +216,10 @@ class World:
         return lambda: loop.now_ns / NS + host.clock_ahead_s
 
     def kill(self, host: Host, *, silently: bool = False) -> None:
-        """Its process ends at once: it saves nothing and says nothing.
+        """Crash a host's process, without a checkpoint or a leave message.
 
         Args:
-            silently: the whole device is gone: connections are not refused, but never answered.
+            silently: the device is gone too, so connections time out instead of being refused.
         """
         process = host.process
         if process is None:
@@ -234,7 +232,7 @@ class World:
             process.task.cancel()
 
     async def stop(self, host: Host) -> None:
-        """Ask it to end, and wait until it has: it settles, saves and says goodbye."""
+        """Shut a host's node down gracefully and wait for it to finish."""
         process = host.process
         if process is None or process.task is None or process.is_stopping:
             return
@@ -244,10 +242,10 @@ class World:
         self._recorder.on_down(host.place)
         process.task.cancel()
         await asyncio.wait([process.task])
-        self._mark_down(host, process)  # one that had not even begun to live did not do it itself
+        self._mark_down(host, process)  # in case the task was cancelled before it started
 
     def pause(self, host: Host) -> None:
-        """Nothing of it runs; its connections stay open. Every pause is to be resumed."""
+        """Freeze a host, keeping its connections open. Pauses nest: each needs a `resume`."""
         if host.process is None:
             return
         host.process.pauses += 1
@@ -257,10 +255,10 @@ class World:
             self.loop.pause(host.context)
 
     def resume(self, host: Host, process: Process | None = None) -> None:
-        """One pause is over; after the last it goes on, and finds that time has passed.
+        """End one pause; the host continues after the last one.
 
         Args:
-            process: that was paused; a later one is not concerned. The present one if None.
+            process: resume only if this process is still the current one.
         """
         if host.process is None or process not in (None, host.process):
             return
@@ -272,17 +270,17 @@ class World:
             self.loop.resume(host.context)
 
     def sleep(self, host: Host) -> None:
-        """A lid is closed: nothing of it runs, and nothing reaches it."""
+        """Suspend a host like a closed laptop: pause it and drop messages to it."""
         if host.presence is Presence.UP and host.process is not None:
             host.process.transport.is_asleep = True
             self.pause(host)
 
     def wipe(self, host: Host) -> None:
-        """Its disk is empty, its identity forgotten; it is down."""
+        """Erase the disk and identity of a host that is down."""
         host.disk.wipe()
         host.wiped += 1
 
-    # --- its life -------------------------------------------------------------------------------
+    # --- processes ------------------------------------------------------------------------------
 
     async def _run_process(self, host: Host, process: Process, node: Node) -> None:
         try:
@@ -319,7 +317,7 @@ class _Discovery:
 
 @contextmanager
 def _relaxed_gc() -> Iterator[None]:
-    """A world has millions of objects that stay: looking through them again and again is slow."""
+    """Collect garbage rarely, because rescanning millions of long-lived objects is slow."""
     before = gc.get_threshold()
     gc.collect()
     gc.freeze()

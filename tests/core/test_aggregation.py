@@ -415,7 +415,7 @@ def test_a_node_starts_with_a_rule_that_there_is_and_models_enough_for_it():
     check(NodeConfig(fault_model="byzantine", robust=RobustConfig(rule="krum", window=5)))
     with pytest.raises(ConfigError, match=r"'medain'.*did you mean 'median'\? known: clip, "):
         check(NodeConfig(fault_model="byzantine", robust=RobustConfig(rule="medain")))
-    with pytest.raises(ConfigError, match="krum with 1 of 3 others hostile needs at least 5"):
+    with pytest.raises(ConfigError, match="krum with 1 of 3 others Byzantine needs at least 5"):
         check(NodeConfig(fault_model="byzantine", robust=RobustConfig(rule="krum", window=4)))
 
 

@@ -82,7 +82,7 @@ def lines_of(
     ("seen", "says"),
     [
         (PeerAnnouncement(AT, "b2" * 16, "kitchen2"), "p2pfl doctor --swarm kitchen2`"),
-        (PeerAnnouncement(AT, "b2" * 16, "Kitchen2"), "other runs here: 'Kitchen2'; "),
+        (PeerAnnouncement(AT, "b2" * 16, "Kitchen2"), "other swarms here: 'Kitchen2'; "),
         (PeerAnnouncement(AT, "b2" * 16, "kitchen2", None, "99"), "version 99, newer than"),
         (PeerAnnouncement(AT, "b2" * 16, "kitchen2", None, "1"), "version 1, older than"),
         (PeerAnnouncement(AT, "b2" * 16, "key-0a", is_keyed=True), "a key, and this node has none"),
@@ -125,7 +125,7 @@ def test_another_reason_is_told_and_names_like_ours_come_first() -> None:
         return alone.why if is_new else None
 
     assert reported(0) is None
-    assert "other runs here: 'Kitchen2', " in (reported(20) or "")
+    assert "other swarms here: 'Kitchen2', " in (reported(20) or "")
     others["10.0.0.9:1"] = IncompatiblePeer(Reason.CLOCK, "its certificate is expired")
     assert reported(39) is None
     assert "timedatectl" in (reported(40) or "")

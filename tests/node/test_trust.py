@@ -396,7 +396,7 @@ async def test_one_peer_cannot_fill_the_room_for_arriving_models(swarm: Swarm) -
 
 def test_a_rule_with_too_few_models_is_refused_before_anything_runs() -> None:
     async def script() -> None:
-        with pytest.raises(ConfigError, match="krum with 1 of 3 others hostile needs at least 5"):
+        with pytest.raises(ConfigError, match="krum with 1 of 3 others Byzantine needs at least 5"):
             Swarm().start(
                 "a1",
                 Quadratic(target()),

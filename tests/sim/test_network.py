@@ -347,12 +347,12 @@ def test_who_is_killed_while_a_question_is_on_its_way_breaks_the_connection() ->
             net[B].is_unplugged = True
 
         asyncio.get_running_loop().call_later(0.005, kill)
-        with pytest.raises(PeerTimeout, match="broke off"):
+        with pytest.raises(PeerTimeout, match="aborted"):
             await net.ask()
         assert net.b.heard == []
         with pytest.raises(PeerUnreachable, match="refuses"):
             await net.ask()
-        with pytest.raises(PeerUnreachable, match="no way"):
+        with pytest.raises(PeerUnreachable, match="no route"):
             await net[B].request(C, packet(Probe()))
 
     Net(latency_s=0.01).play(script)
@@ -368,7 +368,7 @@ def test_a_question_to_an_earlier_life_breaks_off_and_the_new_one_is_not_asked()
             net[B].service = later
 
         asyncio.get_running_loop().call_later(0.005, restart)
-        with pytest.raises(PeerTimeout, match="broke off"):
+        with pytest.raises(PeerTimeout, match="aborted"):
             await net.ask()
         assert later.heard == []
         await net.ask()
