@@ -277,13 +277,13 @@ def test_load_that_comes_and_goes_does_not_make_training_come_and_go() -> None:
         return found
 
     assert throttle.is_paused  # until it has looked
-    assert rests(0.1, 0.9, 0.1, 0.9, 0.9, 0.1) == [False] * 6
-    assert rests(0.6, 0.7, 0.9) == [False, False, True]
+    assert is_paused(0.1, 0.9, 0.1, 0.9, 0.9, 0.1) == [False] * 6
+    assert is_paused(0.6, 0.7, 0.9) == [False, False, True]
     assert holding(throttle) == [
         "training rests: other programs take 90 % of the processor (only_when_load_below = 0.5)"
     ]
-    assert rests(0.45, 0.3, 0.3, 0.4, 0.3, 0.3) == [True] * 6
-    assert rests(0.3) == [False]
+    assert is_paused(0.45, 0.3, 0.3, 0.4, 0.3, 0.3) == [True] * 6
+    assert is_paused(0.3) == [False]
 
 
 def test_a_busy_device_is_left_alone_from_the_first_look() -> None:
