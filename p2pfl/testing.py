@@ -1,4 +1,4 @@
-"""A pytest fixture for one's own task: a swarm in virtual time, and verbs for what hits it.
+"""A pytest fixture that trains your task on a simulated swarm, with injected faults.
 
     pytest_plugins = ["p2pfl.testing"]  # gives the fixture `swarm`
 
@@ -9,8 +9,8 @@
         nodes.run(10)
         assert nodes.accuracy > 0.9
 
-Rule of the file: a verb only adds to a scenario. The scenario is played, from its beginning, when a
-figure is read; so the same seed gives the same figures, whatever else a test does.
+Methods only add events to a scenario. It is simulated from the start when a figure is read, so the
+same seed gives the same figures, whenever and however often they are read.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ from p2pfl.scenario.play import play
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.trace import STALENESS_EDGES, Trace
 
-_FOR_GOOD = 1e9
-"""When a pause is over that nobody ends."""
+_NEVER_S = 1e9
+"""End time of a pause that is never healed."""
 
 
 class Swarm:
@@ -38,13 +38,13 @@ class Swarm:
 
     Args:
         task: a built-in one, or the path of a task file.
-        nodes: how many, all there from the beginning.
-        seed: of everything that happens by chance.
+        nodes: the number of nodes; all start at once.
+        seed: seeds all randomness.
         partition: how the training data are split between them; "iid" if there are no classes.
-        tables: more of the scenario, as its file has it: `network={"loss_probability": 0.1}`.
+        tables: further tables of the scenario: `network={"loss_probability": 0.1}`.
 
     Attributes:
-        seconds: how long the nodes have run, in their own time.
+        seconds: virtual time so far.
     """
 
     def __init__(
@@ -56,24 +56,24 @@ class Swarm:
         **tables: Any,
     ) -> None:
         self.seconds = 0.0
-        usual = {"name": "test", "measure": {"samples": 20}}
+        defaults = {"name": "test", "measure": {"samples": 20}}
         own = {"task": {"name": task, "partition": partition}, "nodes": nodes, "seed": seed}
-        self._values: dict[str, Any] = {**usual, **deepcopy(tables), **own}
+        self._values: dict[str, Any] = {**defaults, **deepcopy(tables), **own}
         self._faults: list[dict[str, Any]] = []
         self._killed: list[str] = []
         self._trace: Trace | None = None
 
     def __repr__(self) -> str:
-        """What pytest shows beside an assertion that failed: what ran, and what hit it."""
+        """Describe the swarm and its faults; pytest shows this when an assertion fails."""
         values, marks = self._values, self._trace.marks if self._trace else ()
-        told = [f"{mark.text} at {mark.at:g} s" for mark in marks]
+        events = [f"{mark.text} at {mark.at:g} s" for mark in marks]
         swarm = f"{values['nodes']} nodes, seed {values['seed']}, {self.seconds:g} s"
-        return f"<{'; '.join([swarm, *told])}>"
+        return f"<{'; '.join([swarm, *events])}>"
 
-    # --- what hits them -------------------------------------------------------------------------
+    # --- actions ----------------------------------------------------------------------------------
 
     def run(self, seconds: float) -> None:
-        """Let them run for so long."""
+        """Advance virtual time."""
         self.seconds += seconds
 
     def kill(self, *who: str) -> None:
@@ -83,14 +83,14 @@ class Swarm:
 
     def pause(self, *who: str) -> None:
         """Freeze nodes; what is sent to them waits."""
-        self._faults.append(self._add("faults", {"pause": who, "until": _FOR_GOOD}))
+        self._faults.append(self._add("faults", {"pause": who, "until": _NEVER_S}))
 
     def cut(self, *who: str) -> None:
-        """Part these nodes from all others; among themselves they stay connected."""
+        """Partition these nodes from all others; they stay connected to each other."""
         self._faults.append(self._add("faults", {"partition": [who]}))
 
     def heal(self) -> None:
-        """End every pause and every cut, and start again who was killed."""
+        """End all pauses and partitions, and restart the killed nodes."""
         for event in self._faults:
             event["until"] = self.seconds
         if self._killed:
@@ -102,11 +102,11 @@ class Swarm:
         self._values.setdefault(table, {}).setdefault("events", []).append(event)
         return event
 
-    # --- how they stand now ---------------------------------------------------------------------
+    # --- figures ----------------------------------------------------------------------------------
 
     @property
     def accuracy(self) -> float:
-        """On the test data, mean over the nodes that are up; NaN if the task has no classes."""
+        """Mean test accuracy of the nodes that are up; NaN if the task has no classes."""
         return float(mean_accuracy(self.trace)[-1])
 
     @property
@@ -116,7 +116,7 @@ class Swarm:
 
     @property
     def staleness(self) -> float:
-        """In training cycles: nine of ten models that were mixed were at most so old."""
+        """An upper bound on the 90th percentile of the staleness of mixed models, in cycles."""
         counts = np.cumsum(self.trace.staleness)
         return float((*STALENESS_EDGES[1:], np.inf)[np.searchsorted(counts, 0.9 * counts[-1])])
 
@@ -131,7 +131,7 @@ class Swarm:
         """Everything that was measured until now.
 
         Raises:
-            AssertionError: a node ended by itself, and why.
+            AssertionError: a node exited unexpectedly; the text says why.
             ConfigError: the task cannot be used, or there is no such node.
         """
         if not self.seconds:
@@ -141,16 +141,16 @@ class Swarm:
         if self._trace is None or self._trace.scenario != scenario:
             self._trace = play(scenario)
         for name, why in self._trace.deaths.items():
-            raise AssertionError(f"{name} ended by itself: {why}")
+            raise AssertionError(f"{name} exited unexpectedly: {why}")
         return self._trace
 
 
 @pytest.fixture
 def swarm(request: pytest.FixtureRequest) -> Callable[..., Swarm]:
-    """Makes a `Swarm`; a task file is sought beside the test first."""
+    """Return a factory of `Swarm`s that looks for task files beside the test first."""
 
-    def made(task: str, *arguments: Any, **named: Any) -> Swarm:
+    def create(task: str, *arguments: Any, **named: Any) -> Swarm:
         beside = request.path.with_name(task)
         return Swarm(str(beside) if beside.is_file() else task, *arguments, **named)
 
-    return made
+    return create

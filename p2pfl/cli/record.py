@@ -1,4 +1,4 @@
-"""`p2pfl record`: a real run, from its nodes' journals, as a scenario that replays it."""
+"""`p2pfl record`: turns the journals of a real swarm into a scenario."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ _NAME_MAX = 40
 _OUT = Path("recordings")
 _UNKNOWN = "?"
 """The task of a configuration that names none."""
-_FROM = "Leave out what was before, as in '2026-05-01 14:30', or in seconds since 1970."
-_UNTIL = "Leave out what came after; as --from."
+_FROM = "Start of the recording: a time such as '2026-05-01 14:30', or seconds since 1970."
+_UNTIL = "End of the recording, in the format of --from."
 
 
-def _wall(_: click.Context, param: click.Parameter, text: str | None) -> float | None:
-    """A date and time, or seconds since 1970, as seconds since 1970."""
+def _parse_time(_: click.Context, param: click.Parameter, text: str | None) -> float | None:
+    """Parse an ISO date and time, or a number, as Unix time."""
     if text is None:
         return None
     with suppress(ValueError):
@@ -58,8 +58,8 @@ Examples:
   p2pfl record runs/demo-1 --task digits --json | jq .estimates
 
 \b
-In FOLDER is left:
-  NAME.toml    the scenario, with what each table was concluded from
+Files in FOLDER:
+  NAME.toml    the scenario, with the evidence for each table
 """
 )
 @click.argument(
@@ -73,7 +73,7 @@ In FOLDER is left:
     "--task",
     metavar="TASK",
     shell_complete=tasks,
-    help="What the nodes learned: journals do not tell. Default: the built-in task with their "
+    help="The nodes' task, which is not in journals. Default: the built-in task with their "
     "model, or what --config says.",
 )
 @click.option(
@@ -88,19 +88,19 @@ In FOLDER is left:
     "config_file",
     metavar="FILE",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="The TOML file the nodes were started with; what stands in it is not estimated.",
+    help="The TOML file the nodes were started with; keys set in it are not estimated.",
 )
-@click.option("--from", "since", metavar="TIME", callback=_wall, help=_FROM)
-@click.option("--until", metavar="TIME", callback=_wall, help=_UNTIL)
+@click.option("--from", "since", metavar="TIME", callback=_parse_time, help=_FROM)
+@click.option("--until", metavar="TIME", callback=_parse_time, help=_UNTIL)
 @click.option(
     "--out",
     metavar="FOLDER",
     default=_OUT,
     show_default=True,
     type=click.Path(file_okay=False, path_type=Path),
-    help="Where the file goes.",
+    help="Folder for the scenario file.",
 )
-@click.option("--name", metavar="NAME", help="Of the scenario; default: the run's name.")
+@click.option("--name", metavar="NAME", help="Name of the scenario; default: the swarm's name.")
 @click.option("--overwrite", is_flag=True, help="Replace a file of that name.")
 @allow_code
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
@@ -119,14 +119,14 @@ def record(
     as_json: bool,
     quiet: bool,
 ) -> None:
-    """Turn a run that really happened into a scenario.
+    """Turn the journals of a real swarm into a scenario.
 
     STATE_DIR is the state directory of a node, or a folder that holds several, such as the folder
     of a demo; copy those of other devices here, each as a whole. The nodes may still be running.
     Their journals tell who was up when, how fast each device trained, and what the network was
     like; the scenario replays that in the simulator with `p2pfl run`, from untrained models.
 
-    What the estimates mean, and what they cannot: the devices' wall clocks put the lives in order,
+    Limits of the estimates: events are ordered by the wall clocks of the devices,
     so clocks that differ by seconds shift them. Latency is half of a fast round trip, and
     includes transfer and processing. Loss counts exchanges that timed out while the peer was up;
     an overloaded peer looks like a lossy network. Bandwidth is not estimated.
@@ -144,37 +144,44 @@ def record(
         )
     if since is not None and until is not None and until <= since:
         raise ConfigError(f"--until must be after --from: {until:.0f} is not after {since:.0f}")
-    device = _configured(config_file)
+    device = _read_config(config_file)
     known = set(NodeConfig.model_fields)
     config = NodeConfig.model_validate(device.model_dump(include=known, exclude_unset=True))
     with progress_note("reading the journals", quiet=quiet or not sys.stderr.isatty()):
-        found = estimate(read_journals(state_dirs), config=config, since=since, until=until)
-    split, doubts = partition or device.partition, []
+        recording = estimate(read_journals(state_dirs), config=config, since=since, until=until)
+    split, caveats = partition or device.partition, []
     parse_partition(split)
     if task is None:
         task = device.task
         check_code(task, allow_code=allow_code)
     if task == _UNKNOWN:
-        task = _built_in(found.layout)
-    elif task not in MODELLED and (ours := _layout(task)) != found.layout:
-        doubts.append(f"the nodes learned another model than {task}: {found.layout}, not {ours}")
+        task = _built_in(recording.layout)
+    elif task not in MODELLED and (ours := _layout(task)) != recording.layout:
+        caveats.append(
+            f"the nodes learned another model than {task}: {recording.layout}, not {ours}"
+        )
     if partition is None and "partition" not in device.model_fields_set:
-        doubts.append(f"data are split {split}, as journals do not tell; see --partition")
+        caveats.append(f"data are split {split}, as journals do not tell; see --partition")
     if "topology" not in device.model_fields_set:
-        doubts.append("neighbours are as by default, as journals do not tell; see --config")
-    found = replace(found, notes=(*found.notes, *doubts))
+        caveats.append("neighbours are as by default, as journals do not tell; see --config")
+    recording = replace(recording, notes=(*recording.notes, *caveats))
     path = write_scenario(
-        found, out, name or _name(found.swarm), task=task, partition=split, overwrite=overwrite
+        recording,
+        out,
+        name or _name(recording.swarm),
+        task=task,
+        partition=split,
+        overwrite=overwrite,
     )
     command = shlex.join(["p2pfl", "run", str(path)])
     command += " --allow-code" * (task_file(task) is not None)
     if as_json:
-        echo(json_text(_object(found, path, command)))
+        echo(json_text(_as_json(recording, path, command)))
     else:
-        echo(str(path) if quiet else _readable(found, path, command))
+        echo(str(path) if quiet else _as_text(recording, path, command))
 
 
-def _configured(path: Path | None) -> DeviceConfig:
+def _read_config(path: Path | None) -> DeviceConfig:
     """A node's TOML file, which need not name the task; without one, only defaults."""
     from p2pfl.config import DeviceConfig
     from p2pfl.configuring import from_mapping
@@ -216,23 +223,23 @@ def _layout(task: str) -> str:
 
 
 def _name(swarm: str) -> str:
-    """A scenario's name made of a run's."""
+    """Derive a valid scenario name from a swarm's name."""
     plain = "".join(c if c.isascii() and (c.isalnum() or c in "_.-") else "-" for c in swarm)
     return plain.strip("-._")[:_NAME_MAX] or "recorded"
 
 
-def _readable(found: Recording, path: Path, command: str) -> str:
-    """The recording as text: a table of nodes, what to mind, and how to run it."""
-    rows = [_row(node, found.seconds) for node in found.nodes]
+def _as_text(recording: Recording, path: Path, command: str) -> str:
+    """Format the recording: a table of nodes, the notes, and the command that runs it."""
+    rows = [_row(node, recording.seconds) for node in recording.nodes]
     cells = [list(rows[0]), *(list(row.values()) for row in rows)]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     text = [
-        f"swarm '{found.swarm}': {len(rows)} node{'s' * (len(rows) != 1)} for "
-        f"{found.seconds:.1f} s",
+        f"swarm '{recording.swarm}': {len(rows)} node{'s' * (len(rows) != 1)} for "
+        f"{recording.seconds:.1f} s",
         "",
         *("  ".join(map(str.ljust, line, widths)).rstrip() for line in cells),
         "",
-        *(f"note: {note}" for note in found.notes),
+        *(f"note: {note}" for note in recording.notes),
         f"wrote {path}; replay it with: {command}",
     ]
     return "\n".join(map(printable, text))
@@ -241,7 +248,7 @@ def _readable(found: Recording, path: Path, command: str) -> str:
 def _row(node: Journal, seconds: float) -> dict[str, str]:
     seen = Counter[str](absence.how for absence in node.absences)
     seen["lost its state"] = sum(absence.lost_state for absence in node.absences)
-    told = [f"{what} {count} x" for what, count in seen.items() if count]
+    counts = [f"{what} {count} x" for what, count in seen.items() if count]
     step_s = node.step_s
     return {
         "node": f"{node.name} = {node.label}",
@@ -251,18 +258,18 @@ def _row(node: Journal, seconds: float) -> dict[str, str]:
         "step": "?" if step_s is None else f"{1000 * step_s:.3g} ms",
         "exchanges": f"{node.exchanges:,}",
         "losses": f"{node.losses:,} of {node.asked:,}",
-        "seen": ", ".join([*told, *["joined late"] * (node.joined > 0)]),
+        "seen": ", ".join([*counts, *["joined late"] * (node.joined > 0)]),
     }
 
 
-def _object(found: Recording, path: Path, command: str) -> dict[str, Any]:
+def _as_json(recording: Recording, path: Path, command: str) -> dict[str, Any]:
     return {
         "scenario": str(path),
         "command": command,
-        "swarm": found.swarm,
-        "layout": found.layout,
-        "zero": found.zero,
-        "seconds": found.seconds,
+        "swarm": recording.swarm,
+        "layout": recording.layout,
+        "zero": recording.zero,
+        "seconds": recording.seconds,
         "nodes": [
             {
                 "name": node.name,
@@ -271,16 +278,16 @@ def _object(found: Recording, path: Path, command: str) -> dict[str, Any]:
                 "state_dir": node.state_dir,
                 "joined_s": node.joined,
                 "absences": [asdict(absence) for absence in node.absences],
-                "up_s": node.up_s(found.seconds),
+                "up_s": node.up_s(recording.seconds),
                 "cycles": len(node.cycles),
                 "step_s": node.step_s,
                 "exchanges": node.exchanges,
                 "asked": node.asked,
                 "losses": node.losses,
             }
-            for node in found.nodes
+            for node in recording.nodes
         ],
-        "estimates": found.tables,
-        "evidence": found.evidence,
-        "notes": found.notes,
+        "estimates": recording.tables,
+        "evidence": recording.evidence,
+        "notes": recording.notes,
     }

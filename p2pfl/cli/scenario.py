@@ -66,7 +66,7 @@ Examples:
     help="The simulator, or real node processes on this machine.",
 )
 @click.option(
-    "--seed", metavar="N", type=click.IntRange(0, 2**62), help="Instead of the scenario's own."
+    "--seed", metavar="N", type=click.IntRange(0, 2**62), help="Override the scenario's seed."
 )
 @click.option(
     "--set", "changes", metavar="KEY=VALUE", multiple=True, help="Change a key; repeatable."
@@ -85,18 +85,18 @@ def run(
     allow_code: bool,
     **options: Any,
 ) -> None:
-    """Run one SCENARIO, a .toml file, a .py file, or a name: yours in ./scenarios, or ours.
+    """Run a SCENARIO: a .toml file, a .py file, or a name (in ./scenarios, or built in).
 
-    Shows how it stands, then a verdict for each expectation, then where the report is. The exit
-    code is 0 only if every expectation held, so a scenario is also a test.
+    Shows progress, a verdict for each expectation, and the path of the report. The exit code is 0
+    only if every expectation held, so a scenario is also a test.
     """
     from p2pfl.scenario.load import load
 
-    asked = load(scenario, changes, seed, allow_code=allow_code)
-    words = ["p2pfl", "run", scenario, "--seed", str(asked.seed)]
+    spec = load(scenario, changes, seed, allow_code=allow_code)
+    words = ["p2pfl", "run", scenario, "--seed", str(spec.seed)]
     words += ["--engine", engine] * (engine != "virtual") + ["--allow-code"] * allow_code
     words += [word for change in changes for word in ("--set", change)]
-    _perform(asked, engine, shlex.join(words), **options)
+    _run_and_exit(spec, engine, shlex.join(words), **options)
 
 
 # --- the demo -----------------------------------------------------------------------------------
@@ -129,7 +129,7 @@ Examples:
     type=FloatRange(10, 3600),
     default=45.0,
     show_default=True,
-    help="How long, counted from when they have found each other.",
+    help="Duration, counted from when the nodes have found each other.",
 )
 @click.option(
     "--task",
@@ -144,9 +144,9 @@ Examples:
     type=click.IntRange(0, 2**32),
     default=0,
     show_default=True,
-    help="Of the shards, and of what the nodes draw by chance.",
+    help="Seed of the data split and of the nodes' random choices.",
 )
-@click.option("--no-faults", is_flag=True, help="Nothing happens to the nodes, none joins late.")
+@click.option("--no-faults", is_flag=True, help="Inject no faults, and let no node join late.")
 @_out
 @click.option("--open", "opens", is_flag=True, help="Open the page of the swarm in a browser.")
 @_json
@@ -159,22 +159,22 @@ def demo(
     Six real `p2pfl node` processes start on this machine, find each other over mDNS, and train one
     model together, each on its own part of the data. Meanwhile one is killed and started again, one
     is frozen for a while, and one more joins late with an empty model. Every node shows it on its
-    page, whose address is told at the beginning. At the end stand a verdict, and where the report
-    is; the exit code is 0 only if all expectations held.
+    page, whose address is printed at the start. The demo ends with a verdict and the path of the
+    report; the exit code is 0 only if all expectations held.
 
     It is the scenario `demo` on real processes: `p2pfl run demo` simulates the same.
     """
     require_packages(f"the task {task}", *_NEEDED.get(task, ()))
     words = ["p2pfl", "demo", "--task", task, "--nodes", f"{nodes}", "--seconds", f"{seconds:g}"]
     words += ["--seed", f"{seed}", *["--no-faults"] * no_faults]
-    asked = demo_scenario(nodes, seconds, task, seed, with_faults=not no_faults)
-    _perform(asked, "processes", shlex.join(words), **options, opens=opens)
+    spec = demo_scenario(nodes, seconds, task, seed, with_faults=not no_faults)
+    _run_and_exit(spec, "processes", shlex.join(words), **options, opens=opens)
 
 
 def demo_scenario(
     nodes: int, seconds: float, task: str, seed: int, *, with_faults: bool
 ) -> Scenario:
-    """The shipped scenario `demo`, with other nodes, another length or another task.
+    """Adapt the shipped scenario `demo` to a node count, a duration and a task.
 
     Raises:
         TaskError: there is no such task, or its data are too few for so many nodes.
@@ -187,13 +187,13 @@ def demo_scenario(
     values = dump(load(str(shipped_dir("scenarios") / "demo.toml")))
     count, stretch = nodes + with_faults, seconds / values["duration"]["seconds"]
     # the second node is killed, the third is frozen, the last one joins late
-    instead = {"n3": f"n{min(3, nodes)}", "n7": f"n{count}"}
+    renamed = {"n3": f"n{min(3, nodes)}", "n7": f"n{count}"}
     churn, faults, expect = values["churn"], values["faults"], values["expect"]
     churn["absent"] = [f"n{count}"]
     for event in (*churn["events"], *faults["events"]):
         event |= {key: event[key] * stretch for key in ("at", "until") if key in event}
         for key in {"start", "pause"} & event.keys():
-            event[key] = [instead.get(who, who) for who in event[key]]
+            event[key] = [renamed.get(who, who) for who in event[key]]
     if not with_faults:
         del values["churn"], values["faults"]
         values["description"] = "Real nodes on one machine, and nothing happens to them."
@@ -211,7 +211,7 @@ def demo_scenario(
 
 
 def _partition(task: str, count: int, seed: int) -> str:
-    """How the data of a task are split: by class, as unevenly as in life, where there are any.
+    """Choose the data split: skewed by class if the task has classes, otherwise iid.
 
     Raises:
         TaskError: there is no such task, or its data are too few for so many shards.
@@ -238,8 +238,8 @@ def _partition(task: str, count: int, seed: int) -> str:
 # --- a run --------------------------------------------------------------------------------------
 
 
-def _perform(
-    asked: Scenario,
+def _run_and_exit(
+    spec: Scenario,
     engine: Literal["virtual", "processes"],
     command: str,
     *,
@@ -250,10 +250,10 @@ def _perform(
     no_report: bool = False,
     opens: bool = False,
 ) -> NoReturn:
-    """Play a scenario, show it, report on it, and exit: with 0 if all expectations held.
+    """Run a scenario, write its results, and exit: with 0 if all expectations held.
 
     Args:
-        command: what does the same again.
+        command: the command that reproduces the run.
         opens: open the page of the swarm in a browser.
 
     The others are options of the commands.
@@ -268,35 +268,37 @@ def _perform(
 
     if not no_report and missing_packages("matplotlib"):
         echo("no picture: it needs matplotlib", err=True)
-    name = f"{asked.name}-{datetime.now().astimezone():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
+    name = f"{spec.name}-{datetime.now().astimezone():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
     folder = require_empty(out if out is not None else Path("runs", name))
     console = make_console(stderr=as_json, quiet=quiet)
-    title = f"{asked.name}, {asked.nodes} nodes, seed {asked.seed}"
+    title = f"{spec.name}, {spec.nodes} nodes, seed {spec.seed}"
     events = None if no_events or engine != "virtual" else folder / LOG
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        write_manifest(asked, engine, folder)
+        write_manifest(spec, engine, folder)
         with interruptible(), progress_display(console, title) as shown:
-            show = _browsing(shown) if opens else shown
-            trace = play(asked, show, engine=engine, folder=folder, events=events)
-        write_manifest(asked, engine, folder, trace)
-        passed = _reported(trace, folder, console, command, no_report=no_report, as_json=as_json)
+            show = _with_browser(shown) if opens else shown
+            trace = play(spec, show, engine=engine, folder=folder, events=events)
+        write_manifest(spec, engine, folder, trace)
+        passed = _write_results(
+            trace, folder, console, command, no_report=no_report, as_json=as_json
+        )
     except ConfigError:
-        with suppress(OSError):  # what a run left that was refused before it began
+        with suppress(OSError):  # clean up after a run that was rejected before it began
             for left in (SCENARIO, LOG):
                 (folder / left).unlink(missing_ok=True)
             folder.rmdir()
         raise
     except KeyboardInterrupt:
-        echo(f"interrupted; nothing is left running, what there is lies in {folder}", err=True)
+        echo(f"interrupted; nothing is left running, partial results are in {folder}", err=True)
         sys.exit(_INTERRUPTED)
     except OSError as error:
         raise ConfigError(f"{folder} cannot be written: {error}; give another --out") from None
     sys.exit(0 if passed else 1)
 
 
-def _browsing(show: Callable[[Progress], None]) -> Callable[[Progress], None]:
-    """Also open the page of the swarm once it is there, without waiting for the browser."""
+def _with_browser(show: Callable[[Progress], None]) -> Callable[[Progress], None]:
+    """Wrap a progress callback to open the dashboard once, without waiting for the browser."""
     opened = set[str]()
 
     def browse(page: str) -> None:
@@ -312,10 +314,10 @@ def _browsing(show: Callable[[Progress], None]) -> Callable[[Progress], None]:
     return shown
 
 
-def _reported(
+def _write_results(
     trace: Trace, folder: Path, console: Console, command: str, *, no_report: bool, as_json: bool
 ) -> bool:
-    """Write all files and tell the end of a run; whether it passed."""
+    """Write all files, print the result, and return whether the run passed."""
     from p2pfl.learning.task import task_file
     from p2pfl.scenario.checks import check_expectations, passed
     from p2pfl.scenario.progress import print_result
@@ -340,7 +342,7 @@ def _reported(
                 plot_run(trace, picture)
                 files.insert(1, picture)
     finally:
-        # also where the files could not be written: it was computed, and is told
+        # print the result even if the files could not be written
         print_result(trace, verdicts, console, files, again)
     if as_json:
         echo(json.dumps(summary(trace, verdicts, command), allow_nan=False))
@@ -362,7 +364,7 @@ Example:
 @_json
 @click.option("--quiet", is_flag=True, help="Show no progress.")
 def replay(folder: Path, allow_code: bool, as_json: bool, quiet: bool) -> None:
-    """Do a virtual run again, event by event, and say whether it was the same.
+    """Repeat a simulated run and check that every event is the same.
 
     FOLDER is where `p2pfl run` left its files. The exit code is 0 only if every event was the same
     as recorded; otherwise the first one that differs is shown.
@@ -371,22 +373,22 @@ def replay(folder: Path, allow_code: bool, as_json: bool, quiet: bool) -> None:
     from p2pfl.scenario.replay import LOG, Diverged, read, read_manifest, versions
     from p2pfl.scenario.stage_sim import simulate
 
-    asked, then = read_manifest(folder, allow_code=allow_code)
+    spec, manifest = read_manifest(folder, allow_code=allow_code)
     recorded = read(folder / LOG) if (folder / LOG).is_file() else None
     console = make_console(stderr=as_json, quiet=quiet)
     difference, events, event_hash = "", None, None
     try:
-        with interruptible(), progress_display(console, f"replay of {asked.name}") as show:
-            trace = simulate(asked, show, recorded=recorded)
+        with interruptible(), progress_display(console, f"replay of {spec.name}") as show:
+            trace = simulate(spec, show, recorded=recorded)
         events, event_hash = trace.events, trace.event_hash
-        if event_hash != then["event_hash"]:
-            difference = f"the hash is {event_hash}, recorded was {then['event_hash']}"
+        if event_hash != manifest["event_hash"]:
+            difference = f"the hash is {event_hash}, recorded was {manifest['event_hash']}"
     except Diverged as error:
         difference = str(error)
     except KeyboardInterrupt:
         echo("interrupted", err=True)
         sys.exit(_INTERRUPTED)
-    ours, theirs = versions(), then.get("versions", {})
+    ours, theirs = versions(), manifest.get("versions", {})
     others = ", ".join(f"{name} {v}" for name, v in theirs.items() if ours.get(name) != v)
     if difference and others:
         difference += f"; recorded with {others}"

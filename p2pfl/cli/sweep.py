@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 _INTERRUPTED = 130
 _FAILURES = 5
 _A_WEEK_S = 7 * 24 * 3600.0
-"""All runs count for how long the rest will take, not those of the last seconds."""
+"""Window of the time estimate: long enough to cover all runs, not only the latest."""
 
 
 @click.command(
@@ -39,11 +39,11 @@ Examples:
   p2pfl sweep ring-16 --json --quiet | jq .cells
 
 \b
-In DIR are left:
-  sweep.png    a panel for every figure the scenario expects something of
-  table.csv    a row for every cell: of each figure mean, half the interval, n
+Files in DIR:
+  sweep.png    a panel for every figure that has an expectation
+  table.csv    a row for every cell: each figure's mean, half interval and n
   table.md     the main figures, to be pasted
-  runs.csv     a row for every run, with the command that does it alone
+  runs.csv     a row for every run, with the command that reproduces it
 """
 )
 @click.argument("scenario", shell_complete=scenarios)
@@ -52,13 +52,13 @@ In DIR are left:
     type=click.IntRange(1, 10_000),
     default=5,
     show_default=True,
-    help="Runs of every cell, counted from the scenario's seed; more of them can be asked later.",
+    help="Runs per cell, starting at the scenario's seed; more can be added later.",
 )
 @click.option(
     "--over",
     metavar="KEY=V,V,...",
     multiple=True,
-    help="A key and the values it takes; given again, every value meets every other.",
+    help="A key and the values it takes; repeat it to sweep all combinations.",
 )
 @click.option(
     "--set",
@@ -82,7 +82,7 @@ In DIR are left:
     "--out",
     metavar="DIR",
     type=click.Path(file_okay=False, path_type=Path),
-    help="Folder for all files; default: sweeps/NAME-DIGEST, which the same question finds again.",
+    help="Folder for all files; default: sweeps/NAME-DIGEST, which the same sweep reuses.",
 )
 @allow_code
 @click.option("--strict", is_flag=True, help="Exit code 1 also if an expectation did not hold.")
@@ -103,14 +103,12 @@ def sweep(
 ) -> None:
     """Run a scenario over a grid of values, with many seeds.
 
-    SCENARIO is a file, or the name of one. Every --over is an axis of the grid, every point
-    of the grid a cell, and every cell is run with the same seeds. At the end stands a table: for
-    every cell the mean of each figure and its 95% confidence interval, and how many runs held
-    what the scenario expects.
+    SCENARIO is a file or a name. Each --over is an axis of the grid, each point of the grid is a
+    cell, and all cells use the same seeds. The final table shows, per cell, each figure's mean and
+    95% confidence interval, and how many runs met the expectations.
 
-    Runs that are done stay: a sweep that was interrupted, or killed, goes on where it was when
-    the same command is given again, and runs that failed are tried again. The exit code is 0 only
-    if every run gave figures.
+    Finished runs are kept: repeat the command to resume an interrupted sweep and to retry failed
+    runs. The exit code is 0 only if every run completed.
     """
     require_packages("a sweep", "loky", "matplotlib", "scipy")
     from p2pfl.scenario import sweep_table
@@ -123,12 +121,12 @@ def sweep(
     try:
         with lock_folder(path):
             done = read_summaries(path, plan.runs)
-            _begin(console, plan, path, len(done))
+            _print_plan(console, plan, path, len(done))
             try:
                 with interruptible():
                     _run(console, plan, path, done, failed, jobs, address)
             except KeyboardInterrupt:
-                _say(
+                _print(
                     console,
                     f"interrupted; {len(done)} of {len(plan.runs)} runs are kept in {path}, "
                     "the same command goes on from there",
@@ -137,10 +135,10 @@ def sweep(
             found = sweep_table.write(plan, done, failed, path)
     except OSError as error:
         raise ConfigError(f"{path} cannot be written: {error}; give another --out") from None
-    _tell(console, plan, found, failed, path)
-    all_held = all(answer["ok"] for answer in done.values())
+    _print_result(console, plan, found, failed, path)
+    all_held = all(summary["ok"] for summary in done.values())
     if as_json:
-        told = {
+        result = {
             "ok": not failed,
             "held": not failed and all_held,
             "name": plan.name,
@@ -152,7 +150,7 @@ def sweep(
             "cells": sweep_table.as_json(found),
             "failed": failed,
         }
-        echo(json.dumps(told, allow_nan=False))
+        echo(json.dumps(result, allow_nan=False))
     sys.exit(1 if failed or (strict and not all_held) else 0)
 
 
@@ -165,7 +163,7 @@ def _run(
     jobs: int | None,
     address: str | None,
 ) -> None:
-    """Run what is not done yet, say how each run ended, and note it in `done` and `failed`."""
+    """Execute the missing runs, print each outcome, and add it to `done` or `failed`."""
     from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
     from p2pfl.scenario.sweep import execute_runs
@@ -188,7 +186,7 @@ def _run(
     total = len(plan.runs)
     with workers(address, jobs) as ready, bar:
         if not console.is_terminal:
-            _say(console, f"{len(left)} runs, {min(ready.jobs, len(left))} at a time")
+            _print(console, f"{len(left)} runs, {min(ready.jobs, len(left))} at a time")
         task = bar.add_task("", total=total, completed=len(done), lost="", rest="")
         for run, summary, reason in execute_runs(list(left.values()), ready, path):
             del left[run.id]
@@ -199,27 +197,27 @@ def _run(
                 how = f"{'held' if summary['ok'] else 'MISSED'}, {summary['wall_s']:.1f} s"
             ended, lost = total - len(left), f"{len(failed)} failed" if failed else ""
             bar.update(task, completed=ended, lost=lost)
-            rest = _rest(bar.tasks[task].time_remaining)
+            rest = _remaining_text(bar.tasks[task].time_remaining)
             bar.update(task, rest=rest)
             if summary is None or not console.is_terminal:
-                place = f"{ended:{len(str(total))}d}/{total}"
-                _say(console, f"{place}  {run}: {how}{rest and f'; {rest}'}")
+                index = f"{ended:{len(str(total))}d}/{total}"
+                _print(console, f"{index}  {run}: {how}{rest and f'; {rest}'}")
 
 
-# --- showing ------------------------------------------------------------------------------------
+# --- output ---------------------------------------------------------------------------------------
 
 
-def _say(console: Console, text: str) -> None:
+def _print(console: Console, text: str) -> None:
     console.print(text, markup=False, soft_wrap=True)
 
 
-def _rest(seconds: float | None) -> str:
+def _remaining_text(seconds: float | None) -> str:
     if not seconds:
         return ""
     return f"about {seconds:.0f} s left" if seconds < 90 else f"about {seconds / 60:,.0f} min left"
 
 
-def _begin(console: Console, plan: Sweep, path: Path, done: int) -> None:
+def _print_plan(console: Console, plan: Sweep, path: Path, done: int) -> None:
     from rich.text import Text
 
     def count(number: int, what: str) -> str:
@@ -229,13 +227,13 @@ def _begin(console: Console, plan: Sweep, path: Path, done: int) -> None:
     console.print(Text.assemble(("p2pfl sweep", "bold"), f"  {plan.name}{what and ': '}{what}"))
     cells, seeds = count(len(plan.cells), "cell"), count(len(plan.seeds), "seed")
     before = f", {done} of them done before: they are kept" if done else ""
-    _say(console, f"{cells} × {seeds} = {count(len(plan.runs), 'run')}{before}, in {path}")
+    _print(console, f"{cells} × {seeds} = {count(len(plan.runs), 'run')}{before}, in {path}")
 
 
-def _tell(
+def _print_result(
     console: Console, plan: Sweep, found: Sequence[Row], failed: Mapping[str, str], path: Path
 ) -> None:
-    """The table, what failed, and where the rest is."""
+    """Print the table, the failures and the paths of the output files."""
     from rich import box
     from rich.table import Table
     from rich.text import Text
@@ -244,12 +242,12 @@ def _tell(
 
     table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, header_style="bold")
     heads, *lines = cells(plan, found)
-    for place, head in enumerate(heads):
-        side: Literal["left", "right"] = "left" if place < len(plan.axes) else "right"
+    for index, head in enumerate(heads):
+        side: Literal["left", "right"] = "left" if index < len(plan.axes) else "right"
         table.add_column(Text(head), justify=side, overflow="fold")
     for row, line in zip(found, lines, strict=True):
-        is_well = row.held == row.runs and not row.failed
-        table.add_row(*map(Text, line), style="" if is_well else "red")
+        is_ok = row.held == row.runs and not row.failed
+        table.add_row(*map(Text, line), style="" if is_ok else "red")
     console.print()
     console.print(table)
     console.print()
@@ -259,5 +257,5 @@ def _tell(
     if len(failed) > _FAILURES:
         console.print(Text(f"... and {len(failed) - _FAILURES} more", "red"))
     if failed:
-        _say(console, "the same command tries them again; see runs/*/error.log")
-    _say(console, f"files   {path}: {PICTURE}, {TABLE}, {RUNS}, ...")
+        _print(console, "the same command tries them again; see runs/*/error.log")
+    _print(console, f"files   {path}: {PICTURE}, {TABLE}, {RUNS}, ...")

@@ -1,1 +1,1 @@
-"""What to run, the engines that run it, and what they found."""
+"""Scenarios: their specification, the engines that run them, and their results."""

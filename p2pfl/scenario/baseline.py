@@ -1,7 +1,6 @@
-"""Local-only baseline: how good the nodes of a run would be if each learnt from its own data alone.
+"""Local-only baseline: the accuracy that nodes reach by training on their own data alone.
 
-Rule of the file: the same learners, shards and test set as in the run, and no more steps than its
-nodes took themselves.
+It uses the run's learners, shards and test set, and no more steps than the run's nodes took.
 """
 
 from __future__ import annotations
@@ -19,27 +18,27 @@ from p2pfl.scenario.trace import Trace
 from p2pfl.sim.host import Batchable
 
 STEPS_MAX = 2000
-PATIENCE_S = 10.0
-"""Training ends after so long, with fewer steps, if the model is a slow one."""
+TIME_LIMIT_S = 10.0
+"""Time limit of the baseline; a slow model gets fewer steps."""
 
 _BLOCK = 100
 
 
 def with_baseline(trace: Trace) -> Trace:
-    """The trace of a run with the figure `alone_accuracy`, and a note of how it was measured.
+    """Return the trace with `alone_accuracy` and a note on how it was measured.
 
     Raises:
         TaskError: the task cannot be used.
     """
     scenario = trace.scenario
     with closing(Learners(scenario)) as learners:
-        honest = [place for place in range(scenario.nodes) if place not in scenario.byzantine]
+        honest = [index for index in range(scenario.nodes) if index not in scenario.byzantine]
         steps, accuracy = train_alone(
-            [learners.create(place, 0) for place in honest],
+            [learners.create(index, 0) for index in honest],
             min(trace.steps // scenario.nodes, STEPS_MAX),
         )
     if accuracy is None:
-        return replace(trace, notes=(*trace.notes, "nobody knows how good each would be alone"))
+        return replace(trace, notes=(*trace.notes, "accuracy alone could not be measured"))
     note = f"alone, each node learnt from its own data for {steps:,} steps, same test set"
     return replace(trace, alone=accuracy, notes=(*trace.notes, note))
 
@@ -47,25 +46,25 @@ def with_baseline(trace: Trace) -> Trace:
 def train_alone(
     learners: Sequence[Learner], steps: int, clock: Clock = time.monotonic
 ) -> tuple[int, float | None]:
-    """Train each by itself; gives the steps that each took, and their mean accuracy then.
+    """Train each learner separately; return the steps taken and the mean accuracy.
 
     Args:
-        learners: all advance together, so that the accuracies are of the same number of steps.
-        steps: for each, at most.
-        clock: seconds; no block of steps begins after `PATIENCE_S`.
+        learners: they advance in lockstep, so that all take the same number of steps.
+        steps: maximum per learner.
+        clock: seconds; no block of steps begins after `TIME_LIMIT_S`.
 
     Returns:
-        The accuracy is None if there is none, or if a model broke.
+        The accuracy is None if the task has none, or if a learner failed.
     """
     weights, done, began = [learner.initial() for learner in learners], 0, clock()
     try:
-        while done < steps and clock() - began < PATIENCE_S:
+        while done < steps and clock() - began < TIME_LIMIT_S:
             block = min(_BLOCK, steps - done)
             for learner, own in zip(learners, weights, strict=True):
                 if isinstance(learner, Batchable):
                     learner.begin(own, block, None)
-            for place, learner in enumerate(learners):
-                weights[place] = weights[place] + learner.step(weights[place], block, None).delta
+            for index, learner in enumerate(learners):
+                weights[index] = weights[index] + learner.step(weights[index], block, None).delta
             done += block
         found = [
             learner.evaluate(own).accuracy for learner, own in zip(learners, weights, strict=True)

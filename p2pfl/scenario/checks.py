@@ -1,7 +1,6 @@
-"""The figures of a trace, and whether the scenario's expectations held.
+"""Computes the final figures of a trace and checks the scenario's expectations.
 
-Rule of the file: pure functions of a `Trace`. A figure that could not be measured is None, and a
-bound on it does not hold.
+All functions are pure. A figure that could not be measured is None and fails any bound on it.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from p2pfl.scenario.trace import Floats, Presence, Trace
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """One expectation and what became of it."""
+    """The result of checking one expectation."""
 
     name: str
     bound: Bound
@@ -29,7 +28,7 @@ class Verdict:
 
 
 def check_expectations(trace: Trace) -> list[Verdict]:
-    """Every expectation of the trace's scenario, and that nobody died who was not killed."""
+    """Return a verdict for each expectation of the trace's scenario."""
     measured = figures(trace)
     bounds = trace.scenario.expect.bounds()
     return [
@@ -39,37 +38,37 @@ def check_expectations(trace: Trace) -> list[Verdict]:
 
 
 def passed(verdicts: Sequence[Verdict], trace: Trace) -> bool:
-    """Whether all expectations held; a node that ended by itself fails a run that did not ask."""
-    asked = any(verdict.name == "deaths" for verdict in verdicts)
-    return all(verdict.held for verdict in verdicts) and (asked or not trace.deaths)
+    """Whether all expectations held and no node died, unless `expect.deaths` allows it."""
+    bounds_deaths = any(verdict.name == "deaths" for verdict in verdicts)
+    return all(verdict.held for verdict in verdicts) and (bounds_deaths or not trace.deaths)
 
 
 def figures(trace: Trace) -> dict[str, float | None]:
-    """Every figure that can be expected something of, by name; None where it is not known."""
-    last = _last(trace)
+    """Return every figure that `[expect]` can bound, by name; None where not measured."""
+    last = _final_mask(trace)
     accuracy = trace.accuracy[last]
     seconds = max(trace.seconds, 1e-9)
     cycles = float(np.nansum(trace.cycles[-1])) if len(trace.times) else 0.0
     return {
         "mean_accuracy": _mean(nodewise(np.nanmean, accuracy)),
         "worst_tenth_accuracy": _mean(worst_tenth(accuracy)),
-        "alone_accuracy": _known(trace.alone),
+        "alone_accuracy": _or_none(trace.alone),
         "std_accuracy": _mean(nodewise(np.nanstd, accuracy)),
         "consensus_distance": _mean(trace.distance[last]),
         "optimum_distance": _mean(trace.optimum[last]),
-        "stall_s": _most(trace.stalls),
-        "bytes_per_node_per_s": _known(np.nanmean(trace.sent[-1]) / seconds)
-        if _any(trace.sent)
+        "stall_s": _max(trace.stalls),
+        "bytes_per_node_per_s": _or_none(np.nanmean(trace.sent[-1]) / seconds)
+        if _has_final_value(trace.sent)
         else None,
-        "messages_per_cycle": _known(np.nansum(trace.messages[-1]) / cycles)
-        if _any(trace.messages) and cycles
+        "messages_per_cycle": _or_none(np.nansum(trace.messages[-1]) / cycles)
+        if _has_final_value(trace.messages) and cycles
         else None,
-        "pending": _known(trace.pending[-1]) if len(trace.pending) else None,
-        "mass_drift": _known(trace.drift[-1]) if len(trace.drift) else None,
+        "pending": _or_none(trace.pending[-1]) if len(trace.pending) else None,
+        "mass_drift": _or_none(trace.drift[-1]) if len(trace.drift) else None,
         "recovery_s": recovery_s(trace),
         "deaths": float(len(trace.deaths)),
-        "backdoor_success": _late(trace.backdoor, last),
-        "suspended": _late(trace.suspended, last),
+        "backdoor_success": _final_mean(trace.backdoor, last),
+        "suspended": _final_mean(trace.suspended, last),
     }
 
 
@@ -93,21 +92,20 @@ def worst_tenth(accuracy: Floats) -> Floats:
     return found
 
 
-def nodewise(what: Any, values: Floats) -> Floats:
-    """A statistic over the nodes at each time, NaN where nobody is known: (T, n) -> (T,)."""
+def nodewise(statistic: Any, values: Floats) -> Floats:
+    """Apply a statistic across nodes: (T, n) -> (T,), NaN where no node has a value."""
     found = np.full(len(values), np.nan)
     rows = np.isfinite(values).any(axis=1)
     if rows.any():
-        found[rows] = what(values[rows], axis=1)
+        found[rows] = statistic(values[rows], axis=1)
     return found
 
 
 def recovery_s(trace: Trace) -> float | None:
-    """The longest time from the end of a fault until mean accuracy was what it was before.
+    """The longest time from the end of a fault until mean accuracy regained its earlier level.
 
-    A fault that struck while learning had only begun asks for no more than it found; one that the
-    run's end left open, or an attack without end, asks for nothing; another that has no end is
-    counted from its beginning. None if there was no fault, infinite if accuracy did not come back.
+    Faults that outlast the run and attacks without an end are ignored; other faults without an end
+    count from their start. None if there was no fault, infinite if accuracy did not recover.
     """
     mean, times = mean_accuracy(trace), trace.times
     within = trace.scenario.measure.recovered_within
@@ -127,8 +125,8 @@ def recovery_s(trace: Trace) -> float | None:
     return longest
 
 
-def _last(trace: Trace) -> NDArray[np.bool_]:
-    """The looks whose means are the final figures."""
+def _final_mask(trace: Trace) -> NDArray[np.bool_]:
+    """(T,) mask of the samples that the final figures are averaged over."""
     begin = trace.seconds * (1 - trace.scenario.measure.last_share)
     late: NDArray[np.bool_] = trace.times >= begin
     if not late.any() and len(late):
@@ -136,32 +134,32 @@ def _last(trace: Trace) -> NDArray[np.bool_]:
     return late
 
 
-def _late(values: Floats, last: NDArray[np.bool_]) -> float | None:
-    """The mean over the last looks of what is not measured in every run."""
+def _final_mean(values: Floats, last: NDArray[np.bool_]) -> float | None:
+    """The mean over the last samples of a series that may be empty."""
     return _mean(values[last]) if len(values) else None
 
 
 def _mean(values: Floats) -> float | None:
-    """Infinity counts: models that ran away must not be left out of what is expected of them."""
+    """The mean without NaN. Infinity counts, so that diverged models fail their bounds."""
     known = values[~np.isnan(values)]
     return float(known.mean()) if len(known) else None
 
 
-def _most(values: Floats) -> float | None:
+def _max(values: Floats) -> float | None:
     known = values[~np.isnan(values)]
     return float(known.max()) if len(known) else None
 
 
-def _known(value: Any) -> float | None:
+def _or_none(value: Any) -> float | None:
     return None if np.isnan(value) else float(value)
 
 
-def _any(values: Floats) -> bool:
+def _has_final_value(values: Floats) -> bool:
     return bool(len(values)) and bool(np.isfinite(values[-1]).any())
 
 
 def actions_text(trace: Trace) -> str:
-    """What was done to nodes, in words: `1 killed, 1 started again`; empty if nothing."""
+    """Summarise the actions on nodes, as in `1 killed, 1 started again`; empty if none."""
     order = ("killed", "asked to stop", "started again", "joined late", "frozen", "fell asleep")
     done = [(trace.done.get(what, 0), what) for what in order]
     return ", ".join(f"{count:,} {what}" for count, what in done if count)

@@ -1,17 +1,16 @@
-"""Churn and speed: when each node is away, and how long its local steps take, by chance or trace.
+"""Churn schedules and step times, drawn at random or read from CSV traces.
 
-    on-off    every node stays exponentially long, session_s on average, then is away exponentially
-              long, session_s x offline / (1 - offline) on average: a share `offline` is away
-    diurnal   a common day of period_s that begins at noon; at time t a node is away with chance
+    on-off    online and offline periods are exponential, with means session_s and
+              session_s x offline / (1 - offline), so that a share `offline` is away
+    diurnal   a shared day of period_s, starting at noon; at time t a node is away with probability
               p(t) = offline x (1 - cos(2 pi t / period_s)) / 2, once a night at most
-    trace     CSV with columns node, at, up: as it stands there
+    trace     CSV with columns node, at, up
 
-On-off begins with everybody there, so that nothing happens at once; the share that is away comes
-near `offline` within a few times offline x session_s seconds.
+On-off starts with all nodes online; the offline share
+approaches `offline` within a few times offline x session_s seconds.
 
-Rule of the file: pure functions, the same for every stage. Every node has chance of its own, so a
-longer run has the same beginning. A mistake in a CSV file names the file, the line, the value and
-what is allowed.
+Both stages use these functions. Each node has its own generator, so a longer run begins like a
+shorter one. An error in a CSV file names the file, the line, the value and what is allowed.
 """
 
 from __future__ import annotations
@@ -35,18 +34,18 @@ from p2pfl.scenario.spec import Churn, Compute, Scenario, Table, Who, count_of, 
 
 L = TypeVar("L", bound=Table)
 
-Away: TypeAlias = Iterable[tuple[float, float]]
-"""From when until when a node is away, by time; the end may be infinite."""
+Intervals: TypeAlias = Iterable[tuple[float, float]]
+"""Sorted (begin, end) intervals in which a node is offline; the last end may be infinite."""
 
 
 class ChurnAction(NamedTuple):
-    """At a time, something is done to one node.
+    """A scheduled action on one node.
 
     Attributes:
         at: seconds since the run began.
         what: kill (memory is lost), start, pause and resume (memory is kept, unreachable in
             between), wipe (its disk is emptied).
-        node: its place, from 0.
+        node: its index.
     """
 
     at: float
@@ -55,32 +54,32 @@ class ChurnAction(NamedTuple):
 
 
 def schedule(scenario: Scenario, horizon_s: float, rng: np.random.Generator) -> list[ChurnAction]:
-    """What chance or a trace does to the nodes, by time; `churn.events` are not in it.
+    """Return the actions of random or traced churn in time order, without `churn.events`.
 
     Args:
         scenario: its nodes and its `churn`.
-        horizon_s: > 0; nothing is listed that would come at or after it.
-        rng: chance; the horizon does not matter to what it is asked.
+        horizon_s: > 0; actions at or after it are left out.
+        rng: its draws do not depend on the horizon.
 
     Raises:
         ConfigError: the trace cannot be read, or a value in it is out of bounds.
     """
     churn, nodes = scenario.churn, scenario.nodes
-    chances = [np.random.default_rng(seed) for seed in rng.integers(2**63, size=nodes)]
-    away: Sequence[Away]
+    generators = [np.random.default_rng(seed) for seed in rng.integers(2**63, size=nodes)]
+    away: Sequence[Intervals]
     match churn.mode:
         case "on-off":
-            away = [_on_off(churn, chance) for chance in chances]
+            away = [_on_off(churn, generator) for generator in generators]
         case "diurnal":
-            away = [_diurnal(churn, horizon_s, chance) for chance in chances]
+            away = [_diurnal(churn, horizon_s, generator) for generator in generators]
         case "trace":
-            away = _traced(churn, nodes)
+            away = _from_trace(churn, nodes)
         case _:
             return []
     actions = [
         action
         for node in range(nodes)
-        for action in _actions(node, away[node], churn, horizon_s, chances[node])
+        for action in _actions(node, away[node], churn, horizon_s, generators[node])
     ]
     return sorted(actions, key=lambda action: action.at)
 
@@ -105,12 +104,12 @@ def _diurnal(
             yield (day + dusk) * churn.period_s, (day + 1 - dusk) * churn.period_s
 
 
-def _traced(churn: Churn, nodes: int) -> list[list[tuple[float, float]]]:
+def _from_trace(churn: Churn, nodes: int) -> list[list[tuple[float, float]]]:
     assert churn.trace is not None
     changes: list[list[tuple[float, bool]]] = [[] for _ in range(nodes)]
-    for place, change in _read(churn.trace, _Change, nodes):
-        assert place is not None
-        changes[place].append((change.at, change.up == "1"))
+    for index, change in _read(churn.trace, _Change, nodes):
+        assert index is not None
+        changes[index].append((change.at, change.up == "1"))
     found: list[list[tuple[float, float]]] = []
     for of_node in changes:
         away: list[tuple[float, float]] = []
@@ -126,9 +125,9 @@ def _traced(churn: Churn, nodes: int) -> list[list[tuple[float, float]]]:
 
 
 def _actions(
-    node: int, away: Away, churn: Churn, horizon_s: float, rng: np.random.Generator
+    node: int, away: Intervals, churn: Churn, horizon_s: float, rng: np.random.Generator
 ) -> Iterator[ChurnAction]:
-    """What is done to a node that is away at these times, within begins_s .. ends_s."""
+    """Turn a node's offline intervals into actions, clipped to begins_s .. ends_s."""
     ends_s = math.inf if churn.ends_s is None else churn.ends_s
     for leaves, returns in away:
         if leaves >= min(ends_s, horizon_s):
@@ -145,35 +144,35 @@ def _actions(
             yield ChurnAction(returns, "resume" if state == "kept" else "start", node)
 
 
-# --- who is meant -------------------------------------------------------------------------------
+# --- node selection -------------------------------------------------------------------------------
 
 
 def select_nodes(
     who: Who, names: Sequence[str], up: Sequence[int], rng: np.random.Generator
 ) -> list[int]:
-    """The places of those who are meant, in order.
+    """Resolve a node selector to sorted indices.
 
     Args:
-        who: names and ranges mean exactly these, whether they are up or not; a share (of those who
-            are up, at least one) or a number (at most all of them) is drawn by chance.
+        who: names and ranges select exactly those nodes, up or not; a share (of `up`, at least one)
+            or a number (at most all of `up`) is drawn at random.
         names: of all nodes.
-        up: places of those who can be drawn.
-        rng: chance; asked for a share or a number only.
+        up: indices of the candidates for a random draw.
+        rng: used for a share or a number only.
 
     Raises:
-        ConfigError: a name is nobody's.
+        ConfigError: a name is unknown.
     """
     if isinstance(who, tuple):
         return sorted(resolve_names(who, len(names)))
     drawn = rng.choice(np.array(up, np.intp), min(count_of(who, len(up)), len(up)), replace=False)
-    return sorted(int(place) for place in drawn)
+    return sorted(int(index) for index in drawn)
 
 
 def initially_absent(scenario: Scenario) -> list[int]:
-    """The places of those who are not there at the beginning.
+    """Return the indices of the nodes that do not start with the run.
 
     Raises:
-        ConfigError: nobody would be there.
+        ConfigError: all nodes would be absent.
     """
     who, nodes = scenario.churn.absent, scenario.nodes
     if who is None:
@@ -187,21 +186,21 @@ def initially_absent(scenario: Scenario) -> list[int]:
     return found
 
 
-# --- how fast they are --------------------------------------------------------------------------
+# --- step times -----------------------------------------------------------------------------------
 
 
 def step_times(
     compute: Compute, names: Sequence[str], rng: np.random.Generator
 ) -> NDArray[np.float64]:
-    """Seconds of a local step of each node: (n,) float64, all > 0.
+    """Return each node's seconds per local step: (n,) float64, all > 0.
 
-    A trace with a column `node` is about these nodes, and step_s about the rest; the lines of one
-    without are dealt out in random order, again and again until every node has one.
+    A trace with a column `node` sets those nodes, and the rest take step_s. Without that column its
+    lines are assigned in random order, repeatedly, until every node has one.
 
     Args:
-        compute: what the scenario says; its `jitter` is another matter.
+        compute: the scenario's table; `jitter` is not applied here.
         names: of the n nodes, n1 .. n`n`.
-        rng: chance of lognormal times, and of who gets which line of a trace; else not asked.
+        rng: used only for lognormal times and for assigning the lines of a trace.
 
     Raises:
         ConfigError: the trace cannot be read, or a value in it is out of bounds.
@@ -215,13 +214,13 @@ def step_times(
     elif compute.trace is not None:
         devices = _read(compute.trace, _Device, n)
         seconds = np.array([device.step_s for _, device in devices])
-        places = [place for place, _ in devices if place is not None]
-        if not places:
+        indices = [index for index, _ in devices if index is not None]
+        if not indices:
             rounds = -(-n // len(seconds))
             return np.concatenate([rng.permutation(seconds) for _ in range(rounds)])[:n]
-        if len(places) < len(devices):
+        if len(indices) < len(devices):
             raise ConfigError(f"{compute.trace}: some lines name a node and some do not")
-        found[places] = seconds
+        found[indices] = seconds
     return found
 
 
@@ -229,13 +228,13 @@ def step_times(
 
 
 class _Line(Table):
-    """A line of a CSV file; columns that nobody asks for may be there."""
+    """A line of a CSV file; extra columns are ignored."""
 
     model_config = ConfigDict(extra="ignore")
 
 
 class _Change(_Line):
-    """A node comes or goes."""
+    """A line of a churn trace: a node goes online or offline."""
 
     node: str
     at: NonNegative
@@ -243,22 +242,22 @@ class _Change(_Line):
 
 
 class _Device(_Line):
-    """How fast a device is: that of a certain node, or anybody's."""
+    """A line of a compute trace: a step time, optionally for a named node."""
 
     node: str = ""
     step_s: Positive
 
 
 def _read(path: str, kind: type[L], nodes: int) -> list[tuple[int | None, L]]:
-    """The lines of a CSV file whose first one names its columns, each with the place of its node.
+    """Read a CSV file with a header; return each line with the index of its node, if any.
 
     Args:
         path: of the file.
-        kind: what each line is.
-        nodes: how many there are; a line names one as `n3` or `3`.
+        kind: the model that validates each line.
+        nodes: the number of nodes; a line names one as `n3` or `3`.
 
     Raises:
-        ConfigError: it cannot be read, has no line, or one that is wrong; the text names it.
+        ConfigError: the file is unreadable or empty, or a line is invalid.
     """
     try:
         text = read_bounded(Path(path)).decode("utf-8-sig")
@@ -277,10 +276,10 @@ def _read(path: str, kind: type[L], nodes: int) -> list[tuple[int | None, L]]:
         given = {str(key).strip(): value.strip() for key, value in line.items() if key and value}
         one = from_mapping(given, kind, where=where)
         try:
-            named_so = given.get("node") and resolve_names(
+            indices = given.get("node") and resolve_names(
                 ("n" + given["node"].removeprefix("n"),), nodes
             )
         except ConfigError as error:
             raise ConfigError(f"{where}: node {error}") from None
-        found.append((named_so[0] if named_so else None, one))
+        found.append((indices[0] if indices else None, one))
     return found

@@ -1,10 +1,10 @@
-"""A bad network between real nodes on one machine: each node's transport, wrapped in conditions.
+"""Network fault injection between real nodes on one machine.
 
-    FaultyNetwork     at the engine: writes what every way is like to memory that all nodes share
-    FaultyTransport   at a node: what becomes of its requests, and of the answers to them
+    FaultyNetwork     in the engine: publishes link conditions in memory shared with all nodes
+    FaultyTransport   in each node: applies them to its requests and their replies
 
-Rule of the file: words mean what they mean in `sim/network.py`. What is lost is lost silently, and
-the asker's time-out tells. Whoever is no node of the run is reached as ever.
+Conditions mean the same as in `sim/network.py`. Loss is silent: the initiator only sees a timeout.
+Addresses outside the run are not affected.
 """
 
 from __future__ import annotations
@@ -32,41 +32,41 @@ from p2pfl.ports import Service, Transport
 from p2pfl.sim.faults import Conditions, Links
 from p2pfl.sim.network import LATE_LATENCIES
 
-PATIENCE_S = 30.0
-"""How long a message is carried for which nobody waits any more."""
+DELIVERY_TIMEOUT_S = 30.0
+"""Timeout for delivering a request, even after its initiator has stopped waiting."""
 
 HOST = "127.0.0.1"
 PIECE_BYTES_MIN = 512
-_PIECE_S, _LOOK_S = 0.05, 0.02
+_PIECE_S, _POLL_S = 0.05, 0.02
 _PORTS = range(20_000, 32_000)
-"""Below those that systems give to outgoing connections, which could take one of ours meanwhile."""
+"""Below the ephemeral range, so that no outgoing connection takes a port before its node does."""
 
 _LINE = ["latency_s", "loss_probability", "up_bytes_per_s", "down_bytes_per_s"]
-_USUAL = ["latency_sigma", "duplicate_probability", "reorder_probability", "corrupt_probability"]
+_GLOBAL = ["latency_sigma", "duplicate_probability", "reorder_probability", "corrupt_probability"]
 
 
 def _layout(nodes: int) -> np.dtype[Any]:
-    """What all processes share: times are of the machine's monotonic clock."""
-    way = np.dtype([("latency_s", "f8"), ("loss_probability", "f8"), ("is_held", "?")])
+    """The dtype of the shared memory; times are on the machine's monotonic clock."""
+    link = np.dtype([("latency_s", "f8"), ("loss_probability", "f8"), ("is_held", "?")])
     line = np.dtype([("port", "i4"), ("bytes_per_s", "f8", (2,)), ("busy_until", "f8", (2,))])
-    usual = [(key, "f8") for key in _USUAL]
+    defaults = [(key, "f8") for key in _GLOBAL]
     return np.dtype(
-        [*usual, ("fifo", "?"), ("lines", line, (nodes,)), ("ways", way, (nodes, nodes))]
+        [*defaults, ("fifo", "?"), ("lines", line, (nodes,)), ("links", link, (nodes, nodes))]
     )
 
 
 class FaultyNetwork:
-    """What the network between the nodes of a run is like.
+    """The network conditions of a run, shared with its nodes through a memory-mapped file.
 
     Args:
         path: of the file that the nodes share; its folder exists.
-        ports: on which they listen: how they are told apart.
+        ports: the nodes' listening ports, which identify them.
 
     Attributes:
         path: as given.
-        conditions, ways: what it is like; `tell` after a change.
-        lines: by place, `latency_s`, `loss_probability`, `up_bytes_per_s` and `down_bytes_per_s`
-            of each node's connection; NaN is as for all, of rates no limit.
+        conditions, links: defaults and per-link overrides; call `publish` after a change.
+        lines: by index, `latency_s`, `loss_probability`, `up_bytes_per_s` and `down_bytes_per_s`
+            of each node's connection; NaN means the default, or no limit for rates.
 
     Raises:
         OSError: the file cannot be written.
@@ -76,52 +76,52 @@ class FaultyNetwork:
         self.path, self.conditions, self.links = path, Conditions(latency_s=0.0), Links()
         self.lines = np.full(len(ports), np.nan, [(key, "f8") for key in _LINE])
         self._addresses = [join(HOST, port) for port in ports]
-        self._told = open_memmap(path, "w+", _layout(len(ports)), (1,))[0]
-        self._told["lines"]["port"] = ports
-        self.tell()
+        self._shared = open_memmap(path, "w+", _layout(len(ports)), (1,))[0]
+        self._shared["lines"]["port"] = ports
+        self.publish()
 
-    def tell(self) -> None:
-        """Let all nodes know what it is like now."""
-        told, usual, lines = self._told, self.conditions, self.lines
-        for key in (*_USUAL, "fifo"):
-            told[key] = getattr(usual, key)
-        told["lines"]["bytes_per_s"][:, 0] = lines["up_bytes_per_s"]
-        told["lines"]["bytes_per_s"][:, 1] = lines["down_bytes_per_s"]
+    def publish(self) -> None:
+        """Write the current conditions to the shared memory."""
+        shared, defaults, lines = self._shared, self.conditions, self.lines
+        for key in (*_GLOBAL, "fifo"):
+            shared[key] = getattr(defaults, key)
+        shared["lines"]["bytes_per_s"][:, 0] = lines["up_bytes_per_s"]
+        shared["lines"]["bytes_per_s"][:, 1] = lines["down_bytes_per_s"]
         for a, source in enumerate(self._addresses):
             for b, target in enumerate(self._addresses):
                 found: dict[str, Any] = {"is_held": False}
                 for key in ("latency_s", "loss_probability"):
                     worse = float(np.fmax(lines[key][a], lines[key][b]))  # of both ends
-                    found[key] = getattr(usual, key) if np.isnan(worse) else worse
-                    for way in self.links.between(source, target):
-                        own = getattr(way, key)
+                    found[key] = getattr(defaults, key) if np.isnan(worse) else worse
+                    for link in self.links.between(source, target):
+                        own = getattr(link, key)
                         found[key] = found[key] if own is None else own
-                for way in self.links.between(source, target):
-                    found["is_held"] |= way.held is not None
-                    if way.is_cut:
+                for link in self.links.between(source, target):
+                    found["is_held"] |= link.held is not None
+                    if link.is_cut:
                         found["loss_probability"] = 1.0
                 for key, value in found.items():
-                    told["ways"][key][a, b] = value
+                    shared["links"][key][a, b] = value
 
 
 class FaultyTransport:
-    """A node's transport on a network that may be bad.
+    """A transport wrapper that delays, drops, duplicates and corrupts messages.
 
     Args:
-        transport: carries what gets through.
-        path: where a `FaultyNetwork` tells what it is like.
-        rng: chance.
+        transport: the wrapped transport.
+        path: the file of a `FaultyNetwork`.
+        rng: decides which messages are affected.
     """
 
     def __init__(self, transport: Transport, path: Path, rng: np.random.Generator) -> None:
         self._transport, self._rng = transport, rng
         self.address, self.traffic = transport.address, transport.traffic
         self.authenticates = transport.authenticates
-        self._told = open_memmap(path, "r+")[0]
-        ports = self._told["lines"]["port"].tolist()
-        self._places = {join(HOST, port): place for place, port in enumerate(ports)}
+        self._shared = open_memmap(path, "r+")[0]
+        ports = self._shared["lines"]["port"].tolist()
+        self._indices = {join(HOST, port): index for index, port in enumerate(ports)}
         self._tasks: asyncio.TaskGroup | None = None
-        self._under_way: set[asyncio.Task[None]] = set()
+        self._in_flight: set[asyncio.Task[None]] = set()
         self._last: dict[tuple[int, int], float] = {}
 
     @asynccontextmanager
@@ -132,8 +132,8 @@ class FaultyTransport:
                 yield
             finally:
                 self._tasks = None
-                for carrying in tuple(self._under_way):
-                    carrying.cancel()
+                for delivery in tuple(self._in_flight):
+                    delivery.cancel()
 
     async def request(
         self,
@@ -142,64 +142,66 @@ class FaultyTransport:
         room: Callable[[int], Bytes] | None = None,
         begin: Callable[[Packet], Mixing | None] | None = None,
     ) -> Packet:
-        """Send a packet and await the answer, which may never come; see `ports.Transport`."""
-        other = self._places.get(address)
+        """Send a packet and await the reply, which may never come; see `ports.Transport`."""
+        other = self._indices.get(address)
         if other is None or self._tasks is None:
             return await self._transport.request(address, packet, room, begin)
-        answer: asyncio.Future[Packet] = asyncio.get_running_loop().create_future()
-        # a copy: it may arrive when its sender has given it up and uses the memory again
+        result: asyncio.Future[Packet] = asyncio.get_running_loop().create_future()
+        # copy it: it may arrive after the sender has timed out and reused the buffer
         message = wire.encode(packet)
         for _ in range(1 + self._happens("duplicate_probability")):
-            carrying = self._tasks.create_task(
-                self._carry(address, other, message, answer), name=f"to {address}"
+            delivery = self._tasks.create_task(
+                self._deliver(address, other, message, result), name=f"to {address}"
             )
-            self._under_way.add(carrying)
-            carrying.add_done_callback(self._under_way.discard)
-        reply = await answer
+            self._in_flight.add(delivery)
+            delivery.add_done_callback(self._in_flight.discard)
+        reply = await result
         finish(begin(reply) if begin is not None else None)
         return reply
 
-    async def _carry(
-        self, address: str, other: int, message: bytes, answer: asyncio.Future[Packet]
+    async def _deliver(
+        self, address: str, other: int, message: bytes, result: asyncio.Future[Packet]
     ) -> None:
-        """Take a request there and its answer back, whether or not anybody still waits for it."""
-        me = self._places[self.address]
+        """Deliver a request and its reply, even if the initiator no longer waits."""
+        me = self._indices[self.address]
         try:
-            question = await self._travelled(message, me, other)
-            if question is None:
+            request = await self._transmit(message, me, other)
+            if request is None:
                 return
-            async with asyncio.timeout(PATIENCE_S):
-                reply = await self._transport.request(address, question)
-            found = await self._travelled(wire.encode(reply), other, me)
-            if found is not None and not answer.done():
-                answer.set_result(found)
+            async with asyncio.timeout(DELIVERY_TIMEOUT_S):
+                reply = await self._transport.request(address, request)
+            found = await self._transmit(wire.encode(reply), other, me)
+            if found is not None and not result.done():
+                result.set_result(found)
         except TimeoutError:
-            pass  # as whoever asked will find out, or has found out long ago
+            pass  # the initiator has its own timeout
         except PeerError as error:
-            if not answer.done():
-                answer.set_exception(error)
+            if not result.done():
+                result.set_exception(error)
 
-    async def _travelled(self, message: bytes, source: int, target: int) -> Packet | None:
-        """What arrives of a message at the end of its way, None if it is lost.
+    async def _transmit(self, message: bytes, source: int, target: int) -> Packet | None:
+        """Apply one link's conditions to a message; return what arrives, or None if lost.
 
         Raises:
-            PeerTimeout: a flipped bit was noticed, and the connection broken off.
+            PeerTimeout: corruption was detected, which breaks the connection.
         """
-        told, rng, way = self._told, self._rng, self._told["ways"][source, target]
-        while way["is_held"]:  # noqa: ASYNC110 (another process says when it is over)
-            await asyncio.sleep(_LOOK_S)
-        if rng.random() < way["loss_probability"]:
+        shared, rng, link = self._shared, self._rng, self._shared["links"][source, target]
+        while link["is_held"]:  # noqa: ASYNC110 (another process clears the flag)
+            await asyncio.sleep(_POLL_S)
+        if rng.random() < link["loss_probability"]:
             return None
-        latency_s = float(way["latency_s"] * np.exp(told["latency_sigma"] * rng.standard_normal()))
+        latency_s = float(
+            link["latency_s"] * np.exp(shared["latency_sigma"] * rng.standard_normal())
+        )
         is_late = self._happens("reorder_probability")
         if is_late:
             latency_s *= 1 + LATE_LATENCIES * rng.random()
-        await self._sent(len(message), source, target)
+        await self._wait_for_bandwidth(len(message), source, target)
         due = time.monotonic() + latency_s
-        if told["fifo"] and not is_late:
+        if shared["fifo"] and not is_late:
             due = self._last[source, target] = max(due, self._last.get((source, target), 0.0))
         await asyncio.sleep(due - time.monotonic())
-        if way["loss_probability"] == 1:
+        if link["loss_probability"] == 1:
             return None  # cut meanwhile
         if not self._happens("corrupt_probability"):
             return wire.decode(message)
@@ -210,42 +212,42 @@ class FaultyTransport:
         except WireError as error:
             raise PeerTimeout(f"the connection broke off: {error}") from None
 
-    async def _sent(self, nbytes: int, source: int, target: int) -> None:
-        """Wait until both ends' lines have carried so many bytes, in turn with other messages."""
-        lines = self._told["lines"]
+    async def _wait_for_bandwidth(self, nbytes: int, source: int, target: int) -> None:
+        """Wait for `nbytes` to pass both ends' bandwidth limits, shared with other messages."""
+        lines = self._shared["lines"]
         ends = [(lines[source], 0), (lines[target], 1)]  # up, down
-        ends = [(line, way) for line, way in ends if not np.isnan(line["bytes_per_s"][way])]
+        ends = [(line, side) for line, side in ends if not np.isnan(line["bytes_per_s"][side])]
         if not ends:
             return
-        slowest = min(line["bytes_per_s"][way] for line, way in ends)
+        slowest = min(line["bytes_per_s"][side] for line, side in ends)
         piece = max(PIECE_BYTES_MIN, int(_PIECE_S * slowest))
         for begin in range(0, nbytes, piece):
             now = time.monotonic()
-            for line, way in ends:
-                takes_s = min(piece, nbytes - begin) / line["bytes_per_s"][way]
-                line["busy_until"][way] = max(line["busy_until"][way], now) + takes_s
-            await asyncio.sleep(max(line["busy_until"][way] for line, way in ends) - now)
+            for line, side in ends:
+                takes_s = min(piece, nbytes - begin) / line["bytes_per_s"][side]
+                line["busy_until"][side] = max(line["busy_until"][side], now) + takes_s
+            await asyncio.sleep(max(line["busy_until"][side] for line, side in ends) - now)
 
     def _happens(self, key: str) -> bool:
-        return bool(self._rng.random() < self._told[key])
+        return bool(self._rng.random() < self._shared[key])
 
 
 def on_faulty_network(path: Path, seed: int) -> Callable[[HttpTransport], Transport]:
-    """What puts a node, and what it passes on for others, on the network that a file describes."""
+    """Return a wrapper that puts a node's own and relayed requests on the network in `path`."""
 
-    def around(transport: HttpTransport) -> Transport:
+    def wrap(transport: HttpTransport) -> Transport:
         faulty = FaultyTransport(transport, path, np.random.default_rng(seed))
         transport.relay_request = faulty.request
         return faulty
 
-    return around
+    return wrap
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports of loopback that nobody has now, and that no outgoing connection will be given.
+    """Find free loopback ports outside the ephemeral range.
 
     Raises:
-        NetworkError: there are not so many.
+        NetworkError: too few are free.
     """
     found: list[int] = []
     start = secrets.randbelow(len(_PORTS))

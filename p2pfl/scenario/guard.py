@@ -1,4 +1,4 @@
-"""No orphan, ever: a tiny process that ends a process group once whoever started it is gone.
+"""A watchdog process that kills a process group when its parent exits, leaving no orphans.
 
 The guard leads a process group of its own and reads from a pipe whose other end only we hold.
 Every child we start joins that group before its program begins. When the pipe ends, because we
@@ -7,9 +7,8 @@ itself last. That also works for children that are stopped (SIGSTOP), needs no l
 that could be out of date, and leaves no gap: a child that comes too late finds no group to join,
 and then its program never begins.
 
-Rule of the file: run as a script it uses the standard library only, so that it starts at once.
-Ctrl-C in a terminal goes to the foreground group, hence to us and not to the children: we stop
-them in order.
+This file runs as a script and imports only the standard library, so it starts quickly. Ctrl-C goes
+to the foreground group, hence to the parent only, which shuts the children down gracefully.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ class Guard:
     """Starts processes that cannot outlive us; POSIX only."""
 
     def __init__(self) -> None:
-        """Start the guard and wait until it ignores what would end it early."""
+        """Start the guard and wait until it ignores terminating signals."""
         self._process = subprocess.Popen(  # noqa: S603 (our own file)
             [sys.executable, "-I", "-S", __file__],
             stdin=subprocess.PIPE,
@@ -41,7 +40,7 @@ class Guard:
 
     @property
     def group(self) -> int:
-        """The process group that ends with us; a process that somebody else starts can join it."""
+        """The id of the guarded process group; processes started elsewhere can join it."""
         return self._process.pid
 
     def start(
@@ -51,8 +50,8 @@ class Guard:
 
         Args:
             command: program and arguments; no shell.
-            out: where its output goes.
-            errors: where its complaints go, the same place if None.
+            out: receives stdout.
+            errors: receives stderr; `out` if None.
 
         Raises:
             OSError: it cannot be started.

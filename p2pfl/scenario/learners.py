@@ -4,10 +4,9 @@
     quadratic    f_i(x) = |x - b_i|^2 / 2: every node has its own optimum, the swarm's is their mean
     others       a task with data, as `p2pfl node` takes it, split as the scenario says
 
-Hostile nodes that poison what is learnt have poisoned rows, or a learner that does nothing.
+In data poisoning attacks byzantine nodes get poisoned rows; free riders get an idle learner.
 
-Rule of the file: what a node learns depends on the scenario's seed, its place and how often it was
-started, and on nothing else.
+A node's learner depends only on the scenario's seed, the node's index and its number of restarts.
 """
 
 from __future__ import annotations
@@ -30,18 +29,18 @@ from p2pfl.scenario.spec import MODELLED, Scenario, TaskSpec
 from p2pfl.sim.attacks import ATTACKS
 
 _RATE = 0.02
-_HISTORY = 1000
-"""Age of a node that averages: without history it would adopt instead."""
+_INITIAL_AGE = 1000
+"""Initial age in the averaging task: at age 0 a node would catch up instead of mixing."""
 
 
 class Learners:
-    """Makes every node's learner, and judges models from outside.
+    """Creates each node's learner, and evaluates models for the trace.
 
     Args:
         scenario: the experiment.
 
     Attributes:
-        optimum: (d,) what the mean model should come to; None where nobody knows.
+        optimum: (d,) the target of the mean model; None if unknown.
         initial: (n, d) the models that averaging begins with; None for other tasks.
 
     Raises:
@@ -58,11 +57,11 @@ class Learners:
         if spec.name in MODELLED:
             if self._attack in poison.KINDS:
                 raise TaskError(f"{self._attack} needs a task with data, {spec.name} has none")
-            self._model(scenario.nodes, spec)
+            self._init_synthetic(scenario.nodes, spec)
         else:
-            self._split(scenario.nodes, spec, f"{scenario.name} {scenario.seed}")
+            self._init_with_data(scenario.nodes, spec, f"{scenario.name} {scenario.seed}")
 
-    def _model(self, nodes: int, spec: TaskSpec) -> None:
+    def _init_synthetic(self, nodes: int, spec: TaskSpec) -> None:
         rng = np.random.default_rng([self._seed, 0x0B5E])
         points = rng.normal(0.0, spec.spread, (nodes, spec.size)).astype(np.float32)
         self._points, self._zero = points, np.zeros(spec.size, np.float32)
@@ -72,9 +71,9 @@ class Learners:
         self._rate = _RATE if spec.learning_rate is None else spec.learning_rate
         self.optimum = points.mean(axis=0, dtype=np.float64).astype(np.float32)
 
-    def _split(self, nodes: int, spec: TaskSpec, swarm: str) -> None:
+    def _init_with_data(self, nodes: int, spec: TaskSpec, swarm: str) -> None:
         task = with_hyperparameters(
-            find_task(spec.name, allow_code=True),  # `load` asked
+            find_task(spec.name, allow_code=True),  # `load` has checked the permission
             learning_rate=spec.learning_rate,
             batch_size=spec.batch_size,
         )
@@ -89,33 +88,33 @@ class Learners:
         partition = replace(parse_partition(spec.partition), minimum=spec.minimum)
         samples = len(y) // (2 if is_poisoned else 1)
         self._rows = shards(y[:samples], nodes, partition, self._seed)
-        for place in self._byzantine if is_poisoned else ():
-            self._rows[place] = poison.rows(self._attack, self._rows[place], samples)
-        if partition.rule == "shift":  # nobody has samples in common: each sees its own so
-            for place, rows in enumerate(self._rows):
-                x[rows] = shifted(x[rows], Shard(place, nodes, partition, self._seed))
+        for index in self._byzantine if is_poisoned else ():
+            self._rows[index] = poison.rows(self._attack, self._rows[index], samples)
+        if partition.rule == "shift":  # shards are disjoint, so they can be shifted in place
+            for index, rows in enumerate(self._rows):
+                x[rows] = shifted(x[rows], Shard(index, nodes, partition, self._seed))
 
-    def create(self, place: int, starts: int) -> Learner:
-        """The learner of a node that was started `starts` times before."""
+    def create(self, index: int, starts: int) -> Learner:
+        """Create the learner of a node that was started `starts` times before."""
         learner: Learner
         if self._trainer is None:
-            start = self._points[place] if self.initial is not None else self._zero
-            learner = Quadratic(self._points[place], start.copy(), self._rate)
+            start = self._points[index] if self.initial is not None else self._zero
+            learner = Quadratic(self._points[index], start.copy(), self._rate)
         else:
             learner = self._trainer.learner(
-                seed=_seed(self._seed, place, starts), rows=self._rows[place]
+                seed=_seed(self._seed, index, starts), rows=self._rows[index]
             )
-        is_idle = place in self._byzantine and ATTACKS[self._attack].trains == "idle"
+        is_idle = index in self._byzantine and ATTACKS[self._attack].trains == "idle"
         return poison.Idle(learner) if is_idle else learner
 
-    def initial_checkpoint(self, place: int) -> Checkpoint | None:
-        """What is on a node's disk before its first start; averaging begins with history."""
+    def initial_checkpoint(self, index: int) -> Checkpoint | None:
+        """The checkpoint on a node's disk before its first start; only averaging has one."""
         if self.initial is None:
             return None
-        return Checkpoint(self.initial[place].copy(), None, None, _HISTORY, _HISTORY, 0)
+        return Checkpoint(self.initial[index].copy(), None, None, _INITIAL_AGE, _INITIAL_AGE, 0)
 
     def accuracy(self, models: NDArray[np.float32]) -> NDArray[np.float64]:
-        """Of each model on the common test set: (n, d) -> (n,), NaN where the task has none."""
+        """Evaluate models on the common test set: (n, d) -> (n,), NaN without classes."""
         if self._trainer is None or not len(models):
             return np.full(len(models), np.nan)
         return self._trainer.accuracy(models)
@@ -131,7 +130,7 @@ class Learners:
         return float(np.mean([0.0 if one is None else one for one in found]))
 
     def close(self) -> None:
-        """End the thread that trains."""
+        """Stop the training thread."""
         if self._trainer is not None:
             self._trainer.close()
 

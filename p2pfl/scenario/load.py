@@ -1,8 +1,7 @@
-"""Reads scenarios: from TOML, from a Python script, with what the command line changes.
+"""Loads scenarios from TOML files or Python scripts, and applies command-line overrides.
 
-Rule of the file: a mistake is one sentence that names the file, the key, the value and what is
-allowed. A Python script that is given as the scenario is run, as `python` would; a Python file that
-a scenario names runs only where that is allowed.
+An error names the file, the key, the value and what is allowed. A script given as the scenario is
+executed; a task file named inside a scenario runs only with `allow_code`.
 """
 
 from __future__ import annotations
@@ -35,21 +34,21 @@ _FILES = (".py", ".csv", ".toml", ".graphml")
 def load(
     text: str, changes: Iterable[str] = (), seed: int | None = None, *, allow_code: bool = False
 ) -> Scenario:
-    """The scenario in a file, or of that name (`p2pfl.toml.files_by_name`), with some keys changed.
+    """Load a scenario by path or by name (`p2pfl.toml.files_by_name`), and apply overrides.
 
     Args:
         text: a path ending in .toml or .py, or a name.
         changes: `KEY=VALUE` each, values as in TOML, keys dotted; those of `[node]` may leave
             `node.` out: `nodes=50`, `gossip.codec=int8`, `churn.offline=0.5`.
         seed: replaces the scenario's own.
-        allow_code: whether a task that the file names may be a Python file, which will run. One
-            that `changes` name may.
+        allow_code: whether the file may name a Python task file, which will be executed. A task
+            named in `changes` is always allowed.
 
     Raises:
         CodeError: the task is a Python file, and `allow_code` is False.
         ConfigError: there is no such file, or something in it cannot be used.
     """
-    path = _found(text)
+    path = _find_file(text)
     values = _from_python(path) if path.suffix == ".py" else _from_toml(path)
     values = {"name": path.stem} | values
     typed: dict[str, Any] = {}
@@ -58,14 +57,14 @@ def load(
         put(typed, key, value)
     if seed is not None:
         values["seed"] = seed
-    _beside(values, path.parent)
+    _resolve_paths(values, path.parent)
     task, wanted = values.get("task"), typed.get("task")
     is_digits = isinstance(task, dict) and task.get("name") == "digits"
     if is_digits and importlib.util.find_spec("torch") is None:
         log.warning("torch is not installed: the task is digits-numpy instead of digits")
         values["task"]["name"] = "digits-numpy"  # a model of the same size
     found = from_mapping(values, Scenario, where=str(path))
-    # a file beside the scenario that took the place of the one that was typed was not meant
+    # a file beside the scenario that shadows the typed one does not inherit its permission
     is_typed = found.task.name == (wanted.get("name") if isinstance(wanted, dict) else wanted)
     check_code(found.task.name, allow_code=allow_code or is_typed or path.suffix == ".py")
     return found
@@ -75,7 +74,7 @@ def put(values: dict[str, Any], key: str, value: Any) -> None:
     """Set a dotted key of a scenario; a key of `NodeConfig` belongs to `[node]`.
 
     Raises:
-        ConfigError: the key goes through what is no table.
+        ConfigError: a prefix of the key is not a table.
     """
     first = key.partition(".")[0]
     if first not in Scenario.model_fields and first in NodeConfig.model_fields:
@@ -94,9 +93,9 @@ def dump(scenario: Scenario) -> dict[str, Any]:
 
 
 def topology_rule(scenario: Scenario) -> Rule:
-    """The neighbour rule of a scenario; an edge list must be about just its nodes.
+    """Return the scenario's topology rule; an edge list must cover exactly its nodes.
 
-    A list of as many others takes them in its order: the first of its names is n1, and so on.
+    An edge list with as many vertices under other names is mapped to n1, n2, ... in sorted order.
 
     Raises:
         ConfigError: the rule or its file cannot be used, or names others than n1 .. n`nodes`.
@@ -121,7 +120,7 @@ def topology_rule(scenario: Scenario) -> Rule:
 # --- files --------------------------------------------------------------------------------------
 
 
-def _found(text: str) -> Path:
+def _find_file(text: str) -> Path:
     path, known = Path(text), files_by_name("scenarios", ".toml")
     is_path = path.suffix in (".toml", ".py")
     if is_path and _is_file(path):
@@ -129,7 +128,7 @@ def _found(text: str) -> Path:
     if text in known and not is_path:
         return known[text]
     if text and not is_path and _is_file(path):
-        raise ConfigError(f"'{text}' is no scenario: its name must end in .toml or .py")
+        raise ConfigError(f"'{text}' is not a scenario: its name must end in .toml or .py")
     near = difflib.get_close_matches(path.stem if is_path else text, known, n=1)
     others = f"there are {', '.join(sorted(known))}; or give the path of a .toml file"
     what = text if is_path else f"'{text}'"
@@ -147,7 +146,7 @@ def _from_toml(path: Path) -> dict[str, Any]:
 
 
 def _from_python(path: Path) -> dict[str, Any]:
-    """The `scenario` that a script defines: a `Scenario`, or a function that gives one."""
+    """Execute a script and dump its `scenario`: a `Scenario`, or a function that returns one."""
     spec = importlib.util.spec_from_file_location(f"p2pfl_scenario_{path.stem}", path)
     assert spec is not None and spec.loader is not None
     module = importlib.util.module_from_spec(spec)
@@ -158,13 +157,15 @@ def _from_python(path: Path) -> dict[str, Any]:
         if callable(found):
             found = found()
     if not isinstance(found, Scenario):
-        told = type(found).__name__ if found is not None else "nothing"
-        raise ConfigError(f"{path}: 'scenario' is {told}, expected a Scenario or a function of one")
+        actual = type(found).__name__ if found is not None else "nothing"
+        raise ConfigError(
+            f"{path}: 'scenario' is {actual}, expected a Scenario or a function of one"
+        )
     return dump(found)
 
 
-def _beside(values: dict[str, Any], folder: Path) -> None:
-    """Files that a scenario names are sought beside it first, then from where we are."""
+def _resolve_paths(values: dict[str, Any], folder: Path) -> None:
+    """Resolve file names relative to the scenario's folder first, then the working directory."""
     if isinstance(values.get("task"), str):
         values["task"] = {"name": values["task"]}
     tables = [(values.get("task"), "name"), (values, "topology")]

@@ -1,11 +1,11 @@
-"""From what is observed of a run to its `Trace`, the same for every stage.
+"""Builds the `Trace` of a run from samples and events, for both stages.
 
-    Sample      how all nodes stood at one time
-    Recorder    counts the events of all nodes: as they happen, or from their journals afterwards
-    traced      the samples and counts of a run as a `Trace`
+    Sample        the state of all nodes at one time
+    Recorder      counts the events of all nodes, live or from their journals
+    build_trace   combines samples and counts
 
-Rule of the file: what was not measured is NaN, never filled in. `Recorder` is called some thousand
-times a second, and keeps counts only.
+Missing measurements are NaN, never interpolated. `Recorder` is called thousands of times a second
+and keeps only counts.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ _LINKS_MAX, _LINKED_MAX = 4000, 1000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sample:
-    """How a swarm stood at one time; each field is an entry of the array of `Trace` of that name.
+    """The state of a swarm at one time; each field is a row of the `Trace` array of that name.
 
-    `backdoor` and `suspended` are None where there is no trigger, or nobody is hostile.
+    `backdoor` is None without a backdoor attack, `suspended` without byzantine nodes.
     """
 
     times: float
@@ -65,13 +65,13 @@ class Recorder:
 
     Args:
         nodes: n.
-        now_ns: the present, in nanoseconds.
-        log: takes the events as well.
+        now_ns: the clock, in nanoseconds.
+        log: also receives every event.
 
     Attributes:
-        outcomes: exchanges that were asked for, by how they ended.
+        outcomes: initiated exchanges by outcome.
         staleness: (len(STALENESS_EDGES),) int64, answered exchanges by staleness.
-        cycles, steps: (n,) training cycles and local steps each node has done in all its lives.
+        cycles, steps: (n,) training cycles and local steps of each node, over all incarnations.
         training_s: (n,) seconds that those steps took.
         stalls: (n,) seconds, the longest pause between two cycles of each node while it was up;
             NaN of one that never was.
@@ -86,11 +86,11 @@ class Recorder:
         self._since = [-1] * nodes
         self._now_ns, self._log = now_ns, log
 
-    def record(self, place: int, event: Event) -> None:
-        """Node `place` recorded an event, now."""
+    def record(self, index: int, event: Event) -> None:
+        """Count an event that a node has just recorded."""
         now = self._now_ns()
         if self._log is not None:
-            self._log.add(now, place, event)
+            self._log.add(now, index, event)
         match event:
             case Exchanged(role="responder"):
                 if event.outcome == "flow":
@@ -98,43 +98,43 @@ class Recorder:
             case Exchanged():
                 self.outcomes[event.outcome] += 1
             case Cycle():
-                self.cycles[place] += 1
-                self.steps[place] += event.steps
-                self.training_s[place] += event.seconds
-                self._end_pause(place, now)
+                self.cycles[index] += 1
+                self.steps[index] += event.steps
+                self.training_s[index] += event.seconds
+                self._end_pause(index, now)
             case Started():
-                self._since[place] = now
+                self._since[index] = now
 
-    def on_down(self, place: int) -> None:
-        """A node was paused or its process ended, now: that is no stall."""
-        self._end_pause(place, self._now_ns())
-        self._since[place] = -1
+    def on_down(self, index: int) -> None:
+        """Note that a node was paused or exited; downtime does not count as a stall."""
+        self._end_pause(index, self._now_ns())
+        self._since[index] = -1
 
-    def on_resume(self, place: int) -> None:
-        """A node goes on, now."""
-        self._since[place] = self._now_ns()
+    def on_resume(self, index: int) -> None:
+        """Note that a node has resumed."""
+        self._since[index] = self._now_ns()
 
     def end(self) -> None:
-        """The run is over: a node that stopped training long ago has stalled until now."""
-        for place in range(len(self.stalls)):
-            self._end_pause(place, self._now_ns())
+        """End the run; the time since each node's last cycle counts as a stall."""
+        for index in range(len(self.stalls)):
+            self._end_pause(index, self._now_ns())
 
-    def _end_pause(self, place: int, now: int) -> None:
-        since = self._since[place]
+    def _end_pause(self, index: int, now: int) -> None:
+        since = self._since[index]
         if since >= 0:
-            self.stalls[place] = np.fmax(self.stalls[place], (now - since) / 1e9)
-            self._since[place] = now
+            self.stalls[index] = np.fmax(self.stalls[index], (now - since) / 1e9)
+            self._since[index] = now
 
 
 def build_trace(
     scenario: Scenario, engine: str, samples: Sequence[Sample], recorder: Recorder, **facts: Any
 ) -> Trace:
-    """A run as a `Trace`.
+    """Combine the samples and event counts of a run into a `Trace`.
 
     Args:
         samples: at least one.
-        recorder: took all events.
-        facts: the fields of `Trace` that neither samples nor events tell.
+        recorder: has counted all events.
+        facts: the remaining fields of `Trace`.
     """
     columns: dict[str, Any] = {}
     for name in (one.name for one in fields(Sample)):
@@ -158,39 +158,39 @@ def build_trace(
 def topology_links(
     rule: Rule, ids: Mapping[int, str], names: Sequence[str], rng: np.random.Generator
 ) -> tuple[tuple[int, int], ...]:
-    """Pairs of places that are neighbours with all present; of very many a sample.
+    """Return the index pairs that are neighbours when all nodes are up; a subset if very many.
 
     Args:
-        rule: the neighbour rule; of what it draws anew every cycle there is an example.
-        ids: the nodes' ids by place, as far as they are known.
-        names: of all nodes, by place.
-        rng: chance of examples and samples.
+        rule: the topology rule; for one that draws peers every cycle, one draw is returned.
+        ids: the nodes' ids by index, as far as they are known.
+        names: of all nodes, by index.
+        rng: for that draw and the subset.
     """
-    places = {node: place for place, node in ids.items()}
+    indices = {node: index for index, node in ids.items()}
     if rule.draws is not None:
         count, among = min(rule.draws, len(ids)), np.array(list(ids), np.intp)
         drawn = [(a, int(b)) for a in ids for b in rng.choice(among, count, replace=False)]
     elif rule.links or len(ids) <= _LINKED_MAX:
-        members, called = sorted(places), {node: names[place] for node, place in places.items()}
+        members, labels = sorted(indices), {node: names[index] for node, index in indices.items()}
         drawn = [
-            (places[one], places[other])
+            (indices[one], indices[other])
             for one in members
-            for other in rule.neighbours(one, members, called)
+            for other in rule.neighbours(one, members, labels)
         ]
     else:
         return ()
-    found = sorted({(min(a, b), max(a, b)) for a, b in drawn if a != b})
-    if len(found) > _LINKS_MAX:
-        kept = rng.choice(len(found), _LINKS_MAX, replace=False)
-        found = [found[place] for place in sorted(kept)]
-    return tuple(found)
+    result = sorted({(min(a, b), max(a, b)) for a, b in drawn if a != b})
+    if len(result) > _LINKS_MAX:
+        kept = rng.choice(len(result), _LINKS_MAX, replace=False)
+        result = [result[index] for index in sorted(kept)]
+    return tuple(result)
 
 
 # --- journals of real nodes ---------------------------------------------------------------------
 
 
 class Recorded(NamedTuple, Generic[E]):
-    """An event in a journal: its number in its table, and when it was recorded (since 1970)."""
+    """A journal entry: row id, Unix time and event."""
 
     id: int
     wall: float
@@ -223,26 +223,26 @@ def from_journals(
     begin: float,
     end: float,
 ) -> Recorder:
-    """Count what the journals of real nodes hold; one that cannot be read says nothing.
+    """Count the events in the journals of real nodes, skipping unreadable journals.
 
     Args:
-        nodes: of each its journals, those of lost disks too, and from when until when it was up.
+        nodes: for each, its journals (wiped disks included) and its (begin, end) uptime intervals.
         begin, end: of the run; all times are seconds since 1970.
     """
     now = begin
-    found = Recorder(len(nodes), lambda: int(now * 1e9))
-    for place, (journals, spans) in enumerate(nodes):
-        story: list[tuple[float, Callable[[], None]]] = []
+    result = Recorder(len(nodes), lambda: int(now * 1e9))
+    for index, (journals, spans) in enumerate(nodes):
+        timeline: list[tuple[float, Callable[[], None]]] = []
         for since, until in spans:
             if since < until:
-                story.append((since, partial(found.on_resume, place)))
-                story.append((until, partial(found.on_down, place)))
+                timeline.append((since, partial(result.on_resume, index)))
+                timeline.append((until, partial(result.on_down, index)))
         for journal in journals:
             with suppress(StateError):
                 for kind in (Cycle, Exchanged):
                     for _, wall, event in journal_entries(journal, kind):
                         if begin < wall < end:
-                            story.append((wall, partial(found.record, place, event)))
-        for now, happen in sorted(story, key=lambda one: one[0]):  # noqa: B007 (`found` reads it)
-            happen()
-    return found
+                            timeline.append((wall, partial(result.record, index, event)))
+        for now, apply in sorted(timeline, key=lambda one: one[0]):  # noqa: B007 (`found` reads it)
+            apply()
+    return result

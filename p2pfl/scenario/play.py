@@ -1,15 +1,15 @@
-"""Plays a scenario on a stage: starts nodes, does to them what it says, and samples the swarm.
+"""Runs a scenario on a stage: starts nodes, injects churn and faults, and samples the swarm.
 
-    play       a scenario goes in, its trace comes out
+    play       runs a scenario and returns its trace
     fault      registers a kind of fault: one function
-    Director   who comes and goes, and what goes wrong, when it is due
+    Director   schedules and applies churn and faults
     Run        one scenario on one stage, from its first node to its last sample
 
-Chance takes away whoever is up, and brings back only whom it took away. Hostile nodes stay up,
-which is the worst case: only an event that names them takes them away.
+Random churn removes only nodes that are up, and restores only those it removed. Byzantine nodes
+stay up, which is the worst case, unless an event names them.
 
-Rule of the file: nothing here knows whether nodes are simulated or real. What makes no sense in a
-node's present condition is left undone.
+This module does not know whether nodes are simulated or real. An action that does not apply to a
+node's current state is skipped.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ from p2pfl.scenario.trace import Floats, Mark, NodeProgress, Presence, Progress,
 from p2pfl.sim.faults import Link
 
 NODES_SHOWN = 16
-"""Of so many nodes at most each is shown by itself while a run goes on."""
-PATIENCE = 20
-"""A run in cycles ends after so many times the time they should take: nobody trains any more."""
+"""Progress lists individual nodes for swarms up to this size."""
+OVERRUN_FACTOR = 20
+"""A run measured in cycles is cut off after this multiple of its expected duration."""
 
 _LISTED = 6
 
@@ -59,20 +59,20 @@ def play(
     folder: Path | None = None,
     events: Path | None = None,
 ) -> Trace:
-    """Play a scenario from beginning to end.
+    """Run a scenario and return its trace.
 
     Args:
-        scenario: what runs, and what hits it.
-        show: told now and then how it stands.
+        scenario: the experiment.
+        show: progress callback.
         engine: the simulator, or real node processes on this device.
-        folder: of real nodes: their state directories and logs go there; `run` if None.
-        events: file in which the simulator keeps every event; none if None.
+        folder: for the state directories and logs of real nodes; `run` if None.
+        events: file for the simulator's event log; None writes none.
 
     Raises:
         ConfigError: the task or a file cannot be used, or the engine cannot play all of it.
         NetworkError: real nodes did not find each other.
     """
-    from p2pfl.scenario.baseline import with_baseline  # they build on this file
+    from p2pfl.scenario.baseline import with_baseline  # the stages import this module
 
     if engine == "virtual":
         from p2pfl.scenario.stage_sim import simulate
@@ -86,32 +86,32 @@ def play(
 
 
 def first_exception(group: BaseExceptionGroup[BaseException]) -> BaseException:
-    """What really happened; task groups wrap it."""
+    """Unwrap the first exception of nested exception groups."""
     inner = group.exceptions[0]
     return first_exception(inner) if isinstance(inner, BaseExceptionGroup) else inner
 
 
 # --- faults -------------------------------------------------------------------------------------
 
-Play: TypeAlias = Callable[..., Undo]
-_PLAYS: dict[str, Play] = {}
+Injector: TypeAlias = Callable[..., Undo]
+_INJECTORS: dict[str, Injector] = {}
 
 
-def fault(key: str, kind: FaultKind | None = None) -> Callable[[Play], Play]:
-    """Register a kind of fault: a function that begins it, and gives what ends it.
+def fault(key: str, kind: FaultKind | None = None) -> Callable[[Injector], Injector]:
+    """Register a kind of fault: a function that injects it and returns a function that undoes it.
 
-    It is called with the stage, the event, and the places of those it is about: one list of nodes,
-    or one for each side or island (`FaultKind.who`).
+    It is called with the stage, the event, and the indices of the affected nodes: one list, or one
+    for each side or island (`FaultKind.who`).
 
     Args:
-        key: what `[[faults.events]]` call it.
-        kind: what it is; None where `spec.FAULTS` says so already.
+        key: its key in `[[faults.events]]`.
+        kind: its description; None if it is already in `spec.FAULTS`.
     """
     if kind is not None:
         FAULTS[key] = kind
 
-    def register(play: Play) -> Play:
-        _PLAYS[key] = play
+    def register(play: Injector) -> Injector:
+        _INJECTORS[key] = play
         return play
 
     return register
@@ -119,7 +119,7 @@ def fault(key: str, kind: FaultKind | None = None) -> Callable[[Play], Play]:
 
 @fault("partition")
 def _partition(stage: Stage, _: FaultEvent, *islands: Sequence[int]) -> Undo:
-    return _each([stage.cut(a, b) for a in islands for b in islands if a is not b])
+    return _undo_all([stage.cut(a, b) for a in islands for b in islands if a is not b])
 
 
 @fault("one_way")
@@ -129,200 +129,202 @@ def _one_way(stage: Stage, _: FaultEvent, source: Sequence[int], target: Sequenc
 
 @fault("hold")
 def _hold(stage: Stage, _: FaultEvent, one: Sequence[int], other: Sequence[int]) -> Undo:
-    return _each([stage.hold(one, other), stage.hold(other, one)])
+    return _undo_all([stage.hold(one, other), stage.hold(other, one)])
 
 
 @fault("pause")
 def _pause(stage: Stage, _: FaultEvent, nodes: Sequence[int]) -> Undo:
-    # who is frozen or asleep already goes on when that is over too
-    return _each([stage.pause(place) for place in nodes])
+    # pauses nest: a node resumes when the last one ends
+    return _undo_all([stage.pause(index) for index in nodes])
 
 
 @fault("disk_full")
 @fault("torn")
 @fault("clock_jump")
 def _damage(stage: Stage, event: FaultEvent, nodes: Sequence[int]) -> Undo:
-    return _each([stage.damage(place, event) for place in nodes])
+    return _undo_all([stage.damage(index, event) for index in nodes])
 
 
-def _each(undone: Sequence[Undo]) -> Undo:
-    return lambda: [undo() for undo in undone]
+def _undo_all(undos: Sequence[Undo]) -> Undo:
+    return lambda: [undo() for undo in undos]
 
 
 # --- the director -------------------------------------------------------------------------------
 
 
 class Director:
-    """Does to the nodes of a stage what a scenario says.
+    """Applies a scenario's churn and faults to a stage.
 
     Args:
-        scenario: what happens.
-        stage: where.
-        say: told in words what was just done.
+        scenario: the experiment.
+        stage: runs the nodes.
+        announce: called with a description of each action.
 
     Attributes:
-        marks: what was done so far, churn by chance or trace left out.
+        marks: the actions so far, without random or traced churn.
         done: how often nodes were killed, started again and so on, by all causes.
     """
 
-    def __init__(self, scenario: Scenario, stage: Stage, say: Callable[[str], None]) -> None:
+    def __init__(self, scenario: Scenario, stage: Stage, announce: Callable[[str], None]) -> None:
         self.marks: list[Mark] = []
         self.done: Counter[str] = Counter()
-        self._scenario, self._stage, self._say = scenario, stage, say
+        self._scenario, self._stage, self._announce = scenario, stage, announce
         self._rng = rng_for(scenario.seed, "faults")
-        self._everybody = range(scenario.nodes)
+        self._all_nodes = range(scenario.nodes)
         self._byzantine = frozenset(scenario.byzantine)
-        self._by_chance: dict[int, Undo] = {}
-        self._been = set[int]()
+        self._churned: dict[int, Undo] = {}
+        self._ever_started = set[int]()
 
     def connect(self) -> None:
-        """Make the network what the scenario says it is from the beginning."""
+        """Apply the scenario's per-node and per-link network settings."""
         stage, network = self._stage, self._scenario.network
-        for link in network.nodes:
-            for place in self._chosen(link.who, self._everybody):
-                stage.connect(place, link)
-        for way in network.links:
-            ends = (self._chosen(who, self._everybody) for who in (way.from_, way.to))
-            sources, targets = (frozenset(map(stage.address, places)) for places in ends)
-            stage.change(Link(sources, targets, way.latency_s, way.loss_probability, way.blocked))
+        for line in network.nodes:
+            for index in self._select(line.who, self._all_nodes):
+                stage.connect(index, line)
+        for link in network.links:
+            ends = (self._select(who, self._all_nodes) for who in (link.from_, link.to))
+            sources, targets = (frozenset(map(stage.address, indices)) for indices in ends)
+            stage.change(
+                Link(sources, targets, link.latency_s, link.loss_probability, link.blocked)
+            )
 
     def plan(self, horizon_s: float) -> None:
-        """Plan all that is to happen; churn by chance only until the horizon."""
+        """Schedule all events, and random churn up to the horizon."""
         scenario, at = self._scenario, self._stage.at
         for action in schedule(scenario, horizon_s, rng_for(scenario.seed, "churn")):
             if action.node not in self._byzantine:
-                at(action.at, partial(self._by_itself, action))
+                at(action.at, partial(self._apply_action, action))
         if self._byzantine:
-            at(scenario.adversary.begins_s, self._attack)
+            at(scenario.adversary.begins_s, self._mark_attack)
         for churn in scenario.churn.events:
-            at(churn.at, partial(self._churn, churn))
+            at(churn.at, partial(self._apply_event, churn))
         for event in scenario.faults.events:
-            at(event.at, partial(self._fault, event))
+            at(event.at, partial(self._inject, event))
 
     def start_first(self) -> list[int]:
-        """Start those who are there from the beginning; who they are."""
+        """Start the initial nodes and return their indices."""
         missing = set(initially_absent(self._scenario))
-        first = [place for place in self._everybody if place not in missing]
-        for place in first:
-            self._stage.start(place)
-        self._been.update(first)
+        first = [index for index in self._all_nodes if index not in missing]
+        for index in first:
+            self._stage.start(index)
+        self._ever_started.update(first)
         return first
 
-    def _by_itself(self, action: ChurnAction) -> None:
-        """Churn by chance or by a trace."""
-        stage, place = self._stage, action.node
+    def _apply_action(self, action: ChurnAction) -> None:
+        """Apply one action of random or traced churn."""
+        stage, index = self._stage, action.node
         if action.what in ("kill", "pause"):
-            if not stage.is_up(place):
+            if not stage.is_up(index):
                 return
             if action.what == "pause":
-                self._by_chance[place] = stage.pause(place, asleep=True)
+                self._churned[index] = stage.pause(index, asleep=True)
                 self.done["fell asleep"] += 1
             else:
-                self._by_chance[place] = partial(stage.start, place)
-                stage.kill(place)
+                self._churned[index] = partial(stage.start, index)
+                stage.kill(index)
                 self.done["killed"] += 1
-        elif place in self._by_chance:
+        elif index in self._churned:
             if action.what == "wipe":
-                stage.wipe(place)
+                stage.wipe(index)
                 return
-            self._by_chance.pop(place)()
+            self._churned.pop(index)()
             self.done["started again"] += action.what == "start"
 
-    def _churn(self, event: ChurnEvent) -> None:
+    def _apply_event(self, event: ChurnEvent) -> None:
         stage = self._stage
         if event.start is None:
             kind, text, act = ("kill", "killed", stage.kill)
             if event.kill is None:
                 kind, text, act = ("stop", "asked to stop", stage.stop)
-            honest = [place for place in self._alive() if place not in self._byzantine]
-            who = self._chosen(getattr(event, kind), honest)
-            hit = [place for place in who if stage.is_alive(place)]
-            for place in hit:
-                act(place)
-            self.done[text] += len(hit)
+            honest = [index for index in self._alive() if index not in self._byzantine]
+            who = self._select(getattr(event, kind), honest)
+            affected = [index for index in who if stage.is_alive(index)]
+            for index in affected:
+                act(index)
+            self.done[text] += len(affected)
         else:
             kind, text = "start", "started"
-            down = [place for place in self._everybody if not stage.is_alive(place)]
-            # names mean these, whether they are up or not; the disk of one that is up is in use
-            who = self._chosen(event.start, down)
-            hit = [place for place in who if stage.start(place, wiped=event.lost_state)]
-            for place in hit:
-                self._by_chance.pop(place, None)
-                self.done["started again" if place in self._been else "joined late"] += 1
-            self._been.update(hit)
-        self._mark(event.at, None, f"{self._listed(hit)} {text}", hit, kind)
+            down = [index for index in self._all_nodes if not stage.is_alive(index)]
+            # named nodes may be up already; those are neither wiped nor restarted
+            who = self._select(event.start, down)
+            affected = [index for index in who if stage.start(index, wiped=event.lost_state)]
+            for index in affected:
+                self._churned.pop(index, None)
+                self.done["started again" if index in self._ever_started else "joined late"] += 1
+            self._ever_started.update(affected)
+        self._mark(event.at, None, f"{self._names_text(affected)} {text}", affected, kind)
 
-    def _fault(self, event: FaultEvent) -> None:
-        """Begin it, and plan its end."""
+    def _inject(self, event: FaultEvent) -> None:
+        """Inject a fault and schedule its repair."""
         kind, stage = FAULTS[event.kind], self._stage
-        among = self._everybody if kind.who in ("two", "islands") else self._alive()
-        groups = [self._chosen(who, among) for who in event.who]
+        among = self._all_nodes if kind.who in ("two", "islands") else self._alive()
+        groups = [self._select(who, among) for who in event.who]
         if kind.who == "islands":
-            groups = self._apart(groups)
+            groups = self._islands(groups)
         elif kind.who == "running":
-            groups = [[place for place in groups[0] if stage.is_alive(place)]]
-        hit = [] if kind.who == "islands" else [place for group in groups for place in group]
-        listed = [self._listed(group) for group in groups]
-        text = kind.told.format(*listed, all=" | ".join(listed), by_s=event.by_s)
+            groups = [[index for index in groups[0] if stage.is_alive(index)]]
+        affected = [] if kind.who == "islands" else [index for group in groups for index in group]
+        listed = [self._names_text(group) for group in groups]
+        text = kind.message.format(*listed, all=" | ".join(listed), by_s=event.by_s)
         if event.kind == "pause":
-            self.done["frozen"] += len(hit)
-        undo = _PLAYS[event.kind](stage, event, *groups)
-        self._mark(event.at, event.until, text, hit, event.kind)
+            self.done["frozen"] += len(affected)
+        undo = _INJECTORS[event.kind](stage, event, *groups)
+        self._mark(event.at, event.until, text, affected, event.kind)
         if event.until is not None:
-            stage.at(event.until, partial(self._over, undo, text))
+            stage.at(event.until, partial(self._repair, undo, text))
 
-    def _over(self, undo: Undo, text: str) -> None:
+    def _repair(self, undo: Undo, text: str) -> None:
         undo()
-        self._say(f"over: {text}")
+        self._announce(f"over: {text}")
 
-    def _attack(self) -> None:
-        """Say that it begins; the hostile nodes know by themselves."""
-        adversary, hit = self._scenario.adversary, self._scenario.byzantine
-        text = f"{adversary.attack} by {self._listed(hit)}"
-        self._mark(adversary.begins_s, adversary.ends_s, text, hit, "attack")
+    def _mark_attack(self) -> None:
+        """Mark the start of the attack; the byzantine nodes time it themselves."""
+        adversary, affected = self._scenario.adversary, self._scenario.byzantine
+        text = f"{adversary.attack} by {self._names_text(affected)}"
+        self._mark(adversary.begins_s, adversary.ends_s, text, affected, "attack")
 
     def _alive(self) -> list[int]:
-        return [place for place in self._everybody if self._stage.is_alive(place)]
+        return [index for index in self._all_nodes if self._stage.is_alive(index)]
 
-    def _apart(self, groups: Iterable[Sequence[int]]) -> list[list[int]]:
-        """Islands that have nobody in common, and the rest as one more."""
-        islands, rest = [], list(self._everybody)
+    def _islands(self, groups: Iterable[Sequence[int]]) -> list[list[int]]:
+        """Make the groups disjoint, and add the remaining nodes as one more island."""
+        islands, rest = [], list(self._all_nodes)
         for group in groups:
-            islands.append([place for place in group if place in rest])
-            rest = [place for place in rest if place not in islands[-1]]
+            islands.append([index for index in group if index in rest])
+            rest = [index for index in rest if index not in islands[-1]]
         return [island for island in (*islands, rest) if island]
 
-    def _chosen(self, who: Who, among: Sequence[int]) -> list[int]:
+    def _select(self, who: Who, among: Sequence[int]) -> list[int]:
         return select_nodes(who, self._scenario.names, among, self._rng)
 
-    def _listed(self, places: Sequence[int]) -> str:
-        if len(places) > _LISTED:
-            return f"{len(places)} nodes"
-        return ", ".join(self._scenario.names[place] for place in places) or "nobody"
+    def _names_text(self, indices: Sequence[int]) -> str:
+        if len(indices) > _LISTED:
+            return f"{len(indices)} nodes"
+        return ", ".join(self._scenario.names[index] for index in indices) or "nobody"
 
     def _mark(
-        self, at: float, until: float | None, text: str, hit: Iterable[int], kind: str
+        self, at: float, until: float | None, text: str, affected: Iterable[int], kind: str
     ) -> None:
-        self.marks.append(Mark(at, until, text, tuple(hit), kind))
-        self._say(text)
+        self.marks.append(Mark(at, until, text, tuple(affected), kind))
+        self._announce(text)
 
 
 # --- the run ------------------------------------------------------------------------------------
 
 
 class Run:
-    """One scenario on one stage.
+    """One execution of a scenario on a stage.
 
     Args:
-        scenario: what runs.
-        stage: where.
+        scenario: the experiment.
+        stage: runs the nodes.
         step_s: (n,) seconds of a local step of each node.
-        show: told now and then how it stands.
+        show: progress callback.
 
     Attributes:
-        samples: how the swarm stood, by time.
-        director: what was done to it.
-        notes: what could not be as the scenario says.
+        samples: in time order.
+        director: applies churn and faults.
+        notes: deviations from the scenario.
     """
 
     def __init__(
@@ -330,7 +332,7 @@ class Run:
     ) -> None:
         self.samples: list[Sample] = []
         self.notes: list[str] = []
-        self.director = Director(scenario, stage, self.say)
+        self.director = Director(scenario, stage, self.announce)
         self._scenario, self._stage, self._show = scenario, stage, show
         duration = scenario.duration
         self._seconds = duration.seconds or expected_s(duration.cycles or 1, scenario.node, step_s)
@@ -338,21 +340,21 @@ class Run:
         self._has_begun = False
 
     async def play(self) -> None:
-        """Play it from beginning to end."""
+        """Start the nodes and sample the swarm until the duration is over."""
         stage, samples = self._stage, self._scenario.measure.samples
         wanted, horizon_s = self._scenario.duration.cycles, self._seconds
         if wanted is not None:
-            horizon_s *= PATIENCE
+            horizon_s *= OVERRUN_FACTOR
         if stage.sample_s:
             samples = min(samples, max(int(self._seconds / stage.sample_s), 1))
         self.director.connect()
         self.director.plan(horizon_s)
-        await stage.begin(self.director.start_first(), self.say)
+        await stage.begin(self.director.start_first(), self.announce)
         self._has_begun = True
         every_s, number = self._seconds / samples, 0
         while True:
-            await self._until(number * every_s)
-            self.samples.append(self._look())
+            await self._sleep_until(number * every_s)
+            self.samples.append(self._sample())
             number = max(number + 1, math.ceil(stage.now() / every_s - 1e-6))
             if wanted is None:
                 if number > samples:
@@ -364,52 +366,52 @@ class Run:
                 self.notes.append(f"ended after {stage.now():.0f} s with {done}")
                 break
         if self._scenario.measure.alone:
-            self.say("now each node's data alone, to compare with ...")
+            self.announce("training each node alone, for comparison ...")
         asked = self._scenario.measure.samples
         if samples < asked and wanted is None:
             self.notes.append(
-                f"{len(self.samples)} looks instead of {asked}: real nodes are looked at every "
+                f"{len(self.samples)} samples instead of {asked}: real nodes are sampled every "
                 f"{stage.sample_s:g} s at most"
             )
 
-    async def _until(self, seconds: float) -> None:
-        """Wait for a time of the run; show meanwhile how it stands, where that costs little."""
+    async def _sleep_until(self, seconds: float) -> None:
+        """Sleep until a time of the run, refreshing the progress display meanwhile."""
         while True:
             left_s = max(seconds - self._stage.now(), 0.0)
-            await asyncio.sleep(min(left_s, self._stage.glance_s))
-            if left_s <= self._stage.glance_s:
+            await asyncio.sleep(min(left_s, self._stage.refresh_s))
+            if left_s <= self._stage.refresh_s:
                 return
-            self._look()
+            self._sample()
 
-    def _look(self) -> Sample:
-        self._last = self._stage.look()
-        self._tell()
+    def _sample(self) -> Sample:
+        self._last = self._stage.sample()
+        self._report()
         return self._last
 
-    def say(self, text: str = "") -> None:
-        """Show how it stands, and what has just been done."""
+    def announce(self, text: str = "") -> None:
+        """Report progress, with an optional message."""
         if not self._has_begun:
-            self._last = self._stage.look()
-        self._tell(text)
+            self._last = self._stage.sample()
+        self._report(text)
 
-    def _tell(self, said: str = "") -> None:
+    def _report(self, message: str = "") -> None:
         if self._show is None:
             return
-        stage, last = self._stage, self._last or self._stage.look()
+        stage, last = self._stage, self._last or self._stage.sample()
         is_known = bool(np.isfinite(last.accuracy).any())
         cycles, wanted = stage.cycles(), self._scenario.duration.cycles
         done = stage.now() / self._seconds if wanted is None else cycles / wanted
         nodes: list[NodeProgress] = []
         if self._scenario.nodes <= NODES_SHOWN:
-            told = zip(self._scenario.names, last.accuracy, last.age, strict=True)
+            rows = zip(self._scenario.names, last.accuracy, last.age, strict=True)
             nodes = [
                 NodeProgress(
                     name,
-                    stage.state(place),
+                    stage.state(index),
                     float(accuracy) if np.isfinite(accuracy) else None,
                     int(age) if np.isfinite(age) else None,
                 )
-                for place, (name, accuracy, age) in enumerate(told)
+                for index, (name, accuracy, age) in enumerate(rows)
             ]
         self._show(
             Progress(
@@ -420,7 +422,7 @@ class Run:
                 worst_tenth=float(worst_tenth(last.accuracy[None, :])[0]) if is_known else None,
                 distance=last.distance if np.isfinite(last.distance) else None,
                 cycles=cycles,
-                said=said,
+                message=message,
                 nodes=tuple(nodes),
                 has_begun=self._has_begun,
                 page=stage.page,
@@ -435,11 +437,11 @@ def rng_for(seed: int, concern: str) -> np.random.Generator:
 
 
 def expected_s(cycles: int, config: NodeConfig, step_s: Floats) -> float:
-    """How long so many cycles take on average over nodes with these step times.
+    """Estimate the seconds until nodes with these step times average `cycles` cycles.
 
     Args:
-        cycles: wanted.
-        config: its `train` says how many steps a cycle has, and how long it waits.
+        cycles: the target.
+        config: its `train` sets the steps and the minimum length of a cycle.
         step_s: (n,) seconds.
     """
     train = config.train

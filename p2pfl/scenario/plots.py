@@ -1,7 +1,7 @@
-"""Pictures by matplotlib: a run's curves, and who talks to whom in a topology.
+"""Matplotlib plots of a run's curves and of topologies.
 
-Rule of the file: figures without pyplot, so no global state and no display. What was not measured
-is a gap in its curve, never a line across it. Text of others is never read as mathematics.
+pyplot is not used, so there is no global state and no display. A missing measurement is a gap in
+its curve. User text is escaped, so that it is never parsed as mathtext.
 """
 
 from __future__ import annotations
@@ -29,19 +29,19 @@ Floats: TypeAlias = NDArray[np.float64]
 BLUE, ORANGE, RED = "#33669c", "#b8560f", "#cc3311"
 _INK, _FAINT, _SHADE = "#1b1f24", "#6a737d", "#b8860b"
 _LINES = 100
-"""Nodes that have a line each; of more of them a band holds nine of ten."""
+"""Up to this many nodes get a line each; more are drawn as a band from 5 % to 95 %."""
 _MARKS, _ROWS, _CHARACTER = 200, 3, 0.0068
-"""What is drawn of what was done; a character's width as a share of the axes' width."""
+"""Maximum marks and rows of labels; a character's width as a share of the axes' width."""
 _LINKS, _NAMES, _RED_LINKS = 12_000, 40, 64
-"""What is drawn of a topology at most."""
+"""Maximum links, node labels and highlighted links in a topology plot."""
 _SPRINGS = 499
-"""Nodes; for more of them networkx needs scipy."""
+"""Maximum nodes for the spring layout; above it networkx needs scipy."""
 _BENT = {"arrows": True, "arrowstyle": "-", "connectionstyle": "arc3,rad=0.15"}
 _CIRCLES = ("ring", "exponential", "small-world", "full", "random")
 
 
-def _plain(text: str, most: int) -> str:
-    """A text of others, cut, and safe from matplotlib's mathematics."""
+def _escape(text: str, most: int) -> str:
+    """Truncate user text and escape it for matplotlib."""
     return (text if len(text) <= most else f"{text[: most - 1]}…").replace("$", r"\$")
 
 
@@ -54,12 +54,12 @@ def plot_run(trace: Trace, path: Path) -> None:
     Raises:
         OSError: it cannot be written.
     """
-    scenario, told = trace.scenario, series(trace)
+    scenario, columns = trace.scenario, series(trace)
     figure = Figure(figsize=(10, 7), dpi=150, layout="constrained")
     accuracy, distance, up = figure.subplots(3, 1, sharex=True, height_ratios=[4, 1.5, 0.8])
-    _accuracy(trace, told, accuracy)
-    _distance(told, distance)
-    up.fill_between(trace.times, told["up"], step="post", color=BLUE, alpha=0.35, lw=0)
+    _accuracy(trace, columns, accuracy)
+    _distance(columns, distance)
+    up.fill_between(trace.times, columns["up"], step="post", color=BLUE, alpha=0.35, lw=0)
     up.set(ylim=(0, scenario.nodes * 1.05), yticks=[0, scenario.nodes], ylabel="nodes up")
     up.set(xlim=(0, trace.seconds or 1.0), xlabel="seconds of the nodes' time")
     for axes in (accuracy, distance, up):
@@ -70,12 +70,12 @@ def plot_run(trace: Trace, path: Path) -> None:
     _label(trace, accuracy)
     verdict = "passed" if passed(check_expectations(trace), trace) else "FAILED"
     about = f"{scenario.nodes:,} nodes, {scenario.topology}, {trace.engine}, seed {scenario.seed}"
-    title = _plain(f"{scenario.name} ({about}): {verdict}", 120)
+    title = _escape(f"{scenario.name} ({about}): {verdict}", 120)
     figure.suptitle(title, x=0.01, ha="left", fontsize=11)
     figure.savefig(path, facecolor="white")
 
 
-def _accuracy(trace: Trace, told: dict[str, Floats], axes: Axes) -> None:
+def _accuracy(trace: Trace, columns: dict[str, Floats], axes: Axes) -> None:
     times, n = trace.times, trace.scenario.nodes
     if n <= _LINES:
         alpha = min(max(6 / n, 0.16), 0.5)
@@ -86,21 +86,21 @@ def _accuracy(trace: Trace, told: dict[str, Floats], axes: Axes) -> None:
             for q in (5, 95)
         )
         axes.fill_between(times, low, high, color=BLUE, alpha=0.25, lw=0, label="nine nodes of ten")
-    axes.plot(times, told["worst_tenth_accuracy"], color=ORANGE, lw=1.8, label="worst tenth")
-    axes.plot(times, told["mean_accuracy"], color=_INK, lw=2.6, label="mean")
+    axes.plot(times, columns["worst_tenth_accuracy"], color=ORANGE, lw=1.8, label="worst tenth")
+    axes.plot(times, columns["mean_accuracy"], color=_INK, lw=2.6, label="mean")
     if math.isfinite(trace.alone):
         axes.axhline(trace.alone, color=_FAINT, ls="--", lw=1.3, label=f"alone {trace.alone:.2f}")
     axes.set(ylim=(0, 1.02), ylabel="accuracy on the\ncommon test set")
     axes.legend(loc="lower right", edgecolor="none", fontsize=9)
 
 
-def _distance(told: dict[str, Floats], axes: Axes) -> None:
+def _distance(columns: dict[str, Floats], axes: Axes) -> None:
     curves = {"consensus_distance": "-", "optimum_distance": "--", "mass_drift": ":"}
     for key, style in curves.items():
-        known = np.where(told[key] > 0, told[key], np.nan)
+        known = np.where(columns[key] > 0, columns[key], np.nan)
         if np.isfinite(known).any():
             label = key.replace("_", " ")
-            axes.plot(told["seconds"], known, color=_INK, lw=1.5, ls=style, label=label)
+            axes.plot(columns["seconds"], known, color=_INK, lw=1.5, ls=style, label=label)
     axes.set_ylabel("distance")
     if axes.lines:
         axes.set_yscale("log")
@@ -111,10 +111,10 @@ def _distance(told: dict[str, Floats], axes: Axes) -> None:
 
 
 def _label(trace: Trace, axes: Axes) -> None:
-    """Say above the curves what was done, in a few rows, where there is room."""
+    """Label the marks above the curves, skipping labels that do not fit."""
     free = [0.0] * _ROWS
     for mark in trace.marks:
-        text = _plain(mark.text, 40)
+        text = _escape(mark.text, 40)
         width = _CHARACTER * (len(text) + 2)
         begin = max(0.0, min(mark.at / (trace.seconds or 1.0), 1 - width))
         row = next((row for row in range(_ROWS) if free[row] <= begin), None)
@@ -127,10 +127,10 @@ def _label(trace: Trace, axes: Axes) -> None:
 
 
 def layout(topology: Rule, graph: nx.Graph) -> Floats:
-    """Where to draw every node: (n, 2) float64, y upwards.
+    """Compute node positions: (n, 2) float64, y upwards.
 
-    Rules whose ids stand in a circle are drawn as one, a torus as a grid, a star around its centre;
-    all others as if links were springs.
+    Ring-like rules are drawn as a circle, a torus as a grid, a star around its centre, and all
+    others with a spring layout.
 
     Args:
         topology: the rule.
@@ -139,8 +139,8 @@ def layout(topology: Rule, graph: nx.Graph) -> Floats:
     n = len(graph)
     if topology.name == "torus":
         columns = min(topology.parameter or math.isqrt(n - 1) + 1, n)
-        places = np.arange(n)
-        return np.stack([places % columns, -(places // columns)], axis=1).astype(np.float64)
+        positions = np.arange(n)
+        return np.stack([positions % columns, -(positions // columns)], axis=1).astype(np.float64)
     is_star = topology.name == "star" and n > 1
     if not is_star and topology.name not in _CIRCLES and n <= _SPRINGS:
         found = nx.spring_layout(graph, seed=0, iterations=200)
@@ -153,16 +153,16 @@ def layout(topology: Rule, graph: nx.Graph) -> Floats:
 def plot_topology(
     topology: Rule, members: Sequence[str], measured: Shape, name: str = ""
 ) -> Figure:
-    """A picture of a rule on some members, with what it is worth above it.
+    """Plot the graph of a topology rule, titled with its metrics.
 
     Args:
         topology: the rule.
         members: n >= 1 ids, sorted; an edge list's are named in the picture, others numbered.
         measured: the rule's shape on these members.
-        name: what to call it; the rule as it is written if empty.
+        name: the title; the rule's text if empty.
     """
     graph = nx.from_numpy_array(adjacency(topology, members))
-    places = layout(topology, graph)
+    positions = layout(topology, graph)
     figure = Figure(figsize=(8.5, 8.5), dpi=150, layout="constrained")
     axes = figure.subplots()
     axes.set_aspect("equal", anchor="NW")
@@ -178,31 +178,31 @@ def plot_topology(
         {"edge_color": RED, "width": 1.5, "ax": axes},
     )
     for some, style in zip((links, red), styles, strict=True):
-        # what closes a row or column of a grid runs beside the links between
-        length = np.hypot(*(places[some[:, 0]] - places[some[:, 1]]).T)
+        # bend the wrap-around links of a torus, so that they do not hide the others
+        length = np.hypot(*(positions[some[:, 0]] - positions[some[:, 1]]).T)
         is_bent = (length > 1) & (topology.name == "torus")
-        nx.draw_networkx_edges(graph, places, some[~is_bent], **style)
+        nx.draw_networkx_edges(graph, positions, some[~is_bent], **style)
         if is_bent.any():
-            nx.draw_networkx_edges(graph, places, some[is_bent], **style, **_BENT)
-    dot = _dot_points(places)
+            nx.draw_networkx_edges(graph, positions, some[is_bent], **style, **_BENT)
+    dot = _dot_points(positions)
     colours = [RED if len(red) and node == 0 else BLUE for node in graph]
-    nx.draw_networkx_nodes(graph, places, node_size=dot**2, node_color=colours, ax=axes)
+    nx.draw_networkx_nodes(graph, positions, node_size=dot**2, node_color=colours, ax=axes)
     if len(graph) <= _NAMES:
         names = members if topology.links else [str(node) for node in graph]
-        above = places + np.array([0, np.ptp(places, axis=0).max() * dot / 900])
-        labels = {node: _plain(one, 14) for node, one in enumerate(names)}
+        above = positions + np.array([0, np.ptp(positions, axis=0).max() * dot / 900])
+        labels = {node: _escape(one, 14) for node, one in enumerate(names)}
         nx.draw_networkx_labels(
             graph, above, labels, font_size=9, verticalalignment="bottom", ax=axes
         )
-    title = _plain(name or (topology.name if topology.links else topology.text), 60)
+    title = _escape(name or (topology.name if topology.links else topology.text), 60)
     nodes = f"{measured.nodes:,} node{'s' * (measured.nodes != 1)}"
     figure.suptitle(f"{title}: {nodes}", x=0.01, ha="left", fontsize=12, weight="bold")
-    axes.set_title(_worth(measured), fontsize=9.5, color=_FAINT, loc="left")
+    axes.set_title(_metrics_text(measured), fontsize=9.5, color=_FAINT, loc="left")
     figure.supxlabel(note.removeprefix("; "), x=0.01, ha="left", fontsize=9, color=_FAINT)
     return figure
 
 
-def _worth(measured: Shape) -> str:
+def _metrics_text(measured: Shape) -> str:
     low, high = measured.degree_min, measured.degree_max
     return (
         f"{measured.links:,} link{'s' * (measured.links != 1)}, "
@@ -212,20 +212,20 @@ def _worth(measured: Shape) -> str:
 
 
 def _links_of_one(topology: Rule, graph: nx.Graph) -> tuple[NDArray[np.int64], str]:
-    """The links of the first node, or those that it happens to use, and what they are."""
+    """Return the links of the first node (one draw, for random rules) and their caption."""
     others, note = np.array(sorted(graph[0]), int), "red: the links of one node"
     if topology.draws is not None:
         others = np.random.default_rng(0).permutation(others)[: topology.draws]
-        note = f"red: whom one node happens to ask in one cycle, {len(others)} of {len(graph) - 1}"
+        note = f"red: the peers one node picks in one cycle, {len(others)} of {len(graph) - 1}"
     if topology.name in ("star", "edges") or len(graph) <= 3 or len(others) > _RED_LINKS:
         others, note = others[:0], ""
     return np.stack([np.zeros_like(others), others], axis=1), note
 
 
-def _dot_points(places: Floats) -> float:
-    """The diameter of a dot: no two of them touch."""
-    at = places.astype(np.float32).view(np.complex64).ravel()
+def _dot_points(positions: Floats) -> float:
+    """The dot diameter, in points, at which no two nodes overlap."""
+    at = positions.astype(np.float32).view(np.complex64).ravel()
     apart = np.abs(np.subtract.outer(at, at))
     np.fill_diagonal(apart, np.inf)
-    side = float(np.ptp(places, axis=0).max()) or 1.0
+    side = float(np.ptp(positions, axis=0).max()) or 1.0
     return float(np.clip(0.6 * apart.min() / side * 520, 0.8, 26.0))

@@ -1,6 +1,6 @@
-"""What real nodes are told of a scenario, and what of it they cannot play.
+"""Translates a scenario into node configuration, and rejects what real processes cannot run.
 
-Rule of the file: pure functions of a scenario; nothing has started yet.
+These functions have no side effects, and are called before any process starts.
 """
 
 from __future__ import annotations
@@ -18,43 +18,43 @@ from p2pfl.scenario.load import topology_rule
 from p2pfl.scenario.spec import FAULTS, MODELLED, Scenario
 
 LOOPBACK_S = 0.002
-"""A latency up to this is loopback's own: nothing is done to it."""
+"""Latencies up to this are left to loopback itself, and not injected."""
 STATUS_S = 0.5
-"""Pause between two looks at a node."""
+"""Interval at which each node's status is polled."""
 
-_ELSEWHERE = {
-    "disk_full": "fills no disk of this device",
-    "torn": "cuts no power",
-    "clock_jump": "leaves this device's clock alone",
+_UNSUPPORTED_FAULTS = {
+    "disk_full": "cannot fill the disk of this device",
+    "torn": "cannot cut the power",
+    "clock_jump": "cannot change this device's clock",
 }
 
 
 def check_supported(scenario: Scenario) -> None:
-    """Check that real processes can play all of it.
+    """Check that real processes can run the whole scenario.
 
     Raises:
-        ConfigError: naming the key that they cannot, or that cannot be read.
+        ConfigError: a key is unsupported or invalid; the text names it.
     """
     network, expect, attack = scenario.network, scenario.expect, scenario.adversary.attack
-    unseen = ("messages_per_cycle", "mass_drift", "optimum_distance")
+    unmeasurable = ("messages_per_cycle", "mass_drift", "optimum_distance")
     reasons: dict[str, tuple[object, str]] = {
-        "network.sees": (network.sees, "tells every node of all others"),
+        "network.sees": (network.sees, "cannot limit discovery"),
         "churn.silent": (scenario.churn.silent or None, "ends processes, whose ports then refuse"),
         **{
             f"expect.{name}": (str(bound), "cannot measure that from outside")
             for name, bound in expect.bounds().items()
-            if name in unseen
+            if name in unmeasurable
         },
         **{
-            f"faults.events.{number}.{event.kind}": (event.who[0], _ELSEWHERE[event.kind])
+            f"faults.events.{number}.{event.kind}": (event.who[0], _UNSUPPORTED_FAULTS[event.kind])
             for number, event in enumerate(scenario.faults.events)
-            if event.kind in _ELSEWHERE
+            if event.kind in _UNSUPPORTED_FAULTS
         },
     }
     if scenario.task.name in MODELLED:
-        reasons["task.name"] = scenario.task.name, "knows tasks with data only"
+        reasons["task.name"] = scenario.task.name, "supports tasks with data only"
     if attack != "none":
-        reasons["adversary.attack"] = attack, "has no hostile nodes, only honest ones"
+        reasons["adversary.attack"] = attack, "has no byzantine nodes"
     for key, (value, why) in reasons.items():
         if value is not None:
             raise ConfigError(
@@ -66,7 +66,7 @@ def check_supported(scenario: Scenario) -> None:
 
 
 def needs_network(scenario: Scenario) -> bool:
-    """Whether anything is to happen on the way between nodes; else they talk directly."""
+    """Whether the scenario needs network fault injection; otherwise nodes talk directly."""
     network, faults, churn = scenario.network, scenario.faults, scenario.churn
     return bool(
         network.latency_s > LOOPBACK_S
@@ -83,30 +83,30 @@ def needs_network(scenario: Scenario) -> bool:
     )
 
 
-def node_config(scenario: Scenario, place: int, step_s: float) -> dict[str, Any]:
-    """The configuration file of the node at a place: what is not the default.
+def node_config(scenario: Scenario, index: int, step_s: float) -> dict[str, Any]:
+    """Return the non-default configuration of one node.
 
     Args:
-        step_s: how long its local steps last.
+        step_s: the duration of its local steps.
     """
     node, task = scenario.node, scenario.task
     values: dict[str, Any] = node.model_dump(
         mode="json", exclude_defaults=True, exclude_none=True, exclude={"swarm", "name", "topology"}
     )
     if "evaluate_every_s" not in node.train.model_fields_set:
-        # as often as it is looked at
+        # evaluate as often as the swarm is sampled
         seconds = scenario.duration.seconds or 0.0
         every_s = min(
             max(seconds / scenario.measure.samples, STATUS_S), node.train.evaluate_every_s
         )
         values["train"] = {**values.get("train", {}), "evaluate_every_s": every_s}
     own = {"learning_rate": task.learning_rate, "batch_size": task.batch_size}
-    seed = np.random.SeedSequence([scenario.seed, place]).generate_state(1)[0]
+    seed = np.random.SeedSequence([scenario.seed, index]).generate_state(1)[0]
     return {
         **{key: value for key, value in own.items() if value is not None},
         "bind": HOST,
         "interfaces": [HOST],
-        "shard": f"{place + 1}/{scenario.nodes}",
+        "shard": f"{index + 1}/{scenario.nodes}",
         "partition": str(replace(parse_partition(task.partition), minimum=task.minimum)),
         "data_seed": scenario.seed,
         "seed": int(seed),

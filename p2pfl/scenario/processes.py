@@ -1,13 +1,13 @@
-"""One real node as a process on this device, over all its lives.
+"""The child process of one real node, across restarts.
 
     PLANNED ── start ──► RUNNING ── SIGSTOP ──► FROZEN ── SIGCONT ──► RUNNING
                             │ SIGKILL              │ SIGKILL
                             ▼                      ▼
                           KILLED ── start ──► RUNNING        continues from its checkpoint
                             ·
-                          STOPPED  we asked it to end        DIED  it ended by itself
+                          STOPPED  shut down on request      DIED  exited unexpectedly
 
-Rule of the file: it does what it is told, and keeps what was heard; nothing here decides anything.
+This module sends signals and keeps the latest status; the stage makes all decisions.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ from p2pfl.lan.identity import JOURNAL
 from p2pfl.scenario.guard import Guard
 
 STOPPING_S = 3.0
-"""A node promises to be gone so long after SIGTERM; what is not is killed."""
-UNSAID_S = 0.6
-"""What a journal does not hold of the last moments of a node that was killed."""
+"""Grace period between SIGTERM and SIGKILL."""
+UNFLUSHED_S = 0.6
+"""The last seconds before a kill, which may be missing from the node's journal."""
 
 TICK_S = 0.02
 
 
 class Condition(StrEnum):
-    """What we know of a process, as its parent."""
+    """The state of a process, as seen by its parent."""
 
     PLANNED = "waiting"
     RUNNING = "running"
@@ -56,14 +56,14 @@ class NodeProcess:
         guard: starts processes that cannot outlive us.
 
     Attributes:
-        state_dir, log: its disk, and what it said, of all starts.
+        state_dir, log: its state directory, and the output of all its incarnations.
         condition: see the drawing above.
         starts: how often it was started.
-        began: when its present life was started; infinite before the first.
-        heard, heard_at: its latest `/v1/status`, and when that was; empty before the first.
-        up_since: since when it has been up in its present life; None while it is not.
-        spans: from when until when it was up, what may be missing in its journal left out.
-        cycles, sent: training cycles and bytes of all its lives, as far as they were heard of.
+        began: start time of the current incarnation; infinite before the first.
+        status, status_at: its latest `/v1/status`, and when that was; empty before the first.
+        up_since: start of the current uptime; None while it is not up.
+        spans: past (begin, end) uptime intervals, less what its journal may lack.
+        cycles, sent: training cycles and bytes reported by all its incarnations.
     """
 
     def __init__(self, name: str, command: Iterable[str], folder: Path, guard: Guard) -> None:
@@ -71,8 +71,8 @@ class NodeProcess:
         self.state_dir, self.log = folder / name, folder / f"{name}.log"
         self.condition = Condition.PLANNED
         self.starts, self.began = 0, math.inf
-        self.heard: Mapping[str, Any] = {}
-        self.heard_at = -math.inf
+        self.status: Mapping[str, Any] = {}
+        self.status_at = -math.inf
         self.up_since: float | None = None
         self.spans: list[tuple[float, float]] = []
         self.cycles = self.sent = 0
@@ -87,17 +87,17 @@ class NodeProcess:
 
     @property
     def exit_code(self) -> int | None:
-        """Of its latest life, negative for a signal; None while it lives."""
+        """Exit code of the latest process, negative for a signal; None while it runs."""
         return None if self._process is None else self._process.poll()
 
     @property
     def journals(self) -> list[Path]:
-        """All its journals that exist: those on disks that were lost, and the present one."""
+        """The existing journals: those of wiped disks, and the current one."""
         paths = (folder / JOURNAL for folder in (*self._lost, self.state_dir))
         return [path for path in paths if path.is_file()]
 
     def start(self, now: float) -> None:
-        """Start it, or start it again: it then continues from its checkpoint.
+        """Start or restart the process; a restart resumes from the checkpoint.
 
         Raises:
             NetworkError: this device cannot start a process.
@@ -111,36 +111,36 @@ class NodeProcess:
         self.starts += 1
 
     def signal(self, number: signal.Signals, condition: Condition, now: float) -> None:
-        """Send its process, which lives, a signal, after which it is in this condition."""
+        """Send a signal to the running process and record the resulting condition."""
         assert self._process is not None
         if condition is not Condition.RUNNING:
-            self.is_away(now - UNSAID_S)
+            self.mark_down(now - UNFLUSHED_S)
         self._process.send_signal(number)
         self.condition = condition
 
-    def is_away(self, now: float) -> None:
-        """It is not up any more."""
+    def mark_down(self, now: float) -> None:
+        """Close the current uptime interval."""
         if self.up_since is not None:
             self.spans.append((self.up_since, max(self.up_since, now)))
             self.up_since = None
 
     def wipe(self) -> None:
-        """Its disk is empty: what was on it is moved aside, for us to look at."""
+        """Simulate a lost disk by moving the state directory aside."""
         if self.state_dir.exists():
             aside = self.state_dir.with_name(f"{self.name}.lost-{len(self._lost) + 1}")
             self.state_dir.rename(aside)
             self._lost.append(aside)
 
     def has_died(self, now: float) -> bool:
-        """Whether it ended though nobody asked it to; true once for each such end."""
+        """Whether the process exited without being asked to; true once per exit."""
         if self.is_alive and self.exit_code is not None:
             self.condition = Condition.DIED
-            self.is_away(now)
+            self.mark_down(now)
             return True
         return False
 
-    async def ended(self) -> bool:
-        """Wait until its process is gone; whether it went in time, else it is killed."""
+    async def wait_for_exit(self) -> bool:
+        """Wait for the process to exit; kill it and return False if it takes too long."""
         with suppress(TimeoutError):
             async with asyncio.timeout(STOPPING_S):
                 while self._process is not None and self.exit_code is None:  # noqa: ASYNC110
@@ -151,24 +151,24 @@ class NodeProcess:
         self._process.wait()
         return False
 
-    def last_words(self, lines: int = 6) -> str:
-        """How it ended by itself, and the end of its log."""
-        said = ""
+    def exit_report(self, lines: int = 6) -> str:
+        """Describe an unexpected exit, with the tail of the log."""
+        tail = ""
         with suppress(OSError), self.log.open(encoding="utf-8", errors="replace") as file:
-            said = "".join(deque((line for line in file if line.strip()), lines)).rstrip()
+            tail = "".join(deque((line for line in file if line.strip()), lines)).rstrip()
         code = self.exit_code
         how = f"exit code {code}" if code is None or code >= 0 else f"signal {-code}"
         return (
-            f"{self.name} ended by itself ({how}); the end of {self.log}:\n"
-            f"{said or 'it said nothing'}"
+            f"{self.name} exited unexpectedly ({how}); the end of {self.log}:\n"
+            f"{tail or 'the log is empty'}"
         )
 
-    def hear(self, now: float, status: Mapping[str, Any]) -> None:
-        """Take up its `/v1/status`, and add what it has done since the last time."""
-        last, self.heard, self.heard_at = self.heard, status, now
-        is_same = last.get("node") == status["node"]  # with its disk it lost its identity
-        is_same_life = is_same and last["incarnation"] == status["incarnation"]
-        if is_same_life or not is_same:
-            self.cycles += status["cycles"] - (last["cycles"] if is_same_life else 0)
-        # else nobody knows how many of its cycles are those of an earlier life
-        self.sent += max(status["bytes_out"] - (last["bytes_out"] if is_same_life else 0), 0)
+    def update_status(self, now: float, status: Mapping[str, Any]) -> None:
+        """Store a `/v1/status` reply and accumulate its counters."""
+        last, self.status, self.status_at = self.status, status, now
+        is_same = last.get("node") == status["node"]  # a wiped node has a new identity
+        is_same_process = is_same and last["incarnation"] == status["incarnation"]
+        if is_same_process or not is_same:
+            self.cycles += status["cycles"] - (last["cycles"] if is_same_process else 0)
+        # otherwise its count includes an unknown number of cycles from the checkpoint
+        self.sent += max(status["bytes_out"] - (last["bytes_out"] if is_same_process else 0), 0)

@@ -1,8 +1,7 @@
-"""Shows a run while it is computed, and tells at its end what became of it.
+"""Terminal output of a run: live progress and the final result.
 
-Rule of the file: drawing is paid for by the run, so it never takes more than a hundredth of its
-time, whatever the terminal costs; and no thread is ever started, because the simulator forbids
-strangers beside its loop. What is said is never lost, only shown late.
+Drawing takes at most 1 % of the run's time, however slow the terminal. No thread is started,
+because the simulator forbids foreign threads. Messages may be shown late but are not lost.
 """
 
 from __future__ import annotations
@@ -36,19 +35,19 @@ from p2pfl.scenario.wording import (
 
 _BARS = "▁▂▃▄▅▆▇█"
 _CURVE = 32
-_SAID = 4
+_MESSAGES = 4
 _STYLES = {"training": "green", "alone": "green", "killed": "bold red", "died": "bold red"}
 _STYLES |= {"frozen": "bold red", "starting": "yellow", "waiting": "dim", "away": "dim"}
 _REDRAW_S, _LINE_EVERY_S = 0.2, 2.0
 _COST_SHARE = 0.01
-"""Of the run's time that drawing may take."""
+"""Maximum share of the run's time spent on drawing."""
 _NOTES, _DEATHS = 5, 3
 _VERDICT = ("bound", "measured", "")
 
 
 @contextmanager
 def progress_display(console: Console, title: str) -> Iterator[Callable[[Progress], None]]:
-    """What shows progress while the block runs, to be called as often as one likes.
+    """Yield a progress callback, which limits its own rate.
 
     On a terminal it is one screen, redrawn in place; elsewhere lines; nothing on a quiet console.
     """
@@ -68,17 +67,17 @@ class _Screen:
     def __init__(self, console: Console, title: str) -> None:
         self._title = title
         self._live = Live(console=console, auto_refresh=False)
-        self._said: deque[str] = deque(maxlen=_SAID)
+        self._messages: deque[str] = deque(maxlen=_MESSAGES)
         self._curves = Curves()
         self._last: Progress | None = None
         self._next_at = 0.0
         self._live.start()
 
     def show(self, progress: Progress) -> None:
-        """Take it up, and redraw if that was long enough ago."""
+        """Record the progress, and redraw if due."""
         self._last = progress
-        if progress.said:
-            self._said.append(message_line(progress))
+        if progress.message:
+            self._messages.append(message_line(progress))
         self._curves.take(progress)
         began = time.monotonic()
         if began >= self._next_at:
@@ -87,68 +86,68 @@ class _Screen:
             self._next_at = ended + max(_REDRAW_S, (ended - began) / _COST_SHARE)
 
     def end(self) -> None:
-        """Show how it stood last, and give the cursor back."""
+        """Draw the final state and restore the cursor."""
         if self._last is not None:
             self._draw(self._last)
         self._live.stop()
 
     def _draw(self, progress: Progress) -> None:
-        drawn = screen(self._title, progress, self._curves, self._said)
+        drawn = screen(self._title, progress, self._curves, self._messages)
         # a terminal shows "^C" where the cursor is; on a new line it would shift what we draw over
         width = self._live.console.width - len("^C")
         self._live.update(Constrain(drawn, width), refresh=True)
 
 
 class _Lines:
-    """A line for everything that is said, and one every few seconds."""
+    """Prints every message, and a status line every few seconds."""
 
     def __init__(self, console: Console, title: str) -> None:
         self._console = console
         self._next_at = 0.0
-        self._untold: Progress | None = None
-        self._page = self._told = ""
-        self._say(title)
+        self._unprinted: Progress | None = None
+        self._page = self._printed = ""
+        self._print(title)
 
     def show(self, progress: Progress) -> None:
-        """Say what was said, and how it stands if the last time is long enough ago."""
-        self._untold = progress
+        """Print the message, if any, and the status line if due."""
+        self._unprinted = progress
         if progress.page != self._page:
             self._page = progress.page
-            self._say(page_line(progress.page))
-        if progress.said:
-            self._say(message_line(progress))
+            self._print(page_line(progress.page))
+        if progress.message:
+            self._print(message_line(progress))
         now = time.monotonic()
         if now >= self._next_at:
             self._next_at = now + _LINE_EVERY_S
             self.end()
 
     def end(self) -> None:
-        """Say how it stood last, if that is news."""
-        if self._untold is not None and (text := status_line(self._untold)) != self._told:
-            self._say(text)
-            self._told = text
-        self._untold = None
+        """Print the latest status line, unless it is unchanged."""
+        if self._unprinted is not None and (text := status_line(self._unprinted)) != self._printed:
+            self._print(text)
+            self._printed = text
+        self._unprinted = None
 
-    def _say(self, text: str) -> None:
+    def _print(self, text: str) -> None:
         self._console.print(text, markup=False, highlight=False, soft_wrap=True)
 
 
-# --- how it looks -------------------------------------------------------------------------------
+# --- rendering ------------------------------------------------------------------------------------
 
 
 class Curves:
-    """Accuracy at equal parts of a run, one line for the mean and for each node shown."""
+    """Accuracy sparklines of the mean and of each listed node."""
 
     def __init__(self) -> None:
         self._known: dict[str, list[float | None]] = {}
 
     def take(self, progress: Progress) -> None:
-        """Note how it stands now."""
-        place = min(int(progress.done * _CURVE), _CURVE - 1)
+        """Record the current accuracies."""
+        index = min(int(progress.done * _CURVE), _CURVE - 1)
         known = {"": progress.mean} | {node.name: node.accuracy for node in progress.nodes}
         for name, accuracy in known.items():
             if accuracy is not None:
-                self._known.setdefault(name, [None] * _CURVE)[place] = accuracy
+                self._known.setdefault(name, [None] * _CURVE)[index] = accuracy
 
     def of(self, name: str = "") -> str:
         """The curve of a node, or of the mean; a part without a value is blank."""
@@ -158,17 +157,17 @@ class Curves:
 
 
 def page_line(page: str) -> str:
-    """Where the swarm can be watched."""
+    """Format the address of the dashboard."""
     return f"watch it: {page} (every node has such a page, which shows all)"
 
 
 def message_line(progress: Progress) -> str:
-    """What has just been done, in one line, and when."""
-    return f"{_when(progress)}  {' '.join(progress.said.split())}"
+    """Format the message with its time, in one line."""
+    return f"{_when(progress)}  {' '.join(progress.message.split())}"
 
 
 def status_line(progress: Progress) -> str:
-    """How a run stands, in one line; where nodes are few, with the accuracy of each."""
+    """Format the progress in one line; for few nodes, with the accuracy of each."""
     mean, distance = number(progress.mean), _short(progress.distance)
     if progress.nodes:
         nodes = "  ".join(f"{one.name} {_brief(one)}" for one in progress.nodes)
@@ -180,8 +179,10 @@ def status_line(progress: Progress) -> str:
     )
 
 
-def screen(title: str, progress: Progress, curves: Curves, said: Iterable[str]) -> RenderableType:
-    """How a run stands."""
+def screen(
+    title: str, progress: Progress, curves: Curves, messages: Iterable[str]
+) -> RenderableType:
+    """Render the progress for a terminal."""
     bar = Table.grid(Column(ratio=1), Column(no_wrap=True), padding=(0, 2), expand=True)
     bar.add_row(
         ProgressBar(1.0, progress.done, complete_style="cyan", finished_style="green"),
@@ -209,7 +210,7 @@ def screen(title: str, progress: Progress, curves: Curves, said: Iterable[str]) 
     ]
     if progress.nodes:
         parts.append(_nodes(progress.nodes, curves))
-    parts += [_row((text, "yellow")) for text in said]
+    parts += [_row((text, "yellow")) for text in messages]
     return Padding(Group(*parts), (0, 1))
 
 
@@ -260,17 +261,17 @@ def _short(value: float | None) -> str:
     return "-" if value is None else f"{value:.3g}"
 
 
-# --- at the end ---------------------------------------------------------------------------------
+# --- the result -----------------------------------------------------------------------------------
 
 
 def print_result(
     trace: Trace, verdicts: list[Verdict], console: Console, files: list[Path], again: str
 ) -> None:
-    """The end of a run for people: what was expected and measured, and where the rest is.
+    """Print the verdicts, the other figures and the paths of the output files.
 
     Args:
-        files: what was written.
-        again: how to do the same again; it is told when the run failed.
+        files: the files written.
+        again: how to reproduce the run; printed if it failed.
     """
     console.print()
     if verdicts:
@@ -281,16 +282,16 @@ def print_result(
             table.add_row(title(one.name), bound, value, mark)
         console.print(table)
         console.print()
-    for name, last_words in list(trace.deaths.items())[:_DEATHS]:
-        console.print(Text(f"{name} ended though nobody asked it to", "bold red"))
-        lines = last_words.splitlines()[-12:]
+    for name, exit_report in list(trace.deaths.items())[:_DEATHS]:
+        console.print(Text(f"{name} exited unexpectedly", "bold red"))
+        lines = exit_report.splitlines()[-12:]
         console.print(Text("\n".join(f"  {row}" for row in lines)), soft_wrap=True)
     if len(trace.deaths) > _DEATHS:
         console.print(f"and {len(trace.deaths) - _DEATHS} more, in the report")
     if trace.deaths:
         console.print()
     grid = Table.grid(padding=(0, 2))
-    for name, text in _worth_knowing(trace):
+    for name, text in _details(trace):
         grid.add_row(Text(name), Text(text))
     console.print(grid)
     console.print()
@@ -307,13 +308,13 @@ def print_result(
         console.print(Text(again), soft_wrap=True)
 
 
-def _worth_knowing(trace: Trace) -> Iterator[tuple[str, str]]:
-    """What was measured that nothing was expected of."""
+def _details(trace: Trace) -> Iterator[tuple[str, str]]:
+    """Yield (label, text) for the measurements that have no expectation."""
     yield from other_figures(trace, figures(trace)).items()
-    if asked := sum(trace.outcomes.values()):
+    if total := sum(trace.outcomes.values()):
         parts = sorted(trace.outcomes.items(), key=lambda item: -item[1])
-        ended = ", ".join(f"{percent(count / asked)} {how}" for how, count in parts if count)
-        yield "exchanges", f"{asked:,}: {ended}"
+        ended = ", ".join(f"{percent(count / total)} {how}" for how, count in parts if count)
+        yield "exchanges", f"{total:,}: {ended}"
     yield "ran", run_size_text(trace)
     if trace.event_hash is not None:
         yield "event hash", f"{trace.event_hash[:16]} of {trace.events or 0:,} events"

@@ -1,8 +1,8 @@
-"""A scenario estimated from the journals of a real run: who was up when, step times, latency, loss.
+"""Estimates a scenario from the journals of a real swarm: uptime, step times, latency, loss.
 
-    read_journals()     what each node wrote down
-    estimate()          one recording of them all
-    write_scenario()    a file in TOML, with what every table was concluded from
+    read_journals()     reads each node's journal
+    estimate()          combines them into a `Recording`
+    write_scenario()    writes it as TOML, with the evidence for each table
 
     Started .. Stopped                      a node was up
     silence before Started, or to the end   it crashed
@@ -11,8 +11,8 @@
     Exchanged.seconds                       half of the 5% quantile of round trips is the latency
     Exchanged.outcome "timeout"             a loss, if the peer was up
 
-Rules of the file: estimates are medians, quantiles and ratios, which a few odd events do not move.
-A journal may be a stranger's, and hold anything. Nothing is written before the scenario is valid.
+Estimates are medians, quantiles and ratios, which are robust to outliers. Journals are untrusted
+input. Nothing is written unless the scenario is valid.
 """
 
 from __future__ import annotations
@@ -52,11 +52,11 @@ Timed: TypeAlias = tuple[float, Event]
 SILENT_S, SILENT_CYCLES, SILENT_EVALUATIONS = 3.0, 10, 3
 """A node that writes nothing for longer than each of these is frozen, asleep or dead."""
 TOGETHER_S, ENDING_S = 1.0, 3.0
-"""Who starts so soon after the first, or stops so soon before the last, was there all along."""
+"""Starts this soon after the first, and stops this soon before the last, are not churn."""
 SETTLING_S = 1.5
-"""A node is asked to stop so long before it has ended."""
+"""Assumed duration of a graceful shutdown."""
 IDLE_S = 600.0
-"""A pause of all nodes that is worth a note."""
+"""A silence of all nodes longer than this gets a note."""
 
 _MIXED = frozenset(("flow", "catch-up", "caught-up"))
 _UNANSWERED = frozenset(("timeout", "unreachable", "wire", "repeated", "mismatched"))
@@ -64,7 +64,7 @@ _UNANSWERED = frozenset(("timeout", "unreachable", "wire", "repeated", "mismatch
 
 @dataclass(frozen=True, slots=True)
 class Absence:
-    """A node was not there from `begin` to `end`, which is infinite if it never came back.
+    """An interval in which a node was down; `end` is infinite if it never returned.
 
     `lost_state`: it began untrained when it came back.
     """
@@ -76,23 +76,23 @@ class Absence:
 
     @property
     def is_restart(self) -> bool:
-        """Whether another life of the node followed."""
+        """Whether a new incarnation followed."""
         return self.how in ("stopped", "crashed") and self.end < math.inf
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Journal:
-    """What one node wrote down, with seconds since 1970; in a `Recording`, since its beginning.
+    """One node's journal. Times are Unix times; in a `Recording`, relative to its start.
 
     Attributes:
-        state_dir: where it lies.
-        run, layout: name of the run, and digest of the model.
+        state_dir: the folder it was read from.
+        swarm, layout: name of the swarm, and digest of the model.
         label, ids: the node's own name, and its ids: one, unless its identity was deleted.
-        events: with their times; of exchanges only those that the node asked for.
-        complete_since: the journal has dropped training cycles from before.
-        values: of the model; None where the node's identity cannot be read.
+        events: with their times; only exchanges that the node initiated.
+        complete_since: training cycles before this time were pruned from the journal.
+        values: the model's size; None if the node's identity file is unreadable.
         name: of the node in the scenario.
-        joined, absences: when it was there, within the recording.
+        joined, absences: its first start and its downtimes within the recording.
         losses, asked: exchanges that timed out though the peer was up; those and the answered ones.
     """
 
@@ -132,16 +132,16 @@ class Journal:
 
     @property
     def exchanges(self) -> int:
-        """How many exchanges it asked for and that took effect."""
+        """The number of initiated exchanges that took effect."""
         return sum(event.outcome in _MIXED for event in self.of(Exchanged))
 
     def up_s(self, seconds: float) -> float:
-        """How long it was there in a recording of so many seconds."""
+        """The node's uptime in a recording of this length."""
         away = (min(absence.end, seconds) - absence.begin for absence in self.absences)
         return seconds - self.joined - sum(away)
 
     def first_up(self, since: float) -> float:
-        """When it is there for the first time at or after `since`; infinite if never."""
+        """The first time at or after `since` at which the node is up; infinite if never."""
         at = max(self.joined, since)
         for absence in self.absences:
             if absence.begin <= at < absence.end:
@@ -149,23 +149,23 @@ class Journal:
         return at
 
     def is_up(self, begin: float, end: float) -> bool:
-        """Whether it is there all the time from `begin` to `end`."""
+        """Whether the node is up throughout `begin` .. `end`."""
         away = any(absence.begin < end and begin < absence.end for absence in self.absences)
         return self.joined <= begin and not away
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Recording:
-    """A real run.
+    """The estimated conditions of a real swarm.
 
     Attributes:
-        run, layout: its name, and the digest of its model.
+        swarm, layout: its name, and the digest of its model.
         zero: wall time of its beginning.
-        seconds: how long it was.
+        seconds: its duration.
         nodes: by name.
-        tables: what is known of a scenario: `topology`, and the tables compute, network and node.
-        evidence: for each table, what its values were concluded from.
-        notes: what a reader should know.
+        tables: the estimated parts of a scenario: topology, compute, network and node.
+        evidence: for each table, the measurements behind it.
+        notes: caveats for the user.
     """
 
     swarm: str
@@ -179,7 +179,7 @@ class Recording:
 
 
 def read_journals(paths: Iterable[Path]) -> list[Journal]:
-    """The journals of nodes, each once, also while their nodes run.
+    """Read each journal under the paths once; the nodes may still be running.
 
     Args:
         paths: state directories, or folders with state directories in them.
@@ -210,7 +210,7 @@ def read_journals(paths: Iterable[Path]) -> list[Journal]:
 
 
 def _read(folder: Path) -> Journal | None:
-    """A journal; None if it holds no start of a node."""
+    """Read one journal; None if it has no `Started` event."""
     path, events, complete_since = folder / JOURNAL, list[Timed](), -math.inf
     for kind in (Started, Cycle, Evaluated, Exchanged, Stopped):  # their order at equal times
         found = list(journal_entries(path, kind))
@@ -247,7 +247,7 @@ def _model_values(path: Path) -> int | None:
 
 
 def absences(events: Sequence[Timed], end: float) -> list[Absence]:
-    """When a node was not there between its first event and the end, by time.
+    """Infer a node's downtimes between its first event and `end`, in time order.
 
     Silence counts only once it has trained since its start: the first cycle may take any time.
 
@@ -291,35 +291,35 @@ def estimate(
     since: float | None = None,
     until: float | None = None,
 ) -> Recording:
-    """What a run was like.
+    """Estimate a swarm's conditions from its journals.
 
     The devices' wall clocks put their events in order: clocks that differ by seconds shift them.
 
     Args:
-        journals: of nodes of one run, >= 1.
-        config: of the nodes; what was set in it is taken as it is, the rest is estimated.
+        journals: of nodes of one swarm, >= 1.
+        config: the nodes' configuration; keys set in it are kept, the rest is estimated.
         since, until: seconds since 1970; from the first start and to the last event, if None.
 
     Raises:
-        ConfigError: there is nothing to record, or the journals are of several runs, or two of
+        ConfigError: there is nothing to record, or the journals are of several swarms, or two of
             them of the same node.
     """
-    _check_belong_together(journals)
+    _check_same_swarm(journals)
     last = max(journal.events[-1][0] for journal in journals)
     journals = [replace(j, absences=absences(j.events, last)) for j in journals]
     begin = max(since or 0.0, *(journal.complete_since for journal in journals))
     zero = min(journal.first_up(begin) for journal in journals)
-    # everybody was told to stop: the first to do so ends what they have in common
+    # when the whole swarm shuts down, the first node to stop ends the recording
     stops = [j.events[-1][0] for j in journals if isinstance(j.events[-1][1], Stopped)]
     end = min(last, until or last, *(at for at in stops if last - at <= ENDING_S))
     if end - zero < 1:
         first = min(journal.events[0][0] for journal in journals)
         raise ConfigError(
-            "there is less than 1 s to record: the journals tell of "
+            "there is less than 1 s to record: the journals cover "
             f"{moment(first)} to {moment(last)}; let the nodes run for longer, or give another "
             "--from and --until"
         )
-    nodes = _within(journals, zero, end)
+    nodes = _clip(journals, zero, end)
     tables, evidence = _estimates(nodes, end - zero)
     outside = {"swarm", "name", "topology", "stop"}
     given = config.model_dump(mode="json", exclude_unset=True, exclude_none=True, exclude=outside)
@@ -340,7 +340,7 @@ def estimate(
     )
 
 
-def _check_belong_together(journals: Sequence[Journal]) -> None:
+def _check_same_swarm(journals: Sequence[Journal]) -> None:
     for key, what in (("swarm", "swarms"), ("layout", "models")):
         groups = defaultdict[str, list[str]](list)
         for journal in journals:
@@ -356,8 +356,8 @@ def _check_belong_together(journals: Sequence[Journal]) -> None:
             )
 
 
-def _within(journals: Iterable[Journal], zero: float, end: float) -> tuple[Journal, ...]:
-    """The nodes that were up between `zero` and `end`, and only what happened then."""
+def _clip(journals: Iterable[Journal], zero: float, end: float) -> tuple[Journal, ...]:
+    """Clip the journals to `zero` .. `end`, name the nodes that were up, and count losses."""
     found = []
     for journal in sorted(journals, key=lambda j: (len(j.label), j.label, j.state_dir)):
         if (joined := journal.first_up(zero)) >= end:
@@ -391,7 +391,7 @@ def _within(journals: Iterable[Journal], zero: float, end: float) -> tuple[Journ
 def _notes(
     journals: Sequence[Journal], nodes: Sequence[Journal], zero: float, begin: float
 ) -> Iterable[str]:
-    """What a reader should know beside the figures."""
+    """Yield the caveats of a recording."""
     if begin in {journal.complete_since for journal in journals}:
         yield f"a journal is complete only since {moment(begin)}; what was before is left out"
     times = sorted(at for node in nodes for at, _ in node.events)
@@ -403,9 +403,9 @@ def _notes(
             f"clock was set; --from '{back}' leaves out what was before"
         )
     peers = {event.peer for node in nodes for event in node.of(Exchanged)}
-    if strangers := peers.difference(*(journal.ids for journal in journals)):
+    if unknown := peers.difference(*(journal.ids for journal in journals)):
         yield (
-            f"{counted(len(strangers), 'peer')} without a journal here took part; "
+            f"{counted(len(unknown), 'peer')} without a journal here took part; "
             "give their state directories too, the replay lacks them"
         )
     if trained := sum(j.events[0][0] < zero or j.of(Started)[0].age > 0 for j in journals):
@@ -413,7 +413,7 @@ def _notes(
 
 
 def _estimates(nodes: Sequence[Journal], seconds: float) -> tuple[dict[str, Any], dict[str, str]]:
-    """The tables compute, node and network, and for each what it was concluded from."""
+    """Estimate the tables compute, node and network; return them with their evidence."""
     trained = [node for node in nodes if node.steps_s]
     if not trained:
         raise ConfigError(
@@ -428,7 +428,7 @@ def _estimates(nodes: Sequence[Journal], seconds: float) -> tuple[dict[str, Any]
         "step_s": _short(_median(node.step_s or 0.0 for node in trained)),
         "jitter": _short((high - low) / 2),
     }
-    tables: dict[str, Any] = {"compute": compute, "node": {"train": _pace(trained)}}
+    tables: dict[str, Any] = {"compute": compute, "node": {"train": _train_settings(trained)}}
     evidence = {
         "compute": f"median local step of each node, and its spread: {cycles}",
         "node": f"steps, lengths and pauses of {cycles}",
@@ -438,7 +438,7 @@ def _estimates(nodes: Sequence[Journal], seconds: float) -> tuple[dict[str, Any]
     if codecs := [name for name, codec in CODECS.items() if codec.nbytes(values) == nbytes > 0]:
         tables["node"]["gossip"] = {"codec": codecs[0]}
         evidence["node"] += f"; {values:,} values were sent in {nbytes:,.0f} bytes"
-    # a way is as slow as the slower of its ends: the nearest peers tell most about oneself
+    # a link is as slow as its slower end, so the fastest round trips show a node's own latency
     trips = {
         n.name: _durations(e.seconds for e in n.of(Exchanged) if e.outcome == "flow") for n in nodes
     }
@@ -449,7 +449,7 @@ def _estimates(nodes: Sequence[Journal], seconds: float) -> tuple[dict[str, Any]
         far = {name: latency for name, latency in own.items() if latency > 2 * usual + 0.002}
         tables["network"] = {
             "latency_s": _short(usual),
-            # an exchange is lost with its question or its answer: p = 1 - (1 - q)^2
+            # an exchange is lost with its request or its reply: p = 1 - (1 - q)^2
             "loss_probability": _short(min(1 - math.sqrt(1 - lost / asked), 0.99)),
         }
         if far:
@@ -464,8 +464,8 @@ def _estimates(nodes: Sequence[Journal], seconds: float) -> tuple[dict[str, Any]
     return tables, evidence
 
 
-def _pace(trained: Sequence[Journal]) -> dict[str, Any]:
-    """What makes nodes do so many steps, so often.
+def _train_settings(trained: Sequence[Journal]) -> dict[str, Any]:
+    """Estimate the `train` settings that explain the observed cycles.
 
     K = clamp(round(cycle_target_s / step_s), 1, steps_max), and a cycle that took less than
     cycle_min_s waits (`core.limits`).
@@ -498,13 +498,13 @@ def write_scenario(
     partition: str,
     overwrite: bool = False,
 ) -> Path:
-    """Write the scenario of a recording, and give its path.
+    """Write a recording as a scenario file and return its path.
 
     Args:
         found: the recording.
-        folder: is made if it does not exist.
+        folder: created if missing.
         name: of the scenario and its file.
-        task, partition: what is learned, and how its data are split; journals do not tell.
+        task, partition: the task and its data split, which journals do not record.
         overwrite: whether a file of that name is replaced.
 
     Raises:
@@ -515,13 +515,13 @@ def write_scenario(
     factors = [_short((node.step_s or usual) / usual) for node in found.nodes]
     tables = {
         "name": name,
-        "description": f"Recorded from {counted(len(found.nodes), 'node')} of run {found.swarm}.",
+        "description": f"Recorded from {counted(len(found.nodes), 'node')} of swarm {found.swarm}.",
         "nodes": len(found.nodes),
         "task": {"name": task, "partition": partition},
         "duration": {"seconds": round(found.seconds, 3)},
         **found.tables,
         "compute": {**found.tables["compute"], "distribution": "factors", "factors": factors},
-        **_absences(found),
+        **_absence_tables(found),
     }
     text = _toml(found, tables)
     from_mapping(tomllib.loads(text), Scenario, where=path.name)
@@ -536,8 +536,8 @@ def write_scenario(
     return path
 
 
-def _absences(found: Recording) -> dict[str, Any]:
-    """Who was away, as the tables churn and faults."""
+def _absence_tables(found: Recording) -> dict[str, Any]:
+    """Express the downtimes as the tables churn and faults."""
     late = [node for node in found.nodes if node.joined > 0]
     events: list[dict[str, Any]] = [{"at": node.joined, "start": node.name} for node in late]
     pauses = list[dict[str, Any]]()
@@ -565,7 +565,7 @@ def _absences(found: Recording) -> dict[str, Any]:
 
 
 def _toml(found: Recording, tables: Mapping[str, Any]) -> str:
-    """A scenario as text: about the run, and each table with what its values come from."""
+    """Format the scenario as TOML, with notes and evidence as comments."""
     about = [
         f"Recorded by `p2pfl record` from swarm '{found.swarm}', {found.seconds:.1f} s from "
         f"{moment(found.zero)} on. The devices' wall clocks put their events in order.",
@@ -581,13 +581,13 @@ def _toml(found: Recording, tables: Mapping[str, Any]) -> str:
 
 
 def _comment(text: str) -> str:
-    """Lines of TOML that say this and nothing else, whoever chose the words."""
+    """Format untrusted text as TOML comment lines."""
     lines = textwrap.wrap(printable(text), 98)
     return "".join(f"# {line}\n" for line in lines)
 
 
 def _durations(seconds: Iterable[float]) -> list[float]:
-    """Those that can be: a stranger's journal may hold anything."""
+    """Keep only plausible durations; journals are untrusted."""
     return [value for value in seconds if 1e-9 < value < 1e9]
 
 
@@ -597,7 +597,7 @@ def _periods(events: Sequence[Event]) -> list[float]:
 
 
 def _median(values: Iterable[float]) -> float:
-    """The median; 0 of nothing."""
+    """The median; 0 if empty."""
     known = list(values)
     return float(np.median(known)) if known else 0.0
 
@@ -608,7 +608,7 @@ def _short(value: float) -> float:
 
 
 def moment(wall: float) -> str:
-    """A wall time as `--from` takes it."""
+    """Format a Unix time as `--from` accepts it."""
     return datetime.fromtimestamp(wall).astimezone().isoformat(" ", timespec="milliseconds")
 
 

@@ -1,11 +1,10 @@
-"""What stays of a simulated run to do it again: its events as bytes, their hash, and its scenario.
+"""The event log and the manifest from which a simulated run is replayed and verified.
 
 Every event of every node is packed in the order in which it happened, (nanoseconds, node, kind,
 fields), and hashed. Two runs with equal hashes did the same things at the same times, down to the
 last bit of every loss and distance.
 
-Rule of the file: nothing that differs between two runs of one seed gets in here: no wall clock, no
-memory address, no path.
+The log holds nothing that differs between runs of one seed: no wall clock, memory address or path.
 """
 
 from __future__ import annotations
@@ -39,21 +38,21 @@ from p2pfl.scenario.trace import Trace
 LOG = "events.msgpack.gz"
 """Name of the file in a run's folder."""
 
-_AT_ONCE = 1024
+_FLUSH_EVENTS = 1024
 _EVENT_BYTES = 2**20
-"""Of one event; a file from somebody else could have one that fills the memory."""
+"""Maximum size of one event, so that an untrusted file cannot exhaust memory."""
 _KINDS = {kind: re.sub(r"(?<!^)([A-Z])", r"-\1", kind.__name__).lower() for kind in get_args(Event)}
-# the node's own clock is left out: it may have been made to leap
+# the node's own clock is left out: a clock_jump fault may have shifted it
 _NAMES = {k: tuple(f.name for f in fields(k) if f.name not in ("at", "metrics")) for k in _KINDS}
 _FIELDS = {kind: attrgetter(*names) for kind, names in _NAMES.items()}
 
 
-class Diverged(Exception):  # noqa: N818 (says what happened)
-    """A replay did something else than what was recorded."""
+class Diverged(Exception):  # noqa: N818 (a result rather than an error)
+    """A replay differs from the recorded run."""
 
 
 class LoggedEvent(NamedTuple):
-    """One event as it was packed."""
+    """One entry of the event log."""
 
     ns: int
     place: int
@@ -62,12 +61,12 @@ class LoggedEvent(NamedTuple):
 
     def __str__(self) -> str:
         names = next((_NAMES[k] for k, name in _KINDS.items() if name == self.kind), ())
-        told = ", ".join(f"{n}={v!r}" for n, v in zip(names, self.values, strict=False))
-        return f"{self.ns / 1e9:.9f} s, node {self.place + 1}: {self.kind} {told}"
+        text = ", ".join(f"{n}={v!r}" for n, v in zip(names, self.values, strict=False))
+        return f"{self.ns / 1e9:.9f} s, node {self.place + 1}: {self.kind} {text}"
 
 
 class EventLog:
-    """Takes events, and hashes, writes or compares them.
+    """Hashes events, and optionally writes them or compares them with a recorded run.
 
     Args:
         path: where they are written; None keeps nothing.
@@ -75,7 +74,7 @@ class EventLog:
 
     Attributes:
         count: events so far.
-        diverged: the first difference, or that the record could not be read, once there was one.
+        diverged: the first difference or read error, if any.
     """
 
     def __init__(
@@ -93,10 +92,10 @@ class EventLog:
             self._file = gzip.GzipFile(path, "wb", compresslevel=1, mtime=0)  # type: ignore[assignment]
 
     def add(self, ns: int, place: int, event: Event) -> None:
-        """Take one event.
+        """Append one event.
 
         Raises:
-            Diverged: the recorded run had another one here.
+            Diverged: it differs from the recorded event.
         """
         kind = type(event)
         values = _FIELDS[kind](event)
@@ -105,7 +104,7 @@ class EventLog:
         packed = self._packer.pack((ns, place, _KINDS[kind], values))
         self.count += 1
         self._buffer.append(packed)
-        if len(self._buffer) >= _AT_ONCE:
+        if len(self._buffer) >= _FLUSH_EVENTS:
             self._flush()
         if self._recorded is not None:
             self._compare(LoggedEvent(*msgpack.unpackb(packed, use_list=False)), self._recorded)
@@ -116,10 +115,10 @@ class EventLog:
         return self._hash.hexdigest()
 
     def close(self) -> None:
-        """Nothing more comes.
+        """Close the log and finish the comparison.
 
         Raises:
-            Diverged: the recorded run had more.
+            Diverged: an event differed, or the recorded run has more events.
         """
         self.close_file()
         if self.diverged is not None:
@@ -129,7 +128,7 @@ class EventLog:
             raise Diverged(f"event {self.count + 1} is missing; recorded was {missing}")
 
     def close_file(self) -> None:
-        """Write what there is; also of a run that failed, so that it can be looked at."""
+        """Flush and close the file; also called after a failure, so that it can be inspected."""
         self._flush()
         if self._file is not None:
             self._file.close()
@@ -142,15 +141,17 @@ class EventLog:
         if self._file is not None:
             self._file.write(data)
 
-    def _compare(self, now: LoggedEvent, recorded: Iterator[LoggedEvent]) -> None:
+    def _compare(self, actual: LoggedEvent, recorded: Iterator[LoggedEvent]) -> None:
         try:
-            then = next(recorded, None)
+            expected = next(recorded, None)
         except ConfigError as error:
             self.diverged = error  # the record itself is damaged
             raise
-        if now != then and self.diverged is None:
-            was = f"recorded was {then}" if then is not None else "the record ends before it"
-            self.diverged = Diverged(f"event {self.count} differs: {now}; {was}")
+        if actual != expected and self.diverged is None:
+            was = (
+                f"recorded was {expected}" if expected is not None else "the record ends before it"
+            )
+            self.diverged = Diverged(f"event {self.count} differs: {actual}; {was}")
         if self.diverged is not None:
             raise self.diverged
 
@@ -181,50 +182,54 @@ def _plain(value: Any) -> Any:
     return value.item() if hasattr(value, "item") else str(value)
 
 
-# --- what a run was -----------------------------------------------------------------------------
+# --- the manifest ---------------------------------------------------------------------------------
 
 SCENARIO = "scenario.json"
-"""What a run was, in its folder: enough to do it again."""
+"""File name of the manifest, which holds all that is needed to repeat a run."""
 
 
 def write_manifest(
     scenario: Scenario, engine: str, folder: Path, trace: Trace | None = None
 ) -> None:
-    """Say in a run's folder what ran; before the run too, so that a crash leaves what repeats it.
+    """Write the manifest; also called before the run, so that a crash can be reproduced.
 
     Raises:
         OSError: it cannot be written.
     """
-    about: dict[str, Any] = {"engine": engine, "versions": versions(), "scenario": dump(scenario)}
+    manifest: dict[str, Any] = {
+        "engine": engine,
+        "versions": versions(),
+        "scenario": dump(scenario),
+    }
     if trace is not None:
-        about |= {"events": trace.events, "event_hash": trace.event_hash}
-    (folder / SCENARIO).write_text(json.dumps(about, indent=2) + "\n", encoding="utf-8")
+        manifest |= {"events": trace.events, "event_hash": trace.event_hash}
+    (folder / SCENARIO).write_text(json.dumps(manifest, indent=2) + "\n", encoding="utf-8")
 
 
 def read_manifest(folder: Path, *, allow_code: bool) -> tuple[Scenario, dict[str, Any]]:
-    """The scenario of the run in a folder, and all that `write_manifest` said of it.
+    """Return the scenario of the run in a folder, and its whole manifest.
 
     Raises:
         CodeError: its task is a Python file, and `allow_code` is False.
-        ConfigError: it is no run that can be done again.
+        ConfigError: the folder holds no run that can be replayed.
     """
     path = folder / SCENARIO
     try:
-        about = json.loads(read_bounded(path))
-        engine, values = about["engine"], about["scenario"]
+        manifest = json.loads(read_bounded(path))
+        engine, values = manifest["engine"], manifest["scenario"]
     except (OSError, ValueError, KeyError, TypeError, RecursionError) as error:
         raise ConfigError(f"{path} cannot be read: {error}; give the folder of a run") from None
     if engine != "virtual":
         raise ConfigError(f"{folder} is a run of real processes, only virtual ones replay")
-    if not about.get("event_hash"):
+    if not manifest.get("event_hash"):
         raise ConfigError(f"{folder} is a run that did not end, there is no hash to compare with")
     found = from_mapping(values, Scenario, where=str(path))
     check_code(found.task.name, allow_code=allow_code)
-    return found, about
+    return found, manifest
 
 
 def versions() -> dict[str, str]:
-    """Of what decides how a run goes."""
+    """The versions of the software that affects a run's results."""
     found = {"p2pfl": p2pfl.__version__, "python": platform.python_version()}
     for name in ("numpy", "torch"):
         with suppress(PackageNotFoundError):

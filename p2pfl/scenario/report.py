@@ -1,10 +1,10 @@
-"""The report of a run: the dashboard's page with the run in it, as one file that loads nothing.
+"""The HTML report of a run: the dashboard page with the trace embedded, in one file.
 
-The page plays what a `Trace` holds as if a node told it: `recording` gives a view in the format of
-`/v1/view` (see `p2pfl.dashboard.view`), the nodes' columns at each look, and what only a run has.
+`recording` converts a `Trace` into a view in the format of `/v1/view` (`p2pfl.dashboard.view`),
+per-node columns for each sample, and the run's verdicts and settings.
 
-Rule of the file: data go into the page as JSON, which its script writes as text, never as markup.
-The page allows its own script and style by their hashes, and nothing else.
+Data are embedded as JSON and rendered as text, never as markup. The content security policy allows
+only the page's own script and style, by their hashes.
 """
 
 from __future__ import annotations
@@ -30,22 +30,22 @@ from p2pfl.scenario.tables import series, summary
 from p2pfl.scenario.trace import STALENESS_EDGES, Floats, Trace
 from p2pfl.scenario.wording import bound_text, figure_text, other_figures, percent, title
 
-LOOKS, NODES, LINKS, MARKS = 1000, 1000, 6000, 1000
-"""Points of a curve, nodes, links and faults in a page at most."""
+SAMPLES, NODES, LINKS, MARKS = 1000, 1000, 6000, 1000
+"""Maximum samples, nodes, links and marks in a report."""
 CELLS = 60_000
-"""Looks times nodes at most, so that a page of thousands of nodes stays below a few megabytes."""
+"""Maximum samples times nodes, which keeps a report of thousands of nodes to a few megabytes."""
 PRESENCE = ("not there yet", "up", "paused", "down")
-"""What the page calls the values of `Presence`."""
+"""Labels of the values of `Presence`."""
 _MODULES = "dom format swarm chart figures graph table panels live playback main"
-"""The page's script, each part after those that it needs; no two have a name in common."""
+"""The script's modules in dependency order; they are concatenated, so names must not clash."""
 
 
 def write_report(trace: Trace, verdicts: Sequence[Verdict], path: Path, *, command: str) -> None:
-    """Write the page of a run.
+    """Write the report of a run.
 
     Args:
         verdicts: of its scenario.
-        command: what does the same again.
+        command: the command that reproduces the run.
 
     Raises:
         OSError: it cannot be written.
@@ -64,7 +64,7 @@ def page(recorded: dict[str, Any]) -> str:
         f"default-src 'none'; script-src {_hash(script)}; style-src {_hash(style)}; "
         "base-uri 'none'; form-action 'none'"
     )
-    instead = {
+    replacements = {
         '<html lang="en">': '<html lang="en" data-kind="run">',
         '<link rel="icon" href="assets/icon.svg" type="image/svg+xml">': "<meta "
         f'http-equiv="Content-Security-Policy" content="{policy}">',
@@ -73,7 +73,7 @@ def page(recorded: dict[str, Any]) -> str:
         f'</script>\n<script type="application/json" id="recorded">{data}</script>',
     }
     text = _asset("index.html")
-    for mark, wanted in instead.items():
+    for mark, wanted in replacements.items():
         assert mark in text, f"index.html has no {mark}"
         text = text.replace(mark, wanted, 1)
     return text
@@ -87,24 +87,24 @@ def _hash(text: str) -> str:
     return f"'sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}'"
 
 
-# --- what is played -----------------------------------------------------------------------------
+# --- the embedded data ----------------------------------------------------------------------------
 
 
 def recording(trace: Trace, verdicts: Sequence[Verdict], command: str) -> dict[str, Any]:
     """Everything that the page shows of a run, as plain JSON values."""
     scenario, names = trace.scenario, trace.names
-    places = _evenly(scenario.nodes, NODES)
-    looks = _evenly(len(trace.times), min(LOOKS, CELLS // max(len(places), 1)))
-    known = {place: at for at, place in enumerate(places)}
+    indices = _evenly(scenario.nodes, NODES)
+    samples = _evenly(len(trace.times), min(SAMPLES, CELLS // max(len(indices), 1)))
+    known = {index: at for at, index in enumerate(indices)}
     links = [(known[a], known[b]) for a, b in trace.links if a in known and b in known]
-    shown = f", {len(places):,} nodes are shown" if len(places) < scenario.nodes else ""
+    shown = f", {len(indices):,} nodes are shown" if len(indices) < scenario.nodes else ""
     columns = {
         "accuracy": trace.accuracy,
         "cycles": trace.cycles,
         "age": trace.age,
         "bytes_out": trace.sent,
     }
-    told_of_it = summary(trace, verdicts, command)
+    result = summary(trace, verdicts, command)
     whole = scenario.model_dump(mode="json", by_alias=True, exclude_none=True)
     return {
         "view": {
@@ -116,18 +116,18 @@ def recording(trace: Trace, verdicts: Sequence[Verdict], command: str) -> dict[s
             ],
             "staleness": {"edges": STALENESS_EDGES, "counts": trace.staleness.tolist()},
             "warnings": [
-                *(f"{node} ended by itself: {said}" for node, said in trace.deaths.items()),
+                *(f"{node} exited unexpectedly: {report}" for node, report in trace.deaths.items()),
                 *trace.notes,
             ],
         },
         "seconds": trace.seconds,
         "nodes": scenario.nodes,
-        "names": [names[place] for place in places],
-        "times": _plain(trace.times[looks], 6),
+        "names": [names[index] for index in indices],
+        "times": _rounded(trace.times[samples], 6),
         "presence": PRESENCE,
-        "states": ["".join(map(str, row)) for row in trace.presence[looks][:, places].tolist()],
+        "states": ["".join(map(str, row)) for row in trace.presence[samples][:, indices].tolist()],
         "columns": {
-            key: [_plain(row, 4) for row in values[looks][:, places]]
+            key: [_rounded(row, 4) for row in values[samples][:, indices]]
             for key, values in columns.items()
         },
         "links": [links[at] for at in _evenly(len(links), LINKS)],
@@ -137,37 +137,36 @@ def recording(trace: Trace, verdicts: Sequence[Verdict], command: str) -> dict[s
             for at, mark in enumerate(trace.marks[:MARKS])
         ],
         "texts": {
-            "state": "passed" if told_of_it.pop("ok") else "failed",
+            "state": "passed" if result.pop("ok") else "failed",
             "about": scenario.description,
-            "command": told_of_it.pop("command"),
-            "config": _toml(told_of_it["config"], scenario),
+            "command": result.pop("command"),
+            "config": _toml(result["config"], scenario),
             "settings": _toml(whole, scenario),
             "facts": f"Written by p2pfl {p2pfl.__version__}: one file, which loads nothing.",
         },
-        "facts": {"checks": _checks(trace, verdicts), "made": _made(told_of_it)},
+        "facts": {"checks": _checks(trace, verdicts), "made": _run_facts(result)},
     }
 
 
 def _curves(trace: Trace) -> dict[str, Any]:
-    """The swarm over time, as `curves.overall` in a view has it, and some more; what a node
-    sends."""
-    told_of = series(trace)
-    rows = _evenly(len(trace.times), LOOKS)
+    """The swarm's curves (`curves.overall` of a view, extended) and the send rate per node."""
+    curves = series(trace)
+    rows = _evenly(len(trace.times), SAMPLES)
     times = trace.times[rows]
     names = ("mean_accuracy", "worst_tenth_accuracy", "consensus_distance", "optimum_distance")
-    columns = [times, *(told_of[name][rows] for name in (*names, "mass_drift", "up"))]
-    sent = told_of["sent_bytes"][rows] / trace.scenario.nodes
+    columns = [times, *(curves[name][rows] for name in (*names, "mass_drift", "up"))]
+    sent = curves["sent_bytes"][rows] / trace.scenario.nodes
     took = np.diff(times)
     grown = np.diff(sent) / np.where(took > 0, took, np.nan)
     return {
-        "overall": [_plain(row, 5) for row in np.stack(columns, axis=1)],
+        "overall": [_rounded(row, 5) for row in np.stack(columns, axis=1)],
         # as the traffic of a node: time, in, out
-        "rates": [_plain(row, 5) for row in np.stack([times[1:], grown * np.nan, grown], axis=1)],
+        "rates": [_rounded(row, 5) for row in np.stack([times[1:], grown * np.nan, grown], axis=1)],
     }
 
 
 def _checks(trace: Trace, verdicts: Sequence[Verdict]) -> list[Sequence[str]]:
-    """What was expected and what became of it, then what else was measured."""
+    """Rows for the verdicts, followed by the other figures."""
     expected = [
         (
             title(one.name),
@@ -180,13 +179,13 @@ def _checks(trace: Trace, verdicts: Sequence[Verdict]) -> list[Sequence[str]]:
     return [*expected, *other_figures(trace, figures(trace)).items()]
 
 
-def _made(told: dict[str, Any]) -> list[tuple[str, str]]:
-    """How the run was made, by the plain values of its summary, and how its exchanges ended."""
-    plain = {key: value for key, value in told.items() if isinstance(value, str | int | float)}
-    asked = max(sum(told["outcomes"].values()), 1)
+def _run_facts(result: dict[str, Any]) -> list[tuple[str, str]]:
+    """Rows for the scalar values of the summary and for the outcomes of exchanges."""
+    plain = {key: value for key, value in result.items() if isinstance(value, str | int | float)}
+    total = max(sum(result["outcomes"].values()), 1)
     ended = {
-        f"exchanges {how}": f"{count:,} ({percent(count / asked)})"
-        for how, count in sorted(told["outcomes"].items(), key=lambda item: -item[1])
+        f"exchanges {how}": f"{count:,} ({percent(count / total)})"
+        for how, count in sorted(result["outcomes"].items(), key=lambda item: -item[1])
     }
     return [(key.replace("_", " "), str(value)) for key, value in (plain | ended).items()]
 
@@ -197,13 +196,13 @@ def _toml(values: dict[str, Any], scenario: Scenario) -> str:
 
 
 def _evenly(count: int, most: int) -> list[int]:
-    """At most `most` of `count` places, evenly, the first and the last among them."""
+    """Pick at most `most` evenly spaced indices of `count`, including the first and the last."""
     chosen = np.linspace(0, count - 1, min(count, most)).round()
     return list(dict.fromkeys(map(int, chosen)))
 
 
-def _plain(values: Floats, digits: int) -> list[float | None]:
-    """Numbers as JSON has them, with so many digits that matter; None for what is none."""
+def _rounded(values: Floats, digits: int) -> list[float | None]:
+    """Round to significant digits for JSON; non-finite values become None."""
     return [
         float(f"{value:.{digits}g}") if math.isfinite(value) else None for value in values.tolist()
     ]

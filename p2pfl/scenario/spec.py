@@ -3,19 +3,18 @@
     [task]      what is learned, and how its data are split
     [duration]  how long, in cycles or in seconds
     [node]      configuration of every node: train, gossip, membership, limits
-    [compute]   how long a local step takes, and on whom longer
+    [compute]   duration of a local step, and how it varies between nodes
     [network]   latency, loss, bandwidth; [[network.nodes]] and [[network.links]] for exceptions
-    [churn]     who comes and goes, by chance, by a trace, or as [[churn.events]] say
-    [faults]    what else goes wrong, by chance or as [[faults.events]] say
-    [adversary] which nodes are hostile, and what they do
+    [churn]     nodes leaving and joining: at random, from a trace, or by [[churn.events]]
+    [faults]    other faults: at random, or by [[faults.events]]
+    [adversary] byzantine nodes and their attack
     [measure]   how often the swarm is sampled
     [expect]    bounds; a run passes only if every one of them holds
 
 Seconds are the nodes' own: virtual ones in the simulator, real ones with processes. `who` is a
 share of the nodes (0.3), a number of them (3), or names and ranges ("n01", "n05-n08", "all").
 
-Rule of the file: tables are frozen, unknown keys are errors, every value is bounded, and keys that
-do nothing together are refused.
+Tables are frozen, every value is bounded, and unknown keys or keys without effect are errors.
 """
 
 from __future__ import annotations
@@ -54,11 +53,11 @@ class Table(BaseModel):
     )
 
 
-def _only(given: Sequence[str], known: Sequence[str]) -> str:
-    """The one key that was given of those that exclude each other.
+def _exactly_one(given: Sequence[str], known: Sequence[str]) -> str:
+    """Return the one given key of a mutually exclusive set.
 
     Raises:
-        ValueError: none was, or several.
+        ValueError: none or several were given.
     """
     if len(given) != 1:
         what = " and ".join(given) or "none"
@@ -66,18 +65,18 @@ def _only(given: Sequence[str], known: Sequence[str]) -> str:
     return given[0]
 
 
-def _in_order(begins_s: float, ends_s: float | None) -> None:
+def _check_order(begins_s: float, ends_s: float | None) -> None:
     if ends_s is not None and ends_s <= begins_s:
         raise ValueError(f"ends_s is {ends_s:g}, must be after begins_s = {begins_s:g}")
 
 
-# --- who is meant -------------------------------------------------------------------------------
+# --- node selectors -------------------------------------------------------------------------------
 
 _NAMES = re.compile(r"n([0-9]{1,9})(?:-n?([0-9]{1,9}))?")
 
 
-def _checked(who: Any) -> Any:
-    """Before pydantic tries one type after the other, so that a mistake is one sentence."""
+def _check_selector(who: Any) -> Any:
+    """Validate a selector ahead of pydantic, which would report one error per type of the union."""
     match who:
         case bool():
             pass
@@ -88,22 +87,22 @@ def _checked(who: Any) -> Any:
         case float() | int():
             return who
         case str():
-            return _checked((who,))
+            return _check_selector((who,))
         case list() | tuple() if who and all(isinstance(text, str) for text in who):
             for text in who:
                 if text != "all" and not _NAMES.fullmatch(text):
                     raise ValueError(
-                        f"'{text}' names nobody, expected 'all', a name (n3) or a range (n3-n7)"
+                        f"'{text}' names no node, expected 'all', a name (n3) or a range (n3-n7)"
                     )
             return tuple(who)
     raise ValueError("expected a share (0.3), a number (3), or names and ranges (['n1', 'n5-n8'])")
 
 
-Who: TypeAlias = Annotated[int | float | tuple[str, ...], BeforeValidator(_checked)]
+Who: TypeAlias = Annotated[int | float | tuple[str, ...], BeforeValidator(_check_selector)]
 
 
 def resolve_names(who: Sequence[str], nodes: int) -> list[int]:
-    """The places (from 0) of the nodes that names and ranges mean, in order, each once.
+    """Resolve names and ranges to indices, in the given order and without duplicates.
 
     Raises:
         ConfigError: a name is not one of n1 .. n`nodes`.
@@ -112,7 +111,7 @@ def resolve_names(who: Sequence[str], nodes: int) -> list[int]:
     for text in who:
         match = _NAMES.fullmatch("n1-n" + str(nodes) if text == "all" else text)
         if match is None:
-            raise ConfigError(f"'{text}' names nobody, expected a name (n3) or a range (n3-n7)")
+            raise ConfigError(f"'{text}' names no node, expected a name (n3) or a range (n3-n7)")
         first, last = int(match[1]), int(match[2] or match[1])
         if not 1 <= first <= last <= nodes:
             raise ConfigError(f"'{text}' is not within n1 .. n{nodes}")
@@ -121,24 +120,24 @@ def resolve_names(who: Sequence[str], nodes: int) -> list[int]:
 
 
 def count_of(who: int | float, among: int) -> int:
-    """How many of so many nodes a number or a share means, at least one."""
+    """Convert a number, or a share of `among`, to a node count of at least one."""
     return max(1, round(who * among)) if isinstance(who, float) else who
 
 
 def names(nodes: int) -> tuple[str, ...]:
     """The nodes' names, n1 .. n20 padded to equal length, so that they sort by number."""
     width = len(str(nodes))
-    return tuple(f"n{place:0{width}d}" for place in range(1, nodes + 1))
+    return tuple(f"n{index:0{width}d}" for index in range(1, nodes + 1))
 
 
-# --- the setting --------------------------------------------------------------------------------
+# --- task, compute and network --------------------------------------------------------------------
 
 MODELLED = ("averaging", "quadratic")
-"""Tasks without data, which only the simulator knows."""
+"""Synthetic tasks without data, available only in the simulator."""
 
 
 class TaskSpec(Table):
-    """What is learned, and who holds which data."""
+    """The learning task and the split of its data."""
 
     name: str = Field(
         "digits",
@@ -160,7 +159,7 @@ class TaskSpec(Table):
 
 
 class Duration(Table):
-    """How long: exactly one of the two."""
+    """The length of the run: exactly one of the two keys."""
 
     cycles: Count | None = Field(
         None, description="until the nodes have done so many training cycles on average"
@@ -168,7 +167,7 @@ class Duration(Table):
     seconds: Positive | None = Field(None, le=1e9, description="of the nodes' time")
 
     @model_validator(mode="after")
-    def _one_of_them(self) -> Duration:
+    def _check_exclusive(self) -> Duration:
         if (self.cycles is None) == (self.seconds is None):
             raise ValueError("exactly one of 'cycles' and 'seconds' is needed")
         return self
@@ -193,7 +192,7 @@ class Compute(Table):
     )
 
     @model_validator(mode="after")
-    def _has_what_it_needs(self) -> Compute:
+    def _check_keys(self) -> Compute:
         if "sigma" in self.model_fields_set and self.distribution != "lognormal":
             raise ValueError(f'sigma does nothing with distribution = "{self.distribution}"')
         for key in ("factors", "trace"):
@@ -203,14 +202,14 @@ class Compute(Table):
 
 
 class Link(Table):
-    """What a way through the network is like, where it differs from the rest."""
+    """Overrides of the network's latency and loss."""
 
     latency_s: NonNegative | None = None
     loss_probability: Probability | None = None
 
 
 class NodeLink(Link):
-    """Some nodes' connection; what is not said is as for all."""
+    """The connection of some nodes; unset keys take the network's values."""
 
     who: Who
     up_bytes_per_s: Positive | None = None
@@ -218,7 +217,7 @@ class NodeLink(Link):
 
 
 class OneWay(Link):
-    """The way from some nodes to others, in this direction only."""
+    """A directed link from some nodes to others."""
 
     from_: Who = Field(alias="from")
     to: Who
@@ -231,47 +230,47 @@ class NetworkSpec(Table):
     latency_s: NonNegative = Field(0.002, le=1e6, description="one way, median")
     latency_sigma: NonNegative = Field(0.0, le=10, description="of its lognormal spread by message")
     loss_probability: Probability = Field(
-        0.0, description="of each message, requests and answers alike; the asker waits in vain"
+        0.0, description="of each message, request or reply; the initiator times out"
     )
     up_bytes_per_s: Positive | None = Field(None, description="of each node; None: no limit")
     down_bytes_per_s: Positive | None = Field(None, description="of each node; None: no limit")
     fifo: bool = Field(True, description="messages between two nodes do not overtake each other")
     sees: Count | None = Field(
-        None, description="discovery tells a node of so many others at most; None: of all"
+        None, description="maximum peers that a node finds by discovery; None: all"
     )
     nodes: tuple[NodeLink, ...] = ()
     links: tuple[OneWay, ...] = ()
 
 
-# --- who comes and goes -------------------------------------------------------------------------
+# --- churn ----------------------------------------------------------------------------------------
 
 
 class ChurnEvent(Table):
-    """At a time, something happens to some nodes: exactly one of kill, stop and start."""
+    """A scheduled action on some nodes: exactly one of kill, stop and start."""
 
     at: NonNegative
     kill: Who | None = Field(None, description="they crash: memory is lost, the disk is not")
-    stop: Who | None = Field(None, description="they end in order: settle, save, say goodbye")
-    start: Who | None = Field(None, description="of those that are down, or not there yet")
+    stop: Who | None = Field(None, description="they shut down gracefully: settle, save, leave")
+    start: Who | None = Field(None, description="they start; drawn from nodes that are down")
     lost_state: bool = Field(False, description="start: their disks are empty")
 
     @model_validator(mode="after")
-    def _one_of_them(self) -> ChurnEvent:
+    def _check_exclusive(self) -> ChurnEvent:
         kinds = ("kill", "stop", "start")
-        _only([kind for kind in kinds if getattr(self, kind) is not None], kinds)
+        _exactly_one([kind for kind in kinds if getattr(self, kind) is not None], kinds)
         return self
 
 
 class Churn(Table):
-    """Who comes and goes."""
+    """Nodes leaving and joining."""
 
     mode: Literal["none", "on-off", "diurnal", "trace"] = Field(
-        "none", description="by chance with exponential times, by the hour, or as in `trace`"
+        "none", description="random exponential sessions, a daily cycle, or as in `trace`"
     )
     offline: Probability = Field(
         0.3, description="share that is away: on average (on-off), at night (diurnal)"
     )
-    session_s: Positive = Field(20.0, description="on-off: mean time between coming and going")
+    session_s: Positive = Field(20.0, description="on-off: mean length of a session")
     period_s: Positive = Field(120.0, description="diurnal: length of a day")
     trace: str | None = Field(None, description="CSV with columns node, at and up (0 or 1)")
     state: Literal["kept", "checkpoint", "lost"] = Field(
@@ -281,56 +280,56 @@ class Churn(Table):
     )
     silent: bool = Field(
         False,
-        description="who is away is off: nothing answers there; else its process has ended, and "
+        description="offline nodes are powered off, so requests time out; otherwise "
         "connections are refused at once",
     )
-    amnesia: Share = Field(0.0, description="share of comebacks that are 'lost' all the same")
-    begins_s: NonNegative = Field(0.0, description="nobody leaves by chance before")
-    ends_s: Positive | None = Field(None, description="nobody leaves by chance after; all return")
+    amnesia: Share = Field(0.0, description="share of returns with lost state, whatever `state`")
+    begins_s: NonNegative = Field(0.0, description="start of random churn")
+    ends_s: Positive | None = Field(None, description="end of random churn; all nodes return")
     absent: Who | None = Field(
-        None, description="not there at the beginning; of a number or share: the last ones"
+        None, description="nodes that do not start with the run; a number or share: the last ones"
     )
     events: tuple[ChurnEvent, ...] = ()
 
     @model_validator(mode="after")
-    def _has_what_it_needs(self) -> Churn:
+    def _check_keys(self) -> Churn:
         if (self.mode == "trace") != bool(self.trace):
             raise ValueError("'trace' and mode = \"trace\" need each other")
         idle = self.model_fields_set & {"offline", "session_s", "period_s"}
         if self.mode == "none" and idle:
             keys = ", ".join(sorted(idle))
-            raise ValueError(f'{keys}: nothing happens by chance while mode is "none"')
-        _in_order(self.begins_s, self.ends_s)
+            raise ValueError(f'{keys}: there is no random churn while mode is "none"')
+        _check_order(self.begins_s, self.ends_s)
         return self
 
 
-# --- what else goes wrong -----------------------------------------------------------------------
+# --- faults and attacks ---------------------------------------------------------------------------
 
 
 class FaultKind(NamedTuple):
-    """What a kind of fault is, as `[[faults.events]]` can say it.
+    """The description and syntax of one kind of fault in `[[faults.events]]`.
 
     Attributes:
-        about: what happens, in half a sentence.
-        told: what is said when it begins: {0} and {1} are who it hits, {all} all islands.
-        who: whom it takes: nodes that are `running`, `some` nodes in whatever condition, `two`
-            sides [from, to], or one or more `islands`.
+        about: a short description for the reference.
+        message: template for its start: {0} and {1} are the affected nodes, {all} all islands.
+        who: its targets: `running` nodes, `some` nodes in any state, `two` sides [from, to], or one
+            or more `islands`.
         until: whether its end `may`, `must` or can `never` be given.
     """
 
     about: str
-    told: str
+    message: str
     who: Literal["running", "some", "two", "islands"] = "running"
     until: Literal["may", "must", "never"] = "may"
 
 
 FAULTS: dict[str, FaultKind] = {
     "partition": FaultKind(
-        "islands that do not hear each other; one is enough, the rest is another",
+        "islands that cannot reach each other; the remaining nodes form one more",
         "partition: {all}",
         "islands",
     ),
-    "one_way": FaultKind("[from, to]: this way is cut", "{0} → {1} cut", "two"),
+    "one_way": FaultKind("[from, to]: this direction is cut", "{0} → {1} cut", "two"),
     "hold": FaultKind(
         "messages between them wait until it is over, then all arrive",
         "messages between {0} and {1} held",
@@ -358,7 +357,7 @@ _NODES: TypeAdapter[Any] = TypeAdapter(Who)
 
 
 class FaultEvent(Table):
-    """From `at` until `until` (or for good) something is wrong; exactly one kind of it."""
+    """Exactly one kind of fault, from `at` until `until` or the end of the run."""
 
     model_config = ConfigDict(extra="allow")  # the kind, which is one of `FAULTS`
 
@@ -367,13 +366,13 @@ class FaultEvent(Table):
     by_s: Positive = Field(60.0, description="how far a clock leaps")
 
     @model_validator(mode="after")
-    def _of_one_kind(self) -> FaultEvent:
+    def _check_kind(self) -> FaultEvent:
         given = self.__pydantic_extra__ or {}
         for key in given.keys() - FAULTS.keys():
             near = difflib.get_close_matches(key, FAULTS, n=1)
             hint = f"did you mean '{near[0]}'?" if near else f"known: {', '.join(FAULTS)}"
             raise ValueError(f"unknown key '{key}', {hint}")
-        key = _only(list(given), list(FAULTS))
+        key = _exactly_one(list(given), list(FAULTS))
         kind, who = FAULTS[key], given[key]
         if kind.who == "islands" and not isinstance(who, list | tuple):
             who = (who,)  # `partition = 0.5` is short for one island of that share
@@ -393,90 +392,90 @@ class FaultEvent(Table):
 
     @property
     def kind(self) -> str:
-        """Which of `FAULTS` it is."""
+        """Its key in `FAULTS`."""
         return next(iter(self.__pydantic_extra__ or {}))
 
     @property
     def who(self) -> tuple[Who, ...]:
-        """Whom it hits: some nodes, two sides, or islands."""
+        """Its node selectors: one, or one for each side or island."""
         who = (self.__pydantic_extra__ or {})[self.kind]
         return who if FAULTS[self.kind].who in ("two", "islands") else (who,)
 
 
 class Faults(Table):
-    """What else goes wrong."""
+    """Message faults and scheduled faults."""
 
     duplicate_probability: Probability = Field(0.0, description="a request arrives twice")
     reorder_probability: Probability = Field(
         0.0, description="a message is late by up to ten latencies and overtaken"
     )
     corrupt_probability: Probability = Field(
-        0.0, description="a byte of a message flips; the receiver finds out, or does not"
+        0.0, description="a byte of a message flips; the receiver may not detect it"
     )
     events: tuple[FaultEvent, ...] = ()
 
 
 _Sent = Literal["sign-flip", "gaussian", "ipm", "alie", "dissensus", "mimic"]
 _Trained = Literal["label-flip", "backdoor", "free-riding"]
-_Told = Literal["replay", "equivocation", "non-finite", "wrong-shape", "old-age"]
-_Crowding = Literal["slow-drip", "flooding", "sybils"]
-AttackName = Literal["none", _Sent, _Trained, _Told, _Crowding]
+_Protocol = Literal["replay", "equivocation", "non-finite", "wrong-shape", "old-age"]
+_Resource = Literal["slow-drip", "flooding", "sybils"]
+AttackName = Literal["none", _Sent, _Trained, _Protocol, _Resource]
 TRAINED = get_args(_Trained)
-"""Attacks by what is trained, which is so from beginning to end."""
+"""Attacks on training itself, which last for the whole run."""
 
 
 class Adversary(Table):
-    """Hostile members: they stay up, know all models and agree on what they do."""
+    """Byzantine nodes: they stay up, know all models and collude."""
 
     attack: AttackName = Field(
-        "none", description="what they do, see docs/robustness.md; none: nobody is hostile"
+        "none", description="see docs/robustness.md; none: all nodes are honest"
     )
     who: Who = Field(
-        0.2, description="who they are; of a share or a number: evenly spread over the names"
+        0.2, description="the byzantine nodes; a share or a number is spread evenly over the names"
     )
     strength: NonNegative | None = Field(
-        None, description="of the attack, by its own measure; None: the attack's usual one"
+        None, description="of the attack, in its own unit; None: the attack's default"
     )
-    begins_s: NonNegative = Field(0.0, description="they are honest before")
-    ends_s: Positive | None = Field(None, description="they are honest after; None: never again")
+    begins_s: NonNegative = Field(0.0, description="start of the attack")
+    ends_s: Positive | None = Field(None, description="end of the attack; None: never")
     adaptive: Literal["never", "clip", "reach"] = Field(
         "clip",
-        description="against rule clip. never: they say what the attack says; clip: they shorten "
-        "answers to the clip that the question names; reach: and questions to what the receiver "
-        "just does not refuse",
+        description="against rule clip. never: send the attack's values unchanged; clip: scale "
+        "replies to the request's clip radius; reach: also scale requests to the largest "
+        "distance that the responder accepts",
     )
     keyed: bool = Field(
-        True, description="the run has a key: nobody can speak for another (mutual TLS)"
+        True, description="the swarm has a key, so nodes cannot be impersonated (mutual TLS)"
     )
 
     @model_validator(mode="after")
-    def _has_what_it_needs(self) -> Adversary:
+    def _check_keys(self) -> Adversary:
         if self.attack == "none" and "strength" in self.model_fields_set:
             raise ValueError('strength does nothing with attack = "none"')
         if self.attack in TRAINED and (self.begins_s > 0 or self.ends_s is not None):
             raise ValueError(
-                f"{self.attack} is about what is trained, from beginning to end: "
+                f"{self.attack} affects training from beginning to end: "
                 "leave begins_s and ends_s out"
             )
-        _in_order(self.begins_s, self.ends_s)
+        _check_order(self.begins_s, self.ends_s)
         return self
 
 
-# --- what is measured, and what must hold -------------------------------------------------------
+# --- measurements and expectations ----------------------------------------------------------------
 
 
 class Measure(Table):
-    """How the swarm is looked at from outside."""
+    """How the swarm is sampled."""
 
-    samples: int = Field(100, ge=2, le=10_000, description="looks over the whole run")
+    samples: int = Field(100, ge=2, le=10_000, description="samples over the whole run")
     last_share: Positive = Field(
         0.1, le=1, description="final figures are means over this last share of the run"
     )
     recovered_within: Positive = Field(
-        0.01, description="accuracy has recovered when it is so close to what it was"
+        0.01, description="accuracy has recovered when it is within this of its earlier level"
     )
     alone: bool = Field(
-        False, description="then let each node learn from its own data alone, to compare with"
+        False, description="afterwards train each node on its own data alone, as a baseline"
     )
 
 
@@ -492,7 +491,7 @@ class Bound(Table):
 
     @model_validator(mode="before")
     @classmethod
-    def _read(cls, text: Any) -> Any:
+    def _parse(cls, text: Any) -> Any:
         if isinstance(text, dict):
             return text
         match = re.fullmatch(r"\s*(>=|<=|>|<)\s*([-+0-9.eE_]+)\s*", str(text))
@@ -502,14 +501,14 @@ class Bound(Table):
             raise ValueError(f'is {text!r}, expected a bound such as ">= 0.95"') from None
 
     @model_serializer
-    def _written(self) -> str:
+    def _serialise(self) -> str:
         return f"{self.sign} {self.value!r}".removesuffix(".0")
 
     def __str__(self) -> str:
         return f"{self.sign} {self.value:g}"
 
     def holds(self, value: float | None) -> bool:
-        """Whether a measured value keeps it; one that could not be measured does not."""
+        """Whether a value satisfies the bound; a missing value does not."""
         return value is not None and _SIGNS[self.sign](value, self.value)
 
 
@@ -532,7 +531,7 @@ class Expect(Table):
     )
     stall_s: Bound | None = _figure("longest pause between two cycles of a node that was up")
     bytes_per_node_per_s: Bound | None = _figure("sent, message bodies")
-    messages_per_cycle: Bound | None = _figure("requests and answers sent")
+    messages_per_cycle: Bound | None = _figure("requests and replies sent")
     pending: Bound | None = _figure("most exchanges a node left unresolved at the end")
     mass_drift: Bound | None = _figure(
         "averaging: ‖Σx - Σx⁰‖/n over all nodes, flows under way accounted for"
@@ -540,24 +539,24 @@ class Expect(Table):
     recovery_s: Bound | None = _figure(
         "longest time from a fault's end until accuracy was what it had been"
     )
-    deaths: Bound | None = _figure("nodes that ended though nobody asked them to")
+    deaths: Bound | None = _figure("nodes that exited unexpectedly")
     backdoor_success: Bound | None = _figure(
         "backdoor: share of triggered samples that go to the trigger's class"
     )
     suspended: Bound | None = _figure(
-        "share of the hostile nodes that an honest one keeps away from, mean"
+        "share of the byzantine nodes that an honest node suspends or bans, mean"
     )
 
     def bounds(self) -> dict[str, Bound]:
-        """Those that were given, by name."""
+        """The bounds that are set, by name."""
         return {name: bound for name, bound in self if bound is not None}
 
 
-# --- the whole ----------------------------------------------------------------------------------
+# --- the scenario ---------------------------------------------------------------------------------
 
 
 class Scenario(Table):
-    """One experiment, whole."""
+    """A complete experiment."""
 
     name: str = Field("scenario", pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]*$", max_length=40)
     description: str = ""
@@ -565,7 +564,7 @@ class Scenario(Table):
     topology: str = Field(
         "random-2", description="neighbour rule, or a file in topologies/; see p2pfl topology list"
     )
-    seed: int = Field(0, ge=0, le=2**62, description="of everything that happens by chance")
+    seed: int = Field(0, ge=0, le=2**62, description="seeds all randomness")
     task: TaskSpec = TaskSpec()
     duration: Duration
     node: NodeConfig = NodeConfig()
@@ -585,22 +584,22 @@ class Scenario(Table):
 
     @field_validator("node")
     @classmethod
-    def _is_for_all(cls, node: NodeConfig) -> NodeConfig:
+    def _check_node_keys(cls, node: NodeConfig) -> NodeConfig:
         for key in {"swarm", "name", "topology"} & node.model_fields_set:
-            where = "is a key of the scenario itself" if key == "topology" else "is ours to give"
+            where = "is a key of the scenario itself" if key == "topology" else "is set by the run"
             raise ValueError(f"'{key}' cannot be set for nodes: it {where}")
         return node
 
     @model_validator(mode="after")
-    def _means_somebody(self) -> Scenario:
-        for who in self._meant():
+    def _check_consistency(self) -> Scenario:
+        for who in self._selectors():
             if isinstance(who, tuple):
                 try:
                     resolve_names(who, self.nodes)
                 except ConfigError as error:
                     raise ValueError(str(error)) from None
             elif isinstance(who, int) and who > self.nodes:
-                raise ValueError(f"{who} nodes are meant, there are {self.nodes}")
+                raise ValueError(f"{who} nodes are selected, there are {self.nodes}")
         if self.measure.alone and self.task.name in MODELLED:
             raise ValueError(f"measure.alone is true: {self.task.name} has no data to learn from")
         if len(self.byzantine) >= self.nodes:
@@ -611,8 +610,8 @@ class Scenario(Table):
                 raise ValueError(f"an event at {at:g} s comes after the end, {end:g} s")
         return self
 
-    def _meant(self) -> list[Any]:
-        """Whoever is meant anywhere."""
+    def _selectors(self) -> list[Any]:
+        """All node selectors in the scenario."""
         found: list[Any] = [self.churn.absent, self.adversary.who]
         for churn in self.churn.events:
             found += [churn.kill, churn.stop, churn.start]
@@ -630,11 +629,11 @@ class Scenario(Table):
 
     @property
     def byzantine(self) -> tuple[int, ...]:
-        """The places of the hostile nodes, in order."""
+        """The sorted indices of the byzantine nodes."""
         who = self.adversary.who
         if self.adversary.attack == "none":
             return ()
         if isinstance(who, tuple):
             return tuple(sorted(resolve_names(who, self.nodes)))
         count = count_of(who, self.nodes)
-        return tuple(int((place + 0.5) * self.nodes / count) for place in range(count))
+        return tuple(int((index + 0.5) * self.nodes / count) for index in range(count))

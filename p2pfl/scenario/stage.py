@@ -1,7 +1,6 @@
-"""The seam between a scenario and where it is played: the simulator, or real processes.
+"""The interface between a scenario and its engine: the simulator, or real processes.
 
-Rule of the file: what can be done to nodes, what can be done between them, and how they stand; when
-and to whom it is done is decided in `play.py`.
+A stage controls nodes and links, and samples the swarm. `play.py` decides when, and on which nodes.
 """
 
 from __future__ import annotations
@@ -18,107 +17,107 @@ Undo: TypeAlias = Callable[[], object]
 
 
 class Stage(Protocol):
-    """Where a scenario is played; nodes are places from 0, seconds are the run's own.
+    """An engine that runs nodes. Nodes are indices from 0; times are seconds since the start.
 
     Attributes:
-        sample_s: samples closer together would see the same thing twice.
-        glance_s: how often it costs little to look how the swarm stands.
-        page: address at which the swarm shows itself, if it does.
+        sample_s: the shortest useful interval between samples.
+        refresh_s: the interval at which progress is refreshed between samples.
+        page: URL of the swarm's dashboard, if it has one.
     """
 
     sample_s: float = 0.0
-    glance_s: float = math.inf
+    refresh_s: float = math.inf
     page: str = ""
 
-    # --- what is done to nodes ------------------------------------------------------------------
+    # --- nodes ------------------------------------------------------------------------------------
 
-    def is_up(self, place: int) -> bool:
+    def is_up(self, index: int) -> bool:
         """Whether a node runs, and is not frozen."""
         ...
 
-    def is_alive(self, place: int) -> bool:
+    def is_alive(self, index: int) -> bool:
         """Whether a node runs or is frozen, and was not asked to stop."""
         ...
 
-    def start(self, place: int, *, wiped: bool = False) -> bool:
-        """Start a node from its disk, or from an empty one; whether it was down."""
+    def start(self, index: int, *, wiped: bool = False) -> bool:
+        """Start a node from its disk, or from an empty one; return False if it is not down."""
         ...
 
-    def kill(self, place: int) -> None:
-        """End its process at once: it saves nothing and says nothing."""
+    def kill(self, index: int) -> None:
+        """Crash a node: it neither saves a checkpoint nor notifies its peers."""
         ...
 
-    def stop(self, place: int) -> None:
-        """Ask it to end in order."""
+    def stop(self, index: int) -> None:
+        """Ask a node to shut down gracefully."""
         ...
 
-    def wipe(self, place: int) -> None:
+    def wipe(self, index: int) -> None:
         """Empty the disk of a node that is down."""
         ...
 
-    def pause(self, place: int, *, asleep: bool = False) -> Undo:
-        """Freeze a node that is alive; gives what ends this pause, and this one only.
+    def pause(self, index: int, *, asleep: bool = False) -> Undo:
+        """Freeze a live node; return a function that ends this pause only.
 
         Args:
             asleep: messages to it are lost meanwhile; else they wait.
         """
         ...
 
-    def damage(self, place: int, event: FaultEvent) -> Undo:
-        """Do to a device what is neither a pause nor between nodes; gives what repairs it."""
+    def damage(self, index: int, event: FaultEvent) -> Undo:
+        """Inject a disk or clock fault; return a function that repairs it."""
         ...
 
-    # --- what is done between them --------------------------------------------------------------
+    # --- network ----------------------------------------------------------------------------------
 
-    def connect(self, place: int, link: NodeLink) -> None:
-        """Give a node a connection that differs from the others'."""
+    def connect(self, index: int, link: NodeLink) -> None:
+        """Override the latency, loss or bandwidth of a node's connection."""
         ...
 
-    def address(self, place: int) -> str:
-        """What a `Link` calls a node."""
+    def address(self, index: int) -> str:
+        """The node's address, as used in a `Link`."""
         ...
 
-    def change(self, way: Link) -> Undo:
-        """From now on this way differs from the rest; gives what ends that."""
+    def change(self, link: Link) -> Undo:
+        """Add a link override; return a function that removes it."""
         ...
 
     def cut(self, sources: Iterable[int], targets: Iterable[int]) -> Undo:
-        """Nothing gets from some nodes to others any more; gives what ends that."""
+        """Drop all messages from sources to targets; return a function that repairs the cut."""
         return self.change(Link(self._all(sources), self._all(targets), is_cut=True))
 
     def hold(self, sources: Iterable[int], targets: Iterable[int]) -> Undo:
-        """Messages from some nodes to others wait until what this gives lets them all go."""
+        """Hold all messages from sources to targets; return a function that releases them."""
         return self.change(Link(self._all(sources), self._all(targets), held=[]))
 
-    def _all(self, places: Iterable[int]) -> frozenset[str]:
-        return frozenset(map(self.address, places))
+    def _all(self, indices: Iterable[int]) -> frozenset[str]:
+        return frozenset(map(self.address, indices))
 
-    # --- time, and how the swarm stands ---------------------------------------------------------
+    # --- time and sampling ------------------------------------------------------------------------
 
     def now(self) -> float:
         """Seconds since the run began."""
         ...
 
     def at(self, seconds: float, do: Callable[[], None]) -> object:
-        """Plan a call at a time of the run."""
+        """Schedule a call at a time of the run."""
         ...
 
-    async def begin(self, first: Sequence[int], say: Callable[[str], None]) -> None:
-        """Wait until those who were started can begin; time begins when this ends.
+    async def begin(self, first: Sequence[int], announce: Callable[[str], None]) -> None:
+        """Wait until the initial nodes are ready; the run's clock starts on return.
 
         Args:
-            say: tells how it stands, and what has just happened.
+            announce: reports progress, with a message that may be empty.
         """
         ...
 
-    def look(self) -> Sample:
-        """How the swarm stands now."""
+    def sample(self) -> Sample:
+        """Sample the current state of the swarm."""
         ...
 
     def cycles(self) -> float:
-        """Training cycles done so far, mean over all nodes; who never came has done none."""
+        """Mean training cycles so far; nodes that never started count as 0."""
         ...
 
-    def state(self, place: int) -> str:
-        """How a node stands, in a word for people."""
+    def state(self, index: int) -> str:
+        """A node's state in one word, for display."""
         ...

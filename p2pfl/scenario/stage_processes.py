@@ -1,15 +1,14 @@
-"""The stage of a scenario with real nodes: processes on this device.
+"""The stage that runs a scenario with real node processes on this device.
 
-    begin    all first nodes train and believe all others alive; time begins here
-    play     what is planned is done when it is due; the swarm is sampled now and then
-    end      all processes stop; journals are read when nobody writes any more
+    begin    wait until all initial nodes train and see each other; the clock starts here
+    play     run scheduled calls when due, and sample the swarm
+    end      stop all processes, then read their journals
 
-Nodes serve on loopback and find each other by mDNS there. Where the scenario wants a network that
-loopback is not, their transports make it (`faulty_transport`); it is a quiet one until time begins.
+Nodes serve on loopback and find each other by mDNS there. Network faults are injected by
+`faulty_transport`, once the clock has started.
 
-Rule of the file: what a trace says was measured: by nodes of themselves, by us from outside, or
-from journals. Where that cannot be what the scenario means, a note says so; what cannot be done to
-real processes at all is refused before anything starts.
+Every value in the trace is measured: from status replies, pulled models or journals. Deviations
+from the scenario become notes; unsupported keys are rejected before anything starts.
 """
 
 from __future__ import annotations
@@ -58,21 +57,21 @@ from p2pfl.scenario.stage_sim import conditions
 from p2pfl.scenario.trace import Floats, Presence, Trace
 from p2pfl.sim.faults import Link
 
-PATIENCE_S, STARTING_S = 90.0, 600.0
-"""The nodes are given up when none found another for so long; and when one has not yet answered."""
+TIMEOUT_S, STARTING_S = 90.0, 600.0
+"""Start-up timeouts without progress: once all nodes reply, and while some are still starting."""
 PULL_VALUES_MAX = 1 << 20
-"""Above so many weights pulling every model every second would itself be a load."""
+"""Larger models are not pulled, because that would itself load the nodes."""
 SAMPLE_S, PULL_S = 0.25, 1.0
-"""Pauses between samples at least, and between pulls of all models."""
+"""Minimum interval between samples, and the interval between pulls of all models."""
 FRESH_S = 2.0
-"""What a node said longer ago says nothing of now."""
+"""Maximum age of a status that still counts as current."""
 SLOW = 1.25
-"""Local steps that took so many times what the scenario says are worth a note."""
+"""Local steps slower than this multiple of the scenario's step time get a note."""
 BEHIND = 0.05
-"""A node has caught up when its accuracy is at most so far below the others'."""
+"""A node has caught up when its accuracy is within this of the median."""
 
 PROGRAM = (sys.executable, "-P", "-m", "p2pfl", "-v")
-"""Runs p2pfl; a command follows."""
+"""The command line of p2pfl, without a subcommand."""
 
 _FAILURES = (aiohttp.ClientError, OSError, TimeoutError, KeyError, ValueError, WireError)
 
@@ -81,13 +80,12 @@ async def run_processes(scenario: Scenario, folder: Path, show: Show | None = No
     """Run a scenario with real nodes; whatever happens, no process is left.
 
     Args:
-        scenario: what runs.
+        scenario: the experiment.
         folder: state directories, logs and configuration files of the nodes go there.
-        show: told now and then how it stands.
+        show: progress callback.
 
     Raises:
-        ConfigError: real processes cannot do what the scenario says, or a node did not start; its
-            own words are passed on.
+        ConfigError: the scenario is unsupported, or a node failed to start; its log is quoted.
         NetworkError: the nodes did not find each other.
     """
     check_supported(scenario)
@@ -124,35 +122,35 @@ async def run_processes(scenario: Scenario, folder: Path, show: Show | None = No
         event_hash=None,
         wall_s=time.monotonic() - began,
         deaths=stage.deaths,
-        notes=(*stage.notes, *run.notes, *stage.remarks(events.training_s, events.steps)),
+        notes=(*stage.notes, *run.notes, *stage.device_notes(events.training_s, events.steps)),
     )
 
 
-def _others(status: Mapping[str, Any]) -> int:
+def _alive_peers(status: Mapping[str, Any]) -> int:
     """How many others a node believes alive."""
     me = status["node"]
     return sum(one["status"] == "alive" for one in status["members"] if one["node"] != me)
 
 
 class ProcessStage(Stage):
-    """See `stage.Stage`.
+    """A `Stage` of child processes.
 
     Args:
-        scenario: what runs.
+        scenario: the experiment.
         folder: of the run.
         step_s: (n,) seconds of a local step of each node.
         guard: starts processes.
-        tasks: in which starts, stops and our watching take their time.
-        session: asks nodes.
+        tasks: runs restarts, shutdowns and polling.
+        session: the HTTP client for polling.
         program: runs p2pfl.
 
     Attributes:
-        nodes: by place.
-        deaths: names of those who ended by themselves, and their last words.
-        notes: what was otherwise than the scenario says.
+        nodes: by index.
+        deaths: exit reports of nodes that exited unexpectedly, by name.
+        notes: deviations from the scenario.
     """
 
-    glance_s = SAMPLE_S
+    refresh_s = SAMPLE_S
 
     def __init__(
         self,
@@ -179,28 +177,28 @@ class ProcessStage(Stage):
             for key in ("up_bytes_per_s", "down_bytes_per_s"):
                 self._network.lines[key] = getattr(scenario.network, key) or np.nan
         self.nodes = [
-            self._planned(place, port, folder, guard, program)
-            for place, port in enumerate(ports.values())
+            self._create_node(index, port, folder, guard, program)
+            for index, port in enumerate(ports.values())
         ]
         self._zero, self._wall_zero, self._end = time.monotonic(), time.time(), 0.0
         self._has_begun = asyncio.Event()
-        self._due: set[int] = set()
-        self._back: dict[int, tuple[float, str]] = {}
+        self._restarting: set[int] = set()
+        self._recovering: dict[int, tuple[float, str]] = {}
         self._frozen = [0] * scenario.nodes
         self._asleep: dict[int, list[Undo]] = {}
         self._late: list[str] = []
         self._distance = -FRESH_S, float("nan")
-        self._say: Callable[[str], None] = lambda text: None
+        self._announce: Callable[[str], None] = lambda text: None
         self._due_calls: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = count()
-        loops = [*map(self._watch, self.nodes), self._measure(), self._keep_time()]
+        loops = [*map(self._poll_status, self.nodes), self._poll_distance(), self._run_scheduled()]
         self._loops = [tasks.create_task(loop) for loop in loops]
 
-    def _planned(
-        self, place: int, port: int, folder: Path, guard: Guard, program: Sequence[str]
+    def _create_node(
+        self, index: int, port: int, folder: Path, guard: Guard, program: Sequence[str]
     ) -> NodeProcess:
-        name = self._scenario.names[place]
-        values = node_config(self._scenario, place, float(self._step_s[place]))
+        name = self._scenario.names[index]
+        values = node_config(self._scenario, index, float(self._step_s[index]))
         values |= {"swarm": self._name, "port": port, "state_dir": str(folder / name)}
         file = folder / f"{name}.toml"
         file.write_text(tomli_w.dumps(values), encoding="utf-8")
@@ -210,38 +208,38 @@ class ProcessStage(Stage):
             command += ["--network", str(self._network.path)]
         return NodeProcess(name, command, folder, guard)
 
-    # --- what is done to nodes ------------------------------------------------------------------
+    # --- nodes ------------------------------------------------------------------------------------
 
-    def is_up(self, place: int) -> bool:
+    def is_up(self, index: int) -> bool:
         """Whether its process runs."""
-        return self.nodes[place].condition is Condition.RUNNING
+        return self.nodes[index].condition is Condition.RUNNING
 
-    def is_alive(self, place: int) -> bool:
+    def is_alive(self, index: int) -> bool:
         """Whether it has a process that was not asked to end."""
-        return self.nodes[place].is_alive
+        return self.nodes[index].is_alive
 
-    def start(self, place: int, *, wiped: bool = False) -> bool:
+    def start(self, index: int, *, wiped: bool = False) -> bool:
         """Start a process for a node that has none, as soon as its earlier one has ended."""
-        if self.is_alive(place) or place in self._due:
+        if self.is_alive(index) or index in self._restarting:
             return False
-        if self.nodes[place].starts:
-            self._due.add(place)
-            self._tasks.create_task(self._restart(place, wiped))
+        if self.nodes[index].starts:
+            self._restarting.add(index)
+            self._tasks.create_task(self._restart(index, wiped))
         else:
-            self._start(place)
+            self._start(index)
         return True
 
-    async def _restart(self, place: int, wiped: bool) -> None:
-        await self._gone(place)
+    async def _restart(self, index: int, wiped: bool) -> None:
+        await self._reap(index)
         if wiped:
-            self.nodes[place].wipe()
-        self._start(place)
-        self._due.discard(place)
+            self.nodes[index].wipe()
+        self._start(index)
+        self._restarting.discard(index)
 
-    def _start(self, place: int) -> None:
-        node, now = self.nodes[place], time.monotonic()
-        self._wake(place)
-        self._frozen[place] = 0
+    def _start(self, index: int) -> None:
+        node, now = self.nodes[index], time.monotonic()
+        self._wake(index)
+        self._frozen[index] = 0
         has_model = node.state_dir.exists()
         how = (
             "is back from its checkpoint"
@@ -250,91 +248,91 @@ class ProcessStage(Stage):
         )
         node.start(now)
         if self._has_begun.is_set():
-            self._back[place] = now, how
+            self._recovering[index] = now, how
 
-    def kill(self, place: int) -> None:
-        """SIGKILL."""
-        if self.is_alive(place):
-            self.nodes[place].signal(signal.SIGKILL, Condition.KILLED, time.monotonic())
+    def kill(self, index: int) -> None:
+        """Send SIGKILL."""
+        if self.is_alive(index):
+            self.nodes[index].signal(signal.SIGKILL, Condition.KILLED, time.monotonic())
 
-    def stop(self, place: int) -> None:
-        """SIGTERM, frozen or not, and SIGKILL if that does not help in time."""
-        if self.is_alive(place):
-            self.nodes[place].signal(signal.SIGCONT, Condition.STOPPED, time.monotonic())
-            self.nodes[place].signal(signal.SIGTERM, Condition.STOPPED, time.monotonic())
-            self._tasks.create_task(self._gone(place))
+    def stop(self, index: int) -> None:
+        """Send SIGTERM, even to a frozen node, and SIGKILL after the grace period."""
+        if self.is_alive(index):
+            self.nodes[index].signal(signal.SIGCONT, Condition.STOPPED, time.monotonic())
+            self.nodes[index].signal(signal.SIGTERM, Condition.STOPPED, time.monotonic())
+            self._tasks.create_task(self._reap(index))
 
-    async def _gone(self, place: int) -> None:
-        node = self.nodes[place]
-        if not await node.ended() and node.name not in self._late:
+    async def _reap(self, index: int) -> None:
+        node = self.nodes[index]
+        if not await node.wait_for_exit() and node.name not in self._late:
             self._late.append(node.name)
 
-    def wipe(self, place: int) -> None:
-        """Move aside what is on its disk."""
-        if not self.is_alive(place):
-            self.nodes[place].wipe()
+    def wipe(self, index: int) -> None:
+        """Move the state directory aside."""
+        if not self.is_alive(index):
+            self.nodes[index].wipe()
 
-    def pause(self, place: int, *, asleep: bool = False) -> Undo:
-        """SIGSTOP; gives what ends this pause."""
-        node, life = self.nodes[place], self.nodes[place].starts
-        self._frozen[place] += 1
+    def pause(self, index: int, *, asleep: bool = False) -> Undo:
+        """Send SIGSTOP; return a function that ends this pause."""
+        node, incarnation = self.nodes[index], self.nodes[index].starts
+        self._frozen[index] += 1
         if node.condition is Condition.RUNNING:
             node.signal(signal.SIGSTOP, Condition.FROZEN, time.monotonic())
         if asleep:
-            others = [other for other in range(len(self.nodes)) if other != place]
-            ways = [self.cut([place], others), self.cut(others, [place])]
-            self._asleep.setdefault(place, []).extend(ways)
+            others = [other for other in range(len(self.nodes)) if other != index]
+            links = [self.cut([index], others), self.cut(others, [index])]
+            self._asleep.setdefault(index, []).extend(links)
 
-        def over() -> None:
-            if node.starts != life:
+        def resume() -> None:
+            if node.starts != incarnation:
                 return
-            self._frozen[place] -= 1
-            if not self._frozen[place] and node.condition is Condition.FROZEN:
-                self._wake(place)
+            self._frozen[index] -= 1
+            if not self._frozen[index] and node.condition is Condition.FROZEN:
+                self._wake(index)
                 node.signal(signal.SIGCONT, Condition.RUNNING, time.monotonic())
                 node.up_since = time.monotonic()
-                self._back[place] = node.up_since, "goes on where it was"
+                self._recovering[index] = node.up_since, "has resumed"
 
-        return over
+        return resume
 
-    def _wake(self, place: int) -> None:
-        """Messages get to it again, and from it."""
-        for undo in self._asleep.pop(place, ()):
+    def _wake(self, index: int) -> None:
+        """Restore the links of a sleeping node."""
+        for undo in self._asleep.pop(index, ()):
             undo()
 
-    def damage(self, place: int, event: FaultEvent) -> Undo:
-        """Nothing of this device is damaged: `check_supported` has said so before the run."""
-        raise ConfigError(f"{event.kind}: real processes run on a device that is whole")
+    def damage(self, index: int, event: FaultEvent) -> Undo:
+        """Unsupported; `check_supported` rejects the built-in device faults before the run."""
+        raise ConfigError(f"{event.kind}: real processes do not support device faults")
 
-    # --- what is done between them --------------------------------------------------------------
+    # --- network ----------------------------------------------------------------------------------
 
-    def connect(self, place: int, link: NodeLink) -> None:
-        """Give a node a connection of its own."""
+    def connect(self, index: int, link: NodeLink) -> None:
+        """Override the settings of a node's connection."""
         assert self._network is not None
         for key, value in link.model_dump(exclude={"who"}, exclude_none=True).items():
-            self._network.lines[key][place] = value
+            self._network.lines[key][index] = value
 
-    def address(self, place: int) -> str:
-        """Where a node serves."""
-        return f"{HOST}:{self._ports[self.nodes[place].name]}"
+    def address(self, index: int) -> str:
+        """The address on which a node listens."""
+        return f"{HOST}:{self._ports[self.nodes[index].name]}"
 
-    def change(self, way: Link) -> Undo:
-        """Tell the nodes' transports."""
+    def change(self, link: Link) -> Undo:
+        """Add a link override and publish it to the nodes' transports."""
         network = self._network
         if network is None:
             return lambda: None
-        network.links.open(way)
-        self._tell()
+        network.links.open(link)
+        self._publish()
 
         def undo() -> None:
-            network.links.repair(way)
-            self._tell()
+            network.links.repair(link)
+            self._publish()
 
         return undo
 
-    def _tell(self) -> None:
+    def _publish(self) -> None:
         if self._network is not None and self._has_begun.is_set():
-            self._network.tell()
+            self._network.publish()
 
     # --- time -----------------------------------------------------------------------------------
 
@@ -343,49 +341,49 @@ class ProcessStage(Stage):
         return time.monotonic() - self._zero
 
     def at(self, seconds: float, do: Callable[[], None]) -> object:
-        """Plan a call; what is due at the same time is done in this order."""
+        """Schedule a call; calls due at the same time run in the order of scheduling."""
         heapq.heappush(self._due_calls, (seconds, next(self._numbers), do))
         return None
 
-    async def _keep_time(self) -> None:
-        """Make the calls that are due; what fails in one ends the run."""
+    async def _run_scheduled(self) -> None:
+        """Run scheduled calls when due; an exception in one ends the run."""
         await self._has_begun.wait()
         while True:
             while self._due_calls and self._due_calls[0][0] <= self.now():
                 heapq.heappop(self._due_calls)[2]()
             await asyncio.sleep(TICK_S)
 
-    async def begin(self, first: Sequence[int], say: Callable[[str], None]) -> None:
+    async def begin(self, first: Sequence[int], announce: Callable[[str], None]) -> None:
         """Wait until each of the first nodes has trained and found all others.
 
         Raises:
-            ConfigError: a node ended by itself; its own words are passed on.
+            ConfigError: a node exited; its log is quoted.
             NetworkError: none made progress for too long.
         """
-        nodes, best, progressed_at = [self.nodes[place] for place in first], -1, time.monotonic()
-        say(f"{len(nodes)} nodes start and look for each other")
+        nodes, best, progressed_at = [self.nodes[index] for index in first], -1, time.monotonic()
+        announce(f"{len(nodes)} nodes start and look for each other")
         while True:
             for node in nodes:
                 if node.has_died(time.monotonic()):
-                    raise ConfigError(node.last_words())
-            answering = [node for node in nodes if node.heard]
-            others = [_others(node.heard) for node in answering]
+                    raise ConfigError(node.exit_report())
+            answering = [node for node in nodes if node.status]
+            others = [_alive_peers(node.status) for node in answering]
             ready = sum(
-                found == len(nodes) - 1 and node.heard["cycles"] > 0
+                found == len(nodes) - 1 and node.status["cycles"] > 0
                 for node, found in zip(answering, others, strict=True)
             )
             if ready == len(nodes):
                 break
             if (progress := len(answering) + ready + sum(others)) > best:
                 best, progressed_at = progress, time.monotonic()
-            patience_s = PATIENCE_S if len(answering) == len(nodes) else STARTING_S
-            if time.monotonic() - progressed_at > patience_s:
+            timeout_s = TIMEOUT_S if len(answering) == len(nodes) else STARTING_S
+            if time.monotonic() - progressed_at > timeout_s:
                 raise NetworkError(
                     f"{ready} of {len(nodes)} nodes found all others, and none made progress for "
-                    f"{patience_s:g} s; see their logs in {nodes[0].log.parent}"
+                    f"{timeout_s:g} s; see their logs in {nodes[0].log.parent}"
                 )
             await asyncio.sleep(SAMPLE_S)
-            say("")
+            announce("")
         self.notes.append(
             f"time begins when all nodes know each other, {self.now():.1f} s and "
             f"{self.cycles():.0f} cycles after the first was started"
@@ -393,49 +391,49 @@ class ProcessStage(Stage):
         self._zero, self._wall_zero = time.monotonic(), time.time()
         for node in nodes:
             node.cycles, node.sent, node.up_since = 0, 0, self._zero
-        self._say = say
+        self._announce = announce
         self._has_begun.set()
         if self._network is not None:
             self._network.conditions = conditions(self._scenario)
             if self._scenario.network.latency_s <= LOOPBACK_S:
                 self._network.conditions.latency_s = 0.0
-            self._tell()
-        say(f"all {len(nodes)} nodes train and know each other")
+            self._publish()
+        announce(f"all {len(nodes)} nodes train and know each other")
 
     async def end(self) -> None:
-        """Stop everything, in order; the run is over."""
+        """Stop polling and shut all nodes down."""
         self._end = self.now()
         for loop in self._loops:
             loop.cancel()
-        for place, node in enumerate(self.nodes):
-            node.is_away(time.monotonic())
-            self.stop(place)
-        await asyncio.gather(*(self._gone(place) for place in range(len(self.nodes))))
+        for index, node in enumerate(self.nodes):
+            node.mark_down(time.monotonic())
+            self.stop(index)
+        await asyncio.gather(*(self._reap(index) for index in range(len(self.nodes))))
         if self._late:
             self.notes.append(
                 f"killed, because they did not end when asked to: {', '.join(self._late)}"
             )
 
-    # --- how they stand -------------------------------------------------------------------------
+    # --- sampling ---------------------------------------------------------------------------------
 
-    async def _watch(self, node: NodeProcess) -> None:
-        """Hear of one node; each has its own loop, so that a frozen one delays nobody."""
+    async def _poll_status(self, node: NodeProcess) -> None:
+        """Poll one node's status; each has its own loop, so a frozen node delays no other."""
         while True:
             if node.condition is Condition.RUNNING:
                 with suppress(*_FAILURES):
                     async with self._session.get(self._url(node, "status")) as response:
-                        told = await response.json()
+                        reply = await response.json()
                     # an address may be another program's by now
-                    if (told["name"], told["swarm"]) == (node.name, self._name):
-                        told["bytes_out"] -= self._pulled[told["node"], told["incarnation"]]
-                        node.hear(time.monotonic(), told)
+                    if (reply["name"], reply["swarm"]) == (node.name, self._name):
+                        reply["bytes_out"] -= self._pulled[reply["node"], reply["incarnation"]]
+                        node.update_status(time.monotonic(), reply)
             await asyncio.sleep(STATUS_S)
 
-    async def _measure(self) -> None:
-        """Pull the models of all who answer, where they are small, for their distance."""
+    async def _poll_distance(self) -> None:
+        """Periodically pull all models, if small enough, and compute the consensus distance."""
         while True:
-            nodes, at = [node for node in self.nodes if self._heard(node)], time.monotonic()
-            if nodes and nodes[0].heard["parameters"] <= PULL_VALUES_MAX:
+            nodes, at = [node for node in self.nodes if self._fresh_status(node)], time.monotonic()
+            if nodes and nodes[0].status["parameters"] <= PULL_VALUES_MAX:
                 pulled = await asyncio.gather(*map(self._pull, nodes))
                 models = [model for model in pulled if model is not None]
                 if len(models) > 1 and len({model.size for model in models}) == 1:
@@ -445,16 +443,16 @@ class ProcessStage(Stage):
 
     async def _pull(self, node: NodeProcess) -> Vector | None:
         """A node's weights, or None if it has none yet or does not answer in time."""
-        about, us = node.heard, "0" * 32
-        question = Packet(self._name, about["layout"], us, about["address"], 1, Pull())
+        about, us = node.status, "0" * 32
+        request = Packet(self._name, about["layout"], us, about["address"], 1, Pull())
         with suppress(*_FAILURES):
             async with (
                 asyncio.timeout(PULL_S),
-                self._session.post(self._url(node, "pull"), data=wire.encode(question)) as response,
+                self._session.post(self._url(node, "pull"), data=wire.encode(request)) as response,
             ):
-                answer = await response.read()
-            self._pulled[about["node"], about["incarnation"]] += len(answer)
-            body = wire.decode(answer).body
+                reply = await response.read()
+            self._pulled[about["node"], about["incarnation"]] += len(reply)
+            body = wire.decode(reply).body
             if isinstance(body, Model) and body.payload is not None:
                 return body.payload.values()
         return None
@@ -462,36 +460,36 @@ class ProcessStage(Stage):
     def _url(self, node: NodeProcess, what: str) -> str:
         return f"http://{HOST}:{self._ports[node.name]}/v1/{what}"
 
-    def _heard(self, node: NodeProcess) -> Mapping[str, Any]:
-        """What a node said last in its present life, if it runs and that was not long ago."""
-        is_fresh = node.heard_at > max(node.began, time.monotonic() - FRESH_S)
-        return node.heard if is_fresh and node.condition is Condition.RUNNING else {}
+    def _fresh_status(self, node: NodeProcess) -> Mapping[str, Any]:
+        """The latest status of a running node's current incarnation; empty if stale."""
+        is_fresh = node.status_at > max(node.began, time.monotonic() - FRESH_S)
+        return node.status if is_fresh and node.condition is Condition.RUNNING else {}
 
-    def look(self) -> Sample:
-        """As the nodes said last; also notices who has ended, and who is back."""
-        self._notice()
-        heard = [self._heard(node) for node in self.nodes]
-        was_there = np.where([node.starts > 0 for node in self.nodes], 1.0, np.nan)
+    def sample(self) -> Sample:
+        """Build a sample from the latest statuses, after checking for exits and recoveries."""
+        self._detect_changes()
+        status = [self._fresh_status(node) for node in self.nodes]
+        started = np.where([node.starts > 0 for node in self.nodes], 1.0, np.nan)
         at, distance = self._distance
         first = next((node for node in self.nodes if node.is_alive), None)
-        is_there = first is not None and first.heard_at > first.began
+        is_there = first is not None and first.status_at > first.began
         self.page = self._url(first, "").removesuffix("v1/") if first and is_there else ""
         return Sample(
             times=self.now(),
             presence=np.array([self._presence(node) for node in self.nodes], np.int8),
-            accuracy=np.array([told.get("accuracy") for told in heard], np.float64),
-            age=np.array([told.get("age") for told in heard], np.float64),
-            peers=np.array([_others(told) if told else np.nan for told in heard]),
-            cycles=was_there * [node.cycles for node in self.nodes],
-            sent=was_there * [node.sent for node in self.nodes],
-            messages=np.full(len(heard), np.nan),
+            accuracy=np.array([reply.get("accuracy") for reply in status], np.float64),
+            age=np.array([reply.get("age") for reply in status], np.float64),
+            peers=np.array([_alive_peers(reply) if reply else np.nan for reply in status]),
+            cycles=started * [node.cycles for node in self.nodes],
+            sent=started * [node.sent for node in self.nodes],
+            messages=np.full(len(status), np.nan),
             distance=distance if time.monotonic() - at < FRESH_S else np.nan,
-            pending=float(max((told["unresolved"] for told in heard if told), default=np.nan)),
+            pending=float(max((reply["unresolved"] for reply in status if reply), default=np.nan)),
         )
 
     @staticmethod
     def _presence(node: NodeProcess) -> Presence:
-        """A node is up from its first word on."""
+        """A node's presence; it counts as up from its first status reply."""
         if node.condition is Condition.FROZEN:
             return Presence.PAUSED
         if node.up_since is not None:
@@ -499,46 +497,50 @@ class ProcessStage(Stage):
         is_new = node.starts == 0 or (node.starts == 1 and node.is_alive)
         return Presence.ABSENT if is_new else Presence.DOWN
 
-    def _notice(self) -> None:
-        """Who has ended, who is up, and who is as good as the others again."""
+    def _detect_changes(self) -> None:
+        """Detect nodes that have exited, come up or recovered."""
         may_end = self._scenario.node.stop != StopConfig()
-        for place, node in enumerate(self.nodes):
+        for index, node in enumerate(self.nodes):
             if self._has_begun.is_set() and node.has_died(time.monotonic()):
                 if may_end and node.exit_code == 0:
-                    self._say(f"{node.name} ended as it was told to")
+                    self._announce(f"{node.name} reached its stop condition")
                 else:
-                    self.deaths[node.name] = node.last_words()
-                    self._say(f"{node.name} ended by itself")
-            if heard := self._heard(node):
+                    self.deaths[node.name] = node.exit_report()
+                    self._announce(f"{node.name} exited unexpectedly")
+            if status := self._fresh_status(node):
                 node.up_since = node.up_since or time.monotonic()
-                if place in self._back and heard["state"] == "training":
-                    self._welcome(place, heard)
+                if index in self._recovering and status["state"] == "training":
+                    self._announce_recovery(index, status)
 
-    def _welcome(self, place: int, heard: Mapping[str, Any]) -> None:
-        """Tell that a node is back, once it has measured that it is about as good as the others."""
-        (since, how), ago, accuracy = self._back[place], heard["measured_ago_s"], heard["accuracy"]
-        others = (self._heard(node).get("accuracy") for node in self.nodes)
+    def _announce_recovery(self, index: int, status: Mapping[str, Any]) -> None:
+        """Announce a node's return once a new evaluation is close to the others'."""
+        (since, how), ago, accuracy = (
+            self._recovering[index],
+            status["measured_ago_s"],
+            status["accuracy"],
+        )
+        others = (self._fresh_status(node).get("accuracy") for node in self.nodes)
         known = [other for other in others if other is not None]
         is_behind = accuracy is not None and accuracy < median(known) - BEHIND
         if ago is None or time.monotonic() - ago <= since or is_behind:
             return
-        del self._back[place]
-        if self._scenario.churn.mode == "none":  # else too many come and go
+        del self._recovering[index]
+        if self._scenario.churn.mode == "none":  # random churn would flood the display
             good = "" if accuracy is None else f", accuracy {accuracy:.3f}"
-            self._say(f"{self.nodes[place].name} {how}: age {heard['age']:,}{good}")
+            self._announce(f"{self.nodes[index].name} {how}: age {status['age']:,}{good}")
 
     def cycles(self) -> float:
-        """As the nodes say."""
+        """Mean training cycles, as reported by the nodes."""
         return float(np.mean([node.cycles for node in self.nodes]))
 
-    def state(self, place: int) -> str:
-        """As the node says, or what became of its process."""
-        node, heard = self.nodes[place], self._heard(self.nodes[place])
+    def state(self, index: int) -> str:
+        """The state that the node reports, or else that of its process."""
+        node, status = self.nodes[index], self._fresh_status(self.nodes[index])
         if node.condition is not Condition.RUNNING:
             return node.condition.value
-        return str(heard["state"]) if heard else "silent" if node.up_since else "starting"
+        return str(status["state"]) if status else "silent" if node.up_since else "starting"
 
-    # --- afterwards -----------------------------------------------------------------------------
+    # --- results ----------------------------------------------------------------------------------
 
     def lived(self) -> tuple[Any, float, float]:
         """What `from_journals` takes."""
@@ -550,13 +552,13 @@ class ProcessStage(Stage):
         return nodes, self._wall_zero, self._wall_zero + self._end
 
     def links(self) -> tuple[tuple[int, int], ...]:
-        """Who is whose neighbour, as far as they were heard of."""
-        ids = {place: node.heard["node"] for place, node in enumerate(self.nodes) if node.heard}
+        """The topology's links between the nodes whose ids are known."""
+        ids = {index: node.status["node"] for index, node in enumerate(self.nodes) if node.status}
         rng = rng_for(self._scenario.seed, "links")
         return topology_links(self._rule, ids, self._scenario.names, rng)
 
-    def remarks(self, training_s: Floats, steps: Any) -> list[str]:
-        """What the device could not do, in words."""
+    def device_notes(self, training_s: Floats, steps: Any) -> list[str]:
+        """Notes on the limits of this device: slow steps, models too large to pull."""
         found = []
         did = steps > 0
         slowness = training_s[did] / steps[did] / self._step_s[did]
@@ -565,6 +567,6 @@ class ProcessStage(Stage):
                 f"a local step took {times:.1f} x what [compute] says: this device is too slow for "
                 f"{self._scenario.nodes} nodes at once"
             )
-        if any(node.heard.get("parameters", 0) > PULL_VALUES_MAX for node in self.nodes):
+        if any(node.status.get("parameters", 0) > PULL_VALUES_MAX for node in self.nodes):
             found.append("the models are too large to be pulled: no consensus distance")
         return found

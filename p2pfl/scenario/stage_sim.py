@@ -1,10 +1,9 @@
-"""The stage of a simulated scenario: hosts of a `World`, in virtual time.
+"""The stage that runs a scenario in the simulator, on the hosts of a `World`.
 
-Samples are exact figures of the models as they are at one moment. Hostile nodes are left out of
-every figure: what they reach is their own affair.
+Samples are exact snapshots of the models. Byzantine nodes are left out of every figure.
 
-Rule of the file: everything depends on the scenario and its seed. Looking changes nothing, takes no
-virtual time and asks no chance; clocks of the real world only tell how long the run took us.
+Results depend only on the scenario and its seed. Sampling changes no state, takes no virtual time
+and draws no random numbers; the real clock is read only for `wall_s`.
 """
 
 from __future__ import annotations
@@ -57,21 +56,21 @@ def simulate(
     """Run a scenario in virtual time.
 
     Args:
-        scenario: what runs.
-        show: told now and then how it stands.
-        events: file in which every event is kept; none if None.
+        scenario: the experiment.
+        show: progress callback.
+        events: file for the event log; None writes none.
         recorded: events of an earlier run of the same scenario, which these must equal.
 
     Raises:
         ConfigError: the task or a file of the scenario cannot be used.
-        Diverged: an event was not the recorded one.
+        Diverged: an event differs from the recorded one.
         Deadlock, Escape: see `p2pfl.sim`.
     """
     began, log = time.monotonic(), EventLog(events, recorded)
     with one_thread(), _without_warnings(), closing(Learners(scenario)) as learners:
         simulation = Simulation(scenario, learners, log, show)
         try:
-            _apart(lambda: simulation.world.play(simulation.script))
+            _run_outside_loop(lambda: simulation.world.play(simulation.script))
             log.close()
         except BaseExceptionGroup as group:
             raise first_exception(group) from None
@@ -84,9 +83,9 @@ def simulate(
 
 @contextmanager
 def _without_warnings() -> Iterator[None]:
-    """What a simulated node would warn its owner of stands in the event log, a thousand times.
+    """Silence the warnings of simulated nodes, which are many and already in the event log.
 
-    Real nodes in this process, before and afterwards, warn as ever.
+    The log level is restored afterwards, for real nodes in the same process.
     """
     nodes = logging.getLogger("p2pfl.node")
     before = nodes.level
@@ -98,8 +97,8 @@ def _without_warnings() -> Iterator[None]:
         nodes.setLevel(before)
 
 
-def _apart(play: Callable[[], None]) -> None:
-    """Run a world, in a thread of its own where an event loop runs already (a notebook)."""
+def _run_outside_loop(play: Callable[[], None]) -> None:
+    """Call `play`, in a separate thread if an event loop is already running (a notebook)."""
     try:
         asyncio.get_running_loop()
     except RuntimeError:
@@ -110,13 +109,13 @@ def _apart(play: Callable[[], None]) -> None:
 
 
 class Simulation:
-    """A scenario, and the world in which it is played: `world.play(script)`, then `trace`.
+    """A scenario and its simulated world: call `world.play(script)`, then `trace`.
 
     Args:
-        scenario: what runs.
+        scenario: the experiment.
         learners: of its nodes.
-        log: takes every event.
-        show: told now and then how it stands.
+        log: receives every event.
+        show: progress callback.
     """
 
     def __init__(
@@ -140,12 +139,12 @@ class Simulation:
             recorder=self.recorder,
             signs=scenario.adversary.attack == "equivocation",
         )
-        self._inhabit(learners)
+        self._configure_hosts(learners)
         self._stage = SimulatedStage(scenario, self.world, learners, self.recorder)
-        self.run = Run(scenario, self._stage, step_s, show and _shown(show))
+        self.run = Run(scenario, self._stage, step_s, show and _unisolated(show))
 
-    def _inhabit(self, learners: Learners) -> None:
-        """Give the hosts their connections and disks, and make the hostile ones hostile."""
+    def _configure_hosts(self, learners: Learners) -> None:
+        """Set up the adversary, and the hosts' bandwidths and disks."""
         adversary, network = self.scenario.adversary, self.scenario.network
         self.world.network.is_keyed = adversary.keyed
         if adversary.attack != "none":
@@ -158,19 +157,19 @@ class Simulation:
                 ends_s=adversary.ends_s,
                 adaptive=adversary.adaptive,
             )
-        for machine in self.world.hosts:
-            machine.up_bytes_per_s = network.up_bytes_per_s
-            machine.down_bytes_per_s = network.down_bytes_per_s
-            machine.disk.newest = learners.initial_checkpoint(machine.place)
+        for host in self.world.hosts:
+            host.up_bytes_per_s = network.up_bytes_per_s
+            host.down_bytes_per_s = network.down_bytes_per_s
+            host.disk.newest = learners.initial_checkpoint(host.place)
 
     async def script(self) -> None:
-        """The whole run."""
+        """Run the scenario; this is the world's main coroutine."""
         async with asyncio.TaskGroup() as self._stage.stops:
             await self.run.play()
             self.recorder.end()
 
     def trace(self, wall_s: float) -> Trace:
-        """All that was measured; it took us `wall_s` seconds."""
+        """Return the trace of the finished run, which took `wall_s` real seconds."""
         ids = {one.place: one.disk.node or one.name for one in self.world.hosts}
         return build_trace(
             self.scenario,
@@ -188,16 +187,16 @@ class Simulation:
         )
 
 
-def _shown(show: Show) -> Show:
-    def outside_of_it(progress: Progress) -> None:
+def _unisolated(show: Show) -> Show:
+    def wrapper(progress: Progress) -> None:
         with outside():
             show(progress)
 
-    return outside_of_it
+    return wrapper
 
 
 def conditions(scenario: Scenario) -> Conditions:
-    """What a scenario's network is like for all messages; some nodes or ways may differ."""
+    """The scenario's default network conditions; nodes and links may override them."""
     network, faults = scenario.network, scenario.faults
     return Conditions(
         latency_s=network.latency_s,
@@ -212,10 +211,10 @@ def conditions(scenario: Scenario) -> Conditions:
 
 
 class SimulatedStage(Stage):
-    """See `stage.Stage`.
+    """A `Stage` of simulated hosts.
 
     Attributes:
-        stops: in which nodes that are asked to stop are waited for; to be set before any is.
+        stops: runs graceful shutdowns; must be set before the first `stop`.
     """
 
     stops: asyncio.TaskGroup
@@ -227,102 +226,102 @@ class SimulatedStage(Stage):
         self._silently = scenario.churn.silent
         self._byzantine = frozenset(scenario.byzantine)
 
-    def is_up(self, place: int) -> bool:
+    def is_up(self, index: int) -> bool:
         """Whether a host runs."""
-        return self._world.hosts[place].presence is Presence.UP
+        return self._world.hosts[index].presence is Presence.UP
 
-    def is_alive(self, place: int) -> bool:
-        """Whether it runs or is frozen, and does not end."""
-        life = self._world.hosts[place].process
-        return life is not None and not life.is_stopping
+    def is_alive(self, index: int) -> bool:
+        """Whether a host has a process that is not shutting down."""
+        process = self._world.hosts[index].process
+        return process is not None and not process.is_stopping
 
-    def start(self, place: int, *, wiped: bool = False) -> bool:
+    def start(self, index: int, *, wiped: bool = False) -> bool:
         """Start a host's process, unless it has one."""
-        machine = self._world.hosts[place]
-        if machine.process is not None:
+        host = self._world.hosts[index]
+        if host.process is not None:
             return False
         if wiped:
-            self._world.wipe(machine)
-        self._world.start(machine)
+            self._world.wipe(host)
+        self._world.start(host)
         return True
 
-    def kill(self, place: int) -> None:
-        """End it at once."""
-        self._world.kill(self._world.hosts[place], silently=self._silently)
+    def kill(self, index: int) -> None:
+        """Crash a host's process."""
+        self._world.kill(self._world.hosts[index], silently=self._silently)
 
-    def stop(self, place: int) -> None:
-        """Ask it to end."""
-        machine = self._world.hosts[place]
-        self.stops.create_task(self._world.stop(machine), name=f"stop {machine.name}")
+    def stop(self, index: int) -> None:
+        """Begin a graceful shutdown."""
+        host = self._world.hosts[index]
+        self.stops.create_task(self._world.stop(host), name=f"stop {host.name}")
 
-    def wipe(self, place: int) -> None:
+    def wipe(self, index: int) -> None:
         """Empty its disk."""
-        self._world.wipe(self._world.hosts[place])
+        self._world.wipe(self._world.hosts[index])
 
-    def pause(self, place: int, *, asleep: bool = False) -> Undo:
-        """Freeze it, or close its lid."""
-        world, machine = self._world, self._world.hosts[place]
-        life = machine.process
-        (world.sleep if asleep else world.pause)(machine)
-        return lambda: world.resume(machine, life)
+    def pause(self, index: int, *, asleep: bool = False) -> Undo:
+        """Freeze a host, or put it to sleep."""
+        world, host = self._world, self._world.hosts[index]
+        process = host.process
+        (world.sleep if asleep else world.pause)(host)
+        return lambda: world.resume(host, process)
 
-    def damage(self, place: int, event: FaultEvent) -> Undo:
-        """Fill its disk, cut its power or let its clock leap."""
-        machine = self._world.hosts[place]
+    def damage(self, index: int, event: FaultEvent) -> Undo:
+        """Fill a host's disk, tear its next checkpoint, or advance its clock."""
+        host = self._world.hosts[index]
         if event.kind == "disk_full":
-            machine.disk.is_full = True
-            return lambda: setattr(machine.disk, "is_full", False)
+            host.disk.is_full = True
+            return lambda: setattr(host.disk, "is_full", False)
         if event.kind == "torn":
-            machine.disk.is_torn = True
+            host.disk.is_torn = True
         else:
-            machine.clock_ahead_s += event.by_s
+            host.clock_ahead_s += event.by_s
         return lambda: None
 
-    def connect(self, place: int, link: NodeLink) -> None:
-        """Give it a connection of its own."""
+    def connect(self, index: int, link: NodeLink) -> None:
+        """Override the settings of a host's connection."""
         for key, value in link.model_dump(exclude={"who"}, exclude_none=True).items():
-            setattr(self._world.hosts[place], key, value)
+            setattr(self._world.hosts[index], key, value)
 
-    def address(self, place: int) -> str:
-        """Of a host."""
-        return self._world.hosts[place].address
+    def address(self, index: int) -> str:
+        """The host's address."""
+        return self._world.hosts[index].address
 
-    def change(self, way: Link) -> Undo:
-        """Open a way in the simulated network."""
-        ways = self._world.network.links
-        ways.open(way)
-        return lambda: ways.repair(way)
+    def change(self, link: Link) -> Undo:
+        """Add a link override to the simulated network."""
+        links = self._world.network.links
+        links.open(link)
+        return lambda: links.repair(link)
 
     def now(self) -> float:
         """Virtual time."""
         return self._world.loop.time()
 
     def at(self, seconds: float, do: Callable[[], None]) -> object:
-        """Plan a call in virtual time."""
+        """Schedule a call in virtual time."""
         return self._world.loop.call_at(seconds, do)
 
-    async def begin(self, first: Sequence[int], say: Callable[[str], None]) -> None:
-        """Time begins when the nodes start."""
+    async def begin(self, first: Sequence[int], announce: Callable[[str], None]) -> None:
+        """Return at once: virtual time starts with the nodes."""
 
     def cycles(self) -> float:
-        """Of all lives."""
+        """Mean training cycles, over all incarnations."""
         return float(self._recorder.cycles.mean())
 
-    def state(self, place: int) -> str:
-        """By its presence."""
-        return _STATES[self._world.hosts[place].presence]
+    def state(self, index: int) -> str:
+        """The label of the host's presence."""
+        return _STATES[self._world.hosts[index].presence]
 
     # --- samples --------------------------------------------------------------------------------
 
-    def look(self) -> Sample:
-        """Exact figures of this moment."""
-        machines = self._world.hosts
-        nodes = [None if m.place in self._byzantine else m.node for m in machines]
+    def sample(self) -> Sample:
+        """Take an exact sample of the honest nodes."""
+        hosts = self._world.hosts
+        nodes = [None if h.place in self._byzantine else h.node for h in hosts]
         up = {at: node for at, node in enumerate(nodes) if node is not None and self.is_up(at)}
         models = np.empty((0, 1), np.float32)
         if up:
             models = np.stack([node.state.x for node in up.values()])
-        accuracy = np.full(len(machines), np.nan)
+        accuracy = np.full(len(hosts), np.nan)
         accuracy[list(up)] = self._learners.accuracy(models)
         optimum = self._learners.optimum
         known = optimum is not None and len(up) > 0
@@ -332,7 +331,7 @@ class SimulatedStage(Stage):
         )
         return Sample(
             times=self._world.loop.time(),
-            presence=np.array([m.presence for m in machines], np.int8),
+            presence=np.array([h.presence for h in hosts], np.int8),
             accuracy=accuracy,
             cycles=self._honest(self._recorder.cycles),
             age=np.array([np.nan if node is None else node.state.age for node in nodes]),
@@ -341,12 +340,12 @@ class SimulatedStage(Stage):
             ),
             sent=self._honest(
                 [
-                    m.bytes_out + (m.process.transport.traffic.bytes_out if m.process else 0)
-                    for m in machines
+                    h.bytes_out + (h.process.transport.traffic.bytes_out if h.process else 0)
+                    for h in hosts
                 ]
             ),
             messages=self._honest(
-                [m.messages + (m.process.transport.messages if m.process else 0) for m in machines]
+                [h.messages + (h.process.transport.messages if h.process else 0) for h in hosts]
             ),
             distance=consensus_distance(models) if len(up) > 1 else np.nan,
             pending=float(max(pending, default=0)),
@@ -357,19 +356,19 @@ class SimulatedStage(Stage):
         )
 
     def _honest(self, values: Sequence[int] | np.ndarray) -> Floats:
-        """(n,) values, unknown for hostile nodes."""
+        """(n,) values with NaN for byzantine nodes."""
         found = np.array(values, np.float64)
         found[list(self._byzantine)] = np.nan
         return found
 
     def _suspended(self) -> float:
-        """The share of hostile nodes that honest ones keep away from, mean over those."""
-        now, machines = self._world.loop.time(), self._world.hosts
-        bad = [machines[place].disk.node for place in self._byzantine]
+        """The mean share of byzantine nodes that an honest node has suspended or banned."""
+        now, hosts = self._world.loop.time(), self._world.hosts
+        bad = [hosts[index].disk.node for index in self._byzantine]
         shares = []
-        for machine in machines:
-            if machine.place not in self._byzantine and machine.node is not None:
-                trust = machine.node.trust
+        for host in hosts:
+            if host.place not in self._byzantine and host.node is not None:
+                trust = host.node.trust
                 held = trust.reputation
                 away = [node in trust.denied or held.is_suspended(node or "", now) for node in bad]
                 shares.append(np.mean(away))
@@ -380,35 +379,35 @@ class SimulatedStage(Stage):
         initial = self._learners.initial
         if initial is None:
             return np.nan
-        machines = self._world.hosts
+        hosts = self._world.hosts
         total = -initial.sum(axis=0, dtype=np.float64)
-        by_id = {m.disk.node: m.node for m in machines if m.node is not None}
-        for machine in machines:
-            total += _weights(machine, initial[machine.place])
-            for flow in _under_way(machine, by_id):
+        by_id = {h.disk.node: h.node for h in hosts if h.node is not None}
+        for host in hosts:
+            total += _weights(host, initial[host.place])
+            for flow in _flows_in_flight(host, by_id):
                 total -= flow
-        return float(np.linalg.norm(total)) / len(machines)
+        return float(np.linalg.norm(total)) / len(hosts)
 
 
-def _weights(machine: Host, initial: Vector) -> Vector:
-    """Of its node, on its disk, or what it will begin with."""
-    if machine.node is not None:
-        return machine.node.state.x
-    saved = machine.disk.newest or machine.disk.previous
+def _weights(host: Host, initial: Vector) -> Vector:
+    """A host's weights: of its running node, else of its checkpoint, else the initial ones."""
+    if host.node is not None:
+        return host.node.state.x
+    saved = host.disk.newest or host.disk.previous
     return initial if saved is None else saved.weights
 
 
-def _under_way(machine: Host, by_id: dict[str, Node]) -> Iterator[Floats]:
-    """Flows that the answerer has added and this asker is yet to subtract."""
-    node = machine.node
+def _flows_in_flight(host: Host, by_id: dict[str, Node]) -> Iterator[Floats]:
+    """Yield flows that a responder has added and this initiator has yet to subtract."""
+    node = host.node
     if node is None:
         return
     for pending in node.state.open_exchanges:
-        answerer = by_id.get(pending.peer)
-        if answerer is None or pending.lineage != node.state.lineage:
+        responder = by_id.get(pending.peer)
+        if responder is None or pending.lineage != node.state.lineage:
             continue
-        kept = answerer.state.reply_cache.find(machine.disk.node, pending.seq)
-        if kept is not None and isinstance(kept.reply, Flow):
-            values = kept.reply.payload.values().astype(np.float64)
+        cached = responder.state.reply_cache.find(host.disk.node, pending.seq)
+        if cached is not None and isinstance(cached.reply, Flow):
+            values = cached.reply.payload.values().astype(np.float64)
             values[: pending.settled] = 0
             yield values

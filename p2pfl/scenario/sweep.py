@@ -4,14 +4,13 @@
     cell   one value of every axis, hence one scenario
     run    a cell with a seed; cells share their seeds, so that they differ in nothing else
 
-    DIR/runs/ID/summary.json   of a run that is done; appears whole or not at all
+    DIR/runs/ID/summary.json   of a run that is done; written atomically
     DIR/runs/ID/error.log      of a run that failed: what it printed, and the traceback
 
-A run that has its summary is not run again: so an interrupted sweep goes on, and more seeds cost
-only themselves. Its ID holds a digest of everything that decides the result, so that no run is
-taken for one of another scenario.
+A run that has a summary is skipped, so a sweep can be resumed or extended with more seeds. Its ID
+includes a digest of everything that affects the result, so stale results are never reused.
 
-`workers.py` runs them, `sweep_table.py` compares what they gave.
+`workers.py` executes the runs, `sweep_table.py` aggregates their results.
 """
 
 from __future__ import annotations
@@ -65,7 +64,7 @@ class Axis:
 
     @property
     def is_numeric(self) -> bool:
-        """Whether its values can stand on a scale."""
+        """Whether all values are numbers."""
         return all(type(value) in (int, float) for value in self.values)
 
     def __str__(self) -> str:
@@ -73,7 +72,7 @@ class Axis:
 
 
 def parse_axis(text: str) -> Axis:
-    """The axis of a `KEY=V,V,...`; a comma inside brackets or quotes separates nothing.
+    """Parse `KEY=V,V,...`; commas inside brackets or quotes do not separate values.
 
     Raises:
         ConfigError: there is no key, no value, the same value twice, or the key is the seed.
@@ -85,25 +84,25 @@ def parse_axis(text: str) -> Axis:
     if key == "seed":
         raise ConfigError(f"--over {text}: seeds are counted, not listed; give --seeds N")
     values = tuple(parse_value(part) for part in texts)
-    for place, value in enumerate(values):
-        if value in values[:place]:
-            raise ConfigError(f"--over {text}: {texts[place]} stands there twice")
+    for index, value in enumerate(values):
+        if value in values[:index]:
+            raise ConfigError(f"--over {text}: {texts[index]} is listed twice")
     return Axis(key, texts, values)
 
 
 def _split(text: str) -> tuple[str, ...]:
     parts, depth, quote = [""], 0, ""
-    for sign in text:
+    for char in text:
         if quote:
-            quote = "" if sign == quote else quote
-        elif sign in "\"'":
-            quote = sign
-        elif sign == "," and depth == 0:
+            quote = "" if char == quote else quote
+        elif char in "\"'":
+            quote = char
+        elif char == "," and depth == 0:
             parts.append("")
             continue
         else:
-            depth += (sign in "[{") - (sign in "]}")
-        parts[-1] += sign
+            depth += (char in "[{") - (char in "]}")
+        parts[-1] += char
     return tuple(part.strip() for part in parts)
 
 
@@ -113,9 +112,9 @@ class Cell:
 
     Attributes:
         values: of every axis, by its key.
-        scenario: what they make of the scenario; its seed is the first one.
-        changes: what `p2pfl run --set` needs to do the same.
-        digest: of everything that decides the results but the seed.
+        scenario: with these values applied, and the first seed.
+        changes: the equivalent arguments of `p2pfl run --set`.
+        digest: of everything that affects the results, except the seed.
     """
 
     values: Mapping[str, Any]
@@ -135,7 +134,7 @@ class Run:
 
     Attributes:
         id: the name of its folder.
-        command: what does it alone.
+        command: the command that reproduces this run.
     """
 
     id: str
@@ -152,7 +151,7 @@ class Sweep:
     """The whole grid.
 
     Attributes:
-        text: the scenario as it was asked for.
+        text: the scenario's path or name, as given.
         changes: `KEY=VALUE` each, for all cells.
         cells: in the order of the axes, the last one fastest.
         allow_code: whether Python files that the scenarios name may run.
@@ -167,17 +166,17 @@ class Sweep:
 
     @property
     def name(self) -> str:
-        """Of the scenario."""
+        """The scenario's name."""
         return self.cells[0].scenario.name
 
     @property
     def digest(self) -> str:
-        """Of all cells; neither the seeds nor the words in which they were asked for count."""
+        """A digest of all cells, independent of the seeds and of how values were spelled."""
         return _digest(sorted(cell.digest for cell in self.cells))
 
     @property
     def command(self) -> str:
-        """What does all of it."""
+        """The command that reproduces the sweep."""
         options = [("--seeds", str(len(self.seeds)))]
         options += [("--over", str(one)) for one in self.axes]
         return self._command("sweep", options, self.changes)
@@ -191,7 +190,7 @@ class Sweep:
 
     @cached_property
     def runs(self) -> tuple[Run, ...]:
-        """All of them, seed by seed: an interrupted sweep knows something of every cell."""
+        """All runs, seed by seed, so that an interrupted sweep has results for every cell."""
         return tuple(
             Run(
                 f"{_slug(cell)}-seed{seed}-{cell.digest}",
@@ -212,7 +211,7 @@ def plan_sweep(
     *,
     allow_code: bool = False,
 ) -> Sweep:
-    """The grid of a scenario; every cell is validated before anything runs.
+    """Build the grid of a sweep; every cell is validated before anything runs.
 
     Args:
         text: path or name of the scenario.
@@ -228,12 +227,12 @@ def plan_sweep(
     """
     axes = tuple(parse_axis(one) for one in over)
     keys = [change.partition("=")[0].strip() for change in changes]
-    for place, one in enumerate(axes):
-        if one.key in (other.key for other in axes[:place]):
+    for index, one in enumerate(axes):
+        if one.key in (other.key for other in axes[:index]):
             raise ConfigError(f"--over {one.key} is given twice; list its values in one")
         if one.key in keys:
             raise ConfigError(f"'{one.key}' is in --over and in --set; it can only be in one")
-    # what is wrong already without the axes is no fault of theirs
+    # load without the axes first, so that other errors are not blamed on --over
     first = load(text, changes, allow_code=allow_code).seed
     cells = []
     for texts in itertools.product(*(one.texts for one in axes)):
@@ -245,17 +244,17 @@ def plan_sweep(
         except ConfigError as error:
             raise ConfigError(f"--over {' '.join(swept)}: {error}") from None
         values = {one.key: parse_value(word) for one, word in zip(axes, texts, strict=True)}
-        cells.append(Cell(values, scenario, (*changes, *swept), _deciding(scenario)))
+        cells.append(Cell(values, scenario, (*changes, *swept), _scenario_digest(scenario)))
     return Sweep(text, axes, tuple(changes), tuple(cells), range(first, first + seeds), allow_code)
 
 
-def _deciding(scenario: Scenario) -> str:
-    """A digest of what decides a scenario's results: its keys, its files, the program's version."""
-    meant = scenario.model_dump(mode="json", by_alias=True, exclude={"seed", "description"})
+def _scenario_digest(scenario: Scenario) -> str:
+    """Hash what affects a scenario's results: its keys, its files, and p2pfl's version."""
+    values = scenario.model_dump(mode="json", by_alias=True, exclude={"seed", "description"})
     named = (scenario.task.name, scenario.topology, scenario.compute.trace, scenario.churn.trace)
     paths = [Path(name) for name in named if name is not None and Path(name).is_file()]
     files = [hashlib.sha256(path.read_bytes()).hexdigest() for path in paths]
-    return _digest([meant, files, p2pfl.__version__])
+    return _digest([values, files, p2pfl.__version__])
 
 
 def _digest(value: Any) -> str:
@@ -264,7 +263,7 @@ def _digest(value: Any) -> str:
 
 
 def _slug(cell: Cell) -> str:
-    """A cell in characters that every file system takes."""
+    """A portable file name for a cell."""
     text = "-".join(f"{key.rpartition('.')[2]}={value}" for key, value in cell.values.items())
     text = re.sub(r"[^A-Za-z0-9=.+-]+", "_", text or cell.scenario.name)
     return text[:_SLUG_CHARACTERS].strip(".")
@@ -275,10 +274,10 @@ def _slug(cell: Cell) -> str:
 
 @contextmanager
 def lock_folder(path: Path) -> Iterator[None]:
-    """Have the folder of a sweep, new or of an earlier start, to ourselves.
+    """Create or reopen a sweep's folder, and lock it exclusively.
 
     Raises:
-        ConfigError: it holds something else, or another process works in it.
+        ConfigError: it holds something else, or another process has locked it.
         OSError: it cannot be written.
     """
     mark = path / ".lock"
@@ -296,7 +295,7 @@ def lock_folder(path: Path) -> Iterator[None]:
 
 
 def read_summaries(path: Path, runs: Iterable[Run]) -> dict[str, Summary]:
-    """Summaries of the runs that are done, by id; one that cannot be read is none."""
+    """Read the summaries of finished runs by id, skipping unreadable ones."""
     found: dict[str, Summary] = {}
     for run in runs:
         with suppress(OSError, ValueError, RecursionError):
@@ -310,7 +309,7 @@ def read_summaries(path: Path, runs: Iterable[Run]) -> dict[str, Summary]:
 
 
 class Outcome(NamedTuple):
-    """How a run ended: with a summary, or None and the reason in a line."""
+    """The result of a run: its summary, or None and a one-line reason."""
 
     run: Run
     summary: Summary | None
@@ -318,25 +317,25 @@ class Outcome(NamedTuple):
 
 
 def execute_runs(runs: Iterable[Run], workers: Workers, path: Path) -> Iterator[Outcome]:
-    """Run them in this order, keep what they give in `path`, and tell of each that has ended.
+    """Submit the runs in order, store their results in `path`, and yield each as it ends.
 
     Raises:
         OSError: a result cannot be written.
     """
-    left, under_way = deque(runs), dict[Future[Summary], Run]()
-    while left or under_way:
-        while left and len(under_way) < workers.jobs:
+    left, running = deque(runs), dict[Future[Summary], Run]()
+    while left or running:
+        while left and len(running) < workers.jobs:
             run = left.popleft()
             folder = path / "runs" / run.id
             folder.mkdir(parents=True, exist_ok=True)
             scenario = run.cell.scenario.model_copy(update={"seed": run.seed})
-            under_way[workers.submit(scenario, run.command, folder / ERROR)] = run
-        for future in wait(under_way, return_when=FIRST_COMPLETED).done:
-            run = under_way.pop(future)
-            yield _kept(run, future, path / "runs" / run.id)
+            running[workers.submit(scenario, run.command, folder / ERROR)] = run
+        for future in wait(running, return_when=FIRST_COMPLETED).done:
+            run = running.pop(future)
+            yield _store(run, future, path / "runs" / run.id)
 
 
-def _kept(run: Run, future: Future[Summary], folder: Path) -> Outcome:
+def _store(run: Run, future: Future[Summary], folder: Path) -> Outcome:
     if error := future.exception():
         with (folder / ERROR).open("a", encoding="utf-8") as log:
             log.writelines(traceback.format_exception(error))

@@ -1,4 +1,4 @@
-"""What a sweep shows: for every cell the mean of each figure and its 95 % confidence interval.
+"""Tables and plots of a sweep: each figure's mean and 95 % confidence interval per cell.
 
     mean ± t(0.975, n-1) · s / √n     Student's t over seeds; s with n-1 in its denominator
 
@@ -28,7 +28,12 @@ if TYPE_CHECKING:
 
 TABLE, MARKDOWN, RUNS, PICTURE = "table.csv", "table.md", "runs.csv", "sweep.png"
 
-USUAL = ("mean_accuracy", "worst_tenth_accuracy", "consensus_distance", "bytes_per_node_per_s")
+DEFAULT_FIGURES = (
+    "mean_accuracy",
+    "worst_tenth_accuracy",
+    "consensus_distance",
+    "bytes_per_node_per_s",
+)
 """Figures that are shown if the scenario expects nothing."""
 
 _COLOURS = ("#4477aa", "#ee6677", "#228833", "#ccbb44", "#66ccee", "#aa3377")
@@ -81,10 +86,10 @@ def estimate(values: Sequence[float]) -> Estimate:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """What is known of one cell.
+    """The aggregated results of one cell.
 
     Attributes:
-        runs, failed: how many gave figures, and how many ended without.
+        runs, failed: the numbers of completed and of failed runs.
         held: of `runs`, those whose expectations all held.
         figures: by name; those that no run measured are not there.
     """
@@ -97,11 +102,11 @@ class Row:
 
     @property
     def held_share(self) -> float | None:
-        """Of the runs that gave figures."""
+        """The share of completed runs whose expectations all held."""
         return self.held / self.runs if self.runs else None
 
-    def told(self, name: str) -> str:
-        """A figure in words; where not all runs measured it, how many did."""
+    def text(self, name: str) -> str:
+        """Format a figure, with its n if some runs did not measure it."""
         one = self.figures.get(name)
         if one is None:
             return "-"
@@ -114,37 +119,37 @@ def rows(sweep: Sweep, done: Mapping[str, Summary], failed: Iterable[str] = ()) 
 
     Args:
         done: summaries by the id of their run.
-        failed: ids of runs that gave none.
+        failed: ids of the failed runs.
     """
     lost = set(failed)
     found = []
     for cell in sweep.cells:
         ids = [run.id for run in sweep.runs if run.cell is cell]
-        answers = [done[id_] for id_ in ids if id_ in done]
+        summaries = [done[id_] for id_ in ids if id_ in done]
         measured: dict[str, list[float]] = {}
-        for answer in answers:
-            for name, value in figures(answer).items():
+        for summary in summaries:
+            for name, value in figures(summary).items():
                 measured.setdefault(name, []).append(value)
         found.append(
             Row(
                 cell=cell,
-                runs=len(answers),
+                runs=len(summaries),
                 failed=len(lost.intersection(ids)),
-                held=sum(answer["ok"] for answer in answers),
+                held=sum(summary["ok"] for summary in summaries),
                 figures={name: estimate(values) for name, values in measured.items()},
             )
         )
     return found
 
 
-def figures(answer: Summary) -> dict[str, float]:
-    """What a run measured, and how long it took; JSON has no infinity, hence its name counts."""
-    named = {**answer["figures"], "wall_s": answer["wall_s"]}
+def figures(summary: Summary) -> dict[str, float]:
+    """A run's figures and wall time as floats; the text "inf" becomes infinity."""
+    named = {**summary["figures"], "wall_s": summary["wall_s"]}
     return {name: float(value) for name, value in named.items() if value is not None}
 
 
 def bounds(sweep: Sweep) -> dict[str, Bound | None]:
-    """Figures of which something is expected, with the bound where it is the same in all cells."""
+    """The figures that have an expectation, with the bound if all cells share it."""
     found: dict[str, Bound | None] = {}
     for cell in sweep.cells:
         for name, bound in cell.scenario.expect.bounds().items():
@@ -153,9 +158,9 @@ def bounds(sweep: Sweep) -> dict[str, Bound | None]:
 
 
 def main_figures(sweep: Sweep, found: Sequence[Row]) -> list[str]:
-    """The main figures: those of which the scenario expects something, else the usual ones."""
+    """The figures to show: those with an expectation, or else the defaults."""
     expected = list(bounds(sweep))
-    wanted = [name for name in expected if name != "deaths"] or expected or USUAL
+    wanted = [name for name in expected if name != "deaths"] or expected or DEFAULT_FIGURES
     return [name for name in wanted if any(name in row.figures for row in found)]
 
 
@@ -175,11 +180,11 @@ def title(name: str) -> str:
 def write(
     sweep: Sweep, done: Mapping[str, Summary], failed: Mapping[str, str], path: Path
 ) -> list[Row]:
-    """Write all tables and the picture into a folder; the rows they show.
+    """Write all tables and the plot into a folder, and return the rows.
 
     Args:
         done: summaries by the id of their run.
-        failed: why a run gave none, by its id.
+        failed: failure reasons by run id.
         path: the folder.
 
     Raises:
@@ -187,7 +192,7 @@ def write(
     """
     found = rows(sweep, done, failed)
     _csv(path / TABLE, _by_cell(found))
-    _csv(path / RUNS, _by_swarm(sweep, done, failed))
+    _csv(path / RUNS, _by_run(sweep, done, failed))
     (path / MARKDOWN).write_text(markdown(sweep, found), encoding="utf-8")
     draw(sweep, found, path / PICTURE)
     return found
@@ -212,39 +217,39 @@ def _by_cell(found: Iterable[Row]) -> Iterable[dict[str, Any]]:
         yield line
 
 
-def _by_swarm(
+def _by_run(
     sweep: Sweep, done: Mapping[str, Summary], failed: Mapping[str, str]
 ) -> Iterable[dict[str, Any]]:
     for run in sweep.runs:
-        answer = done.get(run.id, {})
-        if answer or run.id in failed:
+        summary = done.get(run.id, {})
+        if summary or run.id in failed:
             yield {
                 "run": run.id,
                 **run.cell.values,
                 "seed": run.seed,
-                "state": "done" if answer else "failed",
-                "held": answer.get("ok"),
-                "event_hash": answer.get("event_hash"),
+                "state": "done" if summary else "failed",
+                "held": summary.get("ok"),
+                "event_hash": summary.get("event_hash"),
                 "error": failed.get(run.id),
                 "command": run.command,
-                **(figures(answer) if answer else {}),
+                **(figures(summary) if summary else {}),
             }
 
 
 def cells(sweep: Sweep, found: Sequence[Row]) -> list[list[str]]:
-    """The main figures of every cell in words, below a line of heads."""
+    """Format the main figures as a header row and one row per cell."""
     names, expected = main_figures(sweep, found), bounds(sweep)
     heads = [title(name) + f" ({expected[name]})" * bool(expected.get(name)) for name in names]
     lines = [[*(one.key for one in sweep.axes), "runs", "held", *heads]]
     for row in found:
         tried = f"{row.runs}" + f" ({row.failed} failed)" * bool(row.failed)
         values = (f"{value}" for value in row.cell.values.values())
-        lines.append([*values, tried, f"{row.held}/{row.runs}", *map(row.told, names)])
+        lines.append([*values, tried, f"{row.held}/{row.runs}", *map(row.text, names)])
     return lines
 
 
 def markdown(sweep: Sweep, found: Sequence[Row]) -> str:
-    """The main figures of every cell, for a page."""
+    """Format the main figures as a Markdown page."""
     heads, *lines = ([text.replace("|", "\\|") for text in line] for line in cells(sweep, found))
     keys = len(sweep.axes)
     lines = [heads, ["---"] * keys + ["---:"] * (len(heads) - keys), *lines]
@@ -284,7 +289,7 @@ def as_json(found: Iterable[Row]) -> list[dict[str, Any]]:
 def draw(sweep: Sweep, found: Sequence[Row], path: Path) -> None:
     """Write the picture as PNG: a panel for every main figure, every run as a faint dot.
 
-    The first numeric axis of the grid runs to the right, or else the first axis; every other
+    The first numeric axis of the grid runs to the right, or else its first axis; every other
     combination of values is a line.
 
     Raises:
@@ -306,8 +311,8 @@ def draw(sweep: Sweep, found: Sequence[Row], path: Path) -> None:
     height = math.ceil(len(names) / columns) or 1
     size = (4.6 * max(columns, 1.5) + 0.4, 3.1 * height + 0.9)
     figure = Figure(figsize=size, dpi=150, layout="constrained")
-    for place, name in enumerate(names, 1):
-        axes = figure.add_subplot(height, columns, place)
+    for index, name in enumerate(names, 1):
+        axes = figure.add_subplot(height, columns, index)
         _panel(axes, across, lines, name, expected.get(name))
     if names and len(lines) > 1:
         handles = figure.axes[0].get_legend_handles_labels()
@@ -331,24 +336,24 @@ def _panel(
     values = across.values if across else (0,)
     is_scale = across is not None and across.is_numeric
     everything: list[float] = []
-    for place, (label, line) in enumerate(lines.items()):
+    for index, (label, line) in enumerate(lines.items()):
         known = [(row.cell.values, row.figures[name]) for row in line if name in row.figures]
         known = [(at, one) for at, one in known if math.isfinite(one.mean)]
         x = [at[across.key] if across else 0 for at, _ in known]
         x = x if is_scale else [values.index(value) for value in x]
         dots = [(at, value) for at, (_, one) in zip(x, known, strict=True) for value in one.values]
         everything += [value for _, value in dots]
-        colour = _COLOURS[place % len(_COLOURS)]
+        colour = _COLOURS[index % len(_COLOURS)]
         ends = [at for at, _ in dots], [value for _, value in dots]
         singles = axes.plot(*ends, "o", color=colour, alpha=0.22)
         means, halves = [one.mean for _, one in known], [one.half or 0.0 for _, one in known]
         # when the colours are used up, other marks begin
-        mark = _MARKS[place // len(_COLOURS) % len(_MARKS)] + "-" * is_scale
+        mark = _MARKS[index // len(_COLOURS) % len(_MARKS)] + "-" * is_scale
         intervals = axes.errorbar(
             x, means, halves, fmt=mark, label=label, capsize=3, color=colour
         ).get_children()
         # beside each other, so that no interval covers one of another line
-        aside = (place - (len(lines) - 1) / 2) * _APART_INCHES
+        aside = (index - (len(lines) - 1) / 2) * _APART_INCHES
         shift = ScaledTranslation(aside, 0, axes.figure.dpi_scale_trans)
         for artist in (*singles, *intervals):
             artist.set_transform(axes.transData + shift)

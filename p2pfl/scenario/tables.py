@@ -1,11 +1,11 @@
-"""What stays of a run for other programs: tables of the curves, and a summary.
+"""Machine-readable output of a run: time series and a summary.
 
-    series.csv      a row for each look: how the swarm as a whole stood
-    nodes.parquet   a row for each look and node (nodes.csv where pyarrow is not installed)
+    series.csv      a row for each sample, with figures of the whole swarm
+    nodes.parquet   a row for each sample and node (nodes.csv where pyarrow is not installed)
     summary.json    what was expected and measured, and everything needed to run it again
 
-Rule of the file: figures are written as they were measured; what was not measured stays empty
-(null in JSON and Parquet). JSON knows no infinity: it is the text "inf" there.
+Missing measurements are empty in CSV, and null in JSON and Parquet. JSON has no infinity, so it is
+written as the text "inf".
 """
 
 from __future__ import annotations
@@ -46,10 +46,10 @@ _COLUMNS = ("seconds", "node", "presence", "accuracy", "cycles", "age", "sent_by
 def write_tables(
     trace: Trace, verdicts: Sequence[Verdict], folder: Path, *, command: str = ""
 ) -> list[Path]:
-    """Write all tables and the summary into a folder, which is made if need be; what was written.
+    """Write the tables and the summary into a folder, creating it; return their paths.
 
     Args:
-        command: what does the same again, for the summary.
+        command: the command that reproduces the run, for the summary.
 
     Raises:
         OSError: one of them cannot be written.
@@ -94,7 +94,7 @@ def series(trace: Trace) -> dict[str, Floats]:
 
 
 def total(counters: Floats) -> Floats:
-    """(T,) sum of the nodes' counters; one that is gone counts with what was last known of it.
+    """(T,) sum of the nodes' counters; a node that is down counts with its last known value.
 
     Args:
         counters: (T, n), NaN where unknown.
@@ -115,7 +115,7 @@ def summary(trace: Trace, verdicts: Sequence[Verdict], command: str) -> dict[str
         "seed": scenario.seed,
         "nodes": scenario.nodes,
         "topology": scenario.topology,
-        "hostile": [trace.names[place] for place in trace.byzantine],
+        "hostile": [trace.names[index] for index in trace.byzantine],
         "command": command,
         "expectations": [
             {
@@ -175,7 +175,7 @@ def _cell(value: Any) -> Any:
 
 
 def _nodes(trace: Trace) -> Iterator[tuple[NDArray[Any], ...]]:
-    """The columns of the table of nodes, some looks at a time."""
+    """Yield the columns of the per-node table, in blocks of samples."""
     names = np.array(trace.names)
     states = np.array([state.name.lower() for state in Presence])
     block = max(1, _BLOCK_ROWS // len(names))
@@ -197,7 +197,7 @@ def _parquet(trace: Trace, path: Path) -> None:
 
     kinds = (pa.float64(), pa.string(), pa.string(), *[pa.float64()] * 4)
     schema = pa.schema(list(zip(_COLUMNS, kinds, strict=True)))
-    # a file of ours, because pyarrow takes a name with a colon for an address
+    # open the file here, because pyarrow parses a name with a colon as a URI
     with path.open("wb") as file, pq.ParquetWriter(file, schema, compression="zstd") as writer:
         for block in _nodes(trace):
             columns = [pa.array(column, from_pandas=True) for column in block]

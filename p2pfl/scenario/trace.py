@@ -1,7 +1,7 @@
 """The record of one run: everything that was measured, as arrays over time and nodes.
 
-Rule of the file: data only. Times are seconds of the nodes' own time since the run began. What was
-not measured, or belongs to a node that was not there, is NaN; nothing is ever filled in.
+Times are seconds of node time since the start of the run. Missing measurements, and those of nodes
+that were down, are NaN; nothing is interpolated.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ def _none() -> Floats:
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """Something that was done to the swarm, to be drawn over the curves.
+    """A scheduled event or fault, for annotating curves.
 
     Attributes:
         at, until: begin and end; `until` is None for what happens at one moment or never ends.
         text: in words, as in "partition of n1-n5".
-        nodes: places of those it was done to; empty if it is about all.
-        kind: kill, stop, start, attack, or one of `spec.FAULTS`; churn by chance or by a trace has
-            no marks.
+        nodes: indices of the affected nodes; empty if it affects all.
+        kind: kill, stop, start, attack, or one of `spec.FAULTS`; random and traced churn have no
+            marks.
     """
 
     at: float
@@ -50,7 +50,7 @@ class Mark:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trace:
-    """One run. T samples of n nodes.
+    """The measurements of one run: T samples of n nodes.
 
     Attributes:
         scenario: as it was run, overrides included.
@@ -58,32 +58,31 @@ class Trace:
         times: (T,) seconds.
         presence: (T, n) int8 of `Presence`.
         accuracy: (T, n) on the common test set.
-        cycles, age: (T, n) training cycles done by each node's present life and before; ages.
+        cycles, age: (T, n) training cycles over all incarnations; model ages.
         peers: (T, n) how many others each node believes alive.
         sent: (T, n) bytes of message bodies each node has sent since the beginning.
-        messages: (T, n) messages each node has sent, or NaN where nobody counts.
+        messages: (T, n) messages each node has sent; NaN with real processes.
         distance: (T,) consensus distance of the models that are up.
         pending: (T,) the most unresolved exchanges any node has.
         drift: (T,) mass drift, only where nothing is learnt.
         optimum: (T,) distance of the mean model from the optimum, only of quadratic tasks.
         backdoor: (T,) mean share of triggered samples that honest models give to the trigger's
             class; empty where there is no trigger.
-        suspended: (T,) mean share of the hostile nodes that an honest node keeps away from; empty
-            where nobody is hostile.
+        suspended: (T,) mean share of the byzantine nodes that an honest node has suspended or
+            banned; empty without byzantine nodes.
         staleness: (len(STALENESS_EDGES),) int64, answered exchanges by staleness.
-        outcomes: asked exchanges by how they ended.
+        outcomes: initiated exchanges by outcome.
         stalls: (n,) longest pause between two cycles while up, in seconds.
         steps: local steps taken by all nodes together.
-        links: pairs of places that are neighbours under the scenario's topology, all present.
-        marks: what was done, by time.
+        links: pairs of indices that are neighbours under the scenario's topology, all present.
+        marks: scheduled events and faults, in time order.
         done: how often nodes were killed, started again and so on, by all causes.
-        deaths: names of nodes that ended though nobody asked them to, and their last words.
+        deaths: exit reports of nodes that exited unexpectedly, by name.
         events, event_hash: how many events the run had and their hash; None with processes.
-        byzantine: places of the hostile nodes, which no other figure but `deaths` is about.
-        alone: mean accuracy that the nodes would reach if each learnt from its own data; NaN where
-            nobody asked.
-        wall_s: how long the run took us.
-        notes: what had to be done otherwise than the scenario says.
+        byzantine: indices of the byzantine nodes, which count in no figure but `deaths`.
+        alone: mean accuracy of the local-only baseline; NaN unless `measure.alone` is set.
+        wall_s: real seconds that the run took.
+        notes: deviations from the scenario.
     """
 
     scenario: Scenario
@@ -119,18 +118,18 @@ class Trace:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """Of the nodes, by place."""
+        """The nodes' names, by index."""
         return self.scenario.names
 
     @property
     def seconds(self) -> float:
-        """How long the run took its nodes."""
+        """The duration of the run in node time."""
         return float(self.times[-1]) if len(self.times) else 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class NodeProgress:
-    """How one node stands.
+    """The current state of one node, for display.
 
     Attributes:
         state: in a word or two: waiting, starting, training, frozen, killed, ...
@@ -146,7 +145,7 @@ class NodeProgress:
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """How a run stands, for whoever shows it.
+    """The current state of a run, for display.
 
     Attributes:
         done: 0 .. 1.
@@ -155,10 +154,10 @@ class Progress:
         mean, worst_tenth: accuracy, None where there is none yet.
         distance: consensus distance.
         cycles: mean over nodes.
-        said: what has just been done to the swarm, in words; empty if nothing.
-        nodes: each of them, where they are few enough to be shown one by one.
+        message: a description of the latest action; empty if there is none.
+        nodes: per-node state; empty for large swarms.
         has_begun: False while real nodes start and look for each other.
-        page: address of the page on which a real node shows the swarm; empty before it answers.
+        page: URL of a real node's dashboard; empty until it replies.
     """
 
     done: float
@@ -168,7 +167,7 @@ class Progress:
     worst_tenth: float | None
     distance: float | None
     cycles: float
-    said: str = ""
+    message: str = ""
     nodes: tuple[NodeProgress, ...] = ()
     has_begun: bool = True
     page: str = ""

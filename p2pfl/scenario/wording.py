@@ -1,7 +1,6 @@
-"""How figures of a run are called and written, wherever people read them.
+"""Titles and formats of a run's figures.
 
-Rule of the file: one name and one way of writing for each figure of `verdicts.figures`, so that a
-terminal, a page and a picture never call the same thing differently.
+The terminal, the report and the plots share them, so each of `checks.figures` has one name.
 """
 
 from __future__ import annotations
@@ -23,13 +22,13 @@ _TITLES = {
     "bytes_per_node_per_s": "sent per node",
     "pending": "unresolved exchanges",
     "recovery_s": "longest recovery",
-    "deaths": "ended by themselves",
+    "deaths": "unexpected exits",
 }
 UNKNOWN = "not measured"
 
 
 def number(value: float | None, digits: int = 3) -> str:
-    """Three digits behind the point, or a dash."""
+    """Format with three decimals; a dash for None."""
     return "-" if value is None else f"{value:.{digits}f}"
 
 
@@ -44,7 +43,7 @@ def meaning(name: str) -> str:
 
 
 def figure_text(name: str, value: float | None) -> str:
-    """A figure with its unit; what could not be measured says so."""
+    """Format a figure with its unit."""
     if value is None or math.isnan(value):
         return UNKNOWN
     if math.isinf(value):
@@ -54,14 +53,14 @@ def figure_text(name: str, value: float | None) -> str:
     if name.endswith("_per_s"):
         return f"{size_text(value)}/s"
     if name == "recovery_s" and value < 0.001:
-        return "at once"  # the first look after the fault
+        return "at once"  # the first sample after the fault
     if name.endswith("_s"):
         return f"{value:.3g} s"
     return f"{value:.3g}"
 
 
 def bound_text(name: str, bound: Bound) -> str:
-    """A bound as the figure is written: `<= 80 kB/s`."""
+    """Format a bound in its figure's unit: `≤ 80 kB/s`."""
     sign = {">=": "≥", "<=": "≤"}.get(bound.sign, bound.sign)
     if name.endswith("_per_s"):
         return f"{sign} {size_text(bound.value)}/s"
@@ -69,7 +68,7 @@ def bound_text(name: str, bound: Bound) -> str:
 
 
 def other_figures(trace: Trace, measured: Mapping[str, float | None]) -> dict[str, str]:
-    """The figures that were measured and nothing was expected of, by title; and what was done."""
+    """Format the figures that have no expectation, by title, and the actions on nodes."""
     bounds = trace.scenario.expect.bounds()
     known = {name: value for name, value in measured.items() if name not in bounds}
     found = {
@@ -80,12 +79,12 @@ def other_figures(trace: Trace, measured: Mapping[str, float | None]) -> dict[st
 
 
 def percent(share: float) -> str:
-    """A share of 0 .. 1; what is little is not nothing."""
+    """Format a share of 0 .. 1, never rounding a positive one to zero."""
     return "< 0.1%" if 0 < share < 0.001 else f"{share:.1%}"
 
 
 def run_size_text(trace: Trace) -> str:
-    """How much ran: `20 nodes for 60 s in 4.2 s, 24,000 steps`."""
+    """Describe a run's size: `20 nodes for 60 s, computed in 4.2 s, 24,000 local steps`."""
     wall = f"{trace.wall_s:.3g}" if trace.wall_s < 100 else f"{trace.wall_s:,.0f}"
     nodes, seconds = trace.scenario.nodes, f"{trace.seconds:,.4g}"
     counted = f"{nodes:,} node" + "s" * (nodes != 1)

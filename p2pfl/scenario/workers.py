@@ -1,7 +1,7 @@
-"""Processes that run scenarios in virtual time: on this machine, or as tasks of a Ray cluster.
+"""Worker processes that simulate scenarios, locally or on a Ray cluster.
 
-Both take a scenario and give a future of its summary. The machines of a cluster may share no disk
-with us, so a result comes back in no other way.
+Both kinds take a scenario and return a future of its summary. Results do not go through files,
+because a cluster may share no disk with this machine.
 """
 
 from __future__ import annotations
@@ -29,22 +29,21 @@ from p2pfl.scenario.load import dump
 from p2pfl.scenario.spec import Scenario
 
 Summary: TypeAlias = Mapping[str, Any]
-"""What a run gave, as `tables.summary` makes it: figures, ok, wall_s, event_hash, ..."""
+"""A run's result, as `tables.summary` returns it: figures, ok, wall_s, event_hash, ..."""
 
 _CONNECTING_S = 5.0
 _ENVIRONMENT = {
     **dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"), "1"),
     "VECLIB_MAXIMUM_THREADS": "1",
-    "PYTHONUNBUFFERED": "1",  # the last words of a process that crashes are not lost
+    "PYTHONUNBUFFERED": "1",  # keeps the output of a process that crashes
 }
 
 
 class Workers(NamedTuple):
-    """What runs scenarios.
+    """A pool that runs scenarios.
 
     Attributes:
-        submit: begins to run a scenario, given the command that does it alone, and a file for what
-            it prints.
+        submit: starts a run, given the scenario, the command that reproduces it, and a log file.
         jobs: how many run at a time.
     """
 
@@ -53,41 +52,40 @@ class Workers(NamedTuple):
 
 
 def workers(address: str | None = None, jobs: int | None = None) -> AbstractContextManager[Workers]:
-    """Processes of this machine, or of a Ray cluster.
+    """Open a pool of local processes or of Ray tasks.
 
     Args:
-        address: HOST:PORT, ray://HOST:PORT, auto, or local for a cluster that lives as long as
-            this; None: without Ray.
+        address: HOST:PORT, ray://HOST:PORT, auto, or local for a temporary cluster; None: no Ray.
         jobs: how many run at a time; None: one for every core.
 
     Raises:
-        ConfigError: the address is none, or Ray is not installed.
+        ConfigError: the address is invalid, or Ray is not installed.
         NetworkError: there is no cluster.
     """
-    return _here(jobs) if address is None else _on_ray(address, jobs)
+    return _local_pool(jobs) if address is None else _ray_pool(address, jobs)
 
 
 def failure_reason(error: BaseException) -> str:
     """Why a run failed, in a line."""
     text = "".join(traceback.format_exception(error))
-    # a process that was killed has no words of its own; loky tells its exit code
+    # a process that was killed leaves no traceback; loky reports its exit code
     killed = re.search(r"exit codes of the workers are \{(\w+)", text)
     return f"killed by {killed[1]}" if killed else _last_line(text)
 
 
 def _last_line(text: str) -> str:
-    """The last line that says something; the frame around groups of errors does not."""
+    """The last non-empty line, ignoring the frame around exception groups."""
     lines = (line.strip(" |+-\t") for line in reversed(text.splitlines()))
     return next((line for line in lines if line), "")
 
 
 def run_scenario(values: Mapping[str, Any], command: str, log: Path | None = None) -> Summary:
-    """Run a scenario in a process that does nothing else meanwhile.
+    """Run a scenario in a worker process and return its summary.
 
     Args:
         values: the scenario, as `dump` gives it.
-        command: what does it alone.
-        log: a file for what the process prints from now on.
+        command: the command that reproduces the run.
+        log: a file to which stdout and stderr are redirected.
     """
     from p2pfl.scenario.checks import check_expectations
     from p2pfl.scenario.play import play
@@ -105,15 +103,14 @@ def run_scenario(values: Mapping[str, Any], command: str, log: Path | None = Non
 
 
 @contextmanager
-def _here(jobs: int | None) -> Iterator[Workers]:
-    """Processes with one thread each; none outlives us, in whatever way we end.
+def _local_pool(jobs: int | None) -> Iterator[Workers]:
+    """A pool of single-threaded local processes, none of which outlives this one.
 
-    Each has an executor of its own: a process that dies breaks its executor, and so it costs the
-    run that killed it and no other.
+    Each has its own executor: a dying process breaks its executor, and must not fail other runs.
     """
     import loky
 
-    # nothing is imported from the folder where this is called: that may be a stranger's
+    # workers must not import from the working directory, which may be untrusted
     os.environ["PYTHONSAFEPATH"] = "1"
     pools: dict[loky.ProcessPoolExecutor, Future[Summary]] = {}
     guard = Guard()
@@ -122,7 +119,7 @@ def _here(jobs: int | None) -> Iterator[Workers]:
         pool = next((pool for pool, last in pools.items() if _is_free(last)), None)
         if pool is None:
             pool = loky.ProcessPoolExecutor(
-                1, env=_ENVIRONMENT, initializer=_begin, initargs=(guard.group,)
+                1, env=_ENVIRONMENT, initializer=_init_worker, initargs=(guard.group,)
             )
         # until `_begin` a process is in our group, and Ctrl-C in a terminal goes to all of that
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
@@ -144,8 +141,8 @@ def _is_free(last: Future[Summary]) -> bool:
     return last.done() and not isinstance(last.exception(), BrokenProcessPool)
 
 
-def _begin(group: int) -> None:
-    """Let this process end with its guard, and read nothing."""
+def _init_worker(group: int) -> None:
+    """Join the guard's process group and detach stdin."""
     os.setpgid(0, group)
     with open(os.devnull, "rb") as nothing:  # noqa: PTH123
         os.dup2(nothing.fileno(), 0)
@@ -155,13 +152,13 @@ def _begin(group: int) -> None:
 
 
 @contextmanager
-def _on_ray(address: str, jobs: int | None) -> Iterator[Workers]:
-    """Tasks of one processor each.
+def _ray_pool(address: str, jobs: int | None) -> Iterator[Workers]:
+    """A pool of Ray tasks with one CPU each.
 
-    Ray also has a backend for joblib; that gives no result before the last run has ended, and
-    deals runs out in turn instead of to whoever is free.
+    Ray's joblib backend is not used: it returns no result until the last run has ended, and assigns
+    runs round-robin instead of to idle workers.
     """
-    os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")  # it tells nobody
+    os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")  # no telemetry
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
     if address == "local":
         # Whoever reaches Ray's ports can run anything. Without the first line it binds to the LAN's
@@ -178,27 +175,27 @@ def _on_ray(address: str, jobs: int | None) -> Iterator[Workers]:
         ) from None
     options: dict[str, Any] = {"log_to_driver": False, "logging_level": "ERROR"}
     here = Path.cwd()
-    # Ray leaves its files behind; those of a cluster that only we had go with it
+    # Ray leaves its files behind; remove those of a temporary cluster
     with tempfile.TemporaryDirectory(prefix="p2pfl-ray-", ignore_cleanup_errors=True) as folder:
         if address == "local":
             options |= {"num_cpus": jobs, "include_dashboard": False}
             options |= {"_node_ip_address": "127.0.0.1", "_temp_dir": folder}
         else:
-            _reach(address)
+            _check_reachable(address)
         try:
-            with chdir(folder):  # workers import from where this is called: nothing of strangers
+            with chdir(folder):  # workers import from the working directory: use an empty one
                 ray.init(address=address, **options)
         except (ConnectionError, ValueError, RuntimeError) as error:
             raise NetworkError(
                 f"--ray {address}: {_last_line(str(error)) or error}; a cluster that wants a token "
-                "is told it by RAY_AUTH_MODE=token and RAY_AUTH_TOKEN"
+                "gets it from RAY_AUTH_MODE=token and RAY_AUTH_TOKEN"
             ) from None
-        # again once: a machine may be lost, but a run that crashes would crash for ever
-        task = ray.remote(num_cpus=1, max_retries=1)(_there)
+        # retry once: a machine may be lost, but a run that crashes would crash for ever
+        task = ray.remote(num_cpus=1, max_retries=1)(_run_remote)
 
         def submit(scenario: Scenario, command: str, _: Path) -> Future[Summary]:
-            answer = task.remote(dump(scenario), command, p2pfl.__version__, here)
-            found: Future[Summary] = answer.future()
+            reference = task.remote(dump(scenario), command, p2pfl.__version__, here)
+            found: Future[Summary] = reference.future()
             return found
 
         try:
@@ -207,8 +204,8 @@ def _on_ray(address: str, jobs: int | None) -> Iterator[Workers]:
             ray.shutdown()
 
 
-def _reach(address: str) -> None:
-    """Ray would try for a long time, and say little."""
+def _check_reachable(address: str) -> None:
+    """Fail early if the cluster is unreachable; Ray would retry for long and explain little."""
     host, colon, port = address.removeprefix("ray://").rpartition(":")
     if not colon:
         return
@@ -218,10 +215,10 @@ def _reach(address: str) -> None:
         socket.create_connection((host.strip("[]"), int(port)), _CONNECTING_S).close()
     except (OSError, OverflowError) as error:
         reason = getattr(error, "strerror", None) or error
-        raise NetworkError(f"--ray {address}: nobody answers there: {reason}") from None
+        raise NetworkError(f"--ray {address}: cannot connect: {reason}") from None
 
 
-def _there(values: Mapping[str, Any], command: str, version: str, folder: Path) -> Summary:
+def _run_remote(values: Mapping[str, Any], command: str, version: str, folder: Path) -> Summary:
     """Run a scenario on a machine of the cluster.
 
     Raises:

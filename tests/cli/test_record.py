@@ -127,4 +127,4 @@ def test_a_part_of_the_time(run: Path, tmp_path: Path) -> None:
     assert "--until must be after --from" in refused(run, "--from", "20", "--until", "10")
     assert "--from is 'noon', which is no time" in refused(run, "--from", "noon")
     late = refused(run, "--from", "2033-01-01 12:00")
-    assert "less than 1 s to record: the journals tell of 2023-11-14" in late
+    assert "less than 1 s to record: the journals cover 2023-11-14" in late

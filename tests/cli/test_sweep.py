@@ -262,7 +262,7 @@ def test_on_a_terminal_there_is_a_bar(moody: Path) -> None:
         (["--over", "gossip.codek=int8"], "unknown key 'node.gossip.codek', did you mean 'codec'?"),
         (["--set", "topologie=ring"], "unknown key 'topologie', did you mean 'topology'?"),
         (["--ray", "here:there"], "--ray here:there: expected HOST:PORT"),
-        (["--ray", "127.0.0.1:1"], "--ray 127.0.0.1:1: nobody answers there"),
+        (["--ray", "127.0.0.1:1"], "--ray 127.0.0.1:1: cannot connect"),
     ],
 )
 def test_a_mistake_is_one_sentence(

@@ -185,6 +185,6 @@ def test_a_task_that_cannot_be_trained_is_one_clear_error(tmp_path: Path) -> Non
         assert run.process.wait(PATIENCE_S) == 2
         assert run.left() == []
     text = "".join(run.lines)
-    assert "ended by itself (exit code 2)" in text
+    assert "exited unexpectedly (exit code 2)" in text
     assert "line 4: model(): RuntimeError: no model today" in text
     assert "Traceback" not in text

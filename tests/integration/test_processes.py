@@ -98,7 +98,7 @@ def test_what_is_done_to_real_nodes_is_done_and_seen(tmp_path: Path) -> None:
     assert [row["resumed"] for row in read(tmp_path / "n4" / JOURNAL, "started")] == [False]
     assert identity(tmp_path / "n4") != identity(tmp_path / "n4.lost-1")
     # what was shown
-    said = [one.said for one in shown if one.said]
+    said = [one.message for one in shown if one.message]
     assert said[0] == "4 nodes start and look for each other"
     assert said.index("n3 frozen") < said.index("over: n3 frozen")
     assert any(one.startswith("n2 is back from its checkpoint") for one in said), said

@@ -64,7 +64,12 @@ def test_it_says_what_became_of_the_run_and_plays_it(browser: Any, tmp_path: Pat
         text = page.inner_text("body").lower()
         for expected in (
             *("made-up", "random-regular-4", "virtual", "failed", COMMAND, "9f86d081884c7d65"),
-            *("a note", "n07 ended by itself: last words", "partition of n1-n10", "Sent per node"),
+            *(
+                "a note",
+                "n07 exited unexpectedly: last words",
+                "partition of n1-n10",
+                "Sent per node",
+            ),
             *("held: ≥ 0.9", "MISSED: ≤ 0", 'mode = "on-off"', "timed out"),
         ):
             assert expected.lower() in text, expected

@@ -61,7 +61,7 @@ def test_nobody_is_hostile_unless_an_attack_is_named() -> None:
         ({"attack": "cheat"}, "'adversary.attack' is 'cheat'"),
         ({"attack": "alie", "who": ["all"]}, "nobody would be honest"),
         ({"attack": "alie", "who": 8}, "nobody would be honest"),
-        ({"attack": "alie", "who": 9}, "9 nodes are meant, there are 8"),
+        ({"attack": "alie", "who": 9}, "9 nodes are selected, there are 8"),
         ({"attack": "alie", "who": "n9"}, "not within n1 .. n8"),
         ({"attack": "alie", "strength": -1}, "strength"),
         ({"strength": 2}, 'strength does nothing with attack = "none"'),

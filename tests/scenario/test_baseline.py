@@ -11,7 +11,7 @@ import pytest
 from p2pfl.learning.partition import Shard, parse_partition
 from p2pfl.learning.task import BUILT_IN, build_learner
 from p2pfl.ports import Learner
-from p2pfl.scenario.baseline import PATIENCE_S, train_alone, with_baseline
+from p2pfl.scenario.baseline import TIME_LIMIT_S, train_alone, with_baseline
 from p2pfl.scenario.checks import figures
 from tests.scenario.traces import made, made_scenario
 
@@ -33,7 +33,7 @@ def test_it_is_the_learners_own_steps_and_nothing_else() -> None:
 
 
 def test_whoever_is_slow_takes_fewer_steps_and_says_so() -> None:
-    clock = count(0.0, PATIENCE_S / 2)
+    clock = count(0.0, TIME_LIMIT_S / 2)
     steps, accuracy = train_alone(learners(2), 2000, lambda: next(clock))
     assert steps == 100
     assert accuracy is not None

@@ -26,7 +26,7 @@ from p2pfl.scenario.faulty_transport import HOST, FaultyNetwork, FaultyTransport
 NAMES = ("n1", "n2", "n3")
 VAIN_S = 0.3
 """How long a test waits for what must not come."""
-PATIENCE_S = 60.0
+DELIVERY_TIMEOUT_S = 60.0
 
 
 def packet(values: int = 0) -> Packet:
@@ -84,7 +84,7 @@ class World:
 
     async def ask(self, source: str, target: str, values: int = 0) -> Packet:
         """What comes back when one node asks another."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(DELIVERY_TIMEOUT_S):
             address = self.addresses.get(target, target)
             return await self.transports[source].request(address, packet(values))
 
@@ -124,16 +124,16 @@ async def test_what_is_said_and_answered_arrives_as_it_was(world: World, values:
 
 async def test_latency_counts_in_both_directions(world: World) -> None:
     world.network.conditions.latency_s = 0.1
-    world.network.tell()
+    world.network.publish()
     assert await world.timed("n1", "n2") >= 0.2
     world.network.lines["latency_s"][2] = 0.2
-    world.network.tell()
+    world.network.publish()
     assert await world.timed("n1", "n3") >= 0.4, "the worse of both ends counts"
 
 
 async def test_about_the_stated_share_of_messages_is_lost_in_both_directions(world: World) -> None:
     world.network.conditions.loss_probability = 0.5
-    world.network.tell()
+    world.network.publish()
     ends = await asyncio.gather(*(world.is_answered("n1", "n2") for _ in range(200)))
     assert 70 < world.heard("n2") < 130
     assert 20 < sum(ends) < 80
@@ -143,20 +143,20 @@ async def test_islands_do_not_hear_each_other_and_outsiders_hear_all(world: Worl
     cut = world.network.links.partition(
         [world.addresses["n1"]], [world.addresses["n2"], world.addresses["n3"]]
     )
-    world.network.tell()
+    world.network.publish()
     assert not await world.is_answered("n1", "n2")
     assert not await world.is_answered("n3", "n1")
     assert world.heard("n1") == world.heard("n2") == 0
     await world.ask("n2", "n3")
     await world.ask("n1", "127.0.0.1:9")
     world.network.links.repair(*cut)
-    world.network.tell()
+    world.network.publish()
     await world.ask("n1", "n2")
 
 
 async def test_a_one_way_cut_swallows_requests_one_way_and_answers_the_other(world: World) -> None:
     world.network.links.cut([world.addresses["n1"]], [world.addresses["n2"]])
-    world.network.tell()
+    world.network.publish()
     assert not await world.is_answered("n1", "n2")
     assert world.heard("n2") == 0
     assert not await world.is_answered("n2", "n1")
@@ -165,26 +165,26 @@ async def test_a_one_way_cut_swallows_requests_one_way_and_answers_the_other(wor
 
 async def test_what_was_held_arrives_though_nobody_waits_any_more(world: World) -> None:
     way = world.network.links.hold([world.addresses["n1"]], [world.addresses["n2"]])
-    world.network.tell()
+    world.network.publish()
     assert not await world.is_answered("n1", "n2")
     assert world.heard("n2") == 0
     world.network.links.repair(way)
-    world.network.tell()
-    async with asyncio.timeout(PATIENCE_S):
+    world.network.publish()
+    async with asyncio.timeout(DELIVERY_TIMEOUT_S):
         while not world.heard("n2"):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
 
 async def test_a_line_carries_so_many_bytes_a_second_and_all_nodes_share_it(world: World) -> None:
     world.network.lines["down_bytes_per_s"][2] = 200_000.0
-    world.network.tell()
+    world.network.publish()
     took = await asyncio.gather(*(world.timed(name, "n3", 5_000) for name in ("n1", "n2")))
     assert max(took) >= 0.19, "twice 20 kB"
 
 
 async def test_others_pass_a_long_message_on_a_slow_line(world: World) -> None:
     world.network.lines["down_bytes_per_s"][2] = 100_000.0
-    world.network.tell()
+    world.network.publish()
     async with asyncio.TaskGroup() as tasks:
         long = tasks.create_task(world.ask("n1", "n3", 25_000))
         await asyncio.sleep(0)
@@ -194,7 +194,7 @@ async def test_others_pass_a_long_message_on_a_slow_line(world: World) -> None:
 
 async def test_a_flipped_bit_breaks_the_connection_off_or_is_another_message(world: World) -> None:
     world.network.conditions.corrupt_probability = 0.999
-    world.network.tell()
+    world.network.publish()
     ends = []
     for _ in range(30):
         try:
@@ -207,9 +207,9 @@ async def test_a_flipped_bit_breaks_the_connection_off_or_is_another_message(wor
 
 async def test_a_duplicated_request_is_heard_twice_and_answered_once(world: World) -> None:
     world.network.conditions.duplicate_probability = 0.999
-    world.network.tell()
+    world.network.publish()
     assert await world.ask("n1", "n2")
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(DELIVERY_TIMEOUT_S):
         while world.heard("n2") < 2:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
@@ -217,7 +217,7 @@ async def test_a_duplicated_request_is_heard_twice_and_answered_once(world: Worl
 async def test_the_latencies_of_messages_have_the_stated_median(world: World) -> None:
     conditions = world.network.conditions
     world.network.conditions = replace(conditions, latency_s=0.02, latency_sigma=0.5, fifo=False)
-    world.network.tell()
+    world.network.publish()
     took = await asyncio.gather(*(world.timed("n1", "n2") for _ in range(100)))
     assert median(took) > 0.035
     assert max(took) > 0.06, "some take much longer"

@@ -55,7 +55,7 @@ def test_a_scenario_that_is_not_there_is_told_with_those_that_are(tmp_path: Path
     assert mistake("hello-9") == "there is no scenario 'hello-9'; did you mean 'hello-8'?"
     (tmp_path / "notes").touch()
     text = mistake(str(tmp_path / "notes"))
-    assert text == f"'{tmp_path / 'notes'}' is no scenario: its name must end in .toml or .py"
+    assert text == f"'{tmp_path / 'notes'}' is not a scenario: its name must end in .toml or .py"
     assert mistake("").startswith("there is no scenario ''; there are ")
 
 

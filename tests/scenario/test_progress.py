@@ -58,7 +58,7 @@ def test_without_a_terminal_a_line_comes_every_two_seconds_and_for_all_that_is_s
     on = console()
     with progress_display(on, "made-up") as show:
         for i in range(1000):  # ten seconds
-            show(replace(HALF, done=i / 1000, said=f"n{i} is [red]killed" * (i < 20)))
+            show(replace(HALF, done=i / 1000, message=f"n{i} is [red]killed" * (i < 20)))
     lines = written(on).splitlines()
     assert lines[0] == "made-up"
     assert sum("is [red]killed" in line for line in lines) == 20
@@ -78,7 +78,7 @@ def test_the_screen_ends_with_how_it_stood_last_even_if_that_came_too_soon(clock
     on = console(terminal=True)
     with progress_display(on, "made-up") as show:
         for i in range(5):
-            show(replace(HALF, cycles=1000.0 + i, said=f"event {i}"))
+            show(replace(HALF, cycles=1000.0 + i, message=f"event {i}"))
     text = written(on)
     assert "1004.0" in text
     assert "event 4" in text
@@ -204,7 +204,7 @@ def test_a_run_that_failed_is_told_with_the_command_in_one_line() -> None:
 def test_deaths_are_told_with_their_last_words_as_they_are() -> None:
     deaths = {f"n{i:02d}": "[red]line\n" * 40 + "ValueError: [x]" for i in range(1, 6)}
     text = told(made(deaths=deaths))
-    assert "n01 ended though nobody asked it to" in text
+    assert "n01 exited unexpectedly" in text
     assert "ValueError: [x]" in text
     assert "and 2 more, in the report" in text
     assert "5 nodes died" in text

@@ -30,7 +30,7 @@ def fault(**values: Any) -> dict[str, Any]:
         ({"churn": {"events": [{"at": -1, "kill": 1}]}}, "greater than or equal to 0"),
         ({"churn": {"events": [{"at": 11, "kill": 1}]}}, "an event at 11 s comes after the end"),
         ({"churn": {"mode": "trace"}}, "need each other"),
-        ({"churn": {"offline": 0.5}}, 'offline: nothing happens by chance while mode is "none"'),
+        ({"churn": {"offline": 0.5}}, 'offline: there is no random churn while mode is "none"'),
         ({"compute": {"distribution": "trace"}}, "need each other"),
         ({"compute": {"factors": [1.0]}}, "need each other"),
         ({"compute": {"step_s": math.inf}}, "finite"),
@@ -90,11 +90,11 @@ def test_who_is_not_there_is_named(who: str) -> None:
         (0.0, "a share is > 0 and <= 1, not 0"),
         (1.01, "a share is > 0 and <= 1, not 1.01"),
         (-1, "a number of nodes is >= 1, not -1"),
-        (13, "13 nodes are meant, there are 12"),
+        (13, "13 nodes are selected, there are 12"),
         (True, "expected a share"),
         ([], "expected a share"),
         ([1, 2], "expected a share"),
-        (["n1", "m2"], "'m2' names nobody"),
+        (["n1", "m2"], "'m2' names no node"),
         ("n99", "'n99' is not within n1 .. n12"),
         (math.nan, "a share is > 0 and <= 1"),
     ],
@@ -163,4 +163,4 @@ def test_only_what_was_given_is_expected() -> None:
 def test_every_kind_of_fault_says_what_it_is() -> None:
     for kind in FAULTS.values():
         assert kind.about
-        assert kind.told.format("n1", "n2", all="n1 | n2", by_s=5.0) != kind.about
+        assert kind.message.format("n1", "n2", all="n1 | n2", by_s=5.0) != kind.about

@@ -28,7 +28,7 @@ from p2pfl.scenario import stage_processes
 from p2pfl.scenario.guard import Guard
 from p2pfl.scenario.play import rng_for
 from p2pfl.scenario.process_config import check_supported, needs_network, node_config
-from p2pfl.scenario.processes import UNSAID_S, NodeProcess
+from p2pfl.scenario.processes import UNFLUSHED_S, NodeProcess
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.stage_processes import ProcessStage, run_processes
 from p2pfl.sim import world as sim
@@ -43,7 +43,7 @@ LEAVING = LIVE.replace(
 )
 """Ends by itself once there is a file `end`."""
 DEAF = LIVE.replace("lambda *_: sys.exit(0)", "signal.SIG_IGN")
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 
 def scenario(nodes: int = 3, **changes: Any) -> Scenario:
@@ -51,7 +51,7 @@ def scenario(nodes: int = 3, **changes: Any) -> Scenario:
     return Scenario.model_validate(values | changes)
 
 
-def said(**changes: Any) -> dict[str, Any]:
+def status_reply(**changes: Any) -> dict[str, Any]:
     """What a node says that trains and believes `alive` others alive."""
     others = [{"node": f"{other}", "status": "alive"} for other in range(changes.pop("alive", 1))]
     return {
@@ -72,13 +72,15 @@ def said(**changes: Any) -> dict[str, Any]:
 
 
 async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while not condition():  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
 
 @asynccontextmanager
-async def staged(folder: Path, asked: Scenario, code: str = LIVE) -> AsyncIterator[ProcessStage]:
+async def running_stage(
+    folder: Path, asked: Scenario, code: str = LIVE
+) -> AsyncIterator[ProcessStage]:
     """A stage whose nodes run a line of Python; all are started."""
     program = (sys.executable, "-I", "-S", "-c", code)
     guard, step_s = Guard(), np.ones(asked.nodes)
@@ -95,12 +97,12 @@ async def staged(folder: Path, asked: Scenario, code: str = LIVE) -> AsyncIterat
         guard.close()
 
 
-async def begun(stage: ProcessStage, told: list[str]) -> None:
+async def begin(stage: ProcessStage, messages: list[str]) -> None:
     """Time begins: all nodes are up."""
     for node in stage.nodes:
         await until(lambda node=node: (node.state_dir / "up").exists())
-        node.hear(time.monotonic(), said(alive=len(stage.nodes) - 1))
-    await stage.begin(range(len(stage.nodes)), lambda text: told.append(text) if text else None)
+        node.update_status(time.monotonic(), status_reply(alive=len(stage.nodes) - 1))
+    await stage.begin(range(len(stage.nodes)), lambda text: messages.append(text) if text else None)
 
 
 def conditions(stage: ProcessStage) -> str:
@@ -111,10 +113,10 @@ def conditions(stage: ProcessStage) -> str:
 async def test_nodes_are_killed_stopped_and_started_again_with_or_without_their_disks(
     tmp_path: Path,
 ) -> None:
-    async with staged(tmp_path, scenario()) as stage:
-        told: list[str] = []
-        await begun(stage, told)
-        assert told[-1] == "all 3 nodes train and know each other"
+    async with running_stage(tmp_path, scenario()) as stage:
+        messages: list[str] = []
+        await begin(stage, messages)
+        assert messages[-1] == "all 3 nodes train and know each other"
         assert not stage.start(0), "it runs"
         stage.kill(1)
         stage.stop(2)
@@ -129,14 +131,14 @@ async def test_nodes_are_killed_stopped_and_started_again_with_or_without_their_
         assert conditions(stage) == "RRR"
         assert (tmp_path / "n3.lost-1").is_dir()
         assert [node.starts for node in stage.nodes] == [1, 2, 2]
-        stage.look()
+        stage.sample()
         assert stage.deaths == {}
 
 
 async def test_who_is_frozen_by_several_goes_on_when_all_of_them_are_over(tmp_path: Path) -> None:
     asked = scenario(churn={"mode": "on-off", "state": "kept"})
-    async with staged(tmp_path, asked) as stage:
-        await begun(stage, [])
+    async with running_stage(tmp_path, asked) as stage:
+        await begin(stage, [])
         first, second = stage.pause(0, asleep=True), stage.pause(0)
         network = stage._network
         assert network is not None
@@ -163,24 +165,24 @@ async def test_who_is_frozen_by_several_goes_on_when_all_of_them_are_over(tmp_pa
 async def test_who_ends_by_itself_is_mourned_unless_it_was_told_to(
     tmp_path: Path, stop: dict[str, Any], dies: bool
 ) -> None:
-    async with staged(tmp_path, scenario(node=stop), LEAVING) as stage:
-        told: list[str] = []
-        await begun(stage, told)
+    async with running_stage(tmp_path, scenario(node=stop), LEAVING) as stage:
+        messages: list[str] = []
+        await begin(stage, messages)
         stage.nodes[1].log.write_text("that was it\n")
         for node in stage.nodes:
             (node.state_dir / "end").touch()
         await until(lambda: all(node.exit_code == 0 for node in stage.nodes))
-        stage.look()
-        assert ("n2 ended by itself" in told) is dies
+        stage.sample()
+        assert ("n2 exited unexpectedly" in messages) is dies
         assert ("that was it" in stage.deaths.get("n2", "")) is dies
-        assert ("n2 ended as it was told to" in told) is not dies
+        assert ("n2 reached its stop condition" in messages) is not dies
 
 
 async def test_whoever_does_not_end_in_time_is_killed_and_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pfl.scenario.processes.STOPPING_S", 0.3)
-    async with staged(tmp_path, scenario(1), DEAF) as stage:
+    async with running_stage(tmp_path, scenario(1), DEAF) as stage:
         await until(lambda: (stage.nodes[0].state_dir / "up").exists())
     assert stage.notes == ["killed, because they did not end when asked to: n1"]
     assert stage.nodes[0].exit_code == -signal.SIGKILL
@@ -189,13 +191,13 @@ async def test_whoever_does_not_end_in_time_is_killed_and_named(
 async def test_a_run_begins_when_each_has_trained_and_found_all_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stage_processes, "PATIENCE_S", 0.3)
-    async with staged(tmp_path, scenario(2)) as stage:
-        stage.nodes[0].hear(0.0, said(alive=1))
-        stage.nodes[1].hear(0.0, said(alive=1, cycles=0))
+    monkeypatch.setattr(stage_processes, "TIMEOUT_S", 0.3)
+    async with running_stage(tmp_path, scenario(2)) as stage:
+        stage.nodes[0].update_status(0.0, status_reply(alive=1))
+        stage.nodes[1].update_status(0.0, status_reply(alive=1, cycles=0))
         with pytest.raises(NetworkError, match=r"^1 of 2 nodes found all others, and none made"):
             await stage.begin([0, 1], lambda text: None)
-    async with staged(tmp_path, scenario(1), "raise SystemExit('no such task')") as stage:
+    async with running_stage(tmp_path, scenario(1), "raise SystemExit('no such task')") as stage:
         with pytest.raises(ConfigError, match="no such task"):
             await stage.begin([0], lambda text: None)
 
@@ -222,7 +224,7 @@ time.sleep(600)
         children = psutil.Process(parent.pid).children(recursive=True)
         parent.kill()
     assert len(children) == 3
-    _, alive = psutil.wait_procs(children, timeout=PATIENCE_S)
+    _, alive = psutil.wait_procs(children, timeout=TIMEOUT_S)
     assert alive == []
 
 
@@ -238,17 +240,19 @@ def test_what_a_node_did_is_added_up_over_its_lives(tmp_path: Path) -> None:
         (2, "aa", 9, 80, (12, 580)),
         (1, "bb", 4, 30, (16, 610)),  # its disk was lost: another node to others
     ):
-        node.hear(0.0, said(incarnation=incarnation, node=name, cycles=cycles, bytes_out=sent))
+        node.update_status(
+            0.0, status_reply(incarnation=incarnation, node=name, cycles=cycles, bytes_out=sent)
+        )
         assert (node.cycles, node.sent) == expected
 
 
 def test_times_that_a_journal_may_lack_are_no_time_up(tmp_path: Path) -> None:
     node = NodeProcess("n1", ["x"], tmp_path, None)  # type: ignore[arg-type]
-    node.is_away(5.0)
+    node.mark_down(5.0)
     assert node.spans == []
-    for since, until in ((5.0, 5.1 - UNSAID_S), (6.0, 8.0)):
+    for since, until in ((5.0, 5.1 - UNFLUSHED_S), (6.0, 8.0)):
         node.up_since = since
-        node.is_away(until)
+        node.mark_down(until)
     assert node.spans == [(5.0, 5.0), (6.0, 8.0)]
 
 
@@ -259,8 +263,8 @@ async def test_models_are_pulled_for_their_distance_which_is_not_counted(tmp_pat
 
     async def status(request: web.Request) -> web.Response:
         name = ports[request.url.port]
-        told = said(node=name, name=name, swarm=stage._name, bytes_out=moved[name])
-        return web.json_response(told)
+        messages = status_reply(node=name, name=name, swarm=stage._name, bytes_out=moved[name])
+        return web.json_response(messages)
 
     async def pull(request: web.Request) -> web.Response:
         name = ports[request.url.port]
@@ -275,17 +279,19 @@ async def test_models_are_pulled_for_their_distance_which_is_not_counted(tmp_pat
     app.add_routes([web.get("/v1/status", status), web.post("/v1/pull", pull)])
     runner = web.AppRunner(app, shutdown_timeout=0.1)
     await runner.setup()
-    async with staged(tmp_path, scenario(2)) as stage:
+    async with running_stage(tmp_path, scenario(2)) as stage:
         for place, name in enumerate(moved):
             await web.TCPSite(runner, "127.0.0.1", 0).start()
             stage._ports[name] = runner.addresses[place][1]
             ports[stage._ports[name]] = name
-        await until(lambda: np.isfinite(stage.look().distance))
-        assert stage.look().distance == 1.0
-        heard = [node.heard_at for node in stage.nodes]
-        await until(lambda: all(n.heard_at > at for n, at in zip(stage.nodes, heard, strict=True)))
+        await until(lambda: np.isfinite(stage.sample().distance))
+        assert stage.sample().distance == 1.0
+        status = [node.status_at for node in stage.nodes]
+        await until(
+            lambda: all(n.status_at > at for n, at in zip(stage.nodes, status, strict=True))
+        )
         assert [node.sent for node in stage.nodes] == [2000, 2000]
-        assert stage.look().accuracy.tolist() == [0.9, 0.9]
+        assert stage.sample().accuracy.tolist() == [0.9, 0.9]
     await runner.cleanup()
 
 
@@ -299,14 +305,17 @@ def event(**what: Any) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ({"task": "quadratic"}, "task.name is 'quadratic': the engine 'processes' knows tasks"),
-        ({"network": {"sees": 3}}, "network.sees is 3: .* tells every node of all others"),
+        ({"task": "quadratic"}, "task.name is 'quadratic': the engine 'processes' supports tasks"),
+        ({"network": {"sees": 3}}, "network.sees is 3: .* cannot limit discovery"),
         ({"churn": {"silent": True}}, "churn.silent is True: .* whose ports then refuse"),
         ({"expect": {"mass_drift": "< 1"}}, "expect.mass_drift is '< 1': .* from outside"),
-        ({"adversary": {"attack": "alie"}}, "adversary.attack is 'alie': .* no hostile nodes"),
-        (event(disk_full=["n1"]), r"faults\.events\.0\.disk_full is \('n1',\): .* fills no disk"),
-        (event(torn=0.5), "torn is 0.5: .* cuts no power"),
-        (event(clock_jump=1), "clock_jump is 1: .* leaves this device's clock alone"),
+        ({"adversary": {"attack": "alie"}}, "adversary.attack is 'alie': .* no byzantine nodes"),
+        (
+            event(disk_full=["n1"]),
+            r"faults\.events\.0\.disk_full is \('n1',\): .* cannot fill the disk",
+        ),
+        (event(torn=0.5), "torn is 0.5: .* cannot cut the power"),
+        (event(clock_jump=1), "clock_jump is 1: .* cannot change this device's clock"),
     ],
 )
 async def test_what_cannot_be_done_to_real_processes_is_refused_before_anything_starts(

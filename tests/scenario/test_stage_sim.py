@@ -76,7 +76,7 @@ def test_a_run_is_told_of_while_it_goes_on_and_that_changes_nothing() -> None:
     done = [progress.done for progress in told]
     assert done == sorted(done)
     assert (done[0], done[-1]) == (0.0, 1.0)
-    assert [p.said for p in told if p.said] == ["n2 frozen", "over: n2 frozen"]
+    assert [p.message for p in told if p.message] == ["n2 frozen", "over: n2 frozen"]
     last = told[-1]
     assert (last.seconds, last.mean, last.up) == (4.0, None, 4)
     assert last.distance is not None
@@ -139,7 +139,7 @@ def test_flows_under_way_and_lost_answers_are_accounted_for(
     assert trace.distance[-1] < trace.distance[0] / 3
     assert trace.pending.max() > 0
     assert trace.drift.max() < 1e-6
-    monkeypatch.setattr("p2pfl.scenario.stage_sim._under_way", lambda *_: iter(()))
+    monkeypatch.setattr("p2pfl.scenario.stage_sim._flows_in_flight", lambda *_: iter(()))
     assert simulate(lossy).drift.max() > 0.1
 
 
@@ -169,7 +169,7 @@ def test_looking_changes_nothing_and_takes_no_time() -> None:
 
     async def script() -> None:
         for number in range(1, 60):
-            simulation.world.loop.call_at(number / 7, stage.look)
+            simulation.world.loop.call_at(number / 7, stage.sample)
         await simulation.script()
 
     simulation.world.play(script)

@@ -103,7 +103,7 @@ def test_a_comma_in_brackets_or_quotes_separates_nothing() -> None:
         (["nodes=4,many"], "--over nodes=many: .*'nodes' is 'many'"),
         (["nodes"], "--over nodes: expected KEY=VALUE,VALUE"),
         (["nodes=4,,8"], "expected KEY=VALUE,VALUE"),
-        (["nodes=4,8,4"], "4 stands there twice"),
+        (["nodes=4,8,4"], "4 is listed twice"),
         (["nodes=4", "nodes=8"], "--over nodes is given twice"),
         (["task.size=4"], "'task.size' is in --over and in --set"),
         (["seed=1,2"], "give --seeds N"),
@@ -214,10 +214,10 @@ def test_a_row_counts_what_ran_failed_and_held_and_leaves_out_what_was_not_measu
     first, second = rows(sweep, done, [runs[3].id])
     assert (first.runs, first.failed, first.held, first.held_share) == (3, 1, 2, 2 / 3)
     assert first.figures["consensus_distance"].values == (0.1, 0.3)
-    assert first.told("consensus_distance").endswith("(n=2)")
+    assert first.text("consensus_distance").endswith("(n=2)")
     assert "recovery_s" not in first.figures
     assert (second.runs, second.held_share, dict(second.figures)) == (0, None, {})
-    assert second.told("consensus_distance") == "-"
+    assert second.text("consensus_distance") == "-"
 
 
 def test_a_run_that_never_recovered_is_not_forgotten_in_the_mean(file: Path) -> None:
