@@ -1,7 +1,7 @@
-"""The command line: the composition root, and the only place that configures logging.
+"""The command line, and the only place that configures logging.
 
-Rule of the room: a command imports what it needs when it runs, so that `--help` is instant and a
-numpy node never pays for torch. Every error of ours ends as one clear sentence and exit code 2.
+Commands import their dependencies when they run, so `--help` is instant and a numpy node never
+loads torch. Every `P2pflError` becomes a one-line message and exit code 2.
 """
 
 from __future__ import annotations
@@ -26,31 +26,28 @@ from p2pfl.text import one_line, printable
 _COMMANDS = {
     "demo": ("p2pfl.cli.scenario", "See six nodes find each other, train, fail and recover."),
     "node": ("p2pfl.cli.node", "Run one node on this device until stopped."),
-    "invite": ("p2pfl.cli.trust", "Print the one text with which another device joins."),
-    "key": ("p2pfl.cli.trust", "Make the key of a run: who has it, takes part."),
-    "id": ("p2pfl.cli.trust:identify", "Show this node's id, and ask for a certificate."),
-    "cert": ("p2pfl.cli.trust", "Admit nodes to a strict swarm, and shut them out again."),
-    "evidence": ("p2pfl.cli.trust", "Show, and verify, who was caught signing two models."),
+    "invite": ("p2pfl.cli.trust", "Print an invitation with which another device joins."),
+    "key": ("p2pfl.cli.trust", "Create or identify the key of a private swarm."),
+    "id": ("p2pfl.cli.trust:identify", "Show this node's id and its certificate request."),
+    "cert": ("p2pfl.cli.trust", "Issue and revoke certificates of a strict swarm."),
+    "evidence": ("p2pfl.cli.trust", "List and verify proofs that a node signed two models."),
     "init": ("p2pfl.cli.files", "Write a task file to start from."),
     "peers": ("p2pfl.cli.inspect", "List the nodes that mDNS sees on this LAN now."),
     "status": ("p2pfl.cli.inspect", "Show what one node is doing."),
-    "page": ("p2pfl.cli.page", "Show the page of a running node, or where it is."),
+    "page": ("p2pfl.cli.page", "Print or open the URL of a running node's web page."),
     "watch": ("p2pfl.cli.watch", "Show the swarm live in the terminal."),
     "doctor": ("p2pfl.cli.inspect", "Explain why two nodes do not see each other."),
     "run": ("p2pfl.cli.scenario", "Run a scenario: a swarm in virtual time, or real processes."),
     "sweep": ("p2pfl.cli.sweep", "Run a scenario over a grid of values, with many seeds."),
-    "replay": ("p2pfl.cli.scenario", "Do a virtual run again and say whether it was the same."),
-    "record": ("p2pfl.cli.record", "Turn a run that really happened into a scenario."),
-    "topology": (
-        "p2pfl.cli.topology",
-        "Show what a neighbour rule looks like, and how fast it mixes.",
-    ),
+    "replay": ("p2pfl.cli.scenario", "Repeat a simulated run and check that it is identical."),
+    "record": ("p2pfl.cli.record", "Turn the journals of real nodes into a scenario."),
+    "topology": ("p2pfl.cli.topology", "Draw a topology and measure how fast it mixes."),
     "export": ("p2pfl.cli.files", "Save a node's trained model for use elsewhere."),
-    "completion": ("p2pfl.cli.completion", "Let the Tab key complete commands, tasks and runs."),
+    "completion": ("p2pfl.cli.completion", "Print the Tab completion script for a shell."),
 }
 
 
-class _Lazy(click.Group):
+class _LazyGroup(click.Group):
     """A group whose commands are imported when they are called."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -68,9 +65,11 @@ class _Lazy(click.Group):
         # without importing every command for its help
         if incomplete.startswith("-"):
             return super().shell_complete(ctx, incomplete)
-        found = ((name, text) for name, (_, text) in _COMMANDS.items())
+        commands = ((name, text) for name, (_, text) in _COMMANDS.items())
         return [
-            CompletionItem(name, help=text) for name, text in found if name.startswith(incomplete)
+            CompletionItem(name, help=text)
+            for name, text in commands
+            if name.startswith(incomplete)
         ]
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -79,7 +78,7 @@ class _Lazy(click.Group):
 
 
 class _Formatter(logging.Formatter):
-    """A record is one line, tracebacks excepted, and printable, whoever chose its words."""
+    """Formats a record as one printable line plus its traceback; it may quote peers."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
         return one_line(super().formatMessage(record))
@@ -89,12 +88,12 @@ class _Formatter(logging.Formatter):
 
 
 @click.group(
-    cls=_Lazy,
+    cls=_LazyGroup,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog="Start with `p2pfl demo`, then `p2pfl node digits` on two devices of one network.",
 )
 @click.version_option(p2pfl.__version__, prog_name="p2pfl")
-@click.option("-v", "--verbose", count=True, help="Say more; twice for everything.")
+@click.option("-v", "--verbose", count=True, help="Log more; -vv includes debug messages.")
 def cli(verbose: int) -> None:
     """Put a node on every device you have; they find each other, train one model together, and
     none of them is in charge."""
@@ -107,14 +106,14 @@ def cli(verbose: int) -> None:
         logging.getLogger("asyncio").setLevel(logging.ERROR)
 
 
-cli.commands = dict.fromkeys(_COMMANDS, cli)  # click proposes the nearest of them for a wrong one
+cli.commands = dict.fromkeys(_COMMANDS, cli)  # lets click suggest the nearest command for a typo
 
 
 def main(args: list[str] | None = None) -> NoReturn:
     """Entry point of the `p2pfl` command."""
     prepare_streams()
     if find_spec("fcntl") is None:
-        _refuse("needs Linux or macOS; on Windows, install and start it in WSL 2")
+        _fail("needs Linux or macOS; on Windows, install and start it in WSL 2")
     try:
         sys.exit(cli.main(args=args, prog_name="p2pfl", standalone_mode=False))
     except click.exceptions.Abort:
@@ -124,31 +123,34 @@ def main(args: list[str] | None = None) -> NoReturn:
         error.show()
         sys.exit(error.exit_code)
     except P2pflError as error:
-        _refuse(error, args)
+        _fail(error, args)
     except ExceptionGroup as group:
         ours, others = group.split(P2pflError)
         if ours is None or others is not None:
             raise
-        _refuse(_first(ours), args)
+        _fail(_first_leaf(ours), args)
 
 
-def _first(group: BaseExceptionGroup[Any]) -> BaseException:
-    found: BaseException = group
-    while isinstance(found, BaseExceptionGroup):
-        found = found.exceptions[0]
-    return found
+def _first_leaf(group: BaseExceptionGroup[Any]) -> BaseException:
+    leaf: BaseException = group
+    while isinstance(leaf, BaseExceptionGroup):
+        leaf = leaf.exceptions[0]
+    return leaf
 
 
-def _refuse(error: BaseException | str, args: list[str] | None = None) -> NoReturn:
+def _fail(error: BaseException | str, args: list[str] | None = None) -> NoReturn:
     with suppress(OSError):
         echo(f"p2pfl: {one_line(str(error))}", err=True)
         if isinstance(error, CodeError):
-            echo(f"To run it:\n  {_allowing(sys.argv[1:] if args is None else args)}", err=True)
+            echo(
+                f"To run it:\n  {_with_allow_code(sys.argv[1:] if args is None else args)}",
+                err=True,
+            )
     sys.exit(2)
 
 
-def _allowing(args: list[str]) -> str:
-    """The same command with `--allow-code`, for a shell."""
+def _with_allow_code(args: list[str]) -> str:
+    """Return the command line with `--allow-code` added, quoted for a shell."""
     at = next(place for place, word in enumerate(args, 1) if word in _COMMANDS)
     program = sys.argv[0] if shutil.which("p2pfl") != sys.argv[0] else "p2pfl"
     words = [sys.executable, "-m", "p2pfl"] if program.endswith("__main__.py") else [program]

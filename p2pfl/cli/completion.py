@@ -1,8 +1,7 @@
-"""`p2pfl completion`: what the Tab key knows of p2pfl, in bash, zsh and fish.
+"""`p2pfl completion`: Tab completion for bash, zsh and fish.
 
-Rule of the file: it runs at every Tab, so nothing is imported before it is needed, and whatever
-cannot be found out is not proposed. Where a file will do as well as a name, the shell's own
-completion of files takes over as soon as no name fits.
+This runs at every Tab, so imports are deferred and errors give no suggestions. Where a file is
+valid too and no name matches, the shell's own file completion takes over.
 """
 
 from __future__ import annotations
@@ -36,36 +35,36 @@ Examples:
 @click.argument("shell", type=click.Choice(list(_INSTALL)))
 @click.pass_context
 def completion(ctx: click.Context, shell: str) -> None:
-    """Print what makes a shell complete commands, options, tasks, scenarios, runs and files."""
+    """Print the script that completes commands, options, tasks, scenarios, swarms and files."""
     from p2pfl.cli.output import echo
 
     kind = get_completion_class(shell)
     assert kind is not None, "click knows these shells"
-    # the script alone: click would run a bash to see whether it is a recent one
+    # not source(): it starts a bash to check its version
     found = kind(ctx.find_root().command, {}, _PROGRAM, _VARIABLE)
     script = found.source_template % found.source_vars()
     echo(f"# to install: {_INSTALL[shell]}\n{script.rstrip()}")
 
 
-# --- what is proposed for an argument or an option ----------------------------------------------
+# --- completion callbacks ------------------------ ----------------------------------------------
 
 
 def tasks(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
-    """The built-in tasks, or a file."""
+    """Complete a built-in task or a file."""
     from p2pfl.learning.task import BUILT_IN
 
     return _or_file(BUILT_IN, incomplete)
 
 
 def scenarios(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
-    """The scenarios that have a name, or a file."""
+    """Complete a named scenario or a file."""
     from p2pfl.toml import files_by_name
 
     return _or_file(files_by_name("scenarios", ".toml"), incomplete)
 
 
 def rules(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
-    """The neighbour rules and the topologies that have a name, or a file."""
+    """Complete a topology rule, a named topology or a file."""
     from p2pfl.cli.topology import ENDINGS
     from p2pfl.core.topology import RULES
     from p2pfl.toml import files_by_name
@@ -74,46 +73,48 @@ def rules(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[C
     # a rule's name wins over a file's
     known = files | {name: kind.about for name, kind in RULES.items()}
     found = [CompletionItem(name, help=about) for name, about in sorted(known.items())]
-    return _fitting(found, incomplete) or [CompletionItem(incomplete, type="file")]
+    return _matching(found, incomplete) or [CompletionItem(incomplete, type="file")]
 
 
-def runs(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
-    """The runs that nodes of this user have taken part in here."""
-    return _items(_folders(_states()), incomplete)
+def swarms(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
+    """Complete a swarm for which this user has a state directory."""
+    return _items(_folders(_state_root()), incomplete)
 
 
-def labels(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
-    """The names that nodes of this user have had here, in the swarm that was given if any was."""
+def node_names(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
+    """Complete the name of one of this user's nodes, within `--swarm` if given."""
     swarm = ctx.params.get("swarm")
-    among = [swarm] if swarm else _folders(_states())
-    return _items((name for each in among for name in _folders(_states() / each)), incomplete)
+    searched = [swarm] if swarm else _folders(_state_root())
+    return _items(
+        (name for each in searched for name in _folders(_state_root() / each)), incomplete
+    )
 
 
 def partitions(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
-    """How data can be split."""
+    """Complete a data partition rule."""
     known = ("iid", "dirichlet:0.1", "classes:2", "quantity:0.5", "shift:0.5", "drawn:0.1")
     return _items(known, incomplete)
 
 
 def codecs(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
-    """How weights can be sent."""
+    """Complete a codec name."""
     from p2pfl.core.codecs import CODECS
 
     return _items(CODECS, incomplete)
 
 
 def state_dirs(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
-    """The state directories of this user's nodes until something else is typed; then a folder."""
+    """Complete this user's state directories, or any directory once something is typed."""
     if incomplete:
         return [CompletionItem(incomplete, type="dir")]
-    root = _states()
+    root = _state_root()
     found = [
         str(root / swarm / name) for swarm in _folders(root) for name in _folders(root / swarm)
     ]
     return _items(found, incomplete) or [CompletionItem(incomplete, type="dir")]
 
 
-def _states() -> Path:
+def _state_root() -> Path:
     import platformdirs
 
     try:
@@ -130,10 +131,10 @@ def _folders(folder: Path) -> list[str]:
 
 
 def _items(values: Iterable[str], incomplete: str) -> list[CompletionItem]:
-    return _fitting([CompletionItem(one) for one in sorted(set(values))], incomplete)
+    return _matching([CompletionItem(one) for one in sorted(set(values))], incomplete)
 
 
-def _fitting(items: list[CompletionItem], incomplete: str) -> list[CompletionItem]:
+def _matching(items: list[CompletionItem], incomplete: str) -> list[CompletionItem]:
     return [item for item in items if item.value.startswith(incomplete)]
 
 

@@ -1,4 +1,4 @@
-"""`p2pfl init` and `p2pfl export`: what a user puts in, and what a user gets out."""
+"""`p2pfl init` writes a task template; `p2pfl export` saves a trained model."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from p2pfl.cli.output import echo, progress_note
 from p2pfl.text import printable
 
 _LARGE_BYTES = 100_000_000
-"""A checkpoint of so much takes seconds to read and write."""
+"""A checkpoint of this size takes seconds to read and write."""
 _JSON = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 _QUIET = click.option("--quiet", is_flag=True, help="Print nothing but errors.")
 
@@ -32,10 +32,10 @@ Example:
 @_JSON
 @_QUIET
 def init(path: Path, kind: str, overwrite: bool, as_json: bool, quiet: bool) -> None:
-    """Write a task file to start from: a model, its data, and nothing else.
+    """Write a task file to start from: a model and its data.
 
-    Beside it comes a test for pytest, unless there is one: simulated nodes learn the task while
-    some of them fail.
+    A pytest file is written next to it unless one exists. It trains the task on simulated nodes
+    while some of them fail.
     """
     from p2pfl.learning.template import write_template, write_test
 
@@ -63,7 +63,7 @@ Examples:
 def export(state_dir: Path, out: Path, overwrite: bool, as_json: bool, quiet: bool) -> None:
     """Save the trained model of STATE_DIR as OUT (.safetensors or .npz), with parameter names.
 
-    The node may go on running; its newest checkpoint is what you get.
+    The node may keep running; its latest checkpoint is exported.
     """
     from p2pfl.lan.checkpoint_file import export as save
 
@@ -77,7 +77,7 @@ def export(state_dir: Path, out: Path, overwrite: bool, as_json: bool, quiet: bo
 
 
 def _size(state_dir: Path) -> int:
-    """Bytes of what lies in a state directory; of what is none, nothing."""
+    """Return the total bytes of the files in a directory; 0 if it cannot be read."""
     try:
         return sum(path.stat().st_size for path in state_dir.iterdir())
     except OSError:

@@ -1,4 +1,4 @@
-"""`p2pfl peers`, `status` and `doctor`: looking, without taking part."""
+"""`p2pfl peers`, `status` and `doctor`: inspect nodes without joining their swarm."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 import p2pfl
-from p2pfl.cli.completion import runs, tasks
+from p2pfl.cli.completion import swarms, tasks
 from p2pfl.cli.options import FloatRange
 from p2pfl.cli.output import echo
-from p2pfl.cli.trust import looking, observer
+from p2pfl.cli.trust import observer, observer_options
 from p2pfl.errors import NetworkError
 from p2pfl.text import json_text, nfc, one_line
 from p2pfl.units import size_text
@@ -25,31 +25,31 @@ if TYPE_CHECKING:
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 _STATUS_TIMEOUT_S = 5.0
-_SHOWN = 5
-_NO_STATUS = ArithmeticError, AttributeError, LookupError, RecursionError, TypeError, ValueError
+_MAX_INCOMPATIBLE = 5
+_MALFORMED = ArithmeticError, AttributeError, LookupError, RecursionError, TypeError, ValueError
 
 
-def _comparing(least_s: float, default_s: float) -> Callable[[_F], _F]:
-    """The options of a command that listens to mDNS for some time, and says who fits."""
+def _browse_options(min_s: float, default_s: float) -> Callable[[_F], _F]:
+    """Return the options of a command that browses mDNS and checks compatibility."""
     options = (
         click.option(
             "--swarm",
             metavar="NAME",
             type=nfc,
-            shell_complete=runs,
-            help="Say whether they fit this swarm.",
+            shell_complete=swarms,
+            help="Check compatibility with this swarm.",
         ),
         click.option(
             "--task",
             metavar="TASK",
             shell_complete=tasks,
-            help="Say whether they fit this task's model.",
+            help="Check compatibility with this task's model.",
         ),
-        looking,
+        observer_options,
         click.option(
             "--seconds",
             metavar="SECONDS",
-            type=FloatRange(least_s, 60),
+            type=FloatRange(min_s, 60),
             default=default_s,
             show_default=True,
             help="How long to listen for nodes.",
@@ -77,7 +77,7 @@ def _layout(task: str | None, swarm: str | None) -> str | None:
     epilog="\b\nExamples:\n  p2pfl peers --swarm kitchen --task digits\n"
     "  p2pfl peers --key-file swarm.key"
 )
-@_comparing(0.2, 2.0)
+@_browse_options(0.2, 2.0)
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON list.")
 def peers(
     swarm: str | None,
@@ -87,9 +87,10 @@ def peers(
     as_json: bool,
     **keys: str | None,
 ) -> None:
-    """List the nodes that mDNS sees on this LAN now, and whether they fit.
+    """List the nodes that mDNS sees on this LAN now, and whether they are compatible.
 
-    A swarm with a key does not tell its name here: with a key, nodes fit whose swarm has the same.
+    A swarm with a key does not announce its name. If you give a key, nodes with the same key are
+    compatible.
     """
     from p2pfl.lan.mdns import browse, keyed_name
 
@@ -104,7 +105,7 @@ def peers(
     else:
         echo(
             f"no node was seen within {seconds:g} s; is one running on this network? "
-            "`p2pfl doctor` finds out what is in the way"
+            "`p2pfl doctor` diagnoses network problems"
         )
 
 
@@ -112,9 +113,9 @@ def _peer(seen: PeerAnnouncement, swarm: str | None, layout: str | None) -> dict
     from p2pfl.core import wire
     from p2pfl.lan.mdns import incompatibility, is_keyed
 
-    why_not = incompatibility(seen, swarm, layout, str(wire.VERSION))
-    if why_not is None and swarm is None and is_keyed(seen.swarm):
-        why_not = "its swarm has a key; give it with --key-file, in a strict swarm with --cert"
+    mismatch = incompatibility(seen, swarm, layout, str(wire.VERSION))
+    if mismatch is None and swarm is None and is_keyed(seen.swarm):
+        mismatch = "its swarm has a key; give it with --key-file, in a strict swarm with --cert"
     return {
         "name": seen.name or "?",
         "node": (seen.node or "?")[:8],
@@ -122,7 +123,7 @@ def _peer(seen: PeerAnnouncement, swarm: str | None, layout: str | None) -> dict
         "swarm": seen.swarm or "?",
         "model": seen.layout or "?",
         "protocol": seen.version or "?",
-        "compatible": "yes" if why_not is None else f"no: {why_not}",
+        "compatible": "yes" if mismatch is None else f"no: {mismatch}",
     }
 
 
@@ -130,7 +131,7 @@ def _peer(seen: PeerAnnouncement, swarm: str | None, layout: str | None) -> dict
     epilog="\b\nExample, on each of two devices that do not see each other:\n"
     "  p2pfl doctor --swarm kitchen"
 )
-@_comparing(0.5, 3.0)
+@_browse_options(0.5, 3.0)
 @click.option(
     "--port",
     metavar="PORT",
@@ -141,7 +142,7 @@ def _peer(seen: PeerAnnouncement, swarm: str | None, layout: str | None) -> dict
 def doctor(task: str | None, as_json: bool, **options: Any) -> None:
     """Explain why two nodes do not see each other, and what to do about it.
 
-    Looks at interfaces, multicast, mDNS, ports, the nodes nearby and, with a key, at the clocks
+    Checks interfaces, multicast, mDNS, ports, the nodes nearby and, with a key, the clocks
     that certificates depend on. Exit code 1 if anything is wrong.
     """
     from p2pfl.core import wire
@@ -149,8 +150,8 @@ def doctor(task: str | None, as_json: bool, **options: Any) -> None:
 
     keys = {name: options.pop(name) for name in ("key", "key_file", "cert", "state_dir")}
     layout, version = _layout(task, options["swarm"]), str(wire.VERSION)
-    looked = diagnose(**options, layout=layout, version=version, credentials=observer(**keys))
-    findings = asyncio.run(looked)
+    diagnosis = diagnose(**options, layout=layout, version=version, credentials=observer(**keys))
+    findings = asyncio.run(diagnosis)
     echo(json.dumps([asdict(finding) for finding in findings]) if as_json else render(findings))
     sys.exit(exit_code(findings))
 
@@ -160,91 +161,92 @@ def doctor(task: str | None, as_json: bool, **options: Any) -> None:
     "  p2pfl status --json | jq .accuracy\n  p2pfl status --key-file swarm.key"
 )
 @click.argument("url", required=False)
-@looking
+@observer_options
 @click.option("--json", "as_json", is_flag=True, help="Print the raw JSON, one line for each node.")
 def status(url: str | None, interfaces: tuple[str, ...], as_json: bool, **keys: str | None) -> None:
     """Show what one node is doing; without URL, every node that mDNS finds.
 
-    Nodes of a swarm with a key tell only who has it.
+    Nodes of a swarm with a key reply only if you give the key.
     """
-    from p2pfl.cli.resolve import address_of, nearby
+    from p2pfl.cli.resolve import address_of, discover
     from p2pfl.lan.status_request import request_statuses
 
     credentials = observer(**keys)
     if url is not None:
         addresses = [address_of(url, credentials)]
     else:
-        seen = asyncio.run(nearby(interfaces, credentials))
+        seen = asyncio.run(discover(interfaces, credentials))
         addresses = [one.addresses[0] for one in seen]
     answers = asyncio.run(request_statuses(addresses, credentials, _STATUS_TIMEOUT_S))
-    # mDNS remembers for minutes who died without a goodbye
-    silent = [answer for answer in answers if answer.outcome != "node"]
-    if len(silent) == len(answers):
-        raise NetworkError(f"{silent[0]}; start a node there, or give the address that it prints")
+    # mDNS lists a crashed node for minutes
+    failed = [answer for answer in answers if answer.outcome != "node"]
+    if len(failed) == len(answers):
+        raise NetworkError(f"{failed[0]}; start a node there, or give the address that it prints")
     for answer in answers:
-        if answer in silent:
+        if answer in failed:
             echo(f"p2pfl: {one_line(str(answer))}", err=True)
         else:
             echo(json_text(answer.status) if as_json else format_status(answer.status))
 
 
-def format_status(found: Mapping[str, Any]) -> str:
-    """One node's status as aligned lines; others chose some of its texts.
+def format_status(status: Mapping[str, Any]) -> str:
+    """Format a node's status as aligned lines, sanitising untrusted text.
 
     Raises:
-        NetworkError: it is not as this version knows it.
+        NetworkError: the status has an unknown format.
     """
     try:
-        return "\n".join([*map(one_line, _lines(found)), ""])
-    except _NO_STATUS as error:
+        return "\n".join([*map(one_line, _lines(status)), ""])
+    except _MALFORMED as error:
         raise NetworkError(
-            f"its status is not as this version ({p2pfl.__version__}) knows it "
-            f"({type(error).__name__}: {error}); --json prints it as it is"
+            f"the node's status has a format unknown to p2pfl {p2pfl.__version__} "
+            f"({type(error).__name__}: {error}); --json prints it unchanged"
         ) from None
 
 
-def _lines(found: Mapping[str, Any]) -> Iterator[str]:
+def _lines(status: Mapping[str, Any]) -> Iterator[str]:
     from p2pfl.lan.keys import group_digits
 
-    asked, answered = found["exchanges"]["initiator"], found["exchanges"]["responder"]
-    accuracy = "" if found["accuracy"] is None else f"accuracy {found['accuracy']:.3f}, "
-    loss = "not trained yet" if found["loss"] is None else f"loss {found['loss']:.4g}"
-    access = "only members, over TLS" if found["is_keyed"] else "open: anybody may join"
+    initiated, answered = status["exchanges"]["initiator"], status["exchanges"]["responder"]
+    accuracy = "" if status["accuracy"] is None else f"accuracy {status['accuracy']:.3f}, "
+    loss = "not trained yet" if status["loss"] is None else f"loss {status['loss']:.4g}"
+    access = "only members, over TLS" if status["is_keyed"] else "open: anybody may join"
     yield (
-        f"node       {found['name']} ({found['node'][:8]}), swarm '{found['swarm']}', p2pfl "
-        f"{found['version']}, up {found['uptime_s']:.0f} s, start {found['incarnation']}"
+        f"node       {status['name']} ({status['node'][:8]}), swarm '{status['swarm']}', p2pfl "
+        f"{status['version']}, up {status['uptime_s']:.0f} s, "
+        f"incarnation {status['incarnation']}"
     )
-    yield f"id         {group_digits(found['node'])}"
-    yield f"trust      {access}; {found['fault_model']}"
+    yield f"id         {group_digits(status['node'])}"
+    yield f"trust      {access}; fault model {status['fault_model']}"
     yield (
-        f"model      {found['parameters']:,} weights, layout {found['layout']}, age {found['age']}"
-    )
-    yield (
-        f"training   {found['state']}: {accuracy}{loss}, cycle {found['cycles']} "
-        f"({found['cycle_steps']} steps, {found['cycle_s']:.2f} s)"
+        f"model      {status['parameters']:,} weights, layout {status['layout']}, age {status['age']}"
     )
     yield (
-        f"exchanges  asked {_counts(asked)}; answered {_counts(answered)}; "
-        f"staleness {found['staleness_cycles']:.2f} cycles"
+        f"training   {status['state']}: {accuracy}{loss}, cycle {status['cycles']} "
+        f"({status['cycle_steps']} steps, {status['cycle_s']:.2f} s)"
     )
-    yield f"traffic    {size_text(found['bytes_in'])} in, {size_text(found['bytes_out'])} out"
-    yield from (f"warning    {sentence}" for sentence in found.get("warnings", ()))
-    yield from (f"throttled    {sentence}" for sentence in found.get("throttled", ()))
-    if found.get("energy_j") is not None:
-        yield f"energy     {found['energy_j']:,.0f} J by this whole machine"
-    if found["members"]:
+    yield (
+        f"exchanges  initiated {_counts(initiated)}; answered {_counts(answered)}; "
+        f"staleness {status['staleness_cycles']:.2f} cycles"
+    )
+    yield f"traffic    {size_text(status['bytes_in'])} in, {size_text(status['bytes_out'])} out"
+    yield from (f"warning    {sentence}" for sentence in status.get("warnings", ()))
+    yield from (f"throttled  {sentence}" for sentence in status.get("throttled", ()))
+    if status.get("energy_j") is not None:
+        yield f"energy     {status['energy_j']:,.0f} J by this whole machine"
+    if status["members"]:
         yield ""
-        yield from _table([_member(member, found["neighbours"]) for member in found["members"]])
-    others = list(found["incompatible"].items())
-    yield from (f"left out   {address}: {why}" for address, why in others[-_SHOWN:])
-    if len(others) > _SHOWN:
-        yield f"left out   and {len(others) - _SHOWN} more; --json lists all"
+        yield from _table([_member(member, status["neighbours"]) for member in status["members"]])
+    others = list(status["incompatible"].items())
+    yield from (f"left out   {address}: {why}" for address, why in others[-_MAX_INCOMPATIBLE:])
+    if len(others) > _MAX_INCOMPATIBLE:
+        yield f"left out   and {len(others) - _MAX_INCOMPATIBLE} more; --json lists all"
     for title, key in (("faults of", "refusals"), ("suspended", "suspended")):
-        for peer, reasons in found[key].items():
+        for peer, reasons in status[key].items():
             yield f"{title}  {peer[:40]}: {_counts(reasons)}"
-    yield from (f"denied     {group_digits(node)}" for node in found["denied"])
-    if found["faults"]:
-        yield f"own faults {_counts(found['faults'])}"
+    yield from (f"denied     {group_digits(node)}" for node in status["denied"])
+    if status["faults"]:
+        yield f"own faults {_counts(status['faults'])}"
 
 
 def _member(member: Mapping[str, Any], neighbours: Sequence[str]) -> dict[str, str]:
@@ -263,7 +265,7 @@ def _counts(counts: Mapping[str, int]) -> str:
 
 
 def _table(rows: Sequence[Mapping[str, str]]) -> Iterator[str]:
-    """Aligned columns, below their names."""
+    """Yield a header line and aligned rows."""
     cells = [list(rows[0]), *([one_line(cell) for cell in row.values()] for row in rows)]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     for line in cells:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, get_args
 
 import click
 
-from p2pfl.cli.completion import codecs, partitions, rules, runs, tasks
+from p2pfl.cli.completion import codecs, partitions, rules, swarms, tasks
 from p2pfl.cli.options import allow_code, stop_signals
 from p2pfl.cli.output import OutputError, echo
 from p2pfl.cli.trust import KEY_HELP
@@ -28,10 +28,10 @@ if TYPE_CHECKING:
     from p2pfl.build import Prepared, RunningNode
 
 _REPORT_S = 5.0
-_HUNG_UP = 128 + signal.SIGHUP
+_SIGHUP_EXIT_CODE = 128 + signal.SIGHUP
 """Exit code after SIGHUP: a failure for a service manager, which then starts the node again."""
 
-# (option, metavar, what it says besides the description of its field)
+# (option, metavar, help text appended to the field's description)
 _OPTIONS = (
     ("--swarm", "NAME", ""),
     ("--name", "TEXT", "Default: this device's host name."),
@@ -70,11 +70,11 @@ _OPTIONS = (
     ("--advertise", "HOST:PORT", ""),
 )
 _KEYWORDS = {"peer": "peers", "interface": "interfaces", "rate": "rate_bytes_per_s"}
-_COMPLETE = {"swarm": runs, "topology": rules, "codec": codecs, "partition": partitions}
+_COMPLETE = {"swarm": swarms, "topology": rules, "codec": codecs, "partition": partitions}
 
 
-def _configurable(command: Callable[..., None]) -> Callable[..., None]:
-    """Give a command the options of a node; help, type and bounds are those of their fields."""
+def _config_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the node options to a command; help, type and bounds come from the config fields."""
     for option, metavar, more in reversed(_OPTIONS):
         name = option.partition("/")[0].removeprefix("--").replace("-", "_")
         name = _KEYWORDS.get(name, name)
@@ -89,7 +89,7 @@ def _configurable(command: Callable[..., None]) -> Callable[..., None]:
             name,
             multiple=is_list,
             metavar=metavar or f"[{'|'.join(get_args(field.annotation))}]",
-            help=help_ + " May be given again." * is_list,
+            help=help_ + " Repeatable." * is_list,
             shell_complete=_COMPLETE.get(name),
         )(command)
     return command
@@ -102,12 +102,12 @@ def _sentence(text: str | None) -> str:
 @click.command(
     epilog="""\b
 Examples:
-  p2pfl node digits --swarm kitchen --shard 1/3         on the first laptop
-  p2pfl node digits --swarm kitchen --shard 2/3         on the second
-  p2pfl node my_task.py --join p2pfl-invite-...       of `p2pfl invite`
-  p2pfl node my_task.py --peer 192.168.1.5:4000       if mDNS does not reach
+  p2pfl node digits --swarm kitchen --shard 1/3       on the first laptop
+  p2pfl node digits --swarm kitchen --shard 2/3       on the second
+  p2pfl node my_task.py --join p2pfl-invite-...       from `p2pfl invite`
+  p2pfl node my_task.py --peer 192.168.1.5:4000       where mDNS is blocked
   p2pfl node digits --config node.toml --set gossip.codec=int8
-  p2pfl node digits --swarm kitchen --key-file swarm.key  only who has the key
+  p2pfl node digits --key-file swarm.key              a private swarm
   p2pfl node digits --rate 1MB --quiet-hours 22:00-07:00 --only-on-ac
 """
 )
@@ -116,23 +116,22 @@ Examples:
 @click.option(
     "--join",
     metavar="TEXT",
-    help="What `p2pfl invite` printed on another device, or a file with it: the "
-    "swarm, its key if it "
-    "has one, and where its nodes are.",
+    help="Invitation printed by `p2pfl invite` on another device, or a file containing it. It "
+    "holds the swarm's name, its key if any, and node addresses.",
 )
-@_configurable
+@_config_options
 @click.option(
     "--config",
     "config_file",
     metavar="FILE",
-    help="TOML file; every option can stand in it, options given here win.",
+    help="TOML file with any of these options; the command line overrides it.",
 )
 @click.option(
     "--set",
     "settings",
     multiple=True,
     metavar="KEY=VALUE",
-    help="Any key of the TOML file. May be given again.",
+    help="Set any key of the TOML file. Repeatable.",
 )
 @allow_code
 @click.option("--quiet", is_flag=True, help="Print nothing but errors.")
@@ -149,37 +148,37 @@ def node(
 ) -> None:
     """Run one node on this device until stopped.
 
-    TASK says what is learnt: `digits`, `digits-numpy`, `breast-cancer`, `mnist5k`, or the path of
+    TASK is what to train: `digits`, `digits-numpy`, `breast-cancer`, `mnist5k`, or the path of
     your own Python file (make one with `p2pfl init my_task.py`). The node finds others of the same
     --swarm on this network by itself, trains on its own data, and mixes models with them. Ctrl-C
-    stops it cleanly; started again, it goes on where it was.
+    stops it cleanly; a restart resumes from its checkpoint.
     """
     from p2pfl.build import prepare
 
-    is_typed = options["task"] is not None or any(
+    is_task_explicit = options["task"] is not None or any(
         parse_override(one)[0] == "task" for one in settings
     )
     config = load_config(config_file, settings, options)
-    _step_back(config.nice)
+    _renice(config.nice)
     try:
-        ready = prepare(config, key, join=join, allow_code=allow_code or is_typed)
+        ready = prepare(config, key, join=join, allow_code=allow_code or is_task_explicit)
     except KeyboardInterrupt:
         echo("stopped while the task was being loaded; nothing was written", err=True)
         sys.exit(130)
-    reason, code = asyncio.run(_live(ready, network, quiet=quiet))
+    reason, code = asyncio.run(_run(ready, network, quiet=quiet))
     if not quiet:
         _report(f"stopped: {reason}")
     with suppress(OSError):
         sys.stdout.flush()
-    # everything is saved and said: a step that nobody awaits, and a model library that takes
-    # seconds to take itself apart, must not hold the exit up
+    # all state is saved: do not wait for an abandoned training step, or for a model library that
+    # takes seconds to shut down
     os._exit(code)
 
 
 def load_config(
     config_file: str | None, settings: tuple[str, ...], options: dict[str, Any]
 ) -> DeviceConfig:
-    """The configuration from a TOML file, `--set` and options, the later ones winning.
+    """Merge a TOML file, `--set` and options; later sources override earlier ones.
 
     Raises:
         ConfigError: the file cannot be read, or a key or value is wrong.
@@ -206,10 +205,10 @@ def load_config(
     return config_from_options(options, values, where=where)
 
 
-def _step_back(nice: int) -> None:
-    """Before training makes its threads: each takes over what its maker is.
+def _renice(nice: int) -> None:
+    """Add to the niceness of all threads; threads started later inherit it.
 
-    On Linux niceness is of a thread, and numpy has made some when it was imported.
+    On Linux niceness is per thread, and importing numpy has already started some.
 
     Raises:
         ConfigError: the system does not permit it.
@@ -228,11 +227,11 @@ def _step_back(nice: int) -> None:
         ) from None
 
 
-async def _live(ready: Prepared, network: Path | None, *, quiet: bool) -> tuple[str, int]:
-    """Run the node; gives why it stopped, and the exit code.
+async def _run(ready: Prepared, network: Path | None, *, quiet: bool) -> tuple[str, int]:
+    """Run the node; return the reason why it stopped and the exit code.
 
     Args:
-        network: file that says what the network is like, in an experiment.
+        network: file with the simulated network conditions of an experiment.
     """
     from p2pfl.build import run_node
 
@@ -240,89 +239,98 @@ async def _live(ready: Prepared, network: Path | None, *, quiet: bool) -> tuple[
     assert task is not None
     loop, signals, code = asyncio.get_running_loop(), stop_signals(), 0
 
-    def end(first: signal.Signals) -> None:
-        """The first signal ends it in order; a later one ends it now."""
+    def shut_down(first: signal.Signals) -> None:
+        """Shut down gracefully on the first signal, and exit at once on a second."""
         nonlocal code
-        code = _HUNG_UP if first == signal.SIGHUP else 0
+        code = _SIGHUP_EXIT_CODE if first == signal.SIGHUP else 0
         for number in signals:
             loop.add_signal_handler(number, os._exit, 130)
         task.cancel()
 
     for number in signals:
-        loop.add_signal_handler(number, end, number)
+        loop.add_signal_handler(number, shut_down, number)
     with suppress(asyncio.CancelledError):
-        around = None
+        wrap_transport = None
         if network is not None:
             from p2pfl.scenario.faulty_transport import on_faulty_network
 
-            around = on_faulty_network(network, ready.seed)
-        async with run_node(ready, around) as being, asyncio.TaskGroup() as tasks:
-            telling = None if quiet else tasks.create_task(_tell(being, ready), name="tell")
+            wrap_transport = on_faulty_network(network, ready.seed)
+        async with run_node(ready, wrap_transport) as started, asyncio.TaskGroup() as tasks:
+            printer = (
+                None
+                if quiet
+                else tasks.create_task(_print_progress(started, ready), name="progress")
+            )
             try:
-                return await being.stopped(), 0
+                return await started.stopped(), 0
             finally:
-                if telling is not None:
-                    telling.cancel()
+                if printer is not None:
+                    printer.cancel()
     return "by a signal", code
 
 
-async def _tell(being: RunningNode, ready: Prepared) -> None:
-    """Say who we are, then one line now and then."""
-    _report(_introduction(being, ready))
+async def _print_progress(started: RunningNode, ready: Prepared) -> None:
+    """Print the banner, then a progress line every `_REPORT_S`."""
+    _report(_banner(started, ready))
     while True:
         await asyncio.sleep(_REPORT_S)
-        _report(_progress(being.status()))
+        _report(_progress(started.status()))
 
 
-def _introduction(being: RunningNode, ready: Prepared) -> str:
-    """Who the node is, who can take part and read its data, and how to look at it."""
+def _banner(started: RunningNode, ready: Prepared) -> str:
+    """Format the node's identity, who can join and read its data, and its URLs."""
     from p2pfl.build import page_urls, state_path
     from p2pfl.lan.keys import group_digits
 
-    config, access, status = ready.config, ready.access, being.status()
-    host, _, port = being.address.rpartition(":")
-    here = f"localhost:{port}" if host in ("[::]", "0.0.0.0") else being.address  # noqa: S104
+    config, access, status = ready.config, ready.access, started.status()
+    host, _, port = started.address.rpartition(":")
+    here = f"localhost:{port}" if host in ("[::]", "0.0.0.0") else started.address  # noqa: S104
     if access.tag is None:
         trust = (
             "OPEN: anybody on this network can read this swarm's models and join it, under any id; "
             "`p2pfl key new` makes a key"
         )
-        whose = "anybody on this network"
-        page, asking = "  ".join(page_urls(being.address, config)), f"http://{here}/v1/status"
+        readers = "anybody on this network"
+        page, status_hint = (
+            "  ".join(page_urls(started.address, config)),
+            f"http://{here}/v1/status",
+        )
     else:
         is_strict = access.swarm_key is None
-        who = "nodes that were admitted by the key of" if is_strict else "who has the key"
-        trust, whose = f"only {who} {access.tag}, over TLS", "every member of this swarm"
+        who = "nodes that were admitted by the key of" if is_strict else "holders of the key"
+        trust, readers = f"only {who} {access.tag}, over TLS", "every member of this swarm"
         key = "--cert ... --state-dir ..." if is_strict else "--key-file ..."
-        page, asking = (f"p2pfl {command} https://{here} {key}" for command in ("page", "status"))
-    again = f", continuing at age {status['age']}" if status["age"] else ""
+        page, status_hint = (
+            f"p2pfl {command} https://{here} {key}" for command in ("page", "status")
+        )
+    resumed = f", continuing at age {status['age']}" if status["age"] else ""
     lines = {
-        f"node {being.id[:8]}": f"'{config.name}' of swarm '{config.swarm}': "
-        f"{status['parameters']:,} weights{again}",
-        "id:    ": group_digits(being.id),
+        f"node {started.id[:8]}": f"'{config.name}' of swarm '{config.swarm}': "
+        f"{status['parameters']:,} weights{resumed}",
+        "id:    ": group_digits(started.id),
         "trust: ": trust,
         "data:  ": "neighbours can read training data out of the models that they receive; "
-        f"{whose} can become a neighbour",
+        f"{readers} can become a neighbour",
         "state: ": f"{state_path(config)}{f'   ({ready.chosen})' * bool(ready.chosen)}",
         "page:  ": page if config.page else "",
-        "status:": f"{asking}   (Ctrl-C stops)",
+        "status:": f"{status_hint}   (Ctrl-C stops)",
     }
     return "\n".join(f"{name} {text}" for name, text in lines.items() if text)
 
 
 def _progress(status: Mapping[str, Any]) -> str:
-    """How a node stands in one line, and a line for each reason why it holds back."""
+    """Format one progress line, plus one line per reason for throttling."""
     accuracy = "" if status["accuracy"] is None else f"accuracy {status['accuracy']:.3f}"
     alive = sum(member["status"] == "alive" for member in status["members"])
     return (
         f"cycle {status['cycles']}  age {status['age']}  {accuracy}  peers {alive}  "
-        f"{_exchanged(status['exchanges'])}  staleness {status['staleness_cycles']:.2f}"
+        f"{_format_exchanges(status['exchanges'])}  staleness {status['staleness_cycles']:.2f}"
         + "".join(f"\n  {sentence}" for sentence in status["throttled"])
     )
 
 
-def _exchanged(exchanges: Mapping[str, Mapping[str, int]]) -> str:
-    """How many exchanges took effect; where none did, how many failed, and mostly of what."""
+def _format_exchanges(exchanges: Mapping[str, Mapping[str, int]]) -> str:
+    """Format the number of successful exchanges or, if none, of failures and their main cause."""
     from p2pfl.core.events import ACCEPTED
 
     ended = Counter(exchanges["initiator"]) + Counter(exchanges["responder"])
@@ -333,7 +341,7 @@ def _exchanged(exchanges: Mapping[str, Mapping[str, int]]) -> str:
 
 
 def _report(text: str) -> None:
-    """Print lines for people, if anybody is there to read them: a full disk ends no node."""
+    """Print text; a closed pipe or a full disk does not stop the node."""
     try:
         echo(text)
     except BrokenPipeError:

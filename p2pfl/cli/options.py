@@ -1,4 +1,4 @@
-"""What several commands check of what they were given."""
+"""Options, argument checks and signal handling shared by several commands."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ from p2pfl.errors import ConfigError
 allow_code = click.option(
     "--allow-code",
     is_flag=True,
-    help="Run a Python file that is named in what you were given: it can do all that you can.",
+    help="Allow running a Python file named in the input; it runs with all your permissions.",
 )
 
 
 def missing_packages(*modules: str) -> str:
-    """What is said of those packages that are not installed, and how to get them; "" if all are."""
+    """Return a message on which packages are missing and how to install them; "" if none is."""
     missing = [module for module in modules if find_spec(module) is None]
-    there = f"{', '.join(missing)}, which is not installed; pip install {' '.join(missing)}"
-    return there if missing else ""
+    message = f"{', '.join(missing)}, which is not installed; pip install {' '.join(missing)}"
+    return message if missing else ""
 
 
 def require_packages(what: str, *modules: str) -> None:
-    """Check that packages are there before anything begins.
+    """Check that optional packages are installed.
 
     Raises:
         ConfigError: one is missing; the text says how to get it.
@@ -39,9 +39,9 @@ def require_packages(what: str, *modules: str) -> None:
 
 
 def stop_signals() -> list[signal.Signals]:
-    """The signals that end a command in order.
+    """Return the signals that shut a command down gracefully.
 
-    SIGHUP, which says that the terminal has closed, is none where `nohup` had it ignored.
+    SIGHUP (the terminal closed) is excluded if it is ignored, as under `nohup`.
     """
     ignored = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
     return [signal.SIGINT, signal.SIGTERM, *[signal.SIGHUP] * (not ignored)]
@@ -49,7 +49,7 @@ def stop_signals() -> list[signal.Signals]:
 
 @contextmanager
 def interruptible() -> Iterator[None]:
-    """Let the other signals that stop a command end this block as Ctrl-C does."""
+    """Make every stop signal raise `KeyboardInterrupt` within the block."""
     before = {
         number: signal.signal(number, signal.default_int_handler) for number in stop_signals()
     }
@@ -61,10 +61,10 @@ def interruptible() -> Iterator[None]:
 
 
 def require_empty(folder: Path) -> Path:
-    """A folder that does not exist yet, or is empty: nothing of another run is overwritten.
+    """Return `folder` if it is missing or empty, so that nothing is overwritten.
 
     Raises:
-        ConfigError: something is in it.
+        ConfigError: it is not empty, or cannot be read.
     """
     try:
         is_empty = not any(folder.iterdir())
@@ -78,17 +78,17 @@ def require_empty(folder: Path) -> Path:
 
 
 class FloatRange(click.FloatRange):
-    """As click's, which takes "nan" for a number within all bounds."""
+    """A `click.FloatRange` that rejects NaN, which passes click's own bounds check."""
 
     def convert(
         self, value: Any, param: click.Parameter | None, ctx: click.Context | None
     ) -> float:
-        """A number within the bounds.
+        """Parse a number within the bounds.
 
         Raises:
-            click.BadParameter: it is none.
+            click.BadParameter: the value is not a number, or is out of bounds.
         """
-        found: float = super().convert(value, param, ctx)
-        if math.isnan(found):
-            self.fail(f"{value!r} is no number.", param, ctx)
-        return found
+        number: float = super().convert(value, param, ctx)
+        if math.isnan(number):
+            self.fail(f"{value!r} is not a number.", param, ctx)
+        return number

@@ -1,8 +1,8 @@
-"""Output of commands: the answer on standard output, progress and errors on standard error.
+"""Command output: results on standard output, progress and errors on standard error.
 
-Rule of the file: all text becomes printable here, because names, files and errors may be somebody
-else's. A reader that went away (`| head`) ends a command quietly; a full disk is told as such.
-Where the output is no terminal nothing is cut off or wrapped, because programs read there.
+All text is sanitised here, because names, files and errors may be untrusted. A closed pipe (`|
+head`) ends a command quietly; a full disk is reported. Output that is not a terminal is never
+truncated or wrapped, because programs read it.
 """
 
 from __future__ import annotations
@@ -23,32 +23,32 @@ if TYPE_CHECKING:
     from rich.console import Console
 
 _UNBOUNDED = 100_000
-"""Columns of an output that is no terminal."""
+"""Width in columns of an output that is not a terminal."""
 
 
 class OutputError(P2pflError):
-    """Standard output takes nothing more."""
+    """Standard output or standard error cannot be written."""
 
 
 class _Stream(io.TextIOWrapper):
-    """A text stream that says which output it was that cannot be written."""
+    """A text stream that turns write errors into an `OutputError` naming the stream."""
 
     def write(self, text: str) -> int:
-        with self._blamed():
+        with self._translate_errors():
             return super().write(text)
 
     def flush(self) -> None:
-        with self._blamed():
+        with self._translate_errors():
             super().flush()
 
     @contextmanager
-    def _blamed(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         try:
             yield
         except BrokenPipeError:
             raise  # its reader is gone: click ends the command
         except OSError as error:
-            with suppress(OSError, ValueError):  # what Python would still flush at its end
+            with suppress(OSError, ValueError):  # discard what Python flushes at exit
                 os.dup2(os.open(os.devnull, os.O_WRONLY), self.fileno())
             what = "output" if self.name == "<stdout>" else "error"
             reason = error.strerror or error
@@ -56,10 +56,10 @@ class _Stream(io.TextIOWrapper):
 
 
 def prepare_streams() -> None:
-    """Make standard output and error take every text: as far as they can write it, or if closed.
+    """Replace unencodable characters in output, and open closed standard streams on /dev/null.
 
-    To be called before any file is opened: it would get the number of a closed one, and what
-    libraries print.
+    Call this before opening any file: the file would get the descriptor of a closed stream, and
+    with it whatever libraries print.
     """
     for name in ("stdin", "stdout", "stderr"):
         stream = getattr(sys, name)
@@ -69,36 +69,36 @@ def prepare_streams() -> None:
         elif name != "stdin" and type(stream) is io.TextIOWrapper:
             is_line = stream.line_buffering
             encoding, buffer = stream.encoding, stream.detach()
-            ours = _Stream(buffer, encoding, errors="replace", line_buffering=is_line)
-            setattr(sys, name, ours)
-            # the first one has no buffer any more, and textual writes there
-            setattr(sys, f"__{name}__", ours)
+            wrapper = _Stream(buffer, encoding, errors="replace", line_buffering=is_line)
+            setattr(sys, name, wrapper)
+            # the original stream is detached now, and textual writes to it
+            setattr(sys, f"__{name}__", wrapper)
 
 
 def echo(text: str, *, err: bool = False, nl: bool = True) -> None:
-    """Print lines that are printable.
+    """Print text with unprintable characters replaced.
 
     Raises:
-        OutputError: the output takes nothing more.
-        BrokenPipeError: nobody reads it any more.
+        OutputError: the output cannot be written.
+        BrokenPipeError: the reader closed the pipe.
     """
-    # named, because click takes an ASCII terminal for a misconfigured one of UTF-8
+    # pass the stream, or click treats an ASCII terminal as a misconfigured UTF-8 one
     out = sys.stderr if err else sys.stdout
     click.echo(printable(text, lines=True), out, nl=nl)  # noqa: TID251
 
 
 def make_console(*, stderr: bool = False, quiet: bool = False) -> Console:
-    """A console that is as wide as need be where its output is no terminal.
+    """Create a rich console, of unlimited width if its output is not a terminal.
 
     Args:
-        stderr: it is for progress, because the answer has standard output for itself.
-        quiet: it prints nothing.
+        stderr: write to standard error, as progress does.
+        quiet: print nothing.
     """
     from rich.console import Console, ConsoleOptions, RenderableType
     from rich.segment import Segment
 
     class Printable(Console):
-        """Its colours and layout are ours; the texts in it may be of others."""
+        """A console that sanitises text but keeps its own colours and layout."""
 
         def render(
             self, renderable: RenderableType, options: ConsoleOptions | None = None
@@ -114,7 +114,7 @@ def make_console(*, stderr: bool = False, quiet: bool = False) -> Console:
 
 @contextmanager
 def progress_note(text: str, *, quiet: bool = False) -> Iterator[None]:
-    """Say on standard error what takes its time; on a terminal only until it is done."""
+    """Announce slow work on standard error; on a terminal, erase the note afterwards."""
     if quiet:
         yield
         return

@@ -1,4 +1,4 @@
-"""`p2pfl page`: where nodes show the swarm, and a proxy that shows it of a swarm with a key."""
+"""`p2pfl page`: print the URLs of nodes' pages, or serve them through a local proxy."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ import click
 
 from p2pfl.cli.options import interruptible
 from p2pfl.cli.output import echo
-from p2pfl.cli.resolve import address_of, nearby
-from p2pfl.cli.trust import KEY_FIX, looking, observer
+from p2pfl.cli.resolve import address_of, discover
+from p2pfl.cli.trust import KEY_FIX, observer, observer_options, write_secret
 from p2pfl.errors import ConfigError, NetworkError, StateError
 from p2pfl.lan.addresses import join, parse
 from p2pfl.lan.identity import JOURNAL
@@ -30,13 +30,11 @@ if TYPE_CHECKING:
 
 _TIMEOUT_S = 5.0
 _OUT_MISSING = (
-    "--prometheus in a swarm with a key needs --out FILE: a certificate with "
-    "which Prometheus reads "
-    "the nodes is written there"
+    "--prometheus in a swarm with a key needs --out FILE: the client certificate for Prometheus "
+    "is written there"
 )
 _OUT_USELESS = (
-    "--out is for the certificate that --prometheus needs in a swarm with a "
-    "swarm key; leave it out, "
+    "--out is for the certificate that --prometheus needs in a swarm with a key; leave it out, "
     "or add --prometheus and --key-file FILE"
 )
 
@@ -44,98 +42,97 @@ _OUT_USELESS = (
 @click.command(
     epilog="""\b
 Examples:
-  p2pfl page                                 of every node that mDNS finds
-  p2pfl page laptop --open                   of the node with that name, in a browser
+  p2pfl page                         every node that mDNS finds
+  p2pfl page laptop --open           the node of that name, in a browser
   p2pfl page 192.168.1.5:4000
-  p2pfl page --key-file swarm.key              until Ctrl-C, for this device alone
-  p2pfl page --prometheus                    what Prometheus needs to know
+  p2pfl page --key-file swarm.key    through a local proxy, until Ctrl-C
+  p2pfl page --prometheus            scrape configuration for Prometheus
   p2pfl page --prometheus --key-file swarm.key --out prometheus.pem
 """
 )
 @click.argument("which", metavar="[ADDRESS|STATE_DIR|NAME]", required=False)
-@looking
+@observer_options
 @click.option(
     "--port",
     metavar="PORT",
     type=click.IntRange(0, 65_535),
-    help="In a swarm with a key: port of this device to show the page at; any "
-    "free one if not given.",
+    help="In a swarm with a key: port of the local proxy. Default: any free port.",
 )
-@click.option("--open", "opens", is_flag=True, help="Open the first one in a browser.")
+@click.option("--open", "open_browser", is_flag=True, help="Open the first page in a browser.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON list.")
 @click.option(
-    "--prometheus", "scrapes", is_flag=True, help="Print scrape_configs for Prometheus instead."
+    "--prometheus", "prometheus", is_flag=True, help="Print scrape_configs for Prometheus instead."
 )
 @click.option(
     "--out",
     metavar="FILE",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="With --prometheus and a swarm's key: new file for the certificate that Prometheus shows.",
+    help="With --prometheus and a swarm's key: new file for Prometheus's client certificate.",
 )
 def page(
     which: str | None,
     interfaces: tuple[str, ...],
     port: int | None,
-    opens: bool,
+    open_browser: bool,
     as_json: bool,
-    scrapes: bool,
+    prometheus: bool,
     out: Path | None,
     **keys: str | None,
 ) -> None:
-    """Print where a running node's page is.
+    """Print the URL of a running node's web page.
 
-    Any node shows the whole swarm. Nodes of a swarm with a key show it only to who has a
-    certificate
-    of the swarm: there this command shows the page itself, to browsers on this device, until
-        Ctrl-C.
+    Any node shows the whole swarm. Nodes of a swarm with a key require a client certificate, so for
+    them this command runs a proxy for browsers on this device until Ctrl-C.
     """
-    if scrapes and (opens or as_json):
+    if prometheus and (open_browser or as_json):
         raise ConfigError("--prometheus excludes --open and --json; give one of them")
     credentials = observer(**keys)
-    is_out_needed = scrapes and credentials is not None and not credentials.is_strict
+    is_out_needed = prometheus and credentials is not None and not credentials.is_strict
     if is_out_needed != (out is not None):
         raise ConfigError(_OUT_MISSING if is_out_needed else _OUT_USELESS)
-    if port is not None and (credentials is None or scrapes):
-        raise ConfigError(f"--port is where a page of a swarm with a key is shown; give {KEY_FIX}")
-    asked = _nodes(which, interfaces, credentials, is_page_needed=not scrapes)
-    found, errors = asyncio.run(asked)
-    if not found:
+    if port is not None and (credentials is None or prometheus):
+        raise ConfigError(
+            f"--port applies only to the proxy for a swarm with a key; give {KEY_FIX}"
+        )
+    search = _find_nodes(which, interfaces, credentials, is_page_needed=not prometheus)
+    nodes, errors = asyncio.run(search)
+    if not nodes:
         raise NetworkError(errors[0])
     for error in errors:
-        # mDNS remembers for minutes who died without a goodbye
+        # mDNS lists a crashed node for minutes
         echo(f"p2pfl: {error}", err=True)
-    if scrapes:
+    if prometheus:
         tls = [] if credentials is None else _tls_config(credentials, keys["state_dir"], out)
-        echo(_scrape_configs(found, tls))
+        echo(_scrape_configs(nodes, tls))
     elif credentials is None:
-        pages = [f"http://{answer.address}/" for answer in found]
-        _tell(found, pages, is_one=which is not None, as_json=as_json)
-        if opens:
+        pages = [f"http://{answer.address}/" for answer in nodes]
+        _print_pages(nodes, pages, is_one=which is not None, as_json=as_json)
+        if open_browser:
             _open(pages[0])
     else:
         from p2pfl.dashboard.proxy import Proxy
 
         proxy = Proxy(credentials, port or 0)
-        pages = [proxy.page(answer.address) for answer in found]
+        pages = [proxy.page(answer.address) for answer in nodes]
         with interruptible(), suppress(KeyboardInterrupt):
-            _tell(found, pages, is_one=which is not None, as_json=as_json)
+            _print_pages(nodes, pages, is_one=which is not None, as_json=as_json)
             if not as_json:
                 echo("(Ctrl-C stops)")
-            if opens:
-                # some browsers are waited for until they end
+            if open_browser:
+                # webbrowser.open blocks until some browsers exit
                 Thread(target=_open, args=(proxy.once(pages[0]),), daemon=True).start()
             asyncio.run(proxy.serve())
 
 
-def _tell(
-    found: Sequence[StatusReply], pages: Sequence[str], *, is_one: bool, as_json: bool
+def _print_pages(
+    nodes: Sequence[StatusReply], pages: Sequence[str], *, is_one: bool, as_json: bool
 ) -> None:
-    """Print where the pages are, and whose where none was asked for."""
+    """Print the page URLs, each with its node's name unless one node was requested."""
     keys = ("node", "name", "swarm")
     rows = [
         {"page": where, "address": answer.address}
         | {key: printable(str(answer.status.get(key))) for key in keys}
-        for answer, where in zip(found, pages, strict=True)
+        for answer, where in zip(nodes, pages, strict=True)
     ]
     if as_json:
         echo(json.dumps(rows))
@@ -150,14 +147,14 @@ def _open(url: str) -> None:
         echo("p2pfl: no browser could be started here; open the address yourself", err=True)
 
 
-async def _nodes(
+async def _find_nodes(
     which: str | None,
     interfaces: Sequence[str],
     credentials: Credentials | None,
     *,
     is_page_needed: bool,
 ) -> tuple[list[StatusReply], list[str]]:
-    """The nodes that are meant, and why others cannot be shown.
+    """Return the selected nodes that reply, and an error message for each of the others.
 
     Raises:
         ConfigError: `which` can be neither an address, a directory nor a name.
@@ -166,40 +163,42 @@ async def _nodes(
     """
     address = None if which is None else _address(which, credentials)
     if address is None:
-        seen = await nearby(interfaces, credentials, name=which)
+        seen = await discover(interfaces, credentials, name=which)
         addresses = [one.addresses[0] for one in seen]
     else:
         addresses = [address]
-    found, errors = [], []
+    nodes, errors = [], []
     scheme = "http" if credentials is None else "https"
-    async with session(credentials, _TIMEOUT_S) as asker:
+    async with session(credentials, _TIMEOUT_S) as client:
         for answer in await request_statuses(addresses, credentials, _TIMEOUT_S):
             if answer.outcome != "node":
                 fix = "start a node there, or give the address that it prints"
                 is_keyed = answer.outcome == "keyed"
                 errors.append(f"{answer}; {f'give its key: {KEY_FIX}' if is_keyed else fix}")
                 continue
-            async with asker.get(f"{scheme}://{answer.address}/", allow_redirects=False) as shown:
-                if shown.ok or not is_page_needed:
-                    found.append(answer)
+            async with client.get(
+                f"{scheme}://{answer.address}/", allow_redirects=False
+            ) as response:
+                if response.ok or not is_page_needed:
+                    nodes.append(answer)
                 else:
                     errors.append(
                         f"{answer.address} has no page: start that node without --no-page"
                     )
-    return found, errors
+    return nodes, errors
 
 
 def _address(which: str, credentials: Credentials | None) -> str | None:
-    """The address that was given, itself or as a state directory; None: it is a name.
+    """Resolve an address or a state directory to an address; None if `which` is a node name.
 
     Raises:
-        ConfigError: it can be neither of them.
+        ConfigError: it is none of the three.
         StateError: no node was ever started in that directory.
     """
     try:
         is_directory = Path(which).expanduser().is_dir()
     except (OSError, RuntimeError, ValueError):
-        # longer than any name, or of a user that is not there
+        # the name is too long, or `~user` does not exist
         is_directory = False
     if is_directory:
         return _address_in(Path(which).expanduser())
@@ -217,7 +216,7 @@ def _address(which: str, credentials: Credentials | None) -> str | None:
 
 
 def _address_in(state_dir: Path) -> str:
-    """Where the node whose state directory this is has served last.
+    """Return the address at which the node of this state directory last listened.
 
     Raises:
         StateError: it was never started, or its journal cannot be read.
@@ -237,15 +236,14 @@ def _address_in(state_dir: Path) -> str:
 
 
 def _tls_config(credentials: Credentials, state_dir: str | None, out: Path | None) -> list[str]:
-    """How Prometheus shows that it may read a swarm with a key, as lines of its configuration.
+    """Return the lines of Prometheus's configuration for a swarm with a key.
 
-    In a strict swarm it shows the certificate that was given, of the key in `state_dir`; else a new
-    one, written to `out`.
+    A strict swarm uses the given certificate and the key in `state_dir`. Otherwise a new read-only
+    certificate is written to `out`.
 
     Raises:
         ConfigError: `out` exists, or cannot be written.
     """
-    from p2pfl.cli.trust import write_secret
     from p2pfl.lan.certificates import SERVER_NAME, Credentials, format_utc
     from p2pfl.lan.keys import NODE_KEY
 
@@ -261,27 +259,27 @@ def _tls_config(credentials: Credentials, state_dir: str | None, out: Path | Non
         "    tls_config:",
         f"      # valid until {until}; readable by its owner alone, so",
         "      # Prometheus must run as that user, or get a copy",
-        f"      cert_file: {_quoted(str(cert.absolute()))}",
-        f"      key_file: {_quoted(str(key.absolute()))}",
-        f"      ca_file: {_quoted(str(cert.absolute()))}",
+        f"      cert_file: {_quote(str(cert.absolute()))}",
+        f"      key_file: {_quote(str(key.absolute()))}",
+        f"      ca_file: {_quote(str(cert.absolute()))}",
         f"      server_name: {SERVER_NAME}",
     ]
 
 
-def _scrape_configs(found: Sequence[StatusReply], tls: Sequence[str]) -> str:
-    """The part of prometheus.yml that reads these nodes; JSON's strings are YAML's too."""
-    job = f"p2pfl {printable(str(found[0].text('swarm')))}" if tls else "p2pfl"
+def _scrape_configs(nodes: Sequence[StatusReply], tls: Sequence[str]) -> str:
+    """Return the `scrape_configs` section for these nodes; JSON strings are valid YAML."""
+    job = f"p2pfl {printable(str(nodes[0].text('swarm')))}" if tls else "p2pfl"
     lines = [
         "scrape_configs:",
-        f"  - job_name: {_quoted(job)}",
+        f"  - job_name: {_quote(job)}",
         "    scrape_interval: 5s",
         *tls,
         "    static_configs:",
-        "      # the port stays where it can; `p2pfl node --port PORT` makes it sure",
-        f"      - targets: [{', '.join(_quoted(answer.address) for answer in found)}]",
+        "      # a node reuses its port if it is free; `p2pfl node --port PORT` fixes it",
+        f"      - targets: [{', '.join(_quote(answer.address) for answer in nodes)}]",
     ]
     return "\n".join(lines)
 
 
-def _quoted(text: str) -> str:
+def _quote(text: str) -> str:
     return json.dumps(text, ensure_ascii=False)

@@ -1,6 +1,6 @@
-"""Which running nodes are meant: by an address, or among those that mDNS sees.
+"""Resolve command-line arguments to running nodes, by address or through mDNS.
 
-Rule of the file: whoever finds nothing learns what was seen instead, and what to give.
+If no node matches, the error lists what was seen instead and which option to give.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ BROWSE_S = 2.0
 
 
 def address_of(text: str, credentials: Credentials | None) -> str:
-    """`host:port` of a node's address, with or without scheme and path.
+    """Return `host:port` of an address, which may have a scheme and a path.
 
     Raises:
-        ConfigError: it is none, or its scheme is not the one that the nodes speak.
+        ConfigError: the address is invalid, or has the wrong scheme.
     """
     scheme, colons, rest = text.partition("://")
     if colons and scheme == "https" and credentials is None:
@@ -36,23 +36,23 @@ def address_of(text: str, credentials: Credentials | None) -> str:
     return join(*parse((rest if colons else text).partition("/")[0]))
 
 
-async def nearby(
+async def discover(
     interfaces: Sequence[str],
     credentials: Credentials | None,
     *,
     swarm: str | None = None,
     name: str | None = None,
 ) -> list[PeerAnnouncement]:
-    """The nodes that mDNS sees now, with an address each, of those that are meant.
+    """Return the matching nodes that mDNS sees now; each has at least one address.
 
     Args:
-        interfaces: what `--interface` says.
-        credentials: of a swarm with a key, which alone says which run that is.
+        interfaces: the values of `--interface`.
+        credentials: select the swarm with this key; `swarm` is then ignored.
         swarm: name of an open swarm; None: any.
-        name: of one node, or its id or the beginning of that; None: any.
+        name: a node's name, id or first eight id digits; None: any.
 
     Raises:
-        NetworkError: there is none; the text says what was seen, and what to do.
+        NetworkError: no node matches; the text says what was seen, and what to do.
     """
     seen = [one for one in await browse(BROWSE_S, interfaces) if one.addresses]
     if not seen:
@@ -60,24 +60,24 @@ async def nearby(
             "no node was seen; start one with `p2pfl node TASK`, give the address that it prints "
             "(HOST:PORT), or ask `p2pfl doctor`"
         )
-    called = [one for one in seen if name in (None, one.name, one.node, (one.node or "")[:8])]
-    if not called:
+    named = [one for one in seen if name in (None, one.name, one.node, (one.node or "")[:8])]
+    if not named:
         names = sorted({one.name or (one.node or "?")[:8] for one in seen})
         raise NetworkError(
             f"no node '{name}' was seen, but {', '.join(names)}; give one of these, an address "
             "HOST:PORT, or a state directory"
         )
     wanted = swarm if credentials is None else keyed_name(credentials.tag)
-    fits = [one for one in called if (one.swarm == wanted if wanted else not is_keyed(one.swarm))]
-    if fits:
-        return fits
-    runs = sorted({one.swarm or "?" for one in called})
-    others = ", ".join(one if is_keyed(one) else f"'{one}'" for one in runs)
+    matches = [one for one in named if (one.swarm == wanted if wanted else not is_keyed(one.swarm))]
+    if matches:
+        return matches
+    swarms = sorted({one.swarm or "?" for one in named})
+    others = ", ".join(one if is_keyed(one) else f"'{one}'" for one in swarms)
     if wanted is None:
         why = f"only nodes of swarms with a key were seen ({others}); give its key: {KEY_FIX}"
     else:
-        why = f"no node of this swarm was seen, but of {others}"
+        why = f"no node of this swarm was seen, only nodes of {others}"
     if credentials is not None:
         why += "; `p2pfl key show` tells whether two devices have the same key; in a strict swarm "
-        why += "give the --cert of that run"
+        why += "give the --cert of that swarm"
     raise NetworkError(why)

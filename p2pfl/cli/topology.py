@@ -1,4 +1,4 @@
-"""`p2pfl topology`: what a topology rule is worth, before any node runs it."""
+"""`p2pfl topology`: measure and draw a topology rule without running nodes."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ if TYPE_CHECKING:
     from p2pfl.core.topology import Rule
     from p2pfl.core.topology_analysis import Shape
 
-MOST_NODES = 3000
+MAX_NODES = 3000
 """Eigenvalues come from a dense matrix: seconds here, minutes and gigabytes far beyond."""
 
 _NODES = 16
 _LARGE = 500
-"""Nodes whose eigenvalues take their time."""
+"""From this many nodes on, measuring is slow enough for a progress note."""
 _ONE_PERCENT = 0.01
 ENDINGS = (".toml", ".graphml")
-"""Of files that hold a topology."""
+"""Suffixes of topology files."""
 
 
 @click.group(
@@ -54,7 +54,7 @@ Examples:
   p2pfl topology show random-2 --nodes 100          drawn anew each time
   p2pfl topology show edges:a--b,b--c               your own links
   p2pfl topology show topologies/petersen.graphml   from a file
-  p2pfl topology show two-islands                   by name, yours or ours
+  p2pfl topology show two-islands                   a named topology file
   p2pfl topology show ring --nodes 32 --json --no-picture | jq .spectral_gap
 """
 )
@@ -63,7 +63,7 @@ Examples:
     "--nodes",
     type=click.IntRange(min=1),
     metavar="N",
-    help=f"How many, up to {MOST_NODES:,}; {_NODES} if not given, but edge lists have their own.",
+    help=f"Node count, up to {MAX_NODES:,}; {_NODES} if not given, but edge lists have their own.",
 )
 @click.option(
     "--out",
@@ -73,7 +73,7 @@ Examples:
 )
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of text.")
 @click.option("--no-picture", is_flag=True, help="Draw nothing; needs no matplotlib.")
-@click.option("--quiet", is_flag=True, help="Do not say that a large graph takes its time.")
+@click.option("--quiet", is_flag=True, help="Print no progress notes.")
 def show(
     rule_or_file: str,
     nodes: int | None,
@@ -84,18 +84,18 @@ def show(
 ) -> None:
     """Measure RULE_OR_FILE and draw it.
 
-    Says links, degree, diameter, the second eigenvalue (lambda2) of the Metropolis-Hastings matrix,
-    the spectral gap 1 - lambda2, and how many synchronous mixing steps shrink the distance between
-    the models to 1/e and to 1% of itself. The larger the gap, the faster all agree.
+    Prints links, degree, diameter, the second eigenvalue (lambda2) of the Metropolis-Hastings
+    matrix, the spectral gap 1 - lambda2, and how many synchronous mixing steps shrink the consensus
+    distance to 1/e and to 1%. The larger the gap, the faster the models agree.
 
-    `p2pfl topology list` knows all rules, and what their number means.
+    `p2pfl topology list` describes all rules and their parameters.
     """
     from p2pfl.core.topology_analysis import shape
 
     if no_picture and out is not None:
-        raise ConfigError(f"--out {out} and --no-picture exclude each other; leave one away")
-    chosen, name = resolve_rule(rule_or_file)
-    members = _members(chosen, name, nodes)
+        raise ConfigError(f"--out {out} and --no-picture exclude each other; give only one")
+    rule, name = resolve_rule(rule_or_file)
+    members = _members(rule, name, nodes)
     path = None
     if not no_picture and out is None and find_spec("matplotlib") is None:
         echo("no picture: matplotlib is not installed; pip install matplotlib", err=True)
@@ -103,11 +103,11 @@ def show(
         path = _picture_path(out, name, len(members))
     quiet = quiet or len(members) < _LARGE
     with progress_note(f"measuring {len(members):,} nodes", quiet=quiet):
-        measured = shape(chosen, members)
+        measured = shape(rule, members)
     if path is not None:
         with progress_note(f"drawing {len(members):,} nodes", quiet=quiet):
-            _draw(chosen, members, path, measured, name)
-    facts = {"rule": chosen.text, "name": name, **_facts(chosen, measured)}
+            _draw(rule, members, path, measured, name)
+    facts = {"rule": rule.text, "name": name, **_facts(rule, measured)}
     facts["picture"] = None if path is None else str(path)
     if as_json:
         echo(json_text(facts))
@@ -116,10 +116,9 @@ def show(
 
 
 def resolve_rule(text: str) -> tuple[Rule, str]:
-    """The rule that a word of the command line means, and a short name for it.
+    """Resolve a command-line argument to a rule and a short name for it.
 
-    A rule's name wins over a file's; a bare name that is no rule is a file's
-    (`p2pfl.toml.files_by_name`).
+    A bare name is looked up as a rule first, then as a file (`p2pfl.toml.files_by_name`).
 
     Raises:
         ConfigError: neither a rule nor a file, or a mistake in it.
@@ -130,26 +129,26 @@ def resolve_rule(text: str) -> tuple[Rule, str]:
     if text.endswith(ENDINGS):
         return load_rule(text), Path(text).stem
     try:
-        chosen = parse_rule(text)
+        rule = parse_rule(text)
     except ConfigError:
         files = files_by_name("topologies", *ENDINGS)
         if text not in files:
             raise
         return read_rule(files[text]), text
-    return chosen, chosen.name if chosen.links else chosen.text
+    return rule, rule.name if rule.links else rule.text
 
 
-def _members(chosen: Rule, name: str, nodes: int | None) -> Sequence[str]:
+def _members(rule: Rule, name: str, nodes: int | None) -> Sequence[str]:
     from p2pfl.core.topology_analysis import ids
 
-    listed = sorted({vertex for link in chosen.links for vertex in link})
+    listed = sorted({vertex for link in rule.links for vertex in link})
     if listed and nodes not in (None, len(listed)):
-        raise ConfigError(f"'{name}' lists its own {len(listed)} nodes; leave --nodes {nodes} away")
+        raise ConfigError(f"'{name}' lists its own {len(listed)} nodes; leave --nodes {nodes} out")
     count = len(listed) or nodes or _NODES
-    if count > MOST_NODES:
+    if count > MAX_NODES:
         raise ConfigError(
             f"{count:,} nodes are too many to measure: their eigenvalues come from a dense matrix, "
-            f"which is bounded to {MOST_NODES:,} nodes"
+            f"which is bounded to {MAX_NODES:,} nodes"
         )
     return listed or ids(count)
 
@@ -167,19 +166,19 @@ def _picture_path(out: Path | None, name: str, count: int) -> Path:
     return out
 
 
-def _draw(chosen: Rule, members: Sequence[str], path: Path, measured: Shape, name: str) -> None:
+def _draw(rule: Rule, members: Sequence[str], path: Path, measured: Shape, name: str) -> None:
     from p2pfl.scenario.plots import plot_topology
 
     try:
-        plot_topology(chosen, members, measured, name).savefig(path, facecolor="white")
+        plot_topology(rule, members, measured, name).savefig(path, facecolor="white")
     except OSError as error:
         raise ConfigError(
             f"{path}: cannot be written: {error.strerror}; give another --out, or --no-picture"
         ) from None
 
 
-def _facts(chosen: Rule, measured: Shape) -> dict[str, Any]:
-    """Everything that is said of a rule; `json_text` writes null for what never happens."""
+def _facts(rule: Rule, measured: Shape) -> dict[str, Any]:
+    """Return the properties of a rule; `json_text` writes infinite values as null."""
     from p2pfl.core.topology_analysis import exchange_contraction, steps
 
     facts: dict[str, Any] = {
@@ -197,9 +196,9 @@ def _facts(chosen: Rule, measured: Shape) -> dict[str, Any]:
         "steps_to_1_percent": steps(measured.lambda2, _ONE_PERCENT),
         "drawn": None,
     }
-    if chosen.draws is not None and measured.nodes > 1:
+    if rule.draws is not None and measured.nodes > 1:
         # partners are drawn anew: what counts is the exchange, not the full graph
-        draws = min(chosen.draws, measured.nodes - 1)
+        draws = min(rule.draws, measured.nodes - 1)
         contraction = exchange_contraction(measured.nodes)  # of the squared distance
         to_e, to_percent = steps(contraction, math.exp(-2)), steps(contraction, _ONE_PERCENT**2)
         facts["drawn"] = {
@@ -250,7 +249,7 @@ def _degree(facts: Mapping[str, Any]) -> str:
 
 def _hops(facts: Mapping[str, Any]) -> str:
     hops = facts["diameter"]
-    return f"{hops} hop{'s' * (hops != 1)}" if hops < math.inf else "none, it is in parts"
+    return f"{hops} hop{'s' * (hops != 1)}" if hops < math.inf else "none, disconnected"
 
 
 def _steps(count: float) -> str:
@@ -260,7 +259,7 @@ def _steps(count: float) -> str:
 
 
 def _show_table(rows: Iterable[Sequence[str]]) -> None:
-    """Aligned columns, of which the last is wrapped where a terminal ends."""
+    """Print aligned columns, wrapping the last one at the terminal's width."""
     from rich.table import Table
     from rich.text import Text
 
@@ -291,18 +290,18 @@ Examples:
     default=_NODES,
     show_default=True,
     metavar="N",
-    help=f"At how many, up to {MOST_NODES:,}; edge lists have their own.",
+    help=f"Node count, up to {MAX_NODES:,}; edge lists have their own.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")
-@click.option("--quiet", is_flag=True, help="Do not say that large graphs take their time.")
+@click.option("--quiet", is_flag=True, help="Print no progress notes.")
 def list_(nodes: int, as_json: bool, quiet: bool) -> None:
     """List all topology rules and topology files, and how fast each mixes."""
     from p2pfl.core.topology import EDGES, RULES
 
     with progress_note(f"measuring at {nodes:,} nodes", quiet=quiet or nodes < _LARGE):
         rules = sorted((_rule_row(name, nodes) for name in RULES), key=lambda row: str(row["rule"]))
-        there = sorted(files_by_name("topologies", *ENDINGS).items())
-        files = [_file_row(path, nodes) for _, path in there]
+        paths = sorted(files_by_name("topologies", *ENDINGS).items())
+        files = [_file_row(path, nodes) for _, path in paths]
     if as_json:
         echo(json_text({"nodes": nodes, "rules": rules, "files": files}))
         return
@@ -313,13 +312,13 @@ def list_(nodes: int, as_json: bool, quiet: bool) -> None:
             (f"{EDGES}A--B,B--C", "Exactly these links, between ids or names."),
         ]
     )
-    echo("\nFiles, yours in ./topologies and ours\n")
+    echo("\nFiles, built in and in ./topologies\n")
     _show_table([(row["file"], row["error"] or row["about"]) for row in files])
     echo(f"\nHow fast they mix, at {nodes:,} nodes or their own\n")
     _show_table(
         [
             ("", "nodes", "degree", "diameter", "gap", "to 1/e"),
-            *(_worth(row) for row in [*rules, *files] if not row.get("error")),
+            *(_mixing_row(row) for row in [*rules, *files] if not row.get("error")),
         ]
     )
     echo(
@@ -343,30 +342,30 @@ def _rule_row(name: str, nodes: int) -> dict[str, Any]:
             "even": kind.even,
             "default": kind.default or None,
         }
-    return row | _measured(Rule(name, kind.default), name, nodes)
+    return row | _measure(Rule(name, kind.default), name, nodes)
 
 
 def _file_row(path: Path, nodes: int) -> dict[str, Any]:
-    """A row for a file; of one that cannot be used, what is wrong with it."""
+    """Return the row of a topology file, with `error` set if the file is invalid."""
     from p2pfl.core.topology_files import description, read_rule
 
     row = {"file": path.name, "about": "", "error": None}
     try:
-        chosen = read_rule(path)
+        rule = read_rule(path)
         row["about"] = description(path)
-        return row | _measured(chosen, path.name, None if chosen.links else nodes)
+        return row | _measure(rule, path.name, None if rule.links else nodes)
     except ConfigError as error:
         return row | {"error": str(error)}
 
 
-def _measured(chosen: Rule, name: str, nodes: int | None) -> dict[str, Any]:
+def _measure(rule: Rule, name: str, nodes: int | None) -> dict[str, Any]:
     from p2pfl.core.topology_analysis import shape
 
-    members = _members(chosen, name, nodes)
-    return {"measured": chosen.text} | _facts(chosen, shape(chosen, members))
+    members = _members(rule, name, nodes)
+    return {"measured": rule.text} | _facts(rule, shape(rule, members))
 
 
-def _worth(row: Mapping[str, Any]) -> Sequence[str]:
+def _mixing_row(row: Mapping[str, Any]) -> Sequence[str]:
     drawn = row["drawn"]
     mixing = f"{drawn['cycles_to_1_e']:.3g} cycles" if drawn else _steps(row["steps_to_1_e"])
     name = row["measured"] if "rule" in row else row["file"]
@@ -380,5 +379,5 @@ def _bounds(parameter: Mapping[str, Any] | None) -> str:
     default = parameter["default"] or "the square root of the number of nodes"
     return (
         f" {parameter['name'].upper()}: {even}{parameter['least']} to {parameter['most']:,}; "
-        f"{default} if left away."
+        f"{default} by default."
     )

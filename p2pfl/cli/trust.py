@@ -1,9 +1,8 @@
-"""`p2pfl key`, `cert`, `id`, `invite` and `evidence`: who may take part, and who decides about it.
+"""`p2pfl key`, `cert`, `id`, `invite` and `evidence`: access control for a swarm.
 
-Rules of the file: a secret is printed only where it was asked for, and a file that holds one is
-readable by its owner alone and never written over. Whoever gave a key, or meant to, never ends up
-without one. Ids are shown in groups of four digits, so that two people can compare them. Nothing
-here talks to a network.
+Secrets are printed only on request; their files are readable only by the owner and are never
+overwritten. An unusable key is an error, never a fallback to an open swarm. Ids are shown in groups
+of four digits, so that two people can compare them. Nothing here uses the network.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from p2pfl.cli.completion import labels, runs, state_dirs
+from p2pfl.cli.completion import node_names, state_dirs, swarms
 from p2pfl.cli.options import FloatRange, require_empty
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError, StateError
@@ -33,7 +32,7 @@ KEY_HELP = (
     "which --key-file avoids."
 )
 KEY_FIX = "--key-file FILE, or in a strict swarm --cert FILE --state-dir DIR"
-"""What lets somebody look at a swarm with a key; from outside nobody can tell which kind it is."""
+"""Hint for reading a swarm with a key; an outsider cannot tell whether it is strict."""
 
 _PATH = click.Path(path_type=Path)
 _OUT = click.Path(dir_okay=False, path_type=Path)
@@ -43,7 +42,7 @@ _ADMISSION_KEY = click.option(
 )
 
 
-# --- what several commands take ------------------------------------------------------------------
+# --- shared options ----------- ------------------------------------------------------------------
 
 
 def _together(*options: Callable[[Any], Any]) -> Callable[[_F], _F]:
@@ -55,43 +54,43 @@ def _together(*options: Callable[[Any], Any]) -> Callable[[_F], _F]:
     return give
 
 
-looking = _together(
+observer_options = _together(
     click.option(
         "--interface",
         "interfaces",
         multiple=True,
         metavar="NAME",
-        help="Interface or address to look at (repeatable); all real ones if not given.",
+        help="Interface or address to search on (repeatable); all real ones if not given.",
     ),
     click.option("--key", metavar="TEXT", help=KEY_HELP),
     click.option("--key-file", metavar="FILE", help="File with the swarm's key."),
     click.option("--cert", metavar="FILE", help="Strict swarm: certificate of a node here."),
     click.option("--state-dir", metavar="DIR", help="State directory of that node, for --cert."),
 )
-"""The options with which somebody looks at nodes: where, and what `observer` takes."""
+"""Options of read-only commands: the interfaces, and the arguments of `observer`."""
 
 
 def observer(
     *, key: str | None, key_file: str | None, cert: str | None, state_dir: str | None
 ) -> Credentials | None:
-    """Of somebody who looks at a swarm; None if it is an open one.
+    """Return credentials for reading a swarm; None for an open swarm.
 
     Raises:
-        ConfigError: what was given cannot be used, or does not suffice.
+        ConfigError: the options are invalid or incomplete.
         StateError: the node's key cannot be read.
     """
     from p2pfl.lan.invitation import Access
     from p2pfl.lan.keys import NODE_KEY, NodeKey
 
     if cert is None and key is None and key_file is None and state_dir is not None:
-        raise ConfigError("--state-dir alone lets nobody in; add --cert FILE, which it is for")
+        raise ConfigError("--state-dir alone grants no access; add --cert FILE")
     access = Access.of(key=key, key_file=key_file, cert=cert)
     if access.tag is None:
         return None
     if access.cert is None:
         return access.credentials(NodeKey.new())
     if state_dir is None:
-        raise ConfigError("--cert needs the key that it is for; add --state-dir of that node")
+        raise ConfigError("--cert needs the node's private key; add --state-dir of that node")
     file = Path(state_dir, NODE_KEY)
     try:
         return access.credentials(NodeKey.load(file), allow_read_only=True)
@@ -99,39 +98,39 @@ def observer(
         raise StateError(f"{file}: {error.strerror}; give the --state-dir of a node") from None
 
 
-_of_a_node = _together(
+_node_options = _together(
     click.option(
         "--swarm",
         default="default",
         show_default=True,
         metavar="NAME",
         type=nfc,
-        shell_complete=runs,
-        help="Its swarm.",
+        shell_complete=swarms,
+        help="The node's swarm.",
     ),
     click.option(
         "--name",
         metavar="TEXT",
         type=nfc,
-        shell_complete=labels,
-        help="Its name. Default: this device's host name.",
+        shell_complete=node_names,
+        help="The node's name. Default: this device's host name.",
     ),
     click.option(
         "--state-dir",
         type=_PATH,
         metavar="DIR",
         shell_complete=state_dirs,
-        help="Where its state lives.",
+        help="The node's state directory.",
     ),
 )
-"""The options that say which node of this device is meant, as `p2pfl node` takes them."""
+"""Options that select a node on this device, as for `p2pfl node`."""
 
 
-def _state(swarm: str, name: str | None, state_dir: Path | None) -> Path:
-    """As for `p2pfl node` with the same options.
+def _state_path(swarm: str, name: str | None, state_dir: Path | None) -> Path:
+    """Return the state directory that `p2pfl node` uses with the same options.
 
     Raises:
-        ConfigError: a name is empty, which no node would take.
+        ConfigError: a name is empty.
     """
     from p2pfl.build import host_name
     from p2pfl.lan.identity import default_path, device_path
@@ -144,15 +143,15 @@ def _state(swarm: str, name: str | None, state_dir: Path | None) -> Path:
     return state_dir
 
 
-def _tell(as_json: bool, text: str, **about: object) -> None:
+def _print_result(as_json: bool, text: str, **about: object) -> None:
     echo(json.dumps(about) if as_json else text)
 
 
 def write_secret(path: Path, text: str) -> None:
-    """A new file for its owner alone.
+    """Write a new file that only its owner can read.
 
     Raises:
-        ConfigError: there is one, or it cannot be written.
+        ConfigError: the file exists or cannot be written.
     """
     if path.exists():
         raise ConfigError(f"{path} exists, and may be the only copy of a key; give a new --out")
@@ -169,98 +168,99 @@ def _write(path: Path, data: bytes, *, private: bool = False) -> None:
         raise ConfigError(f"{path}: {error.strerror}; give another --out") from None
 
 
-# --- keys of runs --------------------------------------------------------------------------------
+# --- swarm keys - --------------------------------------------------------------------------------
 
 
 @click.group(
     epilog="""\b
 Examples:
   p2pfl key new --out swarm.key           every device that has it takes part
-  p2pfl key show --key-file swarm.key       compare two devices
+  p2pfl key show --key-file swarm.key     compare two devices
   p2pfl key new --strict --out kitchen    nodes are admitted one by one
 """,
 )
 def key() -> None:
-    """Make the key of a swarm: who has it, takes part, and nobody else connects."""
+    """Create or identify a swarm key; only nodes that have the key can connect."""
 
 
 @key.command(
     epilog="""\b
 Examples:
   p2pfl key new --out swarm.key
-  p2pfl node digits --key-file swarm.key                   then `p2pfl invite`
+  p2pfl node digits --key-file swarm.key                 then `p2pfl invite`
   p2pfl key new --strict --out attic
-  p2pfl id --swarm attic                                     on each device
+  p2pfl id --swarm attic                                 on each device
   p2pfl cert issue p2pfl-request-... --key-file attic/admission.key
-  p2pfl node digits --swarm attic --cert 3f2a91c0.crt        there
+  p2pfl node digits --swarm attic --cert 3f2a91c0.crt    on that device
 """
 )
 @click.option(
     "--strict",
     is_flag=True,
-    help="A key that stays offline and admits nodes one by one; with it comes swarm.crt for them.",
+    help="Create an offline admission key, which admits nodes one by one, and its swarm.crt.",
 )
 @click.option(
-    "--out", type=_PATH, help="New file for it, which is not printed then; --strict: new folder."
+    "--out",
+    type=_PATH,
+    help="Write the key to this new file instead of printing it; with --strict, a new folder.",
 )
 @_JSON
 def new(strict: bool, out: Path | None, as_json: bool) -> None:
-    """Draw a new key, and say how to use it."""
+    """Generate a new key and print how to use it."""
     from p2pfl.lan.keys import SwarmKey
 
     if strict:
-        _begin_strict(out, as_json)
+        _new_strict(out, as_json)
         return
-    drawn = SwarmKey.new()
-    use, where = f"--key {drawn.text}", {"key": drawn.text}
+    new_key = SwarmKey.new()
+    use, where = f"--key {new_key.text}", {"key": new_key.text}
     if out is not None:
-        write_secret(out, f"{drawn.text}\n")
+        write_secret(out, f"{new_key.text}\n")
         use, where = f"--key-file {out}", {"file": str(out)}
     text = (
-        f"{drawn.text if out is None else f'wrote {out}'}\n"
-        f"tag {drawn.tag}\n"
+        f"{new_key.text if out is None else f'wrote {out}'}\n"
+        f"tag {new_key.tag}\n"
         "Whoever has this key takes part in the swarm. Carry it to every device, and start there:\n"
         f"  p2pfl node TASK {use}"
     )
     if out is None:
         text += "\nOthers on a device see it with `ps`; --key-file FILE keeps it from them."
-    _tell(as_json, text, **where, tag=drawn.tag)
+    _print_result(as_json, text, **where, tag=new_key.tag)
 
 
-def _begin_strict(out: Path | None, as_json: bool) -> None:
+def _new_strict(out: Path | None, as_json: bool) -> None:
     """Write an admission key, and the certificate of its authority, into a new folder.
 
     Raises:
-        ConfigError: none was given, something is in it, or it cannot be written.
+        ConfigError: `out` is missing, not empty, or cannot be written.
     """
     from p2pfl.lan.certificates import authority_certificate, pem
     from p2pfl.lan.keys import ADMISSION, SwarmKey
 
     if out is None:
         raise ConfigError("--strict needs --out FOLDER: admission.key and swarm.crt go there")
-    drawn, secret, public = (
-        SwarmKey.new(ADMISSION),
-        require_empty(out) / "admission.key",
-        out / "swarm.crt",
-    )
+    new_key = SwarmKey.new(ADMISSION)
+    secret, public = require_empty(out) / "admission.key", out / "swarm.crt"
     try:
         out.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:
         raise ConfigError(f"--out {out}: {error.strerror}; give another folder") from None
-    _write(public, pem(authority_certificate(drawn)))
-    write_secret(secret, f"# admits nodes to swarm {drawn.tag}; keep it offline\n{drawn.text}\n")
-    _tell(
+    _write(public, pem(authority_certificate(new_key)))
+    write_secret(
+        secret, f"# admits nodes to swarm {new_key.tag}; keep it offline\n{new_key.text}\n"
+    )
+    _print_result(
         as_json,
-        f"wrote {secret}   admits and denies nodes: keep it offline, on no node\n"
-        f"wrote {public}         for every node\n"
-        f"tag {drawn.tag}\n"
+        f"wrote {secret}   admits and revokes nodes: keep it offline, on no node\n"
+        f"wrote {public}       for every node\n"
+        f"tag {new_key.tag}\n"
         "For each node: `p2pfl id` there, then here\n"
         f"  p2pfl cert issue REQUEST --key-file {secret} --out me.crt\n"
         "and there, with both files:\n"
         "  p2pfl node TASK --swarm-cert swarm.crt --cert me.crt",
         admission_key=str(secret),
         swarm_certificate=str(public),
-        tag=drawn.tag,
+        tag=new_key.tag,
     )
 
 
@@ -269,14 +269,16 @@ def _begin_strict(out: Path | None, as_json: bool) -> None:
 @click.option("--key-file", metavar="FILE", help="File with the swarm's key, or admission.key.")
 @_JSON
 def show(text: str | None, key_file: str | None, as_json: bool) -> None:
-    """Show the tag that a key is known by; not the key itself."""
+    """Show a key's public tag, to compare devices; the key itself is not printed."""
     from p2pfl.lan.keys import ADMISSION, SWARM, SwarmKey, kind_of, read_key_file
 
     if (text is None) == (key_file is None):
         raise ConfigError("give either --key TEXT or --key-file FILE")
     text = text if text is not None else read_key_file(Path(str(key_file)))
     found = SwarmKey.parse(text, ADMISSION if kind_of(text) is ADMISSION else SWARM)
-    _tell(as_json, f"{found.kind.what}, tag {found.tag}", kind=found.kind.what, tag=found.tag)
+    _print_result(
+        as_json, f"{found.kind.what}, tag {found.tag}", kind=found.kind.what, tag=found.tag
+    )
 
 
 # --- invitations ---------------------------------------------------------------------------------
@@ -289,22 +291,22 @@ Examples:
   p2pfl node my_task.py --join p2pfl-invite-...      on another device
 """,
 )
-@_of_a_node
+@_node_options
 @click.option(
-    "--qr/--no-qr", default=None, help="A QR code to scan; by default where a person looks on."
+    "--qr/--no-qr", default=None, help="Also print a QR code. Default: only on a terminal."
 )
 @_JSON
 def invite(
     swarm: str, name: str | None, state_dir: Path | None, qr: bool | None, as_json: bool
 ) -> None:
-    """Print the one text that another device needs to join the swarm of this device's node.
+    """Print an invitation with which another device joins the swarm of this device's node.
 
-    It holds the swarm's name, its key if it has one, which model it trains, and where this node is.
-    Options as you give them to `p2pfl node`, which must have been started once.
+    It holds the swarm's name, its key if any, the model's digest and this node's addresses. Give
+    the same options as to `p2pfl node`, which must have been started once.
     """
     from p2pfl.lan.invitation import INVITATION_FILE, Invitation
 
-    file = _state(swarm, name, state_dir) / INVITATION_FILE
+    file = _state_path(swarm, name, state_dir) / INVITATION_FILE
     if not file.is_file():
         raise ConfigError(
             f"there is no {file}; start a node here with `p2pfl node TASK`, and give this command "
@@ -319,17 +321,17 @@ def invite(
     elif found.tag is not None:
         access = "strict"
         who = (
-            f"It lets nobody in: each node of swarm '{found.swarm}' is "
+            f"This text grants no access: each node of swarm '{found.swarm}' is "
             f"admitted by `p2pfl cert issue`"
         )
     about = {"swarm": found.swarm, "access": access, "addresses": found.addresses}
-    _tell(as_json, found.text, invitation=found.text, **about)
+    _print_result(as_json, found.text, invitation=found.text, **about)
     if as_json:
         return
     if qr if qr is not None else sys.stdout.isatty():
         import segno
 
-        # upper case alone needs a smaller picture, and the text is the same in both
+        # upper case gives a smaller QR code, and invitations are case-insensitive
         segno.make(found.text.upper(), micro=False).terminal(out=sys.stdout, compact=True)
     echo(f"{who}. On the other device:\n  p2pfl node TASK --join TEXT", err=True)
 
@@ -345,20 +347,20 @@ Examples:
   p2pfl id --state-dir runs/demo/n1 --json
 """,
 )
-@_of_a_node
+@_node_options
 @_JSON
 def identify(swarm: str, name: str | None, state_dir: Path | None, as_json: bool) -> None:
-    """Show this node's id, and the request that `p2pfl cert issue` makes a certificate of.
+    """Show this node's id and its certificate request for `p2pfl cert issue`.
 
-    Options as you give them to `p2pfl node`. A node that never ran gets its key now.
+    Give the same options as to `p2pfl node`. If the node has no key yet, one is created.
     """
     from p2pfl.lan.identity import node_key
     from p2pfl.lan.keys import group_digits
 
-    path = _state(swarm, name, state_dir)
+    path = _state_path(swarm, name, state_dir)
     own = node_key(path, swarm=swarm)
     text = f"node     {group_digits(own.node)}\nstate    {path}\nrequest  {own.request}"
-    _tell(as_json, text, node=own.node, request=own.request, state_dir=str(path))
+    _print_result(as_json, text, node=own.node, request=own.request, state_dir=str(path))
 
 
 @click.group(
@@ -370,7 +372,7 @@ Examples:
 """,
 )
 def cert() -> None:
-    """Admit nodes to a strict swarm, one by one, and shut them out again."""
+    """Issue and revoke the node certificates of a strict swarm."""
 
 
 @cert.command()
@@ -382,12 +384,12 @@ def cert() -> None:
     type=FloatRange(0, 3650, min_open=True),
     default=30.0,
     show_default=True,
-    help="How long it is valid.",
+    help="Validity of the certificate.",
 )
 @click.option(
-    "--read-only", is_flag=True, help="It may look at nodes and be none: for Prometheus, for one."
+    "--read-only", is_flag=True, help="Allow reading status but not joining, as for Prometheus."
 )
-@click.option("--out", type=_OUT, help="Default: the id's first digits, and .crt.")
+@click.option("--out", type=_OUT, help="Certificate file. Default: the id's first digits + .crt.")
 @_JSON
 def issue(
     request: str, key_file: str, days: float, read_only: bool, out: Path | None, as_json: bool
@@ -406,10 +408,10 @@ def issue(
     _check_replaceable(out, node)
     now = time.time()
     valid = now - certificates.BACK_S, now + days * 86_400
-    made = certificates.issue(admission, public, *valid, takes_part=not read_only)
-    _write(out, made.pem)
-    until = made.owner.until
-    _tell(
+    chain = certificates.issue(admission, public, *valid, takes_part=not read_only)
+    _write(out, chain.pem)
+    until = chain.owner.until
+    _print_result(
         as_json,
         f"node {group_digits(node)}   compare with `p2pfl id` there\n"
         f"wrote {out}, valid until {certificates.format_utc(until)}; carry it there:\n"
@@ -417,12 +419,12 @@ def issue(
         node=node,
         file=str(out),
         until=round(until),
-        tag=made.tag,
+        tag=chain.tag,
     )
 
 
 def _check_replaceable(path: Path, node: str) -> None:
-    """Only an earlier certificate of the same node is written over.
+    """Check that `path` is missing or holds an earlier certificate of the same node.
 
     Raises:
         ConfigError: it is anything else.
@@ -432,11 +434,13 @@ def _check_replaceable(path: Path, node: str) -> None:
     if not path.exists():
         return
     try:
-        whose = Chain.read(path).owner.node
+        owner = Chain.read(path).owner.node
     except ConfigError:
-        whose = "no certificate"
-    if whose != node:
-        raise ConfigError(f"{path} exists and is of another ({whose}); give another --out")
+        owner = "no certificate"
+    if owner != node:
+        raise ConfigError(
+            f"{path} exists and is not this node's certificate ({owner}); give another --out"
+        )
 
 
 @cert.command()
@@ -447,14 +451,14 @@ def _check_replaceable(path: Path, node: str) -> None:
     type=_OUT,
     default="denied.jsonl",
     show_default=True,
-    help="Deny list that it is appended to.",
+    help="Deny list to append the revocation to.",
 )
 @_JSON
 def revoke(node_id: str, key_file: str, out: Path, as_json: bool) -> None:
-    """Shut out the node NODE_ID, by a signed line in a deny list.
+    """Revoke the node NODE_ID by adding a signed line to a deny list.
 
-    One running node with that list suffices: it tells the others, who check the signature. A
-    denied node that is admitted again needs a new key.
+    One running node with that list suffices: it gossips the revocation, and the others verify the
+    signature. A revoked node needs a new key to be admitted again.
     """
     from p2pfl.files import read_bounded
     from p2pfl.lan import revocations
@@ -467,9 +471,9 @@ def revoke(node_id: str, key_file: str, out: Path, as_json: bool) -> None:
     revocation = revocations.sign(admission, node, int(time.time()))
     _write(out, before + revocations.line(revocation))
     count = len(known.keys() | {node})
-    _tell(
+    _print_result(
         as_json,
-        f"denied {group_digits(node)}\n"
+        f"revoked {group_digits(node)}\n"
         f"wrote {out} ({count} in all); any node of the swarm spreads it:\n"
         f"  p2pfl node TASK --cert ... --deny-list {out}",
         node=node,
@@ -490,7 +494,7 @@ Examples:
 """
 )
 @click.argument("path", required=False, type=_PATH, shell_complete=state_dirs)
-@_of_a_node
+@_node_options
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON list.")
 @click.pass_context
 def evidence(
@@ -501,16 +505,16 @@ def evidence(
     state_dir: Path | None,
     as_json: bool,
 ) -> None:
-    """Show who was caught signing two models for one exchange, and verify it.
+    """List and verify proofs that a node signed two models for one exchange.
 
-    PATH is a state directory or one file of evidence, which proves itself to anybody; without it,
-    options as you give them to `p2pfl node`. Exit code 1 if a file proves nothing.
+    PATH is a state directory or one evidence file, which anybody can verify. Without PATH, give the
+    same options as to `p2pfl node`. Exit code 1 if a proof is invalid.
     """
     from p2pfl.lan.revocations import evidence_paths
 
     if path is not None and state_dir is not None:
-        raise ConfigError("PATH and --state-dir are the same thing twice; give one of them")
-    rows = [_verdict(file) for file in evidence_paths(path or _state(swarm, name, state_dir))]
+        raise ConfigError("PATH and --state-dir exclude each other; give one of them")
+    rows = [_verify(file) for file in evidence_paths(path or _state_path(swarm, name, state_dir))]
     if as_json:
         echo(json.dumps(rows))
     else:
@@ -521,7 +525,7 @@ def evidence(
     ctx.exit(int(any("error" in row for row in rows)))
 
 
-def _verdict(file: Path) -> dict[str, Any]:
+def _verify(file: Path) -> dict[str, Any]:
     from p2pfl.lan.keys import group_digits
     from p2pfl.lan.revocations import verify_evidence
 
@@ -530,7 +534,7 @@ def _verdict(file: Path) -> dict[str, Any]:
     except ConfigError as error:
         return {"file": str(file), "error": str(error)}
     first = case.statements[0]
-    said = [f"  age {one.age}, model {one.digest.hex()[:16]}\n" for one in case.statements]
+    models = [f"  age {one.age}, model {one.digest.hex()[:16]}\n" for one in case.statements]
     return {
         "file": str(file),
         "node": first.node,
@@ -538,6 +542,6 @@ def _verdict(file: Path) -> dict[str, Any]:
         "incarnation": first.incarnation,
         "seq": first.seq,
         "text": f"{group_digits(first.node)} signed, in swarm '{printable(case.swarm)}', for exchange "
-        f"{first.seq} of start {first.incarnation}:\n{''.join(said)}"
+        f"{first.seq} of incarnation {first.incarnation}:\n{''.join(models)}"
         f"  verified: {printable(str(file))}",
     }

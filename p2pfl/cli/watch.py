@@ -1,7 +1,7 @@
-"""`p2pfl watch`: the swarm in the terminal, as one of its nodes knows it.
+"""`p2pfl watch`: a live terminal view of the swarm, streamed from one of its nodes.
 
-Rule of the file: watching takes no part and changes nothing. If the node that is followed dies, the
-next member that answers is followed, and that is said.
+Watching is read-only. If the followed node dies, it fails over to the next member that replies and
+reports the change.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ import click
 
 from p2pfl.cli.options import FloatRange, require_packages, stop_signals
 from p2pfl.cli.output import echo
-from p2pfl.cli.resolve import address_of, nearby
-from p2pfl.cli.trust import KEY_FIX, looking, observer
+from p2pfl.cli.resolve import address_of, discover
+from p2pfl.cli.trust import KEY_FIX, observer, observer_options
 from p2pfl.cli.watch_view import View, clock
 from p2pfl.errors import NetworkError
 from p2pfl.lan.outgoing import connection_error
@@ -34,21 +34,21 @@ if TYPE_CHECKING:
 
 CONNECT_S = 5.0
 SILENT_S = 12.0
-"""A view comes every second, of a large swarm every five; whoever is silent for two is gone."""
+"""Read timeout: two missed views of a large swarm, which sends one every five seconds."""
 RETRY_S = 1.0
 VIEW_BYTES = 16 << 20
 """A first view of some hundred nodes with all their curves has about 5 MB."""
 
-_SAID_BYTES = 300
+_MAX_ERROR_BYTES = 300
 
 
 class Snapshot(NamedTuple):
-    """What is known now.
+    """The latest view and the state of the connection.
 
     Attributes:
         view: the newest; None before the first.
-        source: which node tells it, or why none does now.
-        is_live: a node tells it now.
+        source: the node being followed, or why there is none.
+        is_live: whether a node is streaming now.
     """
 
     view: View | None
@@ -66,9 +66,9 @@ Search: TypeAlias = Callable[[], Awaitable[list[str]]]
 )
 @click.argument("addresses", nargs=-1, metavar="[ADDRESS]...")
 @click.option("--swarm", metavar="NAME", type=nfc, help="Watch only nodes of this swarm.")
-@looking
-@click.option("--once", is_flag=True, help="Print one table and end.")
-@click.option("--json", "as_json", is_flag=True, help="Print what is known as one JSON object.")
+@observer_options
+@click.option("--once", is_flag=True, help="Print one table and exit.")
+@click.option("--json", "as_json", is_flag=True, help="Print the view as one JSON object.")
 @click.option(
     "--every",
     "every_s",
@@ -76,7 +76,7 @@ Search: TypeAlias = Callable[[], Awaitable[list[str]]]
     default=5.0,
     show_default=True,
     metavar="SECONDS",
-    help="Pause between two lines, where the output is no terminal.",
+    help="Interval between lines if the output is not a terminal.",
 )
 def watch(
     addresses: tuple[str, ...],
@@ -89,33 +89,33 @@ def watch(
 ) -> None:
     """Show the swarm live in the terminal; without ADDRESS, the one that mDNS finds.
 
-    One node tells what it knows of all, the first that answers; if it dies, another member does.
-    Where the output is no terminal it is one line every few seconds. Keys: q quits, ? explains.
-    Nodes of a swarm with a key tell only who has it.
+    The data comes from the first node that replies; if it dies, from another member. If the output
+    is not a terminal, one line is printed every few seconds. Keys: q quits, ? shows help. Nodes of
+    a swarm with a key reply only if you give the key.
     """
     credentials = observer(**keys)
-    asked = [address_of(address, credentials) for address in addresses]
+    candidates = [address_of(address, credentials) for address in addresses]
     is_screen = not (once or as_json) and _is_terminal()
     if is_screen:
         require_packages("the screen (--once prints a table instead)", "textual", "plotext")
 
     async def search() -> list[str]:
-        return await _discovered(swarm, interfaces, credentials)
+        return await _discover_addresses(swarm, interfaces, credentials)
 
-    first = asked or (asyncio.run(search()) if once or as_json else [])
+    first = candidates or (asyncio.run(search()) if once or as_json else [])
     snapshots = follow(
-        first, swarm=swarm, credentials=credentials, search=None if asked else search
+        first, swarm=swarm, credentials=credentials, search=None if candidates else search
     )
     try:
         if once or as_json:
-            view, source = asyncio.run(_first(snapshots, len(set(first))))
-            echo(json_text(view.told) if as_json else f"{view.table()}\nsource    {source}")
+            view, source = asyncio.run(_first_view(snapshots, len(set(first))))
+            echo(json_text(view.raw) if as_json else f"{view.table()}\nsource    {source}")
         elif is_screen:
-            asyncio.run(_screened(snapshots))
+            asyncio.run(_run_screen(snapshots))
         else:
-            asyncio.run(_lined(snapshots, every_s))
+            asyncio.run(_print_lines(snapshots, every_s))
     except KeyboardInterrupt:
-        # that is how it ends
+        # Ctrl-C is the normal way to quit
         sys.exit(0)
 
 
@@ -127,20 +127,22 @@ def _is_terminal() -> bool:
 # --- which nodes --------------------------------------------------------------------------------
 
 
-async def _discovered(
+async def _discover_addresses(
     swarm: str | None, interfaces: Sequence[str], credentials: Credentials | None
 ) -> list[str]:
-    """Addresses of the nodes of one swarm that mDNS sees now.
+    """Return the addresses of one swarm's nodes that mDNS sees now.
 
     Raises:
-        NetworkError: there is none, or there are several runs to choose from.
+        NetworkError: no node was seen, or nodes of several swarms.
     """
-    ours = await nearby(interfaces, credentials, swarm=swarm)
-    runs = sorted({one.swarm for one in ours if one.swarm})
-    if len(runs) > 1:
-        names = ", ".join(f"'{name}'" for name in runs)
-        raise NetworkError(f"nodes of {len(runs)} runs were seen: {names}; choose one with --swarm")
-    return [address for one in ours for address in one.addresses]
+    nodes = await discover(interfaces, credentials, swarm=swarm)
+    swarms = sorted({one.swarm for one in nodes if one.swarm})
+    if len(swarms) > 1:
+        names = ", ".join(f"'{name}'" for name in swarms)
+        raise NetworkError(
+            f"nodes of {len(swarms)} swarms were seen: {names}; choose one with --swarm"
+        )
+    return [address for one in nodes for address in one.addresses]
 
 
 async def follow(
@@ -151,29 +153,29 @@ async def follow(
     search: Search | None = None,
     silent_s: float = SILENT_S,
 ) -> AsyncGenerator[Snapshot, None]:
-    """Follow the first node that answers; if it dies, another member that it knew. Never ends.
+    """Yield snapshots forever from the first node that replies, failing over to other members.
 
     Args:
         addresses: `host:port` of nodes to begin with, asked in this order.
         swarm: name of the swarm; None: that of the first node that answers.
         credentials: of a swarm with a key.
         search: finds more addresses when nobody answers.
-        silent_s: who says nothing for longer is gone.
+        silent_s: read timeout, after which a node counts as gone.
     """
     view: View | None = None
     lost = ""
-    async with session(credentials, CONNECT_S) as asker:
+    async with session(credentials, CONNECT_S) as client:
         while True:
-            asked = dict.fromkeys([*(view.addresses if view else ()), *addresses])
-            if not asked:
+            candidates = dict.fromkeys([*(view.addresses if view else ()), *addresses])
+            if not candidates:
                 yield Snapshot(None, "looking for nodes on this network", is_live=False)
-            for address in asked:
+            for address in candidates:
                 before = view
                 try:
                     async with aclosing(
-                        _views(asker, address, swarm, credentials, silent_s)
-                    ) as told:
-                        async for view in told:
+                        _views(client, address, swarm, credentials, silent_s)
+                    ) as views:
+                        async for view in views:
                             source = f"following {view.label()} ({address}){lost}"
                             yield Snapshot(view, source, is_live=True)
                 except NetworkError as error:
@@ -194,22 +196,22 @@ async def follow(
 
 
 async def _views(
-    asker: aiohttp.ClientSession,
+    client: aiohttp.ClientSession,
     address: str,
     swarm: str | None,
     credentials: Credentials | None,
     silent_s: float,
 ) -> AsyncGenerator[View, None]:
-    """What one node tells, each time with all of its curves.
+    """Yield the views that one node streams, with their curves accumulated.
 
     Raises:
-        NetworkError: it does not answer, or no more; the text says why.
+        NetworkError: the stream cannot be opened or has ended; the text says why.
     """
     url = f"{'http' if credentials is None else 'https'}://{address}/v1/live"
     timeout = aiohttp.ClientTimeout(sock_connect=CONNECT_S, sock_read=silent_s)
     view: View | None = None
     try:
-        async with asker.get(
+        async with client.get(
             url,
             headers={"Accept": "text/event-stream"},
             allow_redirects=False,
@@ -217,10 +219,12 @@ async def _views(
             read_bufsize=VIEW_BYTES,
         ) as response:
             if response.status != 200:
-                said = (await response.content.read(_SAID_BYTES)).decode(errors="replace").strip()
-                if "swarm with a key" in said:
+                message = (
+                    (await response.content.read(_MAX_ERROR_BYTES)).decode(errors="replace").strip()
+                )
+                if "swarm with a key" in message:
                     raise NetworkError(f"it is in a swarm with a key; give its key: {KEY_FIX}")
-                raise NetworkError(f"it answers {response.status}: {printable(said)}")
+                raise NetworkError(f"it answers {response.status}: {printable(message)}")
             try:
                 kind = b""
                 async for field in response.content:
@@ -234,7 +238,7 @@ async def _views(
                         view = latest
                         yield view
             finally:
-                # a stream does not end by itself, and a goodbye by TLS could outlast this program
+                # the stream is endless, and a graceful TLS shutdown could outlast the program
                 if response.connection is not None and response.connection.transport is not None:
                     response.connection.transport.abort()
     except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
@@ -242,58 +246,60 @@ async def _views(
     except TimeoutError:
         raise NetworkError(f"it was silent for {silent_s:g} s") from None
     except (aiohttp.ClientError, OSError):
-        raise NetworkError("it broke off") from None
+        raise NetworkError("the connection was lost") from None
     except (ValueError, RecursionError):
-        raise NetworkError("what it tells is no view that this version knows") from None
-    raise NetworkError("it ended the stream" if view else "it is no p2pfl node")
+        raise NetworkError("it sends a view in an unknown format") from None
+    raise NetworkError("it ended the stream" if view else "it is not a p2pfl node")
 
 
 # --- three ways to show it ----------------------------------------------------------------------
 
 
-async def _first(snapshots: AsyncGenerator[Snapshot, None], asked: int) -> tuple[View, str]:
-    """The first view that a node tells, and which node that is.
+async def _first_view(
+    snapshots: AsyncGenerator[Snapshot, None], candidates: int
+) -> tuple[View, str]:
+    """Return the first view received, and a description of its source.
 
     Args:
-        asked: so many addresses are asked once.
+        candidates: number of addresses to try, once each.
 
     Raises:
-        NetworkError: none tells anything.
+        NetworkError: no node sends a view.
     """
-    silent: list[str] = []
+    errors: list[str] = []
     async with aclosing(snapshots):
         async for view, source, is_live in snapshots:
             if view is not None and is_live:
                 return view, source
-            silent.append(source)
-            if len(silent) == asked:
+            errors.append(source)
+            if len(errors) == candidates:
                 break
-    raise NetworkError("; ".join(silent[:3]))
+    raise NetworkError("; ".join(errors[:3]))
 
 
-async def _lined(snapshots: AsyncGenerator[Snapshot, None], every_s: float) -> None:
-    """A line for what happens, and one every few seconds, until whoever reads is gone."""
-    said, due = "", 0.0
-    told_until: float | None = None
+async def _print_lines(snapshots: AsyncGenerator[Snapshot, None], every_s: float) -> None:
+    """Print a line per event and a summary every `every_s`, until the output is closed."""
+    message, due = "", 0.0
+    printed_until: float | None = None
     async for view, source, is_live in snapshots:
         is_due = time.monotonic() >= due
-        if source != said and (is_live or is_due):
-            said = source
+        if source != message and (is_live or is_due):
+            message = source
             echo(f"{clock(time.time())}  {source}")
         if view is None or not is_live:
             continue
-        told_until = view.at if told_until is None else told_until
+        printed_until = view.at if printed_until is None else printed_until
         for at, text in reversed(view.events):
-            if at > told_until:
+            if at > printed_until:
                 echo(f"{clock(at)}  {text}")
-                told_until = at
+                printed_until = at
         if is_due:
             echo(f"{clock(time.time())}  {view.line()}")
             due = time.monotonic() + every_s
 
 
-async def _screened(snapshots: AsyncGenerator[Snapshot, None]) -> None:
-    """The screen, until somebody quits; a signal ends it in order too."""
+async def _run_screen(snapshots: AsyncGenerator[Snapshot, None]) -> None:
+    """Run the full-screen app until the user quits or a stop signal arrives."""
     from textual.logging import TextualHandler
 
     from p2pfl.cli.watch_screen import WatchApp

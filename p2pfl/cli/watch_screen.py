@@ -1,7 +1,7 @@
-"""The screen of `p2pfl watch`: a table of the nodes, curves, and what happened.
+"""The full-screen app of `p2pfl watch`: node table, plots and event lists.
 
-Rule of the file: widgets are textual's, curves plotext's. Texts are `rich.text.Text`, never markup:
-names come from strangers.
+Built on textual and plotext. Text is always `rich.text.Text`, never markup, because node names are
+untrusted.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from p2pfl.cli.watch_view import View, clock
 from p2pfl.dashboard.view import FIELDS
 
 CURVES_MAX = 24
-"""Of single nodes, as many as a plot can show."""
+"""Maximum number of per-node curves in a plot."""
 
 ROWS_MAX = 200
-"""Of the table: to draw a thousand every few seconds takes too much of a processor."""
+"""Maximum table rows: redrawing a thousand every few seconds costs too much CPU."""
 
 WIDE = 120
-"""From so many columns on the panes stand in two columns."""
+"""Terminal width from which the panes are laid out in two columns."""
 
 _EVENTS = {"happened": "what happened", "merged": "latest exchanges"}
 _COLOURS = {
@@ -68,7 +68,7 @@ Curve: TypeAlias = tuple[Iterable[tuple[float, float | None]], str, str | None]
 
 
 class Plot(Widget):
-    """Curves over time, drawn for the room that there is; the last ones are on top.
+    """A time-series plot that fills its widget; later curves are drawn on top.
 
     Args:
         id: of the widget.
@@ -89,12 +89,12 @@ class Plot(Widget):
         self._top = top
 
     def render(self) -> Text:
-        """The curves, with their scales."""
+        """Draw the curves and axes."""
         plotext.clear_figure()
         plotext.theme("clear")
         plotext.frame(False)
         plotext.plotsize(*self.size)
-        # textual writes by standard error; a terminal may show no more than Latin-1
+        # textual writes to standard error, whose encoding may lack braille
         encoding = (getattr(sys.__stderr__, "encoding", None) or "").lower()
         marker = "braille" if encoding.startswith("utf") else "*"
         times: list[float] = []
@@ -108,7 +108,7 @@ class Plot(Widget):
         if not times:
             return Text("nothing was measured yet", "dim")
         if self._top is not None:
-            # a curve that lies outside, as a liar's may, would end plotext
+            # plotext crashes on values outside the limits, which a byzantine node may report
             plotext.ylim(min(values), max(values))
         steps = max(1, self.size.width // 20)
         ticks = [min(times) + (max(times) - min(times)) * i / steps for i in range(steps + 1)]
@@ -128,13 +128,13 @@ class Nodes(DataTable[Text]):
     ]
 
     @property
-    def marked(self) -> str | None:
+    def selected(self) -> str | None:
         """The node under the cursor."""
         return self.ordered_rows[self.cursor_row].key.value if self.row_count else None
 
     def fill(self, view: View, texts: Mapping[str, Sequence[str]]) -> None:
-        """Show these rows; the cursor stays on its node, and what is seen stays where it is."""
-        marked, (left, top) = self.marked, self.scroll_offset
+        """Replace the rows, keeping the selected node and the scroll position."""
+        selected, (left, top) = self.selected, self.scroll_offset
         titles = [field.title for field in view.fields]
         if titles != [str(column.label) for column in self.ordered_columns]:
             self.clear(columns=True)
@@ -145,13 +145,13 @@ class Nodes(DataTable[Text]):
             cells = [Text(text) for text in row]
             cells[state].stylize(_COLOURS.get(row[state], "dim"))
             self.add_row(*cells, key=node)
-        if marked is not None and marked in texts:
-            self.move_cursor(row=list(texts).index(marked), scroll=False)
+        if selected is not None and selected in texts:
+            self.move_cursor(row=list(texts).index(selected), scroll=False)
         self.scroll_to(left, top, animate=False, immediate=True)
 
 
 class WatchApp(App[None]):
-    """The screen: it draws what comes until somebody quits."""
+    """Draws each snapshot until the user quits."""
 
     CSS = _CSS
     ENABLE_COMMAND_PALETTE = False
@@ -162,7 +162,7 @@ class WatchApp(App[None]):
         Binding("s", "sort(1)", "sort"),
         Binding("S", "sort(-1)", "sort by the column before", show=False),
         Binding("r", "reverse", "reverse"),
-        # before all others, so that the letters that come with it are not keys of the table
+        # priority, so that letters typed right after it do not trigger other bindings
         Binding("slash", "filter", "filter", priority=True),
         Binding("escape", "unfilter", "all nodes", show=False),
         Binding("d", "toggle_dark", "dark or light", show=False),
@@ -175,7 +175,7 @@ class WatchApp(App[None]):
         self._sorted_by, self._is_reversed = 0, False
 
     def compose(self) -> ComposeResult:
-        """A head, the panes, and the keys."""
+        """Create the header, the panes and the footer."""
         yield Static(id="head")
         with VerticalScroll(id="panes", can_focus=False):
             yield Nodes(id="nodes", cursor_type="row")
@@ -193,12 +193,12 @@ class WatchApp(App[None]):
         yield Footer()
 
     def on_mount(self) -> None:
-        """Begin to follow."""
+        """Start consuming snapshots."""
         self.query_one(Nodes).focus()
         self.run_worker(self._follow())
 
     def on_resize(self, event: events.Resize) -> None:
-        """One column of panes, or two."""
+        """Switch between one and two columns of panes."""
         self.screen.set_class(event.size.width >= WIDE, "-wide")
 
     async def _follow(self) -> None:
@@ -208,14 +208,14 @@ class WatchApp(App[None]):
 
     def _show(self, snapshot: Snapshot) -> None:
         view, source, is_live = snapshot
-        text = Text(f"swarm '{view.swarm}'  {view.counted}\n" if view else "", "bold")
+        text = Text(f"swarm '{view.swarm}'  {view.counts}\n" if view else "", "bold")
         text.append(source, "not bold green" if is_live else "red")
         if view is not None:
             text.append("".join(f"\n{notice}" for notice in view.notices), "yellow")
             text.append(f"\n{view.figures}\n{view.traffic}", "not bold")
             for name, lines in (("happened", view.events), ("merged", view.exchanges)):
-                told = "\n".join(f"{clock(at)}  {what}" for at, what in lines)
-                self.query_one(f"#{name} > Static", Static).update(Text(told))
+                log = "\n".join(f"{clock(at)}  {what}" for at, what in lines)
+                self.query_one(f"#{name} > Static", Static).update(Text(log))
             distance = [(at, value) for at, *_, value in view.overall]
             self.query_one("#distance", Plot).curves = [(distance, "cyan", None)]
             stale, (edges, counts) = self.query_one(Sparkline), view.staleness
@@ -223,25 +223,25 @@ class WatchApp(App[None]):
             known = ", ".join(f"{edge:g}" for edge in edges if edge is not None)
             stale.border_title = f"exchanges by staleness, from {known} cycles"
             self._view = view
-            self._arrange()
+            self._refresh_table()
         self.query_one("#head", Static).update(text)
 
-    def _arrange(self) -> None:
+    def _refresh_table(self) -> None:
         """Fill the table as it is sorted and filtered now."""
         view = self._view
         if view is not None:
             by, wanted = self._sorted_by % len(view.fields), self.query_one(Input).value
-            shown = view.rows(by, is_reversed=self._is_reversed, wanted=wanted, most=ROWS_MAX)
+            shown = view.rows(by, is_reversed=self._is_reversed, wanted=wanted, limit=ROWS_MAX)
             table = self.query_one(Nodes)
             table.fill(view, shown)
-            way = "falling" if self._is_reversed else "rising"
+            order = "descending" if self._is_reversed else "ascending"
             table.border_title = (
-                f"{len(shown)} of {len(view.states)} nodes, {view.fields[by].title} {way}"
+                f"{len(shown)} of {len(view.states)} nodes, {view.fields[by].title} {order}"
             )
 
     def on_data_table_row_highlighted(self) -> None:
         """Draw the accuracy; the curve of the marked node stands out."""
-        view, marked = self._view, self.query_one(Nodes).marked
+        view, selected = self._view, self.query_one(Nodes).selected
         if view is None:
             return
         curves: list[Curve] = [
@@ -249,51 +249,51 @@ class WatchApp(App[None]):
         ]
         curves.append(([(at, worst) for at, _, worst, _ in view.overall], "orange", "worst tenth"))
         curves.append(([(at, mean) for at, mean, *_ in view.overall], "green", "mean"))
-        if marked is not None:
-            curves.append((view.accuracy[marked], "magenta", view.label(marked)))
+        if selected is not None:
+            curves.append((view.accuracy[selected], "magenta", view.label(selected)))
         self.query_one("#accuracy", Plot).curves = curves
 
     # --- keys ------------------------------------------------------------------------------------
 
     def check_action(self, action: str, parameters: tuple[object, ...]) -> bool:
-        """A slash is a letter where one writes."""
+        """Treat a slash as text while the filter input has the focus."""
         return not (action == "filter" and isinstance(self.focused, Input))
 
     def action_sort(self, step: int) -> None:
         """Sort by another column."""
         self._sorted_by += step
-        self._arrange()
+        self._refresh_table()
 
     def action_reverse(self) -> None:
         """Sort the other way round."""
         self._is_reversed = not self._is_reversed
-        self._arrange()
+        self._refresh_table()
 
     def on_data_table_header_selected(self, event: DataTable.HeaderSelected) -> None:
         """Sort by the column that was clicked on; the same again: the other way round."""
         self._is_reversed = event.column_index == self._sorted_by and not self._is_reversed
         self._sorted_by = event.column_index
-        self._arrange()
+        self._refresh_table()
 
     def action_filter(self) -> None:
-        """Ask for what rows must contain."""
-        asked = self.query_one(Input)
-        asked.display = True
-        self.screen.set_focus(asked)
+        """Show and focus the filter input."""
+        box = self.query_one(Input)
+        box.display = True
+        self.screen.set_focus(box)
 
     def action_unfilter(self) -> None:
-        """Show all nodes again, and no help."""
-        asked = self.query_one(Input)
-        asked.value, asked.display = "", False
+        """Clear the filter and hide the help."""
+        box = self.query_one(Input)
+        box.value, box.display = "", False
         self.query_one(Nodes).focus()
         self.action_hide_help_panel()
 
     def on_input_changed(self) -> None:
-        """Choose while it is typed."""
-        self._arrange()
+        """Filter while the user types."""
+        self._refresh_table()
 
     def on_input_submitted(self) -> None:
-        """Go on in the table."""
+        """Return the focus to the table."""
         self.query_one(Nodes).focus()
 
     def action_explain(self) -> None:

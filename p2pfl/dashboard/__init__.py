@@ -1,13 +1,13 @@
-"""What a node shows to people in a browser, and to `p2pfl watch`: everything that ONE node knows.
+"""The dashboard: one node's view of the swarm, for browsers, `p2pfl watch` and Prometheus.
 
-    view      the schema: what is shown of every node, and how; `/v1/view` as JSON
-    wording   events in sentences: why a model was mixed or not
-    curves    accuracy over time, thinned
-    state     remembers what happened, tells those who watch
+    view      the schema of displayed fields, and `/v1/view` as JSON
+    wording   descriptions of exchange outcomes and membership changes
+    curves    downsampled accuracy history
+    state     recent events, and their delivery to live streams
     metrics   `/metrics`, for Prometheus
-    server    all of it at a node's port, with the page itself: assets/*
-    proxy     the page of a swarm with a key, for browsers on this device
+    server    the HTTP routes at a node's port, including the page (assets/*)
+    proxy     local proxy to the page of a swarm with a key
 
-Rule of the room: reading only. Whatever a browser does, the node neither waits for it nor pays with
-memory for it; while nobody watches, next to nothing is done.
+Everything is read-only. No client can block the node or grow its memory, and without clients the
+dashboard does almost no work.
 """

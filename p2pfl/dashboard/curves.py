@@ -1,11 +1,10 @@
-"""Accuracy over time: of every node, and of the swarm.
+"""Bounded accuracy history of every node and of the swarm.
 
-Rule of the file: bounded. A curve that is full keeps every second point and from then on takes
-every second one, so what is kept always spreads evenly over the whole time; the newest point is
-there besides. All curves together hold `BUDGET` points at most, so many nodes have short ones.
+A full curve drops every second point and halves its sampling rate, so its points stay evenly
+spread; the newest point is always kept. All curves together hold at most `BUDGET` points.
 
-A point is kept as the JSON that it will be: whoever opens a page gets tens of thousands of them,
-and to make them then would hold up the node.
+Points are stored as encoded JSON: a new client gets tens of thousands of them, and encoding them on
+request would stall the node.
 """
 
 from __future__ import annotations
@@ -16,20 +15,20 @@ from collections.abc import Collection, Iterator
 from p2pfl.dashboard.view import number
 
 POINTS = 400
-"""Of one curve at most: more than a chart has pixels for."""
+"""Maximum points per curve: more than a chart has pixels for."""
 
 BUDGET = 40_000
-"""Of all curves of nodes: about a megabyte for whoever opens the page."""
+"""Maximum points of all node curves together: about a megabyte per new client."""
 
-_LEAST = 20
+_MIN_POINTS = 20
 
 
 class Curve:
-    """One curve.
+    """A time series that downsamples itself.
 
     Attributes:
         points: as JSON, the oldest first.
-        serial: of the newest.
+        serial: sequence number of the newest point.
     """
 
     def __init__(self) -> None:
@@ -53,7 +52,7 @@ class Curve:
         self.serial, self._taken = serial, self._taken + 1
 
     def json(self, since: int = 0) -> bytes:
-        """All points; or only the newest, if it is newer than `since`; or none."""
+        """Encode all points if `since` is 0; else the newest, if its serial is larger."""
         newer = self.points[-1:] if since else self.points
         return b",".join(newer) if self.serial > since else b""
 
@@ -62,7 +61,7 @@ class Curves:
     """The curves that one node knows.
 
     Attributes:
-        serial: of the newest point of any.
+        serial: sequence number of the newest point in any curve.
     """
 
     def __init__(self) -> None:
@@ -75,26 +74,26 @@ class Curves:
         return iter(self._nodes)
 
     def node(self, node: str, at: float, accuracy: object, loss: object) -> None:
-        """A node's model was measured, at Unix seconds; what is no number is a gap."""
+        """Add a node's evaluation at Unix time `at`; a value that is not a number is a gap."""
         curve = self._nodes.setdefault(node, Curve())
         self.serial += 1
-        limit = max(_LEAST, min(POINTS - 1, BUDGET // len(self._nodes)))
+        limit = max(_MIN_POINTS, min(POINTS - 1, BUDGET // len(self._nodes)))
         curve.add(self.serial, _point(at, accuracy, loss), limit)
 
     def overall(self, at: float, *figures: float | None) -> None:
-        """The swarm was estimated; the same figures again are no new point."""
+        """Add the swarm's figures, unless they are unchanged."""
         if figures != self._figures:
             self._figures = figures
             self.serial += 1
             self._swarm.add(self.serial, _point(at, *figures), POINTS - 1)
 
     def forget_all_but(self, nodes: Collection[str]) -> None:
-        """Let go of the curves of those who are not spoken of any more."""
+        """Drop the curves of all other nodes."""
         for node in self._nodes.keys() - set(nodes):
             del self._nodes[node]
 
     def json(self, since: int = 0) -> bytes:
-        """Of each curve what is newer than `since`, all of it if that is 0; as in the view."""
+        """Encode the view's `curves`: updates after serial `since`, or everything if it is 0."""
         nodes = b",".join(
             b"%s:[%s]" % (json.dumps(node).encode(), points)
             for node, curve in self._nodes.items()

@@ -1,12 +1,11 @@
-"""`/metrics`: what a node counts and measures, in Prometheus's text format.
+"""`/metrics`: a node's status in Prometheus's text format.
 
-Figures are the rows of the schema (`view`), named as https://prometheus.io/docs/practices/naming/
-has it: base units, `_total` for what only grows, `_ratio` for shares of one. What has labels stands
-here. The registry is this node's own, so several nodes in one process do not mix, and nothing is
-counted twice: every figure is read from the node's status when somebody asks.
+Unlabelled metrics come from the schema (`view`); labelled ones are defined here. Names follow
+https://prometheus.io/docs/practices/naming/ (base units, `_total` for counters, `_ratio` for
+fractions). Each node has its own registry, and values are read from its status at scrape time.
 
-Rule of the file: label values are of a small, known set. No node id, address or text of a stranger
-becomes one; what is not known is "other".
+Label values come from small fixed sets, never from a node id, an address or a peer's text; unknown
+values become "other".
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ from p2pfl.ports import Clock
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 _FRESH_S = 0.5
-"""Whoever asks again within it gets the same answer: a flood costs no more than one who asks."""
+"""Cache lifetime of the response, so that a flood of scrapes costs no more than one client."""
 
 _UNITS = {"ratio": "_ratio", "seconds": "_seconds", "bytes": "_bytes"}
 
@@ -65,102 +64,106 @@ class Metrics:
         self._registry.register(self)
         ProcessCollector(registry=self._registry)
         self.text = Cached(lambda: generate_latest(self._registry), _FRESH_S, clock)
-        """All of them now, in `CONTENT_TYPE`."""
+        """Returns the current metrics, in `CONTENT_TYPE`."""
 
     def describe(self) -> Iterator[Metric]:
-        """Nothing: the registry is not to ask for a status when it is made."""
+        """Describe nothing, so that registering does not read the node's status."""
         return iter(())
 
     def collect(self) -> Iterator[Metric]:
-        """Each metric that has a value now; what is not known is left out."""
+        """Yield every metric whose value is known."""
         status = {**self._state.status(), "streams": self._state.watchers}
         for field in (*view.FIELDS, *view.OWN):
-            yield from _figure("p2pfl_", field, status.get(field.key))
+            yield from _field_metric("p2pfl_", field, status.get(field.key))
         for field in view.SWARM:
-            yield from _figure("p2pfl_swarm_", field, (status.get("overall") or {}).get(field.key))
-        yield _labelled(
+            yield from _field_metric(
+                "p2pfl_swarm_", field, (status.get("overall") or {}).get(field.key)
+            )
+        yield _family(
             "p2pfl_build_info",
             "Version of p2pfl and of Python; the value is always 1",
             ("version", "python"),
             {(status["version"], platform.python_version()): 1},
         )
-        started_as = ("name", "swarm", "fault_model", "topology", "codec")
-        yield _labelled(
+        settings = ("name", "swarm", "fault_model", "topology", "codec")
+        yield _family(
             "p2pfl_node_info",
-            "What this node was started as; the value is always 1",
-            started_as,
-            {tuple(str(status[key]) for key in started_as): 1},
+            "Configuration of this node; the value is always 1",
+            settings,
+            {tuple(str(status[key]) for key in settings): 1},
         )
         exchanges = {
             (role, *kind): count
             for role, outcomes in status["exchanges"].items()
-            # why something was refused is told by the refusals
-            for kind, count in _by(
+            # the reasons are in p2pfl_refusals_total
+            for kind, count in _sum_by(
                 _OUTCOMES, [(outcome.partition(":")[0], n) for outcome, n in outcomes.items()]
             ).items()
         }
-        yield _labelled(
+        yield _family(
             "p2pfl_exchanges_total",
             "Exchanges of models by role of this node and outcome",
             ("role", "outcome"),
             exchanges,
         )
         members = Counter(member["status"] for member in status["members"])
-        yield _labelled(
+        yield _family(
             "p2pfl_members",
-            "Other nodes of the swarm by what this node believes of them",
+            "Other nodes of the swarm by membership status",
             ("status",),
             {(state,): members[state] for state in Status},
         )
         refusals = [each for reasons in status["refusals"].values() for each in reasons.items()]
-        yield _labelled(
+        yield _family(
             "p2pfl_refusals_total",
-            "Faults of peers, and of strangers, by reason",
+            "Faults of peers, and of non-members, by reason",
             ("reason",),
-            _by(_REASONS, refusals),
+            _sum_by(_REASONS, refusals),
         )
-        yield _labelled(
+        yield _family(
             "p2pfl_faults_total",
-            "What went wrong at this node and was survived, by kind",
+            "Non-fatal errors of this node, by kind",
             ("kind",),
-            _by(_FAULTS, status["faults"].items()),
+            _sum_by(_FAULTS, status["faults"].items()),
         )
         staleness = status["staleness_histogram"]
         # its last bin is open
         uppers = [repr(float(edge)) for edge in staleness["edges"][1:-1]] + ["+Inf"]
         yield HistogramMetricFamily(
             "p2pfl_staleness_cycles",
-            "How many cycles behind the models were that were mixed",
+            "Staleness of mixed models, in training cycles",
             buckets=list(zip(uppers, accumulate(staleness["counts"]), strict=True)),
             sum_value=staleness["sum"],
         )
 
 
-def _figure(prefix: str, field: Field, value: object) -> Iterator[Metric]:
-    """The metric of a row of the schema, where it has one and its value is known."""
+def _field_metric(prefix: str, field: Field, value: object) -> Iterator[Metric]:
+    """Yield the metric of a schema field, if it has one and the value is known."""
     unit = _UNITS.get(field.format, "")
     name = field.metric
     if name is None:
         name = field.key.removesuffix("_s").removesuffix(unit) + unit
     size = len(value) if isinstance(value, Collection) else value
     if name and field.format != "text" and isinstance(size, int | float) and math.isfinite(size):
-        yield _labelled(f"{prefix}{name}", field.meaning.capitalize(), (), {(): size})
+        yield _family(f"{prefix}{name}", field.meaning.capitalize(), (), {(): size})
 
 
-def _by(known: Collection[str], counts: Iterable[tuple[str, int]]) -> Mapping[tuple[str, ...], int]:
-    """Counts summed up by a label of a known set."""
-    found: Counter[tuple[str, ...]] = Counter()
+def _sum_by(
+    known: Collection[str], counts: Iterable[tuple[str, int]]
+) -> Mapping[tuple[str, ...], int]:
+    """Sum counts by label; labels outside `known` become "other"."""
+    result: Counter[tuple[str, ...]] = Counter()
     for label, count in counts:
-        found[(label if label in known else "other",)] += count
-    return found
+        result[(label if label in known else "other",)] += count
+    return result
 
 
-def _labelled(
+def _family(
     name: str, text: str, labels: tuple[str, ...], values: Mapping[tuple[str, ...], float]
 ) -> Metric:
-    """A metric; one that only grows is a counter, by its name."""
+    """Build a counter if the name ends in `_total`, else a gauge."""
     kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
-    found = kind(name, text, labels=labels)
+    result = kind(name, text, labels=labels)
     for label_values, value in values.items():
-        found.add_metric(label_values, value)
-    return found
+        result.add_metric(label_values, value)
+    return result

@@ -1,12 +1,11 @@
-"""What the dashboard remembers: a journal in front of the journal, with a short memory.
+"""The dashboard's state: a `Journal` wrapper that keeps recent events and builds views.
 
-    record(event)   passes on, remembers, tells whoever watches
-    json(since)     the view, with the curves' points that are newer than `since`
-    run()           now and then looks at what the others tell, for their curves
+    record(event)   forwards the event, stores it and publishes it to live streams
+    json(since)     the view, with the curve points that are newer than `since`
+    run()           polls the node's status for the curves of other nodes
 
-Rule of the file: bounded, and idle while nobody watches: sentences, views and JSON are made when
-somebody asks. A view is made once for all who ask at about the same time, however many they are;
-one that takes long (a thousand nodes) is made more rarely. A watcher that is slow loses events.
+Memory is bounded, and views are built only on request. Concurrent clients share one cached view; an
+expensive one (a thousand nodes) is cached for longer. A slow watcher loses events.
 """
 
 from __future__ import annotations
@@ -42,61 +41,60 @@ from p2pfl.text import json_text
 
 MERGES, TIMELINE = 50, 200
 
-_KNOWN = 2048
+_MAX_PEERS = 2048
 """Peers whose last exchange, incarnation or refusal is remembered; the oldest goes first."""
 
-_WAITING = 256
-"""Events that wait for one watcher."""
+_MAX_QUEUED = 256
+"""Maximum number of queued events per watcher."""
 
 _FRESH_S = 0.5
-"""Whoever asks again within it gets the same view."""
+"""Minimum cache lifetime of a view."""
 
-_LOOK_S, _LOOK_SHARE = 5.0, 500.0
-"""Pause between two looks at the others while nobody watches: at least so long, and so many times
-as long as a look takes."""
+_POLL_S, _POLL_FACTOR = 5.0, 500.0
+"""Minimum polling interval: in seconds, and as a multiple of the time that a poll takes."""
 
 _RATES_S = 10.0
-"""Rates are of so long, or of longer if nobody looked meanwhile."""
+"""Window over which rates are averaged; longer if there was no poll within it."""
 
 _REFUSED_AGAIN_S = 60.0
 
 
 @dataclass(slots=True, eq=False)
 class Watcher:
-    """Somebody who watches; telling never waits for it.
+    """A client of the live stream; publishing to it never blocks.
 
     Attributes:
-        host: where it is.
-        events: server-sent events that wait for it; the oldest are lost if it is slow.
-        has_news: set when there is one, or when it is to end.
-        is_over: the node stops, or somebody else takes this place.
+        host: the client's address.
+        events: queued server-sent events; the oldest are dropped on overflow.
+        wakeup: set when an event is queued or the stream is closed.
+        is_closed: the node is shutting down, or the stream was evicted.
     """
 
     host: str = ""
-    events: deque[bytes] = field(default_factory=lambda: deque(maxlen=_WAITING))
-    has_news: asyncio.Event = field(default_factory=asyncio.Event)
-    is_over: bool = False
+    events: deque[bytes] = field(default_factory=lambda: deque(maxlen=_MAX_QUEUED))
+    wakeup: asyncio.Event = field(default_factory=asyncio.Event)
+    is_closed: bool = False
 
     def end(self) -> None:
-        """It is to end once it has read what waits."""
-        self.is_over = True
-        self.has_news.set()
+        """Close the stream after the queued events."""
+        self.is_closed = True
+        self.wakeup.set()
 
     def take(self) -> bytes:
-        """What waits, all of it."""
-        self.has_news.clear()
+        """Remove and return all queued events."""
+        self.wakeup.clear()
         taken = b"".join(self.events)
         self.events.clear()
         return taken
 
 
-def sent(kind: str, data: bytes) -> bytes:
-    """A server-sent event; `data` is one line."""
+def encode_event(kind: str, data: bytes) -> bytes:
+    """Encode a server-sent event; `data` is one line."""
     return b"event: " + kind.encode() + b"\ndata: " + data + b"\n\n"
 
 
 class DashboardState:
-    """The `Journal` of a node that can be looked at.
+    """A `Journal` that also keeps what the dashboard displays.
 
     Args:
         journal: where the events go.
@@ -105,8 +103,8 @@ class DashboardState:
 
     Attributes:
         journal: as given.
-        status: what the node says of itself, as in `/v1/status`; set once it is served.
-        watchers: who watches now, the newest last.
+        status: returns the node's `/v1/status`; set by `DashboardServer.mount`.
+        watchers: the open live streams, the newest last.
         nodes: how many are in the latest view.
     """
 
@@ -131,75 +129,77 @@ class DashboardState:
         self._readings: deque[tuple[float, ...]] = deque([(clock(), 0, 0, 0)])
         self._curves = Curves()
         self._versions: dict[str, tuple[int, int]] = {}
-        self._look = Cached(self._looked, _FRESH_S, clock)
+        self._cached_view = Cached(self._build_view, _FRESH_S, clock)
 
-    # --- what happens ---------------------------------------------------------------------------
+    # --- events ---------------------------------------------------------------------------------
 
     def record(self, event: Event) -> None:
-        """Pass an event on, and keep what is shown of it; cheap, and never raises."""
+        """Forward an event and store what is displayed of it; cheap, and never raises."""
         self.journal.record(event)
         match event:
             case Exchanged():
-                self._exchanged(event)
+                self._on_exchange(event)
             case MemberChanged():
-                self._changed(event)
+                self._on_member(event)
             case Notice(kind="incompatible"):
                 host = (event.peer or "").rpartition(":")[0]
-                self._refusal(host, event.detail, None, f"{event.peer}: {event.detail}")
+                self._on_refusal(host, event.detail, None, f"{event.peer}: {event.detail}")
             case Notice():
-                self._note(event.kind, event.peer, event.detail)
+                self._add_entry(event.kind, event.peer, event.detail)
             case Fault():
-                self._note("fault", None, f"{event.kind}: {event.detail}")
+                self._add_entry("fault", None, f"{event.kind}: {event.detail}")
             case Evaluated():
                 self._curves.node(self._node, self._wall(), event.accuracy, event.loss)
             case Started():
                 self._node, self._started = event.node, self._wall()
-                how = f"goes on at age {event.age}" if event.resumed else "begins anew"
-                self._note("started", event.node, f"start {event.incarnation}, {how}")
+                how = f"resumed at age {event.age}" if event.resumed else "new model"
+                self._add_entry("started", event.node, f"incarnation {event.incarnation}, {how}")
             case Stopped():
-                self._note("left", self._node, f"this node stopped: {event.reason}")
+                self._add_entry("left", self._node, f"this node stopped: {event.reason}")
 
-    def _exchanged(self, event: Exchanged) -> None:
+    def _on_exchange(self, event: Exchanged) -> None:
         now = self._wall()
         self._merges.append((now, event))
         if event.outcome in ACCEPTED:
             _put(self._exchanged_at, event.peer, now)
         elif event.outcome.startswith((REFUSED, REJECTED)):
-            self._refusal(event.peer, event.outcome, event.peer, wording.why(event))
+            self._on_refusal(
+                event.peer, event.outcome, event.peer, wording.describe_exchange(event)
+            )
         if self.watchers:
-            self._tell("merge", wording.merge(now, event))
+            self._publish("merge", wording.merge(now, event))
 
-    def _refusal(self, whose: str, why: str, peer: str | None, detail: str) -> None:
-        """Told once a minute: whoever is refused asks again and again."""
-        key, now = (whose, why), self._wall()
+    def _on_refusal(self, source: str, why: str, peer: str | None, detail: str) -> None:
+        """Add a refusal to the timeline at most once a minute: refused peers keep retrying."""
+        key, now = (source, why), self._wall()
         if now - self._refused.get(key, -math.inf) >= _REFUSED_AGAIN_S:
             _put(self._refused, key, now)
-            self._note("refused", peer, detail)
+            self._add_entry("refused", peer, detail)
 
-    def _changed(self, event: MemberChanged) -> None:
+    def _on_member(self, event: MemberChanged) -> None:
         before = self._incarnations.get(event.peer)
-        if before is None and not wording.is_own_word(event):
-            # only heard of: it may be made up, and is no news before it speaks
+        if before is None and not wording.is_direct(event):
+            # known only from rumours: it may be fake, so wait for direct contact
             return
         _put(self._incarnations, event.peer, event.incarnation)
         kind = wording.kind_of(event, before)
         if kind is not None:
-            reason = wording.FIRST_WORD if before is None else event.reason
-            self._note(kind, event.peer, wording.of_member(reason))
+            reason = wording.FIRST_CONTACT if before is None else event.reason
+            self._add_entry(kind, event.peer, wording.describe_change(reason))
 
-    def _note(self, kind: str, node: str | None, detail: str) -> None:
-        noted = {"at": round(self._wall(), 3), "kind": kind, "node": node, "detail": detail}
-        self._timeline.append(noted)
+    def _add_entry(self, kind: str, node: str | None, detail: str) -> None:
+        entry = {"at": round(self._wall(), 3), "kind": kind, "node": node, "detail": detail}
+        self._timeline.append(entry)
         if self.watchers:
-            self._tell("timeline", noted)
+            self._publish("timeline", entry)
 
-    def _tell(self, kind: str, what: Mapping[str, Any]) -> None:
-        event = sent(kind, json_text(what).encode())
+    def _publish(self, kind: str, data: Mapping[str, Any]) -> None:
+        event = encode_event(kind, json_text(data).encode())
         for watcher in self.watchers:
             watcher.events.append(event)
-            watcher.has_news.set()
+            watcher.wakeup.set()
 
-    # --- what is known --------------------------------------------------------------------------
+    # --- views ----------------------------------------------------------------------------------
 
     def json(self, since: int = 0) -> tuple[bytes, int]:
         """The view as JSON.
@@ -210,59 +210,61 @@ class DashboardState:
         Returns:
             The JSON, and the serial of the newest point in it.
         """
-        body, whole = self._look()
-        if since not in whole:
+        body, responses = self._cached_view()
+        if since not in responses:
             curves, serial = self._curves.json(since), self._curves.serial
-            whole[since] = body[:-1] + b',"curves":' + curves + b"}", serial
-        return whole[since]
+            responses[since] = body[:-1] + b',"curves":' + curves + b"}", serial
+        return responses[since]
 
     async def run(self) -> None:
-        """Look at what the others tell now and then, until cancelled."""
+        """Poll the node's status until cancelled."""
         while True:
             began = self._clock()
-            self._learn(self.status())
+            self._update(self.status())
             took_s = self._clock() - began
-            await asyncio.sleep(max(_LOOK_S, _LOOK_SHARE * took_s))
+            await asyncio.sleep(max(_POLL_S, _POLL_FACTOR * took_s))
 
-    def _looked(self) -> tuple[bytes, dict[int, tuple[bytes, int]]]:
-        """A view without its curves, as JSON, and room for those that are asked for with it."""
+    def _build_view(self) -> tuple[bytes, dict[int, tuple[bytes, int]]]:
+        """Return the view's JSON without curves, and an empty cache of responses by `since`."""
         status, now = self.status(), self._wall()
-        self._learn(status)
+        self._update(status)
         for peer in [peer for peer, at in self._exchanged_at.items() if now - at > LINK_S]:
             del self._exchanged_at[peer]
-        found = view(status, now=now, started=self._started, exchanged_at=self._exchanged_at) | {
+        data = view(status, now=now, started=self._started, exchanged_at=self._exchanged_at) | {
             "rates": self._rates(),
             "merges": [wording.merge(at, event) for at, event in reversed(self._merges)],
             "timeline": list(reversed(self._timeline)),
         }
-        self.nodes = len(found["nodes"])
-        return json_text(found).encode(), {}
+        self.nodes = len(data["nodes"])
+        return json_text(data).encode(), {}
 
     def _rates(self) -> dict[str, float | None]:
-        """What the counters of this node grew by, a second, over the last seconds."""
+        """Return this node's recent traffic and exchanges per second."""
         first, last = self._readings[0], self._readings[-1]
         seconds, *grown = (after - before for before, after in zip(first, last, strict=True))
         names = ("bytes_in_per_s", "bytes_out_per_s", "exchanges_per_s")
         per_s = [number(each / max(seconds, _FRESH_S)) for each in grown]
         return dict(zip(names, per_s, strict=True))
 
-    def _learn(self, status: Mapping[str, Any]) -> None:
-        """Take from a status who has spoken, and what curves and rates are made of."""
+    def _update(self, status: Mapping[str, Any]) -> None:
+        """Update the rates, the curves and the list of contacted members from a status."""
         clock, readings = self._clock(), self._readings
         mixed = sum(status["staleness_histogram"]["counts"])
         readings.append((clock, status["bytes_in"], status["bytes_out"], mixed))
         while len(readings) > 2 and clock - readings[1][0] >= _RATES_S:
             readings.popleft()
-        now, told = self._wall(), reports(status)
-        members = listed(status, told)
+        now, reported = self._wall(), reports(status)
+        members = listed(status, reported)
         for member in members:
-            # somebody who was only heard of: membership has no event for its first word
+            # membership emits no event at first contact with a member known from rumours
             if member["is_met"] and member["node"] not in self._incarnations:
                 _put(self._incarnations, member["node"], member["incarnation"])
                 if member["status"] != Status.DEAD:
-                    self._note("joined", member["node"], wording.of_member(wording.FIRST_WORD))
+                    self._add_entry(
+                        "joined", member["node"], wording.describe_change(wording.FIRST_CONTACT)
+                    )
         known = {self._node, *(member["node"] for member in members)}
-        for node, report in told.items():
+        for node, report in reported.items():
             version = report["incarnation"], report["number"]
             if node not in known or self._versions.get(node) == version:
                 continue
@@ -280,8 +282,8 @@ class DashboardState:
 
 
 def _put(known: dict[Any, Any], key: Any, value: Any) -> None:
-    """Remember, and forget the oldest where there are too many."""
+    """Insert into a bounded dict, evicting the oldest entry."""
     known.pop(key, None)
     known[key] = value
-    if len(known) > _KNOWN:
+    if len(known) > _MAX_PEERS:
         del known[next(iter(known))]

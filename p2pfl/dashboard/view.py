@@ -1,15 +1,15 @@
-"""What is shown of a swarm: one schema for the page, `p2pfl watch`, `/metrics` and `--json`.
+"""The display schema shared by the page, `p2pfl watch`, `/metrics` and `--json`.
 
-`FIELDS` tell of each node, `SWARM` of all together, `OWN` of the node that is asked. A new row is
-shown everywhere; what `node/status.py` says under its key is its value. `view` makes `/v1/view`:
-the whole swarm, as one node knows it, as plain JSON values.
+`FIELDS` describes each node, `SWARM` the whole swarm and `OWN` the serving node. A new entry
+appears everywhere, with the value that `node/status.py` has under its key. `view` builds
+`/v1/view`: the swarm as one node knows it, in plain JSON values.
 
-Whoever is in an open swarm can make up members. So of those that this node only heard of, no more
-are listed than of those that spoke to it (or `HEARD_OF_LEAST`), and it is said how many there are
-besides. In a large swarm of honest nodes it takes minutes until all have spoken.
+Anybody in an open swarm can invent members. So the view lists no more members known only from
+rumours than members in direct contact (or `MIN_HEARD_OF`), and counts the rest. In a large honest
+swarm it takes minutes until all have made contact.
 
-Rule of the file: pure functions. What others say of themselves is hearsay; what is no finite number
-is null, and what nobody told is null too, never 0.
+All functions are pure. Peers' reports are untrusted: missing and non-finite numbers are null, never
+0.
 """
 
 from __future__ import annotations
@@ -28,29 +28,29 @@ LINK_S = 60.0
 """A link is shown for so long after its newest exchange."""
 
 HEARD_OF = "only heard of"
-"""State of a member that never spoke to this node, whatever others say of it."""
+"""State of a member known only from rumours, whatever status they give it."""
 
 LEFT = "left"
-"""State of a member that said goodbye before it fell silent: nothing went wrong."""
+"""State of a member that shut down gracefully."""
 
-HEARD_OF_LEAST = 20
-"""So many of these are listed however few have spoken."""
+MIN_HEARD_OF = 20
+"""Limit on listed `HEARD_OF` members while few members are in direct contact."""
 
 
 # --- the schema ---------------------------------------------------------------------------------
 
 
 class Field(NamedTuple):
-    """Something that is shown.
+    """A displayed value.
 
     Attributes:
-        key: of `nodes` or `swarm` in the view, and of a node's status.
-        title: of its column.
-        meaning: in plain words.
-        format: how it is written: `text`; `count`, a whole number; `ratio`, from 0 to 1; `number`;
+        key: its key in the view's `nodes` or `overall`, and in a node's status.
+        title: column header.
+        meaning: help text.
+        format: one of `text`; `count`, a whole number; `ratio`, from 0 to 1; `number`;
             `seconds`; `ago`, seconds since then; `bytes`.
-        metric: its name in `/metrics`, behind `p2pfl_` or `p2pfl_swarm_`; one that only grows ends
-            with `_total`. None: its key with its unit; empty: it is not there, and texts never are.
+        metric: its name in `/metrics`, after `p2pfl_` or `p2pfl_swarm_`; counters end in
+            `_total`. None: the key plus its unit. Empty: not exported; text never is.
     """
 
     key: str
@@ -59,43 +59,41 @@ class Field(NamedTuple):
     format: str
     metric: str | None = None
 
-    def value(self, told: object) -> str | float | None:
-        """What somebody said, if it is a text or a finite number, as it should; else None."""
+    def value(self, reported: object) -> str | float | None:
+        """Return a reported value if it is text or a finite number as `format` says; else None."""
         if self.format == "text":
-            return told if isinstance(told, str) else None
-        return number(told)
+            return reported if isinstance(reported, str) else None
+        return number(reported)
 
 
 FIELDS = (
-    Field("name", "node", "what it calls itself", "text"),
-    Field("state", "state", "what it does, or what became of it", "text"),
+    Field("name", "node", "display name", "text"),
+    Field("state", "state", "current activity or membership status", "text"),
     Field("accuracy", "accuracy", "share of right answers on its own test data", "ratio"),
     Field("loss", "loss", "mean training loss of its latest cycle", "number"),
-    Field("age", "age", "steps that went into its model, anybody's", "count", "model_age_steps"),
-    Field("own_steps", "own steps", "local steps that it took itself", "count", "own_steps_total"),
+    Field("age", "age", "steps of all nodes in its model", "count", "model_age_steps"),
+    Field("own_steps", "own steps", "local training steps", "count", "own_steps_total"),
     Field("cycles", "cycles", "training cycles it finished", "count", "training_cycles_total"),
-    Field(
-        "cycle_s", "cycle", "how long a training cycle takes", "seconds", "cycle_duration_seconds"
-    ),
-    Field("staleness", "staleness", "mean age of what it mixes, in cycles", "number", ""),
-    Field("distance", "distance", "mean l2 distance to what it mixes", "number", "model_distance"),
-    Field("bytes_in", "received", "what peers sent it", "bytes", "received_bytes_total"),
-    Field("bytes_out", "sent", "what it sent peers", "bytes", "sent_bytes_total"),
+    Field("cycle_s", "cycle", "duration of a cycle", "seconds", "cycle_duration_seconds"),
+    Field("staleness", "staleness", "mean staleness of mixed models, in cycles", "number", ""),
+    Field("distance", "distance", "mean l2 distance to mixed models", "number", "model_distance"),
+    Field("bytes_in", "received", "bytes received from peers", "bytes", "received_bytes_total"),
+    Field("bytes_out", "sent", "bytes sent to peers", "bytes", "sent_bytes_total"),
     Field("heard_ago_s", "heard", "when this node last heard of it", "ago", ""),
-    Field("told_ago_s", "told", "how old these figures are", "ago", ""),
-    Field("remarks", "remarks", "what was refused, what failed, and what it holds back", "text"),
-    Field("incarnation", "start", "how often it was started", "count", ""),
-    Field("address", "address", "where it can be reached", "text"),
-    Field("node", "id", "what it is known by", "text"),
+    Field("told_ago_s", "updated", "age of these figures", "ago", ""),
+    Field("remarks", "remarks", "refusals, faults and throttling", "text"),
+    Field("incarnation", "incarnation", "how often it was started", "count", ""),
+    Field("address", "address", "network address", "text"),
+    Field("node", "id", "node id", "text"),
 )
-"""What is shown of every node, in this order; a table ends with the remarks, details go on."""
+"""Per-node fields in display order; those after `remarks` appear only in a node's details."""
 
 SWARM = (
-    Field("count", "nodes", "nodes that are there", "count", "nodes"),
+    Field("count", "nodes", "number of live nodes", "count", "nodes"),
     Field("reporting", "reporting", "share of the nodes that have an accuracy", "ratio"),
-    Field("mean_accuracy", "accuracy", "mean accuracy of all that have one", "ratio"),
+    Field("mean_accuracy", "accuracy", "mean accuracy of reporting nodes", "ratio"),
     Field("worst_tenth_accuracy", "worst tenth", "mean accuracy of the worst tenth", "ratio"),
-    Field("mean_loss", "loss", "mean loss of all that have one", "number"),
+    Field("mean_loss", "loss", "mean loss of reporting nodes", "number"),
     Field("consensus_distance", "consensus distance", "how far models are apart, rms", "number"),
 )
 """Figures of the whole swarm."""
@@ -104,19 +102,17 @@ OWN = (
     Field("uptime_s", "up", "time since this node was started", "seconds"),
     Field("since_cycle_s", "idle", "time since its latest cycle", "seconds", "cycle_age_seconds"),
     Field("pending", "pending", "exchanges that have not ended", "count", "pending_exchanges"),
-    Field("reply_cache_bytes", "reply cache", "replies kept for who asks again", "bytes"),
-    Field("neighbours", "neighbours", "members that the topology makes it talk to", "count"),
+    Field("reply_cache_bytes", "reply cache", "replies cached for retries", "bytes"),
+    Field("neighbours", "neighbours", "neighbours in the topology", "count"),
     Field("suspended", "suspended", "peers that it has suspended", "count", "suspended_peers"),
     Field("denied", "denied", "nodes that may not take part", "count", "denied_nodes"),
-    Field("incompatible", "left out", "addresses that do not mix", "count", "left_out_addresses"),
-    Field(
-        "throttled", "throttled", "reasons to hold itself back now", "count", "throttled_reasons"
-    ),
+    Field("incompatible", "incompatible", "incompatible nodes", "count", "left_out_addresses"),
+    Field("throttled", "throttled", "active throttling reasons", "count", "throttled_reasons"),
     Field("streams", "streams", "pages and terminals that watch it", "count", "live_streams"),
 )
-"""What only the node itself tells, in `/metrics`; of a list its length counts."""
+"""Fields that are not gossiped and appear in `/metrics`; a list is exported as its length."""
 
-_WRITTEN: Mapping[str, Callable[[float], str]] = {
+_FORMATTERS: Mapping[str, Callable[[float], str]] = {
     "count": "{:,.0f}".format,
     "ratio": "{:.3f}".format,
     "number": "{:.3g}".format,
@@ -126,21 +122,21 @@ _WRITTEN: Mapping[str, Callable[[float], str]] = {
 }
 
 
-def written(value: object, form: str) -> str:
-    """A value as people read it, whatever a stranger made of it; what is not known is a dash."""
-    if form not in _WRITTEN:
+def format_value(value: object, form: str) -> str:
+    """Format an untrusted value for display; an unknown value is a dash."""
+    if form not in _FORMATTERS:
         return "-" if value is None else printable(str(value)[:LINE_MAX])
     known = number(value)
     try:
-        return "-" if known is None else _WRITTEN[form](known)
+        return "-" if known is None else _FORMATTERS[form](known)
     except OverflowError:
         return "-"
 
 
 def number(value: object) -> float | None:
-    """A finite number with six digits that matter, so that a small loss stays more than 0.
+    """Round a finite float to six significant digits, so that a small loss stays above 0.
 
-    Whole numbers stay as they are; of everything else it is None.
+    Integers are returned unchanged; anything else gives None.
     """
     if isinstance(value, bool) or not isinstance(value, int | float):
         return None
@@ -155,13 +151,13 @@ def number(value: object) -> float | None:
 _FRESH_S = 60.0
 _DENIED_SHOWN = 64
 _REFUSALS = frozenset(Reason) - {Reason.MALFORMED, Reason.UNREACHABLE}
-"""Reasons for which this node refused something; all others are faults, where nobody refused."""
+"""Reasons that are shown as refusals; all others are shown as faults."""
 
-_ABOUT = (
+_COPIED = (
     *("node", "name", "swarm", "is_keyed", "version", "fault_model", "topology", "parameters"),
     *("uptime_s", "incarnation", "incompatible"),
 )
-"""What the view has of the status as it is."""
+"""Status keys that are copied into the view unchanged."""
 
 _NO_MEMBER: Mapping[str, Any] = {
     "name": None,
@@ -175,60 +171,60 @@ _NO_MEMBER: Mapping[str, Any] = {
 
 
 def reports(status: Mapping[str, Any]) -> dict[str, Mapping[str, Any]]:
-    """What the others say of themselves, by id; empty where nobody tells."""
+    """Return the gossiped status reports of other nodes, by id."""
     return {report["node"]: report for report in status.get("reports") or ()}
 
 
 def listed(
-    status: Mapping[str, Any], told: Mapping[str, Mapping[str, Any]]
+    status: Mapping[str, Any], reported: Mapping[str, Mapping[str, Any]]
 ) -> list[Mapping[str, Any]]:
-    """The members that are shown, in their order: all that were met, and some only heard of.
+    """Select the members to show, in their order: all in direct contact, and some only heard of.
 
-    Of these the alive come first, then those with fresh figures, then the others by their ids, so
-    that the choice stays the same from one view to the next.
+    Of the latter it prefers live ones, then those with a fresh report, then low ids, so that the
+    selection is stable between views.
 
     Args:
-        told: see `reports`.
+        reported: see `reports`.
     """
     members = status["members"]
     heard_of = [member for member in members if not member["is_met"]]
-    most = max(HEARD_OF_LEAST, len(members) - len(heard_of))
-    if len(heard_of) <= most:
+    limit = max(MIN_HEARD_OF, len(members) - len(heard_of))
+    if len(heard_of) <= limit:
         return list(members)
 
     def rank(member: Mapping[str, Any]) -> tuple[bool, bool, str]:
-        report = told.get(member["node"])
+        report = reported.get(member["node"])
         is_fresh = report is not None and report["told_ago_s"] <= _FRESH_S
         return member["status"] != Status.ALIVE, not is_fresh, member["node"]
 
-    chosen = {member["node"] for member in sorted(heard_of, key=rank)[:most]}
+    chosen = {member["node"] for member in sorted(heard_of, key=rank)[:limit]}
     return [member for member in members if member["is_met"] or member["node"] in chosen]
 
 
 def view(
     status: Mapping[str, Any], *, now: float, started: float, exchanged_at: Mapping[str, float]
 ) -> dict[str, Any]:
-    """What is known now; what happened before is added by `state`.
+    """Build the view of the current status; `state` adds the history.
 
     Args:
         status: of this node, as of now.
         now, started: Unix seconds.
         exchanged_at: when this node last exchanged a model with each peer, Unix seconds.
     """
-    told = reports(status)
-    members = listed(status, told)
-    shown = _nodes(status, told, members)
+    reported = reports(status)
+    members = listed(status, reported)
+    shown = _nodes(status, reported, members)
     figures = status.get("overall")
     return {
         "format": FORMAT,
         "at": round(now, 3),
         "started": round(started, 3),
-        **{key: status[key] for key in _ABOUT},
+        **{key: status[key] for key in _COPIED},
         "fields": [field._asdict() for field in FIELDS],
         "nodes": shown,
         # members that were only heard of, besides those in `nodes`
         "unlisted": len(status["members"]) - len(members),
-        "links": _links(shown, told, {peer: now - at for peer, at in exchanged_at.items()}),
+        "links": _links(shown, reported, {peer: now - at for peer, at in exchanged_at.items()}),
         "overall": figures
         and {
             **{field.key: number(figures.get(field.key)) for field in SWARM},
@@ -242,44 +238,44 @@ def view(
 
 def _nodes(
     status: Mapping[str, Any],
-    told: Mapping[str, Mapping[str, Any]],
+    reported: Mapping[str, Mapping[str, Any]],
     members: Iterable[Mapping[str, Any]],
 ) -> list[dict[str, Any]]:
-    """This node first, then the members that are shown, then who is denied or convicted.
+    """Return the rows of this node, the listed members, and denied or banned nodes.
 
-    These are no members any more, and still to be seen, with the reason.
+    The latter are no longer members, but stay visible with the reason.
     """
     me = {key: status[key] for key in ("node", "name", "incarnation", "own_steps")}
     me |= {"addresses": [status["address"]], "heard_ago_s": 0.0}
     own = {**status, "throttled": "; ".join(status.get("throttled") or ()), "told_ago_s": 0.0}
     known = {status["node"], *(member["node"] for member in status["members"])}
-    convicted = [node for node, why in status["suspended"].items() if Reason.EQUIVOCATION in why]
-    banned = [node for node in (*status["denied"], *convicted) if node not in known]
+    equivocators = [node for node, why in status["suspended"].items() if Reason.EQUIVOCATION in why]
+    banned = [node for node in (*status["denied"], *equivocators) if node not in known]
     return [
         _node({**_NO_MEMBER, **me}, own, status),
-        *(_node(member, told.get(member["node"], {}), status) for member in members),
+        *(_node(member, reported.get(member["node"], {}), status) for member in members),
         *(_node({**_NO_MEMBER, "node": node}, {}, status) for node in banned[:_DENIED_SHOWN]),
     ]
 
 
 def _node(
-    member: Mapping[str, Any], told: Mapping[str, Any], status: Mapping[str, Any]
+    member: Mapping[str, Any], reported: Mapping[str, Any], status: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """One node, as `members` of the status know it, and as it tells of itself."""
+    """Build a node's row from its membership entry and its own report."""
 
-    said = {field.key: field.value(told.get(field.key)) for field in FIELDS}
+    values = {field.key: field.value(reported.get(field.key)) for field in FIELDS}
     node, state = member["node"], member["status"]
     if not member["is_met"]:
         state = HEARD_OF
     elif state == Status.ALIVE:
-        state = said["state"] or "unknown"
+        state = values["state"] or "unknown"
     elif state == Status.DEAD and member["left"]:
         state = LEFT
-    steps = [count for count in (said["own_steps"], member["own_steps"]) if count is not None]
-    throttled = told.get("throttled")
-    found = said | {
+    steps = [count for count in (values["own_steps"], member["own_steps"]) if count is not None]
+    throttled = reported.get("throttled")
+    data = values | {
         "node": node,
-        "name": member["name"] or said["name"] or None,
+        "name": member["name"] or values["name"] or None,
         "is_self": node == status["node"],
         "state": state,
         "incarnation": member["incarnation"],
@@ -292,49 +288,49 @@ def _node(
         "suspended": status["suspended"].get(node),
         "denied": node in status["denied"],
     }
-    return found | {"remarks": remarks(found)}
+    return data | {"remarks": remarks(data)}
 
 
 def remarks(node: Mapping[str, Any]) -> str:
-    """What is held against a node of the view, and what it holds back itself."""
+    """Summarise a node's denial, suspension, refusals, faults and throttling."""
     counts: Mapping[str, int] = node["refusals"]
     refused = {why: times for why, times in counts.items() if why in _REFUSALS}
     faults = {why: times for why, times in counts.items() if why not in _REFUSALS}
     parts = ["denied by this node's owner"] if node["denied"] else []
-    parts += [f"suspended: {_counted(node['suspended'])}"] if node["suspended"] else []
-    parts += [f"refused: {_counted(refused)}"] if refused else []
-    parts += [f"faults: {_counted(faults)}"] if faults else []
-    parts += [f"holds back: {node['throttled']}"] if node["throttled"] else []
+    parts += [f"suspended: {_format_counts(node['suspended'])}"] if node["suspended"] else []
+    parts += [f"refused: {_format_counts(refused)}"] if refused else []
+    parts += [f"faults: {_format_counts(faults)}"] if faults else []
+    parts += [f"throttled: {node['throttled']}"] if node["throttled"] else []
     return "; ".join(parts)
 
 
-def _counted(reasons: Mapping[str, int]) -> str:
+def _format_counts(reasons: Mapping[str, int]) -> str:
     """`timeout ×3, busy`, the most frequent first."""
-    often = sorted(reasons.items(), key=lambda item: -item[1])
-    return ", ".join(f"{why} ×{times}" if times > 1 else why for why, times in often)
+    ranked = sorted(reasons.items(), key=lambda item: -item[1])
+    return ", ".join(f"{why} ×{times}" if times > 1 else why for why, times in ranked)
 
 
 def _links(
     shown: Collection[Mapping[str, Any]],
-    told: Mapping[str, Mapping[str, Any]],
+    reported: Mapping[str, Mapping[str, Any]],
     own: Mapping[str, float],
 ) -> list[dict[str, str | float]]:
     """The newest exchange of each pair of nodes that are shown, of the last `LINK_S`.
 
     Args:
         shown: the first of them is this node.
-        told: see `reports`.
+        reported: see `reports`.
         own: seconds since this node last exchanged a model with each peer.
     """
-    me, *_ = among = [node["node"] for node in shown]
+    me, *_ = ids = [node["node"] for node in shown]
     newest: dict[tuple[str, str], float] = {}
     seen = [(me, peer, ago_s) for peer, ago_s in own.items()]
     seen += [
         (node, recent["peer"], recent["ago_s"])
-        for node, report in told.items()
+        for node, report in reported.items()
         for recent in report["recent"]
     ]
-    is_shown = set(among).__contains__
+    is_shown = set(ids).__contains__
     for one, other, ago_s in seen:
         if one != other and is_shown(one) and is_shown(other) and ago_s <= LINK_S:
             pair = (one, other) if one < other else (other, one)
@@ -342,8 +338,8 @@ def _links(
     return [{"a": a, "b": b, "ago_s": round(ago_s, 2)} for (a, b), ago_s in newest.items()]
 
 
-def _histogram(found: Mapping[str, Any] | None, values: str) -> dict[str, list[float | None]]:
-    """A histogram with its edges; one without end is null."""
+def _histogram(data: Mapping[str, Any] | None, values: str) -> dict[str, list[float | None]]:
+    """Sanitise a histogram; an infinite edge becomes null."""
     return {
-        key: [number(value) for value in (found or {}).get(key, ())] for key in ("edges", values)
+        key: [number(value) for value in (data or {}).get(key, ())] for key in ("edges", values)
     }

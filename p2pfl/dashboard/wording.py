@@ -1,6 +1,6 @@
-"""Events in words: what became of an exchange and why, and what happened to a member.
+"""Human-readable descriptions of exchange outcomes and membership changes.
 
-Rule of the file: an outcome that is not known here is shown as it is, never left out.
+An unknown outcome is shown verbatim, never dropped.
 """
 
 from __future__ import annotations
@@ -13,68 +13,68 @@ from p2pfl.core.messages import Reason, Status
 from p2pfl.dashboard.view import number
 
 _OUTCOMES: Mapping[tuple[str, str], str] = {
-    ("swap", "initiator"): "kept, to be judged together with the models of others",
-    ("swap", "responder"): "kept, to be judged together with the models of others",
-    ("catch-up", "initiator"): "took its model: ours had next to no history beside it",
-    ("catch-up", "responder"): "gave it our model: its own had next to no history beside ours",
-    ("caught-up", "initiator"): "it took our model: its own had next to no history beside ours",
-    ("caught-up", "responder"): "took its model: ours had next to no history beside it",
-    ("busy", "initiator"): "it was busy, tried again later",
-    ("busy", "responder"): "busy, it tries again later",
-    ("cancelled", "initiator"): "not mixed: it had not taken effect at the other end",
-    ("replaced", "initiator"): "not mixed: our model was replaced while the answer was on its way",
-    ("mismatched", "initiator"): "not mixed: the answer was to another question",
-    ("ignored", "initiator"): "not mixed: it runs with another trust mode",
-    ("ignored", "responder"): "not mixed: it runs with another trust mode",
-    ("repeated", "responder"): "asked before, answered as before",
-    ("repeated", "initiator"): "answered before",
-    ("unreachable", "initiator"): "it could not be reached",
-    ("timeout", "initiator"): "no answer in time; it is asked later what became of it",
-    ("wire", "initiator"): "its answer was no message of this protocol",
-    ("malformed", "initiator"): "its answer did not fit the question",
+    ("swap", "initiator"): "model stored for robust aggregation",
+    ("swap", "responder"): "model stored for robust aggregation",
+    ("catch-up", "initiator"): "caught up: copied the peer's much more trained model",
+    ("catch-up", "responder"): "the peer caught up: it copied our much more trained model",
+    ("caught-up", "initiator"): "the peer caught up: it copied our much more trained model",
+    ("caught-up", "responder"): "caught up: copied the peer's much more trained model",
+    ("busy", "initiator"): "the peer was busy; will retry",
+    ("busy", "responder"): "this node was busy; the peer will retry",
+    ("cancelled", "initiator"): "not mixed: the peer never applied the exchange",
+    ("replaced", "initiator"): "not mixed: our model was replaced while the reply was in flight",
+    ("mismatched", "initiator"): "not mixed: the reply was for another request",
+    ("ignored", "initiator"): "not mixed: the peer uses another fault model",
+    ("ignored", "responder"): "not mixed: the peer uses another fault model",
+    ("repeated", "responder"): "duplicate request; sent the cached reply",
+    ("repeated", "initiator"): "duplicate reply",
+    ("unreachable", "initiator"): "the peer was unreachable",
+    ("timeout", "initiator"): "timed out; the outcome will be queried later",
+    ("wire", "initiator"): "the reply could not be decoded",
+    ("malformed", "initiator"): "the reply did not match the request",
 }
 
-_OURS: Mapping[str, str] = {
-    Reason.DISTANCE: "farther away than this node's reach",
-    Reason.CLIP: "its answer moved us farther than both had agreed",
-    Reason.NORM: "so far away that it can only be broken",
-    Reason.MALFORMED: "its answer claimed what cannot be",
+_REJECTED_BY_US: Mapping[str, str] = {
+    Reason.DISTANCE: "the model exceeds this node's distance limit",
+    Reason.CLIP: "the reply exceeded the agreed clipping bound",
+    Reason.NORM: "the model is implausibly far away",
+    Reason.MALFORMED: "the reply has impossible values",
 }
 
-_THEIRS: Mapping[str, str] = {
-    Reason.DISTANCE: "our model is farther away than its reach",
+_REFUSED_BY_PEER: Mapping[str, str] = {
+    Reason.DISTANCE: "our model exceeds its distance limit",
     Reason.SUSPENDED: "it has suspended this node for its faults",
     Reason.DENIED: "this node is denied there",
-    Reason.RATE: "this node asked too often",
-    Reason.SWARM: "it is of another swarm",
+    Reason.RATE: "this node exceeded its rate limit",
+    Reason.SWARM: "it is in another swarm",
     Reason.LAYOUT: "it trains another model",
     Reason.VERSION: "it speaks another version of the protocol",
-    Reason.INCARNATION: "it knows of a later start of this node",
+    Reason.INCARNATION: "it knows of a later incarnation of this node",
     Reason.STALE_SEQ: "the exchange was finished already",
-    Reason.RECIPIENT: "another node lives at its address now",
+    Reason.RECIPIENT: "another node has its address now",
     Reason.PROOF: "this node's signature is missing or wrong",
     Reason.SHAPE: "our model has another shape",
 }
 
 _MEMBERS: Mapping[str, str] = {
-    "met": "met",
-    "heard": "it speaks again",
-    "rumour": "others say so",
+    "met": "first contact",
+    "heard": "it replies again",
+    "rumour": "reported by other nodes",
     "restarted": "it was started again",
-    "left": "it said goodbye",
+    "left": "it shut down gracefully",
     "no answer": "it does not answer",
-    "suspicion confirmed": "it did not answer, nor refute it in time",
-    "made room": "forgotten, to make room for others",
+    "suspicion confirmed": "it did not refute the suspicion in time",
+    "made room": "evicted from the full member list",
     "never answered": "it was only heard of, and does not answer",
 }
 
-FIRST_WORD = "met"
-_OWN_WORDS = (FIRST_WORD, "heard", "restarted")
-"""Reasons of what a member told this node itself; all others are what somebody says of it."""
+FIRST_CONTACT = "met"
+_DIRECT = (FIRST_CONTACT, "heard", "restarted")
+"""Reasons that stem from direct contact; all others stem from rumours or timeouts."""
 
 
 def merge(at: float, event: Exchanged) -> dict[str, Any]:
-    """An exchange that ended at `at`, Unix seconds, as the view has it."""
+    """Return the view's entry for an exchange that ended at Unix time `at`."""
     return {
         "at": round(at, 3),
         "peer": event.peer,
@@ -86,14 +86,13 @@ def merge(at: float, event: Exchanged) -> dict[str, Any]:
         "bytes_in": event.bytes_in,
         "bytes_out": event.bytes_out,
         "seconds": number(event.seconds),
-        # a model that moved was taken at the end where it arrived
         "is_accepted": event.outcome in ACCEPTED,
-        "why": why(event),
+        "why": describe_exchange(event),
     }
 
 
-def why(event: Exchanged) -> str:
-    """What became of an exchange, and why."""
+def describe_exchange(event: Exchanged) -> str:
+    """Describe the outcome of an exchange."""
     if event.outcome == "flow":
         return (
             f"mixed with weight {event.weight:.2g}: {event.staleness:.1f} "
@@ -106,33 +105,33 @@ def why(event: Exchanged) -> str:
     if event.outcome.startswith(REJECTED):
         reason = event.outcome.removeprefix(REJECTED)
         if reason == Reason.DISTANCE and event.reach:
-            return f"refused: {event.distance:.3g} away, reach is {event.reach:.3g}"
+            return f"refused: {event.distance:.3g} away, the limit is {event.reach:.3g}"
         measured = f" ({event.distance:.3g}, at most {event.reach:.3g})" if event.reach else ""
-        return f"refused: {_OURS.get(reason, reason)}{measured}"
+        return f"refused: {_REJECTED_BY_US.get(reason, reason)}{measured}"
     if event.outcome.startswith(REFUSED):
         reason = event.outcome.removeprefix(REFUSED)
-        return f"it refused: {_THEIRS.get(reason, reason)}"
+        return f"it refused: {_REFUSED_BY_PEER.get(reason, reason)}"
     return event.outcome
 
 
-def of_member(reason: str) -> str:
-    """Why this node believes something else of a member than before; ids are shortened."""
+def describe_change(reason: str) -> str:
+    """Describe the reason for a membership change, with shortened ids."""
     for begins, ends in (("suspected by ", "suspects it"), ("dead to ", "says that it is dead")):
         if reason.startswith(begins):
             return f"{reason.removeprefix(begins)[:8]} {ends}"
     return _MEMBERS.get(reason, reason)
 
 
-def is_own_word(event: MemberChanged) -> bool:
-    """Whether the member itself has spoken to this node."""
-    return event.reason in _OWN_WORDS
+def is_direct(event: MemberChanged) -> bool:
+    """Whether the change stems from direct contact with the member."""
+    return event.reason in _DIRECT
 
 
 def kind_of(event: MemberChanged, before: int | None) -> str | None:
-    """What happened to a member, as the timeline calls it; None for what is no news.
+    """Return the timeline's kind for a membership change; None if it is not shown.
 
     Args:
-        before: its incarnation when it was last spoken of; None: it speaks for the first time.
+        before: the member's previous incarnation; None at first contact.
     """
     match event.status:
         case Status.ALIVE:
@@ -142,7 +141,7 @@ def kind_of(event: MemberChanged, before: int | None) -> str | None:
         case Status.SUSPECT:
             return "suspect"
         case _ if event.reason == "denied":
-            # told by the fault that goes with it
+            # the accompanying `Notice` reports it
             return None
         case _ if event.reason == "left":
             return "left"

@@ -68,12 +68,12 @@ FOUND: dict[str, Any] = {
 
 def test_a_status_is_told_in_aligned_lines() -> None:
     assert format_status(FOUND).splitlines() == [
-        "node       laptop (aaaaaaaa), swarm 'kitchen', p2pfl 0.2.0, up 61 s, start 2",
+        "node       laptop (aaaaaaaa), swarm 'kitchen', p2pfl 0.2.0, up 61 s, incarnation 2",
         "id         aaaa aaaa aaaa aaaa aaaa aaaa aaaa aaaa",
-        "trust      only members, over TLS; byzantine",
+        "trust      only members, over TLS; fault model byzantine",
         "model      1,234,567 weights, layout 9a8b7c6d5e4f3a2b, age 4321",
         "training   training: accuracy 0.951, loss 0.9877, cycle 99 (20 steps, 0.12 s)",
-        "exchanges  asked 10 flow, 1 busy; answered none; staleness 0.26 cycles",
+        "exchanges  initiated 10 flow, 1 busy; answered none; staleness 0.26 cycles",
         "traffic    12.3 MB in, 999 B out",
         "warning    no other node is in swarm 'kitchen'",
         "",
@@ -93,7 +93,7 @@ def test_a_node_that_has_not_trained_yet_has_a_status_too() -> None:
     fresh |= {"state": "starting", "faults": {}, "suspended": {}, "denied": [], "is_keyed": False}
     fresh["warnings"] = []
     text = format_status(FOUND | fresh)
-    assert "trust      open: anybody may join; byzantine" in text
+    assert "trust      open: anybody may join; fault model byzantine" in text
     assert "training   starting: not trained yet, cycle 99" in text
     assert len(text.splitlines()) == 7
 
@@ -109,7 +109,7 @@ def test_no_text_of_others_reaches_the_terminal_raw() -> None:
 
 @pytest.mark.parametrize("missing", ["exchanges", "members", "parameters"])
 def test_a_status_of_another_version_is_said_to_be_one(missing: str) -> None:
-    with pytest.raises(NetworkError, match=r"not as this version .* prints it as it is"):
+    with pytest.raises(NetworkError, match=r"format unknown to p2pfl .* prints it unchanged"):
         format_status({key: value for key, value in FOUND.items() if key != missing})
 
 
@@ -165,7 +165,7 @@ def said_of(body: bytes, kind: str = "application/json") -> str:
 def test_what_is_no_node_is_told_from_a_node() -> None:
     for body in (b'{"hello": "world"}', b"[]", b"<html>", b"{", b"[" * 10**6):
         assert said_of(body).startswith(" answers, but is not a node")
-    assert "is not as this version" in said_of(json.dumps({"node": ANNA}).encode())
+    assert "has a format unknown to" in said_of(json.dumps({"node": ANNA}).encode())
 
 
 def test_of_a_stranger_no_more_is_read_than_a_status_can_have() -> None:

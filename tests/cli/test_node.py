@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl.build import Prepared, host_name, prepare, state_path
-from p2pfl.cli.node import _exchanged, load_config
+from p2pfl.cli.node import _format_exchanges, load_config
 from p2pfl.lan.identity import StateDir, default_path
 
 
@@ -22,7 +22,7 @@ from p2pfl.lan.identity import StateDir, default_path
 def test_failed_exchanges_are_told_where_none_took_effect(
     asked: dict[str, int], answered: dict[str, int], said: str
 ) -> None:
-    assert _exchanged({"initiator": asked, "responder": answered}) == said
+    assert _format_exchanges({"initiator": asked, "responder": answered}) == said
 
 
 def test_another_host_name_continues_the_node_and_a_name_that_was_typed_is_meant(

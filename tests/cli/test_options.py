@@ -68,7 +68,7 @@ def test_every_option_says_what_it_is_for(command: str) -> None:
 def test_what_is_no_number_is_within_no_bounds(arguments: tuple[str, ...]) -> None:
     done = CliRunner().invoke(cli, arguments)
     assert done.exit_code == 2
-    assert f"Invalid value for '{arguments[-2]}': '{arguments[-1]}' is no number." in done.output
+    assert f"Invalid value for '{arguments[-2]}': '{arguments[-1]}' is not a number." in done.output
 
 
 @pytest.mark.parametrize("option", ["--swarm", "--name"])
@@ -83,7 +83,7 @@ def test_a_name_that_no_node_has_makes_no_key(command: str, option: str) -> None
 
 
 def test_a_state_directory_alone_does_not_silently_let_nobody_in() -> None:
-    with pytest.raises(ConfigError, match="add --cert FILE, which it is for"):
+    with pytest.raises(ConfigError, match="grants no access; add --cert FILE"):
         observer(key=None, key_file=None, cert=None, state_dir="here")
     assert observer(key=None, key_file=None, cert=None, state_dir=None) is None
 

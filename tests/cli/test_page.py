@@ -24,7 +24,7 @@ from click.testing import CliRunner, Result
 
 from p2pfl.build import prepare
 from p2pfl.cli import cli
-from p2pfl.cli.node import _introduction
+from p2pfl.cli.node import _banner
 from p2pfl.config import DeviceConfig
 from p2pfl.core.events import Started
 from p2pfl.errors import ConfigError, NetworkError, P2pflError, StateError
@@ -224,7 +224,7 @@ async def test_prometheus_learns_where_open_nodes_are(
             '  - job_name: "p2pfl"\n'
             "    scrape_interval: 5s\n"
             "    static_configs:\n"
-            "      # the port stays where it can; `p2pfl node --port PORT` makes it sure\n"
+            "      # a node reuses its port if it is free; `p2pfl node --port PORT` fixes it\n"
             f'      - targets: ["{at(anna)}", "{at(boris)}"]\n'
         )
     checked(config, tmp_path)
@@ -253,7 +253,7 @@ async def test_prometheus_gets_a_certificate_of_a_run_with_a_key(
             f"      ca_file: {quoted}\n"
             "      server_name: p2pfl\n"
             "    static_configs:\n"
-            "      # the port stays where it can; `p2pfl node --port PORT` makes it sure\n"
+            "      # a node reuses its port if it is free; `p2pfl node --port PORT` fixes it\n"
             f'      - targets: ["{at(anna)}"]\n'
         )
         assert out.stat().st_mode & 0o777 == 0o600
@@ -339,7 +339,7 @@ async def test_prometheus_itself_reads_a_run_with_a_key_and_a_strict_one(
         (("--prometheus", "--key", KEY.text), "in a swarm with a key needs --out FILE"),
         (("--prometheus", "--out", "x.pem"), "leave it out, or add --prometheus and --key-file"),
         (("--key", KEY.text, "--out", "x.pem"), "leave it out, or add --prometheus and"),
-        (("--port", "8001"), "--port is where a page of a swarm with a key is shown; give --key"),
+        (("--port", "8001"), "--port applies only to the proxy for a swarm with a key; give --key"),
     ],
 )
 async def test_options_that_do_not_fit_are_one_clear_error(
@@ -406,7 +406,7 @@ def test_a_node_says_where_its_page_is_or_how_to_open_it(tmp_path: Path, key_fil
         status = {"age": 0, "parameters": 650}
         being = SimpleNamespace(address=address, id="ab" * 16, status=lambda: status)
         ready = prepare(DeviceConfig(task="digits-numpy", **config))
-        said = _introduction(being, ready).splitlines()  # type: ignore[arg-type]
+        said = _banner(being, ready).splitlines()  # type: ignore[arg-type]
         return next((line for line in said if line.startswith("page:")), "")
 
     assert line("127.0.0.1:4000") == "page:   http://127.0.0.1:4000/"

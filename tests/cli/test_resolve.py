@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from p2pfl.cli import resolve
-from p2pfl.cli.resolve import address_of, nearby
+from p2pfl.cli.resolve import address_of, discover
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.lan.certificates import Credentials
 from p2pfl.lan.keys import SwarmKey
@@ -59,7 +59,7 @@ async def found(
 
     monkeypatch.setattr(resolve, "browse", browse)
     try:
-        return [one.swarm for one in await nearby((), key, swarm=swarm, name=name)]
+        return [one.swarm for one in await discover((), key, swarm=swarm, name=name)]
     except NetworkError as error:
         return str(error)
 
@@ -83,7 +83,7 @@ async def test_where_none_is_meant_it_is_said_what_was_seen_and_what_to_give(
         f"--key-file FILE, or in "
         "a strict swarm --cert FILE --state-dir DIR"
     )
-    expected = "no node of this swarm was seen, but of 'kitchen'"
+    expected = "no node of this swarm was seen, only nodes of 'kitchen'"
     assert await found(monkeypatch, ["kitchen"], swarm="garden") == expected
     assert str(await found(monkeypatch, ["kitchen"], credentials)).startswith(f"{expected}; `p2pfl")
     assert "no node 'pi' was seen, but in kitchen" in await found(

@@ -65,10 +65,10 @@ def test_a_wrong_hour_is_said_before_anything_begins() -> None:
 
 def test_who_may_not_go_below_0_is_told_what_it_may() -> None:
     script = (
-        "import os\nfrom p2pfl.cli.node import _step_back\n"
+        "import os\nfrom p2pfl.cli.node import _renice\n"
         "from p2pfl.errors import ConfigError\n"
         "os.geteuid() or os.setuid(65534)\n"
-        "try:\n    _step_back(-5)\nexcept ConfigError as error:\n    print(error)\n"
+        "try:\n    _renice(-5)\nexcept ConfigError as error:\n    print(error)\n"
     )
     done = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, timeout=PATIENCE_S
@@ -103,5 +103,5 @@ async def test_status_shows_what_is_held_back_and_the_energy() -> None:
         found["throttled"] = ["training rests: on battery (only_on_ac)"]
         found["energy_j"] = 12_345.6
         lines = format_status(found).splitlines()
-    assert "throttled    training rests: on battery (only_on_ac)" in lines
+    assert "throttled  training rests: on battery (only_on_ac)" in lines
     assert "energy     12,346 J by this whole machine" in lines

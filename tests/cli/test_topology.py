@@ -144,7 +144,7 @@ def test_edge_lists_have_their_own_nodes() -> None:
     path = facts("edges:a--b,b--c")
     assert (path["name"], path["nodes"], path["diameter"]) == ("edges", 3, 2)
     assert facts("edges:a--b,b--c", "--nodes", 3) == path
-    expected = "'edges' lists its own 3 nodes; leave --nodes 4 away"
+    expected = "'edges' lists its own 3 nodes; leave --nodes 4 out"
     assert refusal("show", "edges:a--b,b--c", "--nodes", 4) == expected
 
 
@@ -233,8 +233,8 @@ def test_the_list_has_every_rule_with_its_parameter_and_its_worth() -> None:
     assert "nodes degree diameter gap to 1/e" in text
     assert "ring 16 2 8 hops 0.0507 19.2 steps" in text
     assert "random-3 16 15 1 hop 1.0000 0.604 cycles" in text
-    assert "NEAREST: even, 2 to 64; 4 if left away." in text
-    assert "COLUMNS: 2 to 1,024; the square root of the number of nodes if left away." in text
+    assert "NEAREST: even, 2 to 64; 4 by default." in text
+    assert "COLUMNS: 2 to 1,024; the square root of the number of nodes by default." in text
     assert "two-islands.toml" in text
 
 

@@ -234,7 +234,7 @@ def test_a_strict_key_keeps_the_secret_and_the_public_apart_and_overwrites_nothi
     ("invitation", "access", "said"),
     [
         (KEYED, "keyed", "WHOEVER HAS THIS TEXT CAN JOIN swarm 'kitchen'"),
-        (replace(KEYED, key=None, tag="ab" * 8), "strict", "It lets nobody in"),
+        (replace(KEYED, key=None, tag="ab" * 8), "strict", "This text grants no access"),
         (replace(KEYED, key=None), "open", "Anybody on this network can join"),
     ],
 )
@@ -277,7 +277,7 @@ def test_a_certificate_is_not_written_over_what_is_anothers(here: Path) -> None:
     for path in ("strangers.crt", "swarm.crt", "admission.key"):
         before = (here / path).read_bytes()
         done = p2pfl("cert", "issue", request, "--key-file", "admission.key", "--out", path)
-        assert f"{path} exists and is of another" in str(done.exception)
+        assert f"{path} exists and is not this node's certificate" in str(done.exception)
         assert (here / path).read_bytes() == before
 
 

@@ -205,10 +205,10 @@ async def test_a_node_that_falls_silent_is_gone() -> None:
             "key; give its key: --key-file",
         ),
         (web.Response(status=302, headers={"Location": "/x"}), "it answers 302"),
-        (web.Response(text="<html>"), "it is no p2pfl node"),
-        (web.Response(text="event: view\ndata: {\n\n"), "no view that this version knows"),
-        (web.Response(text=f"event: view\ndata: {'[' * 100_000}\n\n"), "no view that this"),
-        (web.Response(text="event: view\ndata: {}\n\n"), "no view that this version knows"),
+        (web.Response(text="<html>"), "it is not a p2pfl node"),
+        (web.Response(text="event: view\ndata: {\n\n"), "in an unknown format"),
+        (web.Response(text=f"event: view\ndata: {'[' * 100_000}\n\n"), "in an unknown format"),
+        (web.Response(text="event: view\ndata: {}\n\n"), "in an unknown format"),
     ],
 )
 async def test_what_is_no_node_is_told_from_one(answer: web.Response, why: str) -> None:

@@ -68,7 +68,7 @@ async def test_all_that_a_node_tells_is_on_a_large_screen() -> None:
         await until(pilot, lambda: "q quit" in text(app))
         for part in (
             *("swarm 'kitchen'  2 nodes: 1 training, 1 dead", "following anna (h:1)"),
-            *("its clock is wrong", "[/]", "faults: timeout ×3; holds back: [bold"),
+            *("its clock is wrong", "[/]", "faults: timeout ×3; throttled: [bold"),
             *("accuracy 0.875", "consensus distance", "worst tenth", "[red]x[/] started"),
             *("exchanges by staleness, from 0, 0.25, 0.5, 1 cycles", "████████"),
             "boris: mixed with weight 0.42",
@@ -112,7 +112,7 @@ async def test_the_table_is_sorted_by_each_column_either_way_and_filtered() -> N
         assert names(app) == ["chloe", "boris", "anna", "a-000"]
         assert "loss" in str(table.border_title)
         await pilot.press("S", "S", "S", "S")
-        assert "id falling" in str(table.border_title)
+        assert "id descending" in str(table.border_title)
         await pilot.click(Nodes, offset=(2, 1))
         assert names(app) == ["anna", "boris", "chloe", "a-000"]
 
@@ -133,15 +133,15 @@ async def test_the_cursor_stays_on_its_node_and_its_curve_stands_out() -> None:
         table = app.query_one(Nodes)
         assert f"{ROWS_MAX} of {count} nodes" in str(table.border_title)
         await pilot.press("down", "j", "k")
-        assert table.marked == id_of(1)
+        assert table.selected == id_of(1)
         assert "boris" in text(app).partition("accuracy")[2]
         await pilot.press("end")
-        top, marked = table.scroll_offset, table.marked
+        top, selected = table.scroll_offset, table.selected
         assert top.y > 0
         later = view(0, count, nodes=[told(one) for one in reversed(range(count))])
         app._show(Snapshot(View(later), "following anna", is_live=True))
         await pilot.pause()
-        assert (table.scroll_offset, table.marked) == (top, marked)
+        assert (table.scroll_offset, table.selected) == (top, selected)
 
 
 async def test_the_help_explains_keys_and_columns() -> None:

@@ -31,7 +31,7 @@ def test_a_table_of_lines_tells_all() -> None:
     text = made(nodes=nodes, throttled=["quiet hours"], **changes).table()
     assert text.startswith("swarm 'kitchen'  3 nodes: 1 training, 1 suspect, 1 dead\n")
     for part in (
-        "faults: timeout ×12; holds back: rests until 07:00",
+        "faults: timeout ×12; throttled: rests until 07:00",
         "chloe  dead      -         0.52  1,020",
         "2:00:00",
         "denied by this node's owner",
@@ -50,7 +50,7 @@ def test_rows_are_sorted_by_every_column_and_whoever_has_no_figure_comes_last() 
     found = made(nodes=[told(0, loss=0.2), told(1, loss=None), told(2, loss=0.1), *heard_of(1)])
     assert names(found, "loss") == ["chloe", "anna", "boris", "a-000"]
     assert names(found, "loss", is_reversed=True) == ["anna", "chloe", "boris", "a-000"]
-    assert names(found, "loss", most=2) == ["chloe", "anna"]
+    assert names(found, "loss", limit=2) == ["chloe", "anna"]
     assert {len(names(found, field.key)) for field in found.fields} == {4}
 
 

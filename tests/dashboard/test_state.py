@@ -84,14 +84,14 @@ def test_the_timeline_tells_the_life_of_a_member() -> None:
         Stopped(9.0, "2 cycles are done"),
     )
     assert looked.timeline == [
-        ("started", ANNA, "start 3, goes on at age 120"),
-        ("joined", BORIS, "met"),
+        ("started", ANNA, "incarnation 3, resumed at age 120"),
+        ("joined", BORIS, "first contact"),
         ("suspect", BORIS, "it does not answer"),
-        ("back", BORIS, "it speaks again"),
+        ("back", BORIS, "it replies again"),
         ("suspect", BORIS, "cccccccc suspects it"),
-        ("dead", BORIS, "it did not answer, nor refute it in time"),
+        ("dead", BORIS, "it did not refute the suspicion in time"),
         ("restarted", BORIS, "it was started again"),
-        ("left", BORIS, "it said goodbye"),
+        ("left", BORIS, "it shut down gracefully"),
         ("left", ANNA, "this node stopped: 2 cycles are done"),
     ]
 
@@ -105,7 +105,7 @@ def test_whoever_is_only_heard_of_is_no_news_until_it_speaks() -> None:
     assert looked.timeline == []
     # membership says nothing of the first word of somebody that it believes alive already
     looked.later().status = status(member(BORIS), member(CHLOE, status="dead"))
-    assert looked.timeline == [("joined", BORIS, "met")]
+    assert looked.timeline == [("joined", BORIS, "first contact")]
     looked.later().record(
         changed("dead", 1, "suspicion confirmed"), changed("alive", 1, "heard", CHLOE)
     )
@@ -216,10 +216,10 @@ def test_a_watcher_is_told_and_a_slow_one_loses_events() -> None:
     looked, watcher = Looked(), Watcher()
     looked.state.watchers.append(watcher)
     looked.record(FLOW, changed("alive", 1, "met"))
-    assert watcher.has_news.is_set()
+    assert watcher.wakeup.is_set()
     kinds = [line for line in watcher.take().split(b"\n") if line.startswith(b"event")]
     assert kinds == [b"event: merge", b"event: timeline"]
-    assert not watcher.has_news.is_set()
+    assert not watcher.wakeup.is_set()
     for _ in range(1000):
         looked.record(FLOW)
     assert watcher.take().count(b"event: merge") == 256

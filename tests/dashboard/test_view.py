@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from p2pfl.cli.watch_view import View
 from p2pfl.dashboard import view
 from p2pfl.dashboard.metrics import Metrics
-from p2pfl.dashboard.view import HEARD_OF, Field, number, written
+from p2pfl.dashboard.view import HEARD_OF, Field, format_value, number
 from p2pfl.node import status as of_nodes
 from tests.dashboard.told import (
     ANNA,
@@ -96,7 +96,7 @@ def test_remarks_say_what_is_held_against_a_node_and_what_it_holds_back() -> Non
     # who is denied is shown though it is no member any more
     found = status(member(BORIS), refusals=refusals, throttled=throttled, denied=[CHLOE, BORIS])
     assert {node: told["remarks"] for node, told in shown(found).items()} == {
-        ANNA: "holds back: rests until 07:00",
+        ANNA: "throttled: rests until 07:00",
         BORIS: "denied by this node's owner; refused: distance ×4; faults: timeout",
         CHLOE: "denied by this node's owner; refused: clip ×2",
     }
@@ -227,7 +227,7 @@ def test_the_alive_with_fresh_figures_are_listed_first_and_keep_their_curves() -
     ],
 )
 def test_values_are_written_by_their_format(value: object, form: str, text: str) -> None:
-    assert written(value, form) == text
+    assert format_value(value, form) == text
 
 
 @given(st.floats() | st.integers() | st.none() | st.text() | st.booleans())
@@ -237,4 +237,4 @@ def test_whatever_is_no_finite_number_is_none(value: Any) -> None:
     assert (number(value) is not None) == is_finite
     assert json.loads(json.dumps(number(value))) == number(value)
     for form in ("text", "count", "ratio", "number", "seconds", "ago", "bytes"):
-        assert written(value, form).isprintable()
+        assert format_value(value, form).isprintable()

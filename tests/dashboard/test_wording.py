@@ -4,7 +4,7 @@ import pytest
 
 from p2pfl.core.events import Exchanged
 from p2pfl.core.messages import Reason
-from p2pfl.dashboard.wording import merge, of_member, why
+from p2pfl.dashboard.wording import describe_change, describe_exchange, merge
 
 
 def exchanged(outcome: str, role: str = "initiator", **more: float) -> Exchanged:
@@ -22,33 +22,33 @@ def exchanged(outcome: str, role: str = "initiator", **more: float) -> Exchanged
             exchanged("flow", weight=0.5, staleness=1.0, distance=0.01234),
             "mixed with weight 0.5: 1.0 cycle old, 0.0123 away",
         ),
-        (exchanged("busy"), "it was busy, tried again later"),
-        (exchanged("busy", "responder"), "busy, it tries again later"),
+        (exchanged("busy"), "the peer was busy; will retry"),
+        (exchanged("busy", "responder"), "this node was busy; the peer will retry"),
         (
             exchanged("rejected: distance", "responder"),
-            "refused: farther away than this node's reach",
+            "refused: the model exceeds this node's distance limit",
         ),
         (
             exchanged("rejected: distance", "responder", distance=5.1, reach=3.0),
-            "refused: 5.1 away, reach is 3",
+            "refused: 5.1 away, the limit is 3",
         ),
         (
             exchanged("rejected: clip", distance=0.52, reach=0.5),
-            "refused: its answer moved us farther than both had agreed (0.52, at most 0.5)",
+            "refused: the reply exceeded the agreed clipping bound (0.52, at most 0.5)",
         ),
-        (exchanged("refused: distance"), "it refused: our model is farther away than its reach"),
+        (exchanged("refused: distance"), "it refused: our model exceeds its distance limit"),
         (exchanged("refused: something new"), "it refused: something new"),
         (exchanged("something new"), "something new"),
     ],
 )
 def test_why_of_an_exchange_is_one_sentence(event: Exchanged, sentence: str) -> None:
-    assert why(event) == sentence
+    assert describe_exchange(event) == sentence
 
 
 @pytest.mark.parametrize("whose", ["refused: ", "rejected: "])
 def test_every_reason_has_a_sentence(whose: str) -> None:
     for reason in Reason:
-        said = why(exchanged(f"{whose}{reason}"))
+        said = describe_exchange(exchanged(f"{whose}{reason}"))
         assert "\n" not in said
         assert 10 < len(said) < 90
 
@@ -63,7 +63,7 @@ def test_a_model_that_was_taken_at_either_end_counts_as_accepted() -> None:
 
 
 def test_what_happened_to_a_member_is_said_with_short_ids() -> None:
-    assert of_member("no answer") == "it does not answer"
-    assert of_member(f"suspected by {'b' * 32}") == "bbbbbbbb suspects it"
-    assert of_member(f"dead to {'c' * 32}") == "cccccccc says that it is dead"
-    assert of_member("something new") == "something new"
+    assert describe_change("no answer") == "it does not answer"
+    assert describe_change(f"suspected by {'b' * 32}") == "bbbbbbbb suspects it"
+    assert describe_change(f"dead to {'c' * 32}") == "cccccccc says that it is dead"
+    assert describe_change("something new") == "something new"

@@ -22,7 +22,7 @@ def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     if path is None:
         pytest.skip("no Chromium is installed: Debian has it as `chromium`")
     profile = tmp_path_factory.mktemp("chromium")
-    options = ["--headless=new", "--no-sandbox", "--remote-debugging-port=0", "--no-first-swarm"]
+    options = ["--headless=new", "--no-sandbox", "--remote-debugging-port=0", "--no-first-run"]
     started = subprocess.Popen(
         [path, *options, f"--user-data-dir={profile}"],
         stdout=subprocess.DEVNULL,

@@ -100,7 +100,7 @@ async def test_the_page_lives_and_outlives_a_restart_of_its_node(browser: Any) -
                 await seen.says("state", "the node is gone: trying again")
                 async with living("anna", swarm_key=KEY, port=port, incarnation=2):
                     await seen.says("state", "live")
-                    await seen.says("facts", "start 2")
+                    await seen.says("facts", "incarnation 2")
         await seen.says("state", "the node is gone: trying again")
         assert [text for text in seen.complaints if REFUSED not in text] == []
         assert await context.cookies() == []

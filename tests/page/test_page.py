@@ -38,7 +38,7 @@ def test_it_shows_who_and_what_and_a_field_that_is_new_by_itself(browser: Any) -
         assert page.text_content("#nodes-body td:nth-child(3)") == "1,061"
         assert "heat1,061" in page.text_content("#details")
         assert "of another swarm" in page.text_content("#incompatible")
-        assert "n2 taken initiator, flow: mixed with weight 0.5" in page.text_content("#merges")
+        assert "n2 ok: mixed with weight 0.5 (outgoing)" in page.text_content("#merges")
         assert texts(page, "#staleness tr")[-1] == "2 or more1"
 
 
@@ -51,7 +51,7 @@ def test_what_happens_is_shown_at_once_and_an_edge_lights_up_and_fades(browser: 
             page.clock.fast_forward(2000)
             page.wait_for_selector(".lit path", state="detached")
         node.tell("timeline", happened("dead", peer, "no answer to 3 probes"))
-        wait(page, "timeline", "n2 dead no answer to 3 probes")
+        wait(page, "timeline", "n2 dead: no answer to 3 probes")
 
 
 def test_who_left_is_grey_and_who_died_is_red_everywhere(browser: Any) -> None:
@@ -115,8 +115,8 @@ def test_the_page_survives_a_restart_of_its_node_with_all_it_knew(browser: Any) 
         node.view |= {**again, "curves": {"nodes": {}, "overall": [[NOW + 9, 0.5, 0.4, 3]]}}
         node.start()
         page.clock.fast_forward(1000)
-        wait(page, "facts", "start 2")
-        assert "start 1" in page.text_content("#timeline")
+        wait(page, "facts", "incarnation 2")
+        assert "incarnation 1" in page.text_content("#timeline")
         # the curve goes back to before the restart
         page.focus("#figure-accuracy input")
         page.keyboard.press("Home")
@@ -130,7 +130,7 @@ def test_a_node_that_is_silent_or_refuses_is_told_from_one_that_is_gone(browser:
     with Node(view()) as node, visit(browser, node.url, forgives=REFUSED) as page:
         node.is_silent = True
         page.clock.fast_forward(5000)
-        wait(page, "why", "fell silent")
+        wait(page, "why", "timed out")
         for status, said, told in ((403, EVIL, EVIL), (500, "", "it answers 500")):
             node.refusal = status, said
             page.clock.fast_forward(11_000)
@@ -285,7 +285,7 @@ def test_curves_events_and_links_are_bounded(browser: Any) -> None:
         return [lit, s.links.size];
       });
       const nodes = { aaaaaa: "pi", bbbbbb: "pi", c: "x" };
-      s.call(Object.entries(nodes).map(([node, name]) => ({ node, name })));
+      s.setNames(Object.entries(nodes).map(([node, name]) => ({ node, name })));
       return [corrected, curve.map(([at]) => at), s.timeline.map(({ at }) => at), news,
         ["aaaaaa", "c", "dddddddddd"].map((id) => s.nameOf(id))];
     }"""

@@ -1,14 +1,13 @@
-// Curves over time as SVG, and a slider over them that reads their values: the mouse, a finger and
-// the arrow keys move it.
+// An SVG time-series chart with a slider that reads its values by mouse, touch or arrow keys.
 
 import { el, setAttributes, setItems, setText, svg } from "./dom.js";
-import { isKnown, write } from "./format.js";
+import { isKnown } from "./format.js";
 
 const [LEFT, RIGHT, TOP, BOTTOM] = [56, 8, 8, 20]; // margins in pixels, as in page.css
 const TICKS = 5;
-const NEAR = 0.01; // of the time that is shown: so close the slider is to what happened
+const NEAR = 0.01; // events within this fraction of the time axis are shown at the slider
 
-// Where an axis begins and ends, by the least and the largest value.
+// Axis limits from the minimum and maximum value.
 const SCALES = {
   ratio: (least, most) => [Math.min(Math.floor(least * 10) / 10, 0.9), Math.ceil(most * 10) / 10],
   log: (least, most) => [least * 0.9, most * 1.1],
@@ -25,7 +24,7 @@ export function ticks(low, high) {
   return Array.from({ length: count }, (_, at) => Number(((first + at) * step).toPrecision(12)));
 }
 
-// The same of a logarithmic axis: 1, 2, 5, 10, or fewer where it spans a lot.
+// Ticks of a logarithmic axis: 1, 2, 5, 10, or fewer for a wide range.
 export function logTicks(low, high) {
   const [first, last] = [low, high].map((x) => Math.floor(Math.log10(x)));
   const every = Math.ceil((last - first + 1) / TICKS);
@@ -53,9 +52,9 @@ function path(points, column, xOf, yOf) {
 
 export class Chart {
   // A chart in `card`.
-  //   about   {title, meaning, format, scale, empty}: `empty` is said where nothing is known
-  //   swarm   writes times: see `clock` and `moment` there
-  //   choose  gets the time that is clicked at, or where the arrow keys lead
+  //   about   {title, meaning, format, scale, empty}: `empty` is shown if there is no data
+  //   swarm   formats times: see `clock` and `moment` there
+  //   choose  called with the time selected by a click or the arrow keys
   constructor(card, about, swarm, choose) {
     Object.assign(this, { about, swarm, cursor: null, drawn: "" });
     [this.key, this.time] = [el("ul", { class: "key" }), el("output")];
@@ -80,16 +79,16 @@ export class Chart {
   // What is shown:
   //   lines        [{name, points, column, kind, tall}]: y is points[i][column]; `kind` is a class
   //                of page.css, `tall` the width of the line where that has none, in units of y;
-  //                those with a name are read
+  //                named lines appear in the legend
   //   marks        [{at, until}]: when something happened
   //   from, until  the time that is shown
-  //   now          what is read where nobody points
+  //   now          the time that the legend shows without a cursor
   draw(shape) {
     this.shape = shape;
     const { from, until, lines } = shape;
     const width = this.plot.clientWidth - LEFT - RIGHT;
     const height = this.plot.clientHeight - TOP - BOTTOM;
-    // while a run is played, only what is read changes
+    // during playback only the legend changes
     const drawn = [from, until, width, height, ...lines.map(({ name }) => name)].join();
     if (drawn !== this.drawn && width > 0) this.paint(width, height);
     this.drawn = drawn;
@@ -138,7 +137,7 @@ export class Chart {
     this.curves.replaceChildren(...spans, ...curves);
   }
 
-  // Tell the values at a time; null: those of now.
+  // Show the values at a time in the legend; null: the current ones.
   read(at) {
     this.cursor = at;
     const { lines, from, until, now } = this.shape;

@@ -1,5 +1,5 @@
-// Making and changing elements. Names and reasons come from strangers, so nothing on this page
-// parses text as HTML: text goes in as text nodes.
+// DOM helpers. Names and reasons are untrusted, so text is always inserted as text nodes and never
+// parsed as HTML.
 //
 // The setters touch the document only where something changed: a page that is rewritten every
 // second costs nothing while nothing happens.
@@ -27,11 +27,10 @@ function filled(node, attributes = {}, ...children) {
 export const el = (tag, ...rest) => filled(document.createElement(tag), ...rest);
 export const svg = (tag, ...rest) => filled(document.createElementNS(SVG, tag), ...rest);
 
-// A name keeps its writing direction to itself.
+// Isolate a name's text direction from its surroundings.
 export const named = (text) => el("bdi", {}, text);
 
-// `parent` gets one child for each item, in this order: made once for each `keyOf(item)` and kept,
-// then brought up to date.
+// Keyed list rendering: one child per item, created once per `keyOf(item)` and then updated.
 export function setItems(parent, items, keyOf, make, update = () => {}) {
   const before = (parent.kept ??= new Map());
   parent.kept = new Map(items.map((item) => [keyOf(item), before.get(keyOf(item)) ?? make(item)]));

@@ -1,13 +1,13 @@
-// Which curves are shown of a swarm, and in which charts.
+// The page's charts and the curves in each.
 
 import { Chart } from "./chart.js";
 import { byId } from "./dom.js";
 import { isKnown, shortened, write } from "./format.js";
 
 const SHORTEST_S = 30;
-const LINES = 100; // of single nodes
+const LINES = 100; // maximum number of per-node lines
 
-// `lines` are columns of `of`, which the view or the run tells.
+// `lines` maps legend names to columns of the series `swarm[of]`.
 const CHARTS = {
   accuracy: {
     title: "Accuracy",
@@ -28,13 +28,13 @@ const CHARTS = {
     empty: "Not known yet: it needs a few exchanges with others.",
   },
   presence: {
-    title: "Who was there",
+    title: "Availability",
     meaning: "A row for each node, red while it was down, and how many were up.",
     of: "overall",
     lines: { up: 6 },
     format: write.count,
     scale: "zero",
-    empty: "The run ended before anybody looked.",
+    empty: "The run ended before the first sample.",
   },
   traffic: {
     title: "Traffic",
@@ -77,7 +77,7 @@ export class Figures {
     }
   }
 
-  // A line for each node, and one that stands out for who is pointed at or chosen.
+  // A line per node; the hovered or selected node is highlighted.
   accuracy() {
     const { curves, pointed, chosen } = this.swarm;
     const every = Math.ceil(curves.size / LINES);
@@ -89,7 +89,7 @@ export class Figures {
     return lines;
   }
 
-  // A row for each node: what it was while it was not up.
+  // A row per node with the periods in which it was not up.
   presence() {
     return this.swarm.run.absences;
   }

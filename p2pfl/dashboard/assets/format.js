@@ -1,4 +1,4 @@
-// How values are written, everywhere on the page. What is not known is a dash, never a zero.
+// Value formatting. An unknown value is a dash, never a zero.
 
 const NONE = "–";
 

@@ -1,8 +1,7 @@
-// The swarm as a picture. The table below it tells the same to keyboards and screen readers.
+// The swarm graph. The table below has the same data for keyboards and screen readers.
 //
-// Nodes stand on a ring in the order of their ids, as the topology rules count them, with this node
-// on top: who comes or goes moves the others a little and reorders nobody. When a ring gets crowded
-// it becomes a band of several, and the middle stays free for the edges.
+// Nodes are placed on a ring in id order, as in the topology rules, with this node on top, so joins
+// and departures never reorder them. A crowded ring becomes several concentric ones.
 
 import { byId, el, setAttributes, setItems, setText, svg } from "./dom.js";
 import { isKnown, shortened, write } from "./format.js";
@@ -61,7 +60,7 @@ export class Graph {
     if (this.size.includes(0)) return; // it is not laid out yet
     this.plan = places(order.length, ...this.size);
     this.at = new Map(order.map((id, at) => [id, this.plan.places[at]]));
-    // colour is the first share that is told of a node: its accuracy
+    // colour shows the first field of format "ratio": the accuracy
     this.share = view.fields.find(({ format }) => format === "ratio");
     const shares = there.map((node) => node[this.share?.key]).filter(isKnown);
     this.low = clamped(Math.floor(Math.min(...shares) * 10) / 10, 0, 0.9);
@@ -69,13 +68,13 @@ export class Graph {
       const parts = [svg("circle"), svg("path"), svg("text"), svg("title")];
       return svg("g", { class: "node", "data-node": id }, ...parts);
     };
-    setItems(this.nodes, order, (id) => id, make, (group, id) => this.dress(group, id));
-    this.join();
-    this.explain([...nodes.values()].map(stateOf));
+    setItems(this.nodes, order, (id) => id, make, (group, id) => this.drawNode(group, id));
+    this.drawEdges();
+    this.drawLegend([...nodes.values()].map(stateOf));
     byId("no-nodes").hidden = nodes.size > 1;
   }
 
-  dress(group, id) {
+  drawNode(group, id) {
     const { swarm, plan, share } = this;
     const node = swarm.nodes.get(id);
     const { x, y, angle } = this.at.get(id);
@@ -105,8 +104,8 @@ export class Graph {
     setText(title, `${swarm.nameOf(id)}: ${stateOf(node)}`);
   }
 
-  // The legend counts, so that nothing is told by shape or colour alone.
-  explain(states) {
+  // The legend gives counts, so that nothing is conveyed by shape or colour alone.
+  drawLegend(states) {
     const count = (state) => states.filter((one) => one === state).length;
     const make = (state) => {
       const [meaning, d] = STATES[state];
@@ -122,7 +121,7 @@ export class Graph {
   }
 
   // The exchanges of the last minute: the older, the fainter; those of a chosen node stand out.
-  join() {
+  drawEdges() {
     const { links, pointed, chosen } = this.swarm;
     const now = this.swarm.now();
     const focus = this.at.has(pointed) ? pointed : chosen;
@@ -130,26 +129,26 @@ export class Graph {
     for (const link of links.values()) {
       const fresh = clamped(1 - (now - link.at) / LINK_S, 0, 0.999);
       const is_chosen = [link.a, link.b].includes(focus);
-      shades[is_chosen ? SHADES : Math.floor(fresh * SHADES)] += this.way(link);
+      shades[is_chosen ? SHADES : Math.floor(fresh * SHADES)] += this.edgePath(link);
     }
     shades.forEach((d, at) => setAttributes(this.edges.children[at], { d }));
     setAttributes(this.edges, { opacity: Math.min(1, CALM / links.size) ** 0.7 });
   }
 
   // Edges bend towards the middle: those of neighbours on the ring do not run through others.
-  way({ a, b }) {
+  edgePath({ a, b }) {
     const [from, to] = [this.at.get(a), this.at.get(b)];
     if (!from || !to) return "";
     const [x, y] = ["x", "y"].map((way, at) => (from[way] + to[way]) * 0.325 + this.size[at] * 0.175);
     return `M${from.x} ${from.y}Q${x} ${y} ${to.x} ${to.y}`;
   }
 
-  // Light up the edges of exchanges that just happened; what one view tells happened over a second.
+  // Flash the edges of new exchanges; those from one view are spread over a second.
   light(links, kind = "good") {
     if (document.hidden) return;
     for (const link of links.slice(0, LIT)) {
       setTimeout(() => {
-        const edge = svg("path", { class: kind, d: this.way(link) });
+        const edge = svg("path", { class: kind, d: this.edgePath(link) });
         this.lit.append(edge);
         setTimeout(() => edge.remove(), LIT_MS);
       }, links.length > 1 ? Math.random() * 1000 : 0);

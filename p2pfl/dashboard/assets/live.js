@@ -1,42 +1,42 @@
-// The stream of a node (`/v1/live`), followed for ever: if it breaks, it is asked for again.
+// Follows a node's event stream (`/v1/live`) and reconnects whenever it breaks.
 
-const AGAIN_MS = 1000;
+const RETRY_MS = 1000;
 const FIRST_S = 10; // a busy node may take its time for the first view
 const SILENCE_S = 4;
 const SILENCE_OF_MANY_S = 12; // beyond 200 nodes a view comes every 5 s
 const MANY = 200;
 
-const UNREACHED = 502; // of `p2pfl page`, which stands between a browser and a swarm with a key
-const CROWDED = 503;
-const INSTEAD = "too many pages are open at this node: this one asks every second";
+const BAD_GATEWAY = 502; // from the proxy of `p2pfl page`
+const UNAVAILABLE = 503;
+const POLLING = "too many pages are open at this node: this one polls every second";
 
-// `view`, `merge` and `timeline` of `handlers` get what the node tells; `state` how the connection
-// is ("live", "gone" or "refused"), and why.
+// `handlers.view`, `.merge` and `.timeline` receive the node's events; `.state` receives the
+// connection state ("live", "gone" or "refused") and its reason.
 export async function follow(handlers) {
-  // apart, so that a mistake there is none of the connection
-  const on = (kind, ...told) => queueMicrotask(() => handlers[kind](...told));
+  // in a microtask, so that a handler's exception does not look like a connection error
+  const on = (kind, ...args) => queueMicrotask(() => handlers[kind](...args));
   for (;;) {
     try {
       await stream(on);
     } catch (error) {
       on("state", "gone", typeof error === "string" ? error : "");
     }
-    await new Promise((done) => setTimeout(done, AGAIN_MS));
+    await new Promise((done) => setTimeout(done, RETRY_MS));
   }
 }
 
 async function stream(on) {
-  const ending = new AbortController();
-  let [patience_s, timer] = [FIRST_S, 0];
+  const controller = new AbortController();
+  let [timeout_s, timer] = [FIRST_S, 0];
   const wait = () => {
     clearTimeout(timer);
-    const end = () => ending.abort("it fell silent, without a goodbye");
-    timer = setTimeout(end, patience_s * 1000);
+    const end = () => controller.abort("the connection timed out");
+    timer = setTimeout(end, timeout_s * 1000);
   };
   wait();
   try {
     const headers = { Accept: "text/event-stream" };
-    const answer = await fetch("v1/live", { headers, signal: ending.signal });
+    const answer = await fetch("v1/live", { headers, signal: controller.signal });
     if (!answer.ok) return await refused(answer, on);
     const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
     let text = "";
@@ -45,7 +45,7 @@ async function stream(on) {
       text = events.pop();
       for (const event of events) {
         const [, kind, data] = /^event: (\w+)\ndata: (.*)$/.exec(event) ?? [];
-        if (kind === "view") patience_s = take(JSON.parse(data), on);
+        if (kind === "view") timeout_s = take(JSON.parse(data), on);
         else if (kind) on(kind, JSON.parse(data));
       }
       wait();
@@ -65,8 +65,8 @@ function take(view, on, why = "") {
 }
 
 async function refused(answer, on) {
-  const view = answer.status === CROWDED ? await fetch("v1/view", { cache: "no-store" }) : null;
-  if (view?.ok) take(await view.json(), on, INSTEAD);
-  else if (answer.status === UNREACHED) on("state", "gone", "");
+  const view = answer.status === UNAVAILABLE ? await fetch("v1/view", { cache: "no-store" }) : null;
+  if (view?.ok) take(await view.json(), on, POLLING);
+  else if (answer.status === BAD_GATEWAY) on("state", "gone", "");
   else on("state", "refused", (await answer.text()).trim() || `it answers ${answer.status}`);
 }

@@ -1,5 +1,5 @@
-// Puts the page together: a node's stream, or a run that is played, changes the swarm, and all of
-// the page is drawn anew, once a frame at most. A hidden page is not drawn.
+// Entry point: a live stream or a playback updates the swarm, and the page is redrawn at most once
+// per frame. A hidden page is not drawn.
 
 import { byId } from "./dom.js";
 import { Figures } from "./figures.js";
@@ -27,7 +27,7 @@ function seek(at) {
   playback?.seek(at);
 }
 
-// Whoever points at a node sees its details; whoever clicks keeps them.
+// Hovering over a node shows its details; clicking pins them.
 function point(id) {
   if (swarm.pointed !== id) draw();
   swarm.pointed = id;
@@ -49,8 +49,8 @@ byId("timeline").addEventListener("click", (event) => {
 byId("window").addEventListener("change", draw);
 addEventListener("resize", draw);
 
-// The theme that was chosen, or is: a browser that keeps nothing throws.
-function remembered(chosen) {
+// Store and return the theme; localStorage throws if storage is disabled.
+function storedTheme(chosen) {
   try {
     if (chosen) localStorage.setItem("p2pfl-theme", chosen);
     return localStorage.getItem("p2pfl-theme") ?? "auto";
@@ -59,11 +59,11 @@ function remembered(chosen) {
   }
 }
 
-function dress(chosen) {
-  byId("theme").value = document.documentElement.dataset.theme = remembered(chosen);
+function applyTheme(chosen) {
+  byId("theme").value = document.documentElement.dataset.theme = storedTheme(chosen);
 }
-byId("theme").addEventListener("change", () => dress(byId("theme").value));
-dress();
+byId("theme").addEventListener("change", () => applyTheme(byId("theme").value));
+applyTheme();
 
 const recorded = byId("recorded"); // only the report of a run has it
 if (recorded) playback = new Playback(JSON.parse(recorded.textContent), swarm, draw);
@@ -83,8 +83,8 @@ else {
       swarm.note("timeline", one);
       draw();
     },
-    state(...told) {
-      panels.connection(...told);
+    state(...args) {
+      panels.connection(...args);
       draw();
     },
   });

@@ -1,5 +1,4 @@
-// What is said in words and numbers: the header, figures at a glance, the details of one node, and
-// lists of what happened.
+// Text panels: the header, summary figures, one node's details, and event lists.
 
 import { byId, el, named, setFacts, setItems, setText } from "./dom.js";
 import { isKnown, write } from "./format.js";
@@ -16,7 +15,7 @@ export class Panels {
     this.swarm = swarm;
   }
 
-  // How the connection to the node is, and why.
+  // Show the connection state and its reason.
   connection(state, why) {
     const { dataset } = document.documentElement;
     if (dataset.state !== state) setText(byId("since"), `since ${write.clock(Date.now() / 1000)}`);
@@ -36,18 +35,18 @@ export class Panels {
     for (const name of ["warnings", "throttled"]) this.list(name, view[name]);
     if (run) return;
     this.list("merges", merges.map((one) => {
-      const kind = one.is_accepted ? "taken" : one.outcome === "busy" ? "busy" : "not taken";
-      return { ...one, kind, node: one.peer, detail: `${one.role}, ${one.outcome}: ${one.why}` };
+      const kind = one.is_accepted ? "ok" : one.outcome === "busy" ? "busy" : "failed";
+      return { ...one, kind, node: one.peer, detail: `${one.why} (${one.role === "initiator" ? "outgoing" : "incoming"})` };
     }));
     const others = Object.entries(view.incompatible ?? {});
     this.list("incompatible", others.map(([address, why]) => `${address}: ${why}`));
     const facts = [
       view.is_keyed ? "members only (swarm key)" : "open to everybody on this network",
-      `trust: ${view.fault_model}`,
+      `fault model: ${view.fault_model}`,
       `topology: ${view.topology}`,
       `${write.count(view.parameters)} parameters`,
       `up ${write.seconds(view.uptime_s)}`,
-      `start ${view.incarnation}`,
+      `incarnation ${view.incarnation}`,
       `p2pfl ${view.version}`,
     ];
     setText(byId("facts"), facts.join(" · "));
@@ -86,11 +85,11 @@ export class Panels {
     setText(byId("details-name"), swarm.nameOf(node.node));
     setText(byId("details-what"), `${node.is_self ? "this node: " : ""}${STATES[stateOf(node)][0]}`);
     const fields = swarm.view.fields.filter(({ key }) => key !== "name");
-    const facts = fields.map((field) => [field.title, swarm.tell(node, field)]);
+    const facts = fields.map((field) => [field.title, swarm.textOf(node, field)]);
     setFacts(byId("details"), facts.filter(([, text]) => text));
   }
 
-  // Exchanges by how old the models were.
+  // The staleness histogram.
   staleness() {
     const { edges = [], counts = [] } = this.swarm.view.staleness ?? {};
     const most = Math.max(...counts, 0);
@@ -107,14 +106,14 @@ export class Panels {
     });
   }
 
-  // What happened: {id, at, until, kind, node, detail}; or plain sentences.
+  // Render a list of events {id, at, until, kind, node, detail} or of plain strings.
   list(name, events = []) {
-    const { run, skew_s } = this.swarm;
+    const { run } = this.swarm;
     const make = (event) => {
       if (typeof event === "string") return el("li", {}, named(event));
       const { at, node, kind = "", detail = "" } = event;
       const who = node ? [el("strong", {}, named(this.swarm.nameOf(node))), " "] : [];
-      const what = el("p", {}, ...who, el("b", { "data-kind": kind }, kind), ` ${detail}`);
+      const what = el("p", {}, ...who, el("b", { "data-kind": kind }, kind), kind && detail ? ": " : "", detail);
       return el("li", { "data-at": at }, el("time", run ? {} : { title: write.clock(at) }), what);
     };
     setItems(byId(name), events, (event) => event.id ?? event, make, (item, { at, until }) => {

@@ -1,8 +1,7 @@
-// What the page knows of a swarm: the newest view of a node, and what earlier views told; or one
-// moment of a run that is played.
+// The page's model of a swarm: a node's latest view plus history, or one sample of a playback.
 //
-// Rule of the file: a restart of the node takes nothing away; everything is bounded; clocks are
-// never compared: all times are the node's own, `now()` is its clock as of the newest view.
+// History is bounded and survives a restart of the node. Clocks are never compared: all times are
+// the node's, and `now()` extrapolates its clock from the latest view.
 
 import { isKnown, write } from "./format.js";
 
@@ -21,13 +20,13 @@ export const STATES = {
   training: ["trains and mixes", circle(1)],
   alone: ["trains, and has nobody to mix with", circle(1) + circle(0.45)],
   starting: ["has not finished its first cycle", "M0-1.25L1.25 0L0 1.25L-1.25 0Z"],
-  throttled: ["rests on purpose, and says why", square],
-  leaving: ["is saying goodbye", "M0 1.2L1.2-1H-1.2Z"],
-  suspect: ["is silent: others are asked about it", "M0-1.2L1.2 1H-1.2Z"],
-  left: ["said goodbye, and is gone", "M-1.2-.4H1.2V.4H-1.2Z"],
-  dead: ["is silent for good, without a goodbye", cross],
-  unknown: ["never told of itself", circle(0.6)],
-  [HEARD_OF]: ["never spoke to this node: it may be made up", circle(0.6) + circle(0.3)],
+  throttled: ["is paused by its throttle settings", square],
+  leaving: ["is shutting down", "M0 1.2L1.2-1H-1.2Z"],
+  suspect: ["does not reply; other nodes are probing it", "M0-1.2L1.2 1H-1.2Z"],
+  left: ["shut down gracefully", "M-1.2-.4H1.2V.4H-1.2Z"],
+  dead: ["stopped replying and was declared dead", cross],
+  unknown: ["has not reported its status", circle(0.6)],
+  [HEARD_OF]: ["is known only from rumours and may not exist", circle(0.6) + circle(0.3)],
   up: ["trains and mixes", circle(1)],
   paused: ["is frozen or asleep, and keeps its memory", square],
   down: ["crashed, or was stopped", cross],
@@ -37,10 +36,10 @@ const GONE = ["dead", "leaving", "left", "down", "not there yet"];
 
 export const stateOf = (node) => (Object.hasOwn(STATES, node.state) ? node.state : "unknown");
 
-// Whether it ever spoke to this node; whoever did not may be made up.
+// Whether the node was in direct contact with this one; otherwise it may be fake.
 export const isMet = (node) => stateOf(node) !== HEARD_OF;
 
-// `old` with the points of `fresh`; where both speak of a time, the fresh ones are believed.
+// Append `fresh` to `old`; where they overlap in time, `fresh` wins.
 export function appended(old, fresh = []) {
   const points = [...old.filter(([at]) => !(at >= fresh[0]?.[0])), ...fresh];
   if (points.length <= POINTS) return points;
@@ -50,7 +49,7 @@ export function appended(old, fresh = []) {
 
 export class Swarm {
   constructor() {
-    // `run`: what only a run has that is played; `chosen` and `pointed`: ids of nodes
+    // `run`: set only in a playback; `chosen` and `pointed`: ids of nodes
     Object.assign(this, { view: null, run: null, chosen: null, pointed: null, skew_s: 0 });
     this.forget();
   }
@@ -82,7 +81,7 @@ export class Swarm {
     return this.nodes.get(ids.find((id) => this.nodes.has(id)));
   }
 
-  // those that are there; who was only heard of may be made up
+  // live nodes, without those known only from rumours
   get there() {
     return [...this.nodes.values()].filter((node) => isMet(node) && !GONE.includes(node.state));
   }
@@ -100,11 +99,11 @@ export class Swarm {
   }
 
   // ... and as it is written.
-  tell(node, field) {
+  textOf(node, field) {
     return (write[field.format] ?? write.text)(this.valueOf(node, field));
   }
 
-  // The newest view of a node; returns exchanges of others that are news.
+  // Apply a new view; returns the exchanges between other nodes that are new.
   take(view) {
     const before = this.view;
     if (before && before.swarm !== view.swarm) this.forget();
@@ -114,7 +113,7 @@ export class Swarm {
       this.note("marks", { at: view.started, detail: "this node started" });
     }
     this.nodes = new Map(view.nodes.map((node) => [node.node, node]));
-    this.call(view.nodes);
+    this.setNames(view.nodes);
     for (const kind of ["merges", "timeline"]) {
       for (const one of view[kind] ?? []) this.note(kind, one);
     }
@@ -127,7 +126,7 @@ export class Swarm {
   }
 
   // Names are labels, not identities: where two nodes have the same one, ids tell them apart.
-  call(nodes) {
+  setNames(nodes) {
     if (this.names.size > NAMES) this.names.clear();
     const names = nodes.map(({ name }) => name);
     for (const { node, name } of nodes) {
@@ -136,7 +135,7 @@ export class Swarm {
     }
   }
 
-  // The curves, by the points that are new.
+  // Append the new points to the curves.
   extend({ at, curves, rates }) {
     for (const [id, points] of Object.entries(curves?.nodes ?? {})) {
       this.curves.set(id, appended(this.curves.get(id) ?? [], points));
@@ -148,7 +147,7 @@ export class Swarm {
     if (rates) this.rates = appended(this.rates, [[at, rates.bytes_in_per_s, rates.bytes_out_per_s]]);
   }
 
-  // One of the lists that the newest events lead; a view repeats what a live event has told.
+  // Insert an event into a newest-first list, unless it is there: views repeat live events.
   note(kind, one) {
     const id = JSON.stringify([one.at, one.peer ?? one.node, one.role ?? one.kind]);
     const events = this[kind];
@@ -158,10 +157,10 @@ export class Swarm {
     events.splice(KEPT[kind]);
   }
 
-  // The newest exchange of two nodes; returns whether it is news.
+  // Record an exchange between two nodes; returns whether it is new.
   link(a, b, at) {
     const pair = a < b ? `${a} ${b}` : `${b} ${a}`;
-    // hearsay gives the same exchange slightly different ages
+    // gossip gives the same exchange slightly different ages
     if (at < this.links.get(pair)?.at + 0.5) return false;
     this.links.set(pair, { a, b, at });
     return true;

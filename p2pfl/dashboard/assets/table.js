@@ -5,7 +5,7 @@ import { write } from "./format.js";
 import { STATES, isMet, stateOf } from "./swarm.js";
 
 const FIRST = matchMedia("(max-width: 40rem)").matches ? 10 : 25;
-const LAST = "remarks"; // columns end with them; what follows stands in the details of a node
+const LAST = "remarks"; // the last column; later fields appear only in a node's details
 
 export class Table {
   constructor(swarm) {
@@ -17,7 +17,7 @@ export class Table {
     });
   }
 
-  // whoever sorts by a number asks for the largest
+  // numbers sort descending first
   sort({ key, format }) {
     this.is_down = this.sorted === key ? !this.is_down : !["text", "ago"].includes(format);
     this.sorted = key;
@@ -39,7 +39,7 @@ export class Table {
     });
     const wanted = byId("filter").value.trim().toLowerCase();
     const is_wanted = (node) => {
-      return fields.some((field) => swarm.tell(node, field).toLowerCase().includes(wanted));
+      return fields.some((field) => swarm.textOf(node, field).toLowerCase().includes(wanted));
     };
     const found = [...swarm.nodes.values()].filter((node) => !wanted || is_wanted(node));
     const by = fields.find(({ key }) => key === this.sorted) ?? fields[0];
@@ -54,7 +54,7 @@ export class Table {
       const is_chosen = node.node === swarm.chosen;
       setAttributes(row, { "data-state": stateOf(node), class: is_chosen ? "is-chosen" : "" });
       setAttributes(row.querySelector("button"), { "aria-pressed": is_chosen });
-      row.querySelectorAll("bdi").forEach((cell, at) => setText(cell, swarm.tell(node, columns[at])));
+      row.querySelectorAll("bdi").forEach((cell, at) => setText(cell, swarm.textOf(node, columns[at])));
     });
     setText(byId("found"), wanted ? `${found.length} of ${swarm.nodes.size}` : "");
     byId("more").hidden = found.length <= FIRST;
@@ -63,7 +63,7 @@ export class Table {
     setText(byId("unlisted"), unlisted ? besides : "");
   }
 
-  // whoever was only heard of stands last, whichever way the others stand; so does the unknown
+  // nodes only heard of and unknown values sort last in both directions
   compare(a, b, field) {
     const states = Object.keys(STATES);
     const [x, y] = [a, b].map((node) => {
