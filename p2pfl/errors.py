@@ -14,6 +14,7 @@
         │   └── PeerUntimely   its certificate is not valid now, by our clock
         ├── PeerTimeout        it did not answer in time: the request may have taken effect
         └── WireError          it sent bytes that are not a message
+            └── VersionError   it speaks another version of the protocol
 
 Messages give the value and the bound, as in `vector has 7 values, expected 10`.
 """
@@ -78,3 +79,7 @@ class PeerTimeout(PeerError):  # noqa: N818
 
 class WireError(PeerError):
     """The peer sent bytes that are not a message of this protocol."""
+
+
+class VersionError(WireError):
+    """The peer speaks another version of the protocol."""

@@ -20,6 +20,7 @@ from p2pfl.errors import (
     PeerUntimely,
     StateError,
     TaskError,
+    VersionError,
     WireError,
 )
 
@@ -51,6 +52,6 @@ def test_catching_the_root_catches_everything():
 def test_a_peers_fault_is_never_taken_for_ours():
     ours = {ConfigError, TaskError, CodeError, StateError, LearnerError, NetworkError}
     unreachable = {PeerUnreachable, PeerGone, PeerForeign, PeerUntimely}
-    theirs = unreachable | {PeerError, PeerTimeout, WireError}
+    theirs = unreachable | {PeerError, PeerTimeout, WireError, VersionError}
     assert ours | theirs | {P2pflError} == set(DEFINED.values())
     assert all(issubclass(kind, PeerError) == (kind in theirs) for kind in ours | theirs)

@@ -43,7 +43,7 @@ from p2pfl.core.messages import (
     SignedDigest,
     payload_of,
 )
-from p2pfl.errors import WireError
+from p2pfl.errors import VersionError, WireError
 from p2pfl.text import printable
 
 VERSION = 5
@@ -173,7 +173,7 @@ def decode_header(packed: bytes) -> Head:
     if not isinstance(head, list) or not head:
         raise WireError(f"header is {shown(head)}, expected a list")
     if type(head[0]) is not int or head[0] != VERSION:
-        raise WireError(f"version is {shown(head[0])}, expected {VERSION}")
+        raise VersionError(f"version is {shown(head[0])}, expected {VERSION}")
     if len(head) not in (5, 6):
         raise WireError(f"header has {len(head)} parts, expected 5 or 6")
     _, kind, packet, body, shape, *statuses = head

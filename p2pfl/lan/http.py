@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import ssl
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -42,6 +43,7 @@ from p2pfl.errors import (
     PeerError,
     PeerTimeout,
     PeerUnreachable,
+    VersionError,
     WireError,
 )
 from p2pfl.lan.addresses import Ends, canonical, ends_of, join, parse
@@ -84,6 +86,10 @@ _CONNECT_TLS_S = 2.0
 _FORWARD_S, _NOT_REACHED_S = 0.5, 0.6
 _PULLS_AT_ONCE = 4
 """Each is answered with a model of its own, however slowly it is read."""
+_VERSION_REFUSAL = re.compile(r"version is [0-9]+, expected ([0-9]{1,9})")
+"""How every release rejects another protocol version; this wording must not change."""
+_VERSION_WARNINGS_MAX = 8
+_UPGRADE = "install the newer p2pfl on both devices"
 _JSON = "application/json"
 _PAUSED = web.RequestKey("paused", bool)
 
@@ -204,6 +210,11 @@ class HttpTransport:
                 assert isinstance(response, _Response)
                 if response.status != HTTPStatus.OK:
                     text = (await response.content.read(256)).decode(errors="replace").strip()
+                    if theirs := _VERSION_REFUSAL.match(text):
+                        raise VersionError(
+                            f"it runs another version of p2pfl (protocol {theirs[1]} there, "
+                            f"{wire.VERSION} here)"
+                        )
                     raise PeerTimeout(f"{address} answered {response.status}: {text}")
                 content, length = response.content, response.content_length
                 head = await read_head(content, length, self.limits, self.traffic)
@@ -287,6 +298,7 @@ class _Answering:
         self._transport = transport
         self._listener = listener
         self._pulls: dict[web.RequestHandler, tuple[str, str]] = {}
+        self._other_versions: set[str] = set()
         self._status = Cached(lambda: json_text(service.status()).encode())
 
     async def status(self, request: web.Request) -> web.StreamResponse:
@@ -319,6 +331,9 @@ class _Answering:
         status, is_malformed = HTTPStatus.BAD_REQUEST, False
         try:
             return await self._exchange(request, response, node)
+        except VersionError as error:
+            self._warn_of_version(_remote(request), error)
+            fault, is_malformed = WireError(f"{error}; {_UPGRADE}"), True
         except WireError as error:
             fault, is_malformed = error, True
         except TimeoutError:
@@ -328,6 +343,12 @@ class _Answering:
         finally:
             _read_on(request)
         return self._refused(request, response, fault, status, node if is_malformed else "")
+
+    def _warn_of_version(self, host: str, error: VersionError) -> None:
+        """Warn once per host, and for a few hosts only, so that strangers cannot flood the log."""
+        if host not in self._other_versions and len(self._other_versions) < _VERSION_WARNINGS_MAX:
+            self._other_versions.add(host)
+            log.warning("%s runs another version of p2pfl (protocol %s); %s", host, error, _UPGRADE)
 
     def _refused(
         self,

@@ -127,6 +127,8 @@ def parse_record(
     Returns:
         What it says, or None if it is not a node's record.
     """
+    if "run" in record:  # the key in p2pfl 0.1
+        record = {"swarm": record["run"], **record}
     told = {key: record[key] or "" for key in _FIELDS if key in record}
     if not ({"v", "node"} <= told.keys() and all(_is_sound(*field) for field in told.items())):
         return None

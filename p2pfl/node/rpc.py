@@ -47,6 +47,7 @@ from p2pfl.errors import (
     PeerGone,
     PeerUnreachable,
     PeerUntimely,
+    VersionError,
     WireError,
 )
 from p2pfl.node.incompatible import Incompatible
@@ -265,6 +266,8 @@ class Rpc:
             reason = _APART.get(type(error), reason)
         except TimeoutError:
             outcome, detail = "timeout", f"no answer within {timeout:.1f} s"
+        except VersionError as error:
+            outcome, detail, reason = "wire", str(error), Reason.VERSION
         except PeerError as error:
             is_wire = isinstance(error, WireError)
             outcome = "wire" if is_wire else type(error).__name__.removeprefix("Peer").lower()
