@@ -157,8 +157,9 @@ def statement_bytes(swarm: str, statement: SignedDigest) -> bytes:
 
 def revocation_bytes(revocation: Revocation) -> bytes:
     """Return the bytes that the admission key signs; the key itself identifies the swarm."""
+    # The label is signed: changing it would invalidate every existing revocation.
     packed: bytes = msgpack.packb(
-        ("p2pfl-revocation-1", revocation.node, revocation.at), use_bin_type=True
+        ("p2pfl-denial-1", revocation.node, revocation.at), use_bin_type=True
     )
     return packed
 

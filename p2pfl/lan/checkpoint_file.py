@@ -274,12 +274,14 @@ def _read(path: Path, file: BinaryIO, total: int, *, training: bool) -> Checkpoi
     fields = from_json(header[8:])
     about = {str(name): str(text) for name, text in fields.pop(METADATA).items()}
     shapes = {name: tuple(map(int, tensor["shape"])) for name, tensor in fields.items()}
-    if missing := {"blake2b", "format", "swarm", "layout", *_COUNTS} - about.keys():
-        raise ValueError(f"its header does not tell {min(missing)}")
     # no header is believed that a node would not write with the same words
     header = header[: _SEAL.start] + _NO_SEAL + header[_SEAL.stop :]
     if _header({k: text for k, text in about.items() if k != "blake2b"}, shapes) != header:
         raise ValueError("its header is not as p2pfl writes it")
+    if "run" in about:  # the key in p2pfl 0.1
+        about["swarm"] = about.pop("run")
+    if missing := {"blake2b", "format", "swarm", "layout", *_COUNTS} - about.keys():
+        raise ValueError(f"its header does not tell {min(missing)}")
     if 8 + length + 4 * sum(map(math.prod, shapes.values())) != total:
         raise ValueError(f"it has {total} bytes, which is not the sum of its tensors")
 

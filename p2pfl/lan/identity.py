@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import IO, Annotated, Literal
 
 import platformdirs
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import AliasChoices, BaseModel, ConfigDict, Field, ValidationError
 
 from p2pfl.configuring import explain
 from p2pfl.core.parameters import Layout
@@ -73,7 +73,7 @@ class Identity(BaseModel):
     format: Literal[2] = 2
     node: Annotated[str, Field(pattern=r"^[0-9a-f]{32}$")]
     incarnation: Annotated[int, Field(ge=0, lt=2**53)]
-    swarm: str
+    swarm: str = Field(validation_alias=AliasChoices("swarm", "run"))  # "run" in p2pfl 0.1
     layout: str = ""
     values: Annotated[int, Field(ge=0)] = 0
 
@@ -300,18 +300,17 @@ def _identity(path: Path) -> Identity | None:
         raise StateError(f"{explain(error, Identity, str(file))}; {fix}") from None
     except (ValueError, AttributeError, TypeError, RecursionError):
         raise StateError(f"{file} is damaged: not the JSON that was written; {fix}") from None
-    if data != _rendered(identity):
+    if data != _rendered(fields):
         raise StateError(f"{file} is damaged: its checksum does not fit; {fix}")
     return identity
 
 
 def _write(path: Path, identity: Identity) -> None:
     with atomic_write(path / IDENTITY, private=True) as file:
-        file.write(_rendered(identity))
+        file.write(_rendered(identity.model_dump()))
 
 
-def _rendered(identity: Identity) -> bytes:
-    fields = identity.model_dump()
+def _rendered(fields: dict[str, object]) -> bytes:
     checksum = hashlib.sha256(json.dumps(fields).encode()).hexdigest()[:16]
     return json.dumps({**fields, "checksum": checksum}, indent=2).encode() + b"\n"
 

@@ -60,6 +60,17 @@ _INT_MAX = 2**63 - 1
 _SQL = {float: "REAL", int: "INTEGER", bool: "INTEGER"}
 
 
+class _SchemaError(sqlite3.DatabaseError):
+    """The file is intact, but another version of p2pfl wrote it."""
+
+    def __init__(self, schema: int) -> None:
+        version = "an older" if schema < SCHEMA else "a newer"
+        super().__init__(
+            f"{version} version of p2pfl wrote it (schema {schema}, expected {SCHEMA})"
+        )
+        self.schema = schema
+
+
 @dataclass(frozen=True, eq=False)
 class _Table:
     """Attributes: name; hints: types of the event's fields; columns: SQL types, but for `id`."""
@@ -200,12 +211,15 @@ class SqliteJournal:
         """Begin a new file; the damaged one takes the place of the last that was."""
         self._disconnect()
         self._is_checked = False
-        aside = self.path.with_stem(f"{self.path.stem}.damaged")
+        label, problem = "damaged", f"is damaged ({error})"
+        if isinstance(error, _SchemaError):
+            label, problem = f"schema-{error.schema}", f"starts anew: {error}"
+        aside = self.path.with_stem(f"{self.path.stem}.{label}")
         # the log before the file: a log that outlived its file would be played into the new one
         for suffix in ("-wal", "-shm", ""):
             with suppress(FileNotFoundError):
                 Path(f"{self.path}{suffix}").replace(f"{aside}{suffix}")
-        log.warning("journal %s is damaged (%s); moved to %s", self.path, error, aside.name)
+        log.warning("journal %s %s; moved to %s", self.path, problem, aside.name)
 
     def _disconnect(self) -> None:
         if self._db is not None:
@@ -230,7 +244,9 @@ def _opened(path: Path, *, check: bool) -> sqlite3.Connection:
             raise sqlite3.DatabaseError(verdict.splitlines()[-1])
         (version,) = db.execute("PRAGMA user_version").fetchone()
         (tables,) = db.execute("SELECT count(*) FROM sqlite_master").fetchone()
-        if version != SCHEMA and (version or tables):
+        if version not in (0, SCHEMA):
+            raise _SchemaError(version)
+        if tables and not version:
             raise sqlite3.DatabaseError(f"it has schema {version}, expected {SCHEMA}")
         db.execute("PRAGMA journal_mode = WAL")
         db.execute("PRAGMA synchronous = NORMAL")
@@ -305,8 +321,7 @@ def read(path: Path, table: str, *, after: int = 0) -> list[dict[str, Any]]:
             db.set_progress_handler(lambda: time.monotonic() > until, 100_000)
             (schema,) = db.execute("PRAGMA user_version").fetchone()
             if schema not in (0, SCHEMA):  # 0 while a node begins it
-                fix = "read it with the version of p2pfl that wrote it"
-                raise ValueError(f"it has schema {schema}, expected {SCHEMA}; {fix}")
+                raise ValueError(f"{_SchemaError(schema)}; read it with that version")
             present = {row[1] for row in db.execute(f"PRAGMA table_xinfo({table})")}
             names = [name for name in ("id", *TABLES[kinds[table]].columns) if name in present]
             if not names:

@@ -14,6 +14,7 @@ its file alone, by anybody: the node's id is the fingerprint of the key that sig
 
 from __future__ import annotations
 
+import json
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -264,7 +265,7 @@ def verify_evidence(path: Path) -> Case:
     """
     data = read_user_file(path, "evidence", _CASE_MAX)
     try:
-        case = Case.model_validate_json(data)
+        case = Case.model_validate_json(_upgrade(data))
     except ValidationError as error:
         raise ConfigError(
             f"{explain(error, Case, f'evidence {path}')}; it convicts nobody"
@@ -278,6 +279,18 @@ def verify_evidence(path: Path) -> Case:
     if not contradict(*case.statements):
         raise ConfigError(f"evidence {path}: the two do not contradict; it convicts nobody")
     return case
+
+
+def _upgrade(data: bytes) -> bytes:
+    """Convert an evidence file of p2pfl 0.1 to the current format; return other data unchanged."""
+    try:
+        old = json.loads(data)
+        for statement in old["statements"]:
+            statement["node"] = old["node"]
+            statement["proof"] = old["public_key"] + statement.pop("signature")
+        return json.dumps({"swarm": old["run"], "statements": old["statements"]}).encode()
+    except (ValueError, LookupError, TypeError, OverflowError, RecursionError):
+        return data
 
 
 def _is_signed(swarm: str, statement: SignedDigest) -> bool:

@@ -78,7 +78,10 @@ class MLP:
         """`weight1` (features, units), `bias1` (units,), and the same of further layers."""
         entries = []
         for at, (inputs, outputs) in enumerate(pairwise(self.widths), 1):
-            entries += [Entry(f"weight{at}", (inputs, outputs)), Entry(f"bias{at}", (outputs,))]
+            entries += [
+                Entry(self._name("weight", at), (inputs, outputs)),
+                Entry(self._name("bias", at), (outputs,)),
+            ]
         return Layout(tuple(entries))
 
     def initial(self, rng: np.random.Generator) -> Vector:
@@ -100,12 +103,16 @@ class MLP:
         loss = cross_entropy(error, y)
         for at in range(len(values), 0, -1):
             below = values[at - 1]
-            np.matmul(below.swapaxes(-1, -2), error, out=out[f"weight{at}"])
-            np.add.reduce(error, axis=-2, out=out[f"bias{at}"])
+            np.matmul(below.swapaxes(-1, -2), error, out=out[self._name("weight", at)])
+            np.add.reduce(error, axis=-2, out=out[self._name("bias", at)])
             if at > 1:
-                error = error @ weights[f"weight{at}"].swapaxes(-1, -2)
+                error = error @ weights[self._name("weight", at)].swapaxes(-1, -2)
                 error *= below > 0
         return loss
+
+    def _name(self, kind: str, layer: int) -> str:
+        """The name of a parameter; a model with a single layer has plain `weight` and `bias`."""
+        return kind if len(self.widths) == 2 else f"{kind}{layer}"
 
     def _activations(self, weights: Views, x: Floats) -> list[Floats]:
         """The samples, the values of each hidden layer, and the scores."""
@@ -113,8 +120,8 @@ class MLP:
         for at in range(1, len(self.widths)):
             if at > 1:
                 np.maximum(values[-1], 0, out=values[-1])
-            values.append(values[-1] @ weights[f"weight{at}"])
-            values[-1] += weights[f"bias{at}"][..., None, :]
+            values.append(values[-1] @ weights[self._name("weight", at)])
+            values[-1] += weights[self._name("bias", at)][..., None, :]
         return values
 
 

@@ -32,7 +32,7 @@ def test_data():
     return train_data()
 """
 FILES = {
-    "unknown.toml": 'rnu = "kitchen"',
+    "unknown.toml": 'swram = "kitchen"',
     "deep.toml": "[gossip]\nout_standing = 1",
     "type.toml": 'port = "many"',
     "deep-type.toml": '[train]\nsteps_max = "many"',
@@ -98,9 +98,9 @@ def refused(
     [
         (
             "--config unknown.toml",
-            "unknown.toml and options: unknown key 'rnu', did you mean 'swarm'?",
+            "unknown.toml and options: unknown key 'swram', did you mean 'swarm'?",
         ),
-        ("--config deep.toml", "unknown key 'gossip.out_standing', did you mean 'max_in_flight'?"),
+        ("--config deep.toml", "unknown key 'gossip.max_inflight', did you mean 'max_in_flight'?"),
         ("--config type.toml", "type.toml and options: 'port' is 'many': "),
         ("--config deep-type.toml", "deep-type.toml and options: 'train.steps_max' is 'many': "),
         ("--config bounds.toml", "mixing_weight x max_in_flight is 1.8, must be <= 1"),

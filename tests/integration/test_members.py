@@ -75,7 +75,7 @@ async def living(x: Vector, who: Credentials | None = None, **config: Any) -> As
             journal=Memory(),
             store=None,
             clock=time.monotonic,
-            swarm=closed.enter_context(closing(Worker())),
+            executor=closed.enter_context(closing(Worker())),
             rng=np.random.default_rng(2),
             saved=Checkpoint(x.copy(), None, None, 100, 100, 10),
             signer=who,
@@ -182,7 +182,7 @@ async def test_who_lives_where_a_member_lived_is_not_believed_and_not_blamed() -
             assert np.array_equal(node.state.x, x)
             assert node.members.status_of(GHOST.node) is None
             (belief,) = node.members.members()
-            assert (belief.node, belief.told) == (boris.node, (1, 0))
+            assert (belief.node, belief.direct_version) == (boris.node, (1, 0))
             assert not node.trust.reputation
 
 

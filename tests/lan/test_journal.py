@@ -304,11 +304,11 @@ def test_a_file_of_a_later_schema_is_moved_aside_and_one_without_a_new_field_con
     assert math.isnan(old["seconds"])
     assert (new["seconds"], len(read(path, "fault")), caplog.messages) == (0.1, 1, [])
     db.execute(f"PRAGMA user_version = {SCHEMA + 1}")
-    with pytest.raises(StateError, match=r"it has schema 3, expected 2; read it with the version"):
+    with pytest.raises(StateError, match=r"a newer version .*schema 3, expected 2\); read it with"):
         read(path, "cycle")
     written(path, cycle(3))
     assert cycles(path) == [3]
-    assert f"it has schema {SCHEMA + 1}, expected {SCHEMA}" in caplog.text
+    assert f"(schema {SCHEMA + 1}, expected {SCHEMA})" in caplog.text
 
 
 # --- reading what others wrote ------------------------------------------------------------------
