@@ -225,7 +225,7 @@ def bounds(field: FieldInfo) -> str:
             found.append(
                 f"at most {item.max_length} characters" if isinstance(item, MaxLen) else "not empty"
             )
-    choices = getattr(field.annotation, "__args__", ())
+    choices = field.examples or getattr(field.annotation, "__args__", ())
     if choices and all(isinstance(choice, str) for choice in choices):
         found.append(", ".join(f"`{choice}`" for choice in choices))
     for choice in choices:

@@ -26,7 +26,6 @@ from p2pfl.learning.quadratic import Quadratic
 from p2pfl.learning.task import find_task, prepare, with_hyperparameters
 from p2pfl.ports import Checkpoint, Learner
 from p2pfl.scenario.spec import MODELLED, Scenario, TaskSpec
-from p2pfl.sim.attacks import ATTACKS
 
 _RATE = 0.02
 _INITIAL_AGE = 1000
@@ -52,11 +51,11 @@ class Learners:
         self.optimum: Vector | None = None
         self.initial: NDArray[np.float32] | None = None
         self._trainer: BatchedTrainer | None = None
-        self._byzantine, self._attack = scenario.byzantine, scenario.adversary.attack
+        self._byzantine, self._trains = scenario.byzantine, scenario.adversary.definition.trains
         self._trigger: Learner | None = None
         if spec.name in MODELLED:
-            if self._attack in poison.KINDS:
-                raise TaskError(f"{self._attack} needs a task with data, {spec.name} has none")
+            if self._trains in poison.KINDS:
+                raise TaskError(f"{self._trains} needs a task with data, {spec.name} has none")
             self._init_synthetic(scenario.nodes, spec)
         else:
             self._init_with_data(scenario.nodes, spec, f"{scenario.name} {scenario.seed}")
@@ -77,19 +76,19 @@ class Learners:
             learning_rate=spec.learning_rate,
             batch_size=spec.batch_size,
         )
-        if self._attack == "backdoor":
+        if self._trains == "backdoor":
             parts = prepare(poison.triggered_test(task), swarm, test_rows=TEST_ROWS)
             self._trigger = parts.learner(parts.train, 0, parts.model)
-        is_poisoned = self._attack in poison.KINDS
+        is_poisoned = self._trains in poison.KINDS
         if is_poisoned:
-            task = poison.poisoned(task, self._attack)
+            task = poison.poisoned(task, self._trains)
         self._trainer = BatchedTrainer(task, swarm=swarm, nodes=nodes)
         x, y = self._trainer.train
         partition = replace(parse_partition(spec.partition), minimum=spec.minimum)
         samples = len(y) // (2 if is_poisoned else 1)
         self._rows = shards(y[:samples], nodes, partition, self._seed)
         for index in self._byzantine if is_poisoned else ():
-            self._rows[index] = poison.rows(self._attack, self._rows[index], samples)
+            self._rows[index] = poison.rows(self._trains, self._rows[index], samples)
         if partition.rule == "shift":  # shards are disjoint, so they can be shifted in place
             for index, rows in enumerate(self._rows):
                 x[rows] = shifted(x[rows], Shard(index, nodes, partition, self._seed))
@@ -104,7 +103,7 @@ class Learners:
             learner = self._trainer.learner(
                 seed=_seed(self._seed, index, starts), rows=self._rows[index]
             )
-        is_idle = index in self._byzantine and ATTACKS[self._attack].trains == "idle"
+        is_idle = index in self._byzantine and self._trains == "idle"
         return poison.Idle(learner) if is_idle else learner
 
     def initial_checkpoint(self, index: int) -> Checkpoint | None:

@@ -24,9 +24,10 @@ import math
 import operator
 import re
 from collections.abc import Callable, Sequence
-from typing import Annotated, Any, Literal, NamedTuple, TypeAlias, get_args
+from typing import Annotated, Any, Literal, NamedTuple, TypeAlias
 
 from pydantic import (
+    AfterValidator,
     BaseModel,
     BeforeValidator,
     ConfigDict,
@@ -40,6 +41,7 @@ from pydantic import (
 
 from p2pfl.config import Count, NodeConfig, NonNegative, Positive
 from p2pfl.errors import ConfigError
+from p2pfl.sim.attacks import ATTACKS, Attack
 
 Probability = Annotated[float, Field(ge=0, lt=1)]
 Share = Annotated[float, Field(ge=0, le=1)]
@@ -415,20 +417,19 @@ class Faults(Table):
     events: tuple[FaultEvent, ...] = ()
 
 
-_Sent = Literal["sign-flip", "gaussian", "ipm", "alie", "dissensus", "mimic"]
-_Trained = Literal["label-flip", "backdoor", "free-riding"]
-_Protocol = Literal["replay", "equivocation", "non-finite", "wrong-shape", "old-age"]
-_Resource = Literal["slow-drip", "flooding", "sybils"]
-AttackName = Literal["none", _Sent, _Trained, _Protocol, _Resource]
-TRAINED = get_args(_Trained)
-"""Attacks on training itself, which last for the whole run."""
+def _known_attack(name: str) -> str:
+    if name != "none" and name not in ATTACKS:
+        raise ValueError(f"unknown attack; known: none, {', '.join(ATTACKS)}")
+    return name
 
 
 class Adversary(Table):
     """Byzantine nodes: they stay up, know all models and collude."""
 
-    attack: AttackName = Field(
-        "none", description="see docs/robustness.md; none: all nodes are honest"
+    attack: Annotated[str, AfterValidator(_known_attack)] = Field(
+        "none",
+        examples=["none", *ATTACKS],
+        description="see docs/robustness.md; none: all nodes are honest",
     )
     who: Who = Field(
         0.2, description="the byzantine nodes; a share or a number is spread evenly over the names"
@@ -448,11 +449,16 @@ class Adversary(Table):
         True, description="the swarm has a key, so nodes cannot be impersonated (mutual TLS)"
     )
 
+    @property
+    def definition(self) -> Attack:
+        """The attack's entry in `ATTACKS`; for "none", one that does nothing."""
+        return ATTACKS.get(self.attack, Attack())
+
     @model_validator(mode="after")
     def _check_keys(self) -> Adversary:
         if self.attack == "none" and "strength" in self.model_fields_set:
             raise ValueError('strength does nothing with attack = "none"')
-        if self.attack in TRAINED and (self.begins_s > 0 or self.ends_s is not None):
+        if self.definition.trains != "honest" and (self.begins_s > 0 or self.ends_s is not None):
             raise ValueError(
                 f"{self.attack} affects training from beginning to end: "
                 "leave begins_s and ends_s out"

@@ -137,7 +137,7 @@ class Simulation:
             jitter=scenario.compute.jitter,
             conditions=conditions(scenario),
             recorder=self.recorder,
-            signs=scenario.adversary.attack == "equivocation",
+            signs=scenario.adversary.definition.equivocates,
         )
         self._configure_hosts(learners)
         self._stage = SimulatedStage(scenario, self.world, learners, self.recorder)

@@ -9,23 +9,25 @@ of honest gradients, these use the mean of honest models, because nodes exchange
 
 from __future__ import annotations
 
+import hashlib
 import math
 from collections import deque
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import NormalDist
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.core.codecs import Encoded
+from p2pfl.core.codecs import Encoded, encode
+from p2pfl.core.messages import Exchange, Packet
 from p2pfl.core.parameters import Vector
 from p2pfl.node import Node
-from p2pfl.sim.attack_traffic import Traffic, flood, replays, sybils
 from p2pfl.sim.host import Host, Presence
 
 if TYPE_CHECKING:
+    from p2pfl.sim.byzantine import ByzantineTransport
     from p2pfl.sim.world import World
 
 _SAMPLES_PER_CYCLE = 4
@@ -126,7 +128,7 @@ class AdversaryView:
         node = self.node(initiator)
         if node is None:
             return _FIRST_TIMEOUT_S
-        usual = node.state.times.patience_s(responder, whole=True) or _FIRST_TIMEOUT_S
+        usual = node.state.times.timeout_s(responder, whole=True) or _FIRST_TIMEOUT_S
         return min(max(usual, _TIMEOUT_MIN_S), node.config.gossip.exchange_timeout_s)
 
 
@@ -306,6 +308,77 @@ def wrong_shape(payload: Encoded, rng: np.random.Generator) -> Encoded:
     if rng.random() < 0.5:
         return Encoded(half.codec, half.size, payload.data[: half.nbytes])
     return Encoded(payload.codec, payload.size, payload.data[:-1])
+
+
+# --- traffic -------------------------------------------------------------------------------------
+
+Traffic: TypeAlias = "Callable[[ByzantineTransport, Node], None]"
+"""Sends one extra packet, without waiting for a reply."""
+
+_TURN_S = 5.0
+"""Time for which a flood targets one victim; longer than the rate limiter's burst."""
+_FIRST_SEQ = 1 << 40
+"""Start of a seq range that the attacker's own node never reaches."""
+
+
+def flood(attacker: ByzantineTransport, node: Node) -> None:
+    """Send a valid exchange with the real model to the current victim."""
+    adversary = attacker.adversary
+    if victims := adversary.view.honest():
+        turn = int(adversary.view.now / _TURN_S) * (1 + adversary.members[1])
+        order = sorted(adversary.view.places).index(attacker.place)
+        victim, _ = victims[(turn + order) % len(victims)]
+        _send(attacker, victim, _exchange(node, attacker, node.state.x, node.id))
+
+
+def sybils(attacker: ByzantineTransport, node: Node) -> None:
+    """Send the model -x under the next fake identity (Douceur, IPTPS 2002)."""
+    if victims := attacker.adversary.view.honest():
+        count = max(int(attacker.adversary.strength), 1)
+        text = f"{attacker.transport.owner} {attacker.number % count}"
+        name = hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
+        attacker.sybil_ids[name] = None
+        victim, _ = victims[int(attacker.rng.integers(len(victims)))]
+        _send(attacker, victim, _exchange(node, attacker, -node.state.x, name))
+
+
+def replays(attacker: ByzantineTransport, _: Node) -> None:
+    """Replay a captured packet to a random node, or an own packet to its original recipient."""
+    victims = attacker.adversary.view.honest()
+    if not victims:
+        return
+    if attacker.number % 2 and attacker.sent:
+        attacker.send(*attacker.sent[int(attacker.rng.integers(len(attacker.sent)))])
+    elif attacker.captured:
+        packet = attacker.captured[int(attacker.rng.integers(len(attacker.captured)))]
+        victim, _ = victims[int(attacker.rng.integers(len(victims)))]
+        attacker.send(victim.address, packet)
+
+
+def _send(attacker: ByzantineTransport, victim: Host, packet: Packet) -> None:
+    attacker.send(victim.address, replace(packet, recipient=victim.disk.node))
+
+
+def _exchange(node: Node, attacker: ByzantineTransport, model: Vector, sender: str) -> Packet:
+    body = Exchange(
+        seq=_FIRST_SEQ + attacker.number,
+        age=max(node.state.age, 1),
+        own_steps=node.state.own_steps,
+        cycle_steps=max(node.state.cycle_steps, 1),
+        residence_s=0.0,
+        lag_cycles=0.0,
+        weight=node.config.gossip.mixing_weight,
+        payload=encode(node.config.gossip.codec, np.ascontiguousarray(model), attacker.rng),
+    )
+    return Packet(
+        swarm=node.config.swarm,
+        layout=node.layout.digest,
+        sender=sender,
+        address=attacker.transport.address,
+        incarnation=node.incarnation if sender == node.id else 1,
+        body=body,
+        own_steps=node.state.own_steps,
+    )
 
 
 ATTACKS: dict[str, Attack] = {

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -14,10 +13,9 @@ from p2pfl.core import aggregation, codecs, topology
 from p2pfl.core.topology_analysis import adjacency, diameter, ids
 from p2pfl.scenario.spec import FAULTS
 from p2pfl.sim import attacks
-from p2pfl.sim.byzantine import Adversary
 from tests.docs.playing import Session
 from tests.docs.reading import ROOT, Cell, blocks, steps
-from tests.sim.test_world import play, world
+from tests.sim.test_attacks import ran
 
 REGISTRIES: tuple[dict[str, Any], ...] = (
     aggregation.RULES,
@@ -79,17 +77,9 @@ def test_the_codec_keeps_two_digits_of_any_size_and_finds_what_is_no_number() ->
     assert not finite(codecs.encode("bfloat16", x, rng).data)
 
 
-def test_the_attack_pulls_honest_members_towards_nothing() -> None:
-    norms = []
-    for is_attacked in (False, True):
-        found, _ = world(3)
-        if is_attacked:
-            Adversary(found, "nothing-learnt", [2])
-
-        async def script(found: Any = found) -> None:
-            await asyncio.sleep(4.0)
-            honest = [host.node.state.x for host in found.hosts[:2]]
-            norms.append(float(np.linalg.norm(np.mean(honest, axis=0))))
-
-        play(found, script)
+def test_a_scenario_can_name_the_attack_and_it_pulls_honest_models_towards_zero() -> None:
+    norms = [
+        np.linalg.norm(np.mean([node.state.x for node in run.honest], axis=0))
+        for run in (ran(attack, duration={"seconds": 4.0}) for attack in ("none", "nothing-learnt"))
+    ]
     assert norms[1] < 0.8 * norms[0]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass, field
 from functools import cache
-from typing import Any, get_args
+from typing import Any
 
 import numpy as np
 import pytest
@@ -18,11 +18,10 @@ from p2pfl.scenario.checks import figures
 from p2pfl.scenario.learners import Learners
 from p2pfl.scenario.load import dump
 from p2pfl.scenario.replay import EventLog
-from p2pfl.scenario.spec import AttackName, Scenario
+from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.stage_sim import Simulation, simulate
 from p2pfl.scenario.trace import Trace
 from p2pfl.sim.attacks import (
-    ATTACKS,
     AdversaryView,
     AttackContext,
     boosted,
@@ -98,10 +97,6 @@ SILENT = 4.5
 
 
 # --- what is said -------------------------------------------------------------------------------
-
-
-def test_every_attack_that_a_scenario_can_name_is_there() -> None:
-    assert {"none", *ATTACKS} == set(get_args(AttackName))
 
 
 def test_a_sign_flip_is_the_opposite_of_the_own_model() -> None:
