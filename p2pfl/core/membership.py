@@ -69,8 +69,6 @@ class Membership:
 
     Attributes:
         refutation: this incarnation's refutation counter; every packet carries it.
-        claimed: the largest incarnation that rumours give this id. More than our own means that
-            our state was set back or copied: the next start needs a larger one still.
         due: when `tick` has something to do; before that it returns at once.
         live, alive, verified: see `MemberTable`.
         on_nack: see `FailureDetector`.
@@ -85,7 +83,7 @@ class Membership:
         *,
         max_peers: int,
     ) -> None:
-        self.refutation, self.claimed, self.due = 0, incarnation, -math.inf
+        self.refutation, self.due = 0, -math.inf
         self._me, self._incarnation = me, incarnation
         self._config, self._max_peers = config, max_peers
         self._members = members = MemberTable(me)
@@ -384,8 +382,6 @@ class Membership:
 
     def _refute(self, rumour: Rumour) -> None:
         """Refute a rumour that this incarnation is suspect or dead."""
-        if self._incarnation < rumour.incarnation <= self._incarnation + MAX_RUMOUR_LEAD:
-            self.claimed = max(self.claimed, rumour.incarnation)
         if rumour.incarnation != self._incarnation or rumour.status is Status.ALIVE:
             return
         if 0 <= rumour.refutation - self.refutation <= MAX_RUMOUR_LEAD and not self._leaving:

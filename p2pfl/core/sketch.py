@@ -38,24 +38,12 @@ def sketch_seed(swarm: str, layout: str) -> int:
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:16], "big")
 
 
-def sketched(x: Vector, seed: int) -> NDArray[np.float64]:
-    """S(x), (BUCKETS,) float64.
-
-    Args:
-        x: (d,) float32, contiguous; it is only read.
-        seed: the same for all that are compared.
-    """
-    out = np.zeros(BUCKETS)
-    for _ in add_sketch(x, seed, out):
-        pass
-    return out
-
-
 def add_sketch(x: Vector, seed: int, out: NDArray[np.float64]) -> Iterator[None]:
     """Add S(x) to `out`, yielding after each chunk so that the caller can do other work.
 
     Args:
         x: (d,) float32, contiguous; not modified.
+        seed: must be equal for sketches that are compared.
         out: (BUCKETS,) float64.
     """
     flips = np.random.PCG64(seed)

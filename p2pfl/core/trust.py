@@ -149,8 +149,14 @@ def new_digest() -> blake3:
 
 def statement_bytes(swarm: str, statement: SignedDigest) -> bytes:
     """Return the bytes that a node signs: a domain tag, the swarm and all fields but the proof."""
-    said = statement
-    fields = (swarm, said.node, said.incarnation, said.seq, said.age, said.digest)
+    fields = (
+        swarm,
+        statement.node,
+        statement.incarnation,
+        statement.seq,
+        statement.age,
+        statement.digest,
+    )
     packed: bytes = msgpack.packb(("p2pfl-snapshot-1", *fields), use_bin_type=True)
     return packed
 

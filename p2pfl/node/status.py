@@ -61,6 +61,10 @@ FIELDS: Mapping[str, Callable[[Node], Value]] = {
 """The status fields that every node gossips; `dashboard.view` defines how they are shown."""
 
 
+def _fields(node: Node) -> dict[str, Value]:
+    return {key: read(node) for key, read in FIELDS.items()}
+
+
 class SharedStatus:
     """Publishes this node's status and collects that of its peers.
 
@@ -89,7 +93,7 @@ class SharedStatus:
         now = self._node.clock()
         if self.gossip.is_due(now):
             recent = sorted(self._exchanged_at.items(), key=lambda item: -item[1])
-            values: dict[str, Value] = {key: read(self._node) for key, read in FIELDS.items()}
+            values = _fields(self._node)
             values["recent"] = [peer for peer, _ in recent]
             values["recent_ago_s"] = [max(now - at, 0.0) for _, at in recent]
             self.gossip.write(values | self._sketch, now)
@@ -126,22 +130,17 @@ class SharedStatus:
 
     def overall(self) -> dict[str, Any]:
         """Return swarm-wide statistics from the states known to this node."""
-        own: dict[str, Value] = {key: read(self._node) for key, read in FIELDS.items()}
+        own = _fields(self._node)
         _, *others = self.gossip.live()
         return {**summary([own, *others]), "consensus_distance": self._distance}
 
 
 def describe(node: Node) -> dict[str, Any]:
     """Return a node's full status as JSON-compatible data."""
-    now, state, counters, measured = (
-        node.clock(),
-        node.state,
-        node.recorder.counters,
-        node.trainer.evaluation,
-    )
-    shared = node.status
+    now, state, counters = node.clock(), node.state, node.recorder.counters
+    measured, shared = node.trainer.evaluation, node.status
     return {
-        **{key: read(node) for key, read in FIELDS.items()},
+        **_fields(node),
         "node": node.id,
         "swarm": node.config.swarm,
         "layout": node.layout.digest,

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import AsyncIterator, Callable, Collection
-from contextlib import AbstractContextManager, asynccontextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import Any, Literal
 
@@ -39,12 +39,12 @@ from p2pfl.core.messages import (
 from p2pfl.core.mixing import Mixing, finish
 from p2pfl.core.parameters import Vector
 from p2pfl.core.trust import new_digest, statement_bytes
-from p2pfl.errors import PeerError, PeerUnreachable
+from p2pfl.errors import PeerUnreachable
 from p2pfl.node import Node
 from p2pfl.ports import HandlerResult, Relay, Response, Service, Signer, Transport
 from p2pfl.sim.attacks import ATTACKS, AdversaryView, AttackContext
 from p2pfl.sim.host import Host
-from p2pfl.sim.network import MemoryTransport
+from p2pfl.sim.network import MemoryTransport, discard
 from p2pfl.sim.world import World
 
 _MARGIN = 0.99
@@ -207,7 +207,7 @@ class ByzantineTransport:
     def send(self, address: str, packet: Packet) -> None:
         """Send a packet without waiting for the reply."""
         with suppress(PeerUnreachable):
-            self.transport.call(address, packet, _ignored)
+            self.transport.call(address, packet, discard)
 
     def on_model(self, model: Vector) -> None:
         """Remember the last (d,) model received."""
@@ -296,10 +296,8 @@ class _ByzantineService:
         self._replies: OrderedDict[tuple[str, int, int], Flow | ModelReply | None] = OrderedDict()
         self._refusal: Packet | None = None
 
-    @property
-    def needs_whole_payload(self) -> bool:
-        """Delegate to the node."""
-        return self._inner.needs_whole_payload
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._inner, name)
 
     def admit(self, packet: Packet) -> Packet | None:
         """Admit every exchange that can be attacked, even if the node would refuse it."""
@@ -316,18 +314,6 @@ class _ByzantineService:
         node = self._attacker.node
         fits = node is not None and request.payload.size == node.layout.size
         return fits and self._adversary.is_active() and self._adversary.attack.forge is not None
-
-    def room(self, nbytes: int, sender: str = "") -> AbstractContextManager[Bytes]:
-        """Delegate to the node."""
-        return self._inner.room(nbytes, sender)
-
-    def on_malformed(self, address: str, error: Exception, sender: str = "") -> None:
-        """Delegate to the node."""
-        self._inner.on_malformed(address, error, sender)
-
-    def status(self) -> dict[str, Any]:
-        """Delegate to the node."""
-        return self._inner.status()
 
     def handle(self, packet: Packet) -> HandlerResult:
         """Let the node handle a request, then forge its reply."""
@@ -439,7 +425,3 @@ def _with_payload(packet: Packet, payload: Encoded) -> Packet:
     body = packet.body
     assert isinstance(body, Exchange | Flow | ModelReply | CatchUp | Model)
     return replace(packet, body=replace(body, payload=payload))
-
-
-def _ignored(_: Packet | PeerError) -> None:
-    """Nobody waits for an answer."""

@@ -428,6 +428,18 @@ class Network:
         return replaced(packet, "body", replaced(body, "payload", mine))
 
 
+@dataclass(slots=True)
+class MemoryDiscovery:
+    """The `Discovery` of one simulated process."""
+
+    network: Network
+    announcement: PeerAnnouncement
+
+    def events(self) -> AsyncGenerator[PeerAnnouncement, None]:
+        """Announce this node and yield the others."""
+        return self.network.announce(self.announcement)
+
+
 def nbytes_of(packet: Packet) -> int:
     """Return a packet's size on the wire."""
     payload = payload_of(packet.body)

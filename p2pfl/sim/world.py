@@ -22,9 +22,8 @@ import logging
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -41,7 +40,7 @@ from p2pfl.sim.faults import Conditions
 from p2pfl.sim.host import Device, Host, Presence, Process, SimSigner
 from p2pfl.sim.isolation import isolated
 from p2pfl.sim.loop import NS, HostContext, VirtualLoop
-from p2pfl.sim.network import MemoryTransport, Network
+from p2pfl.sim.network import MemoryDiscovery, MemoryTransport, Network
 
 log = logging.getLogger(__name__)
 
@@ -186,7 +185,7 @@ class World:
             transport=transport
             if self.wrap_transport is None
             else self.wrap_transport(host, transport),
-            discovery=_Discovery(self.network, announcement),
+            discovery=MemoryDiscovery(self.network, announcement),
             journal=process,
             store=process,
             clock=self._clock(host),
@@ -304,15 +303,6 @@ class World:
         host.messages += process.transport.messages
         host.presence, host.process = Presence.DOWN, None
         self._recorder.on_down(host.place)
-
-
-@dataclass(slots=True)
-class _Discovery:
-    network: Network
-    announcement: PeerAnnouncement
-
-    def events(self) -> Any:
-        return self.network.announce(self.announcement)
 
 
 @contextmanager

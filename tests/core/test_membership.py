@@ -802,14 +802,6 @@ def test_we_refute_what_is_said_against_this_life_of_ours(rumour, refutation):
         assert membership.refutation == refutation
 
 
-def test_a_rumour_of_a_later_life_of_ours_is_remembered_for_the_next_start():
-    membership = view("b")
-    membership.on_rumours(
-        [rumour_of("a", ALIVE, 9), rumour_of("a", DEAD, 7), rumour_of("a", DEAD, 2**50)], "b", 1.0
-    )
-    assert membership.claimed == 9
-
-
 def test_hearsay_may_not_run_far_ahead_of_what_the_member_said_itself():
     membership = view("bc")
     too_far = [

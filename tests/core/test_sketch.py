@@ -11,7 +11,13 @@ from hypothesis import strategies as st
 
 from p2pfl.core.mixing import consensus_distance
 from p2pfl.core.parameters import CHUNK
-from p2pfl.core.sketch import BUCKETS, sketch_seed, sketched
+from p2pfl.core.sketch import BUCKETS, add_sketch, sketch_seed
+
+
+def sketched(x: np.ndarray, seed: int) -> np.ndarray:
+    out = np.zeros(BUCKETS)
+    list(add_sketch(x, seed, out))
+    return out
 
 
 def squares(x: np.ndarray, seeds: int) -> np.ndarray:

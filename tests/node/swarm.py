@@ -35,7 +35,7 @@ from p2pfl.ports import (
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.host import SimSigner
 from p2pfl.sim.loop import VirtualLoop, run
-from p2pfl.sim.network import MemoryTransport, Network
+from p2pfl.sim.network import MemoryDiscovery, MemoryTransport, Network
 
 FAST = {"cycle_min_s": 0.1}
 """Training as fast as real nodes do it, for tests that count or time cycles."""
@@ -98,17 +98,6 @@ class Memory:
         return [event for event in self.events if isinstance(event, kind)]
 
 
-@dataclass
-class Announced:
-    """Discovery through the network's own announcements."""
-
-    network: Network
-    sighting: PeerAnnouncement
-
-    def events(self) -> Any:
-        return self.network.announce(self.sighting)
-
-
 class Swarm:
     """Nodes in one network; `start` and `stop` them inside `play`."""
 
@@ -168,7 +157,7 @@ class Swarm:
             config=settings,
             learner=learner,
             transport=around(self.network.attach(address)),
-            discovery=discovery or Announced(self.network, sighting),
+            discovery=discovery or MemoryDiscovery(self.network, sighting),
             journal=memory,
             store=store or memory,
             clock=loop.time,
