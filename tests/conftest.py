@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 
 from hypothesis import HealthCheck, settings
@@ -15,3 +16,9 @@ settings.load_profile("p2pfl")
 
 # tests start many nodes: each would compile p2pfl anew where Python is told to keep no bytecode
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+
+
+def pytest_collection_finish() -> None:
+    """Exempt imported modules from the full garbage collection that each simulation starts with."""
+    gc.collect()
+    gc.freeze()

@@ -15,8 +15,7 @@ from heapq import heappop, heappush
 import numpy as np
 
 from p2pfl.config import MembershipConfig
-from p2pfl.core.members import UNKNOWN, Member, MemberTable
-from p2pfl.core.messages import Status
+from p2pfl.core.members import ALIVE, DEAD, SUSPECT, UNKNOWN, Member, MemberTable
 
 RETRY_MAX_S = 30.0
 """Longest pause between two probes of a dead member; it bounds the time to heal a partition."""
@@ -130,12 +129,12 @@ class FailureDetector:
             return False
         if probe.is_direct:
             member.rotate()
-        if member.status is Status.DEAD or member.last_heard > probe.sent:
+        if member.status is DEAD or member.last_heard > probe.sent:
             return False
         if now > probe.deadline + self._config.probe_interval_s:
             self.degrade_health()
             return False
-        others = len(self._members.alive()) - 1 - (member.status is Status.ALIVE)
+        others = len(self._members.alive()) - 1 - (member.status is ALIVE)
         if probe.is_direct and self._config.indirect_probes and others:
             self._indirect[target] = probe.sent
             return False
@@ -171,11 +170,7 @@ class FailureDetector:
                 if member is None or member.node in self._probes:
                     continue
                 is_fresh = now - member.last_heard < self._config.probe_timeout_s
-                if (
-                    not is_fresh
-                    or member.direct_version == UNKNOWN
-                    or member.status is Status.SUSPECT
-                ):
+                if not is_fresh or member.direct_version == UNKNOWN or member.status is SUSPECT:
                     yield self._direct(member, now)
                     return
 
@@ -208,7 +203,7 @@ class FailureDetector:
         while self._retries and max(self._retries[0][0], self._next_retry) <= now:
             at, node = heappop(self._retries)
             member = self._members.known.get(node)
-            if member is None or member.status is not Status.DEAD or member.due != at:
+            if member is None or member.status is not DEAD or member.due != at:
                 continue
             if now - member.since > self._config.forget_dead_after_s:
                 self._members.forget(node)

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
-from heapq import nsmallest
+from dataclasses import dataclass, field
 from typing import TypeAlias
 
 import numpy as np
@@ -25,6 +24,8 @@ An honest rumour exceeds this only after so long a silence that the member is pr
 ADDRESSES = 4
 """Maximum number of addresses kept per member."""
 
+# globals are faster than enum attributes, and these are read for every rumour
+ALIVE, SUSPECT, DEAD = Status.ALIVE, Status.SUSPECT, Status.DEAD
 UNKNOWN: Version = (-1, -1)
 
 
@@ -70,6 +71,7 @@ class Member:
     is_new: bool = False
     is_gone: bool = False
     never_replied: bool = False
+    _rumour: tuple[object, Rumour] | None = field(default=None, repr=False, compare=False)
 
     @property
     def incarnation(self) -> int:
@@ -86,9 +88,12 @@ class Member:
         self.addresses = self.addresses[1:] + self.addresses[:1]
 
     def rumour(self) -> Rumour:
-        """Return this entry as a rumour."""
+        """Return this entry as a rumour, cached until the entry changes."""
         addresses = () if self.left else self.addresses
-        return Rumour(self.node, addresses, self.status, *self.version, self.own_steps)
+        values = (addresses, self.status, *self.version, self.own_steps)
+        if self._rumour is None or self._rumour[0] != values:
+            self._rumour = values, Rumour(self.node, *values)
+        return self._rumour[1]
 
     def is_plausible(self, rumour: Rumour) -> bool:
         """Whether a rumour is within `max_lead` of the member's own last message."""
@@ -127,7 +132,7 @@ class MemberTable:
     def alive(self) -> tuple[str, ...]:
         """Return the sorted ids of alive members, including this node (cached)."""
         if self._alive is None:
-            self._alive = self._select(lambda member: member.status is Status.ALIVE)
+            self._alive = self._select(lambda member: member.status is ALIVE)
         return self._alive
 
     def verified(self) -> tuple[str, ...]:
@@ -156,11 +161,11 @@ class MemberTable:
     def not_dead(self, node: str) -> Member | None:
         """Return a member if it is alive or suspect."""
         member = self.known.get(node)
-        return None if member is None or member.status is Status.DEAD else member
+        return None if member is None or member.status is DEAD else member
 
     def admit(self, node: str, addresses: tuple[str, ...], now: float) -> Member:
         """Add an unknown member, initially as dead."""
-        member = self.known[node] = Member(node, addresses[:ADDRESSES], Status.DEAD, now, now)
+        member = self.known[node] = Member(node, addresses[:ADDRESSES], DEAD, now, now)
         self.dead[node] = None
         return member
 
@@ -170,12 +175,12 @@ class MemberTable:
 
     def set_status(self, member: Member, status: Status, now: float) -> None:
         """Change a member's status and reset its timers and suspicions."""
-        if (member.status is Status.DEAD) != (status is Status.DEAD):
+        if (member.status is DEAD) != (status is DEAD):
             self._live = self._verified = None
         self._alive = None
         self.version += 1
         member.status, member.since, member.due, member.accusers = status, now, math.inf, ()
-        if status is Status.DEAD:
+        if status is DEAD:
             self.dead[member.node] = None
             member.must_refute = member.is_new = False
         else:
@@ -205,26 +210,25 @@ class BroadcastQueue:
         """Stop broadcasting about `node`."""
         self._transmits.pop(node, None)
 
-    def take(self, recipient: str, limit: int, own: Rumour) -> Iterator[Rumour]:
-        """Yield rumours for `recipient`; each is sent mult x ceil(log10(n + 1)) times in all."""
-        if not self._transmits:
-            return
-        max_transmits = self._config.retransmit_mult * math.ceil(
-            math.log10(self._members.live_count + 1)
-        )
-        for node in nsmallest(limit, reversed(self._transmits), key=self._transmits.__getitem__):
+    def take(self, recipient: str, limit: int, own: Callable[[], Rumour]) -> list[Rumour]:
+        """Return rumours for `recipient`; each is sent mult x ceil(log10(n + 1)) times in all."""
+        transmits, members = self._transmits, self._members
+        if not transmits:
+            return []
+        max_transmits = self._config.retransmit_mult * math.ceil(math.log10(members.live_count + 1))
+        rumours, newest_first = [], reversed(transmits)
+        for node in sorted(newest_first, key=transmits.__getitem__)[:limit]:
             if node == recipient:
                 continue
-            member = self._members.known.get(node)
-            self._transmits[node] += 1
-            if self._transmits[node] >= max_transmits or (
-                member is None and node != self._members.me
-            ):
-                del self._transmits[node]
-            if node == self._members.me:
-                yield own
-            elif member is not None:
-                yield member.rumour()
+            member = members.known.get(node)
+            if member is None and node != members.me:
+                del transmits[node]
+            else:
+                rumours.append(own() if member is None else member.rumour())
+                transmits[node] += 1
+                if transmits[node] >= max_transmits:
+                    del transmits[node]
+        return rumours
 
     def round_robin(self, recipient: str, limit: int) -> Iterator[Rumour]:
         """Yield rumours about alive members in turn, to repair lost broadcasts (anti-entropy)."""

@@ -38,7 +38,10 @@ from p2pfl.config import MembershipConfig
 from p2pfl.core.events import MemberChanged
 from p2pfl.core.failure_detector import FailureDetector, ProbeRequest
 from p2pfl.core.members import (
+    ALIVE,
+    DEAD,
     MAX_RUMOUR_LEAD,
+    SUSPECT,
     UNKNOWN,
     BroadcastQueue,
     Member,
@@ -54,7 +57,7 @@ JOINS_PER_INTERVAL = 4
 REFUSED_FACTOR = 0.5
 """Scales the suspicion timeout of a member whose host refuses connections."""
 
-_RANK = {Status.ALIVE: 0, Status.SUSPECT: 1, Status.DEAD: 2}
+_RANK = {ALIVE: 0, SUSPECT: 1, DEAD: 2}
 
 
 class Membership:
@@ -123,7 +126,7 @@ class Membership:
         if (
             member is not None
             and member.direct_version == version == member.version
-            and member.status is Status.ALIVE
+            and member.status is ALIVE
         ):
             member.last_heard = now
             if own_steps > member.direct_steps:
@@ -152,7 +155,7 @@ class Membership:
         member = self._known.get(node)
         if member is not None:
             member.rotate()
-            if member.status is not Status.DEAD:
+            if member.status is not DEAD:
                 self._probe_now(node, now)
         return self.changes()
 
@@ -161,8 +164,8 @@ class Membership:
         self._banned.add(node)
         member = self._known.get(node)
         if member is not None:
-            if member.status is not Status.DEAD:
-                self._transition(member, Status.DEAD, "denied", now)
+            if member.status is not DEAD:
+                self._transition(member, DEAD, "denied", now)
             self._forget(node)
         return self.changes()
 
@@ -173,7 +176,7 @@ class Membership:
                 self._refute(rumour)
                 continue
             member = self._known.get(rumour.node)
-            if member is None and (rumour.addresses or rumour.status is Status.DEAD):
+            if member is None and (rumour.addresses or rumour.status is DEAD):
                 member = self._admit(rumour.node, rumour.addresses, now, is_direct=False)
             if member is not None and member.is_plausible(rumour):
                 self._apply_rumour(member, rumour, sender, now)
@@ -236,12 +239,10 @@ class Membership:
         limit = self._config.rumours_per_message if limit is None else limit
         rumours = [self._own_rumour()] if self._leaving else []
         recipient = self._known.get(node)
-        if recipient is not None and (
-            recipient.must_refute or recipient.status is not Status.ALIVE
-        ):
-            status = Status.DEAD if recipient.status is Status.DEAD else Status.SUSPECT
+        if recipient is not None and (recipient.must_refute or recipient.status is not ALIVE):
+            status = DEAD if recipient.status is DEAD else SUSPECT
             rumours.append(replace(recipient.rumour(), status=status))
-        rumours += self._broadcasts.take(node, max(0, limit - len(rumours)), self._own_rumour())
+        rumours += self._broadcasts.take(node, max(0, limit - len(rumours)), self._own_rumour)
         if len(rumours) < limit:
             rumours += self._broadcasts.round_robin(node, 1)
         if recipient is not None and recipient.is_new:
@@ -298,7 +299,7 @@ class Membership:
     def _apply_direct(self, member: Member, version: Version, own_steps: int, now: float) -> None:
         """Update an entry from the member's own message."""
         before, was = member.version, member.status
-        if version[0] < before[0] or (version < before and was is not Status.ALIVE):
+        if version[0] < before[0] or (version < before and was is not ALIVE):
             member.version, member.max_lead = version, 0
         else:
             member.version = max(before, version)
@@ -311,10 +312,10 @@ class Membership:
             self._members.invalidate_verified()
         member.direct_version, member.direct_steps, member.last_heard = version, own_steps, now
         restarted = version[0] > before[0]
-        if was is not Status.ALIVE or restarted:
+        if was is not ALIVE or restarted:
             reason = "met" if before == UNKNOWN else "restarted" if restarted else "heard"
-            self._transition(member, Status.ALIVE, reason, now)
-        if was is Status.DEAD or restarted:
+            self._transition(member, ALIVE, reason, now)
+        if was is DEAD or restarted:
             if now >= self._join_budget_due:
                 self._join_budget_due = now + self._config.probe_interval_s
                 self._join_budget = JOINS_PER_INTERVAL
@@ -323,7 +324,7 @@ class Membership:
         if version > before:
             member.must_refute = False
             self._broadcasts.add(member.node)
-        elif was is not Status.ALIVE:
+        elif was is not ALIVE:
             member.must_refute = True
 
     def _apply_rumour(self, member: Member, rumour: Rumour, sender: str, now: float) -> None:
@@ -339,33 +340,33 @@ class Membership:
         if member.addresses != rumour.addresses:
             member.add_addresses(rumour.addresses, best=restarted)
         if version == before and status is was:
-            if was is Status.SUSPECT:
+            if was is SUSPECT:
                 self._add_suspicion(member, sender, now)
             return
-        if status is not Status.DEAD and (member.never_replied or not member.addresses):
+        if status is not DEAD and (member.never_replied or not member.addresses):
             return
         member.version = version
         if sender == member.node:
             member.direct_version = version
-        if status is Status.ALIVE:
+        if status is ALIVE:
             member.must_refute = False
-            if was is not Status.ALIVE or restarted:
-                self._transition(member, Status.ALIVE, "rumour", now)
+            if was is not ALIVE or restarted:
+                self._transition(member, ALIVE, "rumour", now)
             self._broadcasts.add(member.node)
-        elif status is Status.SUSPECT:
-            self._transition(member, Status.SUSPECT, f"suspected by {sender}", now)
+        elif status is SUSPECT:
+            self._transition(member, SUSPECT, f"suspected by {sender}", now)
             self._add_suspicion(member, sender, now)
             self._probe_now(member.node, now)
-        elif was is not Status.DEAD and self._was_heard_recently(member, sender, before, now):
-            if was is Status.ALIVE:
-                self._transition(member, Status.SUSPECT, f"dead to {sender}", now)
+        elif was is not DEAD and self._was_heard_recently(member, sender, before, now):
+            if was is ALIVE:
+                self._transition(member, SUSPECT, f"dead to {sender}", now)
             self._expire_at(member, now + self._suspicion_s())
             self._probe_now(member.node, now)
         else:
             left = not rumour.addresses
-            if was is not Status.DEAD or left != member.left or before == UNKNOWN:
+            if was is not DEAD or left != member.left or before == UNKNOWN:
                 reason = "left" if left else "rumour"
-                self._transition(member, Status.DEAD, reason, now, left=left)
+                self._transition(member, DEAD, reason, now, left=left)
             self._broadcasts.add(member.node)
 
     def _was_heard_recently(self, member: Member, sender: str, before: Version, now: float) -> bool:
@@ -382,7 +383,7 @@ class Membership:
 
     def _refute(self, rumour: Rumour) -> None:
         """Refute a rumour that this incarnation is suspect or dead."""
-        if rumour.incarnation != self._incarnation or rumour.status is Status.ALIVE:
+        if rumour.incarnation != self._incarnation or rumour.status is ALIVE:
             return
         if 0 <= rumour.refutation - self.refutation <= MAX_RUMOUR_LEAD and not self._leaving:
             self.refutation = rumour.refutation + 1
@@ -392,13 +393,13 @@ class Membership:
     def _transition(
         self, member: Member, status: Status, reason: str, now: float, *, left: bool = False
     ) -> None:
-        was_dead = member.status is Status.DEAD
+        was_dead = member.status is DEAD
         member.left = left
-        if status is Status.ALIVE:
+        if status is ALIVE:
             member.is_gone = False
         self._members.set_status(member, status, now)
         self._broadcasts.remove(member.node)
-        if status is Status.DEAD:
+        if status is DEAD:
             self._detector.schedule_retry(member, now)
             self.due = min(self.due, member.due)
         elif was_dead:
@@ -425,7 +426,7 @@ class Membership:
                     (m.node for m in self._known.values() if m.direct_version == UNKNOWN), None
                 )
                 if evicted is not None:
-                    self._transition(self._known[evicted], Status.DEAD, "made room", now)
+                    self._transition(self._known[evicted], DEAD, "made room", now)
             if evicted is None:
                 return None
             self._forget(evicted)
@@ -469,10 +470,10 @@ class Membership:
             member = self._known[target]
             if member.direct_version == UNKNOWN:
                 member.never_replied = True
-                self._transition(member, Status.DEAD, "never answered", now)
+                self._transition(member, DEAD, "never answered", now)
                 return
-            if member.status is Status.ALIVE:
-                self._transition(member, Status.SUSPECT, "no answer", now)
+            if member.status is ALIVE:
+                self._transition(member, SUSPECT, "no answer", now)
             self._add_suspicion(member, self._me, now)
 
     def _expire_at(self, member: Member, at: float) -> None:
@@ -485,14 +486,14 @@ class Membership:
         while self._expiries and self._expiries[0][0] <= now:
             at, node = heappop(self._expiries)
             member = self._known.get(node)
-            if member is not None and member.status is Status.SUSPECT and member.due == at:
-                self._transition(member, Status.DEAD, "suspicion confirmed", now)
+            if member is not None and member.status is SUSPECT and member.due == at:
+                self._transition(member, DEAD, "suspicion confirmed", now)
                 self._broadcasts.add(node)
 
     def _on_stall(self, late_s: float) -> None:
         """Extend all suspicion timeouts by the time for which this process was stalled."""
         self._detector.on_stall()
-        suspects = [m for m in self._known.values() if m.status is Status.SUSPECT]
+        suspects = [m for m in self._known.values() if m.status is SUSPECT]
         for member in suspects:
             member.since += late_s
             member.due += late_s
@@ -504,5 +505,5 @@ class Membership:
         self.due = min(self.due, now)
 
     def _own_rumour(self) -> Rumour:
-        status = Status.DEAD if self._leaving else Status.ALIVE
+        status = DEAD if self._leaving else ALIVE
         return Rumour(self._me, (), status, self._incarnation, self.refutation)

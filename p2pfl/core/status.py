@@ -19,7 +19,7 @@ from __future__ import annotations
 import math
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -60,6 +60,11 @@ class StatusEntry:
     def version(self) -> tuple[int, int]:
         """(incarnation, version); larger is newer."""
         return self.status.incarnation, self.status.version
+
+    def to_send(self, now: float) -> NodeStatus:
+        """Return the message with its current age."""
+        status, ago_s = self.status, max(now - self.written_at, 0.0)
+        return NodeStatus(status.node, status.incarnation, status.version, ago_s, status.values)
 
 
 class StatusGossip:
@@ -120,9 +125,7 @@ class StatusGossip:
         for node, times in again:
             self._queue[node] = times
             self._queue.move_to_end(node, last=False)
-        return tuple(
-            [replace(entry.status, ago_s=max(now - entry.written_at, 0.0)) for entry in entries]
-        )
+        return tuple([entry.to_send(now) for entry in entries])
 
     def receive(self, statuses: Iterable[NodeStatus], now: float) -> None:
         """Merge the states from a member's message, ignoring outdated ones."""
@@ -130,12 +133,8 @@ class StatusGossip:
             node, written_at, known = status.node, now - status.ago_s, self._others.get(status.node)
             if node == self._me or not self._is_live(node):
                 continue
-            new = StatusEntry(status, {}, written_at)
-            if (
-                known
-                and new.version <= known.version
-                and written_at < known.written_at + _OVERRIDE_S
-            ):
+            version = status.incarnation, status.version
+            if known and version <= known.version and written_at < known.written_at + _OVERRIDE_S:
                 continue
             values = unpack_values(status.values)
             self._others.pop(node, None)
@@ -143,7 +142,7 @@ class StatusGossip:
                 oldest = next(iter(self._others))
                 del self._others[oldest]
                 self._queue.pop(oldest, None)
-            self._others[node] = replace(new, values=values)
+            self._others[node] = StatusEntry(status, values, written_at)
             self._queue[node] = 0
             self._queue.move_to_end(node)
             clock_ms = values.get("clock_ms")

@@ -86,4 +86,4 @@ class Bandwidth:
                 flow.timer.cancel()
             flow.rate = rate
             when = loop.now_ns + max(0, round(flow.left / rate * NS))
-            flow.timer = loop.call_at_ns(when, self._end, flow, context=Context())
+            flow.timer = loop.call_at_ns(when, self._end, (flow,), Context())

@@ -94,10 +94,12 @@ class _Handle:
 class _Task(asyncio.Task[Any]):
     """A task hashed by creation order, so that a task group's set cancels deterministically."""
 
-    def __init__(self, coro: Any, *, number: int, context: Context, **options: Any) -> None:
+    def __init__(
+        self, coro: Any, number: int, context: Context, loop: VirtualLoop, name: str | None
+    ) -> None:
         # before asyncio enters the task in its own set of all
         self.number, self.context = number, context
-        super().__init__(coro, context=context, **options)
+        super().__init__(coro, context=context, loop=loop, name=name)
 
     def __hash__(self) -> int:
         return self.number
@@ -159,16 +161,20 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self, delay: float, callback: Callable[..., Any], *args: Any, context: Context | None = None
     ) -> _Handle:
         """Schedule a callback `delay` seconds from now."""
-        return self.call_at_ns(self.now_ns + _ns(delay), callback, *args, context=context)
+        return self.call_at_ns(self.now_ns + _ns(delay), callback, args, context)
 
     def call_at(  # type: ignore[override]
         self, when: float, callback: Callable[..., Any], *args: Any, context: Context | None = None
     ) -> _Handle:
         """Schedule a callback at `when` seconds."""
-        return self.call_at_ns(_ns(when), callback, *args, context=context)
+        return self.call_at_ns(_ns(when), callback, args, context)
 
     def call_at_ns(
-        self, when: int, callback: Callable[..., Any], *args: Any, context: Context | None = None
+        self,
+        when: int,
+        callback: Callable[..., Any],
+        args: tuple[Any, ...],
+        context: Context | None,
     ) -> _Handle:
         """Schedule a callback at `when` nanoseconds; ties run in the order of scheduling."""
         handle = _Handle(self, when, callback, args, context)
@@ -243,7 +249,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         """Create a task with a deterministic hash."""
         self._tasks_made += 1
         context = copy_context() if context is None else context
-        return _Task(coro, number=self._tasks_made, context=context, loop=self, name=name)
+        return _Task(coro, self._tasks_made, context, self, name)
 
     def _describe_waiters(self) -> str:
         tasks = sorted(asyncio.all_tasks(self), key=lambda task: getattr(task, "number", 0))

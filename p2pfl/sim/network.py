@@ -226,15 +226,15 @@ class Network:
         if not target.is_serving:
             # a closed port refuses at once, but the refusal can be lost too
             refused = PeerGone(f"{target.address} refuses connections")
-            self._transmit(source, target, 0, target, self._fail, call, refused)
+            self._transmit(source, target, 0, self._fail, call, refused)
             return
         nbytes = nbytes_of(call.packet)
         self._count(source, target, nbytes)
-        self._transmit(source, target, nbytes, target, self._deliver_request, call)
+        self._transmit(source, target, nbytes, self._deliver_request, call)
         probability = self.conditions.duplicate_probability
         if probability and self.rng.random() < probability:
             again = Call(source, target, call.packet, discard)
-            self._transmit(source, target, nbytes, target, self._deliver_request, again)
+            self._transmit(source, target, nbytes, self._deliver_request, again)
 
     def _deliver_request(self, call: Call) -> None:
         """Pass a request to the target's service and send its reply."""
@@ -286,9 +286,7 @@ class Network:
     def _reply(self, call: Call, reply: Packet) -> None:
         nbytes = nbytes_of(reply)
         self._count(call.target, call.source, nbytes)
-        self._transmit(
-            call.target, call.source, nbytes, call.source, self._deliver_reply, call, reply
-        )
+        self._transmit(call.target, call.source, nbytes, self._deliver_reply, call, reply)
 
     def _deliver_reply(self, call: Call, reply: Packet) -> None:
         try:
@@ -298,7 +296,7 @@ class Network:
 
     def _fail(self, call: Call, error: PeerError) -> None:
         """Report a connection error to the initiator after one latency."""
-        self._transmit(call.target, call.source, 0, call.source, call.done, error)
+        self._transmit(call.target, call.source, 0, call.done, error)
 
     def _forward(self, call: Call, request: Relay, initiator: str) -> None:
         """Relay an indirect probe, and reply with the target's ack or with a nack."""
@@ -333,7 +331,6 @@ class Network:
         source: MemoryTransport,
         target: MemoryTransport,
         nbytes: int,
-        at: MemoryTransport,
         deliver: Callable[..., None],
         *args: Any,
     ) -> None:
@@ -341,7 +338,6 @@ class Network:
 
         Args:
             nbytes: size that counts against bandwidth.
-            at: in whose context it is run.
         """
         if target.is_asleep:
             return
@@ -361,7 +357,7 @@ class Network:
             held = link.held if link.held is not None else held
         if held is not None:
             # on release, it is treated as newly sent
-            held.append(partial(self._transmit, source, target, nbytes, at, deliver, *args))
+            held.append(partial(self._transmit, source, target, nbytes, deliver, *args))
             return
         if loss and rng.random() < loss:
             return
@@ -373,7 +369,7 @@ class Network:
             latency_s *= 1 + LATE_LATENCIES * rng.random()
         keeps_order = conditions.fifo and not is_late and bool(conditions.latency_sigma or late)
         pair = (source.address, target.address) if keeps_order else None
-        call = (source if nbytes else None, pair, int(latency_s * NS), at, deliver, args)
+        call = (source if nbytes else None, pair, int(latency_s * NS), target, deliver, args)
         if nbytes and (source.up_bytes_per_s or target.down_bytes_per_s):
             lines = (
                 (f"up {source.address}", source.up_bytes_per_s),
@@ -388,7 +384,7 @@ class Network:
         source: MemoryTransport | None,
         pair: tuple[str, str] | None,
         delay_ns: int,
-        at: MemoryTransport,
+        target: MemoryTransport,
         deliver: Callable[..., None],
         args: tuple[Any, ...],
     ) -> None:
@@ -403,7 +399,7 @@ class Network:
         when = self.loop.now_ns + delay_ns
         if pair is not None:
             when = self._last[pair] = max(when, self._last.get(pair, 0))
-        self.loop.call_at_ns(when, deliver, *args, context=at.context.variables)
+        self.loop.call_at_ns(when, deliver, args, target.context.variables)
 
     def _receive(self, packet: Packet, source: MemoryTransport) -> Packet:
         """Return a packet as the receiver sees it, possibly corrupted.

@@ -309,14 +309,12 @@ class World:
 def _relaxed_gc() -> Iterator[None]:
     """Collect garbage rarely, because rescanning millions of long-lived objects is slow."""
     before = gc.get_threshold()
-    gc.collect()
-    gc.freeze()
+    gc.collect()  # frees the previous world
     gc.set_threshold(100_000, 20, 50)
     try:
         yield
     finally:
         gc.set_threshold(*before)
-        gc.unfreeze()
 
 
 def _address(place: int) -> str:

@@ -37,7 +37,7 @@ def test_what_is_due_at_the_same_time_runs_in_the_order_it_was_scheduled() -> No
         loop = here()
         loop.call_at(1.0, told.append, "first")
         loop.call_later(1.0, told.append, "second")
-        loop.call_at_ns(NS, told.append, "third")
+        loop.call_at_ns(NS, told.append, ("third",), None)
         loop.call_later(0.5, told.append, "earlier")
         loop.call_soon(told.append, "now")
         await asyncio.sleep(1.0)

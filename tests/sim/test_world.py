@@ -364,7 +364,7 @@ def test_a_learner_that_reads_a_clock_ends_the_world_though_it_swallows_the_erro
 
 
 def test_the_interpreter_is_as_it_was_afterwards() -> None:
-    before, clock = gc.get_threshold(), time.time
+    before, frozen, clock = gc.get_threshold(), gc.get_freeze_count(), time.time
     found, _ = world(1)
 
     async def script() -> None:
@@ -372,7 +372,7 @@ def test_the_interpreter_is_as_it_was_afterwards() -> None:
 
     play(found, script)
     assert gc.get_threshold() == before
-    assert gc.get_freeze_count() == 0
+    assert gc.get_freeze_count() <= frozen
     assert time.time is clock
 
 
