@@ -11,7 +11,8 @@ import pytest
 from p2pfl.core.events import Exchanged, Fault, MemberChanged, Stopped
 from p2pfl.core.mixing import consensus_distance
 from p2pfl.ports import Checkpoint, PeerAnnouncement
-from tests.node.swarm import FAST, Announced, Quadratic, Swarm, virtual
+from p2pfl.sim.network import MemoryDiscovery
+from tests.node.swarm import FAST, Quadratic, Swarm, virtual
 
 NAMES = ["a1", "b2", "c3", "d4", "e5", "f6"]
 
@@ -328,7 +329,7 @@ async def test_a_name_is_what_its_owner_says_and_not_what_discovery_says(swarm: 
     for number, (name, lie) in enumerate({"a1": "a1", "b2": "c3", "c3": "b2"}.items(), 1):
         learner = Quadratic(b[0])
         said = PeerAnnouncement((f"10.0.0.{number}:1",), name.rjust(8, "0"), name=lie)
-        swarm.start(name, learner, topology=line, discovery=Announced(swarm.network, said))
+        swarm.start(name, learner, topology=line, discovery=MemoryDiscovery(swarm.network, said))
     await asyncio.sleep(3)
     assert swarm.nodes["a1"].initiator.neighbours() == ("000000b2",)
     # who says the same of itself takes nobody's place, and is seen
