@@ -1,4 +1,4 @@
-"""The seams of the house: what a `Node` is given, and nothing else of the world.
+"""The interfaces through which a `Node` reaches the outside world.
 
 On a LAN these are aiohttp, zeroconf, a worker thread, SQLite and the monotonic clock; in the
 simulator an in-memory network, a virtual clock and a modelled compute time.
@@ -36,13 +36,13 @@ class Executor(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Update:
-    """What some local steps changed.
+    """The result of some local training steps.
 
     Attributes:
         delta: (d,) float32; the node adds it to weights that may have moved meanwhile.
         steps: local steps taken, >= 1.
         loss: mean training loss over these steps.
-        learning_rate: eta, the size of a step, to tell momentum from movement.
+        learning_rate: eta, needed to convert movement into momentum.
     """
 
     delta: Vector
@@ -53,7 +53,7 @@ class Update:
 
 @dataclass(frozen=True, slots=True)
 class Evaluation:
-    """How good some weights are on the node's test data."""
+    """The quality of some weights on the node's test data."""
 
     loss: float
     accuracy: float | None
@@ -88,7 +88,7 @@ class Learner(Protocol):
         ...
 
     def evaluate(self, weights: Vector) -> Evaluation:
-        """Measure `weights`, (d,) float32 read-only, on the test data."""
+        """Evaluate `weights`, (d,) float32 read-only, on the test data."""
         ...
 
 
@@ -97,14 +97,14 @@ class Learner(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Response:
-    """A handler's answer, and the arithmetic that makes it whole.
+    """A handler's reply, and the arithmetic that completes its payload.
 
-    The transport tells `mixing` how far the request's payload has arrived, and learns how much of
-    the answer's is final; it looks at its event loop in between, and ends with `Mixing.abort`
-    whatever happens. Where the answer is no `Flow`, the whole request is there before.
+    The transport calls `mixing.advance` as the request's payload arrives, sends the bytes that are
+    final, and yields to the event loop in between. It always calls `mixing.abort` at the end.
+    Unless the reply is a `Flow`, it receives the whole request first.
 
     Attributes:
-        packet: the answer.
+        packet: the reply.
         mixing: None where there is nothing to do.
     """
 
@@ -114,7 +114,7 @@ class Response:
 
 @dataclass(frozen=True, slots=True)
 class Relay:
-    """A handler's wish: send `packet` to `address` and give that answer to whoever asked."""
+    """A handler's instruction to send `packet` to `address` and forward the reply."""
 
     address: str
     packet: Packet
@@ -124,66 +124,65 @@ HandlerResult: TypeAlias = Response | Relay
 
 
 class Service(Protocol):
-    """What a transport serves: synchronous functions of the node."""
+    """The synchronous request handlers that a transport calls."""
 
     @property
     def needs_whole_payload(self) -> bool:
-        """Whether a payload must be there before `handle`, which judges all of it."""
+        """Whether a payload must be complete before `handle` is called."""
         ...
 
     def admit(self, packet: Packet) -> Packet | None:
-        """Look at a packet before its payload is read; a packet given back refuses it."""
+        """Check a packet before its payload is read; return a refusal, or None to accept it."""
         ...
 
     def room(self, nbytes: int, sender: str = "") -> AbstractContextManager[Bytes]:
-        """A buffer for an admitted payload; it counts as arriving until the context is left."""
+        """Provide the buffer for an admitted payload, reserved until the context exits."""
         ...
 
     def handle(self, packet: Packet) -> HandlerResult:
-        """Answer a packet; synchronous on purpose, so an exchange is atomic.
+        """Handle a request; synchronous so that an exchange is atomic.
 
-        Its payload's buffer is the handler's from now on; a large payload may still be arriving in
-        it.
+        The handler takes ownership of the payload's buffer, which may still be filling.
         """
         ...
 
     def on_malformed(self, address: str, error: Exception, sender: str = "") -> None:
-        """Somebody at `address` sent what is not a message; count it, against `sender` if sure."""
+        """Count a malformed message from `address`; give `sender` only if it is authenticated."""
         ...
 
     def status(self) -> dict[str, Any]:
-        """What people and tools may know of this node, as plain JSON values."""
+        """Return the node's public status as JSON values."""
         ...
 
 
-def _at_once() -> float:
+def _no_pause() -> float:
     return 0.0
 
 
 @dataclass(slots=True)
 class Traffic:
-    """Bytes of message bodies that a transport moved, and how fast payloads may follow.
+    """A transport's byte counters for message bodies, and its pacing hook.
 
     Attributes:
-        bytes_in, bytes_out: counted while they move.
-        is_paced: large payloads are sent in small pieces, and each asks `pause_s` before.
-        pause_s: seconds that the next piece of a payload has to wait; the node sets it where it
-            has a bound (`node/throttle.py`). A transport that carries messages whole, as the
-            simulator's, need not ask: the node then begins the next exchange later.
+        bytes_in, bytes_out: updated during transfers.
+        is_paced: large payloads are sent in small pieces, with a call of `pause_s` before each.
+        pause_s: returns the delay before the next piece; set by `node/throttle.py`. A transport
+            that delivers whole messages, like the simulator's, may ignore it: the node then delays
+            its next exchange.
     """
 
     bytes_in: int = 0
     bytes_out: int = 0
     is_paced: bool = False
-    pause_s: Callable[[], float] = _at_once
+    pause_s: Callable[[], float] = _no_pause
 
 
 class Transport(Protocol):
-    """Carries packets."""
+    """Sends requests to peers and serves theirs."""
 
     @property
     def traffic(self) -> Traffic:
-        """What was moved so far."""
+        """The bytes transferred so far."""
         ...
 
     @property
@@ -193,7 +192,7 @@ class Transport(Protocol):
 
     @property
     def authenticates(self) -> bool:
-        """Whether a packet's sender is surely the node it names (mutual TLS), relays excepted."""
+        """Whether senders are authenticated (mutual TLS); relayed replies never are."""
         ...
 
     def serve(self, service: Service) -> AbstractAsyncContextManager[None]:
@@ -211,34 +210,34 @@ class Transport(Protocol):
         room: Callable[[int], Bytes] | None = None,
         begin: Callable[[Packet], Mixing | None] | None = None,
     ) -> Packet:
-        """Send a packet and await the answer; the caller sets the time-out.
+        """Send a request and await the reply; the caller sets the timeout.
 
-        The answer's `address` is where it came from, whatever its speaker says of itself.
+        The reply's `address` is set to where it came from, regardless of what its sender claims.
 
         Args:
             address: `host:port`; a host name is looked up.
-            packet: what to say.
-            room: gives the buffer for the answer's payload; a new one if None.
-            begin: called when the answer begins to arrive; what it gives is told how far the
-                answer's payload is, as that of a `Response`.
+            packet: the request.
+            room: allocates the buffer for the reply's payload; a new array if None.
+            begin: called with the reply's header; the `Mixing` it returns is advanced as the
+                payload arrives, as in `Response`.
 
         Raises:
             PeerUnreachable: not connected, the packet never left.
             PeerTimeout: the connection broke after the packet may have left.
-            WireError: the answer is not a message.
+            WireError: the reply is malformed.
         """
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class PeerAnnouncement:
-    """Discovery's news: somebody announces itself, or said goodbye.
+    """A discovery event: a peer appeared or left.
 
     Attributes:
         addresses: `host:port`, best first.
         node: its id, None where only an address is known (a static peer).
         swarm, layout, version, name: what it announces of itself; None where not known.
-        gone: it said goodbye (or its record expired, which proves nothing).
+        gone: it withdrew its record, or the record expired; it may still be alive.
         is_keyed: its swarm has a key, and `swarm` is that key's tag; None where not known.
     """
 
@@ -256,7 +255,7 @@ class Discovery(Protocol):
     """Finds peers; never decides whether they are alive."""
 
     def events(self) -> AsyncGenerator[PeerAnnouncement, None]:
-        """Sightings as they happen, for ever; announces this node until it is closed."""
+        """Yield announcements indefinitely, and announce this node until closed."""
         ...
 
 
@@ -264,14 +263,14 @@ class Discovery(Protocol):
 
 
 class Signer(Protocol):
-    """This node's signature, and the checking of others'; see `core.trust` for what is signed.
+    """Creates and verifies signatures; `core.trust` defines what is signed.
 
     Ed25519 on devices (RFC 8032), a cheap keyed hash in the simulator.
     """
 
     @property
     def is_strict(self) -> bool:
-        """Whether only the admission key lets nodes take part, and can deny it to them."""
+        """Whether only the admission key can admit and revoke nodes."""
         ...
 
     def sign(self, message: bytes) -> bytes:
@@ -285,23 +284,23 @@ class Signer(Protocol):
     def is_signed_by_admission_key(self, message: bytes, proof: bytes) -> bool:
         """Whether `proof` (64 bytes) is the signature of the swarm's admission key.
 
-        False wherever every member holds that key: whoever can deny all must be trusted by all.
+        Always False if all members hold that key, since any of them could then revoke the rest.
         """
         ...
 
 
 class RevocationList(Protocol):
-    """Who may not take part, across restarts."""
+    """Persistent storage of revocations and the local deny list."""
 
     def fresh(self) -> tuple[Revocation, ...]:
-        """Denials that came to the list since this was last asked; all of them at first.
+        """Return the entries added since the last call; the first call returns all.
 
-        A revocation without a proof is this node's own opinion: it is obeyed and not passed on.
+        An entry without a proof is from the local deny list: it is enforced but not gossiped.
         """
         ...
 
     def keep(self, revocation: Revocation) -> None:
-        """Remember what a peer told; it was found to be signed."""
+        """Store a verified revocation received from a peer."""
         ...
 
 
@@ -310,13 +309,13 @@ class RevocationList(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class DeviceState:
-    """What is going on around a node, on its device, at one moment.
+    """A sample of the device's local time, power source and load.
 
     Attributes:
         minute: of the week, in local time: 0 is Monday 00:00.
-        is_on_battery: it is running down its battery; False where it has none, or cannot tell.
-        load: share of all processor cores that other programs take, None if nobody asked for it.
-        energy_j: what the whole machine took since the node began, None if it does not tell.
+        is_on_battery: the battery is discharging; False if there is none or its state is unknown.
+        load: share of all CPU cores used by other programs; None if not sampled.
+        energy_j: used by the whole machine since the node started; None if unavailable.
     """
 
     minute: float
@@ -326,34 +325,34 @@ class DeviceState:
 
 
 class DeviceMonitor(Protocol):
-    """Looks at the device."""
+    """Samples the state of the device."""
 
     def sample(self) -> DeviceState:
-        """What it is like now; takes milliseconds, and runs off the event loop."""
+        """Return the current state; takes milliseconds and runs off the event loop."""
         ...
 
 
-# --- memory -------------------------------------------------------------------------------------
+# --- persistence ---------------------------------------------------------------------------------
 
 
 class Journal(Protocol):
-    """Takes measurements; must not block for long and must not raise."""
+    """A sink for events; must not block for long and must not raise."""
 
     def record(self, event: Event) -> None:
-        """Keep one event."""
+        """Store one event."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """What a node needs to go on where it was.
+    """The state that a node needs to resume.
 
     Attributes:
         weights: x, (d,) float32.
         momentum, previous: m and x_previous of PROTOCOL section 3, None where not used yet.
         age, own_steps, cycles: u, h and the training cycles done.
-        peers: where members answered last, by id: they are searched for after a restart.
-        is_last: written when the node was stopped; otherwise a crash lost what came later.
+        peers: last known addresses by node id, contacted after a restart.
+        is_last: written at shutdown; otherwise a crash lost later progress.
     """
 
     weights: Vector
@@ -367,7 +366,7 @@ class Checkpoint:
 
 
 class Store(Protocol):
-    """Keeps what must survive a crash."""
+    """Durable storage for checkpoints."""
 
     def save(self, saved: Checkpoint) -> None:
         """Write a checkpoint atomically; runs off the event loop.

@@ -1,18 +1,16 @@
-"""What a received model may do: a filter for broken ones, and one for members that may lie.
+"""Filters for received models: against corrupt models, and against byzantine peers.
 
-Members that may fail but do not lie: a model so far away that it can only be broken is stopped
+Under the crash fault model, only a model so distant that it must be corrupt is stopped
 (`DistanceFilter.farthest`).
 
-Members that may lie (`fault_model = "byzantine"`, PROTOCOL section 4), with the rule `clip`: a
-model farther than `reach` times our own norm is refused (BALANCE without its decay, Fang et al.,
-CCS 2024, arXiv:2406.10416), and of what passes the difference is shortened to a clip radius that
-both ends agree on, a quantile of the distances this node has measured itself (self-centred
-clipping: He, Karimireddy & Jaggi 2022, arXiv:2202.01545). With the other rules a model waits until
-there are enough to be aggregated together (`aggregation.py`).
+With `fault_model = "byzantine"` (PROTOCOL section 4) and the rule `clip`, a model farther away than
+`max_distance` times our own norm is refused (BALANCE without its decay, Fang et al., CCS 2024,
+arXiv:2406.10416). Otherwise the difference is clipped to a radius that both ends agree on, a
+quantile of locally measured distances (self-centred clipping: He, Karimireddy & Jaggi 2022,
+arXiv:2202.01545). Other rules buffer models until there are enough to aggregate (`aggregation.py`).
 
-Rule of the file: models are judged by numbers measured here, never by a peer's word alone; of each
-peer the newest counts, so however often the Byzantine speak, they are a fifth of the quantile's
-sample and no more. It changes no weights; the books of an exchange are `exchange.py`'s.
+Decisions rest on local measurements, never on one peer's claim. Only each peer's latest distance
+counts, so sending more often gains no influence on the quantile. Nothing here changes weights.
 """
 
 from __future__ import annotations
@@ -29,25 +27,25 @@ from p2pfl.core.mixing import FlowNorm, MixResult, squared
 from p2pfl.core.parameters import Vector, chunks
 from p2pfl.core.reply_cache import OpenExchange
 
-BROKEN = 30.0
-"""A model so many times as far away as we are from zero, or usually from others, is broken."""
-STRIDES = 4.0
-"""A model so many training cycles away is within reach, whatever its norm."""
-SHORTER = 0.6
-"""The clip is so much of the quantile: a smaller quantile would do as much against ALIE (0.93 where
-the quantile itself gives 0.88), but below the share of the hostile they choose it: 12 % with 20 %
-hostile, and `mimic` takes accuracy from 0.95 to 0.41."""
+CORRUPT_FACTOR = 30.0
+"""A model is corrupt beyond this multiple of our norm or of the mean distance to peers."""
+REACH_UPDATES = 4.0
+"""A model within this many training updates is always accepted."""
+CLIP_FRACTION = 0.6
+"""The clip radius as a fraction of the quantile (accuracy under ALIE 0.93; 0.88 without). A lower
+quantile would work too, but attackers control one below their share: at 12 % with 20 % byzantine
+nodes, `mimic` lowers accuracy from 0.95 to 0.41."""
 ROUNDING = 1.05
-"""A codec's rounding may lengthen what was shortened to the clip radius by a little."""
+"""Tolerance on the clip radius for a codec's rounding."""
 
-_KNOWN_LEAST = 4
-"""Peers whose distance was measured before a quantile of them means anything."""
-_UNTRIED = 0.1
-"""Of the reach, what a difference counts for until then: after every restart a node is here."""
+_MIN_PEERS = 4
+"""Peers that must have been measured before quantiles are used."""
+_INITIAL_CLIP_FRACTION = 0.1
+"""The clip radius until then, as a fraction of the reach; applies after every restart."""
 
 
 def distance_and_norm(x: Vector, received: Encoded) -> tuple[float, float]:
-    """Of a received model v: |v - x| and |x|; both (d,) float32, in pieces."""
+    """Return |v - x| and |x| for a received model v; both are (d,) float32."""
     away = own = 0.0
     for at in chunks(x.size):
         mine = x[at]
@@ -57,96 +55,95 @@ def distance_and_norm(x: Vector, received: Encoded) -> tuple[float, float]:
 
 
 class DistanceFilter:
-    """What one node knows of the distances between models.
+    """Statistics of the distances to peers' models, and the limits derived from them.
 
     Args:
-        config: of robust mode; its quantile and reach.
-        limit: peers told apart; the one measured longest ago is forgotten first.
+        config: provides the quantile and `max_distance`.
+        limit: maximum number of peers; the least recently measured is evicted.
 
     Attributes:
-        norm: largest l2 norm that our own weights had when they were measured; 0 if never. The
-            present one would do, but for a swarm that is pushed towards zero: as it shrinks, so
-            would its reach, until honest nodes refuse each other (20 % answering with -x: accuracy
-            0.10, with the largest 0.94).
-        trained: how far our own training moves in a cycle, on average.
-        refused_by: peers that refused us for our distance, since one last mixed with us.
+        norm: largest l2 norm our weights have had; 0 if unknown. With the current norm, an attack
+            towards zero would shrink the reach until honest nodes refuse each other (20 % replying
+            with -x: accuracy 0.10, against 0.94 with the largest).
+        update_norm: mean l2 norm of a training update.
+        refused_by: peers that refused our model for its distance since the last successful mix.
     """
 
     def __init__(self, config: RobustConfig, limit: int) -> None:
-        self.norm = self.trained = 0.0
+        self.norm = self.update_norm = 0.0
         self.refused_by: set[str] = set()
         self._config, self._limit = config, limit
         self._peers: dict[str, tuple[float, int]] = {}
-        self._usual = 0.0
+        self._mean_distance = 0.0
 
-    def passed(self, peer: str, distance: float, age: int) -> None:
-        """A model of `peer` was mixed; it was so far away, and said to be so old."""
-        self.usual(distance)
+    def record_peer(self, peer: str, distance: float, age: int) -> None:
+        """Record the distance and claimed age of an accepted model of `peer`."""
+        self.record_distance(distance)
         self._peers.pop(peer, None)
         if len(self._peers) >= self._limit:
             del self._peers[next(iter(self._peers))]
         self._peers[peer] = (distance, age)
         self.refused_by.clear()
 
-    def measured(self, norm: float) -> None:
-        """Our own weights have this norm now."""
+    def record_norm(self, norm: float) -> None:
+        """Record the current norm of our own weights."""
         if math.isfinite(norm):
             self.norm = max(self.norm, norm)
 
-    def usual(self, distance: float) -> None:
-        """A model was mixed, whoever sent it; it was so far away."""
+    def record_distance(self, distance: float) -> None:
+        """Add the distance of a mixed model to the moving average."""
         if math.isfinite(distance):
-            self._usual = smoothed(self._usual, distance)
+            self._mean_distance = smoothed(self._mean_distance, distance)
 
     def farthest(self) -> float:
-        """Beyond this distance a model is broken, whatever its owner means; inf if unknown."""
-        usual = max(self.norm, self._usual)
-        return BROKEN * usual if usual > 0 else math.inf
+        """Return the distance beyond which a model counts as corrupt; inf if unknown."""
+        usual = max(self.norm, self._mean_distance)
+        return CORRUPT_FACTOR * usual if usual > 0 else math.inf
 
     @property
     def reach(self) -> float:
-        """Beyond this distance a model is refused in robust mode.
+        """The distance beyond which robust mode refuses a model.
 
-        When learning begins a few cycles take honest models farther apart than their norm says.
+        Early in training, a few updates move honest models farther apart than their norm allows.
         """
-        return max(self._config.max_distance * self.norm, STRIDES * self.trained)
+        return max(self._config.max_distance * self.norm, REACH_UPDATES * self.update_norm)
 
     def clip(self) -> float:
-        """A difference counts for so much at most; > 0 once our own norm is known."""
-        if len(self._peers) < _KNOWN_LEAST:
-            return self.reach * _UNTRIED
+        """Return the clip radius; > 0 once our own norm is known."""
+        if len(self._peers) < _MIN_PEERS:
+            return self.reach * _INITIAL_CLIP_FRACTION
         distances = sorted(distance for distance, _ in self._peers.values())
-        # between two of them as numpy's quantile, which takes ten times as long for so few
+        # interpolates like np.quantile, which is ten times slower for so few values
         below, part = divmod(self._config.quantile * (len(distances) - 1), 1)
         near, far = (distances[min(int(below) + i, len(distances) - 1)] for i in (0, 1))
-        return min(SHORTER * (near + part * (far - near)), self.reach)
+        return min(CLIP_FRACTION * (near + part * (far - near)), self.reach)
 
     def plausible_age(self, claimed: int) -> int:
-        """An age that one peer claims, as far as most others bear it out; 0 while few are known."""
-        if len(self._peers) < _KNOWN_LEAST:
+        """Cap a claimed age at the peers' median age; 0 while too few peers are known."""
+        if len(self._peers) < _MIN_PEERS:
             return 0
         ages = sorted(age for _, age in self._peers.values())
         return min(claimed, ages[(len(ages) - 1) // 2])
 
     def needs_resync(self) -> bool:
-        """Whether so many peers refused us in a row that the stray one must be us."""
+        """Whether so many peers refused our model in a row that it must be the outlier."""
         return len(self.refused_by) >= self._config.rescue_after
 
 
 class ByzantineFilter:
-    """Decides what becomes of a model in robust mode.
+    """Accepts, clips, buffers or rejects received models in robust mode.
 
     Args:
         config: how models are mixed.
         distances: of the same node.
 
     Attributes:
-        arrived: (d,) models by peer that wait to be aggregated together, each used once.
+        window: (d,) models by peer that await aggregation; each is used once.
     """
 
     def __init__(self, config: RobustConfig, distances: DistanceFilter) -> None:
         self.config = config
-        self.arrived: dict[str, Vector] = {}
+        self.window: dict[str, Vector] = {}
         self._distances = distances
 
     @property
@@ -154,13 +151,13 @@ class ByzantineFilter:
         """Whether each model is mixed alone, clipped, instead of together with others."""
         return self.config.rule == CLIP
 
-    def lie(self, pending: OpenExchange, answer: Reply) -> MixResult | None:
-        """What an answer is that no honest member gives in robust mode; None if it may be."""
-        match answer:
+    def check_reply(self, pending: OpenExchange, reply: Reply) -> MixResult | None:
+        """Return the rejection of a reply that is invalid in robust mode, otherwise None."""
+        match reply:
             case Flow() if self.clips:
                 moved = FlowNorm()
-                for at in chunks(answer.payload.size):
-                    moved.takes(squared(answer.payload.values(at)))
+                for at in chunks(reply.payload.size):
+                    moved.try_add(squared(reply.payload.values(at)))
                 distance, reach = moved.norm / pending.weight, ROUNDING * pending.clip
                 if distance <= reach:
                     return None
@@ -171,46 +168,46 @@ class ByzantineFilter:
                 return MixResult("ignored")  # a member in another mode
         return None
 
-    def shortened(self, peer: str, x: Vector, ask: Exchange) -> float | MixResult:
-        """What the weight of a model is multiplied with, in (0, 1]; or why it is not mixed.
+    def clip_factor(self, peer: str, x: Vector, request: Exchange) -> float | MixResult:
+        """Return the clipping factor for the mixing weight, in (0, 1], or the rejection.
 
         Args:
-            peer: whose model it is; if it passes, its distance is known from now on.
+            peer: the initiator; the distance of an accepted model is recorded for it.
             x: (d,) float32, our own weights.
-            ask: with the peer's model and its clip.
+            request: carries the peer's model and clip radius.
         """
-        distance, norm = distance_and_norm(x, ask.payload)
-        self._distances.measured(norm)
+        distance, norm = distance_and_norm(x, request.payload)
+        self._distances.record_norm(norm)
         reach = self._distances.reach
         if distance > reach:
             return MixResult(f"{REJECTED}{Reason.DISTANCE}", distance=distance, reach=reach)
-        clip = min(self._distances.clip(), ask.clip or math.inf)
-        self._distances.passed(peer, distance, ask.age)
+        clip = min(self._distances.clip(), request.clip or math.inf)
+        self._distances.record_peer(peer, distance, request.age)
         return min(1.0, clip / distance) if distance > 0 else 1.0
 
     def keep(self, peer: str, x: Vector, model: Encoded, age: int) -> MixResult:
-        """Keep a fresh model until there are enough to be aggregated; each is used once."""
+        """Buffer a model for aggregation, unless it is corrupt."""
         distance, norm = distance_and_norm(x, model)
-        self._distances.measured(norm)
+        self._distances.record_norm(norm)
         farthest = self._distances.farthest()
         if distance > farthest:
             return MixResult(f"{REJECTED}{Reason.NORM}", distance=distance, reach=farthest)
-        self._distances.passed(peer, distance, age)
-        self.arrived.pop(peer, None)
-        if len(self.arrived) >= self.config.window - 1:
-            del self.arrived[next(iter(self.arrived))]
-        self.arrived[peer] = model.values()
+        self._distances.record_peer(peer, distance, age)
+        self.window.pop(peer, None)
+        if len(self.window) >= self.config.window - 1:
+            del self.window[next(iter(self.window))]
+        self.window[peer] = model.values()
         return MixResult("swap")
 
     def take_window(self, neighbours: int) -> dict[str, Vector] | None:
-        """The models that are to be aggregated now, (d,) each, if there are enough.
+        """Remove and return the buffered models, (d,) each, if there are enough to aggregate.
 
         Args:
-            neighbours: that could have sent one: where they are few, no more are waited for than
-                there are, as long as the rule holds with those.
+            neighbours: their number; a node with few neighbours waits for no more models than that,
+                provided the rule is valid with so few.
         """
         wanted = min(self.config.window - 1, neighbours)
-        if len(self.arrived) < max(wanted, 1) or not is_enough(self.config, len(self.arrived)):
+        if len(self.window) < max(wanted, 1) or not is_enough(self.config, len(self.window)):
             return None
-        arrived, self.arrived = self.arrived, {}
+        arrived, self.window = self.window, {}
         return arrived

@@ -1,11 +1,10 @@
-"""Codecs: how a vector of float32 becomes bytes, chunk by chunk, and comes back.
+"""Codecs that encode float32 vectors as bytes, and encoded snapshots of the weights.
 
-Rule of the file: a codec is a pair of plain functions over whole blocks. `encode` writes the bytes
-of some values, `decode` gives exactly the values that both ends will use; PROTOCOL's invariant 1
-needs only that both ends decode the same bytes, so any codec keeps the mean of the models.
+A codec is a set of plain functions over whole blocks. Both ends of an exchange decode the same
+bytes, so even a lossy codec preserves the mean of the models (PROTOCOL invariant 1).
 
-`Snapshots` encodes the weights once per version and codec, for all who send or train on them, into
-memory that is used again: fresh pages cost several times what copying into them costs.
+`Snapshots` encodes the weights once per version and codec, into pooled buffers: allocating fresh
+pages costs several times as much as copying into them.
 
 `int8` is QSGD's unbiased stochastic rounding (Alistarh et al., NeurIPS 2017, arXiv:1610.02132) with
 one float32 scale for each block of 256 values. A new codec is one entry in `CODECS`.
@@ -28,20 +27,20 @@ Bytes: TypeAlias = NDArray[np.uint8]
 INT8_BLOCK = 256
 _INT8 = np.dtype([("scale", "<f4"), ("q", "i1", (INT8_BLOCK,))])
 _INT8_MAX_SCALE = np.finfo(np.float32).max / np.float32(128)
-"""Beyond it, 127 scales could round to infinity; the 1/128 of all numbers above are clipped."""
+"""Largest scale whose 127-fold is surely finite; the top 1/128 of float32's range is clipped."""
 
 
 @dataclass(frozen=True, slots=True)
 class Codec:
-    """One way to write values as bytes.
+    """A block encoding of float32 values.
 
     Attributes:
         block: values that are coded together; a chunk starts at a multiple of it.
         block_bytes: bytes of one block; the last block is always whole.
         encode: (values (n,) float32, rng, out (nbytes(n),) uint8) -> None.
         decode: (data (nbytes(n),) uint8, n) -> (n,) float32, a view of `data` where it can be.
-        finite: (data) -> whether every value it decodes to is a number.
-        in_place: decoded values are the very bytes, so changing the ones changes the others.
+        finite: (data) -> whether all decoded values are finite.
+        in_place: `decode` returns a view, so changing the values changes the bytes.
     """
 
     block: int
@@ -58,7 +57,7 @@ class Codec:
 
 @dataclass(frozen=True, slots=True)
 class Encoded:
-    """A vector of `size` values as bytes, in the words of `codec`."""
+    """A vector of `size` values, encoded with `codec`."""
 
     codec: str
     size: int
@@ -66,7 +65,7 @@ class Encoded:
 
     @property
     def nbytes(self) -> int:
-        """Bytes it takes, also while `data` is still to come."""
+        """The encoded size; valid before `data` has arrived."""
         return CODECS[self.codec].nbytes(self.size)
 
     def chunk(self, at: slice) -> Bytes:
@@ -80,7 +79,7 @@ class Encoded:
         CODECS[self.codec].encode(values, rng, self.chunk(at))
 
     def values(self, at: slice | None = None) -> Vector:
-        """The decoded values, (n,) float32; all of them unless `at` says which."""
+        """Decode the values `at`, or all of them, to (n,) float32."""
         at = at or slice(0, self.size)
         return CODECS[self.codec].decode(self.chunk(at), at.stop - at.start)
 
@@ -154,23 +153,23 @@ CODECS: dict[str, Codec] = {
 
 
 def largest_nbytes(size: int) -> int:
-    """Bytes of `size` values in the codec that needs most for them."""
+    """Return the largest encoded size of `size` values over all codecs."""
     return max(codec.nbytes(size) for codec in CODECS.values())
 
 
 # --- memory -------------------------------------------------------------------------------------
 
 _SMALLEST_BYTES = 1 << 20
-"""Smaller buffers are plain arrays."""
+"""Smaller buffers are not pooled."""
 
 
 class Buffers:
-    """Model-sized memory that is used again; keeps unused buffers of the size asked for last.
+    """A pool of model-sized buffers of the most recently requested size.
 
-    A buffer comes back by itself when nothing refers to it or to a view of it any more.
+    A buffer returns to the pool when the last reference to it, or to a view of it, is gone.
 
     Args:
-        spare: unused buffers kept; the price of speed is so many models of idle memory.
+        spare: maximum number of idle buffers.
     """
 
     def __init__(self, spare: int = 2) -> None:
@@ -178,7 +177,7 @@ class Buffers:
         self._free: list[memoryview] = []
 
     def take(self, nbytes: int) -> Bytes:
-        """A buffer of (nbytes,) uint8 with anything in it."""
+        """Return an uninitialised buffer of (nbytes,) uint8."""
         if nbytes < _SMALLEST_BYTES:
             return np.empty(nbytes, np.uint8)
         fitting = [block for block in self._free if block.nbytes == nbytes]
@@ -196,15 +195,15 @@ class Buffers:
 
 @dataclass(slots=True)
 class Snapshot:
-    """One version of the weights in the words of one codec.
+    """One version of the weights, encoded with one codec.
 
     Attributes:
-        encoded: complete once `work` was driven to its end.
+        encoded: complete once `work` is exhausted.
         version: changes with every change of the weights.
-        age, own_steps: of the model then.
-        taken: when.
-        users: who reads it.
-        digest: of the encoded bytes (`core.trust`), once somebody has signed it.
+        age, own_steps: of the model at that version.
+        taken: creation time, in seconds.
+        users: reference count.
+        digest: of the encoded bytes (`core.trust`); empty until it is first signed.
     """
 
     encoded: Encoded
@@ -218,10 +217,10 @@ class Snapshot:
 
 
 class Snapshots:
-    """The newest snapshot of each codec: who leases one drives its work and releases it.
+    """A reference-counted cache of the latest snapshot per codec.
 
     Args:
-        rng: for codecs that round by chance.
+        rng: for codecs with stochastic rounding.
     """
 
     def __init__(self, rng: np.random.Generator) -> None:
@@ -229,10 +228,10 @@ class Snapshots:
         self._rng = rng
         self._newest: dict[str, Snapshot] = {}
 
-    def lease(
+    def acquire(
         self, x: Vector, codec: str, *, version: int, age: int, own_steps: int, now: float
     ) -> Snapshot:
-        """The snapshot of this version of `x`, (d,) float32; a new one if there is none yet."""
+        """Return the snapshot of this version of `x`, (d,) float32, creating it if needed."""
         known = self._newest.get(codec)
         if known is None or known.version != version:
             encoded = self.blank(codec, x.size)
@@ -242,11 +241,11 @@ class Snapshots:
         return known
 
     def release(self, snapshot: Snapshot) -> None:
-        """The caller has read what it wanted."""
+        """Drop one reference to a snapshot."""
         snapshot.users -= 1
 
     def take_over(self, snapshot: Snapshot, nbytes: int) -> Bytes | None:
-        """The snapshot's memory, to be overwritten by its only user, or None if it is shared."""
+        """Hand the snapshot's buffer to its only user for overwriting; None if it is shared."""
         if snapshot.users != 1 or snapshot.encoded.data.nbytes != nbytes:
             return None
         if self._newest.get(snapshot.encoded.codec) is snapshot:
@@ -254,7 +253,7 @@ class Snapshots:
         return snapshot.encoded.data
 
     def blank(self, codec: str, size: int) -> Encoded:
-        """Room for `size` values, with anything in it."""
+        """Return an uninitialised payload of `size` values."""
         return Encoded(codec, size, self.buffers.take(CODECS[codec].nbytes(size)))
 
     def _encode(self, x: Vector, encoded: Encoded) -> Iterator[None]:

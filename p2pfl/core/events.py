@@ -1,7 +1,7 @@
-"""What a node measures of itself: events for the journal, never log lines, and counters for status.
+"""A node's measurements: events for the journal and counters for its status.
 
-Rule of the file: `at` is the node's own clock in seconds; journals add the wall time. One event,
-one row; a new field is a new column. All counters are bounded, because strangers choose the keys.
+`at` is the node's own clock in seconds; journals add the wall time. Each event is a row and each
+field a column. Counters are bounded, because untrusted peers choose their keys.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from typing import TypeAlias
 from p2pfl.core.limits import smoothed
 
 REFUSED = "refused: "
-"""Begins the outcome of what a peer did not take from us; its reason follows."""
+"""Outcome prefix, followed by the reason: a request was refused."""
 
 REJECTED = "rejected: "
-"""Begins the outcome of what we did not take from a peer; its reason follows."""
+"""Outcome prefix, followed by the reason: this node rejected a peer's model or reply."""
 
 ACCEPTED = ("flow", "swap", "catch-up", "caught-up")
 """Outcomes after which a model had, or will have, an effect at one end."""
@@ -28,10 +28,10 @@ STALENESS_EDGES = (0.0, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, math.inf)
 """Cycles: an exchange is counted where edge <= staleness < next edge."""
 
 _REASONS = 32
-"""Reasons told apart for one peer: the text of a `WireError` shows what was sent."""
+"""Distinct reasons counted per peer; the text of a `WireError` contains peer input."""
 
-_LOST_LEAST = 3
-"""Time-outs in a row at the start that are no bad luck any more."""
+_MIN_TIMEOUTS = 3
+"""Timeouts without any success that indicate a persistent problem."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +51,7 @@ class Started:
 
 @dataclass(frozen=True, slots=True)
 class Stopped:
-    """The node ended on purpose."""
+    """The node shut down cleanly."""
 
     at: float
     reason: str
@@ -76,15 +76,15 @@ class Exchanged:
 
     Attributes:
         role: "initiator" or "responder".
-        outcome: flow, adopt, adopted, cancelled, busy, refused, unreachable, timeout, wire.
+        outcome: one of `ACCEPTED`, or cancelled, busy, refused, unreachable, timeout, wire, ...
         weight: the mixing weight that was applied, 0 where nothing was mixed.
         staleness: tau in cycles, as the responder measured it.
-        distance: l2 norm of the flow divided by its weight: how far apart the two models were; of
-            what was refused for it, what was measured.
+        distance: l2 distance of the two models: the flow's norm divided by its weight, or the
+            measured distance of a rejected model.
         bytes_in, bytes_out: of payloads.
-        seconds: from the request to its answer, at the initiator; arrival of the payload, at the
+        seconds: from request to reply at the initiator; time to receive the payload at the
             responder.
-        reach: the most that `distance` might have been, where it was refused for it; else 0.
+        reach: the limit that `distance` exceeded if the model was rejected for it, otherwise 0.
     """
 
     at: float
@@ -102,7 +102,7 @@ class Exchanged:
 
 @dataclass(frozen=True, slots=True)
 class MemberChanged:
-    """What this node believes of a member changed."""
+    """A member's state changed in this node's view."""
 
     at: float
     peer: str
@@ -113,7 +113,7 @@ class MemberChanged:
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """An error of this node that it survived, such as a checkpoint that could not be written."""
+    """A non-fatal error of this node, such as a checkpoint that could not be written."""
 
     at: float
     kind: str
@@ -122,7 +122,7 @@ class Fault:
 
 @dataclass(frozen=True, slots=True)
 class Notice:
-    """A change that is no error of this node: it is throttled, or `peer` is incompatible."""
+    """A noteworthy change that is not an error, such as throttling or an incompatible `peer`."""
 
     at: float
     kind: str
@@ -132,7 +132,7 @@ class Notice:
 
 @dataclass(frozen=True, slots=True)
 class Evaluated:
-    """The model as it was evaluated: `accuracy` is None where the task has none."""
+    """An evaluation of the model; `accuracy` is None if the task has none."""
 
     at: float
     cycle: int
@@ -150,7 +150,7 @@ Event: TypeAlias = (
 
 @dataclass(slots=True)
 class Counters:
-    """Counts of one node; `limit` bounds the peers that are told apart.
+    """The counters of one node; `limit` bounds the number of peers tracked.
 
     Attributes:
         initiator, responder: exchanges by outcome, at either end.
@@ -173,8 +173,8 @@ class Counters:
 
     @property
     def has_only_timeouts(self) -> bool:
-        """Whether exchanges were tried and only ever timed out, though others are there."""
-        if self.initiator["timeout"] < _LOST_LEAST:
+        """Whether several exchanges timed out and none has ever succeeded."""
+        if self.initiator["timeout"] < _MIN_TIMEOUTS:
             return False
         return not any(
             ended[done] for ended in (self.initiator, self.responder) for done in ACCEPTED
@@ -183,8 +183,7 @@ class Counters:
     def exchange(self, role: str, outcome: str, staleness: float, distance: float | None) -> None:
         """Count one end of an exchange; `distance` is None where nothing flowed.
 
-        A distance that is not a number (weights so huge that their squares overflow) would stay in
-        the mean for ever: it is left out.
+        A non-finite distance (overflow) is skipped, because it would corrupt the mean permanently.
         """
         (self.initiator if role == "initiator" else self.responder)[outcome] += 1
         if distance is not None and math.isfinite(distance):
@@ -195,7 +194,7 @@ class Counters:
             self.staleness_counts[min(max(place, 0), len(self.staleness_counts) - 1)] += 1
 
     def count_peer_fault(self, peer: str, reason: str) -> None:
-        """Count a peer's fault; beyond the limits strangers share one entry, and so do reasons."""
+        """Count a peer's fault; peers and reasons beyond the limits share an overflow entry."""
         if peer not in self.by_peer and len(self.by_peer) >= self.limit:
             peer = "others"
         reasons = self.by_peer.setdefault(peer, Counter())

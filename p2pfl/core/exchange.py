@@ -1,16 +1,15 @@
-"""One node's model, and the bookkeeping of both ends of its exchanges: PROTOCOL sections 2 to 5.
+"""A node's model and the state machine of both ends of an exchange (PROTOCOL sections 2 to 5).
 
-`GossipState` is a state machine without I/O: it is told the time, and gives the arithmetic of whole
-vectors to its caller, as a `Mixing` that follows a payload's bytes, or as an iterator that does one
-chunk at each step and must be driven to its end. Between two chunks anything may happen.
+`GossipState` does no I/O and takes the time as an argument. It returns whole-vector arithmetic to
+the caller, either as a `Mixing` that advances as payload bytes arrive, or as an iterator that
+processes one chunk per step and must be exhausted. Other calls may interleave between chunks.
 
-Rules of the file:
-- Payloads were checked (length, layout, finiteness) where bytes became arrays.
+- Payloads have been validated (length, layout, finiteness) before they get here.
 - An exchange takes effect at both ends or at neither (`reply_cache.py`).
-- A node without history never averages, it adopts. An adoption begins a new *lineage*: flows and
-  deltas computed from replaced weights are dropped.
-- Among members that may lie (robust mode) nothing is adopted because one peer says so, and what a
-  model may do is decided in `byzantine.py`; the books are kept here in every mode.
+- An untrained node never averages: it catches up by copying a peer's weights. That starts a new
+  *lineage*, and flows and deltas computed from the replaced weights are dropped.
+- In robust mode (`fault_model = "byzantine"`) a node never catches up from a single peer's offer,
+  and `byzantine.py` filters every received model.
 """
 
 from __future__ import annotations
@@ -59,27 +58,28 @@ from p2pfl.core.reply_cache import OpenExchange, OpenExchanges, ReplyCache
 _BUSY_RETRY_S = 0.05
 _NO_HISTORY_RETRY_S = 0.5
 _EXPIRIES_PER_HORIZON = 100
-"""Looking for what is past the horizon costs a look at everything that is kept."""
+"""Expiry scans all entries, so it runs only this often per deduplication window."""
 _SCALE_SIZE = 64
-"""Of so many values a norm tells the scale; fewer may all be near zero by chance."""
+"""Smallest model whose norm indicates its scale; fewer values may all be near zero by chance."""
 
 
 class GossipState:
-    """Owns weights, age and books of one node; see the module's rules.
+    """The weights, age, open exchanges and reply cache of one node.
 
     Args:
         weights: x, (d,) float32; owned and changed in place from now on.
         config, limits: the parts of the configuration that concern exchanges.
         momentum: quasi-global momentum, restored or fresh.
-        rng: for codecs that round by chance.
-        robust: how models are mixed where members may lie; None where they do not.
+        rng: for codecs with stochastic rounding.
+        robust: settings of robust mode; None under the crash fault model.
         age, own_steps: u and h, when continuing from a checkpoint.
         first_seq: see `OpenExchanges`.
 
     Attributes:
-        gate: what is known of distances, in every mode.
-        judging: what robust mode decides; None where members do not lie.
-        is_behind: a crash cost much training: who is older is adopted first, nobody is asked.
+        distances: distance statistics, kept in every mode.
+        robust: the filter of robust mode; None under the crash fault model.
+        is_behind: a crash lost much training, so the node initiates no exchanges and catches up
+            with any older model.
     """
 
     def __init__(
@@ -110,7 +110,7 @@ class GossipState:
         self.robust = ByzantineFilter(robust, self.distances) if robust is not None else None
         self._has_scale = robust is not None or weights.size >= _SCALE_SIZE
         if self._has_scale:
-            self.distances.measured(math.sqrt(squared(weights)))
+            self.distances.record_norm(math.sqrt(squared(weights)))
         self.open_exchanges = OpenExchanges(
             horizon_s=config.dedup_window_s, limit=limits.max_unresolved, first=first_seq
         )
@@ -128,9 +128,11 @@ class GossipState:
         self._next_expiry = -math.inf
 
     def snapshot(self, codec: str, now: float) -> Snapshot:
-        """The present weights in the words of `codec`; the caller drives `snapshot.work` and ends
-        with `snapshots.release`."""
-        return self.snapshots.lease(
+        """Return the current weights, encoded with `codec`.
+
+        The caller exhausts `snapshot.work` before reading and calls `snapshots.release` after.
+        """
+        return self.snapshots.acquire(
             self.x,
             codec,
             version=self._version,
@@ -142,10 +144,11 @@ class GossipState:
     # --- changes of the model -------------------------------------------------------------------
 
     def drift(self) -> Vector | None:
-        """Momentum for the cycle that begins, gated on an exchange since the last one began.
+        """Return the momentum for the next cycle; None if nothing mixed since the last one
+        began.
 
-        Most exchanges end while we train; counted only from the end of a cycle to the start of the
-        next, hardly any would open the gate of a node that trains without a pause.
+        Mixes are counted from start to start because most exchanges finish during training: a node
+        that trains without pauses has almost none between two cycles.
         """
         mixed, self._mixes_at_start = self.mixes > self._mixes_at_start, self.mixes
         return self.momentum.gated(mixed)
@@ -165,27 +168,27 @@ class GossipState:
             return
         mixed, self._mixes_at_end = self.mixes > self._mixes_at_end, self.mixes
         x = self.x
-        yield from self._added(delta)
+        yield from self._add(delta)
         if lineage != self.lineage:
             return
         self.age = min(self.age + steps, AGE_MAX)
         self.own_steps += steps
         self.cycle_steps = steps
-        trained = math.sqrt(squared(delta))
+        update_norm = math.sqrt(squared(delta))
         if self._has_scale:
-            self.distances.measured(math.sqrt(squared(x)))
-            self.distances.trained = smoothed(self.distances.trained, trained)
-        yield from self.momentum.learn(x, learning_rate, steps, mixed, trained)
+            self.distances.record_norm(math.sqrt(squared(x)))
+            self.distances.update_norm = smoothed(self.distances.update_norm, update_norm)
+        yield from self.momentum.learn(x, learning_rate, steps, mixed, update_norm)
         if lineage != self.lineage:
             self.momentum.reset()
 
     def merge(self, moved: Vector, lineage: int) -> Iterator[None]:
-        """Add what a robust rule changed, (d,) float32, if it still concerns our weights."""
+        """Add an aggregation rule's delta, (d,) float32, unless the weights have been replaced."""
         if lineage == self.lineage:
             self.mixes += 1
-            yield from self._added(moved)
+            yield from self._add(moved)
 
-    def _added(self, delta: Vector) -> Iterator[None]:
+    def _add(self, delta: Vector) -> Iterator[None]:
         x = self.x
         self._version += 1
         for at in chunks(x.size):
@@ -194,14 +197,14 @@ class GossipState:
         self._version += 1
 
     def roll_back(self, good: Vector) -> Mixing:
-        """Return to weights that were good, (d,) float32, and begin a new lineage."""
+        """Restore earlier weights, (d,) float32, and start a new lineage."""
         return self._replace(Encoded("float32", good.size, good.view(np.uint8)), self.age)
 
     def _replace(self, model: Encoded, age: int) -> Mixing:
-        """Change to other weights at once, when they are complete.
+        """Replace the weights atomically once `model` is fully decoded.
 
-        Work that was begun on the old ones ends on the old ones; of two replacements at the same
-        time the first to be complete counts.
+        Work in progress finishes on the old array. Of two concurrent replacements, the first to
+        complete wins.
         """
         lineage, fresh = self.lineage, np.empty_like(self.x)
 
@@ -209,7 +212,7 @@ class GossipState:
             fresh[at] = model.values(at)
             return True
 
-        def ended(is_whole: bool) -> None:
+        def finalize(is_whole: bool) -> None:
             if not is_whole or lineage != self.lineage:
                 return
             self.x = fresh
@@ -220,37 +223,37 @@ class GossipState:
             self.momentum.reset()
             self._version += 1
 
-        return Mixing(model, copy, ended)
+        return Mixing(model, copy, finalize)
 
     def catch_up(self, model: Model) -> Iterator[None]:
-        """A newcomer takes the model it pulled, if it still has next to no history."""
+        """Take over a pulled model if this node is still far behind it."""
         if model.payload is not None and self.should_catch_up(model.age):
             yield from self._replace(model.payload, model.age)
 
     def catch_up_with_median(self, models: Sequence[Model]) -> Iterator[None]:
-        """A newcomer, or one that everybody refuses, takes the median of several models.
+        """Take over the coordinate-wise median of several models, to bootstrap or resync.
 
-        The ages are told by their owners, so the median is believed, as of the values.
+        Ages are self-reported, so their median is used too.
         """
-        told = [model for model in models if model.payload is not None]
-        if told:
-            ages = sorted(model.age for model in told)
-            stack = np.stack([model.payload.values() for model in told if model.payload])
+        usable = [model for model in models if model.payload is not None]
+        if usable:
+            ages = sorted(model.age for model in usable)
+            stack = np.stack([model.payload.values() for model in usable if model.payload])
             yield
-            middle = np.empty_like(self.x)
-            for at in chunks(middle.size):
-                middle[at] = np.median(stack[:, at], axis=0)
+            median = np.empty_like(self.x)
+            for at in chunks(median.size):
+                median[at] = np.median(stack[:, at], axis=0)
                 yield
             self.distances.refused_by.clear()
-            encoded = Encoded("float32", middle.size, middle.view(np.uint8))
+            encoded = Encoded("float32", median.size, median.view(np.uint8))
             yield from self._replace(encoded, ages[len(ages) // 2])
 
     def should_catch_up(self, others_age: int) -> bool:
-        """Whether our history is next to nothing beside another's of `others_age` steps."""
+        """Whether this model's age is negligible compared with `others_age` steps."""
         return self.age < (1 if self.is_behind else self._config.catch_up_ratio) * others_age
 
-    def _grow_older(self, age: int) -> None:
-        """Our lineage is as long as the longest that was mixed into it, as far as that is sure."""
+    def _raise_age(self, age: int) -> None:
+        """Raise the age to that of a mixed-in model; in robust mode only as far as plausible."""
         self.is_behind = False
         if self.robust is not None:
             age = self.distances.plausible_age(age)
@@ -262,32 +265,37 @@ class GossipState:
         """Whether one more exchange may be in flight."""
         if self.is_behind:
             return False
-        return self._share() > 0 and len(self.open_exchanges.in_flight) < self._config.max_in_flight
+        return (
+            self._request_weight() > 0
+            and len(self.open_exchanges.in_flight) < self._config.max_in_flight
+        )
 
     def open(self, peer: str, now: float) -> OpenExchange:
-        """Set a share aside for an exchange with `peer`; the caller has checked `can_initiate`."""
-        exchange = self.open_exchanges.open(peer, self.own_steps, self.lineage, self._share(), now)
-        farthest = self.distances.farthest()
+        """Open an exchange with `peer` and reserve its weight; requires `can_initiate`."""
+        exchange = self.open_exchanges.open(
+            peer, self.own_steps, self.lineage, self._request_weight(), now
+        )
+        max_distance = self.distances.farthest()
         if self.robust is not None:
             exchange.clip = self.distances.clip()
-        elif math.isfinite(farthest):
-            exchange.clip = farthest
+        elif math.isfinite(max_distance):
+            exchange.clip = max_distance
         return exchange
 
     def max_reply_weight(self) -> float:
-        """The largest weight an answer may have now; 0 where it would not be worth its bytes."""
-        return self._account().max_reply_weight(self.open_exchanges.reserved(self.lineage))
+        """Return the largest mixing weight available for a reply; 0 if it is negligible."""
+        return self._current_budget().max_reply_weight(self.open_exchanges.reserved(self.lineage))
 
-    def _share(self) -> float:
-        return self._account().request_weight(self.open_exchanges.reserved(self.lineage))
+    def _request_weight(self) -> float:
+        return self._current_budget().request_weight(self.open_exchanges.reserved(self.lineage))
 
-    def _account(self) -> MixingBudget:
+    def _current_budget(self) -> MixingBudget:
         if not self.open_exchanges.in_flight:
             self._budget.renew()
         return self._budget
 
-    def ask(self, exchange: OpenExchange, snapshot: Snapshot, now: float) -> Exchange:
-        """The question of an exchange that was opened."""
+    def build_request(self, exchange: OpenExchange, snapshot: Snapshot, now: float) -> Exchange:
+        """Build the request of an open exchange."""
         return Exchange(
             seq=exchange.seq,
             age=snapshot.age,
@@ -300,64 +308,65 @@ class GossipState:
             clip=exchange.clip,
         )
 
-    def settle(self, exchange: OpenExchange, answer: Reply) -> tuple[MixResult, Mixing | None]:
-        """Finish an exchange with whatever was answered, to it or to its QueryOutcome.
+    def settle(self, exchange: OpenExchange, reply: Reply) -> tuple[MixResult, Mixing | None]:
+        """Process the reply to an exchange or to its `QueryOutcome`.
 
         Returns:
-            What it did, and the arithmetic that is left to do.
+            The result, and the arithmetic that the caller still has to run.
         """
         if not self.open_exchanges.is_open(exchange):
             return MixResult("repeated"), None
-        if isinstance(answer, Busy) and exchange.unresolved:
+        if isinstance(reply, Busy) and exchange.unresolved:
             return MixResult("busy"), None
-        if isinstance(answer, Flow | CatchUp | CaughtUp | Cancelled) and answer.seq != exchange.seq:
+        if isinstance(reply, Flow | CatchUp | CaughtUp | Cancelled) and reply.seq != exchange.seq:
             self.unanswered(exchange, exchange.next_attempt)
             return MixResult("mismatched"), None
-        if isinstance(answer, Ack | Model):
-            # to no exchange; whoever gives it may have mixed all the same
+        if isinstance(reply, Ack | Model):
+            # not a valid reply to an exchange, but the peer may have mixed anyway
             self.unanswered(exchange, exchange.next_attempt)
             return MixResult(f"{REJECTED}{Reason.MALFORMED}"), None
-        if isinstance(answer, Refused) and answer.reason in (Reason.STALE_SEQ, Reason.RATE):
-            # a copy of our question came before, or may come later; QueryOutcome tells what became
-            # of it
+        if isinstance(reply, Refused) and reply.reason in (Reason.STALE_SEQ, Reason.RATE):
+            # a duplicate of the request may take effect; QueryOutcome finds out
             self.unanswered(exchange, exchange.next_attempt)
-            return MixResult(f"{REFUSED}{answer.reason}"), None
+            return MixResult(f"{REFUSED}{reply.reason}"), None
         times = self.times.of(exchange.peer)
         passed = (self.own_steps - exchange.own_steps) / max(self.cycle_steps, 1)
         times.lag_cycles = smoothed(times.lag_cycles, passed)
         if self.robust is not None:
-            wrong = self.robust.lie(exchange, answer)
-            if wrong is not None:
+            rejection = self.robust.check_reply(exchange, reply)
+            if rejection is not None:
                 self.open_exchanges.close(exchange)
-                return wrong, None
-        if isinstance(answer, Flow) and exchange.lineage == self.lineage:
-            most = ROUNDING * exchange.weight * exchange.clip if exchange.clip else math.inf
-            norm = FlowNorm(most)
-            self._grow_older(answer.age)
+                return rejection, None
+        if isinstance(reply, Flow) and exchange.lineage == self.lineage:
+            limit = ROUNDING * exchange.weight * exchange.clip if exchange.clip else math.inf
+            norm = FlowNorm(limit)
+            self._raise_age(reply.age)
             self.distances.refused_by.clear()
             self.mixes += 1
-            mixed = MixResult("flow", answer.weight, answer.staleness, norm)
-            return mixed, self._subtract(exchange, answer, norm)
+            mixed = MixResult("flow", reply.weight, reply.staleness, norm)
+            return mixed, self._subtract(exchange, reply, norm)
         self.open_exchanges.close(exchange)
-        match answer:
+        match reply:
             case Flow():
                 return MixResult("replaced"), None
-            case CatchUp() if self.should_catch_up(answer.age):
-                return MixResult("catch-up"), self._replace(answer.payload, answer.age)
+            case CatchUp() if self.should_catch_up(reply.age):
+                return MixResult("catch-up"), self._replace(reply.payload, reply.age)
             case ModelReply() if self.robust is not None:
-                return self._keep(self.robust, exchange.peer, answer.payload, answer.age), None
+                return self._buffer(self.robust, exchange.peer, reply.payload, reply.age), None
             case ModelReply():
                 return MixResult("ignored"), None  # a member in another mode
             case Refused():
-                if answer.reason is Reason.DISTANCE:
+                if reply.reason is Reason.DISTANCE:
                     self.distances.refused_by.add(exchange.peer)
-                return MixResult(f"{REFUSED}{answer.reason}"), None
+                return MixResult(f"{REFUSED}{reply.reason}"), None
             case _:
-                return MixResult(type(answer).__name__.lower()), None
+                return MixResult(type(reply).__name__.lower()), None
 
     def _subtract(self, exchange: OpenExchange, flow: Flow, norm: FlowNorm) -> Mixing | None:
-        """Closed before its end, the rest is left to QueryOutcome; of two at the same time one
-        works."""
+        """Start or resume subtracting a flow; return None if that is already in progress.
+
+        If it is aborted, the exchange stays open and `QueryOutcome` fetches the flow again.
+        """
         if exchange.is_settling:
             return None
         x, subtract = self.x, subtract_flow_step(self.x, flow.payload, norm)
@@ -372,14 +381,14 @@ class GossipState:
                 self._budget.settled(flow.weight)
             return flows
 
-        def ended(_: bool) -> None:
+        def finalize(_: bool) -> None:
             exchange.is_settling = False
             self._version += 1
 
-        return Mixing(flow.payload, step, ended, done=exchange.settled)
+        return Mixing(flow.payload, step, finalize, done=exchange.settled)
 
     def unanswered(self, exchange: OpenExchange, now: float) -> None:
-        """No answer came in time: the slot is free again, QueryOutcome will tell."""
+        """Free the exchange's slot and schedule a `QueryOutcome`, with exponential backoff."""
         since = max(now, exchange.started)
         self.open_exchanges.mark_unresolved(exchange, since)
         exchange.attempts += 1
@@ -388,91 +397,97 @@ class GossipState:
     # --- the responder --------------------------------------------------------------------------
 
     def refuse(self, peer: str, incarnation: int, floor: int) -> Refused | None:
-        """Note the floor of any packet; a packet of an earlier life is refused."""
+        """Record a packet's ack floor; return a refusal if its incarnation is outdated."""
         if self.reply_cache.acknowledged(peer, incarnation, floor):
             return None
         return Refused(Reason.INCARNATION, f"{incarnation} is over")
 
     def decline(self, peer: str, incarnation: int, seq: int, now: float) -> None:
-        """An exchange that was never answered does not take effect, whatever comes later."""
+        """Cancel an unanswered exchange, so that a later duplicate cannot take effect."""
         cache = self.reply_cache
         if not cache.is_finished(peer, seq) and cache.has_place(peer):
             cache.keep(peer, incarnation, Cancelled(seq), now)
 
-    def answer(
+    def on_request(
         self,
         peer: str,
         incarnation: int,
-        ask: Exchange,
+        request: Exchange,
         *,
         newest_steps: int,
         now: float,
     ) -> tuple[Reply, MixResult, Mixing | None]:
-        """Answer an exchange; its payload's buffer becomes the answer's.
+        """Handle an exchange request; the reply reuses the request's payload buffer.
 
         Args:
-            peer, incarnation: who asks; `refuse` has been called for the packet.
-            ask: what it asks; its payload may still be arriving, but in robust mode.
+            peer, incarnation: the initiator; `refuse` has been called for the packet.
+            request: its payload may still be arriving, except in robust mode.
             newest_steps: the newest own-step count known of the peer, by any route.
-            now: the present.
+            now: seconds.
 
         Returns:
-            The answer, what it did, and the arithmetic that makes the answer whole.
+            The reply, the result, and the arithmetic that completes the reply's payload.
         """
         cache = self.reply_cache
         earlier = self.refuse(peer, incarnation, 0)
         if earlier is not None:
-            # it was restarted while this payload arrived
+            # the peer restarted while this payload was arriving
             return earlier, MixResult(f"{REFUSED}{earlier.reason}"), None
-        kept = cache.find(peer, ask.seq)
-        if kept is not None:
-            if kept.is_mixing:
+        cached = cache.find(peer, request.seq)
+        if cached is not None:
+            if cached.is_mixing:
                 return Refused(Reason.STALE_SEQ, "is being answered"), MixResult("repeated"), None
-            return kept.reply, MixResult("repeated"), None
-        if cache.is_finished(peer, ask.seq):
-            return Refused(Reason.STALE_SEQ, f"{ask.seq} is finished"), MixResult("repeated"), None
-        if ask.payload.size != self.x.size:
-            detail = f"model has {ask.payload.size} values, expected {self.x.size}"
+            return cached.reply, MixResult("repeated"), None
+        if cache.is_finished(peer, request.seq):
+            return (
+                Refused(Reason.STALE_SEQ, f"{request.seq} is finished"),
+                MixResult("repeated"),
+                None,
+            )
+        if request.payload.size != self.x.size:
+            detail = f"model has {request.payload.size} values, expected {self.x.size}"
             return Refused(Reason.SHAPE, detail), MixResult(f"{REFUSED}{Reason.SHAPE}"), None
         if not cache.has_place(peer):
             return Busy(_BUSY_RETRY_S), MixResult("busy"), None
         if self.robust is not None:
-            return self._answer_robustly(self.robust, peer, incarnation, ask, newest_steps, now)
-        if ask.age < self._config.catch_up_ratio * self.age:
-            # nothing is mixed, so asked again we say just that; our model goes over the question
-            cache.keep(peer, incarnation, Cancelled(ask.seq), now)
-            offer = CatchUp(ask.seq, self.age, ask.payload)
-            return offer, MixResult("catch-up"), self._encoding(ask.payload)
-        if self.should_catch_up(ask.age):
-            adopted = CaughtUp(ask.seq)
-            cache.keep(peer, incarnation, adopted, now)
-            return adopted, MixResult("caught-up"), self._replace(ask.payload, ask.age)
-        farthest = min(self.distances.farthest(), ask.clip or math.inf)
-        return self._flow(peer, incarnation, ask, newest_steps, now, farthest=farthest)
+            return self._on_robust_request(
+                self.robust, peer, incarnation, request, newest_steps, now
+            )
+        if request.age < self._config.catch_up_ratio * self.age:
+            # nothing is mixed, so a retry gets Cancelled; our model overwrites the request
+            cache.keep(peer, incarnation, Cancelled(request.seq), now)
+            offer = CatchUp(request.seq, self.age, request.payload)
+            return offer, MixResult("catch-up"), self._encoding(request.payload)
+        if self.should_catch_up(request.age):
+            caught_up = CaughtUp(request.seq)
+            cache.keep(peer, incarnation, caught_up, now)
+            return caught_up, MixResult("caught-up"), self._replace(request.payload, request.age)
+        max_distance = min(self.distances.farthest(), request.clip or math.inf)
+        return self._mix(peer, incarnation, request, newest_steps, now, max_distance=max_distance)
 
-    def _flow(
+    def _mix(
         self,
         peer: str,
         incarnation: int,
-        ask: Exchange,
+        request: Exchange,
         newest_steps: int,
         now: float,
         *,
-        farthest: float = math.inf,
-        shortened: float = 1.0,
+        max_distance: float = math.inf,
+        scale: float = 1.0,
     ) -> tuple[Reply, MixResult, Mixing | None]:
-        """Mix, weighted by staleness.
+        """Mix the request's model into ours, weighted by staleness.
 
         Args:
-            farthest: a flow that shows the model to be farther away is stopped.
-            shortened: what the weight is multiplied with.
+            max_distance: the flow is cut off once the model proves to be farther away.
+            scale: clipping factor for the weight.
         """
         times = self.times.of(peer)
         tau = staleness(
-            version_lag_steps=newest_steps - ask.own_steps,
-            cycle_steps=ask.cycle_steps,
-            lag_cycles=ask.lag_cycles,
-            rested_s=ask.residence_s,
+            version_lag_steps=newest_steps - request.own_steps,
+            cycle_steps=request.cycle_steps,
+            lag_cycles=request.lag_cycles,
+            residence_s=request.residence_s,
             round_trip_s=max(times.small.mean_s, times.whole.mean_s),
             cycle_s=self.cycle_s,
         )
@@ -482,71 +497,77 @@ class GossipState:
             fresh_cycles=self._config.fresh_cycles,
             exponent=self._config.staleness_exponent,
         )
-        weight = min(weight, ask.weight, self.max_reply_weight())
+        weight = min(weight, request.weight, self.max_reply_weight())
         if weight == 0:
-            # for good: a copy of the question that comes later must not take effect after all
-            self.reply_cache.keep(peer, incarnation, Cancelled(ask.seq), now)
+            # cached, so that a later duplicate of the request cannot take effect
+            self.reply_cache.keep(peer, incarnation, Cancelled(request.seq), now)
             return Busy(_BUSY_RETRY_S), MixResult("busy"), None
-        weight *= shortened
+        weight *= scale
         self._budget.answered(weight)
-        self._grow_older(ask.age)
+        self._raise_age(request.age)
         self.mixes += 1
-        flow = Flow(ask.seq, self.age, weight, tau, ask.payload)
-        norm = FlowNorm(weight * farthest)
-        kept = self.reply_cache.keep(peer, incarnation, flow, now)
-        kept.is_mixing = True
+        flow = Flow(request.seq, self.age, weight, tau, request.payload)
+        norm = FlowNorm(weight * max_distance)
+        cached = self.reply_cache.keep(peer, incarnation, flow, now)
+        cached.is_mixing = True
         self._version += 1
 
-        def ended(is_whole: bool) -> None:
-            kept.is_mixing = False
+        def finalize(is_whole: bool) -> None:
+            cached.is_mixing = False
             self._version += 1
             if is_whole and self.robust is None and self._has_scale:
-                self.distances.usual(norm.norm / weight)
+                self.distances.record_distance(norm.norm / weight)
 
         step = add_flow_step(self.x, flow.payload, weight, self._rng, norm)
-        mixing = Mixing(flow.payload, step, ended, is_reply=True)
+        mixing = Mixing(flow.payload, step, finalize, is_reply=True)
         return flow, MixResult("flow", weight, tau, norm), mixing
 
-    def _answer_robustly(
+    def _on_robust_request(
         self,
-        judging: ByzantineFilter,
+        robust: ByzantineFilter,
         peer: str,
         incarnation: int,
-        ask: Exchange,
+        request: Exchange,
         newest_steps: int,
         now: float,
     ) -> tuple[Reply, MixResult, Mixing | None]:
-        """Mix what passes the gate, shortened to the clip both ends agree on; or keep it.
+        """Handle a request in robust mode: clip and mix its model, or buffer it for aggregation.
 
-        The whole payload is there: how far it is away must be known before any of it flows.
+        The payload is complete, because its distance must be known before anything is mixed.
         """
-        cancelled = Cancelled(ask.seq)
-        if 0 in (self.age, ask.age) or self.should_catch_up(self.distances.plausible_age(ask.age)):
-            # who has no history has nothing to judge by; it pulls several models first
+        cancelled = Cancelled(request.seq)
+        if 0 in (self.age, request.age) or self.should_catch_up(
+            self.distances.plausible_age(request.age)
+        ):
+            # an untrained node has no reference to filter by; it pulls several models first
             self.reply_cache.keep(peer, incarnation, cancelled, now)
             return Busy(_NO_HISTORY_RETRY_S), MixResult("busy"), None
-        if not judging.clips:
+        if not robust.clips:
             self.reply_cache.keep(peer, incarnation, cancelled, now)
-            kept = self._keep(judging, peer, ask.payload, ask.age)
-            if kept.outcome != "swap":
-                return Refused(Reason.NORM, "broken"), kept, None
-            mine = self.snapshots.blank(ask.payload.codec, self.x.size)
-            return ModelReply(ask.seq, self.age, self.own_steps, mine), kept, self._encoding(mine)
-        shortened = judging.shortened(peer, self.x, ask)
-        if isinstance(shortened, MixResult):
+            result = self._buffer(robust, peer, request.payload, request.age)
+            if result.outcome != "swap":
+                return Refused(Reason.NORM, "broken"), result, None
+            mine = self.snapshots.blank(request.payload.codec, self.x.size)
+            return (
+                ModelReply(request.seq, self.age, self.own_steps, mine),
+                result,
+                self._encoding(mine),
+            )
+        scale = robust.clip_factor(peer, self.x, request)
+        if isinstance(scale, MixResult):
             self.reply_cache.keep(peer, incarnation, cancelled, now)
-            detail = f"{shortened.distance:.3g} away, expected at most {shortened.reach:.3g}"
-            return Refused(Reason.DISTANCE, detail), shortened, None
-        return self._flow(peer, incarnation, ask, newest_steps, now, shortened=shortened)
+            detail = f"{scale.distance:.3g} away, expected at most {scale.reach:.3g}"
+            return Refused(Reason.DISTANCE, detail), scale, None
+        return self._mix(peer, incarnation, request, newest_steps, now, scale=scale)
 
-    def _keep(self, judging: ByzantineFilter, peer: str, model: Encoded, age: int) -> MixResult:
-        kept = judging.keep(peer, self.x, model, age)
-        if kept.outcome == "swap":
-            self._grow_older(age)
-        return kept
+    def _buffer(self, robust: ByzantineFilter, peer: str, model: Encoded, age: int) -> MixResult:
+        result = robust.keep(peer, self.x, model, age)
+        if result.outcome == "swap":
+            self._raise_age(age)
+        return result
 
     def _encoding(self, encoded: Encoded) -> Mixing:
-        """Writes our weights, as they are now, into `encoded`."""
+        """Return the work of encoding the current weights into `encoded`."""
         x, rng = self.x, self._rng
 
         def step(at: slice) -> bool:
@@ -555,28 +576,30 @@ class GossipState:
 
         return Mixing(encoded, step)
 
-    def on_query_outcome(self, peer: str, incarnation: int, ask: QueryOutcome, now: float) -> Reply:
-        """The answer that was given to `ask.seq`, or from now on CANCELLED."""
+    def on_query_outcome(
+        self, peer: str, incarnation: int, request: QueryOutcome, now: float
+    ) -> Reply:
+        """Return the cached reply to an exchange; an unknown exchange is cancelled permanently."""
         cache = self.reply_cache
-        kept = cache.find(peer, ask.seq)
-        if kept is not None:
-            return Busy(_BUSY_RETRY_S) if kept.is_mixing else kept.reply
-        cancelled = Cancelled(ask.seq)
-        if not cache.is_finished(peer, ask.seq):
+        cached = cache.find(peer, request.seq)
+        if cached is not None:
+            return Busy(_BUSY_RETRY_S) if cached.is_mixing else cached.reply
+        cancelled = Cancelled(request.seq)
+        if not cache.is_finished(peer, request.seq):
             if not cache.has_place(peer):
                 return Busy(_BUSY_RETRY_S)
             cache.keep(peer, incarnation, cancelled, now)
         return cancelled
 
     def model(self, codec: str) -> tuple[Model, Mixing | None]:
-        """Our weights for a newcomer, or an empty answer while we have no history either."""
+        """Reply to a `Pull` with the weights, or without a payload while the model is untrained."""
         if self.age == 0:
             return Model(0, None), None
         encoded = self.snapshots.blank(codec, self.x.size)
         return Model(self.age, encoded), self._encoding(encoded)
 
     def expire(self, now: float) -> list[OpenExchange]:
-        """Let go of what is past the horizon; returns exchanges whose end was never learnt."""
+        """Drop entries older than the deduplication window; return the abandoned exchanges."""
         if now < self._next_expiry:
             return []
         self._next_expiry = now + self._config.dedup_window_s / _EXPIRIES_PER_HORIZON

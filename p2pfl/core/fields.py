@@ -1,9 +1,8 @@
-"""What one field of a message may be: a check for each kind of value that strangers send.
+"""Validators for the fields of untrusted messages.
 
-Rules of the file: a check takes a field's name and whatever msgpack made of its bytes; it returns
-the value as messages hold it, or raises a `WireError` that gives the value and what was expected.
-A check that has bounds is made by a function that takes them. What is shown of a wrong value is
-bounded, however large or deep it is. A field's check is its annotation, in `messages.py`.
+A validator takes a field's name and its decoded msgpack value. It returns the converted value or
+raises a `WireError` with the abbreviated value and what was expected. `messages.py` attaches
+validators to fields with `Annotated`.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from p2pfl.errors import WireError
 from p2pfl.text import printable
 
 Check: TypeAlias = Callable[[str, Any], Any]
-"""(the field's name, what came) -> the value as messages hold it."""
+"""(field name, received value) -> validated value."""
 
 _MAX_COUNT = 2**63 - 1
 _ADDRESS_CHARS = 80
@@ -30,55 +29,55 @@ REAL_MAX = 1e100
 """More than any distance of float32 vectors; sums and products of a few such numbers are finite."""
 
 _BRIEF = reprlib.Repr()
-"""Shows what strangers sent: to a bounded depth and length, whatever it is."""
+"""Bounds the depth and length of the repr of untrusted values."""
 _BRIEF.maxstring = _BRIEF.maxother = 60
 
 
-def shown(value: Any) -> str:
-    """A value as an error's text shows it, in 60 characters at most."""
+def brief_repr(value: Any) -> str:
+    """Return a repr of at most 60 characters, for error messages."""
     brief = _BRIEF.repr(value)
     return brief if len(brief) <= 60 else f"{brief[:57]}..."
 
 
 def count(name: str, value: Any) -> int:
-    """An integer from 0 on; a truth value is none."""
+    """Accept a non-negative integer, but not a bool."""
     if type(value) is not int or not 0 <= value <= _MAX_COUNT:
-        raise WireError(f"{name} is {shown(value)}, expected an integer from 0 to 2^63 - 1")
+        raise WireError(f"{name} is {brief_repr(value)}, expected an integer from 0 to 2^63 - 1")
     return value
 
 
 def count_to(power: int) -> Check:
-    """An integer from 0 to 2^`power`."""
+    """Accept an integer from 0 to 2^`power`."""
 
     def check(name: str, value: Any) -> int:
         if count(name, value) > 2**power:
-            raise WireError(f"{name} is {shown(value)}, expected at most 2^{power}")
+            raise WireError(f"{name} is {brief_repr(value)}, expected at most 2^{power}")
         return int(value)
 
     return check
 
 
 def real(name: str, value: Any) -> float:
-    """A number that is not negative, and that can be reckoned with."""
+    """Accept a number from 0 to `REAL_MAX`."""
     if type(value) not in (int, float) or not 0 <= value <= REAL_MAX:
         wanted = f"a finite number from 0 to {REAL_MAX:g}"
-        raise WireError(f"{name} is {shown(value)}, expected {wanted}")
+        raise WireError(f"{name} is {brief_repr(value)}, expected {wanted}")
     return float(value)
 
 
 def text(longest: int) -> Check:
-    """A string of at most so many characters."""
+    """Accept a string of at most `longest` characters."""
 
     def check(name: str, value: Any) -> str:
         if not isinstance(value, str) or len(value) > longest:
-            raise WireError(f"{name} is {shown(value)}, expected at most {longest} characters")
+            raise WireError(f"{name} is {brief_repr(value)}, expected at most {longest} characters")
         return value
 
     return check
 
 
 def label(longest: int) -> Check:
-    """Text for people to read; what cannot be shown is replaced, because not all Pythons agree."""
+    """Accept display text; unprintable characters vary by Python version, so they are replaced."""
     short = text(longest)
 
     def check(name: str, value: Any) -> str:
@@ -88,16 +87,17 @@ def label(longest: int) -> Check:
 
 
 def address(name: str, value: Any) -> str:
-    """`IP:port` in its one spelling: a name would be looked up, and other text goes into logs.
+    """Accept a canonical `IP:port`; a name would cause a lookup, and other text would reach
+    logs.
 
-    A zone (`%eth0`) is its speaker's own and says nothing here.
+    An IPv6 zone (`%eth0`) is local to the sender and is removed.
     """
     if isinstance(value, str) and len(value) <= _ADDRESS_CHARS:
         bare = _ZONE.sub("]", value)
         host, _, port = bare.rpartition(":")
         if _PORT.fullmatch(port) and int(port) <= 65_535 and _is_canonical(host):
             return bare
-    raise WireError(f"{name} is {shown(value)}, expected IP:port as in 10.0.0.5:4000")
+    raise WireError(f"{name} is {brief_repr(value)}, expected IP:port as in 10.0.0.5:4000")
 
 
 def _is_canonical(host: str) -> bool:
@@ -111,83 +111,83 @@ def _is_canonical(host: str) -> bool:
 
 
 def matches(pattern: str) -> Check:
-    """A string that is of the pattern from its first character to its last."""
+    """Accept a string that fully matches `pattern`."""
     compiled = re.compile(pattern)
 
     def check(name: str, value: Any) -> str:
         if not isinstance(value, str) or not compiled.fullmatch(value):
-            raise WireError(f"{name} is {shown(value)}, expected {pattern}")
+            raise WireError(f"{name} is {brief_repr(value)}, expected {pattern}")
         return value
 
     return check
 
 
 def one_of(kind: type[StrEnum]) -> Check:
-    """A member of an enumeration, by its value."""
+    """Accept the value of a member of an enumeration."""
     known = {member.value: member for member in kind}
 
     def check(name: str, value: Any) -> Any:
         if not isinstance(value, str) or value not in known:
-            raise WireError(f"{name} is {shown(value)}, expected one of {', '.join(known)}")
+            raise WireError(f"{name} is {brief_repr(value)}, expected one of {', '.join(known)}")
         return known[value]
 
     return check
 
 
 def codec_name(name: str, value: Any) -> str:
-    """A codec that we have."""
+    """Accept the name of a registered codec."""
     if not isinstance(value, str) or value not in CODECS:
-        raise WireError(f"{name} is {shown(value)}, expected one of {', '.join(CODECS)}")
+        raise WireError(f"{name} is {brief_repr(value)}, expected one of {', '.join(CODECS)}")
     return value
 
 
 def raw(*lengths: int) -> Check:
-    """Bytes, as many as one of `lengths`."""
+    """Accept bytes of one of the given lengths."""
 
     def check(name: str, value: Any) -> bytes:
         if type(value) is not bytes or len(value) not in lengths:
             wanted = " or ".join(map(str, lengths))
-            raise WireError(f"{name} is {shown(value)}, expected {wanted} bytes")
+            raise WireError(f"{name} is {brief_repr(value)}, expected {wanted} bytes")
         return value
 
     return check
 
 
 def packed(longest: int) -> Check:
-    """Bytes that are looked into later, at most so many."""
+    """Accept at most `longest` opaque bytes."""
 
     def check(name: str, value: Any) -> bytes:
         if type(value) is not bytes or len(value) > longest:
-            raise WireError(f"{name} is {shown(value)}, expected at most {longest} bytes")
+            raise WireError(f"{name} is {brief_repr(value)}, expected at most {longest} bytes")
         return value
 
     return check
 
 
 def optional(inner: Check) -> Check:
-    """None, or what `inner` takes."""
+    """Accept None or a value that `inner` accepts."""
     return lambda name, value: None if value is None else inner(name, value)
 
 
 def many(inner: Check, most: int) -> Check:
-    """A list of at most `most` values that `inner` takes, as a tuple."""
+    """Accept a list of at most `most` values that `inner` accepts, as a tuple."""
 
     def check(name: str, value: Any) -> tuple[Any, ...]:
         if not isinstance(value, list) or len(value) > most:
-            raise WireError(f"{name} is {shown(value)}, expected a list of at most {most}")
+            raise WireError(f"{name} is {brief_repr(value)}, expected a list of at most {most}")
         return tuple(inner(name, item) for item in value)
 
     return check
 
 
 def record(name: str, values: Any, checks: dict[str, Check]) -> dict[str, Any]:
-    """A list with exactly these fields in this order, by their names.
+    """Validate a list of positional fields and return them by name.
 
     Raises:
-        WireError: it is no such list, or what the first wrong field's check says.
+        WireError: it is not a list of that length, or a field is invalid.
     """
     if not isinstance(values, list) or len(values) != len(checks):
-        raise WireError(f"{name} is {shown(values)}, expected {len(checks)} fields")
+        raise WireError(f"{name} is {brief_repr(values)}, expected {len(checks)} fields")
     return {
         field: check(f"{name}.{field}", value)
         for (field, check), value in zip(checks.items(), values, strict=True)
@@ -195,7 +195,7 @@ def record(name: str, values: Any, checks: dict[str, Check]) -> dict[str, Any]:
 
 
 def checks_of(kind: type[Any]) -> dict[str, Check]:
-    """The checks of a message's fields, in their order; a field without one travels elsewhere."""
+    """Return the validators of a dataclass in field order, skipping fields that have none."""
     hints = get_type_hints(kind, include_extras=True)
     return {
         name: hint.__metadata__[0] for name, hint in hints.items() if hasattr(hint, "__metadata__")
@@ -203,6 +203,6 @@ def checks_of(kind: type[Any]) -> dict[str, Check]:
 
 
 def parsed(kind: type[Any]) -> Check:
-    """A list with the fields of a dataclass, as the dataclass."""
+    """Accept a list of the fields of dataclass `kind`, as an instance."""
     checks = checks_of(kind)
     return lambda name, value: kind(**record(name, value, checks))

@@ -1,14 +1,13 @@
-"""Limits by time and rate: round-trip times, token buckets, and the pace of training and saving.
+"""Timeouts, rate limits, and the pacing of training and checkpoints.
 
-    RttEstimator, PeerTimes    how long to wait for an answer, estimated as TCP does it (RFC 6298)
-    TokenBucket                what this node may take of the LAN
-    RateLimiter                what one peer may take of our time
-    Unanswered                 how often we ask where nobody ever answered
-    StepController             local steps of a training cycle
-    CheckpointPace             when the next checkpoint is due
+    RttEstimator, PeerTimes    reply timeouts, estimated as in TCP (RFC 6298)
+    TokenBucket                this node's bandwidth limit
+    RateLimiter                request rate limit per peer
+    ContactBackoff             backoff for addresses that never replied
+    StepController             local steps per training cycle
+    CheckpointPace             the checkpoint schedule
 
-Rule of the file: pure; time is `now`, by this node's own clock; whatever strangers choose the keys
-of is bounded.
+Time is the argument `now`, by this node's clock. Every table keyed by untrusted input is bounded.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ _SMOOTHING = 0.2
 
 _MISSES_MAX = 4
 _MEDIAN_KEPT = 32
-"""So many questions are answered with one median of all peers: to sort them costs."""
+"""Calls that reuse the cached median, because sorting all peers is expensive."""
 
 
 def smoothed(mean: float, value: float) -> float:
@@ -33,10 +32,10 @@ def smoothed(mean: float, value: float) -> float:
 
 @dataclass(slots=True)
 class RttEstimator:
-    """How long answers take: mean and deviation.
+    """Smoothed mean and deviation of round-trip times.
 
     Attributes:
-        misses: answers in a row that did not come.
+        misses: consecutive timeouts.
     """
 
     mean_s: float = 0.0
@@ -44,7 +43,7 @@ class RttEstimator:
     misses: int = 0
 
     def on_reply(self, seconds: float) -> None:
-        """An answer came after `seconds`."""
+        """Record a reply that took `seconds`."""
         if self.mean_s == 0:
             self.deviation_s = seconds / 2
         else:
@@ -53,15 +52,15 @@ class RttEstimator:
         self.misses = 0
 
     def on_timeout(self) -> None:
-        """No answer came in time."""
+        """Record a timeout."""
         self.misses = min(self.misses + 1, _MISSES_MAX)
 
     def timeout_s(self) -> float:
-        """How long to wait for the next one; 0 while nothing is known.
+        """Return the timeout for the next request; 0 without measurements.
 
-        Where it is known how long answers take, one that does not come is lost rather than late:
-        to wait ever longer would leave a lossy link idle (30 % loss, 20 nodes: accuracy 0.90 with
-        doubling four times, 0.95 with once).
+        It doubles only once: a missing reply is more likely lost than late, and further backoff
+        leaves a lossy link idle (30 % loss, 20 nodes: accuracy 0.90 with four doublings, 0.95 with
+        one).
         """
         longest_usual = max(4 * self.mean_s, self.mean_s + 4 * self.deviation_s)
         return longest_usual * (2.0 if self.misses else 1.0)
@@ -72,9 +71,9 @@ class PeerRtt:
     """Moving averages of one peer.
 
     Attributes:
-        small: answers to small messages: the round trip.
-        whole: answers to whole exchanges, payload included.
-        lag_cycles: own cycles that passed between asking it and applying its answer.
+        small: round trips without a payload.
+        whole: round trips of exchanges, payload included.
+        lag_cycles: own cycles between sending a request and applying its reply.
     """
 
     small: RttEstimator = field(default_factory=RttEstimator)
@@ -83,15 +82,15 @@ class PeerRtt:
 
 
 class PeerTimes:
-    """The round-trip times of up to `limit` peers; the one known longest is forgotten first."""
+    """The round-trip times of up to `limit` peers; the oldest entry is evicted first."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self._peers: dict[str, PeerRtt] = {}
-        self._median_s, self._looks = 0.0, 0
+        self._median_s, self._calls = 0.0, 0
 
     def of(self, peer: str) -> PeerRtt:
-        """Those of one peer, new ones if there are none."""
+        """Return a peer's estimators, creating them if needed."""
         times = self._peers.get(peer)
         if times is None:
             if len(self._peers) >= self._limit:
@@ -99,23 +98,23 @@ class PeerTimes:
             times = self._peers[peer] = PeerRtt()
         return times
 
-    def usual_s(self) -> float:
-        """How long the median peer takes to answer an exchange; 0 while nothing is known."""
-        if self._looks == 0 or self._median_s == 0:
+    def median_s(self) -> float:
+        """Return the median exchange time over all peers; 0 without measurements."""
+        if self._calls == 0 or self._median_s == 0:
             means = sorted([m.whole.mean_s for m in self._peers.values() if m.whole.mean_s > 0])
             self._median_s = means[(len(means) - 1) // 2] if means else 0.0
-        self._looks = (self._looks + 1) % _MEDIAN_KEPT
+        self._calls = (self._calls + 1) % _MEDIAN_KEPT
         return self._median_s
 
     def slowness(self, peer: str) -> float:
-        """How many times as long as the median peer one takes to answer an exchange; or 1."""
-        known, usual_s = self._peers.get(peer), self.usual_s()
-        if known is None or known.whole.mean_s == 0 or usual_s == 0:
+        """Return a peer's exchange time relative to the median, at least 1."""
+        known, median_s = self._peers.get(peer), self.median_s()
+        if known is None or known.whole.mean_s == 0 or median_s == 0:
             return 1.0
-        return max(known.whole.mean_s / usual_s, 1.0)
+        return max(known.whole.mean_s / median_s, 1.0)
 
     def timeout_s(self, peer: str, *, whole: bool) -> float:
-        """How long an answer of `peer` may take, judged by other peers while it is new; or 0."""
+        """Return the timeout for `peer`, based on other peers if it is new; 0 if all are."""
         known = self._peers.get(peer) or PeerRtt()
         mine = known.whole if whole else known.small
         if mine.mean_s > 0:
@@ -128,27 +127,25 @@ class PeerTimes:
 # --- rates ----------------------------------------------------------------------------------------
 
 BURST_S = 1.0
-"""What was not used is kept for so long: a cycle of training is not lost."""
+"""Capacity of the bucket in seconds of its rate: enough to span a training cycle."""
 
 
 class TokenBucket:
-    """What one node may take of the LAN: a token bucket that may go into debt, and a promise.
+    """A bandwidth limit: a token bucket that allows debt, with reservations.
 
-        counted     what has moved, told as a running total; it can only be paid for afterwards
-        promised    what an exchange that begins now is going to move (a virtual clock, as in the
-                    generic cell rate algorithm, ITU-T I.371): the next one begins when that is
-                    through
+    Transferred bytes are charged afterwards, from a running total. In addition, each exchange
+    reserves its bytes on a virtual clock (generic cell rate algorithm, ITU-T I.371).
 
-    Without the promise all that wants to begin would begin in the one moment without debt, and each
-    would then get a share so small that its other end gives it up. A promise ends by itself, at the
-    time at which it could have been kept: nobody holds our rate by being slow.
+    Without reservations, all waiting exchanges would start as soon as the debt is paid, and each
+    would get so little bandwidth that it times out. Reservations expire on schedule, so a slow peer
+    cannot hold bandwidth.
 
-    Over any T seconds at most rate x (T + `BURST_S`) moves, and one piece for each payload that is
-    on its way.
+    In any T seconds at most rate x (T + `BURST_S`) bytes move, plus one piece per payload in
+    transit.
 
     Args:
         rate_bytes_per_s: sustained, > 0.
-        now: seconds; the bucket is empty then, and owes nothing.
+        now: seconds; the bucket starts empty and without debt.
     """
 
     def __init__(self, rate_bytes_per_s: float, now: float) -> None:
@@ -156,49 +153,49 @@ class TokenBucket:
         self._left = 0.0
         self._at = now
         self._total = 0
-        self._promised_until = now
+        self._reserved_until = now
 
-    def counted(self, total: int, now: float) -> None:
-        """So many bytes have moved in all, since the beginning."""
+    def charge(self, total: int, now: float) -> None:
+        """Refill the bucket and charge it up to the running `total` of bytes."""
         earned = (now - self._at) * self.rate_bytes_per_s
         self._left = min(self._left + earned, BURST_S * self.rate_bytes_per_s)
         self._left -= total - self._total
         self._at, self._total = now, total
 
     def debt_s(self) -> float:
-        """How long it takes, from when it was counted last, until what has moved is paid for."""
+        """Return the seconds from the last `charge` until the debt is paid."""
         return max(-self._left / self.rate_bytes_per_s, 0.0)
 
     def wait_s(self, now: float, counted: int = 0) -> float:
-        """How long, from when it was counted last, until the next exchange may begin.
+        """Return the seconds from the last `charge` until the next exchange may start.
 
         Args:
             now: seconds.
             counted: bytes of that exchange that may have been counted before it was allowed.
         """
         owed_s = self.debt_s() - counted / self.rate_bytes_per_s
-        return max(owed_s, self._promised_until - BURST_S - now, 0.0)
+        return max(owed_s, self._reserved_until - BURST_S - now, 0.0)
 
-    def promise(self, nbytes: int, now: float) -> None:
-        """An exchange begins that is going to move so many bytes."""
-        self._promised_until = max(self._promised_until, now) + nbytes / self.rate_bytes_per_s
+    def reserve(self, nbytes: int, now: float) -> None:
+        """Reserve `nbytes` for an exchange that starts now."""
+        self._reserved_until = max(self._reserved_until, now) + nbytes / self.rate_bytes_per_s
 
-    def forgo(self, nbytes: int, now: float) -> None:
-        """So many bytes that were promised are not going to move."""
-        self._promised_until = max(self._promised_until - nbytes / self.rate_bytes_per_s, now)
+    def refund(self, nbytes: int, now: float) -> None:
+        """Cancel the reservation of `nbytes` that will not be transferred."""
+        self._reserved_until = max(self._reserved_until - nbytes / self.rate_bytes_per_s, now)
 
 
 FREE_PER_ADDRESS, FREE_PER_HOST, DOUBLINGS = 5, 32, 4
-"""What lost packets, and several nodes of one host that are still starting, need; then a second's
-pause, 16 at most, which is less than between two searches for one peer."""
+"""The free attempts cover packet loss and nodes that are still starting. The backoff then grows
+from 1 s to 16 s, which is less than the interval between searches for a peer."""
 
 
 class RateLimiter:
     """Token buckets by key: `per_s` sustained, twice as many (and one at least) in a burst.
 
     Args:
-        per_s: sustained requests of one key a second.
-        limit: keys told apart; beyond it the one that was quiet longest starts afresh.
+        per_s: sustained requests per second and key.
+        limit: maximum number of keys; the least recently used is evicted.
     """
 
     def __init__(self, per_s: float, limit: int) -> None:
@@ -219,43 +216,43 @@ class RateLimiter:
 
 
 class ContactBackoff:
-    """Questions to where nobody ever answered: a few, then in ever longer pauses.
+    """Exponential backoff for requests to addresses that have never replied.
 
-    Anybody can say that any number of members live at somebody else's address, or on somebody
-    else's host; they share these questions. Where somebody answered once, nothing is held back.
+    An attacker can announce any number of members at a victim's address or host, so they all share
+    one allowance. An address that has replied once is not limited.
 
     Args:
-        free: questions without a pause.
-        limit: addresses or hosts told apart, of either kind; beyond it the oldest is forgotten.
+        free: attempts before the backoff starts.
+        limit: maximum number of replying, and of silent, addresses; the oldest is evicted.
     """
 
     def __init__(self, free: int, limit: int) -> None:
         self._free, self._limit = free, limit
         self._answered: dict[str, None] = {}
-        self._asked: dict[str, tuple[int, float]] = {}
+        self._attempts: dict[str, tuple[int, float]] = {}
 
-    def allows(self, address: str, now: float, spoke: float = -math.inf) -> bool:
-        """Whether to ask there now, which is counted.
+    def allows(self, address: str, now: float, last_heard: float = -math.inf) -> bool:
+        """Whether a request may be sent now; if so, it is counted.
 
         Args:
-            spoke: when whoever is to be asked spoke to us last: a word is worth a question.
+            last_heard: when the recipient last contacted us; each contact allows one attempt.
         """
         if address in self._answered:
             return True
-        asked, last = self._asked.pop(address, (0, -math.inf))
-        pause_s = 2.0 ** (asked - self._free) if asked >= self._free else 0.0
-        allowed = now >= last + pause_s or spoke > last
+        attempts, last = self._attempts.pop(address, (0, -math.inf))
+        pause_s = 2.0 ** (attempts - self._free) if attempts >= self._free else 0.0
+        allowed = now >= last + pause_s or last_heard > last
         if allowed:
-            asked, last = min(asked + 1, self._free + DOUBLINGS), now
-        if len(self._asked) >= self._limit:
-            del self._asked[next(iter(self._asked))]
-        self._asked[address] = asked, last
+            attempts, last = min(attempts + 1, self._free + DOUBLINGS), now
+        if len(self._attempts) >= self._limit:
+            del self._attempts[next(iter(self._attempts))]
+        self._attempts[address] = attempts, last
         return allowed
 
     def answered(self, address: str) -> None:
-        """Somebody of the protocol lives there."""
+        """Record that a node replied from `address`."""
         if address not in self._answered:
-            self._asked.pop(address, None)
+            self._attempts.pop(address, None)
             if len(self._answered) >= self._limit:
                 del self._answered[next(iter(self._answered))]
             self._answered[address] = None
@@ -265,7 +262,7 @@ class ContactBackoff:
 
 
 class StepController:
-    """How many local steps a cycle takes, so that unequal devices take similar time for one.
+    """Chooses the local steps per cycle so that cycles take similar time on unequal devices.
 
     K = clamp(round(T_target / T_step), 1, K_max), PROTOCOL section 3: a device ten times slower
     takes fewer steps a cycle instead of ten times as long, and its model stays fresh. It begins
@@ -285,8 +282,8 @@ class StepController:
         fitting = self._config.cycle_target_s / max(self._step_s, 1e-9)
         return int(min(max(round(fitting), 1), self._config.steps_max))
 
-    def took(self, steps: int, seconds: float) -> None:
-        """Learn from a finished cycle; the first is cold, and forgotten with the second."""
+    def record_cycle(self, steps: int, seconds: float) -> None:
+        """Record a cycle's duration; the second measurement replaces the first, a cold start."""
         step_s = seconds / steps
         if self._step_s is None or self._is_cold:
             self._is_cold = self._step_s is None
@@ -295,24 +292,24 @@ class StepController:
             self._step_s = 0.7 * self._step_s + 0.3 * step_s
 
     def pause(self, seconds: float) -> float:
-        """How long a cycle that took `seconds` in all still has to wait."""
+        """Return the pause needed after a cycle of `seconds` to reach `cycle_min_s`."""
         return max(self._config.cycle_min_s - seconds, 0.0)
 
 
 CHECKPOINT_BURST_S = 864.0
-"""What may be written at once, in seconds of the rate: one per cent of a day."""
+"""Burst allowance for checkpoint writes, in seconds of the rate: 1 % of a day."""
 
 LOSS_S = 600.0
-"""Of so much training nobody need be told that a crash loses it."""
+"""Seconds of training that a crash may lose without the user being warned."""
 
 _DAY_S = 86_400.0
 
 
 class CheckpointPace:
-    """When the next checkpoint is due: the more it costs, the later.
+    """Schedules checkpoints: larger or slower ones are written less often.
 
-    Over any T seconds at most rate x (T + `CHECKPOINT_BURST_S`) bytes are written, and writing
-    takes at most `checkpoint_share` of them. A clean stop asks nobody.
+    In any T seconds at most rate x (T + `CHECKPOINT_BURST_S`) bytes are written, and writing takes
+    at most `checkpoint_share` of the time. The checkpoint at shutdown is exempt.
 
     Args:
         config: of the node.
@@ -330,18 +327,18 @@ class CheckpointPace:
         self.is_whole = whole_s <= LOSS_S
         self._size_s = self._cost_s = whole_s if self.is_whole else weights_s
         self._paid = now - CHECKPOINT_BURST_S
-        self._rested = now + self._least_s
+        self._earliest = now + self._least_s
 
     def due(self) -> float:
-        """When the next one may be written."""
-        return max(self._rested, self._paid + self._cost_s)
+        """Return the earliest time of the next checkpoint."""
+        return max(self._earliest, self._paid + self._cost_s)
 
     def loss_s(self) -> float:
-        """How much training a crash may cost, as far as it is known before the disk is."""
+        """Return the seconds of training that a crash may lose, ignoring disk speed."""
         return max(self._least_s, self._size_s)
 
-    def wrote(self, began: float, now: float) -> None:
-        """One was written, or tried."""
+    def record_write(self, began: float, now: float) -> None:
+        """Record a checkpoint attempt, successful or not."""
         self._cost_s = max(self._size_s, (now - began) / self._share)
         self._paid = max(self._paid + self._cost_s, now - CHECKPOINT_BURST_S)
-        self._rested = now + self._least_s
+        self._earliest = now + self._least_s

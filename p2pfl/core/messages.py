@@ -1,25 +1,23 @@
-"""What nodes say to each other: frozen dataclasses, and the exchange drawn as arrows.
+"""The protocol's messages, as frozen dataclasses.
 
-    initiator i                                        responder j
-    Exchange(seq, age, own_steps, payload x_i)  ──►    f = c (x_i - x_j);  x_j += f
-    x_i -= f                                    ◄──    Flow(f)              the usual answer
-    x_i = x_j                                 ◄──    CatchUp(x_j)           i has next to no history
-    nothing to do                               ◄──    CaughtUp              j had none, took x_i
-    try later                                   ◄──    Busy                 j keeps too many answers
-    nothing changed at j                        ◄──    Refused(reason)      other swarm, layout, ...
-    x_j waits to be judged with others          ◄──    ModelReply(x_j)            and x_i waits at j
+    initiator i                        responder j
+    Exchange(seq, age, x_i)     ──►    f = c (x_i - x_j);  x_j += f
+    x_i -= f                    ◄──    Flow(f)            the usual reply
+    x_i = x_j                   ◄──    CatchUp(x_j)       i is far behind
+    nothing to do               ◄──    CaughtUp           j was far behind and took x_i
+    retry later                 ◄──    Busy               j has no capacity
+    nothing changed             ◄──    Refused(reason)    other swarm, layout, ...
+    buffer x_j for aggregation  ◄──    ModelReply(x_j)    j buffered x_i
 
-    no answer in time:
-    QueryOutcome(seq)                             ──►    the stored answer, or from now on Cancelled
+    after a timeout:
+    QueryOutcome(seq)           ──►    the cached reply, or Cancelled
 
-    Probe()                                     ──►    Ack                  are you there?
-    Probe(target=k)                             ──►    j asks k for us and passes its Ack on
-    Pull()                                      ──►    Model(x_j)           a newcomer's first words
+    Probe()                     ──►    Ack                liveness check
+    Probe(target=k)             ──►    Ack of k           indirect probe, relayed by j
+    Pull()                      ──►    Model(x_j)         bootstraps a new node
 
-Rule of the file: a packet is one body plus what every message carries: who speaks, for which run
-and layout, what it has finished with, news of the members (`Rumour`), and what nodes tell people of
-themselves (`NodeStatus`). A field's annotation says what is accepted of strangers (`fields.py`);
-the fields travel in their order.
+A `Packet` wraps one body with the sender's identity, its ack floor and piggybacked gossip. Fields
+are serialised in declaration order, and their annotations validate them (`fields.py`).
 """
 
 from __future__ import annotations
@@ -47,7 +45,7 @@ from p2pfl.core.fields import (
 )
 
 AGE_MAX = 2**53
-"""No lineage gets older: a bound that a liar cannot push an honest node beyond."""
+"""Ages saturate here, so a byzantine peer cannot push an honest node's age out of range."""
 
 STATUS_BYTES_MAX = 2048
 
@@ -84,7 +82,7 @@ class Reason(StrEnum):
 
 
 class Status(StrEnum):
-    """What is believed of a member."""
+    """The liveness state of a member."""
 
     ALIVE = "alive"
     SUSPECT = "suspect"
@@ -93,13 +91,13 @@ class Status(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Rumour:
-    """News of one member; a later (incarnation, refutation) overrules an earlier one.
+    """A membership update; a higher (incarnation, refutation) overrides a lower one.
 
     Attributes:
-        node: id of the member spoken of.
+        node: id of the member.
         addresses: where it can be reached, best first, as `host:port`.
         incarnation: how often it was started.
-        refutation: how often, since then, it had to say that it is alive.
+        refutation: how many suspicions it has refuted in this incarnation.
         own_steps: local steps it has taken itself, newest known.
     """
 
@@ -113,10 +111,10 @@ class Rumour:
 
 @dataclass(frozen=True, slots=True)
 class SignedDigest:
-    """What a node signed of one snapshot: two that differ for one seq convict it.
+    """A node's signature on a snapshot; two different ones for one seq prove equivocation.
 
     Attributes:
-        node: who says so: the fingerprint of the key in `proof`.
+        node: the signer, as the fingerprint of the key in `proof`.
         incarnation, seq, age: as in `Packet` and `Exchange`.
         digest: (32 bytes) of the payload.
         proof: (96 bytes) the public key, and its signature; see `core.trust`.
@@ -132,11 +130,11 @@ class SignedDigest:
 
 @dataclass(frozen=True, slots=True)
 class Revocation:
-    """A node that may not take part any more, says whoever admits nodes to the swarm.
+    """The exclusion of a node from the swarm, signed with the admission key.
 
     Attributes:
-        node: who is denied.
-        at: since when, Unix seconds; for people to read.
+        node: id of the revoked node.
+        at: time of revocation in Unix seconds; informational.
         proof: (64 bytes) signature of the swarm's admission key; see `core.trust`.
     """
 
@@ -147,12 +145,12 @@ class Revocation:
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
-    """What one node says of itself, for people to look at; others pass it on (`core.status`).
+    """A node's self-reported status, gossiped for display (`core.status`).
 
-    It is hearsay: whoever passes it on may have changed it.
+    It is not signed: any node that forwards it could have changed it.
 
     Attributes:
-        node: who says so.
+        node: id of the reporting node.
         incarnation: how often it was started.
         version: grows with every state of this incarnation.
         ago_s: how old the state was when this packet was packed; ages add up from hop to hop, and
@@ -169,20 +167,19 @@ class NodeStatus:
 
 @dataclass(frozen=True, slots=True)
 class Exchange:
-    """Average with me: here is my model, encoded.
+    """Request to average models; the payload is the initiator's model.
 
     Attributes:
         seq: number of this exchange within the sender's incarnation.
         age: local steps in the longest lineage mixed into the model.
         own_steps: local steps the sender took itself.
         cycle_steps: the sender's K, to count its steps in cycles.
-        residence_s: how long the snapshot rested before it left.
-        lag_cycles: own cycles the sender expects to take before it applies the answer.
-        weight: share of its model the sender has set aside for this exchange; the mixing weight
-            is at most that.
-        clip: the sender takes no flow of a model farther away than this: in robust mode the
-            difference is shortened to it, else nothing more flows; 0 is no bound.
-        digest, proof: what makes it a `SignedDigest`; empty where nothing is signed.
+        residence_s: age of the snapshot when it was sent.
+        lag_cycles: cycles the sender expects to train before it applies the reply.
+        weight: share of its model that the sender reserved; bounds the mixing weight.
+        clip: largest model distance that the sender accepts, 0 for any. Robust mode clips the
+            difference to it; otherwise the flow is cut off.
+        digest, proof: as in `SignedDigest`; empty in a swarm without signatures.
     """
 
     seq: Count
@@ -200,28 +197,28 @@ class Exchange:
 
 @dataclass(frozen=True, slots=True)
 class QueryOutcome:
-    """What became of my exchange `seq`?"""
+    """Request for the outcome of the sender's exchange `seq`."""
 
     seq: Count
 
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """Are you there? With a target: is that member there, as you see it?"""
+    """Liveness request; with `target`, the receiver probes that member on the sender's behalf."""
 
     target: Annotated[str | None, optional(matches("[0-9a-f]{8,64}"))] = None
 
 
 @dataclass(frozen=True, slots=True)
 class Pull:
-    """Give me your model; I have no history."""
+    """Request for the receiver's model, to bootstrap or resync."""
 
     codec: Annotated[str, codec_name] = "float32"
 
 
 @dataclass(frozen=True, slots=True)
 class Flow:
-    """I added `payload` to my weights; subtract the same from yours."""
+    """Reply: the responder added `payload` to its weights, and the initiator must subtract it."""
 
     seq: Count
     age: Age
@@ -232,7 +229,7 @@ class Flow:
 
 @dataclass(frozen=True, slots=True)
 class ModelReply:
-    """Nothing flowed: I keep your model to judge it with others; here is mine for the same."""
+    """Reply: the responder buffered the model for robust aggregation and returns its own."""
 
     seq: Count
     age: Age
@@ -242,7 +239,7 @@ class ModelReply:
 
 @dataclass(frozen=True, slots=True)
 class CatchUp:
-    """You have next to no history: take my weights, I did not mix yours."""
+    """Reply: nothing was mixed; the initiator is far behind and should take these weights."""
 
     seq: Count
     age: Age
@@ -251,28 +248,28 @@ class CatchUp:
 
 @dataclass(frozen=True, slots=True)
 class CaughtUp:
-    """I had next to no history: I took your weights; nothing for you to do."""
+    """Reply: the responder was far behind and took the initiator's weights."""
 
     seq: Count
 
 
 @dataclass(frozen=True, slots=True)
 class Cancelled:
-    """Your exchange never took effect here, and never will."""
+    """Reply: the exchange did not take effect and never will."""
 
     seq: Count
 
 
 @dataclass(frozen=True, slots=True)
 class Busy:
-    """Not now; nothing changed."""
+    """Reply: nothing changed; retry later."""
 
     retry_after_s: Real
 
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """No, and nothing changed."""
+    """Reply: the request was refused and nothing changed."""
 
     reason: Annotated[Reason, one_of(Reason)]
     detail: Annotated[str, text(512)] = ""
@@ -280,7 +277,7 @@ class Refused:
 
 @dataclass(frozen=True, slots=True)
 class Ack:
-    """I am here."""
+    """Reply to a `Probe`."""
 
     age: Age
     own_steps: Count
@@ -288,7 +285,7 @@ class Ack:
 
 @dataclass(frozen=True, slots=True)
 class Model:
-    """My weights; `payload` is None while I have no history either."""
+    """Reply to a `Pull`; `payload` is None while the responder's model is untrained."""
 
     age: Age
     payload: Encoded | None
@@ -301,22 +298,22 @@ Body: TypeAlias = Request | Reply
 
 @dataclass(frozen=True, slots=True)
 class Packet:
-    """One message on its way.
+    """The envelope of a request or reply.
 
     Attributes:
         swarm: name of the swarm; only nodes of one swarm mix.
         layout: digest of the model's layout.
-        sender: the speaker's node id.
-        recipient: the node id it is meant for, "" for whoever is there: addresses change hands.
-        address: where the speaker serves, `host:port`; an unspecified host (`0.0.0.0`, `::`) is
-            replaced on arrival by the address the packet came from.
-        name: what the speaker calls itself; others may have the same name.
-        incarnation, refutation: of the speaker, as in `Rumour`.
-        floor: the speaker has finished with all its exchanges with the receiver below this seq.
-        rumours: news of other members.
-        statements: what others signed lately, so that who contradicts itself is found out.
-        denials: who may not take part any more.
-        told: what nodes say of themselves, the sender included.
+        sender: the sender's node id.
+        recipient: the intended node id, since addresses get reassigned; "" for any node.
+        address: the sender's listening `host:port`; the receiver replaces an unspecified host
+            (`0.0.0.0`, `::`) with the packet's source address.
+        name: the sender's display name; not unique.
+        incarnation, refutation: of the sender, as in `Rumour`.
+        floor: acknowledges all of the sender's exchanges with the receiver below this seq.
+        rumours: membership updates.
+        digests: recently signed by other nodes, to detect equivocation.
+        revocations: of nodes excluded from the swarm.
+        statuses: of the sender and other nodes.
     """
 
     swarm: Annotated[str, text(64)]
@@ -337,15 +334,14 @@ class Packet:
 
 
 def payload_of(body: Body | None) -> Encoded | None:
-    """The encoded vector that travels behind the header, if this body has one."""
+    """Return the body's payload, or None if it has none."""
     return getattr(body, "payload", None)
 
 
 def mismatch(
     swarm: str, layout: str, their_swarm: str | None, their_layout: str | None
 ) -> Refused | None:
-    """Why a node of `their_swarm` and `their_layout` cannot mix with ours; None is not known
-    yet."""
+    """Return a refusal if a peer's swarm or layout differs from ours; None values are skipped."""
     if their_swarm is not None and their_swarm != swarm:
         return Refused(Reason.SWARM, f"other swarm '{their_swarm}' instead of '{swarm}'")
     if their_layout is not None and their_layout != layout:
@@ -353,11 +349,10 @@ def mismatch(
     return None
 
 
-def unreachable_reply(onward: Packet, asker: str) -> Packet:
-    """What a relay answers `asker` when the member it asked on its behalf did not answer.
+def unreachable_reply(onward: Packet, requester: str) -> Packet:
+    """Build a relay's reply to `requester` when the target of an indirect probe did not reply.
 
-    Always the same sentence: why is the relay's business, and would tell whoever chooses the
-    targets what there is at an address.
+    The text never gives the cause, so that relays cannot be used to scan addresses.
     """
     refused = Refused(Reason.UNREACHABLE, "that member did not answer")
-    return replace(onward, recipient=asker, floor=0, rumours=(), statuses=(), body=refused)
+    return replace(onward, recipient=requester, floor=0, rumours=(), statuses=(), body=refused)

@@ -5,11 +5,11 @@ the same decoded values, so the sum of the two models does not change, whatever 
 codec (AD-PSGD's pairwise averaging, Lian et al., ICML 2018, arXiv:1710.06952; staleness functions
 of FedAsync, Xie et al. 2019, arXiv:1903.03934, section 5.2).
 
-    Mixing         the arithmetic of one payload, as far as its bytes are there
-    MixingBudget   how much of a model its exchanges may take
+    Mixing         incremental arithmetic on one payload
+    MixingBudget   bounds the total weight of concurrent exchanges
 
-Rule of the file: a chunk that was begun is finished, and every invariant holds coordinate by
-coordinate, so what happens between two chunks can do no harm.
+Each chunk is processed atomically and every invariant holds per coordinate, so other work may
+interleave between chunks.
 """
 
 from __future__ import annotations
@@ -26,60 +26,60 @@ from p2pfl.core.codecs import CODECS, Encoded
 from p2pfl.core.parameters import CHUNK, Vector
 
 STALENESS_MAX = 1e6
-"""Cycles; beyond it a model is as old as can be."""
+"""Upper bound on staleness, in cycles."""
 
 WEIGHT_MIN = 0.05
-"""An exchange with less weight than this is not worth its bytes: BUSY instead."""
+"""Smallest mixing weight that justifies an exchange; below it the reply is `Busy`."""
 
 Step: TypeAlias = Callable[[slice], bool]
-"""Does the values of one chunk; False if nothing may flow from that chunk on."""
+"""Processes one chunk; returns False to stop the flow from that chunk on."""
 
 
 class Mixing:
-    """The arithmetic of one payload: whole chunks are done as soon as their bytes are there.
+    """Incremental arithmetic on one payload: each chunk is processed once its bytes arrive.
 
-    Whoever is given one tells it how far the bytes are until all is done, or calls `abort`.
+    The owner must call `advance` until the payload is complete, or call `abort`.
 
     Args:
-        payload: whose bytes arrive, or are made.
-        step: does one chunk.
-        ended: called once, with whether all chunks were done and none was refused.
-        done: values that were done before.
-        is_reply: the payload becomes the reply: what does not flow is zero in it.
+        payload: being received or produced.
+        step: processes one chunk.
+        finalize: called once at the end, with whether every chunk was processed and accepted.
+        done: number of values that an earlier attempt processed.
+        is_reply: the payload is sent back, so chunks that were not mixed are zeroed.
 
     Attributes:
         done: values that need no more work.
-        is_over: `ended` was called.
-        look: shown each chunk before it is done; False if nothing may flow from that chunk on.
-        then: called after `ended`, with what surprised us, if anything did.
+        is_over: it has completed or was aborted.
+        check_chunk: optional hook that runs before `step` and can stop the flow likewise.
+        on_done: optional hook that runs after `finalize`, with the exception if there was one.
     """
 
     __slots__ = (
-        *("_ended", "_is_reply", "_is_stopped", "_payload", "_step"),
-        *("done", "is_over", "look", "then"),
+        *("_finalize", "_is_reply", "_is_stopped", "_payload", "_step"),
+        *("done", "is_over", "check_chunk", "on_done"),
     )
 
     def __init__(
         self,
         payload: Encoded,
         step: Step | None = None,
-        ended: Callable[[bool], None] | None = None,
+        finalize: Callable[[bool], None] | None = None,
         done: int = 0,
         *,
         is_reply: bool = False,
     ) -> None:
         self._payload = payload
         self._step = step
-        self._ended = ended
+        self._finalize = finalize
         self._is_reply = is_reply
         self._is_stopped = False
         self.done = done
         self.is_over = False
-        self.look: Step | None = None
-        self.then: Callable[[Exception | None], None] | None = None
+        self.check_chunk: Step | None = None
+        self.on_done: Callable[[Exception | None], None] | None = None
 
     def advance(self, received: int) -> int:
-        """Do all whole chunks of which the first `received` bytes of the payload tell.
+        """Process all complete chunks within the first `received` bytes of the payload.
 
         Returns:
             How many bytes of the payload are final: they may be sent back.
@@ -90,7 +90,7 @@ class Mixing:
                 at = slice(self.done, min(self.done + CHUNK, payload.size))
                 if codec.nbytes(at.stop) > received:
                     break
-                if self.look is not None and not self.look(at):
+                if self.check_chunk is not None and not self.check_chunk(at):
                     self._is_stopped = True
                 if not self._is_stopped and self._step is not None:
                     self._is_stopped = not self._step(at)
@@ -105,11 +105,11 @@ class Mixing:
         return codec.nbytes(self.done)
 
     def abort(self) -> None:
-        """The rest does not flow, for either end; nothing happens if all is done."""
+        """Skip the remaining chunks; does nothing after completion."""
         self._end(None)
 
     def __del__(self) -> None:
-        # whoever was to tell it how far the bytes are may have failed before the first of them
+        # the owner may have failed before its first call of `advance`
         self.abort()
 
     def _end(self, error: Exception | None) -> None:
@@ -119,14 +119,14 @@ class Mixing:
         try:
             if self._is_reply and self.done < payload.size:
                 payload.data[CODECS[payload.codec].nbytes(self.done) :] = 0
-            if self._ended is not None:
-                self._ended(self.done == payload.size and not self._is_stopped)
+            if self._finalize is not None:
+                self._finalize(self.done == payload.size and not self._is_stopped)
         finally:
-            if self.then is not None:
-                self.then(error)
+            if self.on_done is not None:
+                self.on_done(error)
 
     def __iter__(self) -> Iterator[None]:
-        """Do what is left, all bytes being there: one chunk at each step."""
+        """Process the rest of a complete payload, one chunk per step."""
         codec, size = CODECS[self._payload.codec], self._payload.size
         while not self.is_over:
             self.advance(codec.nbytes(min(self.done + CHUNK, size)))
@@ -134,29 +134,29 @@ class Mixing:
 
 
 def finish(mixing: Mixing | None) -> None:
-    """Do all that is left at once: all bytes are there, and nobody waits meanwhile."""
+    """Process the rest of a complete payload without yielding."""
     for _ in mixing or ():
         pass
 
 
 class FlowNorm:
-    """Adds up the l2 norm of a flow, and stops it where it becomes too large.
+    """Accumulates the l2 norm of a flow and cuts the flow off at a limit.
 
     Args:
-        most: l2 norm beyond which no further chunk flows.
+        limit: l2 norm beyond which no further chunk flows.
 
     Attributes:
-        is_cut: it was stopped.
+        is_cut: the limit was exceeded.
     """
 
-    def __init__(self, most: float = math.inf) -> None:
+    def __init__(self, limit: float = math.inf) -> None:
         self.squared = 0.0
         self.is_cut = False
-        self._most_squared = most * most
+        self._limit_squared = limit * limit
 
-    def takes(self, size_squared: float) -> bool:
-        """Count one more chunk, if the flow may have it."""
-        if self.squared + size_squared > self._most_squared:
+    def try_add(self, size_squared: float) -> bool:
+        """Add a chunk's squared norm; return False instead if that would exceed the limit."""
+        if self.squared + size_squared > self._limit_squared:
             self.is_cut = True
             return False
         self.squared += size_squared
@@ -170,12 +170,12 @@ class FlowNorm:
 
 @dataclass(frozen=True, slots=True)
 class MixResult:
-    """What one message did, for the journal.
+    """The result of one end of an exchange, for the journal.
 
     Attributes:
         outcome: as in `events.Exchanged`.
         norm: size of the flow, complete once the mixing is over; None if none flowed.
-        distance, reach: how far away a model was that was refused for it, and what was the most.
+        distance, reach: of a model rejected for its distance, and the limit it exceeded.
     """
 
     outcome: str
@@ -186,7 +186,7 @@ class MixResult:
     reach: float = 0.0
 
 
-# --- how much flows -----------------------------------------------------------------------------
+# --- mixing weights ------------------------------------------------------------------------------
 
 
 def staleness(
@@ -194,28 +194,28 @@ def staleness(
     version_lag_steps: int,
     cycle_steps: int,
     lag_cycles: float,
-    rested_s: float,
+    residence_s: float,
     round_trip_s: float,
     cycle_s: float,
 ) -> float:
-    """How old a received model is, in cycles: the largest of four local measurements.
+    """Return a received model's staleness in cycles: the largest of four local measurements.
 
     No clock of one node is compared with another's (PROTOCOL section 5).
 
     Args:
         version_lag_steps: newest own-step count known of the sender minus the message's.
         cycle_steps: the sender's K, >= 1.
-        lag_cycles: own cycles the sender expects to take before it applies the answer.
-        rested_s: time the data lay at its holders, each by its own clock.
+        lag_cycles: cycles the sender expects to train before it applies the reply.
+        residence_s: age of the snapshot when it was sent, by the sender's clock.
         round_trip_s: mean round trip to the sender.
         cycle_s: the receiver's own mean cycle time; 0 while it has none.
 
     Returns:
-        At most `STALENESS_MAX`: the sender chooses some of these numbers, and means are made of it.
+        At most `STALENESS_MAX`, because the sender controls some inputs and the result is averaged.
     """
     ages = [max(version_lag_steps, 0) / max(cycle_steps, 1), lag_cycles]
     if cycle_s > 0:
-        ages += [rested_s / cycle_s, round_trip_s / cycle_s]
+        ages += [residence_s / cycle_s, round_trip_s / cycle_s]
     return min(max(ages), STALENESS_MAX)
 
 
@@ -227,19 +227,19 @@ def mixing_weight(tau: float, *, weight: float, fresh_cycles: float, exponent: f
 
 
 class MixingBudget:
-    """How much of its model a node may promise, so that exchanges that cross do not diverge.
+    """Bounds the total weight of concurrent exchanges, so that they cannot diverge.
 
-    An open exchange sets a share q of the model aside until its end is known; answering with weight
-    c leaves 1 - c of what there was. With kappa, what is surely left of the model last spoken for,
-    and Q, all that is set aside, every exchange keeps kappa (1 - c) >= Q. Then each model stays a
-    convex combination of (possibly old) models, which converges for any bounded delay (Tsitsiklis,
-    Bertsekas, Athans: Distributed asynchronous optimization, IEEE TAC 31(9), 1986).
+    An open exchange reserves a share q of the model; replying with weight c leaves 1 - c of it. Let
+    kappa be the share that certainly remains of the model last sent, and Q the sum of reservations.
+    Every exchange keeps kappa (1 - c) >= Q, so each model stays a convex combination of (possibly
+    old) models, which converges for any bounded delay (Tsitsiklis, Bertsekas, Athans: Distributed
+    asynchronous optimization, IEEE TAC 31(9), 1986).
 
-    What is unresolved is not in the account: its flow comes late and once, which disturbs but
-    cannot feed back, and a dead peer must not hold the node up.
+    Unresolved exchanges reserve nothing: a late flow is applied once and cannot feed back, and a
+    dead peer must not block the node.
 
     Args:
-        weight: c0, the most that one exchange takes.
+        weight: c0, the largest weight of one exchange.
     """
 
     def __init__(self, weight: float) -> None:
@@ -247,32 +247,32 @@ class MixingBudget:
         self._left = 1.0
 
     def renew(self) -> None:
-        """Nobody was promised anything: the account begins anew."""
+        """Reset the budget; call it when no exchange is in flight."""
         self._left = 1.0
 
     def request_weight(self, reserved: float) -> float:
-        """q of the next exchange, 0 if it would not be worth it.
+        """Return the share q to reserve for the next request; 0 if it is negligible.
 
-        At most half of what is free: if all asked with all they have, all would be BUSY for all,
-        and nothing would ever mix.
+        At most half of the free share: if every node reserved all of it, every reply would be
+        `Busy`.
 
         Args:
-            set_aside: Q.
+            reserved: Q.
         """
         free = (self._left - reserved) / 2
         return min(self._weight, free) if free >= min(self._weight, WEIGHT_MIN) else 0.0
 
     def max_reply_weight(self, reserved: float) -> float:
-        """The largest weight an answer may have now, 0 if it would not be worth it."""
-        most = 1 - reserved / self._left if self._left > reserved else 0.0
-        return most if most >= WEIGHT_MIN else 0.0
+        """Return the largest weight available for a reply; 0 if it is negligible."""
+        limit = 1 - reserved / self._left if self._left > reserved else 0.0
+        return limit if limit >= WEIGHT_MIN else 0.0
 
     def answered(self, weight: float) -> None:
-        """An answer with this weight left less of our model."""
+        """Account for a reply that we mixed with `weight`."""
         self._left *= 1 - weight
 
     def settled(self, weight: float) -> None:
-        """An exchange of ours was settled with this weight."""
+        """Account for a request of ours that was settled with `weight`."""
         self._left = max(self._left - weight, 0.0)
 
 
@@ -280,7 +280,7 @@ class MixingBudget:
 
 
 def squared(values: Vector) -> float:
-    """|values|^2 of (n,) float32, infinite where the square of a huge one overflows."""
+    """Return the squared l2 norm of (n,) float32; infinite on overflow."""
     with np.errstate(over="ignore", invalid="ignore"):
         return float(np.dot(values, values))
 
@@ -288,15 +288,15 @@ def squared(values: Vector) -> float:
 def add_flow_step(
     x: Vector, received: Encoded, weight: float, rng: np.random.Generator, norm: FlowNorm
 ) -> Step:
-    """Mixes a received model into `x`, and turns the received bytes into the flow's bytes.
+    """Return the responder's step, which mixes a received model into `x`.
 
-    The answer is written over the question, so an exchange costs no second buffer.
+    The encoded flow overwrites the received model, so the reply needs no second buffer.
 
     Args:
         x: (d,) float32, changed in place.
         received: the other's model of d values, finite; becomes the encoded flow.
         weight: c.
-        rng: for codecs that round by chance.
+        rng: for codecs with stochastic rounding.
         norm: adds up the size of the flow, and may stop it.
     """
     codec = CODECS[received.codec]
@@ -309,10 +309,10 @@ def add_flow_step(
             flow *= np.float32(weight)
             size_squared = float(np.dot(flow, flow))
             if not math.isfinite(size_squared):
-                # what overflows, or is not a number here, does not flow: the other end is whole
+                # non-finite values do not flow, so they cannot corrupt the initiator's model
                 np.nan_to_num(flow, copy=False, nan=0.0, posinf=0.0, neginf=0.0)
                 size_squared = float(np.dot(flow, flow))
-            if not norm.takes(size_squared):
+            if not norm.try_add(size_squared):
                 return False
             if not codec.in_place:
                 codec.encode(flow, rng, data)
@@ -324,15 +324,15 @@ def add_flow_step(
 
 
 def subtract_flow_step(x: Vector, flow: Encoded, norm: FlowNorm) -> Step:
-    """Subtracts from `x`, (d,) float32, exactly what the responder added.
+    """Return the initiator's step, which subtracts the responder's flow from `x`, (d,) float32.
 
-    Stopped by `norm`, what is beyond belief is not subtracted, whatever the other end did.
+    Chunks beyond the limit of `norm` are not subtracted, even if the responder added them.
     """
 
     def step(at: slice) -> bool:
         values = flow.values(at)
         with np.errstate(over="ignore", invalid="ignore"):
-            if not norm.takes(float(np.dot(values, values))):
+            if not norm.try_add(float(np.dot(values, values))):
                 return False
             x[at] -= values
         return True

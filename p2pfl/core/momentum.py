@@ -1,15 +1,14 @@
-"""Quasi-global momentum, gated: the direction of the swarm, learnt without traffic.
+"""Quasi-global momentum: an estimate of the swarm's descent direction that needs no traffic.
 
 Lin, Karimireddy, Stich, Jaggi: Quasi-Global Momentum, ICML 2021, arXiv:2102.04761, algorithm 1,
-with two additions. Momentum is used and learnt only where an exchange happened since the last
-cycle: without that gate a node that rarely mixes accelerates along its own data (PROTOCOL section
-1). And mixing counts as a direction only as far as training itself goes (`JUMP`): what a node meets
-after an absence, or from one who comes back, is a jump, and to accelerate along jumps lets models
-whose owners sleep and wake drift apart without bound where the loss does not hold them (20 nodes,
-30 % asleep, four seeds: consensus distance 460 to 3,300 after 40 s; 0.1 to 0.2 with the bound).
+with two additions:
+- Momentum is applied and updated only if an exchange happened since the last cycle. Otherwise a
+  node that rarely mixes accelerates along its own data (PROTOCOL section 1).
+- Movement is clipped (`JUMP`). Mixing after an absence makes the weights jump, and momentum along
+  jumps lets models diverge where the loss is flat (20 nodes, 30 % asleep, four seeds: consensus
+  distance 460 to 3,300 after 40 s; 0.1 to 0.2 with clipping).
 
-Rule of the file: arrays are replaced or dropped, never cleared in place, because the worker thread
-may still be reading the one it was given.
+Arrays are replaced or dropped, never cleared in place: the worker thread may still be reading them.
 """
 
 from __future__ import annotations
@@ -24,11 +23,11 @@ from p2pfl.core.mixing import squared
 from p2pfl.core.parameters import Vector, chunks, read_only
 
 JUMP = 2.0
-"""A movement this many times as far as training usually moves in a cycle is learnt shortened."""
+"""Movement is clipped to this multiple of the mean training update's norm."""
 
 
 class QuasiGlobalMomentum:
-    """m of PROTOCOL section 3, kept as beta x m because that is what each step subtracts."""
+    """The momentum m of PROTOCOL section 3, stored as `drift` = beta m, the term a step uses."""
 
     def __init__(
         self, beta: float, drift: Vector | None = None, previous: Vector | None = None
@@ -36,53 +35,57 @@ class QuasiGlobalMomentum:
         self.beta = beta
         self.drift = drift
         self.previous = previous
-        self.trained = 0.0
+        self.update_norm = 0.0
 
     def reset(self) -> None:
-        """Forget everything: the weights have jumped."""
+        """Discard the momentum after the weights were replaced."""
         self.drift = None
         self.previous = None
 
     def gated(self, mixed: bool) -> Vector | None:
-        """What each step of the coming cycle subtracts besides its gradient: (d,) or None."""
+        """Return the momentum term for the next cycle, (d,) read-only; None unless `mixed`."""
         return read_only(self.drift) if mixed and self.drift is not None else None
 
     def learn(
-        self, x: Vector, learning_rate: float, steps: int, mixed: bool, trained: float = math.inf
+        self,
+        x: Vector,
+        learning_rate: float,
+        steps: int,
+        mixed: bool,
+        update_norm: float = math.inf,
     ) -> Iterator[None]:
-        """After a cycle: take the movement since the last one into the momentum.
+        """Update the momentum with the movement since the previous cycle.
 
-        m = beta m + (1 - beta) (x_previous - x) / (eta K), only where `mixed`; the movement is
-        shortened to at most `JUMP` times what training moves on average.
+        m = beta m + (1 - beta) (x_previous - x) / (eta K), only if `mixed`; see `JUMP`.
 
         Args:
             x: (d,) float32, after the update was added.
             learning_rate: eta.
             steps: K.
             mixed: whether an exchange happened in this cycle.
-            trained: l2 norm of the update.
+            update_norm: l2 norm of the update.
         """
         if self.beta == 0:
             return
-        self.trained = smoothed(self.trained, trained)
+        self.update_norm = smoothed(self.update_norm, update_norm)
         previous, drift = self.previous, self.drift
         if previous is None:
             previous = np.empty_like(x)
             mixed = False
         if mixed and drift is None:
             drift = np.zeros_like(x)
-        # a learning rate that ran down to zero moves nothing that could be told from noise
+        # at a learning rate of zero, any movement is noise
         mixed = mixed and learning_rate > 0
-        shortened = 1.0
-        if mixed and math.isfinite(self.trained):
+        scale = 1.0
+        if mixed and math.isfinite(self.update_norm):
             moved_squared = 0.0
             for at in chunks(x.size):
                 moved_squared += squared(previous[at] - x[at])
                 yield
-            if moved_squared > (JUMP * self.trained) ** 2:
-                shortened = JUMP * self.trained / math.sqrt(moved_squared)
+            if moved_squared > (JUMP * self.update_norm) ** 2:
+                scale = JUMP * self.update_norm / math.sqrt(moved_squared)
         share = np.float32(
-            shortened * self.beta * (1 - self.beta) / (learning_rate * steps) if mixed else 0
+            scale * self.beta * (1 - self.beta) / (learning_rate * steps) if mixed else 0
         )
         for at in chunks(x.size):
             if mixed and drift is not None:
@@ -92,5 +95,5 @@ class QuasiGlobalMomentum:
                 drift[at] += moved
             previous[at] = x[at]
             yield
-        # not before they are whole: a checkpoint may look at them meanwhile
+        # assigned last, so that a concurrent checkpoint never sees uninitialised arrays
         self.previous, self.drift = previous, drift

@@ -1,7 +1,7 @@
-"""A model's weights as one flat float32 vector, and the layout that gives the numbers names.
+"""A model's weights as one flat float32 vector, and the layout that maps it to named arrays.
 
-Rule of the file: everything above this module speaks of vectors of d float32; only here and in a
-learner do names and shapes exist. Two nodes mix only if their layout digests are equal.
+Only this module and the learners know names and shapes; all other code handles vectors of d
+float32. Two nodes mix only if their layout digests are equal.
 """
 
 from __future__ import annotations
@@ -21,14 +21,13 @@ from p2pfl.errors import ConfigError
 Vector: TypeAlias = NDArray[np.float32]
 
 CHUNK = 1 << 17
-"""Values handled between two looks at the event loop: half a MiB of float32, so that two of them
-fit a small processor's cache; well under a millisecond of arithmetic, and a multiple of every
-codec's block."""
+"""Values processed without yielding to the event loop. Half a MiB of float32: two chunks fit in a
+small CPU cache and take well under a millisecond. A multiple of every codec's block."""
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One named array of the model: its values are stored as float32, whatever `dtype` says."""
+    """One named array of the model; its values are stored as float32 regardless of `dtype`."""
 
     name: str
     shape: tuple[int, ...]
@@ -42,7 +41,7 @@ class Entry:
 
 @dataclass(frozen=True)
 class Layout:
-    """Names, shapes and dtypes of a model's arrays, in the order in which they are laid flat."""
+    """Names, shapes and dtypes of a model's arrays, in flattening order."""
 
     entries: tuple[Entry, ...]
 
@@ -97,16 +96,16 @@ class Layout:
 
 
 def chunks(size: int, piece: int = CHUNK) -> Iterator[slice]:
-    """Slices that cover `range(size)` in order, `piece` values each but for the last."""
+    """Yield consecutive slices of at most `piece` values that cover `range(size)`."""
     for start in range(0, size, piece):
         yield slice(start, min(start + piece, size))
 
 
 def is_finite(values: Vector) -> bool:
-    """Whether every value is a number: (n,) float32.
+    """Whether all values of (n,) float32 are finite.
 
-    A dot product is several times faster than `isfinite` and finite only if all values are; it can
-    overflow for huge but finite ones, so a bad answer is checked again, exactly.
+    A dot product is several times faster than `isfinite`. It can overflow for huge finite values,
+    so a non-finite product falls back to the exact check.
     """
     with np.errstate(over="ignore", invalid="ignore"):
         quick = np.isfinite(np.dot(values, values))
@@ -114,7 +113,7 @@ def is_finite(values: Vector) -> bool:
 
 
 def read_only(vector: Vector) -> Vector:
-    """A view of the vector that cannot be written through: what leaves the owner is this."""
+    """Return a read-only view of the vector."""
     view = vector.view()
     view.flags.writeable = False
     return view

@@ -1,4 +1,4 @@
-"""Functions by the name that a configuration gives them."""
+"""A registry of implementations that the configuration selects by name."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 class Registry(dict[str, T]):
-    """What can be chosen by name; an entry is made by the decorator of the module that owns it.
+    """A dict by name whose lookup errors suggest the nearest name.
 
     Args:
         what: one entry, for error texts, as in "aggregation rule".
@@ -23,7 +23,7 @@ class Registry(dict[str, T]):
         self.what = what
 
     def add(self, name: str, entry: T) -> None:
-        """Enter something.
+        """Register an entry.
 
         Raises:
             ValueError: the name is taken.
@@ -33,15 +33,15 @@ class Registry(dict[str, T]):
         self[name] = entry
 
     def find(self, name: str, *, where: str = "", written: Iterable[str] = ()) -> T:
-        """What has that name.
+        """Look up an entry.
 
         Args:
             name: as it was given.
-            where: what asked for it, for the error text; the name itself by default.
-            written: how all entries are written, where that is more than their names.
+            where: prefix of the error message; the kind of entry and the name by default.
+            written: the choices to list in the error message; the sorted names by default.
 
         Raises:
-            ConfigError: there is none, with the nearest name and all of them.
+            ConfigError: the name is unknown.
         """
         if name in self:
             return self[name]

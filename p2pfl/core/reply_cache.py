@@ -1,13 +1,12 @@
-"""Exactly-once bookkeeping: exchanges that are open here, and replies that may be asked for again.
+"""Exactly-once bookkeeping: the initiator's open exchanges and the responder's reply cache.
 
-An exchange must take effect at both ends or at neither, over a network that loses, repeats and
-delays. The initiator numbers its exchanges (`seq`, within its incarnation) and never forgets one
-until it knows its end. The responder keeps its reply until the initiator says it has finished with
-it: each packet carries a cumulative *floor*, as TCP acknowledges. What was neither answered nor
-cancelled is settled by QueryOutcome, where a seq never seen is cancelled for good.
+An exchange must take effect at both ends or at neither, although the network loses, duplicates and
+delays messages. The initiator numbers its exchanges (`seq`, per incarnation) and tracks each until
+it knows the outcome. The responder caches its reply until it is acknowledged: every packet carries
+a cumulative ack *floor*, as in TCP. After a timeout the initiator sends `QueryOutcome`, which
+returns the cached reply or permanently cancels an unknown seq.
 
-Rule of the file: bookkeeping only; time is `now`; everything is bounded, and the responder forgets
-later than the initiator does, because both count the same horizon and the initiator began first.
+All state is bounded, and the responder always expires an exchange later than the initiator does.
 """
 
 from __future__ import annotations
@@ -18,25 +17,25 @@ from dataclasses import dataclass
 from p2pfl.core.messages import Cancelled, CaughtUp, Flow, payload_of
 
 SEQS_PER_INCARNATION = 2**32
-"""Exchanges that one start can number."""
-_OWED_MOST = 8
-"""Exchanges with one peer whose end is not known; beyond it the peer is left alone."""
+"""Size of the range of sequence numbers that one incarnation uses."""
+_OPEN_PER_PEER_MAX = 8
+"""A peer with this many open exchanges gets no new ones."""
 _REPLIES_MAX = 256
-"""For one initiator: several times what one that acknowledges and resolves can need."""
+"""Cached replies per initiator: several times what a well-behaved one needs."""
 
 
 @dataclass(slots=True)
 class OpenExchange:
-    """An exchange that this node began and does not know the end of.
+    """An exchange that this node initiated and whose outcome it does not know yet.
 
     Attributes:
-        own_steps: our local steps when it left, to measure how much we moved meanwhile.
-        lineage: which lineage of weights it spoke for; a flow for a replaced one means nothing.
-        weight: share of our model set aside for it.
+        own_steps: our step count when it was opened, to measure the lag of the reply.
+        lineage: of the weights that were sent; a flow for an earlier lineage is dropped.
+        weight: share of our model reserved for it.
         clip: the bound on distance that was sent with it, 0 for none.
-        unresolved: no answer came in time; QueryOutcome asks.
-        settled: values of the flow that were subtracted before its answer broke off.
-        is_settling: a flow is being subtracted; a repeated answer must not do the same.
+        unresolved: no valid reply arrived in time, so `QueryOutcome` is needed.
+        settled: number of values subtracted before the reply was interrupted.
+        is_settling: a flow is being subtracted, so a duplicate reply must be ignored.
     """
 
     peer: str
@@ -55,14 +54,14 @@ class OpenExchange:
 
 
 class OpenExchanges:
-    """Numbers the exchanges that this node begins, and remembers the open ones.
+    """Assigns sequence numbers and tracks the open exchanges of an initiator.
 
     Args:
-        horizon_s: an exchange that is left to QueryOutcome for longer is given up.
-        limit: open exchanges at most.
-        first: number of the first exchange, a multiple of `SEQS_PER_INCARNATION`. Drawn by chance at each start, it
-            keeps apart what two devices say that hold copies of one state: neither is given an
-            answer that was meant for the other, nor signs another model for its number.
+        horizon_s: an exchange that stays unresolved for longer is abandoned.
+        limit: maximum number of open exchanges.
+        first: the first seq, a multiple of `SEQS_PER_INCARNATION`. It is random at each start, so
+            two devices running copies of one state neither get each other's cached replies nor sign
+            different models for the same seq.
     """
 
     def __init__(self, *, horizon_s: float, limit: int, first: int = 0) -> None:
@@ -82,24 +81,24 @@ class OpenExchanges:
 
     @property
     def in_flight(self) -> Collection[OpenExchange]:
-        """Exchanges that wait for their answer, unresolved ones not counted: a dead peer must not
-        hold a slot."""
+        """Exchanges that hold a slot; unresolved ones do not, so a dead peer blocks nothing."""
         return self._in_flight.values()
 
-    def owing(self) -> set[str]:
-        """Peers that are being asked, or whose earlier answers we wait for more than once: a link
-        that is jammed is not cleared by asking more."""
+    def busy_peers(self) -> set[str]:
+        """Return peers with a pending request or too many open exchanges, to avoid congestion."""
         asked = {exchange.peer for exchange in self._in_flight.values()} | self._slow.keys()
-        return asked | {peer for peer, by_seq in self._open.items() if len(by_seq) >= _OWED_MOST}
+        return asked | {
+            peer for peer, by_seq in self._open.items() if len(by_seq) >= _OPEN_PER_PEER_MAX
+        }
 
     def reserved(self, lineage: int) -> float:
-        """Q: shares of our model that answers on their way may still take."""
+        """Return Q, the total weight reserved by exchanges in flight."""
         return sum([e.weight for e in self._in_flight.values() if e.lineage == lineage])
 
     def open(
         self, peer: str, own_steps: int, lineage: int, weight: float, now: float
     ) -> OpenExchange:
-        """Number a new exchange with `peer`; at the limit the oldest unresolved one is given up."""
+        """Open an exchange with `peer`; at the limit, abandon the oldest unresolved one."""
         if len(self) >= self._limit:
             self.close(min(self, key=lambda e: (not e.unresolved, e.started)))
         exchange = OpenExchange(peer, self._next_seq, now, own_steps, lineage, weight)
@@ -109,36 +108,35 @@ class OpenExchanges:
         return exchange
 
     def detach(self, exchange: OpenExchange) -> None:
-        """Its answer may still come, but holds no slot and no share any more; its peer is not asked
-        again before it has ended."""
+        """Release a slow exchange's slot and weight; its peer stays busy until it ends."""
         if self._in_flight.pop(exchange.seq, None) is not None:
             self._slow[exchange.peer] = exchange.seq
 
     def mark_unresolved(self, exchange: OpenExchange, since: float) -> None:
-        """No answer came in time; it is asked about from now on."""
+        """Stop waiting for the reply; the outcome has to be queried."""
         if not exchange.unresolved:
             exchange.unresolved, exchange.unresolved_since = True, since
-            self._ends_waiting(exchange)
+            self._stop_waiting(exchange)
 
     def is_open(self, exchange: OpenExchange) -> bool:
-        """Whether its end is not known yet."""
+        """Whether the outcome is still unknown."""
         return self._open.get(exchange.peer, {}).get(exchange.seq) is exchange
 
     def close(self, exchange: OpenExchange) -> None:
-        """Its end is known."""
-        self._ends_waiting(exchange)
+        """Stop tracking an exchange."""
+        self._stop_waiting(exchange)
         by_seq = self._open.get(exchange.peer, {})
         by_seq.pop(exchange.seq, None)
         if not by_seq:
             self._open.pop(exchange.peer, None)
 
-    def _ends_waiting(self, exchange: OpenExchange) -> None:
+    def _stop_waiting(self, exchange: OpenExchange) -> None:
         self._in_flight.pop(exchange.seq, None)
         if self._slow.get(exchange.peer) == exchange.seq:
             del self._slow[exchange.peer]
 
     def ack_floor(self, peer: str) -> int:
-        """All our exchanges with `peer` below this seq are finished."""
+        """Return the seq below which all our exchanges with `peer` are finished."""
         return min(self._open.get(peer, ()), default=self._next_seq)
 
     def overdue(self, now: float) -> list[OpenExchange]:
@@ -146,7 +144,7 @@ class OpenExchanges:
         return [e for e in self if e.unresolved and e.next_attempt <= now]
 
     def expire(self, now: float) -> list[OpenExchange]:
-        """Give up, and return, what was left to QueryOutcome for longer than the horizon."""
+        """Close and return the exchanges that were unresolved for longer than the horizon."""
         late = [e for e in self if e.unresolved and now - e.unresolved_since > self._horizon_s]
         for exchange in late:
             self.close(exchange)
@@ -155,10 +153,10 @@ class OpenExchanges:
 
 @dataclass(slots=True)
 class CachedReply:
-    """A reply that may be asked for again.
+    """A reply kept for duplicate requests and `QueryOutcome`.
 
     Attributes:
-        is_mixing: its arithmetic still runs; only then the reply is whole.
+        is_mixing: its payload is still being computed.
     """
 
     reply: Flow | CaughtUp | Cancelled
@@ -175,16 +173,16 @@ class _Initiator:
 
 
 class ReplyCache:
-    """Replies by initiator and seq, of each initiator's newest incarnation.
+    """Cached replies by initiator and seq, for each initiator's latest incarnation.
 
     Args:
         horizon_s: how long the initiator waits for a reply, and then resolves.
-        limit_bytes: of payloads kept.
-        limit_peers: initiators told apart.
+        limit_bytes: maximum total size of cached payloads.
+        limit_peers: maximum number of initiators.
 
     Attributes:
-        nbytes: of payloads kept now.
-        arriving_bytes: of payloads on their way, for which there must be room as well.
+        nbytes: total size of cached payloads.
+        arriving_bytes: size of payloads being received, which count towards the limit.
     """
 
     def __init__(self, *, horizon_s: float, limit_bytes: int, limit_peers: int) -> None:
@@ -205,17 +203,17 @@ class ReplyCache:
         return self.nbytes + self.arriving_bytes + nbytes <= self.limit
 
     def has_place(self, peer: str) -> bool:
-        """Whether one more reply to `peer` can be kept: strangers choose names and numbers."""
+        """Whether another reply to `peer` fits within the limits on entries and initiators."""
         initiator = self._initiators.get(peer)
         if initiator is not None:
             return len(initiator.replies) < _REPLIES_MAX
         return len(self._initiators) < self._limit_peers or self._idle() is not None
 
     def acknowledged(self, peer: str, incarnation: int, floor: int) -> bool:
-        """Note what `peer` has finished with; False for a packet of an earlier incarnation."""
+        """Drop the replies below `peer`'s ack floor; return False for an outdated incarnation."""
         initiator = self._initiators.get(peer)
         if initiator is None:
-            # an empty record is only worth its memory where it can refuse something
+            # create an entry only if it could reject a later packet
             if (floor > 0 or incarnation > 1) and self.has_place(peer):
                 self._record(peer, incarnation, floor)
             return True
@@ -231,43 +229,43 @@ class ReplyCache:
         return True
 
     def find(self, peer: str, seq: int) -> CachedReply | None:
-        """The reply to exchange `seq` of `peer`'s present incarnation."""
+        """Return the cached reply to exchange `seq` of `peer`'s current incarnation."""
         initiator = self._initiators.get(peer)
         return initiator.replies.get(seq) if initiator else None
 
     def is_finished(self, peer: str, seq: int) -> bool:
-        """Whether `peer` itself said it is done with `seq`: a late or repeated packet."""
+        """Whether `seq` is below `peer`'s ack floor, so the packet is late or a duplicate."""
         initiator = self._initiators.get(peer)
         return initiator is not None and seq < initiator.ack_floor
 
     def keep(
-        self, peer: str, incarnation: int, answer: Flow | CaughtUp | Cancelled, now: float
+        self, peer: str, incarnation: int, reply: Flow | CaughtUp | Cancelled, now: float
     ) -> CachedReply:
-        """Exchange `answer.seq` ends like this, whenever it is asked about again.
+        """Cache the final reply to exchange `reply.seq`.
 
-        `find` gave None for it, and `has_place` was true.
+        Requires that `find` returned None and `has_place` True.
         """
         initiator = self._initiators.get(peer) or self._record(peer, incarnation, 0)
-        payload = payload_of(answer)
+        payload = payload_of(reply)
         nbytes = 0 if payload is None else payload.data.nbytes
-        kept = initiator.replies[answer.seq] = CachedReply(answer, nbytes, now)
+        cached = initiator.replies[reply.seq] = CachedReply(reply, nbytes, now)
         self.nbytes += nbytes
-        return kept
+        return cached
 
     def expire(self, now: float) -> None:
-        """Forget what nobody can ask for any more, and refuse it should it come after all."""
+        """Drop expired replies and raise the ack floor, so that late duplicates are refused."""
         for initiator in self._initiators.values():
             late = [
                 seq
-                for seq, kept in initiator.replies.items()
-                if now - kept.since > self._horizon_s and not kept.is_mixing
+                for seq, cached in initiator.replies.items()
+                if now - cached.since > self._horizon_s and not cached.is_mixing
             ]
             if late:
                 initiator.ack_floor = max(initiator.ack_floor, max(late) + 1)
                 self._drop(initiator, late)
 
     def _idle(self) -> str | None:
-        """The initiator known longest of those for whom nothing is kept."""
+        """Return the oldest initiator without cached replies."""
         return next((peer for peer, one in self._initiators.items() if not one.replies), None)
 
     def _record(self, peer: str, incarnation: int, floor: int) -> _Initiator:

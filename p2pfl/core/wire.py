@@ -1,15 +1,13 @@
-"""Messages to bytes and back (PROTOCOL section 8).
+"""The wire format: serialisation and parsing of messages (PROTOCOL section 8).
 
     body := u32 header length (little-endian) | header (msgpack) | payload
 
-The header is one msgpack array: version, type, the packet's fields, the body's fields, codec and
-size of the payload where the body has one, and, where anything of it rides, what nodes say of
-themselves. The payload is the raw bytes of `Encoded`: it is received straight into a buffer and
-sent from views, so this module never holds a copy of it.
+The header is one msgpack array: version, type, packet fields, body fields, the payload's codec and
+size (or nil), and optionally piggybacked node statuses. The payload is the raw bytes of `Encoded`,
+which transports receive into a buffer and send from views, without copying.
 
-Rules of the file: whatever the bytes, the result is a `Packet` or a `WireError` that says what was
-expected; every length is checked before it is believed; the fields of a message, and their checks,
-are those of its dataclass (`messages.py`).
+Any input yields a `Packet` or a `WireError` that states what was expected. Every length is checked
+before use. Fields and their validators come from the dataclasses in `messages.py`.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ import msgpack
 import numpy as np
 
 from p2pfl.core.codecs import CODECS, Bytes, Encoded
-from p2pfl.core.fields import checks_of, codec_name, count, many, parsed, record, shown
+from p2pfl.core.fields import brief_repr, checks_of, codec_name, count, many, parsed, record
 from p2pfl.core.messages import (
     STATUS_BYTES_MAX,
     Body,
@@ -54,33 +52,33 @@ MAX_PAYLOAD_VALUES = 1 << 34
 _MAX_STATUS_KEYS = _MAX_STATUS_ITEMS = 64
 _MAX_KEY_CHARS, _MAX_TEXT_CHARS = 32, 160
 _MAX_LIST = 256
-"""Above every list of ours, so that its own check can name it; a list is allocated when its length
-is read, and a header of nested ones must not claim hundreds of megabytes."""
+"""Bounds what msgpack allocates for nested lists. It exceeds every field's own limit, so that the
+field's validator reports the error."""
 
 
 _PACKET = checks_of(Packet)
-_TOLD = many(parsed(NodeStatus), 9)
+_STATUSES = many(parsed(NodeStatus), 9)
 _KINDS: dict[str, type[Any]] = {
     kind.__name__.lower(): kind for kind in (*get_args(Request), *get_args(Reply))
 }
 _BODIES = {name: (kind, checks_of(kind)) for name, kind in _KINDS.items()}
 
 
-def _taken(names: Iterable[str]) -> Callable[[Any], tuple[Any, ...]]:
-    """Reads these fields; an enumeration's value is a string, which is how it is packed."""
+def _getter(names: Iterable[str]) -> Callable[[Any], tuple[Any, ...]]:
+    """Return a function that reads these attributes as a tuple."""
     first, *more = names
     if more:
         return attrgetter(first, *more)
-    return lambda said: (getattr(said, first),)
+    return lambda message: (getattr(message, first),)
 
 
-_fields_of_packet, _fields_of_rumour = _taken(_PACKET), _taken(checks_of(Rumour))
-_fields_of_body = {kind: _taken(checks) for kind, (_, checks) in _BODIES.items()}
-_fields_of_statement, _fields_of_revocation = (
-    _taken(checks_of(SignedDigest)),
-    _taken(checks_of(Revocation)),
+_fields_of_packet, _fields_of_rumour = _getter(_PACKET), _getter(checks_of(Rumour))
+_fields_of_body = {kind: _getter(checks) for kind, (_, checks) in _BODIES.items()}
+_fields_of_digest, _fields_of_revocation = (
+    _getter(checks_of(SignedDigest)),
+    _getter(checks_of(Revocation)),
 )
-_fields_of_status = _taken(checks_of(NodeStatus))
+_fields_of_status = _getter(checks_of(NodeStatus))
 assert list(_PACKET)[-3:] == ["rumours", "digests", "revocations"]
 _NAMES = {kind: name for name, kind in _KINDS.items()}
 _WITH_PAYLOAD = {kind for kind in _KINDS.values() if "payload" in {f.name for f in fields(kind)}}
@@ -88,7 +86,7 @@ _WITH_PAYLOAD = {kind for kind in _KINDS.values() if "payload" in {f.name for f 
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """A header that was read: a packet whose payload, if any, is still to come.
+    """A parsed header whose payload, if any, has not been read yet.
 
     Attributes:
         packet: its body's payload has no data yet.
@@ -99,7 +97,7 @@ class Head:
     payload_bytes: int
 
     def with_payload(self, data: Bytes) -> Packet:
-        """The whole packet: `data` is (payload_bytes,) uint8, was checked, and is not copied."""
+        """Return the packet with validated `data`, (payload_bytes,) uint8, without copying it."""
         body = self.packet.body
         if (
             not isinstance(body, Exchange | Flow | ModelReply | CatchUp | Model)
@@ -116,7 +114,7 @@ def name_of(body: Body) -> str:
 
 
 def header(packet: Packet) -> bytes:
-    """Everything but the payload, its length in front."""
+    """Serialise the length-prefixed header."""
     kind = name_of(packet.body)
     payload = payload_of(packet.body)
     *fields, rumours, digests, revocations = _fields_of_packet(packet)
@@ -126,7 +124,7 @@ def header(packet: Packet) -> bytes:
         (
             *fields,
             [_fields_of_rumour(rumour) for rumour in rumours],
-            [_fields_of_statement(statement) for statement in digests],
+            [_fields_of_digest(digest) for digest in digests],
             [_fields_of_revocation(revocation) for revocation in revocations],
         ),
         _fields_of_body[kind](packet.body),
@@ -139,13 +137,13 @@ def header(packet: Packet) -> bytes:
 
 
 def encode(packet: Packet) -> bytes:
-    """A whole small packet as one string of bytes."""
+    """Serialise a whole packet; copies the payload, so it is meant for small ones."""
     payload = payload_of(packet.body)
     return header(packet) + (payload.data.tobytes() if payload is not None else b"")
 
 
 def header_length(prefix: bytes, longest: int) -> int:
-    """How long the header is, from the first four bytes.
+    """Parse the header's length from the first four bytes.
 
     Raises:
         WireError: longer than `longest` bytes, or empty.
@@ -171,14 +169,14 @@ def decode_header(packed: bytes) -> Head:
     except (ValueError, RecursionError, msgpack.UnpackException) as error:
         raise WireError(f"header is not msgpack: {str(error) or type(error).__name__}") from None
     if not isinstance(head, list) or not head:
-        raise WireError(f"header is {shown(head)}, expected a list")
+        raise WireError(f"header is {brief_repr(head)}, expected a list")
     if type(head[0]) is not int or head[0] != VERSION:
-        raise VersionError(f"version is {shown(head[0])}, expected {VERSION}")
+        raise VersionError(f"version is {brief_repr(head[0])}, expected {VERSION}")
     if len(head) not in (5, 6):
         raise WireError(f"header has {len(head)} parts, expected 5 or 6")
     _, kind, packet, body, shape, *statuses = head
     if not isinstance(kind, str) or kind not in _BODIES:
-        raise WireError(f"type is {shown(kind)}, expected one of {', '.join(_BODIES)}")
+        raise WireError(f"type is {brief_repr(kind)}, expected one of {', '.join(_BODIES)}")
     cls, checks = _BODIES[kind]
     values = record(kind, body, checks)
     payload_bytes = 0
@@ -188,17 +186,17 @@ def decode_header(packed: bytes) -> Head:
         values["payload"] = payload
     elif shape is not None:
         raise WireError(f"{kind} has a payload, expected none")
-    riding = record("packet", packet, _PACKET)
+    envelope = record("packet", packet, _PACKET)
     if statuses:
-        riding["statuses"] = _TOLD("packet.statuses", statuses[0])
-    return Head(Packet(**riding, body=cls(**values)), payload_bytes)
+        envelope["statuses"] = _STATUSES("packet.statuses", statuses[0])
+    return Head(Packet(**envelope, body=cls(**values)), payload_bytes)
 
 
 def decode(message: bytes) -> Packet:
     """Read one whole packet; the payload is copied.
 
     Raises:
-        WireError: whatever is wrong with the bytes.
+        WireError: the message is malformed.
     """
     length = header_length(message, len(message))
     end = LENGTH.size + length
@@ -216,8 +214,8 @@ def check_finite(head: Head, data: Bytes) -> None:
     Raises:
         WireError: a value is not finite.
     """
-    awaited = payload_of(head.packet.body)
-    if awaited is not None and data.size and not CODECS[awaited.codec].finite(data):
+    payload = payload_of(head.packet.body)
+    if payload is not None and data.size and not CODECS[payload.codec].finite(data):
         raise WireError("payload has a value that is not finite")
 
 
@@ -227,40 +225,40 @@ def _payload(kind: str, shape: Any) -> Encoded | None:
             return None
         raise WireError(f"{kind} has no payload")
     if not isinstance(shape, list) or len(shape) != 2:
-        raise WireError(f"payload is {shown(shape)}, expected [codec, size]")
+        raise WireError(f"payload is {brief_repr(shape)}, expected [codec, size]")
     codec, size = codec_name("codec", shape[0]), count("size", shape[1])
     if not 0 < size <= MAX_PAYLOAD_VALUES:
         raise WireError(f"size is {size}, expected 1 to {MAX_PAYLOAD_VALUES}")
     return Encoded(codec, size, np.empty(0, np.uint8))
 
 
-# --- what a node says of itself -----------------------------------------------------------------
+# --- node status values --------------------------------------------------------------------------
 
 Value: TypeAlias = bool | int | float | str | list[Any] | None
 
 
 def pack_values(values: Mapping[str, Value]) -> bytes:
-    """The state of a node as it travels; what does not fit is left out, the last keys first."""
-    plain = _checked(values)
+    """Serialise a node's status values, dropping the last keys until they fit."""
+    plain = _sanitize(values)
     while len(data := msgpack.packb(plain, use_single_float=True)) > STATUS_BYTES_MAX:
         plain.popitem()
     return bytes(data)
 
 
 def unpack_values(data: bytes) -> dict[str, Value]:
-    """What a node says of itself, whatever the bytes: all values are plain, finite and short.
+    """Parse untrusted status values into plain, finite and short ones; never raises.
 
-    A key that we do not know is kept; a value that is nothing of that kind is None.
+    Unknown keys are kept; invalid values become None.
     """
     most = _MAX_STATUS_ITEMS
     try:
         found = msgpack.unpackb(data, raw=False, max_array_len=most, max_map_len=most)
     except (ValueError, RecursionError, msgpack.UnpackException):
         return {}
-    return _checked(found) if isinstance(found, dict) else {}
+    return _sanitize(found) if isinstance(found, dict) else {}
 
 
-def _checked(values: Mapping[str, Any]) -> dict[str, Value]:
+def _sanitize(values: Mapping[str, Any]) -> dict[str, Value]:
     plain: dict[str, Value] = {}
     for key, value in values.items():
         if isinstance(key, str) and len(key) <= _MAX_KEY_CHARS and key.isprintable():
@@ -272,6 +270,6 @@ def _scalar(value: Any) -> bool | int | float | str | None:
     if isinstance(value, str):
         return printable(value[:_MAX_TEXT_CHARS])
     if isinstance(value, float):
-        # as many digits as a float32 has, which is what travels
+        # floats are sent as float32, which has seven digits
         return float(f"{value:.7g}") if math.isfinite(value) else None
     return value if isinstance(value, int) and abs(value) < 1 << 63 else None

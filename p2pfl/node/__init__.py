@@ -1,20 +1,20 @@
 """The node: a thin asynchronous shell around the pure core.
 
-It never knows where it runs: transport, discovery, clock, worker and chance are arguments, the same
-on a LAN and in the simulator.
+Transport, discovery, clock, executor and randomness are injected, so the same code runs on a LAN
+and in the simulator.
 
-    node.py       Node: its parts, its loops in one TaskGroup, and its farewell
-    initiator.py  exchanges that it begins, and their QueryOutcome
-    responder.py  everything it answers: one synchronous handler
-    rpc.py        one request to a peer, and what became of it
-    trainer.py    the training cycle, evaluation, and what happens when they go wrong
-    peering.py    probes, first meetings, a newcomer's first pull, goodbyes
-    trust.py      who may take part: faults, proofs, denials
-    alone.py      who does not mix with it, and what people are told of that
-    throttle.py   what is held back for the sake of the LAN and the device
-    work.py       whole vectors, chunk by chunk, beside the event loop
-    recorder.py   events for the journal, counts for the status
-    status.py     what it tells others, people and tools
+    node.py          Node: components, background loops, shutdown
+    initiator.py     outgoing exchanges and their resolution
+    responder.py     the synchronous handler of incoming requests
+    rpc.py           outgoing requests: timeouts, reply validation, piggybacking
+    trainer.py       training, evaluation, recovery from learner errors
+    peering.py       probes, first contact, bootstrapping, leaving
+    trust.py         peer faults, bans, revocations
+    incompatible.py  incompatible peers and warnings about them
+    throttle.py      limits on bandwidth and device use
+    work.py          chunked work on the event loop
+    recorder.py      journal events and counters
+    status.py        the status shown to peers, users and tools
 """
 
 from p2pfl.node.node import Node

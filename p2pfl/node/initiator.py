@@ -1,10 +1,9 @@
-"""Exchanges that this node begins, and what became of those that were not answered.
+"""The initiator's side of an exchange: peer selection, the request, and resolving timeouts.
 
     pick a neighbour -> snapshot -> request ~~> its reply is mixed while it arrives
 
-Rule of the file: an exchange that was opened ends: settled by its answer, closed because it never
-left, or left to QueryOutcome; whatever is told about a peer by how it answers is kept for next
-time.
+Every exchange that is opened is settled by its reply, closed because the request was never sent, or
+resolved later by `QueryOutcome`. Reply times and refusals feed back into peer selection.
 """
 
 from __future__ import annotations
@@ -46,20 +45,20 @@ from p2pfl.node.recorder import Recorder
 from p2pfl.node.rpc import Rpc, RpcResult
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.trust import Trust
-from p2pfl.node.work import Spawn, drive, leased
+from p2pfl.node.work import Spawn, drive, hold_snapshot
 from p2pfl.ports import Clock
 
-_REST_MAX_S = 60.0
-_GONE_REST_S, _NEVER_THERE_REST_S = 1.0, 60.0
+_BACKOFF_MAX_S = 60.0
+_UNREACHABLE_BACKOFF_S, _NEVER_REPLIED_BACKOFF_S = 1.0, 60.0
 _MISSES_PER_CYCLE = 64
 _SLOW, _PICKS = 4.0, 8
-"""Who takes more than so many times as long as the median peer is asked as much more rarely, and
-holds no slot and no share of ours while it does: a few that dawdle on purpose would hold all of
-them (4 of 20 drip: accuracy 0.49 without)."""
-_UNWANTED, _UNWANTED_REST_S = (Reason.SUSPENDED, Reason.DENIED, Reason.PROOF), 30.0
-_SLOW_LEAST_S = 0.2
+"""A peer more than `_SLOW` times slower than the median is picked proportionally less often, and
+its exchanges release their slot and weight. Otherwise a few deliberately slow peers could hold all
+slots (4 of 20 with slow-drip: accuracy 0.49)."""
+_BLOCKED, _BLOCKED_BACKOFF_S = (Reason.SUSPENDED, Reason.DENIED, Reason.PROOF), 30.0
+_SLOW_MIN_S = 0.2
 _PROMPT_ACK_BYTES = 1 << 20
-"""Answers beyond this are acknowledged at once, so that the responder need not keep them."""
+"""Larger replies are acknowledged immediately, to free the responder's cache."""
 
 
 class _Outcome(Enum):
@@ -68,7 +67,7 @@ class _Outcome(Enum):
 
 @dataclass(kw_only=True)
 class Initiator:
-    """Begins exchanges, and asks for what became of them; `rule` says with whom."""
+    """Starts and resolves exchanges with the neighbours that the topology `rule` selects."""
 
     me: str
     config: NodeConfig
@@ -82,7 +81,7 @@ class Initiator:
     clock: Clock
     rng: np.random.Generator
     spawn: Spawn
-    _resting: dict[str, float] = field(default_factory=dict)
+    _backoff_until: dict[str, float] = field(default_factory=dict)
     _resolving: set[int] = field(default_factory=set)
     _shared_names: set[str] = field(default_factory=set)
     _neighbours_version: int = -1
@@ -91,11 +90,12 @@ class Initiator:
     _free: tuple[str, ...] = ()
 
     async def after_cycle(self) -> None:
-        """One exchange after the other, so that we can answer others meanwhile.
+        """Run a cycle's exchanges sequentially, which leaves mixing weight for incoming
+        requests.
 
-        Who is busy costs a try; who is not there costs next to nothing, so that made-up members do
-        not stop the mixing. With `random-S` at most S neighbours are asked. A chain that waits for
-        a slow or dead peer does not hold up the next cycle's.
+        A busy peer uses up one attempt. Unreachable peers have a separate, larger allowance, so
+        fake members cannot stop the mixing. `random-S` limits the exchanges to S. Each cycle has
+        its own task, so a slow peer does not delay the next cycle's exchanges.
         """
         wanted = self.config.gossip.exchanges_per_cycle
         if self.rule.draws is not None:
@@ -112,22 +112,21 @@ class Initiator:
             tries -= outcome is not _Outcome.UNREACHABLE
             wanted -= outcome is _Outcome.MIXED
 
-    # --- with whom ------------------------------------------------------------------------------
+    # --- peer selection --------------------------------------------------------------------------
 
     def neighbours(self) -> tuple[str, ...]:
-        """Whom the rule makes us talk to, of those who spoke to us; a suspect stays one, or all
-        would be rewired."""
+        """Return the neighbours among verified members; suspects stay, to avoid rewiring."""
         if self._neighbours_version != self.members.version:
             self._neighbours_version = self.members.version
-            met, names = self.members.verified(), None
+            verified, names = self.members.verified(), None
             if self.rule.links:
                 names = self.members.names() | {self.me: self.config.name}
-                self._tell_of_shared(names)
-            self._neighbours = self.rule.neighbours(self.me, met, names or {})
+                self._warn_of_shared_names(names)
+            self._neighbours = self.rule.neighbours(self.me, verified, names or {})
         return self._neighbours
 
-    def _tell_of_shared(self, names: dict[str, str]) -> None:
-        """Say so once where several nodes have one name in the topology."""
+    def _warn_of_shared_names(self, names: dict[str, str]) -> None:
+        """Warn once for each name in the topology that several nodes use."""
         places, called = {end for link in self.rule.links for end in link}, Counter(names.values())
         for name in sorted(places - self._shared_names):
             if called[name] > 1:
@@ -136,12 +135,12 @@ class Initiator:
                 self.recorder.fault("name", detail)
 
     def pick(self, count: int) -> list[str]:
-        """Up to `count` neighbours by chance, none that is suspected, resting or owes answers."""
+        """Pick up to `count` random neighbours that are not suspected, backed off or busy."""
         now, rng = self.clock(), self.rng
-        for peer in [peer for peer, until in self._resting.items() if until <= now]:
-            del self._resting[peer]
+        for peer in [peer for peer, until in self._backoff_until.items() if until <= now]:
+            del self._backoff_until[peer]
         free = self._unsuspected()
-        avoided = self._resting.keys() | self.state.open_exchanges.owing()
+        avoided = self._backoff_until.keys() | self.state.open_exchanges.busy_peers()
         if avoided:
             free = tuple([peer for peer in free if peer not in avoided])
         if self.trust.reputation:
@@ -157,7 +156,7 @@ class Initiator:
         return [free[i] for i in chosen]
 
     def _is_trusted(self, peer: str, now: float) -> bool:
-        """Whoever has faults is asked more rarely, by half with every point; or not at all."""
+        """Accept a peer with a probability that halves per fault point; never if suspended."""
         reputation = self.trust.reputation
         if reputation.is_suspended(peer, now):
             return False
@@ -165,7 +164,7 @@ class Initiator:
         return points == 0 or float(self.rng.random()) < 0.5**points
 
     def _unsuspected(self) -> tuple[str, ...]:
-        """Neighbours that nobody suspects; kept until beliefs change."""
+        """Return the neighbours that are not suspected, cached per membership version."""
         if self._free_version != self.members.version:
             self._free_version = self.members.version
             suspects = set(self.members.verified()).difference(self.members.alive())
@@ -175,16 +174,16 @@ class Initiator:
     # --- one exchange ---------------------------------------------------------------------------
 
     async def exchange(self, peer: str) -> bool:
-        """One exchange from its question to its end; False if it came to nothing.
+        """Run one exchange; return False if it was refused or got no reply.
 
-        The caller has checked that our shares allow one (`GossipState.can_initiate`).
+        Requires `GossipState.can_initiate`.
         """
         return await self._exchange(peer) is _Outcome.MIXED
 
     async def _exchange(self, peer: str) -> _Outcome:
         exchange = self.state.open(peer, self.clock())
         with self._ending(exchange):
-            return await self._asked(exchange)
+            return await self._send(exchange)
 
     @contextmanager
     def _ending(self, exchange: OpenExchange) -> Iterator[None]:
@@ -200,90 +199,94 @@ class Initiator:
         finally:
             if is_surprised:
                 now = self.clock()
-                self._resting[exchange.peer] = now + _UNWANTED_REST_S
+                self._backoff_until[exchange.peer] = now + _BLOCKED_BACKOFF_S
                 if self.state.open_exchanges.is_open(exchange):
                     self.state.unanswered(exchange, now)
 
-    async def _asked(self, exchange: OpenExchange) -> _Outcome:
+    async def _send(self, exchange: OpenExchange) -> _Outcome:
         state, peer, throttle = self.state, exchange.peer, self.throttle
         settled: list[MixResult] = []
-        async with leased(state, self.config.gossip.codec, self.clock) as snapshot:
-            ask = await self._signed(state.ask(exchange, snapshot, self.clock()), snapshot)
+        async with hold_snapshot(state, self.config.gossip.codec, self.clock) as snapshot:
+            request = await self._sign(
+                state.build_request(exchange, snapshot, self.clock()), snapshot
+            )
 
             def room(nbytes: int) -> Bytes:
                 reused = state.snapshots.take_over(snapshot, nbytes)
                 return state.snapshots.buffers.take(nbytes) if reused is None else reused
 
-            def begin(reply: Packet) -> Mixing | None:
-                if not isinstance(reply.body, Flow) or state.robust is not None:
-                    return None  # how large it is must be known before any of it flows
-                mixed, mixing = state.settle(exchange, reply.body)
+            def begin(packet: Packet) -> Mixing | None:
+                if not isinstance(packet.body, Flow) or state.robust is not None:
+                    return None  # settled once the whole reply is there
+                mixed, mixing = state.settle(exchange, packet.body)
                 settled.append(mixed)
                 return mixing
 
-            nbytes = ask.payload.nbytes
+            nbytes = request.payload.nbytes
             throttle.reserve(nbytes)
-            patience_s = self.rpc.timeout_s(peer, ask) + throttle.transfer_s(nbytes)
-            reached = await self.rpc.call(peer, ask, patience_s, room, begin)
-            answer = reached.body
-            is_refused = isinstance(answer, Busy | Refused)
-            if throttle.is_bounded and (is_refused or reached.outcome == "unreachable"):
-                chance = float(self.rng.random()) if isinstance(answer, Busy) else 0.0
-                throttle.refund(nbytes, chance)
-            if answer is None:
-                return self._not_answered(exchange, ask, reached, has_begun=bool(settled))
-            if isinstance(answer, Busy):
-                self._resting[peer] = self.clock() + min(answer.retry_after_s, _REST_MAX_S)
-            elif isinstance(answer, Refused) and answer.reason in _UNWANTED:
-                self._resting[peer] = self.clock() + _UNWANTED_REST_S
-            if payload_of(answer) is not None:
-                state.times.of(peer).whole.on_reply(reached.seconds)
+            timeout_s = self.rpc.timeout_s(peer, request) + throttle.transfer_s(nbytes)
+            result = await self.rpc.call(peer, request, timeout_s, room, begin)
+            reply = result.body
+            is_refused = isinstance(reply, Busy | Refused)
+            if throttle.is_bounded and (is_refused or result.outcome == "unreachable"):
+                jitter = float(self.rng.random()) if isinstance(reply, Busy) else 0.0
+                throttle.refund(nbytes, jitter)
+            if reply is None:
+                return self._on_no_reply(exchange, request, result, has_begun=bool(settled))
+            if isinstance(reply, Busy):
+                self._backoff_until[peer] = self.clock() + min(reply.retry_after_s, _BACKOFF_MAX_S)
+            elif isinstance(reply, Refused) and reply.reason in _BLOCKED:
+                self._backoff_until[peer] = self.clock() + _BLOCKED_BACKOFF_S
+            if payload_of(reply) is not None:
+                state.times.of(peer).whole.on_reply(result.seconds)
             if settled:
-                self._record(exchange, settled[0], ask, reached)
+                self._record(exchange, settled[0], request, result)
             else:
-                await self._settle(exchange, ask, reached)
+                await self._settle(exchange, request, result)
             return _Outcome.NOTHING if is_refused else _Outcome.MIXED
 
-    def _not_answered(
-        self, exchange: OpenExchange, ask: Exchange, reached: RpcResult, *, has_begun: bool
+    def _on_no_reply(
+        self, exchange: OpenExchange, request: Exchange, result: RpcResult, *, has_begun: bool
     ) -> _Outcome:
         state, peer = self.state, exchange.peer
-        self._record(exchange, MixResult(reached.outcome), ask, reached)
+        self._record(exchange, MixResult(result.outcome), request, result)
         times = state.times.of(peer)
-        if reached.outcome == "unreachable" and not has_begun:
+        if result.outcome == "unreachable" and not has_begun:
             state.open_exchanges.close(exchange)
             answered_once = times.whole.mean_s > 0 or times.small.mean_s > 0
-            rest = _GONE_REST_S if answered_once else _NEVER_THERE_REST_S
-            self._resting[peer] = self.clock() + rest
+            backoff_s = _UNREACHABLE_BACKOFF_S if answered_once else _NEVER_REPLIED_BACKOFF_S
+            self._backoff_until[peer] = self.clock() + backoff_s
             return _Outcome.UNREACHABLE
         times.whole.on_timeout()
         state.unanswered(exchange, self.clock())
         return _Outcome.NOTHING
 
-    async def _signed(self, ask: Exchange, snapshot: Snapshot) -> Exchange:
-        """Answer for what we send, where the swarm's members do."""
+    async def _sign(self, request: Exchange, snapshot: Snapshot) -> Exchange:
+        """Sign the request if the swarm uses signatures."""
         signer = self.trust.signer
         if signer is None:
-            return ask
+            return request
         if not snapshot.digest:
-            await drive(_digested(snapshot))
+            await drive(_compute_digest(snapshot))
         incarnation = self.rpc.incarnation
-        said = SignedDigest(self.me, incarnation, ask.seq, ask.age, snapshot.digest, b"")
-        proof = signer.sign(statement_bytes(self.config.swarm, said))
-        return replace(ask, digest=snapshot.digest, proof=proof)
+        unsigned = SignedDigest(
+            self.me, incarnation, request.seq, request.age, snapshot.digest, b""
+        )
+        proof = signer.sign(statement_bytes(self.config.swarm, unsigned))
+        return replace(request, digest=snapshot.digest, proof=proof)
 
     def detach_slow_exchanges(self) -> None:
-        """Whatever an answer takes beyond what is usual, it takes without holding us up."""
+        """Release the slots and weights of exchanges that take much longer than the median."""
         opened = self.state.open_exchanges
-        if opened.in_flight and (usual_s := self.state.times.usual_s()) > 0:
-            since = self.clock() - max(_SLOW * usual_s, _SLOW_LEAST_S)
+        if opened.in_flight and (median_s := self.state.times.median_s()) > 0:
+            since = self.clock() - max(_SLOW * median_s, _SLOW_MIN_S)
             for exchange in [one for one in opened.in_flight if one.started < since]:
                 opened.detach(exchange)
 
-    # --- how it ended ---------------------------------------------------------------------------
+    # --- resolution ------------------------------------------------------------------------------
 
     async def resolve(self, exchange: OpenExchange) -> None:
-        """Ask what became of an exchange that was not answered in time."""
+        """Query the outcome of an exchange that timed out."""
         if exchange.seq in self._resolving:
             return
         self._resolving.add(exchange.seq)
@@ -294,45 +297,45 @@ class Initiator:
             self._resolving.discard(exchange.seq)
 
     async def _resolve(self, exchange: OpenExchange) -> None:
-        ask, peer = QueryOutcome(exchange.seq), exchange.peer
+        request, peer = QueryOutcome(exchange.seq), exchange.peer
         nbytes = CODECS[self.config.gossip.codec].nbytes(self.state.x.size)
-        patience_s = self.rpc.timeout_s(peer, ask) + self.throttle.transfer_s(nbytes)
-        reached = await self.rpc.call(peer, ask, patience_s)
-        if payload_of(reached.body) is not None:
-            # so that a link that has become slow is waited for
-            self.state.times.of(peer).whole.on_reply(reached.seconds)
-        if reached.packet is None or isinstance(reached.body, Busy):
+        timeout_s = self.rpc.timeout_s(peer, request) + self.throttle.transfer_s(nbytes)
+        result = await self.rpc.call(peer, request, timeout_s)
+        if payload_of(result.body) is not None:
+            # lets the timeout adapt to a link that has become slow
+            self.state.times.of(peer).whole.on_reply(result.seconds)
+        if result.packet is None or isinstance(result.body, Busy):
             self.state.unanswered(exchange, self.clock())
         else:
-            await self._settle(exchange, ask, reached)
+            await self._settle(exchange, request, result)
 
-    async def _settle(self, exchange: OpenExchange, ask: Body, reached: RpcResult) -> None:
-        answer = reached.body
-        if reached.outcome == "misfit" or not isinstance(answer, Reply):
+    async def _settle(self, exchange: OpenExchange, request: Body, result: RpcResult) -> None:
+        reply = result.body
+        if result.outcome == "misfit" or not isinstance(reply, Reply):
             self.state.unanswered(exchange, self.clock())
             return
-        if isinstance(answer, CatchUp) and self.trust.is_blocked(exchange.peer):
-            answer = Cancelled(exchange.seq)
-        mixed, mixing = self.state.settle(exchange, answer)
+        if isinstance(reply, CatchUp) and self.trust.is_blocked(exchange.peer):
+            reply = Cancelled(exchange.seq)
+        mixed, mixing = self.state.settle(exchange, reply)
         await drive(mixing)
-        self._record(exchange, mixed, ask, reached)
+        self._record(exchange, mixed, request, result)
 
     def _record(
-        self, exchange: OpenExchange, mixed: MixResult, ask: Body, reached: RpcResult
+        self, exchange: OpenExchange, mixed: MixResult, request: Body, result: RpcResult
     ) -> None:
-        peer, answer = exchange.peer, reached.body
+        peer, reply = exchange.peer, result.body
         self.rpc.exchanged(
-            peer, "initiator", mixed, received=answer, sent=ask, seconds=reached.seconds
+            peer, "initiator", mixed, received=reply, sent=request, seconds=result.seconds
         )
-        payload = payload_of(answer)
+        payload = payload_of(reply)
         if payload is not None and payload.nbytes > _PROMPT_ACK_BYTES:
-            self.spawn(self._acknowledge(peer), name=f"thank {peer[:8]}")
+            self.spawn(self._acknowledge(peer), name=f"ack {peer[:8]}")
 
     async def _acknowledge(self, peer: str) -> None:
         await self.rpc.call(peer, Probe())
 
 
-def _digested(snapshot: Snapshot) -> Iterator[None]:
+def _compute_digest(snapshot: Snapshot) -> Iterator[None]:
     digest, encoded = new_digest(), snapshot.encoded
     for at in chunks(encoded.size):
         digest.update(encoded.chunk(at).data)

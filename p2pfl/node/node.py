@@ -1,9 +1,9 @@
-"""One member of the swarm: its parts, its loops in one TaskGroup, and its farewell.
+"""The `Node`: its components, background loops and shutdown.
 
-Rules of the file: tasks are named; a surprise in a loop ends the node, one in what concerns a
-single peer does not (`Node._guarded`); cancellation is how a node stops, and whatever ends `swarm`,
-the farewell settles open exchanges, saves evidence and a checkpoint and says goodbye, within
-bounds.
+All tasks are named and run in one TaskGroup. An unexpected exception in a loop stops the node; one
+in a per-peer task does not (`Node._guarded`). A node is stopped by cancellation. However `run`
+ends, the node resolves open exchanges, saves evidence and a checkpoint, and announces its
+departure, with timeouts on all requests.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from p2pfl.node.status import SharedStatus, describe
 from p2pfl.node.throttle import SAMPLE_EVERY_S, Throttle
 from p2pfl.node.trainer import Finished, Trainer
 from p2pfl.node.trust import Trust
-from p2pfl.node.work import leased
+from p2pfl.node.work import hold_snapshot
 from p2pfl.ports import (
     Checkpoint,
     Clock,
@@ -63,28 +63,28 @@ _GOODBYES = 3
 
 
 class Node:
-    """One member of the swarm; its attributes are its parts, for whoever looks at it.
+    """One member of a swarm; its components are public attributes.
 
     Args:
-        node_id: who we are, hex digits; names are labels, never identities.
+        node_id: the node's identity, in hex digits; names are only labels.
         incarnation: how often this id was started; grows with every start.
-        config: everything that can be configured.
+        config: the node's settings.
         learner: the model and its data.
-        transport, discovery, journal, store: the world, see `p2pfl.ports`.
+        transport, discovery, journal, store: see `p2pfl.ports`.
         clock: monotonic seconds.
         executor: runs training, and writes checkpoints and evidence, off the event loop.
-        rng: chance.
-        saved: where to continue, or None to start from the swarm's initial weights.
+        rng: the source of all randomness.
+        saved: the checkpoint to resume from; None starts from the swarm's initial weights.
         signer: signs snapshots; None where nothing is signed.
-        revocations: who may not take part.
-        evidence: told when a peer is convicted, to keep the proof; it may write to a disk.
-        monitor: looks at the device, for the throttle; None where there is none to look at.
+        revocations: revoked and locally denied nodes.
+        evidence: stores the proof when a peer is banned; may block on the disk.
+        monitor: samples the device for the throttle; None without a real device.
         first_seq: number of the first exchange; see `core.reply_cache.OpenExchanges`.
-        home: the file that makes this node who it is, to be named to people.
+        home: path of the node's identity file, for messages.
 
     Raises:
-        ConfigError: a robust rule has too few models to judge, an exchange would take longer than
-            it is waited for, or the throttle needs a `monitor` that is not given.
+        ConfigError: see `check_config`; or the rate limit is too low for one exchange, or the
+            throttle needs a `monitor` and there is none.
     """
 
     config: NodeConfig
@@ -117,15 +117,15 @@ class Node:
         home: str = "",
     ) -> None:
         aggregation.check(config)
-        _check_that_throttle_can_be_kept(config, learner.layout, monitor)
+        _check_throttle(config, learner.layout, monitor)
         self.id, self.incarnation, self.config = node_id, incarnation, config
         self.layout, self.clock, self.started_at = learner.layout, clock, clock()
         self.transport = transport
         self._discovery, self._store, self._executor = discovery, store, executor
         self._monitor, self._revocations, self._evidence = monitor, revocations, evidence
         self._tasks: asyncio.TaskGroup | None = None
-        self._cases: deque[EquivocationProof] = deque()
-        self._is_keeping = self._is_saving = False
+        self._proofs: deque[EquivocationProof] = deque()
+        self._is_saving_proofs = self._is_saving = False
         self._resumed = saved is not None
         self._pace = CheckpointPace(config, self.layout.size, clock())
         if saved is None:
@@ -160,7 +160,7 @@ class Node:
             authenticates=transport.authenticates,
             signer=signer,
             revocations=revocations,
-            convicted=None if evidence is None else self._convicted,
+            on_proof=None if evidence is None else self._on_proof,
         )
         self.incompatible = incompatible = Incompatible(
             me=node_id,
@@ -241,12 +241,12 @@ class Node:
             clock=clock,
             neighbours=self.initiator.neighbours,
             after_cycle=lambda: self._spawn(self.initiator.after_cycle(), name="exchanges"),
-            before_rest=self._checkpoint,
+            before_pause=self._checkpoint,
             cycles=saved.cycles,
         )
 
     async def run(self) -> str:
-        """Live until cancelled or until a condition of `config.stop` holds, and say which.
+        """Run until cancelled or until a condition of `config.stop` holds; return the reason.
 
         Raises:
             NetworkError: the address cannot be bound.
@@ -270,47 +270,45 @@ class Node:
                 async with asyncio.TaskGroup() as tasks:
                     self._tasks = tasks
                     tasks.create_task(self.trainer.train(), name="train")
-                    tasks.create_task(self._watch(), name="watch")
+                    tasks.create_task(self._discover(), name="watch")
                     tasks.create_task(self._upkeep(), name="upkeep")
                     tasks.create_task(self._checkpoints(), name="checkpoints")
                     tasks.create_task(self._deadline(), name="deadline")
                     if self.status is not None:
                         tasks.create_task(self.status.sketch(), name="sketches")
                     if self._monitor is not None:
-                        tasks.create_task(self._look_around(self._monitor), name="device")
+                        tasks.create_task(self._sample_device(self._monitor), name="device")
             except* Finished as finished:
                 reason = str(finished.exceptions[0])
             finally:
                 self._tasks = None
-                await self._farewell(reason)
+                await self._shut_down(reason)
         return reason
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
-        """Run what concerns one peer in the node's TaskGroup; once that is gone, nothing begins."""
+        """Start a per-peer task in the node's TaskGroup; does nothing during shutdown."""
         if self._tasks is None:
             coroutine.close()
         else:
-            self._begin(self._tasks, coroutine, name)
+            self._start_task(self._tasks, coroutine, name)
 
-    def _begin(
+    def _start_task(
         self, tasks: asyncio.TaskGroup, coroutine: Coroutine[Any, Any, None], name: str
     ) -> None:
         task = tasks.create_task(self._guarded(coroutine, name), name=name)
-        # cancelled before its first step, the guard never comes to await it
+        # a task that is cancelled before it starts never awaits the coroutine
         task.add_done_callback(lambda _: coroutine.close())
 
     async def _guarded(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
-        """Where what concerns a single peer ends, and the life of the node begins.
+        """Run a per-peer task, recording an unexpected exception instead of stopping the node.
 
-        Style rule 11 (nobody catches bare `Exception`) is broken here on purpose, and only here: a
-        bug of ours that some peer's words set off would otherwise be a switch with which any member
-        turns every node off. It is logged as a bug and counted; what it was about is whole again,
-        because an exchange that was opened is left to QueryOutcome (`initiator.py`) and
-        `peering.py` cleans up in `finally`. What is no peer's business, the loops, fails as loudly
-        as ever, and so does everything in a simulation (`sim/world.py`).
+        Catching `Exception` is deliberate: otherwise any bug that a message can trigger would let
+        one member stop every node. State stays consistent, because an open exchange is resolved by
+        `QueryOutcome` (`initiator.py`) and `peering.py` cleans up in `finally`. The background
+        loops are not guarded, and a simulation fails on any recorded bug (`sim/world.py`).
 
         Raises:
-            Finished: the node is to end.
+            Finished: a stop condition holds.
         """
         try:
             await coroutine
@@ -321,13 +319,13 @@ class Node:
 
     # --- loops ----------------------------------------------------------------------------------
 
-    async def _watch(self) -> None:
+    async def _discover(self) -> None:
         async with aclosing(self._discovery.events()) as seen:
             async for peer in seen:
                 self.peering.on_announcement(peer)
 
     async def _upkeep(self) -> None:
-        """Probes that are due, exchanges whose end is not known, memory past its horizon."""
+        """Periodically send probes, resolve exchanges and expire old state."""
         state, members = self.state, self.members
         while True:
             now = self.clock()
@@ -351,8 +349,8 @@ class Node:
             self.incompatible.warn_if_alone()
             await asyncio.sleep(_UPKEEP_S)
 
-    async def _look_around(self, monitor: DeviceMonitor) -> None:
-        """What the device is like, for the throttle; ends where nothing depends on it."""
+    async def _sample_device(self, monitor: DeviceMonitor) -> None:
+        """Sample the device for the throttle; return if nothing uses the samples."""
         while True:
             seen = await self._executor(monitor.sample)
             self.throttle.on_sample(seen)
@@ -366,7 +364,7 @@ class Node:
             await asyncio.sleep(60 * minutes)
             raise Finished(f"{minutes:g} minutes are over")
 
-    # --- what must survive ----------------------------------------------------------------------
+    # --- persistence and shutdown ----------------------------------------------------------------
 
     async def _checkpoints(self) -> None:
         if self._store is not None and self._pace.loss_s() > LOSS_S:
@@ -380,7 +378,7 @@ class Node:
             await self._checkpoint()
 
     async def _checkpoint(self) -> None:
-        """Save if that is due, and not just being done: two at once would disturb each other."""
+        """Write a checkpoint if one is due and none is being written."""
         if self._store is None or self._is_saving or self.clock() < self._pace.due():
             return
         self._is_saving, began = True, self.clock()
@@ -388,13 +386,13 @@ class Node:
             await self._save(self._store)
         finally:
             self._is_saving = self.state.is_behind = False
-            self._pace.wrote(began, self.clock())
+            self._pace.record_write(began, self.clock())
 
     async def _save(self, store: Store, *, is_last: bool = False) -> None:
         drift, previous = self.state.momentum.drift, self.state.momentum.previous
         if not (is_last or self._pace.is_whole):
             drift = previous = None
-        async with leased(self.state, "float32", self.clock) as snapshot:
+        async with hold_snapshot(self.state, "float32", self.clock) as snapshot:
             saved = Checkpoint(
                 snapshot.encoded.values(),
                 None if drift is None else await self._executor(np.copy, drift),
@@ -411,48 +409,46 @@ class Node:
                 detail = f"not written, the previous one is intact: {error}"
                 self.recorder.fault("checkpoint", detail)
 
-    def _convicted(self, evidence: EquivocationProof) -> None:
-        """Have a proof kept, one after the other: a disk may take a fifth of a second for each."""
-        self._cases.append(evidence)
-        if not self._is_keeping:
-            self._is_keeping = True
-            self._spawn(self._keep_cases(), name="evidence")
+    def _on_proof(self, evidence: EquivocationProof) -> None:
+        """Queue a proof for saving; proofs are written one at a time, each may take 0.2 s."""
+        self._proofs.append(evidence)
+        if not self._is_saving_proofs:
+            self._is_saving_proofs = True
+            self._spawn(self._save_proofs(), name="evidence")
 
-    async def _keep_cases(self) -> None:
+    async def _save_proofs(self) -> None:
         try:
-            while self._cases and self._evidence is not None:
-                case = self._cases.popleft()
+            while self._proofs and self._evidence is not None:
+                proof = self._proofs.popleft()
                 try:
-                    await self._executor(self._evidence, case)
+                    await self._executor(self._evidence, proof)
                 except asyncio.CancelledError:
-                    # it may not have begun: the farewell does it, once more if need be
-                    self._cases.appendleft(case)
+                    # the write may not have started; shutdown retries it
+                    self._proofs.appendleft(proof)
                     raise
         finally:
-            self._is_keeping = False
+            self._is_saving_proofs = False
 
-    async def _farewell(self, reason: str) -> None:
+    async def _shut_down(self, reason: str) -> None:
         self.responder.is_leaving = True
         with suppress(TimeoutError):
             async with asyncio.timeout(_SETTLING_S), asyncio.TaskGroup() as tasks:
                 for exchange in list(self.state.open_exchanges):
                     self.state.unanswered(exchange, self.clock())
                     resolving = self.initiator.resolve(exchange)
-                    self._begin(tasks, resolving, name=f"resolve {exchange.seq}")
-        await self._guarded(self._keep_cases(), name="evidence")
+                    self._start_task(tasks, resolving, name=f"resolve {exchange.seq}")
+        await self._guarded(self._save_proofs(), name="evidence")
         if self._store is not None:
             await self._save(self._store, is_last=True)
-        told = self.initiator.pick(_GOODBYES)
+        peers = self.initiator.pick(_GOODBYES)
         self.members.leave()
         async with asyncio.TaskGroup() as tasks:
-            for peer in told:
-                self._begin(tasks, self.peering.send_leave(peer), name=f"goodbye {peer[:8]}")
+            for peer in peers:
+                self._start_task(tasks, self.peering.send_leave(peer), name=f"goodbye {peer[:8]}")
         self.recorder.record(events.Stopped(self.clock(), reason))
 
 
-def _check_that_throttle_can_be_kept(
-    config: NodeConfig, layout: Layout, monitor: DeviceMonitor | None
-) -> None:
+def _check_throttle(config: NodeConfig, layout: Layout, monitor: DeviceMonitor | None) -> None:
     if config.throttle.needs_looking and monitor is None:
         raise ConfigError(
             "throttle.quiet_hours, only_on_ac and only_when_load_below need a "

@@ -1,6 +1,6 @@
-"""Writes down what happens to a node: events for its journal, counts for its status, log lines.
+"""Records a node's events in its journal, counters and log.
 
-Rule of the file: nothing is decided here; whatever comes from strangers is bounded.
+It makes no decisions, and bounds everything that comes from peers.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from p2pfl.ports import Clock, Journal
 log = logging.getLogger(__name__)
 
 BUG = "bug"
-"""The kind of fault that is nobody's but the program's."""
+"""The fault kind of an unexpected exception."""
 
 _BUG_SHOWN = 200
 
@@ -28,10 +28,10 @@ class Recorder:
     Args:
         journal: takes every event.
         clock: monotonic seconds.
-        limit: peers whose faults are told apart.
+        limit: maximum number of peers with their own fault counters.
 
     Attributes:
-        counters: what was counted since the node was started.
+        counters: totals since the node started.
     """
 
     def __init__(self, journal: Journal, clock: Clock, limit: int) -> None:
@@ -40,21 +40,21 @@ class Recorder:
         self._clock = clock
 
     def record(self, event: events.Event) -> None:
-        """Give one event to the journal."""
+        """Write an event to the journal."""
         self._journal.record(event)
 
     def notice(self, kind: str, detail: str, peer: str | None = None) -> None:
-        """Something happened that people may want to know, and that is no fault of ours."""
+        """Record a noteworthy change that is not an error of this node."""
         self._journal.record(events.Notice(self._clock(), kind, detail, peer))
 
     def fault(self, kind: str, detail: str) -> None:
-        """Something of ours went wrong and was survived."""
+        """Record a non-fatal error of this node."""
         log.warning("%s: %s", kind, detail)
         self.counters.faults[kind] += 1
         self._journal.record(events.Fault(self._clock(), kind, detail))
 
     def bug(self, where: str, error: Exception) -> None:
-        """Something of ours surprised us while it did `where`; to be called where it is caught."""
+        """Record an unexpected exception in `where`; call it from the `except` block."""
         log.error("a bug of p2pfl, please report it with these lines: %s", where, exc_info=error)
         self.fault(BUG, f"{where}: {type(error).__name__}: {error}"[:_BUG_SHOWN])
 
@@ -68,7 +68,7 @@ class Recorder:
             raise
 
     def members(self, changes: Iterable[events.MemberChanged]) -> None:
-        """What membership decided."""
+        """Record membership changes."""
         for change in changes:
             log.info("peer %s is %s (%s)", change.peer[:8], change.status, change.reason)
             self._journal.record(change)
@@ -83,7 +83,7 @@ class Recorder:
         sent: Body | None,
         seconds: float,
     ) -> None:
-        """One end of an exchange, once its arithmetic is done."""
+        """Record one end of an exchange after its mixing has finished."""
         distance = mixed.norm.norm / mixed.weight if mixed.norm and mixed.weight else None
         self.counters.exchange(role, mixed.outcome, mixed.staleness, distance)
         self._journal.record(

@@ -1,10 +1,10 @@
-"""Everything a node answers: one synchronous `handle`, so that an exchange is atomic.
+"""The handler of incoming requests, including the responder's side of an exchange.
 
-    admit   before a payload is read: swarm, layout, recipient, earlier lives, room for the answer
-    handle  one `match` over the requests; a model is mixed while it arrives (`core/mixing.py`)
+    admit   checks the header: swarm, layout, recipient, incarnation, capacity
+    handle  dispatches on the request type; a model is mixed while it arrives (`core/mixing.py`)
 
-Rule of the file: no awaits. A refusal changes nothing, names its reason and is counted against
-whoever asked.
+Nothing here awaits, so an exchange is atomic. A refusal leaves the model unchanged, states its
+reason and is counted against the sender.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ from p2pfl.ports import Clock, HandlerResult, Relay, Response
 _BUSY_RETRY_S = 0.5
 _CROSSED_RETRY_S = 0.05
 _ARRIVING_SHARE = 0.5
-"""Of the budget of kept replies, what one peer's payloads may take while they arrive."""
+"""Share of the reply cache that one peer's incoming payloads may reserve."""
 
 
 @dataclass(kw_only=True)
@@ -56,8 +56,8 @@ class Responder:
     """The `Service` that a transport serves.
 
     Attributes:
-        describe: what people and tools may know of this node.
-        is_leaving: the farewell has begun; no new exchange is answered.
+        describe: returns the node's public status.
+        is_leaving: the node is shutting down and accepts no new exchanges.
     """
 
     me: str
@@ -82,15 +82,15 @@ class Responder:
 
     @property
     def needs_whole_payload(self) -> bool:
-        """In robust mode a model is measured before any of it is mixed."""
+        """True in robust mode, which measures a model's distance before mixing it."""
         return self.state.robust is not None
 
     def status(self) -> dict[str, Any]:
-        """What people and tools may know of this node."""
+        """Return the node's public status."""
         return self.describe()
 
     def on_malformed(self, address: str, error: Exception, sender: str = "") -> None:
-        """Somebody at `address` sent what is not a message; count it, against `sender` if sure."""
+        """Count a malformed message against `address`, and against `sender` if it is known."""
         if sender:
             self.trust.record_fault(sender, Reason.MALFORMED)
         self.recorder.counters.count_peer_fault(
@@ -100,7 +100,7 @@ class Responder:
     # --- before the payload ---------------------------------------------------------------------
 
     def admit(self, packet: Packet) -> Packet | None:
-        """Look at a packet before its payload is read; a packet given back refuses it."""
+        """Check a packet before its payload is read; return a refusal, or None to accept it."""
         with self.recorder.guard("a question of", packet.sender):
             refusal = self._refusal(packet)
             if refusal is None:
@@ -113,14 +113,14 @@ class Responder:
         sender, body = packet.sender, packet.body
         if sender == self.me:
             is_copy = self.incompatible.on_own_id(packet, packet.address)
-            here = (
+            detail = (
                 "runs as this node too, from a copy of its state"
                 if is_copy
                 else "this is your own address"
             )
-            return Refused(Reason.SELF, here)
+            return Refused(Reason.SELF, detail)
         if self.trust.is_banned(sender):
-            return self._unwanted(packet)
+            return self._refuse_blocked(packet)
         if not self._rates.allows(sender, self.clock()):
             most = self.config.limits.requests_per_peer_per_s
             return Refused(Reason.RATE, f"more than {most:g} requests a second")
@@ -133,9 +133,9 @@ class Responder:
         earlier = self.state.refuse(sender, packet.incarnation, packet.floor)
         if earlier is not None:
             return earlier
-        unwanted = self._unwanted(packet)
-        if unwanted is not None:
-            return unwanted
+        blocked = self._refuse_blocked(packet)
+        if blocked is not None:
+            return blocked
         payload = payload_of(body)
         if payload is None:
             return None
@@ -145,7 +145,7 @@ class Responder:
         if not isinstance(body, Exchange):
             return None
         if self.trust.equivocations.has_forgotten(sender, packet.incarnation, body.seq):
-            # whether its sender has said otherwise of it, nobody here can tell any more
+            # too old to be checked for equivocation
             return Refused(Reason.STALE_SEQ, f"{body.seq} is too long ago")
         busy = self._busy(sender, packet.incarnation, body)
         if busy is None and not self._is_signed(packet, body):
@@ -154,8 +154,8 @@ class Responder:
             self.throttle.reserve(body.payload.nbytes)
         return busy
 
-    def _unwanted(self, packet: Packet) -> Refused | None:
-        """Why a sender's words are not heard: none of the banned, no models of the suspended."""
+    def _refuse_blocked(self, packet: Packet) -> Refused | None:
+        """Refuse all requests of banned peers, and model transfers of suspended ones."""
         trust, sender = self.trust, packet.sender
         if sender in trust.denied:
             return Refused(Reason.DENIED, "you may not take part in this swarm")
@@ -164,22 +164,27 @@ class Responder:
             return Refused(Reason.SUSPENDED, "for your faults, as this node sees them")
         return None
 
-    def _is_signed(self, packet: Packet, ask: Exchange) -> bool:
-        """Whether the sender answers for this snapshot; that its digest is right is seen later."""
+    def _is_signed(self, packet: Packet, request: Exchange) -> bool:
+        """Verify the request's signature; the digest is checked as the payload arrives."""
         if self.trust.signer is None:
             return True
-        if not ask.proof or not ask.digest:
+        if not request.proof or not request.digest:
             return False
-        said = SignedDigest(
-            packet.sender, packet.incarnation, ask.seq, ask.age, ask.digest, ask.proof
+        signed = SignedDigest(
+            packet.sender,
+            packet.incarnation,
+            request.seq,
+            request.age,
+            request.digest,
+            request.proof,
         )
-        return self.trust.check(said)
+        return self.trust.check(signed)
 
-    def _busy(self, peer: str, incarnation: int, ask: Exchange) -> Busy | None:
-        """BUSY is for good: a copy of the question that comes later must not take effect."""
-        cache, nbytes = self.state.reply_cache, ask.payload.nbytes
-        if cache.find(peer, ask.seq) is not None:
-            return None  # a copy came first: the same answer again
+    def _busy(self, peer: str, incarnation: int, request: Exchange) -> Busy | None:
+        """Return `Busy` if there is no capacity, and cancel the exchange against duplicates."""
+        cache, nbytes = self.state.reply_cache, request.payload.nbytes
+        if cache.find(peer, request.seq) is not None:
+            return None  # a duplicate gets the cached reply
         arriving = self._arriving[peer]
         if self.state.max_reply_weight() == 0:
             pause_s = _CROSSED_RETRY_S
@@ -195,12 +200,12 @@ class Responder:
             pause_s = held_s
         else:
             return None
-        self.state.decline(peer, incarnation, ask.seq, self.clock())
+        self.state.decline(peer, incarnation, request.seq, self.clock())
         return Busy(pause_s)
 
     @contextmanager
     def room(self, nbytes: int, sender: str = "") -> Iterator[Bytes]:
-        """A buffer for an admitted payload; it counts as arriving until the context is left."""
+        """Provide the buffer for an admitted payload, reserved until the context exits."""
         cache = self.state.reply_cache
         cache.arriving_bytes += nbytes
         self._arriving[sender] += nbytes
@@ -212,77 +217,81 @@ class Responder:
             if self._arriving[sender] <= 0:
                 del self._arriving[sender]
 
-    # --- the answer -----------------------------------------------------------------------------
+    # --- the reply -------------------------------------------------------------------------------
 
     def handle(self, packet: Packet) -> HandlerResult:
-        """Answer a packet that was admitted; a large payload may still be arriving."""
+        """Handle an admitted request; a large payload may still be arriving."""
         with self.recorder.guard("the answer to", packet.sender):
             return self._reply(packet)
 
     def _reply(self, packet: Packet) -> HandlerResult:
         state, sender, body, now = self.state, packet.sender, packet.body, self.clock()
-        # since it was admitted, its payload may have taken minutes to arrive
-        unwanted = self._unwanted(packet)
-        if unwanted is not None:
-            return Response(self.rpc.packet(unwanted, to=None))
+        # checked again: the payload may have taken minutes to arrive
+        blocked = self._refuse_blocked(packet)
+        if blocked is not None:
+            return Response(self.rpc.packet(blocked, to=None))
         if not isinstance(body, Pull):
-            # a newcomer that pulls may not be reachable yet; whoever mixes or probes is a member
+            # a node that only pulls may not be reachable yet, so it is not a member yet
             self.rpc.on_message(packet, (packet.address,))
-        answer: Body
+        reply: Body
         mixing: Mixing | None = None
         match body:
             case Exchange():
                 steps = self.members.steps_of(sender)
-                answer, mixed, mixing = state.answer(
+                reply, mixed, mixing = state.on_request(
                     sender, packet.incarnation, body, newest_steps=steps, now=now
                 )
                 mixing = mixing or Mixing(body.payload)
-                self._watch(mixing, sender, body, mixed, answer)
+                self._attach_hooks(mixing, sender, body, mixed, reply)
             case QueryOutcome():
-                answer = state.on_query_outcome(sender, packet.incarnation, body, now)
+                reply = state.on_query_outcome(sender, packet.incarnation, body, now)
             case Probe(target=None):
-                answer = Ack(state.age, state.own_steps)
-            case Probe(target=str(whom)) if whom != self.me and whom in self.members.verified():
-                # who was only heard of may be made up, with any address that we would connect to
-                onward = self.rpc.packet(Probe(), to=whom)
-                return Relay(self.members.addresses(whom)[0], onward)
+                reply = Ack(state.age, state.own_steps)
+            case Probe(target=str(target)) if (
+                target != self.me and target in self.members.verified()
+            ):
+                # verified members only: a rumour could point us at an arbitrary address
+                onward = self.rpc.packet(Probe(), to=target)
+                return Relay(self.members.addresses(target)[0], onward)
             case Probe():
-                answer = Refused(Reason.UNREACHABLE, "never met that member")
+                reply = Refused(Reason.UNREACHABLE, "never met that member")
             case Pull():
-                answer, mixing = state.model(body.codec)
+                reply, mixing = state.model(body.codec)
                 if mixing is not None:
-                    mixing.then = lambda error: self._surprised("the answer to", sender, error)
+                    mixing.on_done = lambda error: self._record_bug("the answer to", sender, error)
             case _:
                 self.trust.record_fault(sender, Reason.MALFORMED)
-                answer = Refused(Reason.MALFORMED, f"{type(body).__name__} is an answer")
+                reply = Refused(Reason.MALFORMED, f"{type(body).__name__} is an answer")
         try:
-            return Response(self.rpc.packet(answer, to=sender), mixing)
+            return Response(self.rpc.packet(reply, to=sender), mixing)
         except BaseException:
             if mixing is not None:
                 mixing.abort()  # nobody will drive it
             raise
 
-    def _watch(
-        self, mixing: Mixing, peer: str, ask: Exchange, mixed: MixResult, answer: Body
+    def _attach_hooks(
+        self, mixing: Mixing, peer: str, request: Exchange, mixed: MixResult, reply: Body
     ) -> None:
-        """See whether what was signed is what was sent, and record the exchange at its end."""
-        payload, began = ask.payload, self.clock()
+        """Attach hooks that verify the payload's digest and record the finished exchange."""
+        payload, began = request.payload, self.clock()
         digest = None if self.trust.signer is None else new_digest()
 
-        def look(at: slice) -> bool:
+        def check_chunk(at: slice) -> bool:
             if digest is not None:
                 digest.update(payload.chunk(at).data)
-                if at.stop == payload.size and digest.digest() != ask.digest:
+                if at.stop == payload.size and digest.digest() != request.digest:
                     self.trust.record_fault(peer, Reason.PROOF)
             return not self.trust.is_banned(peer)
 
-        def then(error: Exception | None) -> None:
-            self._surprised("the exchange of", peer, error)
+        def on_done(error: Exception | None) -> None:
+            self._record_bug("the exchange of", peer, error)
             seconds = self.clock() - began
-            self.rpc.exchanged(peer, "responder", mixed, received=ask, sent=answer, seconds=seconds)
+            self.rpc.exchanged(
+                peer, "responder", mixed, received=request, sent=reply, seconds=seconds
+            )
 
-        mixing.look, mixing.then = look, then
+        mixing.check_chunk, mixing.on_done = check_chunk, on_done
 
-    def _surprised(self, doing: str, peer: str, error: Exception | None) -> None:
+    def _record_bug(self, doing: str, peer: str, error: Exception | None) -> None:
         if error is not None:
             self.recorder.bug(f"{doing} {peer[:8]}", error)

@@ -1,8 +1,7 @@
-"""One request to a peer, from what rides on it to what became of it.
+"""Outgoing requests: building packets, timeouts, and validation of replies.
 
-Rule of the file: every await on a peer is under `asyncio.timeout`, and a peer's fault ends here: it
-is counted against the peer, membership learns of it, and nothing else is disturbed. All checks of
-an answer stand in `_checked`; who speaks is sure where the transport authenticates.
+Every request has a timeout. A `PeerError` does not propagate: it is counted against the peer,
+reported to membership and returned as an `RpcResult`. Replies are validated in `_check_reply`.
 """
 
 from __future__ import annotations
@@ -58,31 +57,31 @@ from p2pfl.ports import Clock, Transport
 
 log = logging.getLogger(__name__)
 
-_PATIENCE_MIN_S = 0.2
-_FIRST_PATIENCE_S = 2.0
+_TIMEOUT_MIN_S = 0.2
+_FIRST_TIMEOUT_S = 2.0
 _FIRST_RATE_BYTES_PER_S = 1e6
 _BANNED = "it may not take part in this swarm"
-_NEVER_MIXES = (Reason.SWARM, Reason.LAYOUT, Reason.SELF, Reason.VERSION)
-_APART = {PeerForeign: Reason.KEY, PeerUntimely: Reason.CLOCK}
-_ANSWERS: Mapping[type[Body], tuple[type[Body], ...]] = {
+_INCOMPATIBLE = (Reason.SWARM, Reason.LAYOUT, Reason.SELF, Reason.VERSION)
+_REASON_OF_ERROR = {PeerForeign: Reason.KEY, PeerUntimely: Reason.CLOCK}
+_VALID_REPLIES: Mapping[type[Body], tuple[type[Body], ...]] = {
     Exchange: (Flow, ModelReply, CatchUp, CaughtUp, Cancelled, Busy, Refused),
     QueryOutcome: (Flow, CaughtUp, Cancelled, Busy, Refused),
     Probe: (Ack, Refused),
     Pull: (Model, Refused),
 }
-"""What honest peers of any mode answer; whatever else comes is a fault of who sent it."""
+"""Valid reply types per request type, in any mode; any other reply is the peer's fault."""
 
 
 @dataclass(frozen=True, slots=True)
 class RpcResult:
-    """How a request ended.
+    """The result of a request.
 
     Attributes:
-        packet: the answer, None where none came that counts.
-        outcome: "ok", or what went wrong.
-        detail: what went wrong, in a sentence.
-        is_gone: the device answered that nobody listens at that address.
-        reason: what kept the two apart, where no answer came.
+        packet: the reply; None if no valid one arrived.
+        outcome: "ok", or the kind of failure.
+        detail: a description of the failure.
+        is_gone: the host refused the connection.
+        reason: why there was no reply.
     """
 
     packet: Packet | None
@@ -94,18 +93,18 @@ class RpcResult:
 
     @property
     def body(self) -> Body | None:
-        """The answer."""
+        """The reply's body, if any."""
         return self.packet.body if self.packet is not None else None
 
 
 @dataclass(kw_only=True)
 class Rpc:
-    """Says what a node has to say, and takes in what rides on the words of others.
+    """Sends requests, and attaches and processes the gossip that is piggybacked on packets.
 
     Attributes:
         me, incarnation: of this node.
-        status: what nodes tell of themselves; None where they tell nothing.
-        last_addresses: where members answered last, by id, the newest last; as many as are known at most.
+        status: the status gossip; None if it is disabled.
+        last_addresses: where each member last replied from, most recent last; at most `max_peers`.
     """
 
     me: str
@@ -129,7 +128,7 @@ class Rpc:
         self._hosts = ContactBackoff(FREE_PER_HOST, self.config.limits.max_peers)
 
     def packet(self, body: Body, to: str | None) -> Packet:
-        """Wrap what we say to member `to`, None for a stranger."""
+        """Wrap `body` in a packet for member `to`, or for an unknown node if None."""
         opened, trust = self.state.open_exchanges, self.trust
         limit = self.config.membership.rumours_per_message
         return Packet(
@@ -140,7 +139,7 @@ class Rpc:
             address=self.transport.address,
             name=self.config.name,
             incarnation=self.incarnation,
-            # to a stranger it says no more than which start of this id is speaking
+            # for an unknown node, the floor only identifies this process
             floor=opened.ack_floor(to) if to else opened.first,
             refutation=self.members.refutation,
             own_steps=self.state.own_steps,
@@ -152,7 +151,7 @@ class Rpc:
         )
 
     def on_message(self, packet: Packet, addresses: tuple[str, ...]) -> None:
-        """A member spoke: it is alive, and brings news."""
+        """Mark the sender as alive and process the piggybacked gossip."""
         now = self.clock()
         self.trust.member_spoke(now)
         self.recorder.members(
@@ -182,7 +181,7 @@ class Rpc:
         sent: Body | None,
         seconds: float,
     ) -> None:
-        """One end of an exchange is over, its arithmetic included: it is judged and recorded."""
+        """Record a finished exchange, and count a rejected model as the peer's fault."""
         if mixed.outcome.startswith(REJECTED):
             self.trust.record_fault(peer, mixed.outcome.removeprefix(REJECTED))
         elif mixed.norm is not None and mixed.norm.is_cut:
@@ -199,23 +198,23 @@ class Rpc:
         room: Callable[[int], Bytes] | None = None,
         begin: Callable[[Packet], Mixing | None] | None = None,
     ) -> RpcResult:
-        """Ask a member at its best address.
+        """Send a request to a member's preferred address.
 
         Args:
             peer: its id.
-            body: what to say.
-            timeout: by what is usual for the peer and the size of `body`, if None.
-            room, begin: see `ports.Transport.request`; `begin` is called for sound answers only.
+            body: the request.
+            timeout: seconds; `timeout_s` by default.
+            room, begin: see `ports.Transport.request`; `begin` is called for valid replies only.
         """
         addresses = self.members.addresses(peer)
         if not addresses:
             return RpcResult(None, "unreachable", 0.0)
         packet = self.packet(body, to=peer)
         timeout = self.timeout_s(peer, body) if timeout is None else timeout
-        reached = await self.send(addresses[0], packet, timeout, room, begin, expected=peer)
-        if reached.packet is None or reached.outcome == "refused":
+        result = await self.send(addresses[0], packet, timeout, room, begin, expected=peer)
+        if result.packet is None or result.outcome == "refused":
             self.recorder.members(self.members.on_failure(peer, self.clock()))
-        return reached
+        return result
 
     async def send(
         self,
@@ -231,39 +230,39 @@ class Rpc:
         """Send a packet to an address.
 
         Args:
-            expected: who should live there, if that is known.
-            is_sought: the search for peers asks, which has pauses of its own: peers that moved away
-                must not use up the questions to others on their host.
+            expected: id of the node expected there, if known.
+            is_sought: bypass the contact backoff. The search for lost peers has its own, and must
+                not use up the allowance of other nodes on the same host.
         """
         started, is_gone, reason = self.clock(), False, Reason.UNREACHABLE
         if packet.recipient and self.trust.is_banned(packet.recipient):
             return RpcResult(None, "unreachable", 0.0, _BANNED)
         host = address.rpartition(":")[0]
-        if not (is_sought or self._may_ask(address, host, packet.recipient, started)):
+        if not (is_sought or self._may_contact(address, host, packet.recipient, started)):
             return RpcResult(None, "unreachable", 0.0, "nobody has answered there yet")
 
-        def bounded(nbytes: int) -> Bytes:
-            """An answer may claim any size; ours is the largest that can be of use."""
+        def allocate(nbytes: int) -> Bytes:
+            """Allocate the reply's buffer, unless it is larger than our model in any codec."""
             largest = largest_nbytes(self.layout.size)
             if nbytes > largest:
                 raise WireError(f"answer has {nbytes} bytes of weights, expected at most {largest}")
             return (room or self.state.snapshots.buffers.take)(nbytes)
 
-        def begin_if_sound(reply: Packet) -> Mixing | None:
-            is_sound = (
+        def begin_if_valid(reply: Packet) -> Mixing | None:
+            is_valid = (
                 reply.sender == expected
                 and self._fault_of(packet.body, reply.body) is None
                 and not self.trust.is_banned(reply.sender)
             )
-            return begin(reply) if begin is not None and is_sound else None
+            return begin(reply) if begin is not None and is_valid else None
 
         try:
             async with asyncio.timeout(timeout):
-                reply = await self.transport.request(address, packet, bounded, begin_if_sound)
+                reply = await self.transport.request(address, packet, allocate, begin_if_valid)
         except PeerUnreachable as error:
             outcome, detail = "unreachable", str(error)
             is_gone = isinstance(error, PeerGone)
-            reason = _APART.get(type(error), reason)
+            reason = _REASON_OF_ERROR.get(type(error), reason)
         except TimeoutError:
             outcome, detail = "timeout", f"no answer within {timeout:.1f} s"
         except VersionError as error:
@@ -275,7 +274,7 @@ class Rpc:
         else:
             self._addresses.answered(address)
             self._hosts.answered(host)
-            return self._checked(address, packet, reply, expected, self.clock() - started)
+            return self._check_reply(address, packet, reply, expected, self.clock() - started)
         log.debug("%s: %s (%s)", address, outcome, detail)
         if expected is not None and outcome == "wire":
             self.trust.record_fault(expected, Reason.MALFORMED)
@@ -283,10 +282,10 @@ class Rpc:
             self.recorder.counters.count_peer_fault(expected or address, outcome)
         return RpcResult(None, outcome, self.clock() - started, detail, is_gone, reason)
 
-    def _checked(
+    def _check_reply(
         self, address: str, packet: Packet, reply: Packet, expected: str | None, seconds: float
     ) -> RpcResult:
-        """What an answer to `packet` is worth; a member's word is taken in."""
+        """Validate the reply to `packet` and process its gossip."""
         swarm, layout = self.config.swarm, self.layout.digest
         if self.trust.is_banned(reply.sender):
             return RpcResult(None, "unreachable", seconds, _BANNED)
@@ -297,11 +296,11 @@ class Rpc:
             self.incompatible.report_copy(
                 f"{how}: its state is from a backup, or was copied", "stop this node"
             )
-        if isinstance(reply.body, Refused) and refusal in _NEVER_MIXES:
-            if not was_relayed:  # else it is of whoever answered the relay
+        if isinstance(reply.body, Refused) and refusal in _INCOMPATIBLE:
+            if not was_relayed:  # otherwise it concerns the relay's target
                 if reply.sender == self.me:
                     self.incompatible.on_own_id(reply, address)
-                # said in our words: its refusal speaks of us as the other one
+                # describe the mismatch from our side; the refusal describes it from the peer's
                 other = mismatch(swarm, layout, reply.swarm, reply.layout) or reply.body
                 self.incompatible.mark(address, other, reply.swarm)
             return RpcResult(reply, "refused", seconds)
@@ -309,16 +308,16 @@ class Rpc:
             # its address was given to another device, which refused what was not meant for it
             self.recorder.counters.count_peer_fault(expected, "another node answered")
             return RpcResult(None, "unreachable", seconds)
-        apart = mismatch(swarm, layout, reply.swarm, reply.layout)
-        if apart is not None:
-            # it refused what was meant for another node, before it looked at the swarm
-            self.incompatible.mark(address, apart, reply.swarm)
+        difference = mismatch(swarm, layout, reply.swarm, reply.layout)
+        if difference is not None:
+            # the peer refused the recipient before it checked the swarm
+            self.incompatible.mark(address, difference, reply.swarm)
             return RpcResult(reply, "refused", seconds)
         if refusal is Reason.UNREACHABLE:
-            # a relay says that its target did not answer; it says so in the target's place
+            # the relay reports that the target did not reply
             return RpcResult(reply, "unreachable", seconds)
         if was_relayed and self.transport.authenticates:
-            # a relay's word for another: that it lives, and nothing else it is said to say
+            # a relayed reply is not authenticated: accept it as liveness, ignore its gossip
             return RpcResult(reply, "ok", seconds)
         self.on_message(reply, () if was_relayed else (reply.address,))
         if not was_relayed:
@@ -329,27 +328,29 @@ class Rpc:
             if fault is Reason.SHAPE:
                 return RpcResult(reply, "misfit", seconds)
             if fault is not None:
-                # it may have mixed all the same: as good as no answer, which QueryOutcome will tell
-                asked, answered = type(packet.body).__name__, type(reply.body).__name__
-                return RpcResult(None, "malformed", seconds, f"{asked} is answered with {answered}")
+                # the peer may have mixed anyway, so treat it like a timeout
+                request, answered = type(packet.body).__name__, type(reply.body).__name__
+                return RpcResult(
+                    None, "malformed", seconds, f"{request} is answered with {answered}"
+                )
         if payload_of(packet.body) is None and payload_of(reply.body) is None:
             self.state.times.of(reply.sender).small.on_reply(seconds)
         return RpcResult(reply, "ok", seconds)
 
-    def _fault_of(self, asked: Body, answer: Body) -> Reason | None:
-        """What is wrong with an answer that no honest peer gives."""
-        if not isinstance(answer, _ANSWERS[type(asked)]):
+    def _fault_of(self, request: Body, reply: Body) -> Reason | None:
+        """Return the fault if the reply has the wrong type or payload size."""
+        if not isinstance(reply, _VALID_REPLIES[type(request)]):
             return Reason.MALFORMED
-        payload = payload_of(answer)
+        payload = payload_of(reply)
         fits = payload is None or payload.size == self.layout.size
         return None if fits else Reason.SHAPE
 
-    def _may_ask(self, address: str, host: str, whom: str, now: float) -> bool:
-        """Whether there are questions left for an address and its host, where nobody answered yet.
+    def _may_contact(self, address: str, host: str, peer: str, now: float) -> bool:
+        """Whether the contact backoff allows a request to this address and host.
 
-        Who has spoken to us shares none with those who were only heard of, and may be made up.
+        Peers that contacted us have an allowance that rumoured, possibly fake, ones cannot use up.
         """
-        spoke = self.members.last_heard(whom)
+        spoke = self.members.last_heard(peer)
         if not self._addresses.allows(address, now, spoke):
             return False
         is_met = spoke > -math.inf
@@ -364,16 +365,16 @@ class Rpc:
         self.last_addresses[node] = address
 
     def timeout_s(self, peer: str, body: Body) -> float:
-        """How long to wait for an answer, by what is usual."""
+        """Return a request's timeout, based on round-trip times and payload size."""
         gossip, payload = self.config.gossip, payload_of(body)
         size = payload.nbytes if payload is not None else 0
         if isinstance(body, QueryOutcome):
-            # the flow that was lost may come back, and is as large as a question
+            # the reply may be the lost flow, which is as large as the model
             size = CODECS[gossip.codec].nbytes(self.layout.size)
         longest = gossip.exchange_timeout_s + 2 * size / self.config.limits.body_min_bytes_per_s
         longest = min(longest, gossip.dedup_window_s)
         usual = self.state.times.timeout_s(peer, whole=size > 0)
         if usual == 0:
-            first = _FIRST_PATIENCE_S + 2 * size / _FIRST_RATE_BYTES_PER_S
+            first = _FIRST_TIMEOUT_S + 2 * size / _FIRST_RATE_BYTES_PER_S
             return min(first * 2.0 ** self.state.times.of(peer).whole.misses, longest)
-        return min(max(usual, _PATIENCE_MIN_S), longest)
+        return min(max(usual, _TIMEOUT_MIN_S), longest)

@@ -1,17 +1,14 @@
-"""Holds back exchanges and training, for the sake of the LAN and of the device.
+"""Throttles exchanges and training to limit the load on the network and the device.
 
-    rate          models wait for what has moved, in both directions together, to be paid for: the
-                  next exchange is not begun, a question is answered BUSY until it could be, and a
-                  large payload leaves in small pieces. Probes and other small messages count, and
-                  never wait: membership must not suffer. What somebody sends before it hears BUSY
-                  nobody reads, so it is not counted: once a turn, as much as sockets buffer.
-    quiet hours   no training and no exchanges; who asks for one hears BUSY, until they end. Probes,
-                  pulls and what became of earlier exchanges are answered as always.
-    battery,      no training, and so no exchanges of our own; those of others are answered, which
-    load          costs milliseconds and keeps the model fresh.
+- Rate limit, over both directions: own exchanges are deferred, incoming ones get `Busy`, and large
+  payloads are paced. Small messages count but never wait, so membership is unaffected. Bytes that a
+  peer sends before it receives `Busy` are neither read nor counted (one socket buffer per turn).
+- Quiet hours: no training, and exchanges get `Busy` until they end. Probes, pulls and
+  `QueryOutcome` are served as usual.
+- Battery or CPU load: no training, hence no own exchanges. Incoming ones are served, which takes
+  milliseconds and keeps the model fresh.
 
-Rule of the file: nothing is broken off: what is being trained or exchanged is finished. What is
-held back is said in a sentence, and a reason that comes or goes is news once, not again and again.
+Work in progress is never interrupted. Each reason is reported once when it starts and ends.
 """
 
 from __future__ import annotations
@@ -29,34 +26,34 @@ from p2pfl.units import DAY_MIN, DAYS, WEEK_MIN, Hours, parse_hours
 log = logging.getLogger(__name__)
 
 THROTTLED = "throttled"
-"""The kind of fault that is none: something is held back, or not any more."""
+"""The notice kind for the start and end of throttling."""
 
 SAMPLE_EVERY_S = 5.0
-"""Between two looks at the device."""
+"""Interval between samples of the device's state."""
 
-_STEADY_LOOKS = 3
-"""Load must stay on the other side of its bound for so many looks: a moment of it is nothing."""
+_STEADY_SAMPLES = 3
+"""Consecutive samples across the load threshold that switch the state; ignores spikes."""
 _RELEASE = 0.75
-_AFTERWARDS_S = 10.0
-"""Exchanges that did not have to wait for so long are not held back any more."""
-_BUSY_LEAST_S = 0.05
+_REPORT_FOR_S = 10.0
+"""The rate limit is reported as active for this long after it last delayed an exchange."""
+_BUSY_MIN_S = 0.05
 _MODELS_PER_TURN = 3
-"""One comes and one goes; another one was sent in vain by whoever had to be told its turn."""
-_NOT_LOOKED_YET_S = 1.0
+"""The request, the reply, and the earlier request that got `Busy`."""
+_NO_SAMPLE_RETRY_S = 1.0
 
 
 class Throttle:
-    """Says what may begin now, and what has to wait.
+    """Decides when exchanges and training cycles may start.
 
     Args:
-        config: what was asked for.
-        traffic: of the transport, which is told to pace itself.
-        recorder: told of each reason that comes or goes.
+        config: the limits.
+        traffic: the transport's counters; a rate limit installs its pacing hook there.
+        recorder: gets a notice when a reason starts or ends.
         clock: monotonic seconds.
 
     Attributes:
-        energy_j: what the whole machine took since the node began; None if it does not tell.
-        throttled: what is held back now and why, a sentence each.
+        energy_j: used by the whole machine since the node started; None if unavailable.
+        throttled: one sentence per active reason.
     """
 
     def __init__(
@@ -75,85 +72,85 @@ class Throttle:
         self._waited_at: float | None = None
         self._turns_until = self._backed_off_until = clock()
         self._quiet: list[Hours] = [parse_hours(text) for text in config.quiet_hours]
-        self._seen: DeviceState | None = None
-        self._seen_at = 0.0
+        self._sample: DeviceState | None = None
+        self._sampled_at = 0.0
         self._is_loaded = False
-        self._looks_beyond = 0
+        self._samples_beyond = 0
         self._may_train = asyncio.Event()
         if not config.needs_looking:
             self._may_train.set()
-        self._told: dict[str, str] = {}
+        self._reported: dict[str, str] = {}
 
     @property
     def is_bounded(self) -> bool:
-        """Whether there is a bound on what the node takes of the LAN."""
+        """Whether a rate limit is set."""
         return self._bucket is not None
 
     # --- the LAN --------------------------------------------------------------------------------
 
     def _pause_s(self) -> float:
         """How long the next piece of a payload has to wait."""
-        return 0.0 if self._bucket is None else self._counted(self._bucket).debt_s()
+        return 0.0 if self._bucket is None else self._charge(self._bucket).debt_s()
 
-    def _counted(self, bucket: TokenBucket) -> TokenBucket:
-        bucket.counted(self._traffic.bytes_in + self._traffic.bytes_out, self._clock())
+    def _charge(self, bucket: TokenBucket) -> TokenBucket:
+        bucket.charge(self._traffic.bytes_in + self._traffic.bytes_out, self._clock())
         return bucket
 
     def defers_exchange(self) -> bool:
-        """Whether an exchange of our own, which is due, has to wait; if so it is noted."""
+        """Whether an own exchange has to wait; a delay is remembered for `report`."""
         now = self._clock()
         if self._quiet_s(now) > 0 or self._rate_wait_s(now) > 0:
             return True
         return now < max(self._turns_until, self._backed_off_until)
 
     def busy_s(self, nbytes: int) -> float:
-        """How long whoever asks for an exchange of so large models has to wait, 0 for not at all.
+        """Return how long an incoming exchange of `nbytes` has to wait; 0 to accept it.
 
-        Each is told a turn of its own. Told the same moment, all would come at that moment, and
-        send models that cannot be taken; and ours would always be first, as we need not be told.
+        Each peer gets its own turn. Otherwise all would retry at once, sending models in vain, and
+        our own exchanges would always go first.
         """
         now = self._clock()
         quiet_s = self._quiet_s(now)
         if quiet_s > 0 or self._bucket is None:
             return quiet_s
-        # a transport may have counted the question already
+        # the transport may have counted the request already
         wait_s = self._rate_wait_s(now, nbytes)
         if wait_s == 0:
             return 0.0
-        turn = max(now + max(wait_s, _BUSY_LEAST_S), self._turns_until)
+        turn = max(now + max(wait_s, _BUSY_MIN_S), self._turns_until)
         self._turns_until = turn + _MODELS_PER_TURN * nbytes / self._bucket.rate_bytes_per_s
         return turn - now
 
     def _rate_wait_s(self, now: float, counted: int = 0) -> float:
         if self._bucket is None:
             return 0.0
-        wait_s = self._counted(self._bucket).wait_s(now, counted)
+        wait_s = self._charge(self._bucket).wait_s(now, counted)
         if wait_s > 0:
             self._waited_at = now
         return wait_s
 
     def reserve(self, nbytes: int) -> None:
-        """An exchange of models of so many bytes begins: one goes, one comes."""
+        """Reserve bandwidth for a request and a reply of `nbytes` each."""
         if self._bucket is not None:
-            self._bucket.promise(2 * nbytes, self._clock())
+            self._bucket.reserve(2 * nbytes, self._clock())
 
-    def refund(self, nbytes: int, chance: float) -> None:
-        """Of an exchange that began no model has moved, or none to speak of.
+    def refund(self, nbytes: int, jitter: float) -> None:
+        """Cancel the reservation of an exchange that was refused or never sent.
 
         Args:
-            nbytes: as it began.
-            chance: 0 to 1, of the time of one exchange, for which we leave it to others to ask:
-                bounded nodes that all ask at the same moments would refuse each other for ever.
+            nbytes: as passed to `reserve`.
+            jitter: backoff, from 0 to 1 exchange durations. Without it, rate-limited nodes in
+                lockstep would refuse each other forever.
         """
         if self._bucket is not None:
             now, both = self._clock(), 2 * nbytes
-            self._bucket.forgo(both, now)
-            wait_s = self._counted(self._bucket).wait_s(now)
+            self._bucket.refund(both, now)
+            wait_s = self._charge(self._bucket).wait_s(now)
             self._turns_until = now
-            self._backed_off_until = now + wait_s + chance * both / self._bucket.rate_bytes_per_s
+            self._backed_off_until = now + wait_s + jitter * both / self._bucket.rate_bytes_per_s
 
     def transfer_s(self, nbytes: int) -> float:
-        """How much longer an exchange may take because we pace it; others' may go on beside it."""
+        """Return the extra timeout for a paced exchange, allowing for concurrent ones."""
         return 0.0 if self._bucket is None else 4 * nbytes / self._bucket.rate_bytes_per_s
 
     # --- the device -----------------------------------------------------------------------------
@@ -167,31 +164,31 @@ class Throttle:
         """Wait until training may go on."""
         await self._may_train.wait()
 
-    def on_sample(self, seen: DeviceState) -> None:
-        """Take in what the device is like now."""
+    def on_sample(self, sample: DeviceState) -> None:
+        """Pause or resume training according to a new sample of the device."""
         now = self._clock()
-        is_first, self._seen, self._seen_at = self._seen is None, seen, now
-        if seen.energy_j is not None:
-            self.energy_j = seen.energy_j
-        self._weigh(seen.load, is_first=is_first)
-        if self._rest(now):
+        is_first, self._sample, self._sampled_at = self._sample is None, sample, now
+        if sample.energy_j is not None:
+            self.energy_j = sample.energy_j
+        self._track_load(sample.load, is_first=is_first)
+        if self._pause_reasons(now):
             self._may_train.clear()
         else:
             self._may_train.set()
 
-    def _weigh(self, load: float | None, *, is_first: bool) -> None:
+    def _track_load(self, load: float | None, *, is_first: bool) -> None:
         bound = self._config.only_when_load_below
         if bound is None or load is None:
             return
         is_beyond = load < _RELEASE * bound if self._is_loaded else load >= bound
-        self._looks_beyond = self._looks_beyond + 1 if is_beyond else 0
-        if self._looks_beyond >= _STEADY_LOOKS or (is_first and is_beyond):
+        self._samples_beyond = self._samples_beyond + 1 if is_beyond else 0
+        if self._samples_beyond >= _STEADY_SAMPLES or (is_first and is_beyond):
             self._is_loaded = not self._is_loaded
-            self._looks_beyond = 0
+            self._samples_beyond = 0
 
-    def _rest(self, now: float) -> dict[str, str]:
-        """Why training rests, by reason."""
-        if self._seen is None:
+    def _pause_reasons(self, now: float) -> dict[str, str]:
+        """Return a message for each reason that pauses training."""
+        if self._sample is None:
             return {}
         found = {}
         left_min, texts = self._quiet_left(now)
@@ -199,22 +196,22 @@ class Throttle:
             until = _clock_time(self._minute(now) + left_min, with_day=left_min > DAY_MIN)
             until = f" until {until}" if left_min < WEEK_MIN else " for ever"
             found["quiet"] = f"training and exchanges rest{until}: quiet hours {', '.join(texts)}"
-        if self._config.only_on_ac and self._seen.is_on_battery:
+        if self._config.only_on_ac and self._sample.is_on_battery:
             found["battery"] = "training rests: on battery (only_on_ac)"
         bound = self._config.only_when_load_below
-        if self._is_loaded and bound is not None and self._seen.load is not None:
+        if self._is_loaded and bound is not None and self._sample.load is not None:
             found["load"] = (
-                f"training rests: other programs take {100 * self._seen.load:.0f} % of the "
+                f"training rests: other programs take {100 * self._sample.load:.0f} % of the "
                 f"processor (only_when_load_below = {bound:g})"
             )
         return found
 
     def _minute(self, now: float) -> float:
-        assert self._seen is not None
-        return (self._seen.minute + (now - self._seen_at) / 60) % WEEK_MIN
+        assert self._sample is not None
+        return (self._sample.minute + (now - self._sampled_at) / 60) % WEEK_MIN
 
     def _quiet_left(self, now: float) -> tuple[float, list[str]]:
-        """Minutes until the quiet is over, hours that follow each other included, and which."""
+        """Return the minutes of quiet hours left, across adjoining ranges, and those ranges."""
         minute, left, texts = self._minute(now), 0.0, list[str]()
         while left < WEEK_MIN:
             found = [(one.left_min((minute + left) % WEEK_MIN), one.text) for one in self._quiet]
@@ -229,36 +226,36 @@ class Throttle:
     def _quiet_s(self, now: float) -> float:
         if not self._quiet:
             return 0.0
-        if self._seen is None:
-            return _NOT_LOOKED_YET_S
+        if self._sample is None:
+            return _NO_SAMPLE_RETRY_S
         return 60 * self._quiet_left(now)[0]
 
-    # --- telling people -------------------------------------------------------------------------
+    # --- reporting -------------------------------------------------------------------------------
 
     @property
     def is_only_rate_limited(self) -> bool:
-        """Whether the bound on the rate is all that holds back: training and mixing go on."""
-        return self._told.keys() == {"rate"}
+        """Whether only the rate limit is active, so training and mixing continue."""
+        return self._reported.keys() == {"rate"}
 
     def report(self) -> None:
-        """Say what is held back now; each reason that came or went is an event."""
+        """Update `throttled`, and record a notice for each reason that started or ended."""
         if self._bucket is None and not self._config.needs_looking:
             return
         reasons = self._reasons()
         self.throttled = list(reasons.values())
-        begun = [text for reason, text in reasons.items() if reason not in self._told]
-        over = [_OVER[reason] for reason in self._told if reason not in reasons]
-        self._told = reasons
+        begun = [text for reason, text in reasons.items() if reason not in self._reported]
+        over = [_OVER[reason] for reason in self._reported if reason not in reasons]
+        self._reported = reasons
         for detail in begun + over:
             log.info("%s", detail)
             self._recorder.notice(THROTTLED, detail)
 
     def _reasons(self) -> dict[str, str]:
         now = self._clock()
-        found = self._rest(now)
+        found = self._pause_reasons(now)
         if self._bucket is not None:
-            wait_s = self._counted(self._bucket).wait_s(now)
-            if self._waited_at is not None and now - self._waited_at < _AFTERWARDS_S:
+            wait_s = self._charge(self._bucket).wait_s(now)
+            if self._waited_at is not None and now - self._waited_at < _REPORT_FOR_S:
                 rate = f"{self._bucket.rate_bytes_per_s / 1e6:.3g} MB/s"
                 found["rate"] = (
                     f"exchanges wait {wait_s:.1f} s: {rate} is used up"

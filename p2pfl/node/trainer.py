@@ -1,10 +1,11 @@
 """The training cycle: snapshot, K local steps off the event loop, add the delta.
 
-Exchanges go on meanwhile; a learner returns a delta so that they are not erased (PROTOCOL
-section 3). Training and evaluation take turns, so a learner is never entered twice.
+Exchanges continue during training; the learner returns a delta so that their effect is kept
+(PROTOCOL section 3). Training and evaluation alternate, so the learner is never called
+concurrently.
 
-Rule of the file: what goes wrong in training changes nothing and is said; what goes wrong again
-and again returns to the last weights that could be trained on.
+A failed step is recorded and changes nothing. Repeated failures roll back to the last weights that
+trained successfully.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from p2pfl.core.parameters import Vector, is_finite, read_only
 from p2pfl.errors import LearnerError
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.throttle import Throttle
-from p2pfl.node.work import drive, leased
+from p2pfl.node.work import drive, hold_snapshot
 from p2pfl.ports import Clock, Executor, Learner, Update
 
 _TRIES_BEFORE_ROLL_BACK = 3
@@ -43,11 +44,11 @@ class Trainer:
 
     Attributes:
         executor: runs the learner off the event loop.
-        neighbours: whose models could be judged with ours.
+        neighbours: returns the peers that can contribute models to robust aggregation.
         after_cycle: called after every cycle, to start exchanges.
-        before_rest: awaited before training rests, to write a checkpoint.
-        cycles: done, those before the last start included.
-        last_cycle_at: when the newest one ended; how long training rested is no measure of a cycle.
+        before_pause: awaited before training pauses, to write a checkpoint.
+        cycles: completed cycles, including those of earlier incarnations.
+        last_cycle_at: when the latest cycle ended, shifted to exclude pauses.
         loss: mean of the newest cycle.
         evaluation: the newest evaluation.
     """
@@ -61,7 +62,7 @@ class Trainer:
     clock: Clock
     neighbours: Callable[[], tuple[str, ...]]
     after_cycle: Callable[[], None]
-    before_rest: Callable[[], Awaitable[None]]
+    before_pause: Callable[[], Awaitable[None]]
     cycles: int
     last_cycle_at: float = field(init=False)
     loss: float | None = None
@@ -76,7 +77,7 @@ class Trainer:
         self._pace = StepController(self.config.train)
 
     async def train(self) -> None:
-        """Train for ever.
+        """Run training cycles and periodic evaluations.
 
         Raises:
             Finished: a stop condition holds.
@@ -85,7 +86,7 @@ class Trainer:
         evaluated = self.last_cycle_at
         while True:
             if self.throttle.is_paused:
-                await self._rest()
+                await self._pause()
             started = clock()
             if await self._cycle():
                 self.after_cycle()
@@ -99,8 +100,8 @@ class Trainer:
                 raise Finished(f"{done} cycles are done")
             await asyncio.sleep(self._pace.pause(clock() - started))
 
-    async def _rest(self) -> None:
-        await self.before_rest()
+    async def _pause(self) -> None:
+        await self.before_pause()
         since = self.clock()
         await self.throttle.may_train()
         self.last_cycle_at += self.clock() - since
@@ -108,7 +109,7 @@ class Trainer:
     async def _cycle(self) -> bool:
         state = self.state
         lineage, steps, drift = state.lineage, self._pace.steps, state.drift()
-        async with leased(state, "float32", self.clock) as snapshot:
+        async with hold_snapshot(state, "float32", self.clock) as snapshot:
             weights = read_only(snapshot.encoded.values())
             started = self.clock()
             try:
@@ -117,11 +118,11 @@ class Trainer:
                 await self._recover(error)
                 return False
             seconds = self.clock() - started
-            self._trust(snapshot)
-        self._pace.took(update.steps, seconds)
+            self._mark_good(snapshot)
+        self._pace.record_cycle(update.steps, seconds)
         now = self.clock()
         await drive(state.apply(update.delta, update.steps, update.learning_rate, lineage))
-        await self._judge()
+        await self._aggregate()
         state.cycle_s = smoothed(state.cycle_s, now - self.last_cycle_at)
         self.last_cycle_at = now
         self.cycles += 1
@@ -139,24 +140,26 @@ class Trainer:
         )
         return True
 
-    async def _judge(self) -> None:
-        """Let a robust rule judge the fresh models that came, once there are enough of them."""
-        state, judging = self.state, self.state.robust
-        if judging is None or not judging.arrived:
+    async def _aggregate(self) -> None:
+        """Apply the robust aggregation rule once enough models are buffered."""
+        state, robust = self.state, self.state.robust
+        if robust is None or not robust.window:
             return
         neighbours = len(self.neighbours())
-        arrived = judging.take_window(neighbours)
+        arrived = robust.take_window(neighbours)
         if arrived is None:
-            self._warn_if_too_few(judging.config, neighbours)
+            self._warn_if_too_few(robust.config, neighbours)
             return
         lineage = state.lineage
-        async with leased(state, "float32", self.clock) as snapshot:
+        async with hold_snapshot(state, "float32", self.clock) as snapshot:
             own = read_only(snapshot.encoded.values())
-            moved = await self.executor(_judged, judging.config, own, tuple(arrived.values()))
+            moved = await self.executor(
+                _aggregation_delta, robust.config, own, tuple(arrived.values())
+            )
         await drive(state.merge(moved, lineage))
 
     def _warn_if_too_few(self, robust: RobustConfig, neighbours: int) -> None:
-        """Once, when a rule has mixed nothing for a while because the swarm is too small for it."""
+        """Warn once if the rule has had too few neighbours for a while."""
         now = self.clock()
         if is_enough(robust, min(neighbours, robust.window - 1)):
             self._too_few_since = now
@@ -170,8 +173,8 @@ class Trainer:
                 'hostile: nothing is mixed until there are more (robust.rule = "clip" needs none)',
             )
 
-    def _trust(self, snapshot: Snapshot) -> None:
-        """These weights could be trained on: the ones to return to if training goes wrong."""
+    def _mark_good(self, snapshot: Snapshot) -> None:
+        """Keep weights that trained successfully as the target of a rollback."""
         self._failures = 0
         if self._good is not None:
             self.state.snapshots.release(self._good)
@@ -191,7 +194,7 @@ class Trainer:
 
     async def _evaluate(self) -> None:
         target = self.config.stop.target_accuracy
-        async with leased(self.state, "float32", self.clock) as snapshot:
+        async with hold_snapshot(self.state, "float32", self.clock) as snapshot:
             weights, age = read_only(snapshot.encoded.values()), snapshot.age
             try:
                 found = await self.executor(self.learner.evaluate, weights)
@@ -212,15 +215,15 @@ class Trainer:
             raise Finished(f"accuracy {found.accuracy:.3f} reached the target {target:g}")
 
 
-def _judged(robust: RobustConfig, own: Vector, others: tuple[Vector, ...]) -> Vector:
-    """Runs in the worker: what a rule changes of our model, (d,) float32."""
+def _aggregation_delta(robust: RobustConfig, own: Vector, others: tuple[Vector, ...]) -> Vector:
+    """Return the aggregate minus our own model, (d,) float32; runs in the executor."""
     f = math.ceil(robust.byzantine_fraction * len(others))
     stack = np.stack(others)
     return aggregate(robust.rule, own, stack, f=f, nnm=robust.nnm) - own
 
 
 def _step(learner: Learner, weights: Vector, steps: int, drift: Vector | None) -> Update:
-    """Runs in the worker: the learner's border is where its numbers are checked, once."""
+    """Call the learner and validate its update; runs in the executor."""
     update = learner.step(weights, steps, drift)
     if update.delta.shape != weights.shape:
         raise LearnerError(f"update has shape {update.delta.shape}, expected {weights.shape}")

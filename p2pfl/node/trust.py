@@ -1,10 +1,10 @@
-"""Who may take part, as far as this node is concerned: faults, proofs, and denials.
+"""Enforces which peers may take part: suspensions, bans and revocations.
 
-    fault      any misbehaviour of a peer; too many suspend it for a while (`core/trust.py`)
-    evidence   two contradictory statements that a peer signed: it is banned (`core/trust.py`)
-    revocation  the swarm's admission key, or this device's owner, excludes a node
+    suspension  temporary, after too many faults (`core/trust.py`)
+    ban         permanent, after a peer signed two different models for one exchange
+    revocation  signed with the swarm's admission key, or an entry of the local deny list
 
-Rule of the file: no awaits; what a peer says of another counts only with a signature.
+Nothing here awaits. A peer's claim about another node counts only if it is signed.
 """
 
 from __future__ import annotations
@@ -31,28 +31,28 @@ from p2pfl.ports import Clock, RevocationList, Signer
 
 log = logging.getLogger(__name__)
 
-_WITNESSED_NODES = 256
-_PASSED_ON_MOST = 4
-"""Statements that one packet may have us check: a signature costs a tenth of a ms."""
-_STATEMENTS_PER_EXCHANGE = 2
-_DENIALS_PER_MESSAGE = 16
-_LISTENS_S = 2.0
-"""So long the members that are there need to find whoever joins, and to tell it of denials."""
+_TRACKED_SIGNERS = 256
+_VERIFIED_PER_MESSAGE = 4
+"""Signed digests verified per packet; each takes about 0.1 ms."""
+_DIGESTS_PER_EXCHANGE = 2
+_REVOCATIONS_PER_MESSAGE = 16
+_REVOCATION_WAIT_S = 2.0
+"""Time that members need to find a joining node and send it their revocations."""
 
 
 @dataclass(kw_only=True)
 class Trust:
-    """What is held against other nodes.
+    """Tracks the faults, bans and revocations of other nodes.
 
     Attributes:
         me: own id.
-        swarm: its name, which signatures name too.
-        authenticates: whether it is sure who speaks.
+        swarm: its name, which is part of what is signed.
+        authenticates: whether the transport authenticates senders.
         signer: signs our snapshots and checks others'; None where nothing is signed.
-        revocations: keeps what peers tell of who is denied.
-        convicted: told of evidence against a member that was met.
-        witness: what others signed.
-        denied: who may not take part, by id; those without a proof are our own opinion.
+        revocations: stores the revocations received from peers.
+        on_proof: called with the proof when a verified member is banned.
+        equivocations: the digests that other nodes signed.
+        denied: excluded nodes by id; entries without a proof are from the local deny list.
     """
 
     me: str
@@ -66,89 +66,89 @@ class Trust:
     authenticates: bool
     signer: Signer | None
     revocations: RevocationList | None
-    convicted: Callable[[EquivocationProof], None] | None
+    on_proof: Callable[[EquivocationProof], None] | None
     equivocations: EquivocationDetector = field(
-        default_factory=lambda: EquivocationDetector(_WITNESSED_NODES)
+        default_factory=lambda: EquivocationDetector(_TRACKED_SIGNERS)
     )
     denied: dict[str, Revocation] = field(default_factory=dict)
-    _listens_until: float = math.inf
+    _wait_until: float = math.inf
 
-    # --- what is asked --------------------------------------------------------------------------
+    # --- queries ---------------------------------------------------------------------------------
 
     def is_banned(self, peer: str) -> bool:
-        """Whether a peer is denied or convicted: no word passes between us, in either direction."""
+        """Whether a peer is revoked, denied or banned, which blocks all messages both ways."""
         return peer != self.me and (peer in self.denied or self.reputation.is_banned(peer))
 
     def is_blocked(self, peer: str) -> bool:
-        """Whether no model passes between us and a peer: it is banned, or suspended for now."""
+        """Whether model transfers with a peer are blocked: it is banned or suspended."""
         return self.is_banned(peer) or (
             bool(self.reputation) and self.reputation.is_suspended(peer, self.clock())
         )
 
     @property
     def revocation_wait_s(self) -> float:
-        """How long no model may pass yet, because we may not have heard who is denied."""
+        """Seconds until models may be transferred; a strict swarm waits for revocations first."""
         is_strict = self.signer is not None and self.signer.is_strict
-        return max(self._listens_until - self.clock(), 0.0) if is_strict else 0.0
+        return max(self._wait_until - self.clock(), 0.0) if is_strict else 0.0
 
-    # --- what is said and heard -----------------------------------------------------------------
+    # --- gossip ----------------------------------------------------------------------------------
 
     def digests_for(self, peer: str) -> tuple[SignedDigest, ...]:
-        """A few of the statements of others, to ride on a model that goes to `peer`."""
+        """Sample other nodes' signed digests to piggyback on a model sent to `peer`."""
         if self.signer is None:
             return ()
-        return self.equivocations.sample(_STATEMENTS_PER_EXCHANGE, self.rng, not_of=peer)
+        return self.equivocations.sample(_DIGESTS_PER_EXCHANGE, self.rng, not_of=peer)
 
     def sample_revocations(self) -> tuple[Revocation, ...]:
-        """Signed denials, to ride on any packet."""
+        """Sample signed revocations to piggyback on a packet."""
         signed = [revocation for revocation in self.denied.values() if revocation.proof]
-        if len(signed) > _DENIALS_PER_MESSAGE:
-            chosen = self.rng.choice(len(signed), _DENIALS_PER_MESSAGE, replace=False)
+        if len(signed) > _REVOCATIONS_PER_MESSAGE:
+            chosen = self.rng.choice(len(signed), _REVOCATIONS_PER_MESSAGE, replace=False)
             signed = [signed[place] for place in sorted(chosen)]
         return tuple(signed)
 
     def member_spoke(self, now: float) -> None:
         """From the first word of a member on we listen only so long for denials."""
-        self._listens_until = min(self._listens_until, now + _LISTENS_S)
+        self._wait_until = min(self._wait_until, now + _REVOCATION_WAIT_S)
 
     def on_message(self, packet: Packet) -> None:
-        """Take in what a member passes on of others."""
-        for statement in packet.digests[:_PASSED_ON_MOST]:
-            # keys of strangers cost nothing, and would crowd out what members said; so would
-            # members that were only heard of
-            if statement.node in self.members.verified() and not self.check(statement):
-                # nobody passes on what it did not check, so it knew; a packet that a relay brings
-                # never comes here where it is sure who speaks
+        """Process a member's digests and revocations; the first message starts the wait for
+        them."""
+        for signed in packet.digests[:_VERIFIED_PER_MESSAGE]:
+            # verified members only: keys are free to create and could evict real entries
+            if signed.node in self.members.verified() and not self.check(signed):
+                # honest nodes forward only what they verified, and with authentication relayed
+                # packets never get here
                 self.record_fault(packet.sender, Reason.PROOF)
-        if not all(map(self._on_denial, packet.revocations)):
+        if not all(map(self._on_revocation, packet.revocations)):
             self.record_fault(packet.sender, Reason.PROOF)
 
-    def check(self, statement: SignedDigest) -> bool:
-        """Take in what a node signed; False if it did not. A contradiction convicts it."""
-        if self.signer is None or self.equivocations.has_seen(statement):
+    def check(self, signed: SignedDigest) -> bool:
+        """Record a signed digest and ban an equivocating signer; False if the signature is bad."""
+        if self.signer is None or self.equivocations.has_seen(signed):
             return True
-        said = statement_bytes(self.swarm, statement)
-        if not self.signer.is_signed(statement.node, said, statement.proof):
+        message = statement_bytes(self.swarm, signed)
+        if not self.signer.is_signed(signed.node, message, signed.proof):
             return False
-        evidence, was_met = (
-            self.equivocations.observe(statement),
-            statement.node in self.members.verified(),
+        evidence, was_verified = (
+            self.equivocations.observe(signed),
+            signed.node in self.members.verified(),
         )
-        if evidence is not None and self.ban(statement.node):
-            self.recorder.counters.count_peer_fault(statement.node, Reason.EQUIVOCATION)
-            self._tell(statement.node, f"signed two models for exchange {statement.seq}")
-            if self.convicted is not None and was_met:
-                # a key that never said a word to us but its own conviction costs no disk
-                self.convicted(evidence)
+        if evidence is not None and self.ban(signed.node):
+            self.recorder.counters.count_peer_fault(signed.node, Reason.EQUIVOCATION)
+            self._report(signed.node, f"signed two models for exchange {signed.seq}")
+            if self.on_proof is not None and was_verified:
+                # only for verified members, so that throwaway keys cannot fill the disk
+                self.on_proof(evidence)
         return True
 
-    # --- what follows from it -------------------------------------------------------------------
+    # --- sanctions -------------------------------------------------------------------------------
 
     def record_fault(self, peer: str, reason: str) -> None:
-        """Count a peer's fault; too many suspend it, where it is sure who it is."""
+        """Count a peer's fault; too many suspend it, if senders are authenticated."""
         self.recorder.counters.count_peer_fault(peer, reason)
         if self.authenticates and self.reputation.fault(peer, reason, self.clock()):
-            self._tell(peer, f"too many faults, lately {reason}")
+            self._report(peer, f"too many faults, lately {reason}")
 
     def ban(self, peer: str) -> bool:
         """Ban a peer against which there is proof; True if it was not banned yet."""
@@ -159,16 +159,16 @@ class Trust:
         return is_new
 
     def deny(self, revocation: Revocation) -> None:
-        """From now on this node does not take part, as far as we are concerned."""
+        """Exclude a revoked or locally denied node."""
         if revocation.node in self.denied and self.denied[revocation.node].proof:
             return
         self.denied[revocation.node] = revocation
         self.recorder.members(self.members.ban(revocation.node, self.clock()))
         by = "by the swarm's admission key" if revocation.proof else "here"
-        self._tell(revocation.node, f"denied {by}", kind="denied")
+        self._report(revocation.node, f"denied {by}", kind="denied")
 
-    def _on_denial(self, revocation: Revocation) -> bool:
-        """Obey a revocation that a peer passed on, if it is new; False if it is not signed."""
+    def _on_revocation(self, revocation: Revocation) -> bool:
+        """Apply a gossiped revocation if it is new; return False if its signature is invalid."""
         known = self.denied.get(revocation.node)
         if self.signer is None or (known is not None and known.proof):
             return True
@@ -178,14 +178,14 @@ class Trust:
             return False
         self.deny(revocation)
         if self.state.robust is None:
-            # our model may come from the denied; by its age it would replace everybody's, and who
-            # joins takes an older one first
+            # our model may stem from the revoked node: lower its age so that no peer catches up
+            # with it, and if we are still joining, catch up with an older one first
             self.state.age = min(self.state.age, self.state.own_steps)
             self.state.is_behind |= self.revocation_wait_s > 0
         if self.revocations is not None:
             self.revocations.keep(revocation)
         return True
 
-    def _tell(self, peer: str, why: str, kind: str = "suspended") -> None:
+    def _report(self, peer: str, why: str, kind: str = "suspended") -> None:
         log.warning("peer %s is %s: %s", peer[:8], kind, why)
         self.recorder.notice(kind, why, peer)

@@ -1,4 +1,4 @@
-"""What takes a node more than a moment: whole vectors, chunk by chunk, and tasks of its group."""
+"""Helpers that run whole-vector work on the event loop without blocking it."""
 
 from __future__ import annotations
 
@@ -12,22 +12,21 @@ from p2pfl.core.exchange import GossipState
 from p2pfl.ports import Clock
 
 _STEPS_AT_ONCE = 8
-"""Chunks between two looks at the event loop: one to two milliseconds on a laptop."""
+"""Chunks between yields to the event loop: one to two milliseconds on a laptop."""
 
 
 class Spawn(Protocol):
     """Runs a coroutine in the node's TaskGroup."""
 
     def __call__(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
-        """Begin it, unless the node is leaving."""
+        """Start the task, unless the node is shutting down."""
         ...
 
 
 async def drive(work: Iterable[None] | None) -> None:
-    """Do a large vector's work chunk by chunk, looking at the event loop in between.
+    """Exhaust chunked work, yielding to the event loop periodically.
 
-    What was begun is finished: a flow that is half applied when we are cancelled is completed
-    before the cancellation goes on.
+    On cancellation the remaining chunks are processed first, so a flow is never half applied.
     """
     steps = iter(work or ())
     try:
@@ -40,8 +39,8 @@ async def drive(work: Iterable[None] | None) -> None:
 
 
 @asynccontextmanager
-async def leased(state: GossipState, codec: str, clock: Clock) -> AsyncIterator[Snapshot]:
-    """The present weights, encoded; shared with whoever else wants this version."""
+async def hold_snapshot(state: GossipState, codec: str, clock: Clock) -> AsyncIterator[Snapshot]:
+    """Hold an encoded snapshot of the current weights, shared among users of that version."""
     snapshot = state.snapshot(codec, clock())
     try:
         await drive(snapshot.work)

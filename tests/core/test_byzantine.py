@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.config import RobustConfig
-from p2pfl.core.byzantine import BROKEN, SHORTER, DistanceFilter, distance_and_norm
+from p2pfl.core.byzantine import CLIP_FRACTION, CORRUPT_FACTOR, DistanceFilter, distance_and_norm
 from p2pfl.core.codecs import encode
 from p2pfl.core.parameters import CHUNK
 
@@ -36,28 +36,28 @@ def test_nothing_is_broken_for_one_who_knows_no_distance():
 
 def test_broken_is_many_times_what_is_usual_whether_of_distance_or_of_norm():
     made = gate()
-    assert made.farthest() == BROKEN * 10
+    assert made.farthest() == CORRUPT_FACTOR * 10
     for _ in range(200):
-        made.usual(50.0)
-    assert made.farthest() == pytest.approx(BROKEN * 50)
+        made.record_distance(50.0)
+    assert made.farthest() == pytest.approx(CORRUPT_FACTOR * 50)
 
 
 def test_the_clip_is_a_tenth_of_the_reach_until_several_peers_were_measured():
     made = gate(max_distance=0.3)
     assert made.clip() == pytest.approx(0.3)
     for peer in "abc":
-        made.passed(peer, 0.2, 5)
+        made.record_peer(peer, 0.2, 5)
     assert made.clip() == pytest.approx(0.3)
-    made.passed("d", 0.2, 5)
+    made.record_peer("d", 0.2, 5)
     assert made.clip() == pytest.approx(0.6 * 0.2)
 
 
 def test_however_often_a_peer_speaks_its_distance_counts_once():
     made = gate()
     for peer in "abcdefgh":
-        made.passed(peer, 1.0, 5)
+        made.record_peer(peer, 1.0, 5)
     for _ in range(1000):
-        made.passed("liar", 1e-9, 5)
+        made.record_peer("liar", 1e-9, 5)
     assert made.clip() == pytest.approx(0.6)
 
 
@@ -65,16 +65,16 @@ def test_however_often_a_peer_speaks_its_distance_counts_once():
 def test_the_clip_is_between_the_nearest_and_the_farthest_and_in_reach(distances, quantile):
     made = gate(quantile=quantile)
     for number, distance in enumerate(distances):
-        made.passed(str(number), distance, 1)
-    assert SHORTER * min(*distances, made.reach) <= made.clip() * (1 + 1e-9)
-    assert made.clip() <= min(SHORTER * max(distances), made.reach) * (1 + 1e-9)
+        made.record_peer(str(number), distance, 1)
+    assert CLIP_FRACTION * min(*distances, made.reach) <= made.clip() * (1 + 1e-9)
+    assert made.clip() <= min(CLIP_FRACTION * max(distances), made.reach) * (1 + 1e-9)
 
 
 def test_an_age_is_believed_as_far_as_most_peers_bear_it_out():
     made = gate()
     for number, age in enumerate([2**53, 100, 110, 120, 2**53]):
         assert made.plausible_age(2**53) == (0 if number < 4 else 110)
-        made.passed(str(number), 1.0, age)
+        made.record_peer(str(number), 1.0, age)
     assert made.plausible_age(2**53) == 120
     assert made.plausible_age(90) == 90
 
@@ -86,13 +86,13 @@ def test_rescue_is_due_after_refusals_of_several_peers_and_not_once_somebody_mix
     assert not made.needs_resync()
     made.refused_by.update({"b", "c"})
     assert made.needs_resync()
-    made.passed("d", 1.0, 1)
+    made.record_peer("d", 1.0, 1)
     assert not made.needs_resync()
 
 
 def test_no_more_peers_are_remembered_than_the_limit():
     made = gate(limit=5)
     for number in range(50):
-        made.passed(str(number), float(number), 1)
+        made.record_peer(str(number), float(number), 1)
     assert len(made._peers) == 5
     assert made.clip() == pytest.approx(3.0)  # of 45 .. 49, within reach

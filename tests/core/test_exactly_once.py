@@ -294,7 +294,7 @@ def test_an_answer_that_broke_off_is_finished_from_where_it_stopped():
 def test_resolve_is_told_busy_while_the_arithmetic_runs_and_the_flow_afterwards():
     asker, answerer = gossip_state(np.zeros(LARGE)), gossip_state(np.ones(LARGE))
     pending, ask = asked(asker, "j", 0.0)
-    flow, _, mixing = answerer.answer("i", 1, ask, newest_steps=0, now=0.0)
+    flow, _, mixing = answerer.on_request("i", 1, ask, newest_steps=0, now=0.0)
     work = iter(mixing or ())
     next(work)
     asker.unanswered(pending, 1.0)

@@ -96,7 +96,7 @@ def test_a_model_of_several_chunks_keeps_the_sum_while_others_change_it_between_
 
     (first, ask), (second, other) = (asked(state, "j", 0.0, codec) for state in (i, k))
     answers = [
-        j.answer(who, 1, question, newest_steps=0, now=0.0)
+        j.on_request(who, 1, question, newest_steps=0, now=0.0)
         for who, question in (("i", ask), ("k", other))
     ]
     works = [work for _, _, work in answers]
@@ -128,7 +128,9 @@ def test_each_way_of_being_stale_lowers_the_weight():
         for name, value in told.items():
             if name != "newest_steps":
                 object.__setattr__(ask, name, value)
-        _, mixed, _ = state.answer("i", 1, ask, newest_steps=told.get("newest_steps", 0), now=0.0)
+        _, mixed, _ = state.on_request(
+            "i", 1, ask, newest_steps=told.get("newest_steps", 0), now=0.0
+        )
         return mixed.weight
 
     assert weight() == 0.5
@@ -286,7 +288,9 @@ def test_work_on_weights_that_are_replaced_between_two_chunks_ends_on_the_old_on
     works = [
         state.apply(constant(5, LARGE), 3, 0.1, state.lineage),
         iter(state.settle(pending, flow)[1] or ()),
-        iter(state.answer("k", 1, question(constant(2, LARGE)), newest_steps=0, now=0)[2] or ()),
+        iter(
+            state.on_request("k", 1, question(constant(2, LARGE)), newest_steps=0, now=0)[2] or ()
+        ),
     ]
     for work in works:
         for _ in range(begun):
@@ -442,7 +446,7 @@ def test_every_change_of_the_weights_makes_a_new_snapshot_also_between_its_chunk
         state.age = 0
     work = {
         "answer": lambda: iter(
-            state.answer("k", 1, question(constant(2, LARGE)), newest_steps=0, now=0)[2] or ()
+            state.on_request("k", 1, question(constant(2, LARGE)), newest_steps=0, now=0)[2] or ()
         ),
         "settle": lambda: iter(state.settle(pending, flow)[1] or ()),
         "apply": lambda: state.apply(constant(3, LARGE), 1, 0.1, state.lineage),

@@ -87,10 +87,10 @@ def test_over_any_time_no_more_moves_than_the_rate_a_burst_and_a_piece(steps):
     bucket = TokenBucket(RATE, now)
     for pause_s, piece in steps:
         now += pause_s
-        bucket.counted(total, now)
+        bucket.charge(total, now)
         now += bucket.debt_s()
         total += piece
-        bucket.counted(total, now)
+        bucket.charge(total, now)
         moves.append((now, total))
     for place, (begin, before) in enumerate(moves):
         for end, after in moves[place:]:
@@ -100,15 +100,15 @@ def test_over_any_time_no_more_moves_than_the_rate_a_burst_and_a_piece(steps):
 @given(st.integers(0, 10**9), st.floats(0, 1e6))
 def test_who_waits_as_long_as_it_says_owes_nothing(moved, now):
     bucket = TokenBucket(RATE, now)
-    bucket.counted(moved, now)
-    bucket.counted(moved, now + bucket.debt_s())
+    bucket.charge(moved, now)
+    bucket.charge(moved, now + bucket.debt_s())
     assert bucket.debt_s() == pytest.approx(0, abs=1e-6)
 
 
 def test_who_always_wants_more_gets_the_rate():
     now, total, bucket = 0.0, 0, TokenBucket(RATE, 0.0)
     while now < 100:
-        bucket.counted(total, now)
+        bucket.charge(total, now)
         if bucket.debt_s() == 0:
             total += 65_536
         now += 0.01
@@ -118,16 +118,16 @@ def test_who_always_wants_more_gets_the_rate():
 def test_an_exchange_begins_when_the_one_before_it_is_through_or_given_up():
     bucket = TokenBucket(RATE, 0.0)
     assert bucket.wait_s(0.0) == 0
-    bucket.promise(8_000_000, 0.0)
+    bucket.reserve(8_000_000, 0.0)
     assert bucket.wait_s(0.0) == pytest.approx(8 - BURST_S)
     assert bucket.wait_s(5.0) == pytest.approx(3 - BURST_S)
     assert bucket.wait_s(8.0) == 0, "a promise ends by itself, though nothing ever moves"
-    bucket.promise(8_000_000, 7.5)
+    bucket.reserve(8_000_000, 7.5)
     assert bucket.wait_s(7.5) == pytest.approx(8.5 - BURST_S)
-    bucket.forgo(16_000_000, 7.5)
+    bucket.refund(16_000_000, 7.5)
     for _ in range(10):
         assert bucket.wait_s(7.5) == 0, "small ones do not wait for each other"
-        bucket.promise(50_000, 7.5)
+        bucket.reserve(50_000, 7.5)
 
 
 # --- who may ask --------------------------------------------------------------------------------
@@ -187,8 +187,8 @@ def test_a_word_is_worth_a_question_and_an_answer_any_number():
     unanswered = ContactBackoff(FREE_PER_ADDRESS, limit=8)
     for _ in range(FREE_PER_ADDRESS + DOUBLINGS):
         unanswered.allows("10.0.0.9:80", 0.0)
-    assert not unanswered.allows("10.0.0.9:80", 0.5, spoke=-1.0)
-    assert [unanswered.allows("10.0.0.9:80", 0.5, spoke=0.2) for _ in range(3)] == [1, 0, 0]
+    assert not unanswered.allows("10.0.0.9:80", 0.5, last_heard=-1.0)
+    assert [unanswered.allows("10.0.0.9:80", 0.5, last_heard=0.2) for _ in range(3)] == [1, 0, 0]
     unanswered.answered("10.0.0.9:80")
     assert all(unanswered.allows("10.0.0.9:80", 0.0) for _ in range(50))
 
@@ -208,7 +208,7 @@ def pace(*took: tuple[int, float], **options: float) -> StepController:
     """After cycles of so many steps and seconds."""
     found = StepController(TrainConfig(**options))
     for steps, seconds in took:
-        found.took(steps, seconds)
+        found.record_cycle(steps, seconds)
     return found
 
 
@@ -259,7 +259,7 @@ def a_day(size: int, takes_s: float = 0.01, **config: float) -> tuple[list[float
     while (due := pace.due()) < DAY_S:
         begun.append(due)
         now = due + takes_s
-        pace.wrote(due, now)
+        pace.record_write(due, now)
     return begun, pace
 
 

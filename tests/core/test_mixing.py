@@ -31,7 +31,7 @@ FRESH = {
     "version_lag_steps": 0,
     "cycle_steps": 10,
     "lag_cycles": 0.0,
-    "rested_s": 0.0,
+    "residence_s": 0.0,
     "round_trip_s": 0.0,
     "cycle_s": 0.5,
 }
@@ -65,19 +65,19 @@ def subtracted(x: np.ndarray, flow: Encoded, norm: FlowNorm | None = None) -> Mi
     [
         ({"version_lag_steps": 35}, 3.5),
         ({"lag_cycles": 2.25}, 2.25),
-        ({"rested_s": 2.0}, 4.0),
+        ({"residence_s": 2.0}, 4.0),
         ({"round_trip_s": 1.5}, 3.0),
     ],
 )
 def test_each_of_the_four_ways_alone_can_be_the_largest(measured, cycles):
     assert tau(**measured) == pytest.approx(cycles)
-    others = {"version_lag_steps": 1, "lag_cycles": 0.1, "rested_s": 0.05, "round_trip_s": 0.05}
+    others = {"version_lag_steps": 1, "lag_cycles": 0.1, "residence_s": 0.05, "round_trip_s": 0.05}
     assert tau(**(others | measured)) == pytest.approx(cycles)
 
 
 def test_without_a_cycle_time_of_our_own_only_counts_of_cycles_speak():
-    assert tau(rested_s=1e6, round_trip_s=1e6, cycle_s=0.0) == 0
-    assert tau(version_lag_steps=20, rested_s=1e6, cycle_s=0.0) == 2
+    assert tau(residence_s=1e6, round_trip_s=1e6, cycle_s=0.0) == 0
+    assert tau(version_lag_steps=20, residence_s=1e6, cycle_s=0.0) == 2
 
 
 @given(st.integers(-(2**63), 2**63), st.integers(0, 2**63), NUMBERS, NUMBERS, NUMBERS, NUMBERS)
@@ -88,7 +88,7 @@ def test_staleness_is_a_bounded_number_whatever_strangers_say(
         version_lag_steps=lag,
         cycle_steps=steps,
         lag_cycles=cycles,
-        rested_s=rested,
+        residence_s=rested,
         round_trip_s=trip,
         cycle_s=own,
     )
@@ -205,7 +205,7 @@ def test_a_surprise_ends_the_mixing_and_is_told() -> None:
         raise ZeroDivisionError
 
     mixing = Mixing(received, broken, told.append, is_reply=True)
-    mixing.then = lambda error: told.append(type(error))
+    mixing.on_done = lambda error: told.append(type(error))
     with pytest.raises(ZeroDivisionError):
         mixing.advance(16)
     mixing.abort()

@@ -21,7 +21,7 @@ class Twin:
     """Section 3, one coordinate and one step at a time, in float64."""
 
     def __init__(self, x: np.ndarray, beta: float) -> None:
-        self.trained = 0.0
+        self.update_norm = 0.0
         self.x = [float(v) for v in x]
         self.m = [0.0] * len(self.x)
         self.x_previous: list[float] | None = None
@@ -38,11 +38,11 @@ class Twin:
         for k in range(len(z)):
             self.x[k] += z[k] - s[k]
         own = sum((a - c) ** 2 for a, c in zip(z, s, strict=True)) ** 0.5
-        self.trained = own if self.trained == 0 else 0.8 * self.trained + 0.2 * own
+        self.update_norm = own if self.update_norm == 0 else 0.8 * self.update_norm + 0.2 * own
         if b and self.x_previous is not None:
             pairs = zip(self.x_previous, self.x, strict=True)
             far = sum((a - c) ** 2 for a, c in pairs) ** 0.5
-            shortened = min(1.0, 2 * self.trained / far) if far else 1.0
+            shortened = min(1.0, 2 * self.update_norm / far) if far else 1.0
             for k in range(len(z)):
                 moved = shortened * (self.x_previous[k] - self.x[k]) / (ETA * steps)
                 self.m[k] = self.beta * self.m[k] + (1 - self.beta) * moved
@@ -147,8 +147,8 @@ def test_what_a_worker_was_given_cannot_be_written_and_outlives_a_reset():
 def test_a_jump_is_learnt_only_as_far_as_training_goes() -> None:
     """Whoever comes back from an absence must not be followed with acceleration."""
     momentum, x = QuasiGlobalMomentum(0.9), np.zeros(4, np.float32)
-    finished(momentum.learn(x, 0.1, 1, mixed=True, trained=0.5))
+    finished(momentum.learn(x, 0.1, 1, mixed=True, update_norm=0.5))
     x += np.float32(100)
-    finished(momentum.learn(x, 0.1, 1, mixed=True, trained=0.5))
+    finished(momentum.learn(x, 0.1, 1, mixed=True, update_norm=0.5))
     assert momentum.drift is not None
     assert np.linalg.norm(momentum.drift) == pytest.approx(0.9 * 0.1 * 2 * 0.5 / 0.1, rel=1e-5)

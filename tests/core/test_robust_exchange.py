@@ -85,7 +85,7 @@ def test_two_honest_members_keep_their_sum_whatever_clips_they_have(seed, share)
     i, j = robust(x, seed=1), robust(near(x, share * np.linalg.norm(x), seed), seed=2)
     for state, first in ((i, 0), (j, 10)):
         for number in range(5):
-            state.distances.passed(f"p{first + number}", 0.01 * (1 + number + seed % 7), 900)
+            state.distances.record_peer(f"p{first + number}", 0.01 * (1 + number + seed % 7), 900)
     before = i.x.astype(np.float64) + j.x
     pending, ask = asked(i, "j", 0.0)
     answer, _ = answered(j, ask, peer="i")
@@ -138,7 +138,7 @@ def test_a_huge_age_makes_nobody_adopt_and_nobody_old():
     x = model()
     j = robust(x, age=1000)
     for number in range(9):
-        j.distances.passed(f"p{number}", 0.5, 1000 + number)
+        j.distances.record_peer(f"p{number}", 0.5, 1000 + number)
     answer, _ = answered(j, replace(question(near(x, 0.1)), age=2**53))
     assert isinstance(answer, Flow)
     assert j.age == 1004
@@ -201,7 +201,7 @@ def test_a_broken_model_is_not_even_judged():
     assert isinstance(answer, Refused)
     assert answer.reason is Reason.NORM
     assert mixed.outcome == "rejected: norm"
-    assert j.robust.arrived == {}
+    assert j.robust.window == {}
 
 
 # --- among members that do not lie --------------------------------------------------------------

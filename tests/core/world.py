@@ -80,7 +80,7 @@ def answered(
     state: GossipState, ask: Exchange, *, peer: str = "aa", incarnation: int = 1, now: float = 0.0
 ) -> tuple[Reply, MixResult]:
     """The answer to a question, its arithmetic done."""
-    answer, mixed, mixing = state.answer(peer, incarnation, ask, newest_steps=0, now=now)
+    answer, mixed, mixing = state.on_request(peer, incarnation, ask, newest_steps=0, now=now)
     finished(mixing)
     return answer, mixed
 
@@ -92,7 +92,7 @@ def asked(
     pending = state.open(peer, now)
     snapshot = state.snapshot(codec, now)
     finished(snapshot.work)
-    ask = copied(state.ask(pending, snapshot, now))
+    ask = copied(state.build_request(pending, snapshot, now))
     state.snapshots.release(snapshot)
     assert isinstance(ask, Exchange)
     return pending, ask
@@ -155,7 +155,7 @@ class World:
 
     def __post_init__(self) -> None:
         self.start = self.total()
-        self.trained = np.zeros_like(self.start)
+        self.update_norm = np.zeros_like(self.start)
         self.rounding = np.zeros_like(self.start)
 
     @classmethod
@@ -183,7 +183,7 @@ class World:
 
     def drift(self) -> np.ndarray:
         """How far the sum is from what training made of it, (d,) float64."""
-        return self.total() - self.start - self.trained
+        return self.total() - self.start - self.update_norm
 
     # --- what members do ------------------------------------------------------------------------
 
@@ -200,7 +200,7 @@ class World:
         """Member i finishes a cycle."""
         state = self.members[i].state
         self._begin(state.apply(delta, 1, 0.1, state.lineage), lambda: None)
-        self.trained += delta
+        self.update_norm += delta
         self._rounded(state.x + delta)
 
     def time_out(self, i: int, patience_s: float = PATIENCE_S) -> None:
@@ -245,7 +245,7 @@ class World:
             next(job.steps)
         except StopIteration:
             self.jobs.remove(job)
-            job.then()
+            job.on_done()
 
     def break_off(self, at: int) -> None:
         """The connection dies while a message is mixed that still arrives; adoptions are whole."""
@@ -321,7 +321,9 @@ class World:
         elif not state.reply_cache.has_room(body.payload.nbytes):
             reply(Busy(0.1))
         else:
-            answer, mixed, mixing = state.answer(*who, copied(body), newest_steps=0, now=self.now)
+            answer, mixed, mixing = state.on_request(
+                *who, copied(body), newest_steps=0, now=self.now
+            )
             self.outcomes.append(mixed.outcome)
             if mixed.outcome == "flow":
                 self.added.append((*who, pending.seq))

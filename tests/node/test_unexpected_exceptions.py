@@ -351,7 +351,7 @@ async def test_evidence_is_kept_off_the_loop_and_by_the_time_the_node_has_stoppe
     node = swarm.start("a1", Quadratic(np.ones(3, np.float32)), step_s=1.0)
     await asyncio.sleep(3)
     for number in range(4):
-        node._convicted(case(number))
+        node._on_proof(case(number))
     assert swarm.evidence == []
     await asyncio.sleep(1.5)
     assert swarm.evidence == [case(0), case(1)]
@@ -372,9 +372,9 @@ async def test_a_case_that_cannot_be_kept_does_not_keep_out_the_next(swarm: Swar
     node = swarm.start("a1", Quadratic(target), evidence=keep, awaits_bugs=True)
     await asyncio.sleep(3)
     for number in range(2):
-        node._convicted(case(number))
+        node._on_proof(case(number))
     await asyncio.sleep(1)
-    node._convicted(case(2))
+    node._on_proof(case(2))
     await swarm.stop("a1")
     assert set(kept) == {case(1), case(2)}
     assert node.recorder.counters.faults["bug"] == 1
