@@ -19,6 +19,7 @@ import click
 from click.shell_completion import CompletionItem
 
 import p2pfl
+from p2pfl.cli.options import gc_paused
 from p2pfl.cli.output import echo, prepare_streams
 from p2pfl.errors import CodeError, P2pflError
 from p2pfl.text import one_line, printable
@@ -46,6 +47,16 @@ _COMMANDS = {
     "completion": ("p2pfl.cli.completion", "Print the Tab completion script for a shell."),
 }
 
+_RENAMED = {
+    "--run": "--swarm",
+    "--run-cert": "--swarm-cert",
+    "--trust": "--fault-model",
+    "run-key": "key",
+    "admit": "cert issue",
+    "deny": "cert revoke",
+}
+"""Options and commands of version 0.1, so that the error can name their successors."""
+
 
 class _LazyGroup(click.Group):
     """A group whose commands are imported when they are called."""
@@ -54,11 +65,13 @@ class _LazyGroup(click.Group):
         return list(_COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        if cmd_name in _RENAMED and not ctx.resilient_parsing:
+            ctx.fail(f"No such command '{cmd_name}'. Did you mean '{_RENAMED[cmd_name]}'?")
         if cmd_name not in _COMMANDS:
             return None
         module, _, name = _COMMANDS[cmd_name][0].partition(":")
-        name = name or cmd_name.replace("-", "_")
-        command: click.Command = getattr(importlib.import_module(module), name)
+        with gc_paused():
+            command: click.Command = getattr(importlib.import_module(module), name or cmd_name)
         return command
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
@@ -119,6 +132,8 @@ def main(args: list[str] | None = None) -> NoReturn:
     except click.exceptions.Abort:
         sys.exit(130)
     except click.ClickException as error:
+        if isinstance(error, click.NoSuchOption) and error.option_name in _RENAMED:
+            error.possibilities = [_RENAMED[error.option_name]]  # type: ignore[misc]
         error.message = printable(error.message, lines=True)  # type: ignore[misc]
         error.show()
         sys.exit(error.exit_code)

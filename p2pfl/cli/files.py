@@ -8,12 +8,13 @@ from pathlib import Path
 import click
 
 from p2pfl.cli.completion import state_dirs
+from p2pfl.cli.options import json_option
 from p2pfl.cli.output import echo, progress_note
 from p2pfl.text import printable
 
 _LARGE_BYTES = 100_000_000
 """A checkpoint of this size takes seconds to read and write."""
-_JSON = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
+
 _QUIET = click.option("--quiet", is_flag=True, help="Print nothing but errors.")
 
 
@@ -29,7 +30,7 @@ Example:
 @click.option("--numpy", "kind", flag_value="numpy", help="A model in numpy; never needs torch.")
 @click.option("--torch", "kind", flag_value="torch", default=True, help="A torch module (default).")
 @click.option("--overwrite", is_flag=True, help="Replace the file if it exists.")
-@_JSON
+@json_option
 @_QUIET
 def init(path: Path, kind: str, overwrite: bool, as_json: bool, quiet: bool) -> None:
     """Write a task file to start from: a model and its data.
@@ -58,7 +59,7 @@ Examples:
 @click.argument("state_dir", type=click.Path(path_type=Path), shell_complete=state_dirs)
 @click.argument("out", type=click.Path(path_type=Path))
 @click.option("--overwrite", is_flag=True, help="Replace OUT if it exists.")
-@_JSON
+@json_option
 @_QUIET
 def export(state_dir: Path, out: Path, overwrite: bool, as_json: bool, quiet: bool) -> None:
     """Save the trained model of STATE_DIR as OUT (.safetensors or .npz), with parameter names.

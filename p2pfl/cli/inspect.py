@@ -7,13 +7,13 @@ import json
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
 import p2pfl
 from p2pfl.cli.completion import swarms, tasks
-from p2pfl.cli.options import FloatRange
+from p2pfl.cli.options import F, FloatRange, combine
 from p2pfl.cli.output import echo
 from p2pfl.cli.trust import observer, observer_options
 from p2pfl.errors import NetworkError
@@ -23,15 +23,15 @@ from p2pfl.units import size_text
 if TYPE_CHECKING:
     from p2pfl.ports import PeerAnnouncement
 
-_F = TypeVar("_F", bound=Callable[..., Any])
+
 _STATUS_TIMEOUT_S = 5.0
 _MAX_INCOMPATIBLE = 5
 _MALFORMED = ArithmeticError, AttributeError, LookupError, RecursionError, TypeError, ValueError
 
 
-def _browse_options(min_s: float, default_s: float) -> Callable[[_F], _F]:
+def _browse_options(min_s: float, default_s: float) -> Callable[[F], F]:
     """Return the options of a command that browses mDNS and checks compatibility."""
-    options = (
+    return combine(
         click.option(
             "--swarm",
             metavar="NAME",
@@ -55,13 +55,6 @@ def _browse_options(min_s: float, default_s: float) -> Callable[[_F], _F]:
             help="How long to listen for nodes.",
         ),
     )
-
-    def add(command: _F) -> _F:
-        for option in reversed(options):
-            command = option(command)
-        return command
-
-    return add
 
 
 def _layout(task: str | None, swarm: str | None) -> str | None:
@@ -219,7 +212,8 @@ def _lines(status: Mapping[str, Any]) -> Iterator[str]:
     yield f"id         {group_digits(status['node'])}"
     yield f"trust      {access}; fault model {status['fault_model']}"
     yield (
-        f"model      {status['parameters']:,} weights, layout {status['layout']}, age {status['age']}"
+        f"model      {status['parameters']:,} weights, layout {status['layout']}, "
+        f"age {status['age']}"
     )
     yield (
         f"training   {status['state']}: {accuracy}{loss}, cycle {status['cycles']} "

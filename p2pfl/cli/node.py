@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, get_args
 import click
 
 from p2pfl.cli.completion import codecs, partitions, rules, swarms, tasks
-from p2pfl.cli.options import allow_code, stop_signals
+from p2pfl.cli.options import allow_code, gc_paused, stop_signals
 from p2pfl.cli.output import OutputError, echo
 from p2pfl.cli.trust import KEY_HELP
 from p2pfl.config import DeviceConfig, field_of
@@ -153,7 +153,8 @@ def node(
     --swarm on this network by itself, trains on its own data, and mixes models with them. Ctrl-C
     stops it cleanly; a restart resumes from its checkpoint.
     """
-    from p2pfl.build import prepare
+    with gc_paused():
+        from p2pfl.build import prepare
 
     is_task_explicit = options["task"] is not None or any(
         parse_override(one)[0] == "task" for one in settings

@@ -2,23 +2,51 @@
 
 from __future__ import annotations
 
+import gc
 import math
 import signal
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import click
 
 from p2pfl.errors import ConfigError
 
+F = TypeVar("F", bound=Callable[..., Any])
+
+json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 allow_code = click.option(
     "--allow-code",
     is_flag=True,
     help="Allow running a Python file named in the input; it runs with all your permissions.",
 )
+
+
+def combine(*options: Callable[[Any], Any]) -> Callable[[F], F]:
+    """Combine click options into one decorator, keeping their order in the help."""
+
+    def decorate(command: F) -> F:
+        for option in reversed(options):
+            command = option(command)
+        return command
+
+    return decorate
+
+
+@contextmanager
+def gc_paused() -> Iterator[None]:
+    """Pause the garbage collector during imports, which create many objects but little garbage."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        # this moves the new objects to the oldest generation without scanning them
+        gc.freeze()
+        gc.unfreeze()
+        gc.enable()
 
 
 def missing_packages(*modules: str) -> str:

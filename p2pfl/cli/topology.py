@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pfl.cli.completion import rules
+from p2pfl.cli.options import json_option
 from p2pfl.cli.output import echo, make_console, progress_note
 from p2pfl.errors import ConfigError
 from p2pfl.text import json_text
@@ -71,7 +72,7 @@ Examples:
     metavar="FILE.png",
     help="The picture, replaced if it exists; default: topology-RULE-N.png, here.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of text.")
+@json_option
 @click.option("--no-picture", is_flag=True, help="Draw nothing; needs no matplotlib.")
 @click.option("--quiet", is_flag=True, help="Print no progress notes.")
 def show(
@@ -292,7 +293,7 @@ Examples:
     metavar="N",
     help=f"Node count, up to {MAX_NODES:,}; edge lists have their own.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")
+@json_option
 @click.option("--quiet", is_flag=True, help="Print no progress notes.")
 def list_(nodes: int, as_json: bool, quiet: bool) -> None:
     """List all topology rules and topology files, and how fast each mixes."""

@@ -10,14 +10,13 @@ from __future__ import annotations
 import json
 import sys
 import time
-from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from p2pfl.cli.completion import node_names, state_dirs, swarms
-from p2pfl.cli.options import FloatRange, require_empty
+from p2pfl.cli.options import FloatRange, combine, json_option, require_empty
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.text import nfc, one_line, printable
@@ -25,7 +24,6 @@ from p2pfl.text import nfc, one_line, printable
 if TYPE_CHECKING:
     from p2pfl.lan.certificates import Credentials
 
-_F = TypeVar("_F", bound=Callable[..., Any])
 
 KEY_HELP = (
     "The swarm's key, as `p2pfl key new` prints it; others on this device can read it with `ps`, "
@@ -36,7 +34,7 @@ KEY_FIX = "--key-file FILE, or in a strict swarm --cert FILE --state-dir DIR"
 
 _PATH = click.Path(path_type=Path)
 _OUT = click.Path(dir_okay=False, path_type=Path)
-_JSON = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
+
 _ADMISSION_KEY = click.option(
     "--key-file", required=True, metavar="FILE", help="admission.key of `p2pfl key new --strict`."
 )
@@ -45,16 +43,7 @@ _ADMISSION_KEY = click.option(
 # --- shared options ----------- ------------------------------------------------------------------
 
 
-def _together(*options: Callable[[Any], Any]) -> Callable[[_F], _F]:
-    def give(command: _F) -> _F:
-        for option in reversed(options):
-            command = option(command)
-        return command
-
-    return give
-
-
-observer_options = _together(
+observer_options = combine(
     click.option(
         "--interface",
         "interfaces",
@@ -98,7 +87,7 @@ def observer(
         raise StateError(f"{file}: {error.strerror}; give the --state-dir of a node") from None
 
 
-_node_options = _together(
+_node_options = combine(
     click.option(
         "--swarm",
         default="default",
@@ -204,7 +193,7 @@ Examples:
     type=_PATH,
     help="Write the key to this new file instead of printing it; with --strict, a new folder.",
 )
-@_JSON
+@json_option
 def new(strict: bool, out: Path | None, as_json: bool) -> None:
     """Generate a new key and print how to use it."""
     from p2pfl.lan.keys import SwarmKey
@@ -267,9 +256,9 @@ def _new_strict(out: Path | None, as_json: bool) -> None:
 @key.command()
 @click.option("--key", "text", metavar="TEXT", help=KEY_HELP)
 @click.option("--key-file", metavar="FILE", help="File with the swarm's key, or admission.key.")
-@_JSON
+@json_option
 def show(text: str | None, key_file: str | None, as_json: bool) -> None:
-    """Show a key's public tag, to compare devices; the key itself is not printed."""
+    """Show a key's public tag for comparison, without the key itself."""
     from p2pfl.lan.keys import ADMISSION, SWARM, SwarmKey, kind_of, read_key_file
 
     if (text is None) == (key_file is None):
@@ -295,7 +284,7 @@ Examples:
 @click.option(
     "--qr/--no-qr", default=None, help="Also print a QR code. Default: only on a terminal."
 )
-@_JSON
+@json_option
 def invite(
     swarm: str, name: str | None, state_dir: Path | None, qr: bool | None, as_json: bool
 ) -> None:
@@ -348,7 +337,7 @@ Examples:
 """,
 )
 @_node_options
-@_JSON
+@json_option
 def identify(swarm: str, name: str | None, state_dir: Path | None, as_json: bool) -> None:
     """Show this node's id and its certificate request for `p2pfl cert issue`.
 
@@ -390,7 +379,7 @@ def cert() -> None:
     "--read-only", is_flag=True, help="Allow reading status but not joining, as for Prometheus."
 )
 @click.option("--out", type=_OUT, help="Certificate file. Default: the id's first digits + .crt.")
-@_JSON
+@json_option
 def issue(
     request: str, key_file: str, days: float, read_only: bool, out: Path | None, as_json: bool
 ) -> None:
@@ -453,7 +442,7 @@ def _check_replaceable(path: Path, node: str) -> None:
     show_default=True,
     help="Deny list to append the revocation to.",
 )
-@_JSON
+@json_option
 def revoke(node_id: str, key_file: str, out: Path, as_json: bool) -> None:
     """Revoke the node NODE_ID by adding a signed line to a deny list.
 
@@ -541,7 +530,7 @@ def _verify(file: Path) -> dict[str, Any]:
         "swarm": case.swarm,
         "incarnation": first.incarnation,
         "seq": first.seq,
-        "text": f"{group_digits(first.node)} signed, in swarm '{printable(case.swarm)}', for exchange "
-        f"{first.seq} of incarnation {first.incarnation}:\n{''.join(models)}"
+        "text": f"{group_digits(first.node)} signed, in swarm '{printable(case.swarm)}', "
+        f"for exchange {first.seq} of incarnation {first.incarnation}:\n{''.join(models)}"
         f"  verified: {printable(str(file))}",
     }

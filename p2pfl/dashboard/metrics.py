@@ -32,8 +32,6 @@ from p2pfl.dashboard.view import Field
 from p2pfl.lan.cache import Cached
 from p2pfl.ports import Clock
 
-CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-
 _FRESH_S = 0.5
 """Cache lifetime of the response, so that a flood of scrapes costs no more than one client."""
 
@@ -46,7 +44,7 @@ _OUTCOMES = (
 _REASONS = (*Reason, "timeout", "unreachable", "wire")
 _FAULTS = (
     *("training", "evaluation", "checkpoint", "unresolved", "too-few", "bug", "journal"),
-    *("evidence", "throttled"),
+    *("evidence", "copied", "name"),
 )
 
 
@@ -64,7 +62,7 @@ class Metrics:
         self._registry.register(self)
         ProcessCollector(registry=self._registry)
         self.text = Cached(lambda: generate_latest(self._registry), _FRESH_S, clock)
-        """Returns the current metrics, in `CONTENT_TYPE`."""
+        """Returns the current metrics, in Prometheus's text format."""
 
     def describe(self) -> Iterator[Metric]:
         """Describe nothing, so that registering does not read the node's status."""

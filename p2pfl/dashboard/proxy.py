@@ -25,15 +25,14 @@ from http import HTTPStatus
 import aiohttp
 from aiohttp import hdrs, web
 
-from p2pfl.dashboard.metrics import CONTENT_TYPE
-from p2pfl.dashboard.server import EVENTS, HEADERS, INDEX, asset, error_response
+from p2pfl.dashboard.server import EVENTS, HEADERS, INDEX, METRICS, asset, error_response
 from p2pfl.lan.browsers import refusal
 from p2pfl.lan.certificates import Credentials
 from p2pfl.lan.listener import abort, listen
 from p2pfl.lan.status_request import session
 
 _JSON = "application/json"
-_CONTENT_TYPES = {"view": _JSON, "status": _JSON, "live": EVENTS, "metrics": CONTENT_TYPE}
+_CONTENT_TYPES = {"view": _JSON, "status": _JSON, "live": EVENTS, "metrics": METRICS}
 """The content type that is forced on each relayed endpoint."""
 _SECRET_BYTES = 16
 _CONNECT_S, _WRITE_TIMEOUT_S = 5.0, 10.0

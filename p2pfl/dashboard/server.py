@@ -34,7 +34,6 @@ from typing import NamedTuple, TypeAlias
 
 from aiohttp import hdrs, web
 
-from p2pfl.dashboard.metrics import CONTENT_TYPE, Metrics
 from p2pfl.dashboard.state import DashboardState, Watcher, encode_event
 from p2pfl.lan.browsers import refusal
 from p2pfl.lan.listener import Listener, abort, holder_to_evict, plain_host
@@ -54,6 +53,7 @@ HEADERS: Mapping[str, str] = {
 """Headers of every response; `asset` relaxes the caching."""
 
 EVENTS = "text/event-stream"
+METRICS = "text/plain; version=0.0.4; charset=utf-8"
 
 STREAMS = 16
 """Maximum number of live streams per node."""
@@ -102,13 +102,20 @@ class DashboardServer:
         """
         state, self._connections = self._state, connections
         state.status = service.status
-        metrics = Metrics(state)
+
+        @cache
+        def metrics() -> Callable[[], bytes]:
+            # imported at the first scrape, because most nodes are never scraped
+            from p2pfl.dashboard.metrics import Metrics
+
+            return Metrics(state).text
 
         async def view(request: web.Request) -> web.StreamResponse:
             return await _respond(request, state.json()[0], "application/json")
 
         async def scrape(request: web.Request) -> web.StreamResponse:
-            return await _respond(request, metrics.text(), CONTENT_TYPE)
+            render = metrics()
+            return await _respond(request, render(), METRICS)
 
         async def page(request: web.Request) -> web.StreamResponse:
             return asset(request, request.match_info.get("name", INDEX))
