@@ -1,15 +1,17 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+import click
 import pytest
 from click.testing import CliRunner
 from hypothesis import given
@@ -20,46 +22,47 @@ from p2pfl.cli.node import load_config
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError
 
-COMMANDS = (
-    *("demo", "node", "init", "peers", "status", "doctor", "export"),
-    *("invite", "key", "id", "cert", "evidence"),
-    *("run", "sweep", "replay", "record", "topology", "completion"),
-)
+
+def walk(command: click.Command, path: str = "") -> Iterator[tuple[str, click.Command]]:
+    """Yield every command and group below `command`, with its full name."""
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            child = command.get_command(context, name)
+            assert child is not None
+            yield f"{path}{name}", child
+            yield from walk(child, f"{path}{name} ")
+
+
+COMMANDS = dict(walk(cli))
 
 
 # --- help ----------------------------------------------------------------------------------------
 
 
-def test_help_lists_every_command_with_a_sentence() -> None:
-    said = CliRunner().invoke(cli, ["--help"])
-    assert said.exit_code == 0
-    lines = {line.split()[0]: line for line in said.output.splitlines() if line[:2] == "  "}
-    for command in COMMANDS:
-        assert lines[command].endswith(".")
+def help_of(name: str) -> str:
+    """Return a command's help, checking that it fits 80 columns without truncation."""
+    result = CliRunner().invoke(cli, [*name.split(), "--help"], terminal_width=80)
+    assert result.exit_code == 0
+    for line in result.output.splitlines():
+        assert len(line) <= 80, line
+        assert not line.endswith("...") or "STATE_DIR" in line or line.startswith("Usage: ")
+    return result.output
 
 
-@pytest.mark.parametrize("command", COMMANDS)
-def test_help_of_a_command_teaches_with_an_example(command: str) -> None:
-    said = CliRunner().invoke(cli, [command, "--help"])
-    assert said.exit_code == 0
-    _, found, examples = said.output.partition("Example")
-    assert found
-    assert f"  p2pfl {command}" in examples
-
-
-def test_every_option_of_a_node_says_what_it_is_for() -> None:
-    command = cli.get_command(None, "node")  # type: ignore[arg-type]
-    assert command is not None
-    silent = [p.name for p in command.params if not getattr(p, "help", None) and p.name != "task"]
-    assert silent == []
+@pytest.mark.parametrize("name", COMMANDS)
+def test_help_lists_the_command_gives_an_example_and_explains_every_option(name: str) -> None:
+    group, _, last = name.rpartition(" ")
+    assert re.search(rf"^  {last} +\w.*\.$", help_of(group), re.M)
+    examples = help_of(name).partition("Example")[2] or help_of(group).partition("Example")[2]
+    assert f"  p2pfl {name}" in examples
+    assert all(param.help for param in COMMANDS[name].params if isinstance(param, click.Option))
 
 
 def test_every_key_of_the_first_level_is_an_option_or_a_table() -> None:
-    command = cli.get_command(None, "node")  # type: ignore[arg-type]
-    assert command is not None
     tables = {"train", "gossip", "robust", "reputation", "membership", "limits", "stop"}
     tables |= {"status", "throttle"}
-    known = {param.name for param in command.params} | tables
+    known = {param.name for param in COMMANDS["node"].params} | tables
     checkpoints = {"checkpoint_every_s", "checkpoint_share", "checkpoint_bytes_per_day"}
     assert set(DeviceConfig.model_fields) - known == checkpoints
 
@@ -71,6 +74,7 @@ def test_every_key_of_the_first_level_is_an_option_or_a_table() -> None:
         (["node", "--help"], {"numpy", "torch", "aiohttp", "zeroconf"}),
         (["init", "--help"], {"pydantic", "numpy", "torch", "aiohttp", "zeroconf"}),
         (["export", "--help"], {"pydantic", "numpy", "torch", "aiohttp", "zeroconf"}),
+        (["topology", "--help"], {"numpy", "matplotlib", "networkx"}),
         (["peers", "--help"], {"torch"}),
     ],
 )
@@ -178,6 +182,18 @@ def test_a_command_that_is_not_there_is_told_with_the_nearest_one(
     assert f"No such command '{arguments[-1]}'." in said
     assert ("Did you mean" in said) == (near is not None)
     assert near is None or f"Did you mean '{near}'?" in said
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [("node --run x", "--swarm"), ("node --trust=x", "--fault-model"), ("admit", "cert issue")],
+)
+def test_an_old_name_leads_to_the_new_one(
+    old: str, new: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit):
+        main(old.split())
+    assert f"Did you mean '{new}'?" in capsys.readouterr().err
 
 
 # --- what wins: the file, --set, or an option ----------------------------------------------------

@@ -60,6 +60,8 @@ FOUND: dict[str, Any] = {
     "faults": {"checkpoint": 2},
     "fault_model": "byzantine",
     "is_keyed": True,
+    "throttled": [],
+    "energy_j": None,
     "suspended": {CHLOE: {"equivocation": 1}},
     "denied": [DORA],
     "refusals": {BORIS: {"timeout": 3}},
@@ -86,6 +88,12 @@ def test_a_status_is_told_in_aligned_lines() -> None:
         "denied     dddd dddd dddd dddd dddd dddd dddd dddd",
         "own faults 2 checkpoint",
     ]
+
+
+def test_status_shows_throttling_and_energy() -> None:
+    lines = format_status(FOUND | {"throttled": ["on battery"], "energy_j": 12_345.6}).splitlines()
+    assert "throttled  on battery" in lines
+    assert "energy     12,346 J by this whole machine" in lines
 
 
 def test_a_node_that_has_not_trained_yet_has_a_status_too() -> None:

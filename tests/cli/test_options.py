@@ -1,10 +1,9 @@
-"""What every command checks alike, and how its help looks."""
+"""Argument checks and signal handling shared by all commands."""
 
 from __future__ import annotations
 
 import signal
 
-import click
 import pytest
 from click.testing import CliRunner
 
@@ -16,13 +15,6 @@ from p2pfl.cli.trust import observer
 from p2pfl.errors import ConfigError
 from p2pfl.ports import PeerAnnouncement
 
-COMMANDS = (
-    *("demo", "node", "id", "evidence", "invite", "init", "peers", "status", "doctor"),
-    *("run", "sweep", "replay", "record", "export", "completion"),
-    *("key", "key new", "key show", "cert", "cert issue", "cert revoke"),
-    *("topology", "topology show", "topology list"),
-)
-
 
 @pytest.mark.parametrize("is_ignored", [False, True])
 def test_a_closed_terminal_stops_a_command_unless_nohup_started_it(is_ignored: bool) -> None:
@@ -32,28 +24,6 @@ def test_a_closed_terminal_stops_a_command_unless_nohup_started_it(is_ignored: b
         assert {signal.SIGINT, signal.SIGTERM} <= set(stop_signals())
     finally:
         signal.signal(signal.SIGHUP, before)
-
-
-@pytest.mark.parametrize("command", ["", *COMMANDS])
-def test_help_fits_into_eighty_columns_and_cuts_nothing_off(command: str) -> None:
-    done = CliRunner().invoke(cli, [*command.split(), "--help"], terminal_width=80)
-    assert done.exit_code == 0
-    lines = done.output.splitlines()
-    assert [line for line in lines if len(line) > 80] == []
-    cut = [line for line in lines if line.endswith("...") and "STATE_DIR" not in line]
-    assert [line for line in cut if not line.startswith("Usage: ")] == []
-
-
-@pytest.mark.parametrize("command", COMMANDS)
-def test_every_option_says_what_it_is_for(command: str) -> None:
-    found: click.Command = cli
-    for name in command.split():
-        assert isinstance(found, click.Group)
-        step = found.get_command(click.Context(found), name)
-        assert step is not None
-        found = step
-    options = [param for param in found.params if isinstance(param, click.Option)]
-    assert [option.name for option in options if not option.help] == []
 
 
 @pytest.mark.parametrize(

@@ -431,11 +431,3 @@ def test_a_node_writes_scalars_for_tensorboard_and_says_where_its_page_is(tmp_pa
     (folder,) = (tmp_path / "tb").iterdir()
     assert folder.name.startswith("anna-")
     assert list(folder.glob("events.out.tfevents.*"))
-
-
-def test_help_teaches_with_an_example() -> None:
-    done = CliRunner().invoke(cli, ["page", "--help"])
-    assert done.exit_code == 0
-    assert "  p2pfl page laptop --open" in done.output
-    listed = CliRunner().invoke(cli, ["--help"]).output
-    assert re.search(r"^  page +Show the page of a running node", listed, re.M)

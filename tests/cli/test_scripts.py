@@ -7,7 +7,7 @@ import logging
 import os
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import click
@@ -16,6 +16,7 @@ from click.testing import CliRunner
 
 from p2pfl.cli import cli
 from p2pfl.cli.output import progress_note
+from tests.cli.test_cli import COMMANDS
 
 QUIET, JSON = "--quiet", "--json"
 BOTH = {QUIET, JSON}
@@ -59,17 +60,6 @@ expect = { mass_drift = "< 1e-3" }
 """
 
 
-def commands(group: click.Group, before: str = "") -> Iterator[tuple[str, click.Command]]:
-    context = click.Context(group)
-    for name in group.list_commands(context):
-        command = group.get_command(context, name)
-        assert command is not None
-        if isinstance(command, click.Group):
-            yield from commands(command, f"{before}{name} ")
-        else:
-            yield f"{before}{name}", command
-
-
 @pytest.fixture
 def scenario(tmp_path: Path) -> Path:
     path = tmp_path / "small.toml"
@@ -97,19 +87,10 @@ def piped(*arguments: object) -> subprocess.CompletedProcess[str]:
 def test_every_command_has_the_flags_that_scripts_need() -> None:
     found = {
         name: {option for param in command.params for option in param.opts} & BOTH
-        for name, command in commands(cli)
+        for name, command in COMMANDS.items()
+        if not isinstance(command, click.Group)
     }
     assert found == FLAGS
-
-
-def test_every_flag_for_scripts_says_what_it_does() -> None:
-    silent = [
-        (name, param.name)
-        for name, command in commands(cli)
-        for param in command.params
-        if BOTH & set(param.opts) and not getattr(param, "help", None)
-    ]
-    assert silent == []
 
 
 # --- one JSON document, and nothing else beside it -----------------------------------------------

@@ -1,4 +1,4 @@
-"""Courtesy on the command line: options, their keys, and what is shown of them."""
+"""Throttling on the command line: options, their keys, and what is shown of them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from click.testing import CliRunner
 
 from p2pfl.cli.node import load_config, node
 from p2pfl.errors import ConfigError
-from tests.dashboard.page_nodes import living
 
 PATIENCE_S = 60.0
 
@@ -52,7 +51,7 @@ def test_the_help_teaches_every_option() -> None:
         "--quiet-hours HOURS": "22:00-07:00, Sat 00:00-24:00 or Mon-Fri 08:00-18:00",
         "--only-on-ac": "Train only while the device is not on battery",
         "--only-when-load-below SHARE": "0.5 is a good bound",
-        "--nice N": "19 takes only what they leave",
+        "--nice N": "19 the lowest priority",
     }.items():
         assert option in text
         assert words in text
@@ -91,17 +90,3 @@ def test_a_nice_node_is_nice_with_all_its_threads(tmp_path: Path) -> None:
         finally:
             process.terminate()
         assert process.wait(PATIENCE_S) == 0
-
-
-async def test_status_shows_what_is_held_back_and_the_energy() -> None:
-    from p2pfl.cli.inspect import format_status
-
-    async with living("anna") as anna:
-        found = anna.node.responder.status()
-        assert "throttled" not in format_status(found)
-        assert "energy" not in format_status(found)
-        found["throttled"] = ["training rests: on battery (only_on_ac)"]
-        found["energy_j"] = 12_345.6
-        lines = format_status(found).splitlines()
-    assert "throttled  training rests: on battery (only_on_ac)" in lines
-    assert "energy     12,346 J by this whole machine" in lines

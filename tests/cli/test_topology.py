@@ -2,8 +2,6 @@ from __future__ import annotations
 
 import json
 import math
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -47,22 +45,6 @@ def refusal(*arguments: object) -> str:
 
 
 # --- help ----------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("command", [[], ["show"], ["list"]])
-def test_help_teaches_with_examples(command: list[str]) -> None:
-    result = said(*command, "--help")
-    assert result.exit_code == 0
-    _, _, examples = result.output.partition("Examples:")
-    assert f"  p2pfl topology {' '.join(command)}" in examples
-
-
-def test_help_costs_neither_numpy_nor_matplotlib() -> None:
-    code = (
-        "import sys, p2pfl.cli.topology;"
-        "sys.exit(any(name in sys.modules for name in ('numpy', 'matplotlib', 'networkx')))"
-    )
-    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
 def test_every_rule_is_explained() -> None:

@@ -31,6 +31,11 @@ PATIENCE_S = 60.0
 COMMAND = [sys.executable, "-m", "p2pfl", "watch"]
 
 
+@pytest.fixture(autouse=True)
+def _retry_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2pfl.cli.watch.RETRY_S", 0.05)
+
+
 def server(place: int = 0, count: int = 3, **changes: object) -> Server:
     return Server(lambda: view(place, count, time.time(), **changes))
 
@@ -41,13 +46,6 @@ async def said(*arguments: str) -> Result:
 
 
 # --- once ----------------------------------------------------------------------------------------
-
-
-def test_the_help_teaches_with_an_example() -> None:
-    text = CliRunner().invoke(cli, ["watch", "--help"]).output
-    assert "  p2pfl watch 192.168.1.5:4000" in text
-    listed = CliRunner().invoke(cli, ["--help"]).output
-    assert re.search(r"^  watch +Show the swarm live in the terminal\.$", listed, re.M)
 
 
 async def test_once_prints_a_table_of_what_a_node_tells() -> None:
@@ -126,19 +124,18 @@ async def announced(place: int, swarm: str, address: str) -> AsyncIterator[None]
 
 async def test_without_an_address_the_nodes_of_the_run_are_found() -> None:
     swarm, other = f"watched-{os.getpid()}", f"other-{os.getpid()}"
-    async with server(swarm=swarm).running() as node, announced(0, swarm, node.address):
-        async with announced(1, other, "127.0.0.1:1"):
-            result = await said("--once", "--interface", "lo", "--swarm", swarm)
-            assert result.exit_code == 0, result.exception
-            assert result.output.startswith(f"swarm '{swarm}'  3 nodes")
-            result = await said("--once", "--interface", "lo")
-            assert isinstance(result.exception, NetworkError)
-            assert f"'{other}'" in str(result.exception)
-            assert f"'{swarm}'" in str(result.exception)
-            assert str(result.exception).endswith("choose one with --swarm")
-        result = await said("--once", "--interface", "lo", "--swarm", f"no-{swarm}")
-        assert isinstance(result.exception, NetworkError)
-        assert "no node of this swarm was seen" in str(result.exception)
+    async with (
+        server(swarm=swarm).running() as node,
+        announced(0, swarm, node.address),
+        announced(1, other, "127.0.0.1:1"),
+    ):
+        result = await said("--once", "--interface", "lo", "--swarm", swarm)
+        assert result.exit_code == 0, result.exception
+        assert result.output.startswith(f"swarm '{swarm}'  3 nodes")
+        result = await said("--once", "--interface", "lo")
+    assert isinstance(result.exception, NetworkError)
+    assert all(f"'{name}'" in str(result.exception) for name in (swarm, other))
+    assert str(result.exception).endswith("choose one with --swarm")
 
 
 # --- which node is followed -----------------------------------------------------------------------

@@ -14,7 +14,8 @@ from typing import Any
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from p2pfl.dashboard.metrics import CONTENT_TYPE, Metrics
+from p2pfl.dashboard.metrics import Metrics
+from p2pfl.dashboard.server import METRICS
 from p2pfl.dashboard.state import Watcher
 from tests.dashboard.page_nodes import asking, living
 from tests.dashboard.told import ANNA, BORIS, CHLOE, Looked, member, status
@@ -146,7 +147,7 @@ async def test_promtool_finds_nothing_to_complain_about() -> None:
         await come_true(lambda: anna.mixed >= 3)
         await come_true(lambda: anna.state.status()["accuracy"])
         async with scraper.get(f"{anna.url}/metrics") as response:
-            assert response.headers["Content-Type"] == CONTENT_TYPE
+            assert response.headers["Content-Type"] == METRICS
             text = await response.read()
     for each in (text, metrics()):
         command = ["promtool", "check", "metrics"]

@@ -2,22 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import math
-from collections.abc import MutableMapping
-from typing import Any, cast
+from typing import Any
 
-import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl.cli.watch_view import View
-from p2pfl.dashboard import view
-from p2pfl.dashboard.metrics import Metrics
-from p2pfl.dashboard.view import HEARD_OF, Field, format_value, number
-from p2pfl.node import status as of_nodes
+from p2pfl.dashboard.view import HEARD_OF, format_value, number
 from tests.dashboard.told import (
     ANNA,
     BORIS,
@@ -30,8 +23,6 @@ from tests.dashboard.told import (
     report,
     status,
 )
-from tests.node.swarm import Quadratic, Swarm
-from tests.node.test_shared_status import status as status_of
 
 
 def shown(found: dict[str, Any]) -> dict[str, dict[str, Any]]:
@@ -39,48 +30,13 @@ def shown(found: dict[str, Any]) -> dict[str, dict[str, Any]]:
     return {node["node"]: node for node in Looked(found).view()["nodes"]}
 
 
-def test_a_new_field_is_one_line_and_one_row_and_is_shown_everywhere(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    told = cast(MutableMapping[str, Any], of_nodes.FIELDS)
-    monkeypatch.setitem(told, "battery", lambda node: 0.25 if node.config.name == "1" else 0.75)
-    row = Field("battery", "battery", "how full it is", "ratio")
-    monkeypatch.setattr(view, "FIELDS", (*view.FIELDS[:2], row, *view.FIELDS[2:]))
-    swarm = Swarm()
-
-    async def script() -> None:
-        for name in "12":
-            swarm.start(name, Quadratic(np.ones(4, np.float32)))
-        await asyncio.sleep(10)
-
-        looked = Looked(status_of(swarm, "1"))
-        page = looked.view()
-        assert {"key": "battery", "title": "battery"}.items() <= page["fields"][2].items()
-        assert [node["battery"] for node in page["nodes"]] == [0.25, 0.75]
-        table = View(page).table().splitlines()
-        assert [line.split()[2] for line in table[3:6]] == ["battery", "0.250", "0.750"]
-        assert b"\np2pfl_battery_ratio 0.25\n" in Metrics(looked.state).text()
-
-    swarm.play(script)
-
-
 def test_the_view_has_every_key_of_its_format() -> None:
     found = Looked().record(STARTED).view()
     assert set(found) == {
-        *(
-            "format",
-            "at",
-            "node",
-            "name",
-            "swarm",
-            "is_keyed",
-            "version",
-            "fault_model",
-            "topology",
-        ),
+        *("format", "at", "node", "name", "swarm", "is_keyed", "version"),
         *("parameters", "uptime_s", "started", "incarnation", "nodes", "unlisted", "incompatible"),
         *("links", "overall", "staleness", "merges", "timeline", "curves", "rates", "throttled"),
-        *("warnings", "fields"),
+        *("warnings", "fields", "fault_model", "topology"),
     }
     assert (found["format"], found["at"], found["uptime_s"]) == (1, 1e9 + 100, 98765.432)
     keys = {field["key"] for field in found["fields"]}

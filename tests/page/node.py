@@ -1,8 +1,4 @@
-"""A node that does not exist: a swarm that is made up, and a server that tells of it.
-
-Rule of the file: it speaks the contract of `/v1/view` and `/v1/live`, serves the page as a node
-does, and nothing changes by itself.
-"""
+"""A fake node that serves the page, `/v1/view` and `/v1/live`; only the test changes its data."""
 
 from __future__ import annotations
 
@@ -17,7 +13,7 @@ import numpy as np
 from aiohttp import web
 
 from p2pfl.dashboard.server import INDEX, asset
-from p2pfl.dashboard.view import FIELDS, remarks
+from tests.cli import watch_server
 
 T = TypeVar("T")
 NOW = 1_732_000_000.0
@@ -32,27 +28,10 @@ def member(at: int, **changes: Any) -> dict[str, Any]:
         "node": f"{(at * 0x9E3779B1) % 2**32:08x}{at:08x}",
         "name": f"n{at + 1}",
         "is_self": at == 0,
-        "state": "training",
-        "incarnation": 1,
         "address": f"192.168.100.{at % 250 + 2}:40000",
-        "age": 5000 + at,
-        "own_steps": 900 + at,
-        "cycles": 180 + at,
-        "cycle_s": 0.12,
-        "loss": 0.05 + at / 1e3,
         "accuracy": 0.97 - at / 1e3,
-        "staleness": 0.7,
-        "distance": 1.2,
-        "bytes_in": 1_500_000,
-        "bytes_out": 1_400_000,
-        "heard_ago_s": at / 4,
-        "told_ago_s": at / 3,
-        "refusals": {},
-        "suspended": None,
-        "denied": False,
-        "throttled": "",
-    } | changes
-    return found | {"remarks": remarks(found)}
+    }
+    return watch_server.told(at, **found | changes)
 
 
 def merge(peer: str, *, ago_s: float = 0.0, is_accepted: bool = True) -> dict[str, Any]:
@@ -73,24 +52,14 @@ def view(count: int = 6, **changes: Any) -> dict[str, Any]:
     ids = [one["node"] for one in nodes]
     times = np.linspace(NOW - 120, NOW, 60).round(1).tolist()
     curve = [(at, 0.95 - 0.8 / (place + 1)) for place, at in enumerate(times)]
-    return {
-        "format": 1,
-        "at": NOW,
+    own = {
         "node": ids[0],
         "name": "n1",
         "swarm": "digits-at-home",
-        "is_keyed": False,
-        "version": "0.1.0",
-        "fault_model": "crash",
-        "topology": "random-2",
-        "parameters": 2410,
         "uptime_s": 120.0,
         "started": NOW - 120,
         "incarnation": 1,
-        "fields": [field._asdict() for field in FIELDS],
         "nodes": nodes,
-        "unlisted": 0,
-        "incompatible": {},
         "links": [{"a": a, "b": b, "ago_s": 9.0} for a, b in pairwise(ids)],
         "staleness": {"edges": EDGES, "counts": [7, 12, 3, 1]},
         "merges": [merge(node, ago_s=5.0) for node in ids[1:2]],
@@ -102,10 +71,8 @@ def view(count: int = 6, **changes: Any) -> dict[str, Any]:
             },
             "overall": [(at, y, y - 0.05, 3 - 2 * y) for at, y in curve],
         },
-        "rates": {"bytes_in_per_s": 2e4, "bytes_out_per_s": 2e4, "exchanges_per_s": 3.0},
-        "warnings": [],
-        "throttled": [],
-    } | changes
+    }
+    return watch_server.view(0, 1, NOW) | own | changes
 
 
 class Node:

@@ -1,15 +1,20 @@
-"""A real browser and the page of a swarm with a key, as `p2pfl page` shows it."""
+"""Real nodes in a real browser: a new status field, and the proxy of `p2pfl page`."""
 
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
 import pytest_asyncio
+from click.testing import CliRunner
 
+from p2pfl.cli import cli
+from p2pfl.dashboard import view
+from p2pfl.node import status
 from tests.dashboard.page_nodes import living
 from tests.dashboard.test_page_proxy import KEY, proxied
 from tests.page.visit import PATIENCE_MS, REFUSED
@@ -76,6 +81,34 @@ async def site(host: str, body: str) -> AsyncIterator[tuple[str, list[str]]]:
     server = await asyncio.start_server(answer, "127.0.0.1", 0)
     async with server:
         yield f"http://{host}:{server.sockets[0].getsockname()[1]}/", heads
+
+
+async def test_a_new_status_field_takes_two_entries_and_appears_everywhere(
+    browser: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # one entry in node/status.py, and one in dashboard/view.py
+    charge = {"anna": 0.125, "boris": 0.875}
+    monkeypatch.setitem(status.FIELDS, "battery", lambda node: charge[node.config.name])
+    field = view.Field("battery", "battery", "state of charge", "ratio")
+    monkeypatch.setattr(view, "FIELDS", (*view.FIELDS[:2], field, *view.FIELDS[2:]))
+
+    async with living("anna") as anna, living("boris", anna), window(browser) as context:
+
+        async def p2pfl(*arguments: str) -> str:
+            return (await asyncio.to_thread(CliRunner().invoke, cli, [*arguments, anna.url])).stdout
+
+        page = (await tab(context)).page
+        await page.goto(anna.url)
+        await page.wait_for_selector("td[data-key=battery] >> text=0.875")  # came by gossip
+        column = ["battery", "0.125", "0.875"]
+        assert await page.locator("[data-key=battery]").all_text_contents() == column
+        table = (await p2pfl("watch", "--once")).splitlines()
+        assert [line.split()[2] for line in table[3:6]] == column
+        metrics = await context.request.get(f"{anna.url}/metrics")
+        assert "\np2pfl_battery_ratio 0.125\n" in await metrics.text()
+        nodes = json.loads(await p2pfl("watch", "--json"))["nodes"]
+        assert {node["name"]: node["battery"] for node in nodes} == charge
+        assert json.loads(await p2pfl("status", "--json"))["battery"] == 0.125
 
 
 async def test_the_page_lives_and_outlives_a_restart_of_its_node(browser: Any) -> None:
