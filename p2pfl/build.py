@@ -1,9 +1,10 @@
-"""A real node, from its configuration to the closing of its files.
+"""Builds and runs a real node: the composition root for the LAN.
 
-`start_node` is the face for scripts; `p2pfl node` uses the same. The simulator's world
-(`sim/world.py`) gives the same `Node` its ports in memory and virtual time.
+`start_node` is the entry point for scripts, and `p2pfl node` uses the same steps: `prepare`
+validates the input before anything is written, `assemble` opens sockets and files, and `run_node`
+runs the node.
 
-Rule of the file: what can be wrong with the user's words is found before anything is written.
+The simulator's counterpart is `sim/world.py`.
 """
 
 from __future__ import annotations
@@ -53,29 +54,29 @@ from p2pfl.node import Node
 from p2pfl.node.status import describe
 from p2pfl.ports import Discovery, Journal, Learner, Transport
 
-_NOBODY = "0" * 32
-"""An id to check an announcement with, before the state directory says who we are."""
+_PLACEHOLDER_ID = "0" * 32
+"""Stands in for the node id until the state directory is opened."""
 
-_PORT = "port"
-"""File in the state directory: where the node listened last."""
+_PORT_FILE = "port"
+"""File in the state directory that holds the most recently used port."""
 
 _RENEWAL_S = 60.0
-"""Between two looks at the certificate: it has hours left when a new one is due."""
+"""Interval between checks for a renewed certificate."""
 
 
-Around: TypeAlias = Callable[[HttpTransport], Transport]
+TransportWrapper: TypeAlias = Callable[[HttpTransport], Transport]
 
 
 @dataclass(frozen=True, slots=True)
 class Prepared:
-    """What was checked and loaded before anything is written or opened.
+    """The validated configuration and loaded task of a node; nothing is written or opened yet.
 
     Attributes:
-        seed: of this node's choices.
-        announcement: as it will be, but for the node's id.
-        access: what lets us into the swarm.
-        denied: node ids that are denied here.
-        chosen: why its state directory is not the one of its name, or why there are others.
+        seed: for the node's random generator.
+        announcement: its mDNS record, with a placeholder id.
+        access: the key or certificate of the swarm.
+        denied: node ids given with `--deny`.
+        chosen: explains the choice of state directory to the user; usually empty.
     """
 
     config: DeviceConfig
@@ -89,12 +90,12 @@ class Prepared:
 
 @dataclass(frozen=True, slots=True)
 class Assembled:
-    """A node that is ready to run, and what goes with it.
+    """A node that is ready to run, and the parts that need background tasks.
 
     Attributes:
-        journal: writes down what happens.
-        scalars: for TensorBoard; None where nobody wants them.
-        credentials: of a swarm with a key.
+        journal: stores the node's events.
+        scalars: the TensorBoard writer, if enabled.
+        credentials: None in an open swarm.
     """
 
     node: Node
@@ -110,16 +111,16 @@ def prepare(
     join: str | None = None,
     allow_code: bool = False,
 ) -> Prepared:
-    """Load the task and its data; takes as long as these take, and Ctrl-C ends it at once.
+    """Validate the configuration and load the task and its data; blocks, and Ctrl-C interrupts.
 
     Args:
-        config: of the node.
-        key: the swarm's key, where it was given as text.
+        config: the node's configuration.
+        key: the swarm key, if it was given as text.
         join: an invitation, as text or the path of its file.
-        allow_code: whether the task may be a Python file, which runs here.
+        allow_code: whether the task may be a Python file, which is then executed.
 
     Raises:
-        CodeError: it is one, and `allow_code` is False.
+        CodeError: the task is a Python file and `allow_code` is False.
         ConfigError: the task, its data, a key, an invitation or an option cannot be used.
     """
     parse_rule(config.topology)
@@ -129,13 +130,13 @@ def prepare(
     )
     invitation = None if join is None else Invitation.parse(join)
     if invitation is not None:
-        config, ours = invitation.completed(config), invitation.access(ours)
+        config, ours = invitation.apply_to(config), invitation.access(ours)
     denied = tuple(parse_node(text) for text in config.deny)
     if config.deny_list is not None:
         revocations.read(Path(config.deny_list))
     StaticPeers(config.peers)
     if config.advertise is not None:
-        _checked_advertise(config.advertise)
+        _check_advertise(config.advertise)
     if config.tensorboard is not None:
         tensorboard.check()
     device.psutil_for(config.throttle)
@@ -161,7 +162,7 @@ def prepare(
         learner = SlowDevice(learner, config.step_s)
     swarm = config.swarm if ours.tag is None else keyed_name(ours.tag)
     announcement = Announcement(
-        _NOBODY, config.name, swarm, learner.layout.digest, str(wire.VERSION)
+        _PLACEHOLDER_ID, config.name, swarm, learner.layout.digest, str(wire.VERSION)
     )
     chosen = ""
     if config.state_dir is None and "name" not in config.model_fields_set:
@@ -170,8 +171,8 @@ def prepare(
     return Prepared(config, learner, seed, announcement, ours, denied, chosen)
 
 
-def _checked_advertise(address: str) -> None:
-    """A host name would not do: packets tell peers where to answer, and nobody asks a name server.
+def _check_advertise(address: str) -> None:
+    """Require a numeric address: peers do not resolve host names that arrive in packets.
 
     Raises:
         ConfigError: it is not IP:PORT.
@@ -192,12 +193,14 @@ def state_path(config: DeviceConfig) -> Path:
 
 
 @asynccontextmanager
-async def assemble(ready: Prepared, around: Around | None = None) -> AsyncIterator[Assembled]:
-    """A node that is ready to run; all that belongs to it is closed on leaving.
+async def assemble(
+    ready: Prepared, wrap_transport: TransportWrapper | None = None
+) -> AsyncIterator[Assembled]:
+    """Open a node's socket and files and connect its parts; close them on exit.
 
     Args:
-        ready: what was prepared.
-        around: puts something around its transport; None leaves it as it is.
+        ready: the result of `prepare`.
+        wrap_transport: wraps the transport, for example to inject faults.
 
     Raises:
         ConfigError: the certificate, the deny list or TensorBoard's directory cannot be used.
@@ -211,49 +214,47 @@ async def assemble(ready: Prepared, around: Around | None = None) -> AsyncIterat
         credentials = ready.access.credentials(node_key(path, swarm=config.swarm))
     deny_list = revocations.RevocationFiles(
         path / revocations.DENIALS,
-        _no_admissions if credentials is None else credentials.is_signed_by_admission_key,
+        _no_admission_key if credentials is None else credentials.is_signed_by_admission_key,
         own=ready.denied,
         shared=None if config.deny_list is None else Path(config.deny_list),
     )
     journal = SqliteJournal(path / JOURNAL)
-    shown = DashboardState(journal)
-    async with AsyncExitStack() as closing:
-        page = DashboardServer(shown, is_shown=config.page, bind=config.bind)
-        transport = _listening(config, path / _PORT, credentials, page)
-        closing.callback(transport.close)
-        state = closing.enter_context(
-            StateDir.open(path, swarm=config.swarm, layout=learner.layout)
-        )
-        with suppress(OSError), atomic_write(path / _PORT, private=True) as file:
+    dashboard = DashboardState(journal)
+    async with AsyncExitStack() as stack:
+        page = DashboardServer(dashboard, is_shown=config.page, bind=config.bind)
+        transport = _open_transport(config, path / _PORT_FILE, credentials, page)
+        stack.callback(transport.close)
+        state = stack.enter_context(StateDir.open(path, swarm=config.swarm, layout=learner.layout))
+        with suppress(OSError), atomic_write(path / _PORT_FILE, private=True) as file:
             file.write(f"{transport.port}\n".encode())
-        reached = _reached(*parse(transport.address), config)
-        Invitation.to(config.swarm, learner.layout, ready.access, reached).keep(path)
+        addresses = _reachable_addresses(*parse(transport.address), config)
+        Invitation.to(config.swarm, learner.layout, ready.access, addresses).keep(path)
         checkpoints = Checkpoints(
             path, learner.layout, swarm=config.swarm, node=state.node, incarnation=state.incarnation
         )
         saved = checkpoints.load()
-        closing.callback(journal.close)
-        told: Journal = shown
-        curves: tensorboard.Scalars | None = None
+        stack.callback(journal.close)
+        event_sink: Journal = dashboard
+        scalars: tensorboard.Scalars | None = None
         if config.tensorboard is not None:
             folder = tensorboard.folder_of(Path(config.tensorboard), config.name, state.node)
-            told = curves = tensorboard.Scalars(shown, folder)
-            closing.callback(curves.close)
+            event_sink = scalars = tensorboard.Scalars(dashboard, folder)
+            stack.callback(scalars.close)
         mdns: Discovery | None = None
         if config.mdns:
             ours = replace(ready.announcement, node=state.node)
             mdns = Mdns(ours, lambda: transport.address, interfaces=config.interfaces)
         evidence = EvidenceFiles(path / EVIDENCE, config.swarm)
         worker = Worker()
-        closing.callback(worker.close)
+        stack.callback(worker.close)
         node = Node(
             node_id=state.node,
             incarnation=state.incarnation,
             config=config,
             learner=learner,
-            transport=transport if around is None else around(transport),
+            transport=transport if wrap_transport is None else wrap_transport(transport),
             discovery=StaticPeers(config.peers, mdns),
-            journal=told,
+            journal=event_sink,
             store=checkpoints,
             clock=time.monotonic,
             executor=worker,
@@ -267,50 +268,50 @@ async def assemble(ready: Prepared, around: Around | None = None) -> AsyncIterat
             home=str(path / IDENTITY),
         )
         transport.is_banned = node.trust.is_banned
-        for convict in await asyncio.to_thread(lambda: list(evidence.offenders())):
-            node.trust.ban(convict)
-        yield Assembled(node, journal, curves, credentials)
+        for offender in await asyncio.to_thread(lambda: list(evidence.offenders())):
+            node.trust.ban(offender)
+        yield Assembled(node, journal, scalars, credentials)
 
 
-def _listening(
-    config: DeviceConfig, last: Path, credentials: Credentials | None, page: DashboardServer
+def _open_transport(
+    config: DeviceConfig, port_file: Path, credentials: Credentials | None, page: DashboardServer
 ) -> HttpTransport:
-    """A transport at the port the node had last, where any will do and that one is free.
+    """Open the transport, on the node's previous port if none is configured and that is free.
 
-    So an open page, and whoever knows the address, finds it again after a restart.
+    Open dashboards and peers then find the node again after a restart.
     """
-    others = config.limits, config.advertise, credentials, [page.mount]
+    arguments = config.limits, config.advertise, credentials, [page.mount]
     if config.port == 0:
         with suppress(OSError, ValueError, NetworkError):
-            port = int(last.read_text(encoding="ascii"))
+            port = int(port_file.read_text(encoding="ascii"))
             if 1024 <= port < 65536:
-                return HttpTransport(config.bind, port, *others)
-    return HttpTransport(config.bind, config.port, *others)
+                return HttpTransport(config.bind, port, *arguments)
+    return HttpTransport(config.bind, config.port, *arguments)
 
 
 class RunningNode:
-    """A real node that runs beside what else the program does.
+    """Handle to a node that runs in a background task.
 
     Attributes:
-        node: with its parts.
+        node: the underlying `Node`.
     """
 
-    def __init__(self, node: Node, living: asyncio.Task[str]) -> None:
+    def __init__(self, node: Node, task: asyncio.Task[str]) -> None:
         self.node = node
-        self._living = living
+        self._task = task
 
     @property
     def id(self) -> str:
-        """Who it is, 32 hex digits; the same after a restart."""
+        """The node id, 32 hex digits; stable across restarts."""
         return self.node.id
 
     @property
     def address(self) -> str:
-        """Where it listens, as `host:port`."""
+        """The listening address, as `host:port`."""
         return self.node.transport.address
 
     def status(self) -> dict[str, Any]:
-        """What `/v1/status` tells: plain values, each with its unit in its name."""
+        """The content of `/v1/status`: plain values, each with its unit in its name."""
         return describe(self.node)
 
     def weights(self) -> dict[str, NDArray[np.float32]]:
@@ -318,8 +319,8 @@ class RunningNode:
         return self.node.layout.views(self.node.state.x.copy())
 
     async def stopped(self) -> str:
-        """Wait until it stops by itself (`cycles`, `minutes`, `target_accuracy`), and say why."""
-        return await self._living
+        """Wait for a stop condition (`cycles`, `minutes`, `target_accuracy`); return the reason."""
+        return await self._task
 
 
 @asynccontextmanager
@@ -331,16 +332,16 @@ async def start_node(
     join: str | None = None,
     **options: Any,
 ) -> AsyncIterator[RunningNode]:
-    """Run a real node of this device while the block lasts; then it saves, says goodbye and ends.
+    """Run a node for the duration of the block; on exit it saves its state and leaves the swarm.
 
         async with p2pfl.start_node("kitchen", task="my_task.py", cycles=100) as node:
             print(await node.stopped(), node.status()["accuracy"])
 
     Args:
         swarm: nodes of one swarm find each other and mix; "default" if None.
-        task: a built-in name, or the path of a Python task file, which runs here.
-        key: of a swarm that has one, as text; `key_file` names a file.
-        join: what `p2pfl invite` printed on another device; then nothing else is needed.
+        task: a built-in name, or the path of a Python task file, which is executed.
+        key: the swarm key as text; use `key_file` for a file.
+        join: the output of `p2pfl invite` on another device; supplies swarm, key and peers.
         options: those of `p2pfl node`, with `_` for `-` (`shard="1/3"`, `codec="int8"`), and all
             keys of its configuration file. `--peer`, `--interface` and `--rate` are called
             `peers=["192.168.1.5:4000"]`, `interfaces=["wlan0"]` and `rate_bytes_per_s=1e6` here.
@@ -360,12 +361,12 @@ async def start_node(
 def config_from_options(
     options: Mapping[str, Any], values: Mapping[str, Any] | None = None, *, where: str
 ) -> DeviceConfig:
-    """The configuration of a node by options, which win over the values of a file.
+    """Build a node's configuration; options override the values of a file.
 
     Args:
-        options: by the names of `p2pfl node`'s options; None and () are as if not given.
+        options: keyed like the options of `p2pfl node`; None and () count as not given.
         values: nested, as in TOML.
-        where: what they came from, for the error's text.
+        where: names their source in error messages.
 
     Raises:
         ConfigError: a key or value is wrong.
@@ -378,85 +379,89 @@ def config_from_options(
         found["topology"] = load_rule(found["topology"]).text
     config = from_mapping({"name": host_name()} | found, DeviceConfig, where=where)
     if "name" not in found:
-        config.model_fields_set.discard("name")  # nobody chose it, and it may change
+        config.model_fields_set.discard("name")  # a default, which may change between starts
     return config
 
 
 def host_name() -> str:
-    """What a node is called that nobody named."""
+    """The default name of a node."""
     return socket.gethostname()[:64] or "node"
 
 
 @asynccontextmanager
-async def run_node(ready: Prepared, around: Around | None = None) -> AsyncIterator[RunningNode]:
-    """A node that runs while the block lasts; what ends it early is raised in the block's place.
+async def run_node(
+    ready: Prepared, wrap_transport: TransportWrapper | None = None
+) -> AsyncIterator[RunningNode]:
+    """Run a node in the background; if it fails, cancel the block and raise its exception.
 
     Args:
-        ready: what was prepared.
-        around: see `assemble`.
+        ready: the result of `prepare`.
+        wrap_transport: see `assemble`.
 
     Raises:
         as `assemble`.
     """
-    async with assemble(ready, around) as being:
+    async with assemble(ready, wrap_transport) as parts:
         try:
             async with asyncio.TaskGroup() as tasks:
-                living = tasks.create_task(_journalled(being), name="node")
+                task = tasks.create_task(_run_with_services(parts), name="node")
                 try:
-                    yield RunningNode(being.node, living)
+                    yield RunningNode(parts.node, task)
                 finally:
-                    living.cancel()
+                    task.cancel()
         except BaseExceptionGroup as group:
             if len(group.exceptions) > 1:
                 raise
             raise group.exceptions[0] from None
 
 
-async def _journalled(being: Assembled) -> str:
-    """Run a node while its journal is written and its certificate is kept valid.
+async def _run_with_services(parts: Assembled) -> str:
+    """Run a node with its journal, certificate renewal and TensorBoard writer.
 
-    Says why the node stopped.
+    Returns the reason why the node stopped.
     """
-    node = being.node
+    node = parts.node
     async with asyncio.TaskGroup() as tasks:
-        beside = [tasks.create_task(being.journal.run(), name="journal")]
-        if being.credentials is not None:
-            beside.append(tasks.create_task(_renewing(being.credentials), name="certificate"))
-        if being.scalars is not None:
-            writing = being.scalars.run(lambda: describe(node))
-            beside.append(tasks.create_task(writing, name="scalars"))
+        services = [tasks.create_task(parts.journal.run(), name="journal")]
+        if parts.credentials is not None:
+            services.append(
+                tasks.create_task(_renew_certificate(parts.credentials), name="certificate")
+            )
+        if parts.scalars is not None:
+            writing = parts.scalars.run(lambda: describe(node))
+            services.append(tasks.create_task(writing, name="scalars"))
         try:
             return await node.run()
         finally:
-            for task in beside:
+            for task in services:
                 task.cancel()
 
 
 def page_urls(address: str, config: DeviceConfig) -> list[str]:
-    """Where the page of a node that serves at `address` is, best first."""
-    return [f"http://{seen}/" for seen in _reached(*parse(address), config)]
+    """The dashboard URLs of a node that serves at `address`, best first."""
+    return [f"http://{seen}/" for seen in _reachable_addresses(*parse(address), config)]
 
 
-def _reached(host: str, port: int, config: DeviceConfig) -> list[str]:
-    """The addresses at which people reach what listens here, as `host:port`."""
+def _reachable_addresses(host: str, port: int, config: DeviceConfig) -> list[str]:
+    """The addresses, as `host:port`, at which a listener on `host` can be reached."""
     if not ipaddress.ip_address(host.partition("%")[0]).is_unspecified:
         return [join(host, port)]
     try:
         found = announced_addresses(usable(survey(config.interfaces)), host)
     except NetworkError:
         found = []
-    # a browser cannot be told on which link an address is meant
+    # browsers do not support the zone of a link-local address
     found = [ip for ip in found if not ipaddress.ip_address(ip.partition("%")[0]).is_link_local]
     found.sort(key=lambda ip: ":" in ip)
     return [join(ip, port) for ip in found] or [f"localhost:{port}"]
 
 
-async def _renewing(credentials: Credentials) -> None:
+async def _renew_certificate(credentials: Credentials) -> None:
     while True:
         credentials.renew(time.time())
         await asyncio.sleep(_RENEWAL_S)
 
 
-def _no_admissions(message: bytes, proof: bytes) -> bool:
-    """Nobody admits anybody to an open swarm."""
+def _no_admission_key(message: bytes, proof: bytes) -> bool:
+    """Reject every signature: an open swarm has no admission key."""
     return False

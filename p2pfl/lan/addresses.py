@@ -1,8 +1,8 @@
-"""Network addresses as text: `HOST:PORT` as people write it, and as peers tell it.
+"""Parsing of `HOST:PORT` addresses, static peers, and translation of addresses in packets.
 
-Rule of the file: an address is checked where it was written, and nobody far away makes us connect
-to this device or to its links. A loopback address is the speaker's own device, and a link-local one
-is on the link that the speaker came over.
+A remote peer must not be able to make this node connect to its own loopback or to another link. So
+a loopback address in a packet refers to the sender's device, and a link-local address to the link
+that the packet arrived on.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ _HOST = re.compile(
     r"(?=.{1,253}\Z)[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?(\.[A-Za-z0-9_-]{1,63})*\.?"
 )
 _ZONE_MAX = 32
-"""Characters of an IPv6 zone: names of interfaces are shorter."""
+"""Maximum length of an IPv6 zone; interface names are shorter."""
 
 
 def parse(text: str) -> tuple[str, int]:
     """Split `HOST:PORT` or `[IPv6]:PORT`; brackets are not part of the host.
 
     Raises:
-        ConfigError: it is not written so; the text names it.
+        ConfigError: the text has neither form.
     """
     found = _ADDRESS.fullmatch(text.strip())
     if found is not None and 1 <= int(found["port"]) <= PORT_MAX:
@@ -41,32 +41,32 @@ def parse(text: str) -> tuple[str, int]:
         if _is_ipv6(host) if found["six"] else _is_host(host):
             return host, int(found["port"])
     raise ConfigError(
-        f"'{text}' is no address, expected HOST:PORT as in 192.168.1.5:4000 or [fd00::5]:4000, "
+        f"'{text}' is not an address, expected HOST:PORT as in 192.168.1.5:4000 or [fd00::5]:4000, "
         f"with a port from 1 to {PORT_MAX}"
     )
 
 
 def join(host: str, port: int) -> str:
-    """The address of `parse`, as text: an IPv6 host gets its brackets."""
+    """Format a host and port, with brackets around IPv6; the inverse of `parse`."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def canonical(address: str) -> str:
-    """`IP:port` as peers accept it.
+    """Normalise `IP:port` to the form that peers accept.
 
     Raises:
-        ValueError, ConfigError: it is none.
+        ValueError, ConfigError: the text is not a numeric address with a port.
     """
     host, port = parse(address)
-    return join(str(_plain(host)), port)
+    return join(str(_parse_ip(host)), port)
 
 
 class StaticPeers:
-    """A `Discovery` of peers that the user named, each sighted once; then another one goes on.
+    """A `Discovery` that yields each configured peer once, then delegates to another.
 
     Args:
         addresses: `HOST:PORT`, in the user's order.
-        then: finds more peers; None: nothing ever happens again.
+        then: the discovery that follows; with None there are no further events.
 
     Raises:
         ConfigError: naming the first bad address.
@@ -77,103 +77,103 @@ class StaticPeers:
         self._then = then
 
     async def events(self) -> AsyncGenerator[PeerAnnouncement, None]:
-        """Sightings as they happen, for ever."""
+        """Yield peer announcements; never ends."""
         for address in self._addresses:
             yield PeerAnnouncement((address,))
         if self._then is None:
             await asyncio.Event().wait()
         else:
             async with aclosing(self._then.events()) as events:
-                async for sighting in events:
-                    yield sighting
+                async for announcement in events:
+                    yield announcement
 
 
-# --- addresses that peers tell ------------------------------------------------------------------
+# --- addresses in packets ------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
-class Ends:
-    """The two hosts of a connection.
+class Endpoints:
+    """The remote end of a connection, against which the addresses in its packets are resolved.
 
     Attributes:
-        theirs: where the other end is.
-        is_here: it is on this device.
+        remote: the peer's IP address.
+        is_local: the peer runs on this device.
     """
 
-    theirs: IPv4Address | IPv6Address
-    is_here: bool
+    remote: IPv4Address | IPv6Address
+    is_local: bool
 
     def packet(self, packet: Packet, port: int | None = None) -> Packet:
-        """A packet that came over this connection, with its addresses as they are from here.
+        """Translate the addresses in a received packet so that they are valid on this device.
 
         Args:
-            packet: as its sender wrote it.
-            port: where its sender was reached, if we asked; else it is where it says it serves.
+            packet: as received.
+            port: the port we connected to, for a reply; None for a request.
         """
         if port is None:
-            where = self._reached(packet.address) or self._at(parse(packet.address)[1])
+            where = self._translate(packet.address) or self._at(parse(packet.address)[1])
         else:
             where = self._at(port)
         rumours = tuple([self._rumour(rumour) for rumour in packet.rumours])
         return replace(packet, address=where, rumours=rumours)
 
     def _rumour(self, rumour: Rumour) -> Rumour:
-        found = tuple([here for told in rumour.addresses if (here := self._reached(told))])
+        found = tuple([here for address in rumour.addresses if (here := self._translate(address))])
         return rumour if found == rumour.addresses else replace(rumour, addresses=found)
 
-    def _reached(self, address: str) -> str | None:
-        """Where an address of the wire is from here; None if it is nowhere."""
+    def _translate(self, address: str) -> str | None:
+        """Translate one address; None if it cannot be reached from this device."""
         host, port = parse(address)
         ip = ip_address(host)
-        if ip.is_unspecified or (ip.is_loopback and not self.is_here):
+        if ip.is_unspecified or (ip.is_loopback and not self.is_local):
             return self._at(port)
         if not ip.is_link_local:
             return address
-        if not self.theirs.is_link_local or ip.version != self.theirs.version:
+        if not self.remote.is_link_local or ip.version != self.remote.version:
             return None
-        zone = self.theirs.scope_id if isinstance(self.theirs, IPv6Address) else None
+        zone = self.remote.scope_id if isinstance(self.remote, IPv6Address) else None
         return join(f"{ip}%{zone}" if zone else str(ip), port)
 
     def _at(self, port: int) -> str:
-        return join(str(self.theirs), port)
+        return join(str(self.remote), port)
 
 
-def ends_of(transport: Any) -> Ends:
-    """The ends of an asyncio transport's connection.
+def endpoints_of(transport: Any) -> Endpoints:
+    """Read the endpoints of an asyncio transport.
 
     Raises:
-        ConnectionError: it is gone.
+        ConnectionError: the connection is closed.
     """
     theirs, ours = (transport and transport.get_extra_info(end) for end in ("peername", "sockname"))
     if not theirs or not ours:
         raise ConnectionResetError("the connection is gone")
-    remote = _end(*theirs)
-    return Ends(remote, remote.is_loopback or remote == _end(*ours))
+    remote = _socket_ip(*theirs)
+    return Endpoints(remote, remote.is_loopback or remote == _socket_ip(*ours))
 
 
-def _end(host: str, _port: int, _flow: int = 0, zone: int = 0) -> IPv4Address | IPv6Address:
-    """Python gives the zone of a link-local address beside it."""
-    return _plain(f"{host}%{zone}" if zone and "%" not in host else host)
+def _socket_ip(host: str, _port: int, _flow: int = 0, zone: int = 0) -> IPv4Address | IPv6Address:
+    """Convert a socket address, which carries the IPv6 zone separately, to an IP address."""
+    return _parse_ip(f"{host}%{zone}" if zone and "%" not in host else host)
 
 
-def _plain(host: str) -> IPv4Address | IPv6Address:
-    """IPv4 seen through a dual-stack socket is IPv4."""
+def _parse_ip(host: str) -> IPv4Address | IPv6Address:
+    """Parse an IP address, unwrapping the IPv4-mapped form of dual-stack sockets."""
     ip = ip_address(host)
     return ip.ipv4_mapped or ip if isinstance(ip, IPv6Address) else ip
 
 
 def _is_host(text: str) -> bool:
-    """A host name or an IPv4 address: names whose last label is a number do not exist."""
+    """Whether this is a host name or IPv4 address; a numeric last label implies the latter."""
     if text.rpartition(".")[2].isdigit():
-        return _is(IPv4Address, text)
+        return _parses_as(IPv4Address, text)
     return _HOST.fullmatch(text) is not None
 
 
 def _is_ipv6(text: str) -> bool:
-    return _is(IPv6Address, text) and len(text.partition("%")[2]) <= _ZONE_MAX
+    return _parses_as(IPv6Address, text) and len(text.partition("%")[2]) <= _ZONE_MAX
 
 
-def _is(kind: type[IPv4Address] | type[IPv6Address], text: str) -> bool:
+def _parses_as(kind: type[IPv4Address] | type[IPv6Address], text: str) -> bool:
     try:
         kind(text)
     except ValueError:

@@ -1,8 +1,7 @@
-"""Files that are replaced as a whole, never edited.
+"""Atomic replacement of files, and detection of replaced files.
 
-Rule of the file: the new bytes are on the disk before they get the name, so a crash at any instant
-leaves the old file or the new one, and nothing between. Until then they lie under a name that
-nobody can guess, in a file that nobody else has open.
+Data is written to an exclusively created temporary file with a random name, synced, and then
+renamed. A crash at any point leaves either the old file or the new one.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 TEMPORARY = ".p2pfl-*.tmp"
-"""Names of files that are being written; a crash leaves them behind."""
+"""Glob pattern of temporary files; a crash can leave them behind."""
 
 
 def unwatched(_: str) -> None:
@@ -31,18 +30,17 @@ def atomic_write(
     step: Callable[[str], None] = unwatched,
     private: bool = False,
 ) -> Iterator[BinaryIO]:
-    """A file to write that takes the place of `path` when the block ends well, and never else.
+    """Open a temporary file that replaces `path` if the block exits without an exception.
 
     Args:
-        path: the name to take.
-        keep: where the present `path` goes just before, if there is one. Between the two renames
-            only `keep` exists; hard links would close that gap, but phones and memory cards
-            often have none.
+        path: the destination.
+        keep: backup name for an existing `path`. Between the two renames only `keep` exists; hard
+            links would close that gap, but phones and memory cards often lack them.
         step: called after every operation with its name; tests let the process die there.
-        private: readable by its owner alone from its first byte on.
+        private: create the file with mode 0600.
 
     Raises:
-        OSError: it could not be written; `path` is as it was, or its bytes are under `keep`.
+        OSError: writing failed; the old content is under `path` or `keep`.
     """
     temporary = path.with_name(TEMPORARY.replace("*", secrets.token_hex(8)))
     mode = 0o600 if private else 0o666
@@ -65,16 +63,16 @@ def atomic_write(
 
 
 def sync_directory(path: Path) -> None:
-    """Make the names in a directory durable.
+    """Flush a directory's entries to disk.
 
     Raises:
-        OSError: they could not be.
+        OSError: the sync failed.
     """
     handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(handle)
     except OSError as error:
-        # some network file systems cannot: there the renames are as durable as they get
+        # some network file systems do not support syncing a directory
         if error.errno not in (errno.EINVAL, errno.EOPNOTSUPP):
             raise
     finally:
@@ -82,14 +80,14 @@ def sync_directory(path: Path) -> None:
 
 
 class FileWatch:
-    """Tells whether the file `path` was replaced since this was last asked; or is missing now."""
+    """Detects changes to a file by polling its time, size and inode."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self._seen = self._stamp()
 
     def has_changed(self) -> bool:
-        """Whether it is another file now, or gone."""
+        """Whether the file was modified, replaced or removed since the last call."""
         before, self._seen = self._seen, self._stamp()
         return self._seen != before
 

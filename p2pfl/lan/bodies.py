@@ -1,10 +1,9 @@
-"""Message bodies on their way through HTTP: written from views, received into buffers.
+"""Streaming of packets as HTTP bodies, without model-sized copies.
 
-Rule of the file: no model-sized copy, in neither direction; every length is checked before a byte
-behind it is read, and every piece of a payload once, while it is hot in the processor's cache. A
-peer's patience is measured piece by piece: whoever stalls is given up within the time of one piece,
-however large the model. What moves is counted while it moves, so that a bound on it can be kept:
-large payloads are paced as they leave; what arrives is counted, and paid for afterwards.
+Every length is validated before the data is read, and each chunk of a payload is checked once,
+while it is in the CPU cache. Timeouts apply per chunk, so a stalled peer is detected equally fast
+for any model size. Bytes are counted as they move: outgoing payloads are paced by the bandwidth
+limit, and incoming bytes are charged to it afterwards.
 """
 
 from __future__ import annotations
@@ -26,57 +25,55 @@ from p2pfl.errors import WireError
 from p2pfl.ports import Traffic
 
 SMALL_BYTES = 1 << 16
-"""A body up to this is sent, and waited for, as a whole."""
+"""Bodies up to this size are sent and received whole."""
 
 GRACE_S = 5.0
-"""Whatever is awaited of a peer, it may rest so long before."""
+"""Fixed part of every transfer timeout."""
 
-PIECE_BYTES = 1 << 20
-SEALED_PIECE_BYTES = 1 << 18
-"""TLS copies what it seals, several times: in pieces that stay in the processor's cache."""
+CHUNK_BYTES = 1 << 20
+TLS_CHUNK_BYTES = 1 << 18
+"""TLS copies its input several times, so its chunks must fit into the CPU cache."""
 
-_HELD_BYTES = 2 << 20
+_ALLOCATOR_HINT_BYTES = 2 << 20
 
-PACED_PIECE_BYTES = 1 << 16
-"""A second of the lowest bound on what a node takes of the network (`config.ThrottleConfig`)."""
+PACED_CHUNK_BYTES = 1 << 16
+"""One second of data at the lowest allowed bandwidth limit (`config.ThrottleConfig`)."""
 
-_PAUSE_MOST_S = 1.0
-"""A longer pause is taken in parts: others may have moved something meanwhile, and whoever reads is
-not to blame for it (`GRACE_S`)."""
+_MAX_PAUSE_S = 1.0
+"""Longer pauses are split, to account for other traffic and to extend the peer's timeout."""
 
 
 def transfer_timeout_s(nbytes: int, limits: LimitsConfig) -> float:
-    """How long so many bytes may take on the slowest line that we bear."""
+    """The time allowed for transferring `nbytes` at the minimum accepted rate."""
     return GRACE_S + nbytes / limits.body_min_bytes_per_s
 
 
 def tune_allocator() -> None:
-    """Have the C library keep the memory of pieces that are done with, up to 4 MiB, for the next.
+    """Make glibc keep up to 4 MiB of freed receive buffers for reuse.
 
-    What arrives comes in blocks of 256 KiB. glibc gives the end of its heap back to the kernel
-    when more of it is free than twice the largest block that was freed so far, at first twice
-    128 KiB; then each piece is faulted in anew, page by page: 12,000 faults for a model of 40 MB,
-    up to half of an exchange's time. One larger block, made and freed, teaches it better
-    (mallopt(3), M_MMAP_THRESHOLD). It is never touched, so it costs no memory itself; other C
-    libraries take no notice.
+    Data arrives in blocks of 256 KiB. glibc trims its heap when the free top exceeds twice the
+    largest block freed so far, initially twice 128 KiB. Every chunk is then faulted in again:
+    12,000 page faults for a 40 MB model, up to half the time of an exchange. Allocating and freeing
+    one larger block raises the threshold (mallopt(3), M_MMAP_THRESHOLD). The block is never
+    touched, so it uses no memory; other C libraries are unaffected.
     """
-    bytes(_HELD_BYTES)
+    bytes(_ALLOCATOR_HINT_BYTES)
 
 
-class Patience:
-    """How long a peer may take for the next piece of a body.
+class TransferDeadline:
+    """A timeout that is rescheduled for each chunk of a body.
 
     Args:
-        timeout: ends whatever waits for the peer.
-        limits: the slowest line that we bear.
+        timeout: encloses the transfer.
+        limits: gives the minimum accepted rate.
     """
 
     def __init__(self, timeout: asyncio.Timeout, limits: LimitsConfig) -> None:
         self._timeout = timeout
         self._limits = limits
 
-    def awaits(self, nbytes: int) -> None:
-        """From now on, so many bytes are expected to move."""
+    def extend(self, nbytes: int) -> None:
+        """Reset the deadline to allow for `nbytes` more bytes."""
         now = asyncio.get_running_loop().time()
         self._timeout.reschedule(now + transfer_timeout_s(nbytes, self._limits))
 
@@ -86,18 +83,18 @@ class Body(payload.Payload):
 
     Args:
         packet: what to send.
-        traffic: counts what is sent, and says how fast.
-        patience: with whoever reads it; None where somebody else keeps the time.
-        is_sealed: it goes through TLS.
+        traffic: counts and paces the bytes sent.
+        deadline: for the reader; None if the caller enforces a timeout.
+        uses_tls: selects smaller chunks.
     """
 
     def __init__(
         self,
         packet: Packet,
         traffic: Traffic,
-        patience: Patience | None = None,
+        deadline: TransferDeadline | None = None,
         *,
-        is_sealed: bool = False,
+        uses_tls: bool = False,
     ) -> None:
         self._header = wire.header(packet)
         encoded = payload_of(packet.body)
@@ -105,19 +102,19 @@ class Body(payload.Payload):
         super().__init__(self._header)
         self._size = self._length = len(self._header) + self._data.nbytes
         self._sent = 0
-        self._piece_bytes = SEALED_PIECE_BYTES if is_sealed else PIECE_BYTES
+        self._chunk_bytes = TLS_CHUNK_BYTES if uses_tls else CHUNK_BYTES
         if traffic.is_paced:
-            self._piece_bytes = PACED_PIECE_BYTES
+            self._chunk_bytes = PACED_CHUNK_BYTES
         self._traffic = traffic
-        self._patience = patience
+        self._deadline = deadline
 
     @property
     def size(self) -> int:
-        """Bytes in all."""
+        """The total length in bytes."""
         return self._length
 
     def whole(self) -> bytes:
-        """All of it, which counts as sent: for small ones."""
+        """Return a small body as bytes, and count it as sent."""
         self._traffic.bytes_out += self._length
         return self._header + bytes(self._data)
 
@@ -126,7 +123,7 @@ class Body(payload.Payload):
         raise TypeError("a packet has no text")
 
     async def write(self, writer: Any) -> None:
-        """Send what was not sent yet, and let the payload go: its memory is wanted again."""
+        """Send the remainder, then release the payload's buffer."""
         if self._length <= SMALL_BYTES:
             await writer.write(self.whole())
         else:
@@ -134,7 +131,7 @@ class Body(payload.Payload):
         self._data = memoryview(b"")
 
     async def write_until(self, writer: Any, end: int) -> None:
-        """Send the header and the payload up to byte `end`, as far as that was not done yet."""
+        """Send the unsent part of the header, and of the payload up to byte `end`."""
         if self._header:
             header, self._header = self._header, b""
             self._traffic.bytes_out += len(header)
@@ -142,29 +139,29 @@ class Body(payload.Payload):
         while self._sent < end:
             if self._traffic.is_paced:
                 await self._pause()
-            start, self._sent = self._sent, min(self._sent + self._piece_bytes, end)
-            if self._patience is not None:
-                self._patience.awaits(self._sent - start)
+            start, self._sent = self._sent, min(self._sent + self._chunk_bytes, end)
+            if self._deadline is not None:
+                self._deadline.extend(self._sent - start)
             self._traffic.bytes_out += self._sent - start
             await writer.write(self._data[start : self._sent])
 
     async def _pause(self) -> None:
-        """Wait until what this node has moved is paid for."""
+        """Wait until the bandwidth limit allows more data."""
         while (pause_s := self._traffic.pause_s()) > 0:
-            if self._patience is not None:
-                self._patience.awaits(0)
-            await asyncio.sleep(min(pause_s, _PAUSE_MOST_S))
+            if self._deadline is not None:
+                self._deadline.extend(0)
+            await asyncio.sleep(min(pause_s, _MAX_PAUSE_S))
 
 
 class Incoming:
-    """A payload on its way into its buffer.
+    """Reads a payload into a buffer, chunk by chunk.
 
     Args:
-        content: what the connection brings.
-        head: the header that came before.
+        content: the HTTP body, positioned after the header.
+        head: the decoded header.
         buffer: (head.payload_bytes,) uint8.
-        traffic: counts what arrives.
-        patience: with whoever sends it; None where somebody else keeps the time.
+        traffic: counts the bytes received.
+        deadline: for the sender; None if the caller enforces a timeout.
     """
 
     def __init__(
@@ -173,7 +170,7 @@ class Incoming:
         head: wire.Head,
         buffer: Bytes,
         traffic: Traffic,
-        patience: Patience | None = None,
+        deadline: TransferDeadline | None = None,
     ) -> None:
         self._content = content
         self._head = head
@@ -181,7 +178,7 @@ class Incoming:
         self._filled = 0
         self._checked = 0
         self._traffic = traffic
-        self._patience = patience
+        self._deadline = deadline
         awaited = payload_of(head.packet.body)
         self._ends = iter(
             [CODECS[awaited.codec].nbytes(at.stop) for at in chunks(awaited.size)]
@@ -190,15 +187,15 @@ class Incoming:
         )
 
     async def chunk(self) -> int:
-        """Receive and check the next chunk; gives the bytes that are complete, 0 after the last.
+        """Receive and check one chunk; return the total bytes checked, or 0 after the last.
 
         Raises:
             WireError: the payload ends early, goes on too long, or has a value that is not finite.
         """
         end = next(self._ends, 0)
         view, total = self._buffer.data, self._buffer.nbytes
-        if self._patience is not None and end > self._filled:
-            self._patience.awaits(end - self._filled)
+        if self._deadline is not None and end > self._filled:
+            self._deadline.extend(end - self._filled)
         while self._filled < end:
             with _closed_is_reset():
                 chunk = await self._content.readany()
@@ -215,7 +212,7 @@ class Incoming:
         return end
 
     async def all(self) -> None:
-        """Receive and check what is still to come.
+        """Receive and check all remaining chunks.
 
         Raises:
             WireError: as `chunk`.
@@ -251,7 +248,7 @@ async def read_head(
 
 @contextmanager
 def _closed_is_reset() -> Iterator[None]:
-    """What aiohttp says of reading from a connection that we have just closed ourselves."""
+    """Translate aiohttp's RuntimeError for reads from a connection that we closed."""
     try:
         yield
     except RuntimeError as error:

@@ -1,11 +1,10 @@
-"""What a browser may ask a node, and what another site may not make it ask.
+"""Protection against DNS rebinding and cross-origin requests.
 
-A page of another site must not read this node, or speak to it, through somebody's browser. It
-cannot name us: a host that is neither an address nor this device's own name is refused (DNS
-rebinding), and so is a request that another origin makes.
+Another site must not be able to use a visitor's browser to read from or send to a node. A request
+is refused if its `Host` is neither an IP address nor this device's name, or if it comes from
+another origin.
 
-Rule of the file: functions of a request's headers and this device's name. Nodes send none of those
-headers that browsers add.
+Nodes never send the headers that browsers add.
 """
 
 from __future__ import annotations
@@ -20,16 +19,16 @@ from p2pfl.text import printable
 
 
 def refusal(headers: Mapping[str, str], names: Collection[str]) -> str | None:
-    """Why a request to look at this node is refused, with the fix; None if it is not.
+    """Return why a read request is refused, with the fix; None if it is allowed.
 
     Args:
-        headers: of the request, found whatever their case.
-        names: hosts, besides addresses and this device's own, by which we may be asked.
+        headers: the request's headers, case-insensitive.
+        names: host names to accept besides IP addresses and this device's name.
     """
     host, origin = headers.get(hdrs.HOST, ""), headers.get(hdrs.ORIGIN)
     if not is_own_host(host, {*names, *device_names()}):
         return (
-            f"'{printable(host[:80])}' is no address of this node: ask by its IP address, as in "
+            f"'{printable(host[:80])}' is not an address of this node: use its IP address, as in "
             "http://192.168.1.7:4000/"
         )
     is_foreign = origin is not None and origin.partition("://")[2].lower() != host.lower()
@@ -37,28 +36,28 @@ def refusal(headers: Mapping[str, str], names: Collection[str]) -> str | None:
         headers.get("Sec-Fetch-Site") == "cross-site"
         and headers.get("Sec-Fetch-Mode") != "navigate"
     )
-    return "pages of other sites may not ask a node" if is_foreign or is_embedded else None
+    return "cross-origin requests are not allowed" if is_foreign or is_embedded else None
 
 
 def is_from_browser(headers: Mapping[str, str]) -> bool:
-    """Whether a page sends this: browsers name the origin of every POST, nodes never do."""
+    """Whether a POST comes from a browser, which always sends `Origin`; nodes never do."""
     return hdrs.ORIGIN in headers
 
 
 def device_names() -> set[str]:
-    """This device's own name, as others in its network may write it."""
+    """This device's full, short and mDNS host names."""
     full = socket.gethostname().lower()
     short = full.partition(".")[0]
-    # anybody in the network may answer for any other name of mDNS
+    # no other .local name: any device on the network can claim one
     return {full, short, f"{short}.local"}
 
 
 def is_own_host(host: str, names: Collection[str]) -> bool:
-    """Whether a `Host` header names this device: by an address, or by a name of its own.
+    """Whether a `Host` header is an IP address, localhost or one of `names`.
 
     Args:
-        host: the header; the port in it does not matter.
-        names: of this device, in small letters.
+        host: the header's value; its port is ignored.
+        names: accepted host names, in lower case.
     """
     bare = host.strip().lower()
     if bare.startswith("["):

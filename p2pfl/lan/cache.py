@@ -1,6 +1,6 @@
-"""An answer that is made once for all who ask at about the same time.
+"""A time-based cache that bounds the CPU cost of public endpoints.
 
-Rule of the file: what anybody may ask for costs a bounded share of a processor, however many ask.
+The lifetime of a value grows with the time that it took to compute.
 """
 
 from __future__ import annotations
@@ -12,17 +12,17 @@ from typing import Generic, TypeVar
 from p2pfl.ports import Clock
 
 TTL_FACTOR = 20.0
-"""An answer is good for so many times the time that it took: 5 % of a processor at most."""
+"""Lifetime as a multiple of the computation time: at most 5 % of a core."""
 
 T = TypeVar("T")
 
 
 class Cached(Generic[T]):
-    """An answer that is made again when somebody asks and the last one has aged.
+    """A value that is recomputed on demand once it has expired.
 
     Args:
-        make: makes it.
-        fresh_s: how long it is good at least.
+        make: computes the value.
+        fresh_s: minimum lifetime.
         clock: monotonic seconds.
     """
 
@@ -32,13 +32,13 @@ class Cached(Generic[T]):
         self._make = make
         self._fresh_s = fresh_s
         self._clock = clock
-        self._made: tuple[float, T] | None = None
+        self._entry: tuple[float, T] | None = None
 
     def __call__(self) -> T:
-        """The latest answer that is still good, or a new one."""
+        """Return the cached value, recomputing it if necessary."""
         began = self._clock()
-        if self._made is None or began > self._made[0]:
-            found = self._make()
+        if self._entry is None or began > self._entry[0]:
+            value = self._make()
             took_s = self._clock() - began
-            self._made = began + max(self._fresh_s, TTL_FACTOR * took_s), found
-        return self._made[1]
+            self._entry = began + max(self._fresh_s, TTL_FACTOR * took_s), value
+        return self._entry[1]

@@ -1,17 +1,16 @@
-"""Certificates of a swarm's members (X.509, RFC 5280), and mutual TLS 1.3 with them (RFC 8446).
+"""X.509 certificates (RFC 5280) and mutual TLS 1.3 (RFC 8446) for the members of a swarm.
 
-    authority     Ed25519, self-signed, the same bytes on every device, valid for ever
-    certificate   Ed25519, of one node: CN = node id = fingerprint of its own key
+    authority      Ed25519, self-signed, identical on every device, never expires
+    certificate    Ed25519, one per node: CN = node id = fingerprint of the node's key
 
-    keyed swarm     every member has the swarm key, is the authority, and makes its own certificate;
-                  that never ends, because whoever has the key could make another
-    strict swarm    a node has a certificate that `p2pfl cert issue` made, and only the authority's
-                  certificate; a new file on the disk is picked up while it runs
+    keyed swarm    every member has the swarm key and issues its own certificate; it never
+                   expires, because the holder of the key could issue another
+    strict swarm   `p2pfl cert issue` issues certificates, and nodes lack the authority's key;
+                   a running node reloads its certificate when the file changes
 
-Host names and the certificates that this device trusts otherwise play no part: only the swarm's
-authority counts, and a peer is whoever holds the key in its certificate. Rule of the file: fail
-closed. What is missing, damaged, ended or of another swarm is an error with its fix, and never a
-weaker connection.
+Only the swarm's authority is trusted; host names and the system's trust store are ignored. The
+module fails closed: a missing, damaged, expired or foreign certificate is an error, and there is no
+fallback to a weaker connection.
 """
 
 from __future__ import annotations
@@ -39,43 +38,43 @@ from p2pfl.lan.keys import OFFLINE, NodeKey, SwarmKey, fingerprint, is_signature
 log = logging.getLogger(__name__)
 
 SERVER_NAME = "p2pfl"
-"""Of every node, in its certificate: what a client that insists on names expects, as Prometheus."""
+"""The DNS name in every certificate, for clients that verify names, such as Prometheus."""
 
 ALWAYS = (0.0, datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC).timestamp())
-"""The times within which a certificate can be valid, Unix seconds."""
+"""The widest possible validity period, in Unix seconds."""
 
 BACK_S = 25 * 3600.0
-"""A certificate that ends is valid so long before it was made: clocks differ, and some know no time
-zone."""
+"""Expiring certificates are backdated by this much, to tolerate wrong clocks and time zones."""
 
 CLOCK_ERROR_S = 3600.0
-"""A connection is good for so long after the certificate ended that it began with: clocks differ.
-Certificates are looked at once, in the handshake, and a connection that is kept in use never ends
-by itself."""
+"""How long a connection may outlive its certificate, to tolerate clock skew.
+
+TLS checks certificates only in the handshake, so a busy connection would otherwise last for ever.
+"""
 
 WARN_S = 3 * 86_400.0
-"""So long before its end a certificate is spoken of, and again whenever little of that is left."""
+"""Time before expiry of the first warning; further ones follow at shrinking intervals."""
 
 READER_S = 365 * 86_400.0
-"""The certificate of a program that only reads is valid so long."""
+"""Lifetime of a read-only certificate."""
 
 _FILE_MAX = 65_536
-_UNFIT = (
+_PARSE_ERRORS = (
     *(ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm),
     *(x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType),
     x509.ExtensionNotFound,
 )
-"""What `cryptography` raises of bytes that are no certificate of ours."""
+"""The exceptions that `cryptography` raises for malformed or unexpected certificates."""
 
 
 # --- issuing -------------------------------------------------------------------------------------
 
 
 def authority_certificate(key: SwarmKey) -> x509.Certificate:
-    """The self-signed certificate of a swarm's authority; of one key always the same."""
+    """Build the self-signed certificate of a swarm's authority; deterministic for a given key."""
     public = key.authority.public_key()
     serial = hashlib.sha256(b"p2pfl serial 1" + public.public_bytes_raw()).digest()[:16]
-    return _signed(
+    return _sign_certificate(
         key,
         public,
         f"p2pfl run {key.tag}",
@@ -94,16 +93,16 @@ def issue(
     *,
     takes_part: bool = True,
 ) -> Chain:
-    """A certificate for one node.
+    """Issue a certificate for one node.
 
     Args:
         key: swarm key or admission key.
         public: (32 bytes) raw public key of the node.
-        since, until: when it is valid, Unix seconds; what X.509 cannot say is cut off.
-        takes_part: False: its holder may look at nodes, and is none.
+        since, until: validity period in Unix seconds, clamped to `ALWAYS`.
+        takes_part: False issues a read-only certificate.
     """
     purposes = [ExtendedKeyUsageOID.CLIENT_AUTH, *[ExtendedKeyUsageOID.SERVER_AUTH] * takes_part]
-    leaf = _signed(
+    leaf = _sign_certificate(
         key,
         Ed25519PublicKey.from_public_bytes(public),
         fingerprint(public),
@@ -117,7 +116,7 @@ def issue(
     return Chain.of(leaf, authority_certificate(key))
 
 
-def _signed(
+def _sign_certificate(
     key: SwarmKey,
     public: Ed25519PublicKey,
     subject: str,
@@ -125,7 +124,7 @@ def _signed(
     valid: tuple[float, float],
     *extensions: tuple[x509.ExtensionType, bool],
 ) -> x509.Certificate:
-    """A certificate by the swarm's authority; of the extensions it is said which are critical."""
+    """Sign a certificate with the authority's key; extensions are (value, is_critical) pairs."""
     signer = key.authority.public_key()
     since, until = (_date(min(max(wall, ALWAYS[0]), ALWAYS[1])) for wall in valid)
     builder = (
@@ -161,7 +160,7 @@ def _date(wall: float) -> datetime:
 
 
 def format_utc(wall: float) -> str:
-    """A moment for people, in UTC."""
+    """Format Unix seconds as a UTC date and time."""
     return f"{_date(wall):%Y-%m-%d %H:%M} UTC"
 
 
@@ -170,12 +169,12 @@ def format_utc(wall: float) -> str:
 
 @dataclass(frozen=True, slots=True)
 class PeerNode:
-    """Who a certificate is of, as it says itself; whether that is so, its signature tells.
+    """The identity that a certificate claims; its signature is verified elsewhere.
 
     Attributes:
         node: the fingerprint of its key.
-        until: when it ends, Unix seconds.
-        takes_part: it is a node; False: it may only look.
+        until: expiry in Unix seconds.
+        takes_part: False for a read-only certificate.
     """
 
     node: str
@@ -184,50 +183,50 @@ class PeerNode:
 
     @classmethod
     def of(cls, leaf: x509.Certificate) -> PeerNode:
-        """Read a certificate.
+        """Extract the identity from a certificate.
 
         Raises:
-            ConfigError: another node's name stands on it, or this file would not have written it.
+            ConfigError: its subject does not match its key, or p2pfl did not issue it.
         """
         node = fingerprint(_raw_key(leaf))
         try:
             names = [attribute.value for attribute in leaf.subject]
             purposes = leaf.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
-        except _UNFIT as error:
-            raise ConfigError(f"a certificate is not as p2pfl makes them: {error}") from None
+        except _PARSE_ERRORS as error:
+            raise ConfigError(f"a certificate was not issued by p2pfl: {error}") from None
         if names != [node]:
             raise ConfigError(f"a certificate for {str(names)[:80]} holds the key of {node}")
         until = leaf.not_valid_after_utc.timestamp()
         return cls(node, until, ExtendedKeyUsageOID.SERVER_AUTH in purposes)
 
-    def is_over(self, now_wall: float) -> bool:
-        """Whether it must connect again, with another certificate, to be believed."""
+    def is_expired(self, now_wall: float) -> bool:
+        """Whether the certificate expired more than `CLOCK_ERROR_S` ago."""
         return now_wall > self.until + CLOCK_ERROR_S
 
 
 def peer_node(ssl_object: ssl.SSLObject | ssl.SSLSocket) -> PeerNode:
-    """Who is at the other end of a connection; to be asked once, it reads the certificate.
+    """Identify the peer of a TLS connection; parses the certificate, so call it only once.
 
     Raises:
-        PeerError: it showed none, or one that another node's name stands on.
+        PeerError: the certificate is missing, or its subject does not match its key.
     """
     der = ssl_object.getpeercert(binary_form=True)
     if not der:
         raise PeerError("the peer showed no certificate")
     try:
         return PeerNode.of(x509.load_der_x509_certificate(der))
-    except (*_UNFIT, ConfigError) as error:
+    except (*_PARSE_ERRORS, ConfigError) as error:
         raise PeerError(f"the peer's certificate: {error}") from None
 
 
 @dataclass(frozen=True, slots=True)
 class Chain:
-    """A node's certificate and the authority that signed it; both were checked.
+    """A verified pair of a node's certificate and its authority's.
 
     Attributes:
-        leaf, authority: the two.
-        owner: whose it is.
-        tag: of the swarm.
+        leaf, authority: the two certificates.
+        owner: the identity in `leaf`.
+        tag: the swarm's public identifier.
     """
 
     leaf: x509.Certificate
@@ -237,51 +236,51 @@ class Chain:
 
     @classmethod
     def of(cls, leaf: x509.Certificate, authority: x509.Certificate) -> Chain:
-        """The two together.
+        """Verify that `authority` issued `leaf`.
 
         Raises:
-            ConfigError: they do not belong together, or are not as this file writes them.
+            ConfigError: it did not, or a certificate is malformed.
         """
         try:
             authority.verify_directly_issued_by(authority)
             leaf.verify_directly_issued_by(authority)
-        except _UNFIT:
-            raise ConfigError("it was not made by the authority of that run") from None
+        except _PARSE_ERRORS:
+            raise ConfigError("it was not issued by the authority of that swarm") from None
         return cls(leaf, authority, PeerNode.of(leaf), tag_of(_raw_key(authority)))
 
     @classmethod
     def read(cls, file: Path) -> Chain:
-        """What `p2pfl cert issue` wrote: the leaf, and after it the authority.
+        """Load a file written by `p2pfl cert issue`: the leaf, followed by the authority.
 
         Raises:
             ConfigError: it cannot be read, is damaged, or the two do not belong together.
         """
-        found = read_pem(file, 2, "that `p2pfl cert issue` wrote")
+        loaded = read_pem(file, 2, "that `p2pfl cert issue` wrote")
         try:
-            return cls.of(*found)
+            return cls.of(*loaded)
         except ConfigError as error:
             raise ConfigError(f"certificate {file}: {error}; have it issued anew") from None
 
     @property
     def pem(self) -> bytes:
-        """What `read` takes."""
+        """Both certificates, in the format of `read`."""
         return pem(self.leaf) + pem(self.authority)
 
 
 def pem(certificate: x509.Certificate) -> bytes:
-    """A certificate as text."""
+    """Encode a certificate as PEM."""
     return certificate.public_bytes(Encoding.PEM)
 
 
 def _raw_key(certificate: x509.Certificate) -> bytes:
-    """The public key, (32 bytes), of a certificate.
+    """The raw public key of a certificate, 32 bytes.
 
     Raises:
         ConfigError: it is not Ed25519.
     """
     try:
         public = certificate.public_key()
-    except _UNFIT:
+    except _PARSE_ERRORS:
         public = None
     if not isinstance(public, Ed25519PublicKey):
         raise ConfigError("the key of a certificate is not Ed25519")
@@ -289,29 +288,29 @@ def _raw_key(certificate: x509.Certificate) -> bytes:
 
 
 def read_pem(path: Path, count: int, what: str) -> list[x509.Certificate]:
-    """The certificates in a file.
+    """Load exactly `count` certificates from a PEM file.
 
     Args:
         path: the file.
         count: how many it must hold.
-        what: which file is meant, for the error's text.
+        what: describes the expected file in error messages.
 
     Raises:
         ConfigError: it cannot be read, or holds something else.
     """
     data = read_user_file(path, "certificate", _FILE_MAX)
     try:
-        found = x509.load_pem_x509_certificates(data)
-    except _UNFIT:
+        loaded = x509.load_pem_x509_certificates(data)
+    except _PARSE_ERRORS:
         raise ConfigError(
             f"certificate {path}: not a certificate in PEM; give the file {what}"
         ) from None
-    if len(found) != count:
+    if len(loaded) != count:
         raise ConfigError(
-            f"certificate {path} holds {len(found)} certificates, expected {count}; give the file "
+            f"certificate {path} holds {len(loaded)} certificates, expected {count}; give the file "
             f"{what}"
         )
-    return found
+    return loaded
 
 
 # --- TLS -----------------------------------------------------------------------------------------
@@ -319,13 +318,13 @@ def read_pem(path: Path, count: int, what: str) -> list[x509.Certificate]:
 
 @dataclass(slots=True, kw_only=True)
 class Credentials:
-    """A member's own key, certificate and the authority it trusts, as TLS contexts.
+    """A node's key and certificate chain, and the TLS contexts built from them.
 
     Attributes:
-        key: the node's.
-        chain: its certificate now, and the authority's.
-        swarm_key: of a keyed swarm; None in a strict one.
-        file: where the certificate of a strict swarm lies.
+        key: the node's private key.
+        chain: its current certificate and the authority's.
+        swarm_key: set in a keyed swarm, None in a strict one.
+        file: the certificate file, in a strict swarm.
     """
 
     key: NodeKey = field(repr=False)
@@ -338,14 +337,14 @@ class Credentials:
 
     def __post_init__(self) -> None:
         self._server = _context(ssl.PROTOCOL_TLS_SERVER, self.chain)
-        # a session that was resumed would not show its certificate again
+        # a resumed session would skip the certificate check
         self._server.num_tickets = 0
         self._client = _context(ssl.PROTOCOL_TLS_CLIENT, self.chain)
         self._load(self.chain)
 
     @classmethod
     def member(cls, key: NodeKey, swarm_key: SwarmKey) -> Credentials:
-        """Of a node that has the swarm key.
+        """Create credentials for a node that has the swarm key.
 
         Raises:
             ConfigError: it is an admission key, which no member may have.
@@ -356,12 +355,12 @@ class Credentials:
 
     @classmethod
     def observer(cls, swarm_key: SwarmKey) -> Credentials:
-        """Of somebody who only looks at a swarm, under a key that is nowhere kept."""
+        """Create credentials with a temporary key, for commands that inspect a swarm."""
         return cls.member(NodeKey.new(), swarm_key)
 
     @classmethod
     def reader(cls, swarm_key: SwarmKey, now_wall: float) -> Credentials:
-        """Of a program that reads nodes without having the swarm key, as Prometheus, for a year."""
+        """Create read-only credentials, valid for a year, for a program such as Prometheus."""
         key, valid = NodeKey.new(), (now_wall - BACK_S, now_wall + READER_S)
         return cls(key=key, chain=issue(swarm_key, key.public, *valid, takes_part=False))
 
@@ -369,20 +368,20 @@ class Credentials:
     def issued(
         cls, key: NodeKey, file: Path, now_wall: float, tag: str | None = None
     ) -> Credentials:
-        """Of whom a strict swarm's admission key made a certificate for.
+        """Load the credentials of a node in a strict swarm.
 
         Args:
-            key: the node's.
+            key: the node's private key.
             file: its certificate, as `p2pfl cert issue` wrote it.
             now_wall: Unix seconds.
-            tag: of the swarm that it must be of, if that is known.
+            tag: the expected swarm, if known.
 
         Raises:
-            ConfigError: the file cannot be read, or is another swarm's, another node's, not valid
-                yet, or not any more.
+            ConfigError: the certificate is unreadable, belongs to another swarm or node, or is not
+                valid now.
         """
         watched = FileWatch(file)
-        return cls(key=key, chain=_own(file, key.node, now_wall, tag), file=watched)
+        return cls(key=key, chain=_read_own_chain(file, key.node, now_wall, tag), file=watched)
 
     @property
     def node(self) -> str:
@@ -391,16 +390,16 @@ class Credentials:
 
     @property
     def tag(self) -> str:
-        """Of the swarm, 16 hex digits."""
+        """The swarm's public identifier, 16 hex digits."""
         return self.chain.tag
 
     @property
     def is_strict(self) -> bool:
-        """Whether only the admission key lets nodes take part, and can deny it to them."""
+        """Whether membership is granted and revoked by an admission key."""
         return self.swarm_key is None
 
     def sign(self, message: bytes) -> bytes:
-        """(96 bytes): this node's public key, and its signature of the message."""
+        """Return this node's public key followed by its signature of `message`, 96 bytes."""
         return self.key.sign(message)
 
     def is_signed(self, node: str, message: bytes, proof: bytes) -> bool:
@@ -415,59 +414,61 @@ class Credentials:
         return self.is_strict and is_signature(_raw_key(self.chain.authority), message, proof)
 
     def server_context(self) -> ssl.SSLContext:
-        """For those who connect to us; the same object each time."""
+        """The shared TLS context for inbound connections."""
         return self._server
 
     def client_context(self) -> ssl.SSLContext:
-        """For those we connect to; the same object each time."""
+        """The shared TLS context for outbound connections."""
         return self._client
 
     def renew(self, now_wall: float) -> bool:
-        """Take up a certificate that was replaced on the disk; new connections show the new one.
+        """Reload the certificate if its file has changed; new connections then use it.
 
-        A file that is of no use is warned of and changes nothing, and so is a certificate that is
-        about to end.
+        Logs a warning if the new file is unusable (it is ignored), or if expiry is near.
 
         Args:
             now_wall: Unix seconds.
 
         Returns:
-            Whether there is a new one.
+            Whether a new certificate was loaded.
         """
         if self.file is None:
             return False
         if self.file.has_changed():
             try:
-                found = _own(self.file.path, self.node, now_wall, self.tag)
-                self._load(found)
+                loaded = _read_own_chain(self.file.path, self.node, now_wall, self.tag)
+                self._load(loaded)
             except ConfigError as error:
-                log.warning("the certificate is kept, the new one is of no use: %s", error)
+                log.warning("the certificate is kept, the new one is unusable: %s", error)
             else:
-                self.chain, self._warn_s = found, WARN_S
+                self.chain, self._warn_s = loaded, WARN_S
                 log.info(
-                    "this node's certificate was renewed, it ends %s", format_utc(found.owner.until)
+                    "this node's certificate was renewed, it expires %s",
+                    format_utc(loaded.owner.until),
                 )
                 return True
         until = self.chain.owner.until
         if until - now_wall < self._warn_s:
-            is_over = until <= now_wall
-            self._warn_s = float("-inf") if is_over else (until - now_wall) / 6
+            is_expired = until <= now_wall
+            self._warn_s = float("-inf") if is_expired else (until - now_wall) / 6
             log.warning(
                 "this node's certificate %s %s: have it issued again (`p2pfl id`, `p2pfl cert "
                 "issue`) and replace %s",
-                *("is refused by peers, it ended" if is_over else "ends", format_utc(until)),
+                *(
+                    "is refused by peers, it expired" if is_expired else "expires",
+                    format_utc(until),
+                ),
                 self.file.path,
             )
         return False
 
     def _load(self, chain: Chain) -> None:
-        """Put key and certificate into both contexts.
+        """Load the key and certificate into both contexts.
 
-        Only through files can they get there: the key lies in one for an instant, sealed with a
-        password that is drawn for it.
+        `ssl` only loads files, so the key is briefly written, encrypted with a random password.
 
         Raises:
-            ConfigError: they could not be written; the contexts are as they were.
+            ConfigError: the temporary files could not be written; the contexts are unchanged.
         """
         password = secrets.token_bytes(24).hex()
         try:
@@ -484,28 +485,30 @@ class Credentials:
             ) from None
 
 
-def _own(file: Path, node: str, now_wall: float, tag: str | None) -> Chain:
-    """The certificate in a file, if it is of use to this node now.
+def _read_own_chain(file: Path, node: str, now_wall: float, tag: str | None) -> Chain:
+    """Load a certificate and check that it is valid for this node now.
 
     Raises:
         ConfigError: as `Chain.read`; or as `Credentials.issued`.
     """
-    found = Chain.read(file)
-    if tag is not None and found.tag != tag:
+    loaded = Chain.read(file)
+    if tag is not None and loaded.tag != tag:
         raise ConfigError(f"certificate {file} is of another swarm; restart the node to join it")
-    if found.owner.node != node:
+    if loaded.owner.node != node:
         raise ConfigError(
-            f"certificate {file} is for node {found.owner.node}, but this node is {node}; have one "
-            "issued for the request that `p2pfl id` prints here, or give the right --state-dir"
+            f"certificate {file} is for node {loaded.owner.node}, but this node is {node}; have "
+            "one issued for the request that `p2pfl id` prints here, or give the right "
+            "--state-dir"
         )
-    since, until = found.leaf.not_valid_before_utc.timestamp(), found.owner.until
+    since, until = loaded.leaf.not_valid_before_utc.timestamp(), loaded.owner.until
     if not since <= now_wall <= until:
         raise ConfigError(
-            f"certificate {file} is valid from {format_utc(since)} to {format_utc(until)}, the clock of this "
-            f"device says {format_utc(now_wall)}; if that is wrong, set it (`timedatectl set-ntp true`); "
-            "else have a new one issued (`p2pfl id`, `p2pfl cert issue`)"
+            f"certificate {file} is valid from {format_utc(since)} to {format_utc(until)}, the "
+            f"clock of this device says {format_utc(now_wall)}; if that is wrong, set it "
+            "(`timedatectl set-ntp true`); else have a new one issued (`p2pfl id`, `p2pfl cert "
+            "issue`)"
         )
-    return found
+    return loaded
 
 
 def _context(protocol: int, chain: Chain) -> ssl.SSLContext:

@@ -1,14 +1,13 @@
-"""Checkpoints: a node's state as sealed safetensors files, and a trained model as one for others.
+"""Checkpoints as checksummed safetensors files, and the export of a trained model.
 
     8 bytes   length of the header
     header    JSON, padded to 8 bytes: `__metadata__` (who, when, ages, checksum), then the tensors
     data      the weights in the layout's order, then `p2pfl:momentum` and `p2pfl:previous` if used
 
-Rules of the file: the newest checkpoint and the one before are kept, and at every instant a good
-one has one of the two names; a file counts only if every byte of it is as it was written. The
-checksum (BLAKE2b, RFC 7693: fast without special instructions) covers the whole file and stands at
-a fixed place inside it; it is taken with zeros in that place. The model is never copied: bytes go
-from the vector to the file, and back, chunk by chunk.
+The two most recent checkpoints are kept, and one of them is valid at every instant. A checksum
+(BLAKE2b, RFC 7693: fast without special instructions) covers the whole file; it is stored at a
+fixed offset and computed with zeros in its place. Vectors are read and written in chunks, without a
+copy of the model.
 
 The format is https://github.com/huggingface/safetensors.
 """
@@ -47,24 +46,24 @@ NEWEST = "checkpoint.safetensors"
 PREVIOUS = "checkpoint.previous.safetensors"
 FORMAT = "p2pfl-checkpoint-1"
 METADATA = "__metadata__"  # the one name that safetensors itself reserves
-RESERVED = "p2pfl:"  # begins what is no parameter; a parameter of such a name is refused
+RESERVED = "p2pfl:"  # prefix of tensors that are not parameters
 HEADER_BYTES_MAX = 100_000_000
-"""What the safetensors library allows; a damaged length beyond it is not even read."""
+"""The limit of the safetensors library; a longer header is rejected unread."""
 
-_OPENING = b'{"__metadata__":{"blake2b":"'
-_NO_SEAL = b"0" * 32
-_SEAL = slice(8 + len(_OPENING), 8 + len(_OPENING) + len(_NO_SEAL))
+_HEADER_PREFIX = b'{"__metadata__":{"blake2b":"'
+_ZERO_CHECKSUM = b"0" * 32
+_CHECKSUM_SLICE = slice(8 + len(_HEADER_PREFIX), 8 + len(_HEADER_PREFIX) + len(_ZERO_CHECKSUM))
 _COUNTS = ("age", "own_steps", "cycles")
 
 
 @dataclass(frozen=True, slots=True)
 class CheckpointFile:
-    """A checkpoint as it was read.
+    """A loaded checkpoint.
 
     Attributes:
-        path: where it lay.
+        path: the file that it was read from.
         layout: names and shapes; every dtype is float32, as the file has it.
-        saved: the node's state; without momentum and previous where only the model was asked for.
+        saved: the node's state; lacks momentum and previous weights if read with `training=False`.
         about: format, swarm, layout, node, incarnation, age, own_steps, cycles, peers (JSON),
             saved_at (ISO 8601), p2pfl (version), blake2b (checksum).
     """
@@ -78,13 +77,13 @@ class CheckpointFile:
 class Checkpoints:
     """The two checkpoints of one state directory: the `Store` of a real node.
 
-    Nothing is read or written yet.
+    The constructor does no I/O.
 
     Args:
-        directory: exists, and nobody else writes to it.
-        layout: of the model.
-        swarm, node, incarnation: of this node, for the metadata.
-        wall: seconds since 1970.
+        directory: must exist and have no other writer.
+        layout: the model's parameter layout.
+        swarm, node, incarnation: stored as metadata.
+        wall: returns Unix seconds.
 
     Raises:
         ConfigError: a parameter has a name that cannot be written.
@@ -108,15 +107,15 @@ class Checkpoints:
         self._about = {"format": FORMAT, "swarm": swarm, "layout": layout.digest, "node": node}
         self._about |= {"incarnation": str(incarnation), "p2pfl": __version__}
         self._wall = wall
-        # a save that was cancelled at shutdown may still run in its thread when the last one comes
-        self._saving = Lock()
+        # a save cancelled at shutdown may still be running when the final save starts
+        self._save_lock = Lock()
         self._is_newest_good: bool | None = None
 
     def load(self) -> Checkpoint | None:
-        """The newest state that can be read, or None if none was ever saved.
+        """Load the newest valid checkpoint; None if none was ever saved.
 
         Raises:
-            StateError: every file there is damaged, or the newest is of another swarm or model.
+            StateError: all files are damaged, or the newest belongs to another swarm or model.
         """
         found = newest(self._newest.parent)
         self._is_newest_good = found is not None and found.path == self._newest
@@ -125,17 +124,17 @@ class Checkpoints:
         theirs, ours = ((who["swarm"], who["layout"]) for who in (found.about, self._about))
         if theirs != ours or found.layout.size != self._layout.size:
             raise StateError(
-                f"{found.path} is of swarm '{theirs[0]}', model {theirs[1]}, "
-                f"but this node is of swarm "
-                f"'{ours[0]}', model {ours[1]}; give another --state-dir, or delete that file"
+                f"{found.path} belongs to swarm '{theirs[0]}', model {theirs[1]}, but this node "
+                f"has swarm '{ours[0]}', model {ours[1]}; give another --state-dir, or delete that "
+                "file"
             )
         return found.saved
 
     def save(self, saved: Checkpoint) -> None:
         """Write a checkpoint atomically; the present one becomes the previous.
 
-        The vectors are read chunk by chunk: one that changes meanwhile is saved as a mixture of
-        before and after, in a sound file.
+        A vector that changes during the call is saved as a mixture of old and new chunks; the file
+        is still valid.
 
         Raises:
             OSError: it could not be written; the previous one is intact, nothing is left behind.
@@ -151,7 +150,7 @@ class Checkpoints:
         about["saved_at"] = datetime.fromtimestamp(self._wall(), UTC).isoformat(timespec="seconds")
         if saved.peers:
             about["peers"] = json.dumps(dict(saved.peers))
-        with self._saving:
+        with self._save_lock:
             if self._is_newest_good is None:
                 try:
                     self._is_newest_good = bool(read(self._newest, training=False))
@@ -165,12 +164,12 @@ class Checkpoints:
 
 
 def newest(directory: Path, *, training: bool = True) -> CheckpointFile | None:
-    """The newest good checkpoint of a directory, None if there is none at all.
+    """Load the newest valid checkpoint of a directory; None if it has no checkpoint files.
 
     Safe while a node writes there. `training` as in `read`.
 
     Raises:
-        StateError: there are checkpoints, and none of them is good.
+        StateError: all checkpoint files are damaged.
     """
     reasons = []
     for path in (directory / NEWEST, directory / PREVIOUS):
@@ -188,7 +187,7 @@ def newest(directory: Path, *, training: bool = True) -> CheckpointFile | None:
     if reasons:
         raise StateError(
             f"no checkpoint can be used: {'; '.join(reasons)}; delete the checkpoint files of "
-            f"{directory} to start without history (the node then adopts a neighbour's model)"
+            f"{directory} to start without history (the node then catches up from a neighbour)"
         )
     return None
 
@@ -222,13 +221,13 @@ def write(
     for chunk in chain([header], *map(_chunks, (weights, *more.values()))):
         digest.update(chunk)
         file.write(chunk)
-    file.seek(_SEAL.start)
+    file.seek(_CHECKSUM_SLICE.start)
     file.write(digest.hexdigest().encode())
 
 
 def _header(about: Mapping[str, str], shapes: Mapping[str, tuple[int, ...]]) -> bytes:
-    """The beginning of a file, its length included, with zeros for the checksum."""
-    fields: dict[str, Any] = {METADATA: {"blake2b": _NO_SEAL.decode(), **about}}
+    """Encode the length prefix and header, with zeros in place of the checksum."""
+    fields: dict[str, Any] = {METADATA: {"blake2b": _ZERO_CHECKSUM.decode(), **about}}
     start = 0
     for name, shape in shapes.items():
         end = start + 4 * math.prod(shape)
@@ -241,12 +240,12 @@ def _header(about: Mapping[str, str], shapes: Mapping[str, tuple[int, ...]]) -> 
 
 def _chunks(vector: Vector) -> Iterator[bytes]:
     for at in chunks(vector.size):
-        # a copy of one chunk: what is hashed is what is written, whatever the owner does meanwhile
+        # copy the chunk, so that the hashed and the written bytes are the same
         yield np.asarray(vector[at], "<f4").tobytes()
 
 
 def read(path: Path, *, training: bool = True) -> CheckpointFile:
-    """Read a checkpoint and check every byte of it.
+    """Read a checkpoint and verify its checksum.
 
     Args:
         path: the file.
@@ -254,7 +253,7 @@ def read(path: Path, *, training: bool = True) -> CheckpointFile:
 
     Raises:
         OSError: it cannot be read.
-        StateError: it is not, byte for byte, what was written; the text says what was found.
+        StateError: the file is damaged; the message says how.
     """
     try:
         with open_nonblocking(path) as file:
@@ -266,32 +265,32 @@ def read(path: Path, *, training: bool = True) -> CheckpointFile:
 
 
 def _read(path: Path, file: BinaryIO, total: int, *, training: bool) -> CheckpointFile:
-    """As `read`; raises what Python raises where something is not as it was written."""
+    """Implement `read`; a damaged file raises a built-in exception."""
     length = int.from_bytes(file.read(8), "little")
-    if not _SEAL.stop < length <= min(total - 8, HEADER_BYTES_MAX):
+    if not _CHECKSUM_SLICE.stop < length <= min(total - 8, HEADER_BYTES_MAX):
         raise ValueError(f"its header would have {length} bytes, the file has {total}")
     header = length.to_bytes(8, "little") + file.read(length)
     fields = from_json(header[8:])
     about = {str(name): str(text) for name, text in fields.pop(METADATA).items()}
     shapes = {name: tuple(map(int, tensor["shape"])) for name, tensor in fields.items()}
-    # no header is believed that a node would not write with the same words
-    header = header[: _SEAL.start] + _NO_SEAL + header[_SEAL.stop :]
+    # accept only a header that encodes back to the same bytes
+    header = header[: _CHECKSUM_SLICE.start] + _ZERO_CHECKSUM + header[_CHECKSUM_SLICE.stop :]
     if _header({k: text for k, text in about.items() if k != "blake2b"}, shapes) != header:
         raise ValueError("its header is not as p2pfl writes it")
     if "run" in about:  # the key in p2pfl 0.1
         about["swarm"] = about.pop("run")
     if missing := {"blake2b", "format", "swarm", "layout", *_COUNTS} - about.keys():
-        raise ValueError(f"its header does not tell {min(missing)}")
+        raise ValueError(f"its header lacks {min(missing)}")
     if 8 + length + 4 * sum(map(math.prod, shapes.values())) != total:
         raise ValueError(f"it has {total} bytes, which is not the sum of its tensors")
 
     entries = [Entry(*each) for each in shapes.items() if not each[0].startswith(RESERVED)]
     layout = Layout(tuple(entries))
     digest, more = blake2b(header, digest_size=16), {}
-    weights = _vector(file, layout.size, digest)
+    weights = _read_vector(file, layout.size, digest)
     if training:
         for name in [name for name in shapes if name.startswith(RESERVED)]:
-            more[name.removeprefix(RESERVED)] = _vector(file, math.prod(shapes[name]), digest)
+            more[name.removeprefix(RESERVED)] = _read_vector(file, math.prod(shapes[name]), digest)
     else:
         while chunk := file.read(1 << 20):
             digest.update(chunk)
@@ -311,36 +310,36 @@ def _read(path: Path, file: BinaryIO, total: int, *, training: bool) -> Checkpoi
     return CheckpointFile(path, layout, saved, about)
 
 
-def _vector(file: BinaryIO, size: int, digest: blake2b) -> Vector:
+def _read_vector(file: BinaryIO, size: int, digest: blake2b) -> Vector:
     vector = np.empty(size, "<f4")
     for at in chunks(size):
-        room = vector[at].data.cast("B")
-        if file.readinto(room) != room.nbytes:  # type: ignore[attr-defined]
+        buffer = vector[at].data.cast("B")
+        if file.readinto(buffer) != buffer.nbytes:  # type: ignore[attr-defined]
             raise ValueError("it became shorter while it was read")
-        digest.update(room)
+        digest.update(buffer)
     return vector.astype(np.float32, copy=False)
 
 
-# --- for others ---------------------------------------------------------------------------------
+# --- export --------------------------------------------------------------------------------------
 
 
 def export(state_dir: Path, out: Path, *, overwrite: bool = False) -> CheckpointFile:
-    """Write the newest good checkpoint's model to a file with its parameter names and shapes.
+    """Export the model of the newest valid checkpoint, with its parameter names and shapes.
 
-    The state directory is only read, so a node may be running in it; the output appears whole or
-    not at all. Values are float32, as nodes mix them. The metadata (swarm, layout, age, ...) is
-    safetensors' own, and in an `.npz` the JSON text of the array `__metadata__`.
+    A node may be running in the state directory, and the output is written atomically. Values are
+    float32. The metadata (swarm, layout, age, ...) goes into the safetensors header, or as JSON
+    into the array `__metadata__` of an `.npz`.
 
     Args:
-        state_dir: of a node, running or not.
+        state_dir: the node's state directory.
         out: ends in `.safetensors` or `.npz`.
         overwrite: whether an existing `out` may be replaced.
 
     Returns:
-        What was exported, to tell the user.
+        The exported checkpoint.
 
     Raises:
-        ConfigError: unknown ending, nothing to export, or `out` cannot be written; nothing was.
+        ConfigError: the suffix is unknown, there is no checkpoint, or `out` cannot be written.
         StateError: every checkpoint is damaged.
     """
     if out.suffix.lower() not in (".safetensors", ".npz"):
@@ -349,7 +348,7 @@ def export(state_dir: Path, out: Path, *, overwrite: bool = False) -> Checkpoint
         if out.is_dir() or (out.exists() and not overwrite):
             fix = "give another name" if out.is_dir() else "give another name, or --overwrite"
             raise ConfigError(f"{out} exists; {fix}")
-        # unlike Path.resolve, it takes a link to itself for what it is
+        # unlike Path.resolve, realpath tolerates symlink loops
         if realpath(out) in (realpath(state_dir / name) for name in (NEWEST, PREVIOUS)):
             raise ConfigError(f"{out} is one of the node's own checkpoints; give another name")
         if not out.parent.is_dir():
@@ -370,7 +369,7 @@ def export(state_dir: Path, out: Path, *, overwrite: bool = False) -> Checkpoint
             if out.suffix.lower() == ".npz":
                 _write_npz(file, found, about)
             else:
-                # "pt" is what model loaders of the torch world ask for; it changes no byte of data
+                # PyTorch model loaders require the format "pt"; the data is the same
                 write(file, found.layout, found.saved.weights, {"format": "pt", **about})
     except OSError as error:
         raise ConfigError(f"cannot export {state_dir} to {out}: {error.strerror}") from error

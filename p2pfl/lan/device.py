@@ -1,14 +1,12 @@
-"""What a device is like: the time of day, its battery, the load of others, its energy.
+"""Sampling of the device's local time, battery, CPU load and energy use.
 
-    time      of the device's own zone, as its clock on the wall shows it
-    battery   psutil; where there is none, or it does not tell, the device is on AC
-    load      psutil: all that the processor cores did since the last look, less our own part
-    energy    Linux's power capping (RAPL): what the machine's own counters say, where they may be
-              read; estimated nowhere. The platform's counter ("psys") where there is one, else all
-              processor packages and the memory beside them.
+    time      in the device's time zone
+    battery   psutil; a device without battery information counts as on AC
+    load      psutil: CPU use since the previous sample, excluding this process
+    energy    Linux RAPL counters, if readable, and never estimated: the platform counter
+              ("psys") if present, else all CPU packages plus DRAM
 
-Rule of the file: reading only, of files that others write; what cannot be read is not known. psutil
-is needed only by who asks for what it tells.
+Unreadable values are reported as unknown. psutil is needed only for battery and load.
 """
 
 from __future__ import annotations
@@ -29,7 +27,7 @@ POWERCAP = Path("/sys/class/powercap")
 
 
 def psutil_for(config: ThrottleConfig) -> Any:
-    """The package psutil, where something is asked for that it tells; else None.
+    """Import psutil if the configuration needs it; otherwise return None.
 
     Raises:
         ConfigError: it is needed and not installed.
@@ -46,7 +44,7 @@ def psutil_for(config: ThrottleConfig) -> Any:
 
 
 def _local_time() -> time.struct_time:
-    """As the clock on the wall shows it, also after the device has travelled to another zone."""
+    """The local time, following changes of the device's time zone."""
     time.tzset()
     return time.localtime()
 
@@ -55,9 +53,9 @@ class Device:
     """The `DeviceMonitor` of a real device.
 
     Args:
-        config: what will be asked.
-        powercap: where Linux shows its energy counters.
-        local_time: of the device's zone.
+        config: selects what is sampled.
+        powercap: the directory of Linux's energy counters.
+        local_time: returns the local time.
 
     Raises:
         ConfigError: psutil is needed and not installed.
@@ -74,18 +72,18 @@ class Device:
         self._local_time = local_time
         self._energy = Energy(powercap)
         self._psutil = psutil_for(config)
-        self._own = self._psutil and self._psutil.Process()
-        self.sample()  # loads are between two looks
+        self._process = self._psutil and self._psutil.Process()
+        self.sample()  # load is measured between two samples
 
     def sample(self) -> DeviceState:
-        """What it is like now."""
+        """Measure the current state of the device."""
         at, load, battery = self._local_time(), None, None
         if self._config.only_when_load_below is not None:
-            own = self._own.cpu_percent(interval=None) / (self._psutil.cpu_count() or 1)
+            own = self._process.cpu_percent(interval=None) / (self._psutil.cpu_count() or 1)
             others = self._psutil.cpu_percent(interval=None) - own
             load = float(min(max(others, 0.0), 100.0)) / 100
         if self._config.only_on_ac:
-            # psutil leaves it out where the system has nothing of the kind
+            # psutil lacks this function on some platforms
             battery = getattr(self._psutil, "sensors_battery", lambda: None)()
         return DeviceState(
             minute=at.tm_wday * DAY_MIN + 60 * at.tm_hour + at.tm_min + at.tm_sec / 60,
@@ -96,35 +94,35 @@ class Device:
 
 
 class Energy:
-    """What the machine took since this was made, by its own counters.
+    """Measures the machine's energy use since construction.
 
     Args:
-        powercap: the folder that Linux shows them in.
+        powercap: the directory of Linux's energy counters.
     """
 
     def __init__(self, powercap: Path) -> None:
-        self._taken_uj = 0
+        self._total_uj = 0
         found: dict[str, list[Path]] = {}
         for zone in sorted(powercap.glob("intel-rapl:*")):
             with suppress(OSError):
                 name = (zone / "name").read_text().strip().partition("-")[0]
                 found.setdefault(name, []).append(zone)
-        # cores and uncore are parts of their package, and it of the platform
+        # avoid double counting: the platform includes packages, which include their cores
         packages = found.get("package", [])
         zones = found.get("psys") or packages + (found.get("dram", []) if packages else [])
         self._last_uj = dict.fromkeys(zones, -1)
         self.joules()
 
     def joules(self) -> float | None:
-        """The sum, or None if the machine does not tell."""
+        """The total energy used, or None if the counters are unavailable."""
         try:
             for zone, last_uj in self._last_uj.items():
                 now_uj = int((zone / "energy_uj").read_text())
                 if now_uj < last_uj:
-                    # it begins again at 0 beyond its range
+                    # the counter wrapped around
                     last_uj -= int((zone / "max_energy_range_uj").read_text())
-                self._taken_uj += now_uj - last_uj if last_uj != -1 else 0
+                self._total_uj += now_uj - last_uj if last_uj != -1 else 0
                 self._last_uj[zone] = now_uj
         except (OSError, ValueError):
             self._last_uj = {}
-        return self._taken_uj / 1e6 if self._last_uj else None
+        return self._total_uj / 1e6 if self._last_uj else None

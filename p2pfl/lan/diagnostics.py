@@ -1,12 +1,10 @@
-"""Explains why two nodes do not see each other, and what to do about it: `p2pfl doctor`.
+"""Network diagnostics for `p2pfl doctor`: why two nodes do not connect, and how to fix it.
 
-From the inside out: the interfaces of this device, multicast on them, whether our own announcement
-comes back, whether our port takes connections, and who else is there: of another swarm, of another
-model, of a swarm with another key, or visible and yet unreachable. Nodes never compare their
-clocks; only certificates do, so a wrong one is found where it keeps two nodes of a swarm with a key
-apart.
+The checks cover local interfaces, multicast, the echo of an own announcement, inbound connections,
+and then each peer: its swarm, model, key, version and reachability. Nodes never compare clocks, so
+a wrong clock shows only as an invalid certificate.
 
-Rule of the file: a check never fails, it finds; and every `wrong` finding comes with its fix.
+Checks return findings instead of raising, and every `wrong` finding includes a fix.
 """
 
 from __future__ import annotations
@@ -41,7 +39,7 @@ Grade: TypeAlias = Literal["ok", "info", "wrong"]
 
 BROWSE_S, ECHO_S = 3.0, 2.0
 SETTLED_S = 20.0
-"""In so long every neighbour of a node has asked it for an exchange."""
+"""Uptime after which every neighbour should have initiated an exchange."""
 
 _MDNS_PORT, _GROUP, _GROUP6 = 5353, "224.0.0.251", "ff02::fb"
 _PROBE = "_p2pfl-probe._tcp.local."
@@ -66,17 +64,17 @@ both families | ok | addresses | IPv4 and IPv6
 link-local | info | addresses | only link-local addresses: nodes must be on the same cable or radio
 one family | info | addresses | {has} only: nodes that have only {lacks} cannot be reached
 joins | ok | multicast | {name} joins {group}
-joins not | wrong | multicast | {name} joins {group} not: {why}
+cannot join | wrong | multicast | {name} cannot join {group}: {why}
     → choose another interface with --interface, or name peers with --peer HOST:PORT
-too many groups | wrong | multicast | {name} joins {group} not: {why}
+too many groups | wrong | multicast | {name} cannot join {group}: {why}
     → raise the limit: `sudo sysctl net.ipv4.igmp_max_memberships=256`
-heard | ok | announcement | own announcement on {name} ({voice}) is heard back
-unheard | wrong | announcement | own announcement on {name} ({voice}) is not heard back
+heard | ok | announcement | own announcement on {name} ({source}) is heard back
+unheard | wrong | announcement | own announcement on {name} ({source}) is not heard back
     → allow multicast DNS in this device's firewall: `sudo ufw allow 5353/udp`, or
     `sudo firewall-cmd --permanent --add-service=mdns && sudo firewall-cmd --reload`
 connects | ok | connections | {host} takes connections of this device; whether a firewall keeps
     others out shows only while a node runs here
-connects not | wrong | connections | {host} does not take connections: {why}
+cannot connect | wrong | connections | {host} does not take connections: {why}
     → allow incoming TCP connections of p2pfl in this device's firewall
 barred | wrong | connections | {who} cannot connect to this device's node, and nobody ever has
     → a firewall of this device drops what comes in: allow TCP {port} ({allow})
@@ -95,7 +93,7 @@ other swarm | info | peer | {who} is of another swarm, '{theirs}'
     → if it should learn with this one, start both with --swarm {swarm}
 open swarm | info | peer | {who} is of an open swarm, '{theirs}'
     → if it should learn with this one, give it the key too
-keyed swarm | info | peer | {who} is of a swarm with a key ({theirs}), looked at without one
+keyed swarm | info | peer | {who} is of a swarm with a key ({theirs}), but no key was given
     → if it should learn with this one, start both, and this command, with that key ({key})
 other key | info | peer | {who} is of a swarm with another key ({theirs})
     → if it should learn with this one, give both devices the same key: `p2pfl key show`
@@ -107,7 +105,7 @@ answers | ok | {topic} | {who} answers at {where}
 
 clock | wrong | {topic} | {why}
     → set the clocks of both devices (`timedatectl set-ntp true`); in a strict swarm the certificate
-    may also have ended: `p2pfl id` there, then `p2pfl cert issue`
+    may also have expired: `p2pfl id` there, then `p2pfl cert issue`
 keyed | wrong | {topic} | {why}
     → it is in a swarm with a key: give the same to this command ({key})
 foreign | wrong | {topic} | {why}
@@ -127,13 +125,15 @@ unreachable | wrong | {topic} | {why}
 stranger | wrong | {topic} | {why}
     → something else has taken that port: restart the node there with another --port
 """
-"""Check, verdict, topic and text; below, the fix. The last ones are outcomes of asking an address
-(`status_request.HOW`); of several reasons why a node does not answer the first is told."""
+"""One entry per finding: name, verdict, topic and text, then the fix after an arrow.
+
+The last group holds the outcomes of a status request (`status_request.OUTCOME_TEXTS`) by priority.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One thing that was looked at.
+    """The result of one check.
 
     Attributes:
         topic: what it is about, in a word or two.
@@ -148,22 +148,22 @@ class Finding:
     fix: str = ""
 
 
-def _found(check: str, *, port: int = 0, **facts: object) -> Finding:
-    """The finding of that name in `FINDINGS`, with its facts."""
+def _finding(check: str, *, port: int = 0, **facts: object) -> Finding:
+    """Build the finding named `check` from its template in `FINDINGS`."""
     topic, verdict, text, fix = _TABLE[check]
     commands = f"`sudo ufw allow {port}/tcp`, or `sudo firewall-cmd --add-port={port}/tcp`"
     facts |= {"port": port, "allow": commands, "key": _KEY}
     return Finding(topic.format(**facts), verdict, text.format(**facts), fix.format(**facts))
 
 
-def _parsed(table: str) -> Iterator[tuple[str, tuple[str, Any, str, str]]]:
+def _parse_findings(table: str) -> Iterator[tuple[str, tuple[str, Any, str, str]]]:
     for entry in re.split(r"\n+(?=\S)", table.strip()):
         head, _, fix = " ".join(entry.split()).partition(" → ")
         check, verdict, topic, text = head.split(" | ")
         yield check, (topic, verdict, text, fix)
 
 
-_TABLE = dict(_parsed(FINDINGS))
+_TABLE = dict(_parse_findings(FINDINGS))
 
 
 def exit_code(findings: Iterable[Finding]) -> int:
@@ -172,7 +172,7 @@ def exit_code(findings: Iterable[Finding]) -> int:
 
 
 def render(findings: Iterable[Finding]) -> str:
-    """One line for each finding, and under it the fix where there is one."""
+    """Format findings as text: one line each, followed by the fix if there is one."""
     lines: list[str] = []
     for finding in findings:
         lines.append(f"{finding.verdict:<6}{finding.topic}: {printable(finding.text)}")
@@ -191,58 +191,60 @@ async def diagnose(
     seconds: float = BROWSE_S,
     credentials: Credentials | None = None,
 ) -> list[Finding]:
-    """Look at everything that can keep nodes apart; takes a little longer than `seconds`.
+    """Run all checks; takes slightly longer than `seconds`.
 
     Args:
-        interfaces: what `--interface` says; empty looks at the default choice.
-        port: where the local node serves; None looks for a local node by mDNS.
+        interfaces: the values of `--interface`; empty selects the defaults.
+        port: the local node's port; None finds the node by mDNS.
         swarm, layout, version: what peers are compared with; None takes it from a local node.
-        seconds: how long peers are listened for.
-        credentials: of a swarm with a key; peers are then compared with its tag, not with `swarm`.
+        seconds: how long to browse for peers.
+        credentials: if given, peers are compared with their tag instead of `swarm`.
     """
     swarm = swarm if credentials is None else keyed_name(credentials.tag)
     try:
         found = survey(interfaces)
     except NetworkError as error:
-        return [_found("unknown", why=error)]
+        return [_finding("unknown", why=error)]
     used = [interface for interface in found if interface.verdict is Verdict.USED]
     # First of all, since the other checks open the mDNS port themselves.
     findings = [*interface_findings(found), daemon_finding()]
     if not used:
         return findings
-    voices = [(interface, voice) for interface in used for voice in multicast_addresses(interface)]
+    sources = [
+        (interface, source) for interface in used for source in multicast_addresses(interface)
+    ]
     async with asyncio.TaskGroup() as group:
-        listening = group.create_task(_seen(seconds, interfaces))
-        echoes = [group.create_task(echo_finding(*each)) for each in voices]
-    findings += [family_finding(used), *(multicast_finding(*each) for each in voices)]
+        listening = group.create_task(_browse(seconds, interfaces))
+        echoes = [group.create_task(echo_finding(*each)) for each in sources]
+    findings += [family_finding(used), *(multicast_finding(*each) for each in sources)]
     findings += [echo.result() for echo in echoes]
 
-    mine = {scoped(address) for interface in found for address in interface.addresses}
+    local_ips = {scoped(address) for interface in found for address in interface.addresses}
     hosts = [str(a.ip) for interface in used for a in interface.addresses if not a.is_link_local]
     local: list[PeerAnnouncement] = []
     others: list[PeerAnnouncement] = []
     for peer in listening.result():
         # a copy of its state on another device is announced under the same name
-        here = tuple(address for address in peer.addresses if parse(address)[0] in mine)
+        here = tuple(address for address in peer.addresses if parse(address)[0] in local_ips)
         is_local = bool(here) and swarm in (None, peer.swarm)
         (local if is_local else others).append(replace(peer, addresses=here) if is_local else peer)
     if port is not None:
         local = [PeerAnnouncement(tuple(join(host, port) for host in hosts))]
-    answers = await request_statuses([a for peer in local for a in peer.addresses], credentials)
-    ours = next((answer for answer in answers if answer.outcome == "node"), None)
+    replies = await request_statuses([a for peer in local for a in peer.addresses], credentials)
+    ours = next((reply for reply in replies if reply.outcome == "node"), None)
     if port is not None and ours is not None:
-        told = ours.text("node"), swarm or ours.text("swarm"), layout or ours.text("layout")
-        local = [PeerAnnouncement(local[0].addresses, *told, name=ours.text("name"))]
-    findings += [reachability_finding(peer, answers, "this device's node") for peer in local]
+        reported = ours.text("node"), swarm or ours.text("swarm"), layout or ours.text("layout")
+        local = [PeerAnnouncement(local[0].addresses, *reported, name=ours.text("name"))]
+    findings += [reachability_finding(peer, replies, "this device's node") for peer in local]
     if not local:
         findings += [await listener_finding(host) for host in hosts]
     if len({(peer.swarm, peer.layout, peer.version) for peer in local}) == 1:
-        # Nodes of several kinds on this device would leave open whom to compare with.
+        # Compare with the local nodes only if they agree with each other.
         swarm, layout = swarm or local[0].swarm, layout or local[0].layout
         version = version or local[0].version
     findings += await peer_findings(others, swarm, layout, version, seconds, credentials, ours)
     if credentials is not None and credentials.is_strict:
-        findings.append(_found("time", now=format_utc(time.time())))
+        findings.append(_finding("time", now=format_utc(time.time())))
     return findings
 
 
@@ -250,62 +252,64 @@ async def diagnose(
 
 
 def interface_findings(found: Sequence[Interface]) -> list[Finding]:
-    """Which interfaces are used, which are skipped, and why."""
+    """Report which interfaces are used, and why the others are skipped."""
     checks = {Verdict.USED: "used"}
     checks |= dict.fromkeys((Verdict.LOOPBACK, Verdict.VIRTUAL, Verdict.TUNNEL), "optional")
-    findings = [_found(checks.get(one.verdict, "skipped"), it=one) for one in found]
+    findings = [_finding(checks.get(one.verdict, "skipped"), it=one) for one in found]
     try:
         usable(found)
     except NetworkError as error:
         why, _, fix = str(error).partition("; ")
-        findings.append(_found("unusable", why=why, fix=fix))
+        findings.append(_finding("unusable", why=why, fix=fix))
     return findings
 
 
 def daemon_finding() -> Finding:
-    """Whether the mDNS port can be shared; another responder on it is fine."""
+    """Check that the mDNS port is free or can be shared."""
     sharing = socket.SO_REUSEADDR, getattr(socket, "SO_REUSEPORT", socket.SO_REUSEADDR)
     for check, options in {"port free": (), "port shared": sharing}.items():
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe, suppress(OSError):
             for option in options:
                 probe.setsockopt(socket.SOL_SOCKET, option, 1)
             probe.bind(("", _MDNS_PORT))
-            return _found(check)
-    return _found("port taken")
+            return _finding(check)
+    return _finding("port taken")
 
 
 def family_finding(used: Sequence[Interface]) -> Finding:
-    """Which of IPv4 and IPv6 this device can offer its peers."""
+    """Report which of IPv4 and IPv6 this device offers."""
     addresses = [a for interface in used for a in interface.addresses if not a.is_link_local]
     families = {f"IPv{address.version}" for address in addresses}
     if len(families) != 1:
-        return _found("both families" if families else "link-local")
-    return _found("one family", has=min(families), lacks=min({"IPv4", "IPv6"} - families))
+        return _finding("both families" if families else "link-local")
+    return _finding("one family", has=min(families), lacks=min({"IPv4", "IPv6"} - families))
 
 
-def multicast_finding(interface: Interface, voice: str) -> Finding:
-    """Whether an interface joins the group of mDNS of one of its addresses' family."""
-    facts: dict[str, Any] = {"name": interface.name, "group": _GROUP6 if ":" in voice else _GROUP}
-    family = socket.AF_INET6 if ":" in voice else socket.AF_INET
+def multicast_finding(interface: Interface, source: str) -> Finding:
+    """Check that an interface can join the mDNS group of the address family of `source`."""
+    facts: dict[str, Any] = {"name": interface.name, "group": _GROUP6 if ":" in source else _GROUP}
+    family = socket.AF_INET6 if ":" in source else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
             if family == socket.AF_INET6:
                 group = socket.inet_pton(family, _GROUP6) + struct.pack("@I", interface.index)
                 probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_JOIN_GROUP, group)
             else:
-                group = socket.inet_aton(_GROUP) + socket.inet_aton(voice)
+                group = socket.inet_aton(_GROUP) + socket.inet_aton(source)
                 probe.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, group)
     except OSError as error:
         is_full = error.errno == errno.ENOBUFS
-        return _found("too many groups" if is_full else "joins not", why=error.strerror, **facts)
-    return _found("joins", **facts)
+        return _finding(
+            "too many groups" if is_full else "cannot join", why=error.strerror, **facts
+        )
+    return _finding("joins", **facts)
 
 
-async def echo_finding(interface: Interface, voice: str) -> Finding:
-    """Whether a service announced at this address is heard by a second listener there."""
+async def echo_finding(interface: Interface, source: str) -> Finding:
+    """Check that a service announced from `source` reaches a second listener on that address."""
     heard = asyncio.Event()
     name = f"{secrets.token_hex(8)}.{_PROBE}"
-    service = AsyncServiceInfo(_PROBE, name, port=9, server=name, parsed_addresses=[voice])
+    service = AsyncServiceInfo(_PROBE, name, port=9, server=name, parsed_addresses=[source])
 
     def changed(
         zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange
@@ -315,23 +319,23 @@ async def echo_finding(interface: Interface, voice: str) -> Finding:
 
     try:
         async with (
-            AsyncZeroconf(interfaces=[voice]) as listener,
-            AsyncZeroconf(interfaces=[voice]) as speaker,
+            AsyncZeroconf(interfaces=[source]) as listener,
+            AsyncZeroconf(interfaces=[source]) as announcer,
             AsyncServiceBrowser(
                 listener.zeroconf, _PROBE, handlers=[changed], question_type=DNSQuestionType.QM
             ),
             asyncio.timeout(ECHO_S),
         ):
             await listener.zeroconf.async_wait_for_start()
-            await speaker.async_register_service(service, cooperating_responders=True)
+            await announcer.async_register_service(service, cooperating_responders=True)
             await heard.wait()
     except (OSError, TimeoutError, ZeroconfError):
-        return _found("unheard", name=interface.name, voice=voice)
-    return _found("heard", name=interface.name, voice=voice)
+        return _finding("unheard", name=interface.name, source=source)
+    return _finding("heard", name=interface.name, source=source)
 
 
 async def listener_finding(host: str) -> Finding:
-    """Whether a listener at this address takes a connection, from this device."""
+    """Check that a listener on `host` accepts a connection from this device."""
     try:
         server = await asyncio.start_server(lambda _, writer: writer.close(), host, 0)
         async with server, asyncio.timeout(status_request.STATUS_S):
@@ -339,45 +343,45 @@ async def listener_finding(host: str) -> Finding:
             writer.close()
             await writer.wait_closed()
     except (OSError, TimeoutError) as error:
-        return _found("connects not", host=host, why=error or "no answer")
-    return _found("connects", host=host)
+        return _finding("cannot connect", host=host, why=error or "no answer")
+    return _finding("connects", host=host)
 
 
 def own_findings(ours: StatusReply, theirs: Iterable[StatusReply]) -> list[Finding]:
-    """What the status of this device's node and those of others tell of this device.
+    """Detect a copied identity or a local firewall from the status of this node and its peers.
 
-    No firewall drops what a device sends to itself, so that others cannot connect to it is seen by
-    their attempts: sure it is where some failed and nobody ever came through.
+    Firewalls pass local traffic, so one is inferred when peers report failed connections and this
+    node has never responded to an exchange.
     """
-    findings = [_found("copied")] * ("copied" in _inside(ours, "faults"))
+    findings = [_finding("copied")] * ("copied" in _status_table(ours, "faults"))
     uptime_s = ours.status.get("uptime_s")
     is_settled = isinstance(uptime_s, int | float) and uptime_s >= SETTLED_S
-    if is_settled and not _inside(ours, "exchanges", "responder"):
+    if is_settled and not _status_table(ours, "exchanges", "responder"):
         node, failed = ours.text("node") or "", {"unreachable", "timeout"}
-        barred = [a.address for a in theirs if failed & _inside(a, "refusals", node).keys()]
+        barred = [a.address for a in theirs if failed & _status_table(a, "refusals", node).keys()]
         if barred:
             port = parse(ours.address)[1]
-            findings.append(_found("barred", who=", ".join(barred), port=port))
+            findings.append(_finding("barred", who=", ".join(barred), port=port))
     return findings
 
 
-def _inside(answer: StatusReply, *keys: str) -> Mapping[str, Any]:
-    """A table in a status; empty where there is none, as others may say anything."""
-    found: Any = answer.status
+def _status_table(reply: StatusReply, *keys: str) -> Mapping[str, Any]:
+    """Look up a nested table in an untrusted status; empty if it is missing."""
+    found: Any = reply.status
     for key in keys:
         found = found.get(key) if isinstance(found, dict) else None
     return found if isinstance(found, dict) else {}
 
 
-async def _seen(seconds: float, interfaces: Sequence[str]) -> list[PeerAnnouncement]:
+async def _browse(seconds: float, interfaces: Sequence[str]) -> list[PeerAnnouncement]:
     try:
         return await browse(seconds, interfaces)
     except NetworkError:
-        # The interface vanished since it was listed: then nobody is seen.
+        # The interface disappeared after it was listed.
         return []
 
 
-# --- the others ---------------------------------------------------------------------------------
+# --- peers ---------------------------------------------------------------------------------------
 
 
 async def peer_findings(
@@ -389,59 +393,63 @@ async def peer_findings(
     credentials: Credentials | None = None,
     ours: StatusReply | None = None,
 ) -> list[Finding]:
-    """Who else is there, who of them fits, and whether those can be reached, and reach us.
+    """Check that peers are compatible and reachable, and that they can reach this device.
 
     Args:
-        ours: what the node of this device answered.
+        ours: the status of this device's node.
     """
     findings: list[Finding] = []
-    asked = [peer for peer in others if swarm is None or peer.swarm in (None, swarm)]
-    answers = await request_statuses([a for peer in asked for a in peer.addresses], credentials)
-    answers = [
-        replace(a, outcome="cut") if a.outcome == "silent" and await _says_little(a.address) else a
-        for a in answers
+    same_swarm = [peer for peer in others if swarm is None or peer.swarm in (None, swarm)]
+    replies = await request_statuses(
+        [a for peer in same_swarm for a in peer.addresses], credentials
+    )
+    replies = [
+        replace(a, outcome="cut")
+        if a.outcome == "silent" and await _small_reply_arrives(a.address)
+        else a
+        for a in replies
     ]
     for peer in others:
-        who = _named(peer)
-        if peer not in asked:
+        who = _label(peer)
+        if peer not in same_swarm:
             is_open, key = (
                 not is_keyed(peer.swarm),
                 "keyed swarm" if not credentials else "other key",
             )
             check = ("open swarm" if is_keyed(swarm) else "other swarm") if is_open else key
-            findings.append(_found(check, who=who, theirs=peer.swarm, swarm=swarm))
+            findings.append(_finding(check, who=who, theirs=peer.swarm, swarm=swarm))
             continue
-        if why_not := incompatibility(peer, swarm, layout, version):
+        if mismatch := incompatibility(peer, swarm, layout, version):
             is_version = version is not None and peer.version != version
             check = "other version" if is_version else "other model"
-            findings.append(_found(check, who=who, why=why_not))
-        findings.append(reachability_finding(peer, answers, "peer"))
-    of_ours = [] if ours is None else own_findings(ours, answers)
-    if not others and not of_ours:
-        findings.append(_found("nobody", seconds=seconds))
-    return findings + of_ours
+            findings.append(_finding(check, who=who, why=mismatch))
+        findings.append(reachability_finding(peer, replies, "peer"))
+    local_findings = [] if ours is None else own_findings(ours, replies)
+    if not others and not local_findings:
+        findings.append(_finding("nobody", seconds=seconds))
+    return findings + local_findings
 
 
 def reachability_finding(
-    peer: PeerAnnouncement, answers: Iterable[StatusReply], topic: str
+    peer: PeerAnnouncement, replies: Iterable[StatusReply], topic: str
 ) -> Finding:
-    """Whether one of a peer's addresses, which all were asked, is its own."""
-    own = [answer for answer in answers if answer.address in peer.addresses]
+    """Check that the peer itself replied on at least one of its addresses."""
+    own = [reply for reply in replies if reply.address in peer.addresses]
     good = [a for a in own if a.outcome == "node" and peer.node in (None, a.text("node"))]
     tried = "; ".join(f"{a.address} {OUTCOME_TEXTS[a.outcome]}" for a in own if a not in good)
     if good:
         where = ", ".join(a.address for a in good) + f" ({tried})" * bool(tried)
-        return _found("answers", topic=topic, who=_named(peer), where=where)
-    why = f"{_named(peer)} is visible by mDNS, but cannot be talked to: {tried}"
+        return _finding("answers", topic=topic, who=_label(peer), where=where)
+    why = f"{_label(peer)} is visible by mDNS, but cannot be reached: {tried}"
     if peer.node is None:
         why = f"no node answers at that port: {tried}"
     outcomes = {"stranger" if a.outcome == "node" else a.outcome for a in own}
     check = next(check for check in _TABLE if check in outcomes)
-    return _found(check, topic=topic, why=why, port=parse(peer.addresses[0])[1])
+    return _finding(check, topic=topic, why=why, port=parse(peer.addresses[0])[1])
 
 
-async def _says_little(address: str) -> bool:
-    """Whether an answer that fits into one small packet arrives; nodes with a key give one too."""
+async def _small_reply_arrives(address: str) -> bool:
+    """Whether a single-packet response arrives, which points to the MTU; needs no key."""
     try:
         async with asyncio.timeout(status_request.STATUS_S):
             reader, writer = await asyncio.open_connection(*parse(address))
@@ -454,5 +462,5 @@ async def _says_little(address: str) -> bool:
         return False
 
 
-def _named(peer: PeerAnnouncement) -> str:
+def _label(peer: PeerAnnouncement) -> str:
     return f"'{peer.name or 'unnamed'}' (node {(peer.node or 'unknown')[:8]})"

@@ -1,18 +1,16 @@
-"""The LAN transport: HTTP/1.1 over kept-alive connections, PROTOCOL section 8.
+"""The LAN transport: HTTP/1.1 over keep-alive connections (PROTOCOL section 8).
 
-    POST /v1/exchange | queryoutcome | probe | pull    one packet there, one packet back
-    GET  /v1/status                               JSON for people and tools
+    POST /v1/{exchange,queryoutcome,probe,pull}   one request packet, one reply packet
+    GET  /v1/status                               the node's status as JSON
 
-What else a node serves (its page) is mounted by whoever makes the transport.
+The caller can mount further routes, such as the dashboard.
 
-A header is small and read whole; a payload is received straight into a buffer that the node
-provides, and sent from views of one, in pieces; no model-sized body is ever built. In a swarm with
-a key all of it goes through mutual TLS 1.3, and nobody speaks for another: a packet's sender is the
-node whose certificate the connection showed.
+Headers are read whole; payloads are streamed to and from buffers that the node provides
+(`bodies.py`). A swarm with a key uses mutual TLS 1.3, and a packet's sender must match the
+connection's certificate.
 
-Rules of the file: every length is checked before a byte behind it is read; bytes that are not a
-message are answered with 400, counted against their sender, and disturb nobody else; what one
-connection makes us keep is bounded (`STALLED_BYTES`).
+A malformed request gets status 400 and is counted against its sender. Memory per connection is
+bounded by `STALLED_BYTES`.
 """
 
 from __future__ import annotations
@@ -46,13 +44,13 @@ from p2pfl.errors import (
     VersionError,
     WireError,
 )
-from p2pfl.lan.addresses import Ends, canonical, ends_of, join, parse
+from p2pfl.lan.addresses import Endpoints, canonical, endpoints_of, join, parse
 from p2pfl.lan.bodies import (
     GRACE_S,
     SMALL_BYTES,
     Body,
     Incoming,
-    Patience,
+    TransferDeadline,
     read_head,
     tune_allocator,
 )
@@ -79,13 +77,13 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 Mount: TypeAlias = Callable[[web.Application, Service, Listener], None]
-"""Adds routes for `Service`, whose handlers await `Listener.rate_limit`, before the node serves."""
+"""Adds routes before the node starts serving; their handlers must await `Listener.rate_limit`."""
 
 _CONNECT_S = 1.0
 _CONNECT_TLS_S = 2.0
 _FORWARD_S, _NOT_REACHED_S = 0.5, 0.6
-_PULLS_AT_ONCE = 4
-"""Each is answered with a model of its own, however slowly it is read."""
+_MAX_PULLS = 4
+"""Each pull holds its own copy of the model until the peer has read it."""
 _VERSION_REFUSAL = re.compile(r"version is [0-9]+, expected ([0-9]{1,9})")
 """How every release rejects another protocol version; this wording must not change."""
 _VERSION_WARNINGS_MAX = 8
@@ -94,34 +92,33 @@ _JSON = "application/json"
 _PAUSED = web.RequestKey("paused", bool)
 
 STALLED_BYTES = 2 << 20
-"""What one inbound connection makes us keep at most, whatever its other end does or leaves undone.
+"""Upper bound on the memory that one inbound connection can hold.
 
-A piece of an answer that is not read, 1 MiB, or 256 KiB held several times over by TLS; what the
-parser took in and nobody asked for yet, twice `BUFFER_BYTES`; what came with one more read and
-TLS's own two buffers, 256 KiB each. Payloads are not in it: they arrive in the room that the
-service gives.
+It covers one unread reply chunk (1 MiB, or several copies of 256 KiB with TLS), the parser's
+read-ahead (twice `BUFFER_BYTES`), one further read and two TLS buffers (256 KiB each). Payload
+buffers belong to the service and are not included.
 """
 
 
 class HttpTransport:
-    """Serves one node and carries its requests.
+    """The HTTP server and client of one node.
 
     Args:
         bind: address to listen on; "" means every address, IPv4 and IPv6.
-        port: 0 takes any free one.
-        limits: what strangers may cost us.
-        advertised: `host:port` at which others reach it, where that is another address.
-        credentials: of a swarm with a key; None serves, and asks, whoever is there.
-        mounts: what is served beside the protocol.
-        wall: Unix seconds, to measure certificates by.
+        port: the listening port.
+        limits: bounds on the resources that peers can use.
+        advertised: the public `host:port`, if it differs from the listening address.
+        credentials: enable mutual TLS; None in an open swarm.
+        mounts: additional routes.
+        wall: returns Unix seconds, for certificate expiry.
 
     Attributes:
         address: where others reach this node; the host is unspecified if it listens everywhere.
         port: where it listens.
-        is_banned: which nodes are neither answered, shown anything, nor spoken to; to be set before
-            `serve`, where there is a key. The service itself refuses their packets.
-        names: hosts, besides addresses and this device's own name, by which it may be asked.
-        relay_request: sends what a peer wants a member to be asked; `request`, or what wraps it.
+        is_banned: blocks TLS connections to and from a node; set it before `serve`. Packets of
+            banned nodes are refused by the service.
+        names: accepted `Host` names besides IP addresses and this device's name.
+        relay_request: sends indirect probes; `request`, or a wrapper around it.
     """
 
     def __init__(
@@ -143,42 +140,42 @@ class HttpTransport:
         self._mounts = tuple(mounts)
         self._wall = wall
         self.names = {bind.lower()} - {""}
-        elsewhere = None if advertised is None else canonical(advertised)
+        public = None if advertised is None else canonical(advertised)
         self._socket = listen(bind, port)
         host, self.port = self._socket.getsockname()[:2]
-        self.address = elsewhere or join(host, self.port)
+        self.address = public or join(host, self.port)
         self._session: aiohttp.ClientSession | None = None
         self._outgoing: Outgoing | None = None
         tune_allocator()
 
     @property
     def authenticates(self) -> bool:
-        """Whether a packet's sender is surely the node it names, relays excepted."""
+        """Whether the senders of packets are authenticated, except in relayed replies."""
         return self.credentials is not None
 
     def close(self) -> None:
-        """Give the port back; closing twice does nothing."""
+        """Close the listening socket; idempotent."""
         self._socket.close()
 
     @asynccontextmanager
     async def serve(self, service: Service) -> AsyncIterator[None]:
-        """Answer requests with `service` while the context is open."""
+        """Pass requests to `service` while the context is open."""
         app = web.Application(client_max_size=0)
         trust = self.credentials, self._wall, self.is_banned
         listener = Listener(service, self.limits, *trust)
-        answering = _Answering(service, self, listener)
-        app.router.add_post("/v1/{kind:exchange|queryoutcome|probe|pull}", answering.message)
-        app.router.add_get("/v1/status", answering.status)
+        handlers = _Handlers(service, self, listener)
+        app.router.add_post("/v1/{kind:exchange|queryoutcome|probe|pull}", handlers.message)
+        app.router.add_get("/v1/status", handlers.status)
         for mount in self._mounts:
             mount(app, service, listener)
         self._outgoing = Outgoing(*trust)
-        patience_s = _CONNECT_S if self.credentials is None else _CONNECT_TLS_S
+        connect_s = _CONNECT_S if self.credentials is None else _CONNECT_TLS_S
         async with listener.serve(app, self._socket):
             try:
                 async with aiohttp.ClientSession(
                     connector=self._outgoing,
                     cookie_jar=aiohttp.DummyCookieJar(),
-                    timeout=aiohttp.ClientTimeout(total=None, sock_connect=patience_s),
+                    timeout=aiohttp.ClientTimeout(total=None, sock_connect=connect_s),
                     skip_auto_headers=("User-Agent", "Accept", "Accept-Encoding"),
                     auto_decompress=False,
                     read_bufsize=BUFFER_BYTES,
@@ -195,10 +192,10 @@ class HttpTransport:
         room: Callable[[int], Bytes] | None = None,
         begin: Callable[[Packet], Mixing | None] | None = None,
     ) -> Packet:
-        """Send a packet and await the answer; see `ports.Transport`."""
+        """Send a packet and await the reply; see `ports.Transport`."""
         if self._session is None:
             raise PeerUnreachable("this node is not serving any more")
-        body = Body(packet, self.traffic, is_sealed=self.authenticates)
+        body = Body(packet, self.traffic, uses_tls=self.authenticates)
         headers = {hdrs.CONTENT_TYPE: "application/msgpack", hdrs.CONTENT_LENGTH: str(body.size)}
         url = self._url(address, wire.name_of(packet.body))
         is_connected = False
@@ -219,22 +216,26 @@ class HttpTransport:
                 content, length = response.content, response.content_length
                 head = await read_head(content, length, self.limits, self.traffic)
                 if self.authenticates:
-                    self._check_speaker(response, packet, head.packet)
+                    self._check_sender(response, packet, head.packet)
                 if response.ends is not None:
                     head = replace(head, packet=response.ends.packet(head.packet, url.port))
-                buffer = (room or _new)(head.payload_bytes) if head.payload_bytes else _new(0)
-                answer = head.with_payload(buffer)
-                arriving = Incoming(content, head, buffer, self.traffic)
-                mixing = begin(answer) if begin is not None else None
+                buffer = (
+                    (room or _new_buffer)(head.payload_bytes)
+                    if head.payload_bytes
+                    else _new_buffer(0)
+                )
+                reply = head.with_payload(buffer)
+                incoming = Incoming(content, head, buffer, self.traffic)
+                mixing = begin(reply) if begin is not None else None
                 if mixing is None:
-                    await arriving.all()
-                    return answer
+                    await incoming.all()
+                    return reply
                 try:
-                    while received := await arriving.chunk():
+                    while received := await incoming.chunk():
                         mixing.advance(received)
                 finally:
                     mixing.abort()
-                return answer
+                return reply
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
             found = connection_error(error)
             raise type(found)(f"cannot connect to {address}: {found}") from None
@@ -242,12 +243,12 @@ class HttpTransport:
             raise PeerTimeout(f"{address} broke off: {error or type(error).__name__}") from None
         except (UnicodeError, ValueError) as error:
             if is_connected:
-                raise  # not of the address: a bug, which is not to look like a peer's fault
-            # a name that the resolver cannot even write down
-            raise PeerUnreachable(f"'{address[:80]}' cannot be asked: {error}") from None
+                raise  # not caused by the address: a bug, not a peer's fault
+            # the resolver cannot encode this host name
+            raise PeerUnreachable(f"'{address[:80]}' cannot be resolved: {error}") from None
 
     def _url(self, address: str, kind: str) -> URL:
-        """Where to ask; an address that peers told may be any text.
+        """Build the request URL for an untrusted address.
 
         Raises:
             PeerUnreachable: it is not host:port.
@@ -259,39 +260,38 @@ class HttpTransport:
         except (ConfigError, ValueError):
             raise PeerUnreachable(f"'{address[:80]}' is not host:port") from None
 
-    def _check_speaker(self, response: _Response, asked: Packet, answer: Packet) -> None:
-        """Nobody answers for another, but whoever was asked to probe a member.
+    def _check_sender(self, response: _Response, sent: Packet, reply: Packet) -> None:
+        """Check the reply's sender against the certificate; relayed probe replies are exempt.
 
         Raises:
-            PeerError: another node than was meant lives there, or the answer's sender is not the
-                node whose certificate was shown.
+            PeerError: the certificate is not that of the intended recipient, or of the sender.
         """
-        peer = None if self._outgoing is None else self._outgoing.peer(response.shaken)
+        peer = None if self._outgoing is None else self._outgoing.peer(response.tls)
         if peer is None:
-            raise WireError("an answer came without TLS")
-        if asked.recipient and peer.node != asked.recipient:
-            raise PeerUnreachable(f"{peer.node} lives there, not {asked.recipient}")
-        is_relayed = isinstance(asked.body, Probe) and answer.sender == asked.body.target
-        if answer.sender != peer.node and not is_relayed:
-            raise WireError(f"answer is of {answer.sender}, the certificate of {peer.node}")
+            raise WireError("a reply came without TLS")
+        if sent.recipient and peer.node != sent.recipient:
+            raise PeerUnreachable(f"{peer.node} is at that address, not {sent.recipient}")
+        is_relayed = isinstance(sent.body, Probe) and reply.sender == sent.body.target
+        if reply.sender != peer.node and not is_relayed:
+            raise WireError(f"reply is from {reply.sender}, but the certificate is for {peer.node}")
 
 
 class _Response(aiohttp.ClientResponse):
-    """An answer that knows which handshake its connection began with, and where it came from."""
+    """A response that remembers the TLS session and endpoints of its connection."""
 
-    shaken: ssl.SSLObject | None = None
-    ends: Ends | None = None
+    tls: ssl.SSLObject | None = None
+    ends: Endpoints | None = None
 
     async def start(self, connection: aiohttp.connector.Connection) -> aiohttp.ClientResponse:
-        """Begin to read; a small answer gives its connection back before anybody can look at it."""
+        """Record them now: a small response releases its connection before the caller sees it."""
         if connection.transport is not None:
-            self.shaken = connection.transport.get_extra_info("ssl_object")
-            self.ends = ends_of(connection.transport)
+            self.tls = connection.transport.get_extra_info("ssl_object")
+            self.ends = endpoints_of(connection.transport)
         return await super().start(connection)
 
 
-class _Answering:
-    """The two pages of the protocol, for one service."""
+class _Handlers:
+    """The HTTP request handlers of the protocol."""
 
     def __init__(self, service: Service, transport: HttpTransport, listener: Listener) -> None:
         self._service = service
@@ -302,7 +302,7 @@ class _Answering:
         self._status = Cached(lambda: json_text(service.status()).encode())
 
     async def status(self, request: web.Request) -> web.StreamResponse:
-        """What people and tools may know, as JSON."""
+        """Handle `GET /v1/status`."""
         await self._listener.rate_limit(request)
         if not self._transport.authenticates:
             why = refusal(request.headers, self._transport.names)
@@ -312,21 +312,21 @@ class _Answering:
             async with asyncio.timeout(GRACE_S):
                 await request.writer.drain()
         except TimeoutError:
-            fault = WireError("asks again, and reads no answer")
-            return self._refused(request, web.StreamResponse(), fault, HTTPStatus.REQUEST_TIMEOUT)
+            fault = WireError("sends requests without reading replies")
+            return self._reject(request, web.StreamResponse(), fault, HTTPStatus.REQUEST_TIMEOUT)
         return web.Response(body=self._status(), content_type=_JSON, charset="utf-8")
 
     async def message(self, request: web.Request) -> web.StreamResponse:
-        """One packet there, one packet back."""
+        """Handle a POST that carries one packet."""
         node = await self._listener.rate_limit_packet(request)
         if is_from_browser(request.headers):
-            return web.Response(status=HTTPStatus.FORBIDDEN, text="pages may not speak to nodes\n")
+            return web.Response(status=HTTPStatus.FORBIDDEN, text="browsers may not send packets\n")
         try:
-            return await self._answered(request, node)
+            return await self._handle_or_reject(request, node)
         finally:
             self._pulls.pop(request.protocol, None)
 
-    async def _answered(self, request: web.Request, node: str) -> web.StreamResponse:
+    async def _handle_or_reject(self, request: web.Request, node: str) -> web.StreamResponse:
         response = web.StreamResponse()
         status, is_malformed = HTTPStatus.BAD_REQUEST, False
         try:
@@ -337,12 +337,15 @@ class _Answering:
         except WireError as error:
             fault, is_malformed = error, True
         except TimeoutError:
-            fault, status = WireError("slower than the bound on a body"), HTTPStatus.REQUEST_TIMEOUT
+            fault, status = (
+                WireError("transfer is below the minimum rate"),
+                HTTPStatus.REQUEST_TIMEOUT,
+            )
         except (ConnectionError, aiohttp.ClientError) as broken:
             fault = WireError(f"broke off: {type(broken).__name__}")
         finally:
-            _read_on(request)
-        return self._refused(request, response, fault, status, node if is_malformed else "")
+            _resume_reading(request)
+        return self._reject(request, response, fault, status, node if is_malformed else "")
 
     def _warn_of_version(self, host: str, error: VersionError) -> None:
         """Warn once per host, and for a few hosts only, so that strangers cannot flood the log."""
@@ -350,7 +353,7 @@ class _Answering:
             self._other_versions.add(host)
             log.warning("%s runs another version of p2pfl (protocol %s); %s", host, error, _UPGRADE)
 
-    def _refused(
+    def _reject(
         self,
         request: web.Request,
         response: web.StreamResponse,
@@ -358,10 +361,10 @@ class _Answering:
         status: HTTPStatus,
         node: str = "",
     ) -> web.StreamResponse:
-        """Count a fault, of `node` where that is sure, say which, and close the connection."""
+        """Count a fault (against `node`, if authenticated), report it, and close the connection."""
         self._service.on_malformed(join(_remote(request), 0), fault, node)
         if response.prepared or request.protocol.writing_paused:
-            # too late for words: the asker finds out by QueryOutcome
+            # too late for an error response; the initiator recovers with QueryOutcome
             abort(request.protocol)
             return response
         refusal = web.Response(status=status, text=f"{fault}\n")
@@ -373,74 +376,74 @@ class _Answering:
     ) -> web.StreamResponse:
         limits, traffic = self._transport.limits, self._transport.traffic
         async with asyncio.timeout(GRACE_S) as timeout:
-            patience = Patience(timeout, limits)
-            # small answers are written without waiting; whoever reads none gets no more of them
+            deadline = TransferDeadline(timeout, limits)
+            # small replies are written without waiting, so apply backpressure here
             await request.writer.drain()
             head = await read_head(request.content, request.content_length, limits, traffic)
             if wire.name_of(head.packet.body) != request.match_info["kind"]:
                 raise WireError(f"{wire.name_of(head.packet.body)} at {request.path}")
-            packet = ends_of(request.transport).packet(head.packet)
+            packet = endpoints_of(request.transport).packet(head.packet)
             head = replace(head, packet=packet)
             if self._transport.authenticates and packet.sender != node:
-                # charged is whose certificate was shown, never who is spoken for
-                raise WireError(f"sender is {packet.sender}, the certificate of {node}")
+                # blame the owner of the certificate, not the impersonated node
+                raise WireError(f"sender is {packet.sender}, but the certificate is for {node}")
             refused = self._service.admit(packet)
             if refused is not None:
                 return await self._send(request, response, Body(refused, traffic))
-            self._listener.spoke(request)
-            if isinstance(packet.body, Pull) and not self._may_pull(request, packet.sender):
-                return web.Response(status=HTTPStatus.SERVICE_UNAVAILABLE, text="others pull\n")
+            self._listener.mark_known(request)
+            if isinstance(packet.body, Pull) and not self._acquire_pull_slot(
+                request, packet.sender
+            ):
+                return web.Response(status=HTTPStatus.SERVICE_UNAVAILABLE, text="too many pulls\n")
             with self._service.room(head.payload_bytes, packet.sender) as buffer:
-                # only now is its length more than a claim
-                arriving = Incoming(request.content, head, buffer, traffic, patience)
+                # the service has now accepted the claimed length
+                incoming = Incoming(request.content, head, buffer, traffic, deadline)
                 packet = head.with_payload(buffer)
                 if head.payload_bytes <= SMALL_BYTES or self._service.needs_whole_payload:
-                    await arriving.all()
+                    await incoming.all()
                 reply = self._service.handle(packet)
                 if isinstance(reply, Relay):
-                    onward = await self._forward(reply, packet.sender)
-                    return await self._send(request, response, Body(onward, traffic))
+                    relayed = await self._forward(reply, packet.sender)
+                    return await self._send(request, response, Body(relayed, traffic))
                 if reply.mixing is None or not isinstance(reply.packet.body, Flow):
-                    await arriving.all()  # only a flow is kept, and so counted otherwise
-            is_sealed = self._transport.authenticates
-            body = Body(reply.packet, traffic, patience, is_sealed=is_sealed)
+                    await incoming.all()  # only a flow's buffer is accounted for after this block
+            uses_tls = self._transport.authenticates
+            body = Body(reply.packet, traffic, deadline, uses_tls=uses_tls)
             mixing = reply.mixing
             if mixing is None:
                 return await self._send(request, response, body)
             try:
-                while received := await arriving.chunk():
+                while received := await incoming.chunk():
                     final = mixing.advance(received)
                     if received == head.payload_bytes:
-                        _read_no_more(request)
+                        _pause_reading(request)
                     if body.size > SMALL_BYTES:
                         await self._open(request, response, body)
                         await body.write_until(response, final)
                 for _ in mixing:
-                    patience.awaits(0)
+                    deadline.extend(0)
                     await asyncio.sleep(0)
             finally:
                 mixing.abort()
             return await self._send(request, response, body)
 
-    def _may_pull(self, request: web.Request, sender: str) -> bool:
-        """Take one of the few places; who holds most of them gives way.
+    def _acquire_pull_slot(self, request: web.Request, sender: str) -> bool:
+        """Acquire a pull slot, evicting the largest holder if all are taken.
 
-        Addresses share them first, then the members at one address.
+        Slots are shared fairly between addresses first, then between senders.
         """
-        asker = address_group(_remote(request)), sender
-        if len(self._pulls) >= _PULLS_AT_ONCE:
-            for by, own in enumerate(asker):
-                greediest = holder_to_evict((holder[by] for holder in self._pulls.values()), own)
-                if greediest is not None:
-                    newest = [at for at, holder in self._pulls.items() if holder[by] == greediest][
-                        -1
-                    ]
+        initiator = address_group(_remote(request)), sender
+        if len(self._pulls) >= _MAX_PULLS:
+            for by, own in enumerate(initiator):
+                evicted = holder_to_evict((holder[by] for holder in self._pulls.values()), own)
+                if evicted is not None:
+                    newest = [at for at, holder in self._pulls.items() if holder[by] == evicted][-1]
                     del self._pulls[newest]
                     abort(newest)
                     break
             else:
                 return False
-        self._pulls[request.protocol] = asker
+        self._pulls[request.protocol] = initiator
         return True
 
     async def _open(self, request: web.Request, response: web.StreamResponse, body: Body) -> None:
@@ -453,54 +456,55 @@ class _Answering:
     ) -> web.StreamResponse:
         if body.size <= SMALL_BYTES:
             return web.Response(body=body.whole())
-        _read_no_more(request)
+        _pause_reading(request)
         await self._open(request, response, body)
         await body.write(response)
         await response.write_eof()
         return response
 
-    async def _forward(self, wish: Relay, asker: str) -> Packet:
-        """The member's own word that it lives, as it came; or ours, that it did not answer.
+    async def _forward(self, relay: Relay, initiator: str) -> Packet:
+        """Relay an indirect probe; return the target's Ack, or a generic failure.
 
-        Nothing else goes back, and not sooner: with what others say at an address, or this device's
-        system says of it, and with how long that took, whoever asks could look around in our
-        network.
+        All failures look the same and take the same time, so that the initiator cannot use this
+        node to scan its network.
         """
         clock = asyncio.get_running_loop().time
         began = clock()
         try:
             async with asyncio.timeout(_FORWARD_S):
-                answer = await self._transport.relay_request(wish.address, wish.packet, _no_room)
-            if isinstance(answer.body, Ack) and answer.sender == wish.packet.recipient:
-                return answer
+                reply = await self._transport.relay_request(
+                    relay.address, relay.packet, _reject_payload
+                )
+            if isinstance(reply.body, Ack) and reply.sender == relay.packet.recipient:
+                return reply
         except (PeerError, TimeoutError) as error:
-            log.debug("%s, asked for %s: %s", wish.address, asker, error)
+            log.debug("probe of %s on behalf of %s: %s", relay.address, initiator, error)
         await asyncio.sleep(began + _NOT_REACHED_S - clock())
-        return unreachable_reply(wish.packet, asker)
+        return unreachable_reply(relay.packet, initiator)
 
 
 def _remote(request: web.Request) -> str:
     return plain_host(request.remote or "")
 
 
-def _read_no_more(request: web.Request) -> None:
-    """Nobody asks again before the answer is read: what is sent all the same waits outside."""
+def _pause_reading(request: web.Request) -> None:
+    """Pause reading while a reply is sent, so that pipelined data stays in the kernel."""
     transport = request.transport
     if transport is not None and transport.is_reading():
         transport.pause_reading()
         request[_PAUSED] = True
 
 
-def _read_on(request: web.Request) -> None:
-    """Only where we stopped: aiohttp may have reasons of its own not to read."""
+def _resume_reading(request: web.Request) -> None:
+    """Undo `_pause_reading`, but not a pause that aiohttp made itself."""
     if request.get(_PAUSED) and request.transport is not None:
         request.transport.resume_reading()
 
 
-def _no_room(nbytes: int) -> Bytes:
-    """A probe's answer has no payload; whoever claims one might claim any size."""
-    raise WireError(f"answer to a probe has {nbytes} bytes of weights, expected none")
+def _reject_payload(nbytes: int) -> Bytes:
+    """Reject a payload in the reply to a probe before allocating memory for it."""
+    raise WireError(f"reply to a probe has {nbytes} bytes of weights, expected none")
 
 
-def _new(nbytes: int) -> Bytes:
+def _new_buffer(nbytes: int) -> Bytes:
     return np.empty(nbytes, np.uint8)

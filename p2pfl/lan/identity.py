@@ -1,17 +1,15 @@
-"""The state directory of one node: who it is, and that it runs only once.
+"""A node's state directory: its location, its lock, and the node's identity.
 
-    node.key                          keys.py: the key whose fingerprint is the node id
-    identity.json                     node id, incarnation, and the swarm and model it belongs to
-    lock                              held (flock) while a node runs; says which process holds it
-    checkpoint.safetensors            checkpoint.py
-    checkpoint.previous.safetensors
-    journal.sqlite                    journal.py
+    node.key                  the private key; its fingerprint is the node id (keys.py)
+    identity.json             node id, incarnation, swarm and model
+    lock                      held (flock) while a node runs; contains the process id
+    checkpoint*.safetensors   checkpoint_file.py
+    journal.sqlite            journal.py
 
-Rule of the file: the incarnation is raised and on the disk before the node says its first word,
-because peers believe the higher one (SWIM, Das et al., DSN 2002), and who used a number twice would
-have signed two models for it. So a key goes with its count of starts: where that is gone, the node
-is a new one, under a new key. All files are readable by their owner alone, also where the directory
-was there before.
+The incarnation is incremented and synced before the node sends anything: peers trust the highest
+one (SWIM, Das et al., DSN 2002), and reusing one would sign two models with the same number. If
+identity.json is lost, the node therefore gets a new key. All files are private to their owner, even
+in a directory that already existed.
 """
 
 from __future__ import annotations
@@ -43,9 +41,9 @@ LOCK = "lock"
 JOURNAL = "journal.sqlite"
 
 NAME_BYTES_MAX = 200
-"""Longest file name made of a swarm's or node's name; file systems end at 255."""
+"""Longest file name derived from a swarm or node name; file systems allow 255 bytes."""
 
-_NEW = "delete {0}: the node then starts as a new one and keeps the model of its checkpoint"
+_RESET_HINT = "delete {0}: the node then starts as a new one and keeps the model of its checkpoint"
 _PERMISSION = "no permission; change its owner, or give another with --state-dir"
 _FIXES = {
     errno.ENOTDIR: "it, or a directory above it, is a file; give another with --state-dir",
@@ -53,19 +51,19 @@ _FIXES = {
     errno.EPERM: _PERMISSION,
     errno.ENOSPC: "its disk is full; free some space",
     errno.ELOOP: f"it, or its file '{LOCK}', is a symbolic link that is not followed; delete it",
-    errno.ENOLCK: "its file system knows no locks; give a local one with --state-dir",
+    errno.ENOLCK: "its file system does not support locks; give a local one with --state-dir",
 }
 
 
 class Identity(BaseModel):
-    """What identity.json says.
+    """The content of identity.json.
 
     Attributes:
-        format: 1 had an id that no key stands for; no node uses it any more.
+        format: version of the file; 1 had random ids and is no longer supported.
         node: fingerprint of the node's key, 32 hex digits.
-        incarnation: how often the node was started; 0 where it only has a key yet.
-        swarm, layout, values: the swarm, and digest and length of the model, it was made for; no
-            layout where it only has a key yet.
+        incarnation: number of starts; 0 before the first.
+        swarm, layout, values: swarm name, layout digest and parameter count; the layout is empty
+            before the first start.
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid")
@@ -80,12 +78,12 @@ class Identity(BaseModel):
 
 @dataclass(frozen=True, slots=True)
 class StateDir:
-    """An open state directory; nobody else can open it until it is closed.
+    """An open, exclusively locked state directory.
 
     Attributes:
         path: the directory.
-        key: the node's.
-        incarnation: how often this node was started, this time included.
+        key: the node's private key.
+        incarnation: number of starts, including this one.
     """
 
     path: Path
@@ -95,40 +93,39 @@ class StateDir:
 
     @classmethod
     def open(cls, path: Path, *, swarm: str, layout: Layout) -> StateDir:
-        """Take the directory, making it if there is none, and count this start durably.
+        """Create the directory if necessary, lock it, and durably increment the incarnation.
 
         Args:
             path: the directory; its parents are made too.
             swarm: name of the swarm.
-            layout: of the model this node trains.
+            layout: the model's parameter layout.
 
         Raises:
-            StateError: another process holds it, it belongs to another swarm or model, its identity
-                or key is damaged or gone, or it cannot be written. Incarnation and files are as
-                they were.
+            StateError: the directory is locked, unwritable or belongs to another swarm or model, or
+                its identity or key is damaged or missing. Nothing has changed.
         """
-        with _explained(path):
-            # looked at before anything is touched: another's directory keeps even its lock file
-            _check_owner(_identity(path), path, swarm, layout)
-            lock = _locked(path)
+        with _as_state_error(path):
+            # check before locking too, so that another node's lock file stays untouched
+            _check_owner(_read_identity(path), path, swarm, layout)
+            lock = _acquire_lock(path)
             try:
-                known = _identity(path)
-                _check_owner(known, path, swarm, layout)
-                _tidy(path)
-                key = NodeKey.create(path / NODE_KEY) if known is None else _key(path, known)
-                starts = 1 if known is None else known.incarnation + 1
-                now = Identity(
+                stored = _read_identity(path)
+                _check_owner(stored, path, swarm, layout)
+                _clean_up(path)
+                key = NodeKey.create(path / NODE_KEY) if stored is None else _load_key(path, stored)
+                incarnation = 1 if stored is None else stored.incarnation + 1
+                identity = Identity(
                     node=key.node,
-                    incarnation=starts,
+                    incarnation=incarnation,
                     swarm=swarm,
                     layout=layout.digest,
                     values=layout.size,
                 )
-                _write(path, now)
+                _write(path, identity)
             except BaseException:
                 lock.close()
                 raise
-        return cls(path, key, starts, lock)
+        return cls(path, key, incarnation, lock)
 
     @property
     def node(self) -> str:
@@ -136,7 +133,7 @@ class StateDir:
         return self.key.node
 
     def close(self) -> None:
-        """Let others have it; closing twice does nothing."""
+        """Release the lock; idempotent."""
         self._lock.close()
 
     def __enter__(self) -> StateDir:
@@ -147,33 +144,32 @@ class StateDir:
 
 
 def node_key(path: Path, *, swarm: str) -> NodeKey:
-    """The key of the node whose state directory this is; made if there is none.
+    """Load the node key of a state directory, creating it if necessary.
 
     Safe while the node runs there.
 
     Args:
-        path: the directory; made, with its parents, if there is none.
-        swarm: name of the swarm, for a new one.
+        path: the directory; created with its parents if missing.
+        swarm: the swarm name to store in a new identity.
 
     Raises:
         StateError: its identity or key is damaged or gone, or it cannot be read or written.
     """
-    with _explained(path):
-        known = _identity(path)
-        if known is not None:
-            return _key(path, known)
-        with _locked(path):
+    with _as_state_error(path):
+        stored = _read_identity(path)
+        if stored is not None:
+            return _load_key(path, stored)
+        with _acquire_lock(path):
             key = NodeKey.create(path / NODE_KEY)
             _write(path, Identity(node=key.node, incarnation=0, swarm=swarm))
     return key
 
 
-# --- where ---------------------------------------------------------------------------------------
+# --- location ------------------------------------------------------------------------------------
 
 
 def default_path(swarm: str, name: str) -> Path:
-    """Where a node keeps its state unless told otherwise: the user's state directory / swarm /
-    name.
+    """The default state directory: `<user state directory>/<swarm>/<name>`.
 
     Characters that could leave the directory or trouble a file system are percent-encoded.
 
@@ -193,16 +189,15 @@ def default_path(swarm: str, name: str) -> Path:
 
 
 def device_path(swarm: str, host: str, layout: Layout | None = None) -> tuple[Path, str]:
-    """Where this device keeps its node of a swarm, if nobody has named it: host names change.
+    """Choose the state directory of an unnamed node, allowing for a changed host name.
 
     Args:
-        host: this device's name now.
-        layout: of the model that a node is to train there; None only looks for the one that is.
+        host: the current host name.
+        layout: the model to be trained; None only locates an existing node.
 
     Returns:
-        The directory: that of `host`, or where there is none yet, that of the one other node of the
-        swarm, unless it runs now and another is to start. And what people should know of that
-        choice, or nothing.
+        The directory, and a note for the user that may be empty. If `host` has no directory and the
+        swarm has exactly one other that can be resumed, that one is chosen.
 
     Raises:
         StateError: this user has no home directory.
@@ -211,18 +206,18 @@ def device_path(swarm: str, host: str, layout: Layout | None = None) -> tuple[Pa
     others = sorted(file.parent for file in path.parent.glob(f"*/{LOCK}"))
     if not others or path in others:
         return path, ""
-    if len(others) == 1 and _can_go_on(others[0], swarm, layout):
+    if len(others) == 1 and _can_resume(others[0], swarm, layout):
         return others[0], "of this device under another host name; --name begins a new node"
     names = ", ".join(f"'{other.name}'" for other in others)
     return path, f"a new node; {names} had this swarm before: --state-dir or --name continues one"
 
 
-def _can_go_on(path: Path, swarm: str, layout: Layout | None) -> bool:
-    """Whether the node whose state this is could be started now, with that model."""
+def _can_resume(path: Path, swarm: str, layout: Layout | None) -> bool:
+    """Whether a node with this model could start in the directory now."""
     try:
-        known = _identity(path)
+        stored = _read_identity(path)
         if layout is not None:
-            _check_owner(known, path, swarm, layout)
+            _check_owner(stored, path, swarm, layout)
             with (path / LOCK).open("rb") as file:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except (OSError, StateError):
@@ -244,8 +239,8 @@ def _file_name(text: str) -> str:
 
 
 @contextmanager
-def _explained(path: Path) -> Iterator[None]:
-    """Says what the operating system does not let us do here, as a `StateError`."""
+def _as_state_error(path: Path) -> Iterator[None]:
+    """Convert an `OSError` to a `StateError` that names the fix."""
     try:
         yield
     except OSError as error:
@@ -253,45 +248,45 @@ def _explained(path: Path) -> Iterator[None]:
         raise StateError(f"state directory {path} cannot be used: {reason}") from error
 
 
-# --- what lies there -----------------------------------------------------------------------------
+# --- files ---------------------------------------------------------------------------------------
 
 
-def _key(path: Path, known: Identity) -> NodeKey:
-    """The key that the identity names.
+def _load_key(path: Path, stored: Identity) -> NodeKey:
+    """Load the node key and check it against the identity.
 
     Raises:
         OSError: it cannot be read.
-        StateError: it is damaged, gone, another's, or others can read it.
+        StateError: the key is damaged, missing, mismatched, or readable by others.
     """
     file = path / NODE_KEY
     try:
         key = NodeKey.load(file)
     except FileNotFoundError:
         raise StateError(
-            f"{file} is gone, the key of node {known.node}; put back a copy of it (mode 0600), or "
-            + _NEW.format(IDENTITY)
+            f"{file} is missing, the key of node {stored.node}; put back a copy of it (mode 0600), or "
+            + _RESET_HINT.format(IDENTITY)
         ) from None
-    if key.node != known.node:
+    if key.node != stored.node:
         raise StateError(
-            f"{file} is the key of node {key.node}, but {IDENTITY} is of node {known.node}; put "
-            f"back the two that belong together, or {_NEW.format(IDENTITY)}"
+            f"{file} is the key of node {key.node}, but {IDENTITY} is of node {stored.node}; put "
+            f"back the two that belong together, or {_RESET_HINT.format(IDENTITY)}"
         )
     return key
 
 
-def _identity(path: Path) -> Identity | None:
-    """The identity of the node whose directory this is, None where there is none.
+def _read_identity(path: Path) -> Identity | None:
+    """Read identity.json; None if it does not exist.
 
     Raises:
         OSError: it cannot be read.
-        StateError: it is not what was written.
+        StateError: the file is damaged.
     """
     file = path / IDENTITY
     try:
         data = read_bounded(file)
     except FileNotFoundError:
         return None
-    fix = f"put back a copy of it, or {_NEW.format('it')}"
+    fix = f"put back a copy of it, or {_RESET_HINT.format('it')}"
     try:
         fields = json.loads(data)
         fields.pop("checksum", None)
@@ -300,40 +295,39 @@ def _identity(path: Path) -> Identity | None:
         raise StateError(f"{explain(error, Identity, str(file))}; {fix}") from None
     except (ValueError, AttributeError, TypeError, RecursionError):
         raise StateError(f"{file} is damaged: not the JSON that was written; {fix}") from None
-    if data != _rendered(fields):
-        raise StateError(f"{file} is damaged: its checksum does not fit; {fix}")
+    if data != _serialise(fields):
+        raise StateError(f"{file} is damaged: its checksum does not match; {fix}")
     return identity
 
 
 def _write(path: Path, identity: Identity) -> None:
     with atomic_write(path / IDENTITY, private=True) as file:
-        file.write(_rendered(identity.model_dump()))
+        file.write(_serialise(identity.model_dump()))
 
 
-def _rendered(fields: dict[str, object]) -> bytes:
+def _serialise(fields: dict[str, object]) -> bytes:
     checksum = hashlib.sha256(json.dumps(fields).encode()).hexdigest()[:16]
     return json.dumps({**fields, "checksum": checksum}, indent=2).encode() + b"\n"
 
 
-def _check_owner(known: Identity | None, path: Path, swarm: str, layout: Layout) -> None:
-    """See that a directory is of this swarm and model.
+def _check_owner(stored: Identity | None, path: Path, swarm: str, layout: Layout) -> None:
+    """Check that the directory belongs to this swarm and model.
 
     Raises:
-        StateError: it is of another.
+        StateError: it does not.
     """
-    if known is None or (known.swarm, known.layout or layout.digest) == (swarm, layout.digest):
+    if stored is None or (stored.swarm, stored.layout or layout.digest) == (swarm, layout.digest):
         return
-    model = f", model {known.layout} ({known.values:,} values)" if known.layout else ""
+    model = f", model {stored.layout} ({stored.values:,} values)" if stored.layout else ""
     raise StateError(
-        f"state directory {path} belongs to swarm '{known.swarm}'{model}, but "
-        f"this node is of swarm "
+        f"state directory {path} belongs to swarm '{stored.swarm}'{model}, but this node has swarm "
         f"'{swarm}', model {layout.digest} ({layout.size:,} values); give this node another "
         "--state-dir, or delete that one"
     )
 
 
-def _tidy(path: Path) -> None:
-    """Take what a crash left, and from others what they could read of an earlier start."""
+def _clean_up(path: Path) -> None:
+    """Remove leftover temporary files, and make checkpoints and journals private."""
     for file in path.glob(TEMPORARY):
         file.unlink(missing_ok=True)
     for file in (*path.glob("checkpoint.*"), *path.glob("journal.*")):
@@ -341,8 +335,8 @@ def _tidy(path: Path) -> None:
             file.chmod(0o600)
 
 
-def _locked(path: Path) -> IO[str]:
-    """The directory's lock, held until it is closed; the directory is made if there is none.
+def _acquire_lock(path: Path) -> IO[str]:
+    """Create the directory if necessary and lock it until the returned file is closed.
 
     Raises:
         OSError: it cannot be made.
@@ -352,9 +346,9 @@ def _locked(path: Path) -> IO[str]:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         sync_directory(path.parent)
     elif not any(path.iterdir()) and not path.stat().st_mode & stat.S_ISVTX:
-        with suppress(PermissionError):  # another's, who lets us write here
+        with suppress(PermissionError):  # writable, but owned by another user
             path.chmod(0o700)
-    # no link is followed: what is opened is cut to length
+    # do not follow a symlink: the file is truncated below
     handle = os.open(path / LOCK, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
     file = open(handle, "r+", encoding="ascii", errors="replace")  # noqa: SIM115, PTH123 (held)
     try:

@@ -1,12 +1,10 @@
-"""Which of this device's network interfaces a node uses, and why not the others.
+"""Selection of the network interfaces that a node uses.
 
-Two devices meet on the network that a person would call "the LAN". Addresses of containers and
-virtual machines lead nowhere for anybody else, those of a VPN lead to somebody else, so both are
-skipped unless they are asked for by name or address.
+Container and VM interfaces are unreachable from other devices, and VPNs lead outside the LAN, so
+both are skipped unless selected by name or address.
 
-Rule of the file: every interface gets a verdict, none is dropped silently; `p2pfl doctor` prints
-them all. An address counts once a socket can be bound to it (a fresh IPv6 address cannot, while
-the kernel still looks for duplicates on the link).
+Every interface gets a verdict, which `p2pfl doctor` prints. An address counts only once a socket
+can bind to it; a new IPv6 address cannot be bound during duplicate address detection.
 """
 
 from __future__ import annotations
@@ -31,7 +29,7 @@ _UP, _POINT_TO_POINT, _TAP = 0x1, 0x10, 0x2
 
 
 class Verdict(StrEnum):
-    """What becomes of an interface; the value completes the sentence "skipped: ..."."""
+    """Whether an interface is used; other values complete the sentence "skipped: ..."."""
 
     USED = "used"
     NOT_CHOSEN = "not among the chosen interfaces"
@@ -44,7 +42,7 @@ class Verdict(StrEnum):
 
     @property
     def may_change(self) -> bool:
-        """True if the interface becomes usable by itself once its network comes."""
+        """Whether the interface becomes usable once it is connected to a network."""
         return self in (Verdict.DOWN, Verdict.NO_ADDRESS, Verdict.LINK_LOCAL)
 
 
@@ -59,8 +57,7 @@ _NAMES = {
         *("ip6tnl*", "nordlynx*", "proton*", "wt[0-9]*", "nebula*"),
     ),
 }
-"""Names as Linux, macOS and Windows give them; a plain `br0` is not here, since it is a server's
-own way to its LAN."""
+"""Name patterns on Linux, macOS and Windows; `br0` is omitted, as servers use it for the LAN."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,12 +84,12 @@ class Interface:
 
 
 def verdict(name: str, addresses: Sequence[Address], kernel: Collection[Verdict] = ()) -> Verdict:
-    """Judge an interface nobody asked for: kind first, then whether it works now.
+    """Classify an interface for the default selection: first by kind, then by state.
 
     Args:
         name: as the system shows it.
         addresses: those that can be bound.
-        kernel: what the kernel says of it: VIRTUAL, TUNNEL, DOWN.
+        kernel: which of VIRTUAL, TUNNEL and DOWN the kernel reports.
     """
     if name == "lo" or any(address.is_loopback for address in addresses):
         return Verdict.LOOPBACK
@@ -116,29 +113,29 @@ def select(
         found: all interfaces with their own verdicts.
         wanted: interface names or addresses; empty leaves the verdicts as they are. An interface
             that is wanted by address only keeps just the wanted addresses.
-        needs_all: False makes do with those of the wanted that exist, if any does.
+        needs_all: if False, one existing entry of `wanted` is enough.
 
     Raises:
         NetworkError: a wanted one does not exist; the text names those that do.
     """
     if not wanted:
         return tuple(found)
-    asked = {want: _normal(want) for want in wanted}
-    chosen, met = [], set()
+    normalised = {want: _normalise(want) for want in wanted}
+    chosen, matched = [], set()
     for interface in found:
         ips = {str(address.ip) for address in interface.addresses}
-        met |= {want for want, ip in asked.items() if want == interface.name or ip in ips}
+        matched |= {want for want, ip in normalised.items() if want == interface.name or ip in ips}
         kept = interface.addresses
         if interface.name not in wanted:
-            kept = tuple(address for address in kept if str(address.ip) in asked.values())
+            kept = tuple(address for address in kept if str(address.ip) in normalised.values())
         if not kept and interface.name not in wanted:
             chosen.append(replace(interface, verdict=Verdict.NOT_CHOSEN))
             continue
         now = Verdict.USED if kept else Verdict.NO_ADDRESS
         now = now if interface.is_up else Verdict.DOWN
         chosen.append(replace(interface, addresses=kept, verdict=now))
-    missing = [want for want in wanted if want not in met]
-    if missing and (needs_all or not met):
+    missing = [want for want in wanted if want not in matched]
+    if missing and (needs_all or not matched):
         known = ", ".join(str(interface) for interface in found) or "none"
         raise NetworkError(f"unknown interface '{missing[0]}', known: {known}")
     return tuple(chosen)
@@ -165,14 +162,14 @@ def usable(found: Iterable[Interface]) -> tuple[Interface, ...]:
 
 
 def survey(wanted: Sequence[str] = (), *, needs_all: bool = True) -> tuple[Interface, ...]:
-    """Look at all interfaces of this device as they are now, each with its verdict.
+    """List the current interfaces of this device with their verdicts.
 
     Args:
-        wanted: what `--interface` says: names or addresses, empty for the default choice.
+        wanted: names or addresses from `--interface`; empty selects the defaults.
         needs_all: see `select`.
 
     Raises:
-        NetworkError: a wanted one does not exist, or the system does not tell.
+        NetworkError: a wanted interface does not exist, or interfaces cannot be listed.
     """
     gathered: dict[str, tuple[int, list[Address]]] = {}
     try:
@@ -186,26 +183,26 @@ def survey(wanted: Sequence[str] = (), *, needs_all: bool = True) -> tuple[Inter
         addresses += [address for ip in adapter.ips if _can_bind(address := _address(ip, index))]
     found = []
     for name, (index, addresses) in sorted(gathered.items(), key=lambda item: item[1][0]):
-        kernel, its = _kernel_says(name), tuple(addresses)
-        judged = verdict(name, its, kernel)
-        found.append(Interface(name, index, its, judged, Verdict.DOWN not in kernel))
+        kernel, bindable = _kernel_verdicts(name), tuple(addresses)
+        result = verdict(name, bindable, kernel)
+        found.append(Interface(name, index, bindable, result, Verdict.DOWN not in kernel))
     return select(found, wanted, needs_all=needs_all)
 
 
 def multicast_addresses(interface: Interface) -> list[str]:
-    """The addresses to speak mDNS from: at most one of each family.
+    """The source addresses for mDNS: at most one per address family.
 
     IPv6 multicast does not work on loopback, and a routable address comes before a link-local one
     because it is what peers will connect to.
     """
-    four = [str(a.ip) for a in interface.addresses if a.version == 4]
-    six = [a for a in interface.addresses if a.version == 6 and not a.is_loopback]
-    six.sort(key=lambda address: address.is_link_local)
-    return [*four[:1], *[str(address.ip) for address in six[:1]]]
+    ipv4 = [str(a.ip) for a in interface.addresses if a.version == 4]
+    ipv6 = [a for a in interface.addresses if a.version == 6 and not a.is_loopback]
+    ipv6.sort(key=lambda address: address.is_link_local)
+    return [*ipv4[:1], *[str(address.ip) for address in ipv6[:1]]]
 
 
 def scoped(address: Address) -> str:
-    """The address as text, with its link where it means nothing without (`fe80::1%2`)."""
+    """Format an address, including the zone of a link-local one (`fe80::1%2`)."""
     scope = address.scope_id if isinstance(address, IPv6Interface) else None
     return f"{address.ip}%{scope}" if scope else str(address.ip)
 
@@ -227,11 +224,10 @@ def announced_addresses(used: Iterable[Interface], host: str) -> list[str]:
 def best_first(addresses: Iterable[str], used: Sequence[Interface]) -> list[str]:
     """Order a peer's addresses by how likely they are to work from here.
 
-    On one of our networks before elsewhere, then IPv4 before IPv6. One that this device has too
-    comes last: virtual machines and bridges often have the same on every device. A loopback address
-    is kept only if loopback is used (whoever announces it elsewhere would have us ask ourselves)
-    and there is no other, a link-local IPv6 one only if its link is known, and what is no host's
-    address never.
+    Local subnets come first, then IPv4 before IPv6. Addresses that this device also has come last,
+    since bridges and VMs often use the same one everywhere. Loopback is kept only if that interface
+    is in use and there is no alternative, link-local IPv6 only with a zone, and multicast or
+    unspecified addresses never.
     """
     ours = {address.ip for interface in used for address in interface.addresses}
     networks = [address.network for interface in used for address in interface.addresses]
@@ -253,7 +249,7 @@ def _can_bind(address: Address) -> bool:
     """Whether a socket can be bound to this address now."""
     family = socket.AF_INET if address.version == 4 else socket.AF_INET6
     try:
-        # Numeric, so this asks nobody; it turns a scope into the number that bind wants.
+        # No DNS lookup: this only converts the zone to the index that bind needs.
         info = socket.getaddrinfo(
             scoped(address), 0, family, socket.SOCK_DGRAM, flags=socket.AI_NUMERICHOST
         )
@@ -264,8 +260,8 @@ def _can_bind(address: Address) -> bool:
     return True
 
 
-def _kernel_says(name: str) -> set[Verdict]:
-    """What stands in Linux's files of an interface; elsewhere the name must do."""
+def _kernel_verdicts(name: str) -> set[Verdict]:
+    """Read an interface's kind and state from Linux's sysfs; empty on other systems."""
 
     def read(item: str) -> str:
         try:
@@ -276,8 +272,10 @@ def _kernel_says(name: str) -> set[Verdict]:
     flags, tunnel = int(read("flags") or "1", 16), int(read("tun_flags") or "0", 16)
     is_dead = read("operstate") in ("down", "lowerlayerdown", "notpresent")
     is_tunnel = flags & _POINT_TO_POINT or "DEVTYPE=wireguard" in read("uevent")
-    said = {Verdict.DOWN: is_dead or not flags & _UP, Verdict.TUNNEL: is_tunnel}
-    return {kind for kind, is_so in {**said, Verdict.VIRTUAL: tunnel & _TAP}.items() if is_so}
+    reported = {Verdict.DOWN: is_dead or not flags & _UP, Verdict.TUNNEL: is_tunnel}
+    return {
+        kind for kind, applies in {**reported, Verdict.VIRTUAL: tunnel & _TAP}.items() if applies
+    }
 
 
 def _address(ip: ifaddr.IP, index: int) -> Address:
@@ -285,13 +283,13 @@ def _address(ip: ifaddr.IP, index: int) -> Address:
         return IPv4Interface(f"{ip.ip}/{ip.network_prefix}")
     text, _, scope = ip.ip
     text = text.split("%", 1)[0]
-    # Only a link-local address needs to say on which link it is meant.
+    # Only link-local addresses need a zone.
     is_scoped = ip_address(text).is_link_local and (scope or index)
     return IPv6Interface(f"{text}{f'%{scope or index}' if is_scoped else ''}/{ip.network_prefix}")
 
 
-def _normal(text: str) -> str:
-    """One spelling for one address; what is no address stays as it is."""
+def _normalise(text: str) -> str:
+    """Normalise an IP address; return any other text unchanged."""
     try:
         return str(ip_address(text.split("%", 1)[0]))
     except ValueError:

@@ -1,10 +1,9 @@
-"""What lets a device into a swarm: a key, a certificate, or an invitation, which holds all it
-needs.
+"""Access to a swarm by key, certificate or invitation.
 
-An invitation is one text, `p2pfl-invite-...`: the swarm's name, its model's digest and size, where
-to ask first, and the key of a keyed swarm (so who has the text can join) or the tag of a strict
-one, which admits each node by hand. Every node keeps the one of its swarm in its state directory,
-in a file for its owner alone; `p2pfl invite` prints it.
+An invitation (`p2pfl-invite-...`) encodes the swarm's name, the model's digest and size, and seed
+addresses. For a keyed swarm it includes the key, so anybody who has it can join; for a strict swarm
+it includes only the tag. Each node saves one in a private file in its state directory, and `p2pfl
+invite` prints it.
 """
 
 from __future__ import annotations
@@ -30,10 +29,10 @@ from p2pfl.lan.keys import INVITATION, NodeKey, SwarmKey, decode, encode, kind_o
 log = logging.getLogger(__name__)
 
 INVITATION_FILE = "invitation"
-"""Its name in a state directory."""
+"""File name in the state directory."""
 
 ADDRESSES_MAX = 3
-"""More would only make the text longer: who has met one node soon knows all."""
+"""A few seed addresses suffice: gossip supplies the other members."""
 
 _FIELDS = TypeAdapter(
     tuple[
@@ -48,12 +47,12 @@ _FIELDS = TypeAdapter(
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """What was given, read and checked as far as it can be without a node's key.
+    """The configured key or certificate, validated as far as possible without the node key.
 
     Attributes:
-        swarm_key: of a keyed swarm.
-        cert: file of a strict one.
-        tag: of the swarm; None: it is open.
+        swarm_key: set in a keyed swarm.
+        cert: the certificate file, in a strict swarm.
+        tag: the swarm's public identifier; None in an open swarm.
     """
 
     swarm_key: SwarmKey | None = None
@@ -69,13 +68,13 @@ class Access:
         cert: str | None = None,
         swarm_cert: str | None = None,
     ) -> Access:
-        """A key as text or in a file, or files of a strict swarm.
+        """Load a key from text or a file, or the certificates of a strict swarm.
 
         Raises:
             ConfigError: they exclude each other, cannot be read, or have a typo.
         """
         if key is not None and key_file is not None:
-            raise ConfigError("--key and --key-file are the same thing twice; give one of them")
+            raise ConfigError("--key and --key-file exclude each other; give one of them")
         if key is not None or key_file is not None:
             if cert is not None:
                 raise ConfigError(
@@ -94,21 +93,20 @@ class Access:
             )
             if swarm != found.authority:
                 raise ConfigError(
-                    f"certificate {cert} is not of the swarm of {swarm_cert}; "
-                    f"have it issued with that "
-                    "swarm's admission key, or give the swarm.crt that fits"
+                    f"certificate {cert} does not belong to the swarm of {swarm_cert}; have it "
+                    "issued with that swarm's admission key, or give the matching swarm.crt"
                 )
         return cls(None, Path(cert), found.tag)
 
     def credentials(self, key: NodeKey, *, allow_read_only: bool = False) -> Credentials:
-        """For the node that has this key.
+        """Build the TLS credentials of a node.
 
         Args:
-            key: the node's.
-            allow_read_only: it is enough to be let in, without taking part.
+            key: the node's private key.
+            allow_read_only: accept a read-only certificate.
 
         Raises:
-            ConfigError: the certificate is another node's, no node's, or not valid now.
+            ConfigError: the certificate belongs to another node, is read-only, or is not valid now.
         """
         if self.swarm_key is not None:
             return Credentials.member(key, self.swarm_key)
@@ -116,7 +114,7 @@ class Access:
         found = Credentials.issued(key, self.cert, time.time(), self.tag)
         if not allow_read_only and not found.chain.owner.takes_part:
             raise ConfigError(
-                f"certificate {self.cert} only lets its holder look; have one issued for this node "
+                f"certificate {self.cert} is read-only; have one issued for this node "
                 "without --read-only"
             )
         return found
@@ -124,13 +122,13 @@ class Access:
 
 @dataclass(frozen=True, slots=True)
 class Invitation:
-    """What a device needs to know to join.
+    """Everything that a device needs to join a swarm, apart from the task.
 
     Attributes:
         swarm: its name.
         layout, values: digest and length of the model that is trained.
-        key: of a keyed swarm.
-        tag: of a strict swarm; None in others.
+        key: set for a keyed swarm.
+        tag: set for a strict swarm.
         addresses: `host:port` of nodes, best first.
     """
 
@@ -143,13 +141,13 @@ class Invitation:
 
     @classmethod
     def to(cls, swarm: str, layout: Layout, access: Access, addresses: Iterable[str]) -> Invitation:
-        """To the swarm of a node.
+        """Create an invitation to a node's swarm.
 
         Args:
             swarm: its name.
-            layout: of its model.
-            access: what let the node in.
-            addresses: where it is reached, best first.
+            layout: the model's parameter layout.
+            access: the node's key or certificate.
+            addresses: the node's addresses, best first.
         """
         tag = access.tag if access.swarm_key is None else None
         known = tuple(addresses)[:ADDRESSES_MAX]
@@ -157,13 +155,13 @@ class Invitation:
 
     @classmethod
     def parse(cls, given: str) -> Invitation:
-        """Read one, as text or from the file that holds it.
+        """Parse an invitation, given as text or as the path of a file.
 
         Raises:
-            ConfigError: it has a typo, is cut short, or is none.
+            ConfigError: the text is mistyped, truncated, or not an invitation.
         """
         if kind_of(given) is None:
-            with suppress(OSError):  # what is too long for a name is none
+            with suppress(OSError):  # too long for a file name
                 given = read_key_file(Path(given)) if Path(given).is_file() else given
         data = decode(INVITATION, given)
         try:
@@ -179,24 +177,24 @@ class Invitation:
 
     @property
     def text(self) -> str:
-        """As it is carried to other devices."""
+        """The encoded invitation."""
         secret = bytes.fromhex(self.tag or "") if self.key is None else self.key.secret
         fields = self.swarm, bytes.fromhex(self.layout), self.values, secret, self.addresses
         return encode(INVITATION, msgpack.packb(fields))
 
     def keep(self, state_dir: Path) -> None:
-        """Leave it where `p2pfl invite` finds it; a full disk costs nothing else."""
+        """Save the invitation for `p2pfl invite`; a failure only logs a warning."""
         try:
             with atomic_write(state_dir / INVITATION_FILE, private=True) as file:
                 file.write(f"{self.text}\n".encode())
         except OSError as error:
             log.warning("`p2pfl invite` cannot invite to this swarm: %s", error)
 
-    def completed(self, config: DeviceConfig) -> DeviceConfig:
-        """The configuration of a node that joins.
+    def apply_to(self, config: DeviceConfig) -> DeviceConfig:
+        """Return `config` with the invitation's swarm name and seed addresses.
 
         Raises:
-            ConfigError: it is of another swarm.
+            ConfigError: `config` names another swarm.
         """
         if "swarm" in config.model_fields_set and config.swarm != self.swarm:
             raise ConfigError(
@@ -207,34 +205,34 @@ class Invitation:
         return config.model_copy(update={"swarm": self.swarm, "peers": peers})
 
     def access(self, given: Access) -> Access:
-        """What lets a node in that joins.
+        """Combine the invitation with a separately configured key or certificate.
 
         Args:
-            given: a key or certificate besides.
+            given: that key or certificate; may be empty.
 
         Raises:
             ConfigError: it is of another swarm, or a certificate is missing.
         """
         if self.tag is not None and given.tag is None:
             raise ConfigError(
-                f"swarm '{self.swarm}' admits each node by hand: have `p2pfl cert issue` make a "
-                f"certificate of what `p2pfl id --swarm {self.swarm}` prints "
-                f"here, and add --cert FILE"
+                f"swarm '{self.swarm}' admits each node by hand: run `p2pfl id --swarm "
+                f"{self.swarm}` here, have `p2pfl cert issue` sign the request, and add --cert "
+                "FILE"
             )
         ours = Access() if self.key is None else Access(self.key, tag=self.key.tag)
         if given.tag not in (None, self.tag or ours.tag):
             raise ConfigError(
-                f"the invitation to swarm '{self.swarm}' and the key or "
-                f"certificate beside it are of "
-                "two runs; give the invitation alone, or have another certificate issued"
+                f"the invitation to swarm '{self.swarm}' and the given key or certificate belong "
+                "to different swarms; give the invitation alone, or have another certificate "
+                "issued"
             )
         return ours if given.tag is None else given
 
     def check_model(self, layout: Layout) -> None:
-        """See that a task trains the model of the swarm.
+        """Check that a task trains the swarm's model.
 
         Raises:
-            ConfigError: it is another.
+            ConfigError: the layouts differ.
         """
         if layout.digest != self.layout:
             raise ConfigError(

@@ -1,14 +1,14 @@
-"""What a node measured, in an SQLite file: one table for each kind of event, one row per event.
+"""The event journal: an SQLite file with one table per event type and one row per event.
 
-    record(event)     event loop: an append, nothing else
-    flush()           worker thread, twice a second and at the end: one transaction; after the
-                      first ten minutes every ten seconds, because each costs whole pages of disk
-    read(), events()  any process, also while the node writes
+    record(event)     event loop: appends to a buffer
+    flush()           worker thread: one transaction, twice a second and at shutdown; after ten
+                      minutes only every ten seconds, to reduce disk wear
+    read(), events()  any process, even while the node writes
 
-Rule of the file: the journal never stops or slows the node. The buffer is bounded; what does not
-fit is counted, and the count written down later; a file that is damaged is moved aside and a new
-one begun; a full disk costs a warning. What was flushed survives SIGKILL (write-ahead log,
-https://sqlite.org/wal.html); a power cut may cost the last moments, never the file.
+The journal never stops or slows the node. Events that overflow the buffer are dropped and counted;
+a damaged file, or one with another schema, is moved aside; a full disk logs a warning. Flushed
+events survive SIGKILL (https://sqlite.org/wal.html); a power cut may lose the latest events but
+does not corrupt the file.
 
 Tables are derived from `p2pfl.core.events`: `MemberChanged` is `member_changed`, its columns are
 `id`, `wall` (seconds since 1970) and the fields; a mapping is JSON text, NaN and None are NULL. A
@@ -46,13 +46,13 @@ log = logging.getLogger(__name__)
 E = TypeVar("E", bound=Event)
 
 SCHEMA = 2
-ROWS = 200_000  # of each table that are kept, and read
-CELL_BYTES, TEXT_MAX, READ_S = 2**20, 2**28, 60.0  # bounds on reading one table of a stranger's
+ROWS = 200_000  # per table, kept and read
+CELL_BYTES, TEXT_MAX, READ_S = 2**20, 2**28, 60.0  # limits for reading an untrusted table
 WAL_BYTES = 4 * 2**20  # the write-ahead log is cut back to this after a burst
-EAGER_S, CALM_S = 600.0, 10.0  # somebody looks on at first; later disks live longer
+EAGER_S, CALM_S = 600.0, 10.0  # length of the start phase; flush interval after it
 
-# what a full disk, a lock or a missing directory say; the file is not at fault and is kept
-_PASSING = frozenset(
+# errors caused by the environment (full disk, lock, missing directory); the file is kept
+_TRANSIENT = frozenset(
     getattr(sqlite3, f"SQLITE_{name}")
     for name in ("BUSY", "CANTOPEN", "FULL", "IOERR", "LOCKED", "PERM", "PROTOCOL", "READONLY")
 )
@@ -73,7 +73,7 @@ class _SchemaError(sqlite3.DatabaseError):
 
 @dataclass(frozen=True, eq=False)
 class _Table:
-    """Attributes: name; hints: types of the event's fields; columns: SQL types, but for `id`."""
+    """The table of an event type: Python types of its fields, and SQL types of all but `id`."""
 
     name: str
     hints: Mapping[str, Any]
@@ -99,10 +99,10 @@ class SqliteJournal:
 
     Args:
         path: in a directory that exists.
-        rows: kept in each table, >= 1; the oldest go first.
-        buffered: events kept while they cannot be written; more are only counted.
-        every_s: pause between two flushes of `run` in its first `EAGER_S`.
-        wall: seconds since 1970.
+        rows: maximum rows per table, >= 1; the oldest are deleted.
+        buffered: maximum unwritten events; further ones are dropped and counted.
+        every_s: flush interval during the first `EAGER_S` seconds of `run`.
+        wall: returns Unix seconds.
     """
 
     def __init__(
@@ -122,15 +122,15 @@ class SqliteJournal:
         # the event loop appends to `_recorded` and counts in `_lost`; the rest is `flush`'s alone
         self._recorded: deque[tuple[float, Event]] = deque()
         self._lost, self._lost_at = 0, 0.0
-        # a flush that was cancelled at shutdown may still run in its thread when `close` comes
-        self._flushing = Lock()
+        # a flush cancelled at shutdown may still be running when `close` is called
+        self._flush_lock = Lock()
         self._batch: list[tuple[float, Event]] = []
-        self._told = 0
+        self._lost_reported = 0
         self._is_failing = self._is_closed = self._is_checked = False
         self._db: sqlite3.Connection | None = None
 
     def record(self, event: Event) -> None:
-        """Keep one event; cheap, and never raises."""
+        """Buffer an event; cheap, and never raises."""
         if len(self._recorded) + len(self._batch) < self._buffered:
             self._recorded.append((self._wall(), event))
         else:
@@ -148,20 +148,20 @@ class SqliteJournal:
                 flushed = now()
 
     def flush(self) -> None:
-        """Write what was recorded in one transaction; blocks for milliseconds, never raises.
+        """Write the buffered events in one transaction; blocks briefly and never raises.
 
-        What cannot be written stays buffered for the next time.
+        After a failure they stay buffered for the next call.
         """
-        with self._flushing:
+        with self._flush_lock:
             self._batch += [self._recorded.popleft() for _ in range(len(self._recorded))]
-            lost = self._lost - self._told
+            lost = self._lost - self._lost_reported
             if self._is_closed or not (self._batch or lost):
                 return
             try:
                 try:
                     self._write(lost)
                 except sqlite3.DatabaseError as error:
-                    if getattr(error, "sqlite_errorcode", 0) & 0xFF in _PASSING:
+                    if getattr(error, "sqlite_errorcode", 0) & 0xFF in _TRANSIENT:
                         raise
                     self._set_aside(error)
                     self._write(lost)
@@ -172,21 +172,23 @@ class SqliteJournal:
                 self._is_failing = True
                 return
             self._batch.clear()
-            self._told += lost
+            self._lost_reported += lost
             self._is_failing = False
             if lost:
-                log.warning("journal %s: %d events were not kept, too many waited", self.path, lost)
+                log.warning(
+                    "journal %s: %d events were dropped, the buffer was full", self.path, lost
+                )
 
     def close(self) -> None:
-        """Flush and end; what is recorded later is forgotten. Closing twice does nothing."""
+        """Flush and close; later events are discarded. Idempotent."""
         self.flush()
-        with self._flushing:
+        with self._flush_lock:
             self._is_closed = True
             self._disconnect()
 
     def _write(self, lost: int) -> None:
         if self._db is None:
-            self._db = _opened(self.path, check=not self._is_checked)
+            self._db = _connect(self.path, check=not self._is_checked)
             self._is_checked = True
         batch = self._batch
         if lost:
@@ -196,7 +198,7 @@ class SqliteJournal:
         for wall, event in batch:
             table = TABLES[type(event)]
             rows.setdefault(table, []).append(
-                [wall, *(_stored(getattr(event, name)) for name in table.hints)]
+                [wall, *(_to_sql(getattr(event, name)) for name in table.hints)]
             )
         with self._db as db:
             for table, values in rows.items():
@@ -208,14 +210,14 @@ class SqliteJournal:
                 db.execute(oldest, (self._rows,))
 
     def _set_aside(self, error: Exception) -> None:
-        """Begin a new file; the damaged one takes the place of the last that was."""
+        """Rename an unusable journal, replacing an earlier one that had the same problem."""
         self._disconnect()
         self._is_checked = False
         label, problem = "damaged", f"is damaged ({error})"
         if isinstance(error, _SchemaError):
             label, problem = f"schema-{error.schema}", f"starts anew: {error}"
         aside = self.path.with_stem(f"{self.path.stem}.{label}")
-        # the log before the file: a log that outlived its file would be played into the new one
+        # move the WAL first: an orphaned one would be replayed into the new file
         for suffix in ("-wal", "-shm", ""):
             with suppress(FileNotFoundError):
                 Path(f"{self.path}{suffix}").replace(f"{aside}{suffix}")
@@ -228,14 +230,14 @@ class SqliteJournal:
             self._db = None
 
 
-def _opened(path: Path, *, check: bool) -> sqlite3.Connection:
-    """A connection to a journal, made if there is none; `check` reads all of it.
+def _connect(path: Path, *, check: bool) -> sqlite3.Connection:
+    """Open or create a journal; `check` runs an integrity check first.
 
     Raises:
-        sqlite3.DatabaseError: it is damaged or no journal, or cannot be opened now (`_PASSING`).
+        sqlite3.DatabaseError: the file is unusable, or temporarily unavailable (`_TRANSIENT`).
     """
     with suppress(OSError):
-        # SQLite's own would be readable by others; its log gets the mode of the file
+        # create it with mode 0600, which SQLite would not; the WAL inherits the mode
         os.close(os.open(path, os.O_CREAT | os.O_EXCL, 0o600))
     db = sqlite3.connect(path, timeout=1.0, check_same_thread=False)
     try:
@@ -263,13 +265,13 @@ def _opened(path: Path, *, check: bool) -> sqlite3.Connection:
     except BaseException as error:
         db.close()
         if isinstance(error, ValueError):
-            # the names in a damaged file need not be text, nor what SQLite says of them
-            raise sqlite3.DatabaseError(f"it holds what is no text: {error}") from None
+            # names in a damaged file, and messages that quote them, may be invalid UTF-8
+            raise sqlite3.DatabaseError(f"it holds invalid text: {error}") from None
         raise
     return db
 
 
-def _stored(value: Any) -> Any:
+def _to_sql(value: Any) -> Any:
     if isinstance(value, np.generic):
         value = value.item()
     if value is None or isinstance(value, float):
@@ -277,8 +279,8 @@ def _stored(value: Any) -> Any:
     if isinstance(value, int):
         return max(-_INT_MAX, min(int(value), _INT_MAX))
     if isinstance(value, Mapping):
-        return json.dumps({str(k): v for k, v in value.items()}, default=_stored)
-    # a peer's text may hold what is no Unicode
+        return json.dumps({str(k): v for k, v in value.items()}, default=_to_sql)
+    # text from a peer may contain lone surrogates
     return str(value).encode(errors="replace").decode()
 
 
@@ -292,9 +294,9 @@ def events(path: Path, kind: type[E], *, after: int = 0) -> list[E]:
 
 
 def read(path: Path, table: str, *, after: int = 0) -> list[dict[str, Any]]:
-    """Rows of one table, oldest first, `ROWS` at most; the node may be writing meanwhile.
+    """Read up to `ROWS` rows of a table, oldest first; safe while the node writes.
 
-    The file may be a stranger's: what it costs to read is bounded, whatever it holds.
+    The file is untrusted, so time and memory are bounded.
 
     Args:
         path: a journal.
@@ -306,7 +308,7 @@ def read(path: Path, table: str, *, after: int = 0) -> list[dict[str, Any]]:
 
     Raises:
         ConfigError: there is no such table.
-        StateError: the file is missing or cannot be read, or a cell holds what no node writes.
+        StateError: the file is missing or unreadable, or a cell has an invalid value.
     """
     kinds = {known.name: kind for kind, known in TABLES.items()}
     if table not in kinds:
@@ -317,10 +319,10 @@ def read(path: Path, table: str, *, after: int = 0) -> list[dict[str, Any]]:
         with closing(sqlite3.connect(f"{path.resolve().as_uri()}?mode=ro", uri=True)) as db:
             until = time.monotonic() + READ_S
             db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, CELL_BYTES)
-            # what stands for a table may be a query without an end
+            # the table may be a view whose query never ends
             db.set_progress_handler(lambda: time.monotonic() > until, 100_000)
             (schema,) = db.execute("PRAGMA user_version").fetchone()
-            if schema not in (0, SCHEMA):  # 0 while a node begins it
+            if schema not in (0, SCHEMA):  # 0 while a node is creating the file
                 raise ValueError(f"{_SchemaError(schema)}; read it with that version")
             present = {row[1] for row in db.execute(f"PRAGMA table_xinfo({table})")}
             names = [name for name in ("id", *TABLES[kinds[table]].columns) if name in present]
@@ -330,7 +332,9 @@ def read(path: Path, table: str, *, after: int = 0) -> list[dict[str, Any]]:
                 f"SELECT {', '.join(names)} FROM {table} WHERE id > ? "  # noqa: S608 (ours)
                 f"AND id > (SELECT max(id) FROM {table}) - ? ORDER BY id LIMIT ?"
             )
-            return list(_rows(db.execute(query, (after, ROWS, ROWS)), names, _row(kinds[table])))
+            return list(
+                _rows(db.execute(query, (after, ROWS, ROWS)), names, _row_model(kinds[table]))
+            )
     except ValidationError as error:
         wrong = error.errors()[0]
         found = f"holds {wrong['input']!r:.60}" if wrong["type"] != "missing" else "is missing"
@@ -345,22 +349,22 @@ def _rows(
 ) -> Iterator[dict[str, Any]]:
     size = 0
     for cells in found:
-        # a small file can give one long text for each of its rows
+        # a view in a small file can generate a long text for every row
         size += sum(len(cell) for cell in cells if type(cell) is str)
         if size > TEXT_MAX:
             raise ValueError(f"its texts have more than {TEXT_MAX:,} characters")
-        told = {name: cell for name, cell in zip(names, cells, strict=True) if cell is not None}
-        yield dict(row.model_validate(told))
+        values = {name: cell for name, cell in zip(names, cells, strict=True) if cell is not None}
+        yield dict(row.model_validate(values))
 
 
 @cache
-def _row(kind: type) -> type[BaseModel]:
-    """What a row must be: SQL's NULL is NaN, else the field's default, or None where it may be."""
+def _row_model(kind: type) -> type[BaseModel]:
+    """Build the validator of a row; NULL becomes NaN for floats, else the default or None."""
     defaults = {f.name: f.default for f in fields(kind) if f.default is not MISSING}
     cells: dict[str, Any] = {"id": (int, ...), "wall": (float, ...)}
     for name, hint in TABLES[kind].hints.items():
         absent = defaults.get(name, None if type(None) in get_args(hint) else ...)
         is_mapping = get_origin(hint) is Mapping
-        its = Json[dict[str, Any]] if is_mapping else hint
-        cells[name] = (its, math.nan if hint is float else absent)
+        annotation = Json[dict[str, Any]] if is_mapping else hint
+        cells[name] = (annotation, math.nan if hint is float else absent)
     return create_model(kind.__name__, **cells)

@@ -1,13 +1,12 @@
-"""Keys of runs and nodes (Ed25519, RFC 8032), and the text in which people carry them.
+"""Swarm and node keys (Ed25519, RFC 8032), and their text encoding.
 
-    swarm key         p2pfl-run-...       16 random bytes: every member has it, and is the authority
-    admission key   p2pfl-admit-...     the same for a strict swarm: kept offline, it admits nodes
-    node key        node.key            its fingerprint is the node id; it never leaves its device
-    request         p2pfl-request-...   a node's public key, of which a certificate is made
+    swarm key       p2pfl-run-...       16 random bytes, shared by all members of a keyed swarm
+    admission key   p2pfl-admit-...     the same for a strict swarm, but kept offline
+    node key        node.key            never leaves its device; its fingerprint is the node id
+    request         p2pfl-request-...   a node's public key, for issuing a certificate
 
-Text is Crockford's base 32 (no I, L, O or U; who types an O means 0) with a checksum; case, dashes
-and blanks do not count. Rule of the file: a secret is in no `repr` and in no error, which end up in
-logs; a key that is damaged, or gone, is an error with its fix.
+The encoding is Crockford's base 32 (no I, L, O or U; a typed O reads as 0) with a checksum; case,
+dashes and spaces are ignored. Secrets never appear in a `repr` or an error, since those reach logs.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ _FILE_MAX = 4096
 _RFC_4648, _CROCKFORD = "ABCDEFGHIJKLMNOPQRSTUVWXYZ234567", "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 _TO_CROCKFORD = str.maketrans(_RFC_4648, _CROCKFORD)
 _FROM_CROCKFORD = str.maketrans(_CROCKFORD, _RFC_4648)
-_MEANT = str.maketrans("OIL", "011")
+_LOOKALIKES = str.maketrans("OIL", "011")
 _OTHERS = stat.S_IRWXG | stat.S_IRWXO
 
 
@@ -54,12 +53,12 @@ _OTHERS = stat.S_IRWXG | stat.S_IRWXO
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """What a text holds.
+    """A type of encoded text.
 
     Attributes:
-        prefix: what the text begins with.
-        what: its name in sentences.
-        nbytes: of what it holds; 0: any number.
+        prefix: identifies the type.
+        what: its name in messages.
+        nbytes: length of the data; 0 allows any.
     """
 
     prefix: str
@@ -80,7 +79,7 @@ OFFLINE = (
 
 
 def encode(kind: Kind, data: bytes) -> str:
-    """The text of `data`, in groups of four letters."""
+    """Encode `data` with prefix and checksum, in groups of four characters."""
     letters = _letters(kind, data)
     return "-".join((kind.prefix, *(letters[at : at + 4] for at in range(0, len(letters), 4))))
 
@@ -91,10 +90,10 @@ def _letters(kind: Kind, data: bytes) -> str:
 
 
 def decode(kind: Kind, text: str) -> bytes:
-    """The bytes that a text was made of.
+    """Decode a text and verify its checksum.
 
     Raises:
-        ConfigError: it is of another kind, or has a typo; the text of a key is not repeated.
+        ConfigError: the text is of another kind or has a typo; the message never quotes it.
     """
     found = kind_of(text)
     if found is None:
@@ -105,7 +104,7 @@ def decode(kind: Kind, text: str) -> bytes:
         raise ConfigError(
             f"{found.what} given ({found.prefix}-...), expected: {kind.what} ({kind.prefix}-...)"
         )
-    typed = _bare(text).removeprefix(_bare(kind.prefix)).translate(_MEANT)
+    typed = _normalise(text).removeprefix(_normalise(kind.prefix)).translate(_LOOKALIKES)
     try:
         padded = typed.translate(_FROM_CROCKFORD) + "=" * (-len(typed) % 8)
         data = b32decode(padded)[:-_CHECK_BYTES]
@@ -113,29 +112,29 @@ def decode(kind: Kind, text: str) -> bytes:
         data = b""
     if _letters(kind, data) != typed or len(data) != (kind.nbytes or len(data)):
         raise ConfigError(
-            f"{kind.what}: a letter is wrong, swapped or missing, its checksum does not fit; copy "
+            f"{kind.what}: a letter is wrong, swapped or missing, its checksum does not match; copy "
             "all of it again as it was printed"
         )
     return data
 
 
 def kind_of(text: str) -> Kind | None:
-    """What a text holds, as its beginning says."""
-    bare = _bare(text)
-    return next((kind for kind in KINDS if bare.startswith(_bare(kind.prefix))), None)
+    """Identify the kind of a text by its prefix."""
+    bare = _normalise(text)
+    return next((kind for kind in KINDS if bare.startswith(_normalise(kind.prefix))), None)
 
 
-def _bare(text: str) -> str:
+def _normalise(text: str) -> str:
     """Upper case, without dashes and blanks."""
     kept = (char for char in text[:_TEXT_MAX] if not char.isspace())
     return "".join(char for char in kept if unicodedata.category(char) != "Pd").upper()
 
 
 def read_key_file(path: Path) -> str:
-    """The text that a file holds: its first line that is neither empty nor begins with `#`.
+    """Return the first line of a key file that is neither empty nor a `#` comment.
 
     Raises:
-        ConfigError: the file cannot be read, is empty, or is a key and no path.
+        ConfigError: the file is unreadable or empty, or `path` is itself a key.
     """
     if kind_of(str(path)) is not None:
         raise ConfigError("a key was given where the path of a key file is expected")
@@ -148,23 +147,23 @@ def read_key_file(path: Path) -> str:
     if not lines:
         raise ConfigError(f"key file {path} holds no key; expected p2pfl-...")
     if path.stat().st_mode & _OTHERS:
-        # a memory stick knows no modes, so this cannot be refused
+        # only a warning: FAT file systems, as on USB sticks, have no permissions
         log.warning("others on this device can read key file %s; `chmod 600 %s`", path, path)
     return lines[0]
 
 
-# --- runs ----------------------------------------------------------------------------------------
+# --- swarms --------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
 class SwarmKey:
     """A swarm key or an admission key: the private key of the swarm's certificate authority.
 
-    HKDF-SHA256 (RFC 5869) makes an Ed25519 key of it, for each of the two kinds another one, so
-    that neither opens a swarm of the other kind.
+    The Ed25519 key is derived with HKDF-SHA256 (RFC 5869), with a different label for each kind, so
+    that one kind cannot be used as the other.
 
     Attributes:
-        secret: (16 bytes).
+        secret: 16 bytes.
         kind: `SWARM` or `ADMISSION`.
     """
 
@@ -173,12 +172,12 @@ class SwarmKey:
 
     @classmethod
     def new(cls, kind: Kind = SWARM) -> SwarmKey:
-        """Draw one."""
+        """Generate a random key."""
         return cls(secrets.token_bytes(kind.nbytes), kind)
 
     @classmethod
     def parse(cls, text: str, kind: Kind = SWARM) -> SwarmKey:
-        """Read one that a person typed.
+        """Parse a key from its text.
 
         Raises:
             ConfigError: it is of another kind, or has a typo.
@@ -189,7 +188,7 @@ class SwarmKey:
 
     @classmethod
     def load(cls, path: Path, kind: Kind = SWARM) -> SwarmKey:
-        """Read one from a file.
+        """Read a key from a file.
 
         Raises:
             ConfigError: it cannot be read, is of another kind, or has a typo.
@@ -209,17 +208,17 @@ class SwarmKey:
 
     @property
     def is_admission(self) -> bool:
-        """Whether it admits others, and must stay offline."""
+        """Whether this is an admission key, which must stay offline."""
         return self.kind is ADMISSION
 
     @property
     def text(self) -> str:
-        """As it is carried to other devices."""
+        """The encoded key."""
         return encode(self.kind, self.secret)
 
     @property
     def tag(self) -> str:
-        """What a swarm is known by where its key must not be, 16 hex digits."""
+        """The swarm's public identifier, 16 hex digits."""
         return tag_of(self.authority.public_key().public_bytes_raw())
 
 
@@ -232,7 +231,7 @@ def tag_of(authority: bytes) -> str:
 
 
 class NodeKey:
-    """Signs for one node.
+    """The signing key of one node.
 
     Attributes:
         node: its id, 32 hex digits.
@@ -249,12 +248,12 @@ class NodeKey:
 
     @classmethod
     def new(cls) -> NodeKey:
-        """A key that is nowhere yet: of a node to be, or of somebody who only looks."""
+        """Generate a key in memory."""
         return cls(Ed25519PrivateKey.generate())
 
     @classmethod
     def load(cls, path: Path) -> NodeKey:
-        """The key in a file.
+        """Load a key from a PEM file.
 
         Raises:
             FileNotFoundError: there is none.
@@ -267,7 +266,7 @@ class NodeKey:
         if mode & _OTHERS:
             raise StateError(
                 f"{path} has mode {mode:04o}, others could read it, expected 0600; "
-                f"`chmod 600 {path}`, and make a new one if somebody may have"
+                f"`chmod 600 {path}`, and replace the key if it may have leaked"
             )
         try:
             private = serialization.load_pem_private_key(data, None)
@@ -283,9 +282,9 @@ class NodeKey:
 
     @classmethod
     def create(cls, path: Path) -> NodeKey:
-        """A new key, on the disk and mode 0600 when this returns.
+        """Generate a key and save it durably with mode 0600.
 
-        One that was there is kept beside it: nobody can make it again.
+        An existing key is kept with the suffix `.old`, since it cannot be recreated.
 
         Raises:
             OSError: it cannot be written.
@@ -296,7 +295,7 @@ class NodeKey:
         return key
 
     def pem(self, password: bytes | None = None) -> bytes:
-        """The private key, PKCS8 PEM, sealed with a password if there is one."""
+        """Encode the private key as PKCS8 PEM, encrypted if a password is given."""
         return self._private.private_bytes(
             serialization.Encoding.PEM,
             serialization.PrivateFormat.PKCS8,
@@ -307,11 +306,11 @@ class NodeKey:
 
     @property
     def request(self) -> str:
-        """The public key as text: what a certificate is asked for with."""
+        """The certificate request: the encoded public key."""
         return encode(REQUEST, self.public)
 
     def sign(self, message: bytes) -> bytes:
-        """(96 bytes): the public key, and its signature of the message."""
+        """Return the public key followed by the signature of `message`, 96 bytes."""
         return self.public + self._private.sign(message)
 
     @staticmethod
@@ -336,31 +335,31 @@ def fingerprint(public: bytes) -> str:
 
 
 def group_digits(digits: str) -> str:
-    """Hex digits for people who compare them: `3f2a 91c0 ...`."""
+    """Group hex digits for reading: `3f2a 91c0 ...`."""
     return " ".join(digits[at : at + 4] for at in range(0, len(digits), 4))
 
 
 def parse_node(text: str) -> str:
-    """A node id that a person typed, with or without its blanks.
+    """Parse a node id, ignoring spaces, dashes and case.
 
     Raises:
-        ConfigError: it is none.
+        ConfigError: the text is not a node id.
     """
     node = "".join(text.replace("-", "").split()).lower()
     if len(node) != NODE_DIGITS or not set(node) <= set("0123456789abcdef"):
         kind = kind_of(text)
         what = f"'{text[:80]}'" if kind is None else f"what begins with {kind.prefix}-"
         raise ConfigError(
-            f"{what} is no node id, expected {NODE_DIGITS} hex digits, as `p2pfl id` prints them"
+            f"{what} is not a node id, expected {NODE_DIGITS} hex digits, as `p2pfl id` prints them"
         )
     return node
 
 
 def parse_request(text: str) -> bytes:
-    """The public key, (32 bytes), of a certificate request.
+    """Decode a certificate request to its public key, 32 bytes.
 
     Raises:
-        ConfigError: it is none, or has a typo.
+        ConfigError: the text is not a request, or has a typo.
     """
     try:
         parse_node(text)

@@ -1,17 +1,16 @@
-"""Multicast DNS: the nodes of a LAN find each other (RFC 6762 and RFC 6763; sockets: zeroconf).
+"""Peer discovery by multicast DNS (RFC 6762 and RFC 6763), using zeroconf.
 
-A node is one instance of `_p2pfl._tcp.local.`; its TXT record says protocol version, node id,
-swarm, layout digest and name. Nodes of another swarm or layout are sighted too: the node lists them
-with the reason and never mixes with them (PROTOCOL section 6). Of a swarm with a key only the key's
-tag is announced; whoever announces ours is sighted without a swarm's name, and asked for it.
+Each node is an instance of `_p2pfl._tcp.local.` whose TXT record holds protocol version, node id,
+swarm, layout digest and name. Incompatible nodes are reported too, so that the node can list them
+with the reason (PROTOCOL section 6). A swarm with a key announces its tag instead of its name; a
+peer with our tag is reported without a swarm name, which is compared on first contact.
 
-Rules of the file: what strangers announce is checked before it becomes a `PeerAnnouncement`;
-discovery never says that somebody is alive; and no state of the network ends it, it waits for a
-better one.
+Records are untrusted and validated. An announcement never proves that a peer is alive. Network
+errors do not end discovery; it retries.
 
-Two choices make the first meeting fast. Registration does not probe for its name, which would
-take a second: the name holds the node's id, so it is unique. And questions ask for a multicast
-answer: on a device with several nodes, a unicast answer to port 5353 reaches any one of them.
+Two choices speed up first contact. Registration skips the one-second probe for name conflicts,
+since the name contains the unique node id. Queries ask for multicast responses, since a unicast
+response to port 5353 reaches only one of several nodes on a device.
 """
 
 from __future__ import annotations
@@ -44,11 +43,13 @@ log = logging.getLogger(__name__)
 
 SERVICE = "_p2pfl._tcp.local."
 POLL_S = 2.0
-ASK_EVERY_S = 60.0
-"""A switch that was cut and is back tells nobody, so everybody asks again now and then; answers
-that are known already are not repeated."""
-ASKING_S = 0.25
-"""Within it a browser asks once: after 20-120 ms, and then only after a second."""
+QUERY_INTERVAL_S = 60.0
+"""Interval of repeated queries, as a healed partition raises no event.
+
+Known answers are suppressed.
+"""
+QUERY_WAIT_S = 0.25
+"""Long enough for one query: zeroconf sends it after 20-120 ms, and the next a second later."""
 REQUEST_MS, REQUESTS_PER_POLL, INCOMPLETE_MAX = 500, 4, 64
 ADDRESSES_MAX = 8
 
@@ -64,19 +65,19 @@ _FIELDS = {
 _KEYED = re.compile(r"key-[0-9a-f]{16}")
 
 
-# --- what is announced --------------------------------------------------------------------------
+# --- records -------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Announcement:
-    """What a node says of itself.
+    """The mDNS record of this node.
 
     Attributes:
         node: its id: 8 to 57 hex digits, so that `p2pfl-<id>` is a host name of at most 63.
-        name: a label for people; two nodes may have the same.
+        name: a display name, not necessarily unique.
         swarm: name of its swarm, or `keyed_name` if it has a key.
         layout: digest of its model's layout.
-        version: of the protocol it speaks.
+        version: the protocol version.
 
     Raises:
         ConfigError: a value cannot be announced.
@@ -90,7 +91,7 @@ class Announcement:
 
     def __post_init__(self) -> None:
         for key, value in self.record().items():
-            if not _is_sound(key, value):
+            if not _is_valid(key, value):
                 raise ConfigError(f"{key} is {value!r}, expected {_FIELDS[key]}")
 
     def record(self) -> dict[str, str]:
@@ -99,9 +100,9 @@ class Announcement:
         return who | {"layout": self.layout, "name": self.name}
 
     def service(self, addresses: Sequence[str], port: int) -> AsyncServiceInfo:
-        """The DNS-SD instance; its name starts with the label people see and ends with the id."""
-        room = _LABEL_BYTES - len(self.node) - 1
-        label = re.sub(r"[^A-Za-z0-9 _-]+", "-", self.name)[:room].strip()
+        """Build the DNS-SD instance, named by display name and node id."""
+        max_length = _LABEL_BYTES - len(self.node) - 1
+        label = re.sub(r"[^A-Za-z0-9 _-]+", "-", self.name)[:max_length].strip()
         return AsyncServiceInfo(
             SERVICE,
             f"{label} {self.node}".strip() + f".{SERVICE}",
@@ -115,30 +116,30 @@ class Announcement:
 def parse_record(
     record: Mapping[str, str | None], addresses: Sequence[str]
 ) -> PeerAnnouncement | None:
-    """Read a stranger's TXT record.
+    """Parse an untrusted TXT record.
 
-    A node of another protocol version may announce other things, so only version and id must be
-    there; but what is there must be sound.
+    Other protocol versions may have other fields, so only version and id are required; every known
+    field that is present must be valid.
 
     Args:
-        record: whatever it says.
+        record: the decoded key-value pairs.
         addresses: `host:port`, best first.
 
     Returns:
-        What it says, or None if it is not a node's record.
+        The announcement, or None if the record is invalid.
     """
     if "run" in record:  # the key in p2pfl 0.1
         record = {"swarm": record["run"], **record}
-    told = {key: record[key] or "" for key in _FIELDS if key in record}
-    if not ({"v", "node"} <= told.keys() and all(_is_sound(*field) for field in told.items())):
+    fields = {key: record[key] or "" for key in _FIELDS if key in record}
+    if not ({"v", "node"} <= fields.keys() and all(_is_valid(*field) for field in fields.items())):
         return None
-    swarm = told.get("swarm")
-    about = told["node"], swarm, told.get("layout"), told["v"], told.get("name")
+    swarm = fields.get("swarm")
+    about = fields["node"], swarm, fields.get("layout"), fields["v"], fields.get("name")
     return PeerAnnouncement(tuple(addresses), *about, is_keyed=is_keyed(swarm))
 
 
-def _is_sound(key: str, value: str) -> bool:
-    """Whether a field may be announced: nothing in it plays tricks on a terminal."""
+def _is_valid(key: str, value: str) -> bool:
+    """Whether a field is well-formed and safe to print on a terminal."""
     if _FIELDS[key] is not _TEXT:
         return re.fullmatch(_FIELDS[key], value) is not None
     # Only printable text is sure to have an encoding: a lone surrogate has none.
@@ -146,36 +147,36 @@ def _is_sound(key: str, value: str) -> bool:
 
 
 def keyed_name(tag: str) -> str:
-    """What is announced instead of the name of a swarm that has a key."""
+    """The name that a swarm with a key announces in place of its real one."""
     return f"key-{tag}"
 
 
 def is_keyed(swarm: str | None) -> bool:
-    """Whether what is announced as a swarm's name is the tag of a key."""
+    """Whether an announced swarm name is the tag of a key."""
     return swarm is not None and _KEYED.fullmatch(swarm) is not None
 
 
 def incompatibility(
-    seen: PeerAnnouncement, swarm: str | None, layout: str | None, version: str | None
+    peer: PeerAnnouncement, swarm: str | None, layout: str | None, version: str | None
 ) -> str | None:
-    """Why a peer cannot be mixed with; None if it can, or if nothing speaks against it.
+    """Return why a peer cannot mix with this node, or None if no reason is known.
 
     Args:
-        seen: the peer; what it did not say (a static peer says nothing) is not held against it.
+        peer: its announcement; missing fields, as of a static peer, are not compared.
         swarm, layout, version: ours; None is not compared.
     """
-    if version and seen.version and seen.version != version:
-        return f"other protocol version {seen.version} (this is {version})"
-    if swarm and seen.swarm and seen.swarm != swarm:
-        if is_keyed(seen.swarm):
-            return f"a swarm with {'another' if is_keyed(swarm) else 'a'} key ({seen.swarm})"
-        return f"other swarm '{seen.swarm}'"
-    if layout and seen.layout and seen.layout != layout:
-        return f"other model (layout {seen.layout[:8]} instead of {layout[:8]})"
+    if version and peer.version and peer.version != version:
+        return f"other protocol version {peer.version} (this is {version})"
+    if swarm and peer.swarm and peer.swarm != swarm:
+        if is_keyed(peer.swarm):
+            return f"a swarm with {'another' if is_keyed(swarm) else 'a'} key ({peer.swarm})"
+        return f"other swarm '{peer.swarm}'"
+    if layout and peer.layout and peer.layout != layout:
+        return f"other model (layout {peer.layout[:8]} instead of {layout[:8]})"
     return None
 
 
-# --- who is there -------------------------------------------------------------------------------
+# --- discovery -----------------------------------------------------------------------------------
 
 
 class Mdns:
@@ -183,12 +184,11 @@ class Mdns:
 
     Args:
         announcement: what to announce; None only listens.
-        address: where this node serves, asked for whenever it is announced. `0.0.0.0` announces
-            the IPv4 addresses of the used interfaces, `::` those of both families, a specific
-            host only itself.
-        interfaces: what `--interface` says: names or addresses; empty uses the default choice.
-        poll_s: pause between two looks at the interfaces.
-        known: peers remembered; the newest are told of, however many names are made up.
+        address: returns the listening address. `0.0.0.0` announces the IPv4 addresses of the used
+            interfaces, `::` both families, and a specific host only itself.
+        interfaces: names or addresses from `--interface`; empty selects the defaults.
+        poll_s: interval between checks of the interfaces.
+        known: maximum number of remembered peers; the oldest are evicted.
     """
 
     def __init__(
@@ -204,37 +204,40 @@ class Mdns:
         self._address = address
         self._wanted = tuple(interfaces)
         self._poll_s = poll_s
-        self._known = known
+        self._max_peers = known
         self._used: tuple[Interface, ...] = ()
         self._seen: dict[str, PeerAnnouncement] = {}
-        # Names whose records have changed, and whether they went: a slow reader costs no memory.
+        # Changed name -> whether it was removed. Coalescing bounds memory if the reader is slow.
         self._changed: dict[str, bool] = {}
         self._has_changed = asyncio.Event()
 
     async def events(self) -> AsyncGenerator[PeerAnnouncement, None]:
-        """Sightings as they happen, for ever; goodbye is said before closing it returns.
+        """Yield announcements until closed; closing sends an mDNS goodbye.
 
-        Nothing is sent before it is iterated, by one reader at a time.
+        Nothing is sent before iteration starts. Only one reader is supported.
         """
         self._seen.clear()
-        complaint = self._missing()
+        last_error = self._warn_if_missing()
         while True:
             try:
-                self._used = self._audible()
-                async with self._presence() as responder, aclosing(self._news(responder)) as news:
-                    complaint = ""
-                    async for seen in news:
-                        yield seen
+                self._used = self._multicast_interfaces()
+                async with (
+                    self._register() as responder,
+                    aclosing(self._changes(responder)) as changes,
+                ):
+                    last_error = ""
+                    async for peer in changes:
+                        yield peer
             except (NetworkError, OSError, ZeroconfError) as error:
-                if str(error) != complaint:
-                    # once is enough; how the reason changes meanwhile is for the curious
-                    level = logging.INFO if complaint else logging.WARNING
+                if str(error) != last_error:
+                    # warn once; later changes of the reason are only informational
+                    level = logging.INFO if last_error else logging.WARNING
                     log.log(level, "mDNS waits, peers are not found meanwhile: %s", error)
-                complaint = str(error)
+                last_error = str(error)
                 await asyncio.sleep(self._poll_s)
 
-    def _missing(self) -> str:
-        """Say, once, which wanted interface is not there yet; the others are used meanwhile."""
+    def _warn_if_missing(self) -> str:
+        """Log and return a warning if a wanted interface does not exist yet."""
         try:
             survey(self._wanted)
         except NetworkError as error:
@@ -242,37 +245,37 @@ class Mdns:
             return str(error)
         return ""
 
-    def _audible(self) -> tuple[Interface, ...]:
-        """The interfaces to use, as they are now: those that can carry multicast.
+    def _multicast_interfaces(self) -> tuple[Interface, ...]:
+        """The selected interfaces that currently support multicast.
 
         Raises:
-            NetworkError: none can.
+            NetworkError: there are none.
         """
         used = usable(survey(self._wanted, needs_all=False))
-        audible = tuple(interface for interface in used if multicast_addresses(interface))
-        if not audible:
+        capable = tuple(interface for interface in used if multicast_addresses(interface))
+        if not capable:
             names = ", ".join(str(interface) for interface in used)
             raise NetworkError(f"no multicast on {names}; choose an interface with another address")
-        return audible
+        return capable
 
     @asynccontextmanager
-    async def _presence(self) -> AsyncIterator[AsyncZeroconf]:
-        """Ask, listen and announce on `_used`; say goodbye at the end.
+    async def _register(self) -> AsyncIterator[AsyncZeroconf]:
+        """Browse and register this node on the used interfaces; unregister on exit.
 
         Raises:
             OSError, zeroconf.Error: the sockets cannot be used; nothing was announced.
         """
-        voices = [voice for interface in self._used for voice in multicast_addresses(interface)]
+        sources = [source for interface in self._used for source in multicast_addresses(interface)]
         try:
-            responder = AsyncZeroconf(interfaces=voices)
+            responder = AsyncZeroconf(interfaces=sources)
         except RuntimeError as error:
-            # Its word for an address that vanished since it was listed.
+            # zeroconf raises this if an address disappeared after it was listed.
             raise OSError(str(error)) from error
         try:
-            async with self._asking(responder):
+            async with self._browser(responder):
                 await responder.zeroconf.async_wait_for_start()
                 if not responder.zeroconf.engine.senders:
-                    raise OSError(f"multicast is refused on {', '.join(voices)}")
+                    raise OSError(f"multicast is refused on {', '.join(sources)}")
                 service = self._service()
                 if service is not None:
                     await (
@@ -282,16 +285,19 @@ class Mdns:
         finally:
             await responder.async_close()
 
-    def _asking(self, responder: AsyncZeroconf) -> AsyncServiceBrowser:
-        """Ask for nodes now, and hear of them while it is open."""
+    def _browser(self, responder: AsyncZeroconf) -> AsyncServiceBrowser:
+        """Create a browser, which queries immediately and reports changes while it is open."""
         return AsyncServiceBrowser(
-            responder.zeroconf, SERVICE, handlers=[self._note], question_type=DNSQuestionType.QM
+            responder.zeroconf,
+            SERVICE,
+            handlers=[self._on_change],
+            question_type=DNSQuestionType.QM,
         )
 
     def _service(self) -> AsyncServiceInfo | None:
         if self._announcement is None:
             return None
-        host, port = _served(self._address())
+        host, port = _split_address(self._address())
         addresses = announced_addresses(self._used, host)
         if not addresses:
             used = ", ".join(str(interface) for interface in self._used)
@@ -303,20 +309,20 @@ class Mdns:
             return None
         return self._announcement.service(addresses, port)
 
-    def _note(
+    def _on_change(
         self, zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange
     ) -> None:
         """Zeroconf's callback, on the event loop; argument names are zeroconf's."""
-        if len(self._changed) >= self._known:
+        if len(self._changed) >= self._max_peers:
             del self._changed[next(iter(self._changed))]
         self._changed[name] = state_change is ServiceStateChange.Removed
         self._has_changed.set()
 
-    async def _news(self, responder: AsyncZeroconf) -> AsyncGenerator[PeerAnnouncement, None]:
-        """What changes, until the interfaces or their addresses are others."""
+    async def _changes(self, responder: AsyncZeroconf) -> AsyncGenerator[PeerAnnouncement, None]:
+        """Yield changed announcements until the local interfaces or addresses change."""
         zeroconf, clock = responder.zeroconf, asyncio.get_running_loop().time
         incomplete: dict[str, None] = {}
-        polled = asked = clock()
+        polled = queried = clock()
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(polled + self._poll_s):
@@ -329,70 +335,70 @@ class Mdns:
                     del incomplete[name]
                     if await AsyncServiceInfo(SERVICE, name).async_request(zeroconf, REQUEST_MS):
                         changed[name] = False
-                if is_due := polled >= asked + ASK_EVERY_S:
-                    asked = polled
-                    async with self._asking(responder):
-                        await asyncio.sleep(ASKING_S)
+                if is_due := polled >= queried + QUERY_INTERVAL_S:
+                    queried = polled
+                    async with self._browser(responder):
+                        await asyncio.sleep(QUERY_WAIT_S)
                 find = zeroconf.cache.current_entry_with_name_and_alias
                 for name in self._seen:
-                    # An old address that expires raises no event; who went while we had no network
-                    # said no goodbye, and does not answer now.
+                    # Recheck known peers: an expired address raises no event, and a goodbye may
+                    # have been missed while this device was offline.
                     changed.setdefault(name, is_due and find(SERVICE, name) is None)
-                if self._has_moved():
+                if self._interfaces_changed():
                     log.info("the addresses of this device changed, mDNS follows")
-                    # What moves is not gone: without its entry, closing says no goodbye.
+                    # Remove our entry so that closing sends no goodbye: the node has only moved.
                     zeroconf.registry.async_remove(zeroconf.registry.async_get_service_infos())
                     return
             for name, is_gone in changed.items():
-                seen = self._removed(name) if is_gone else None
+                peer = self._on_removed(name) if is_gone else None
                 if not is_gone:
                     with suppress(ZeroconfError):
                         info = AsyncServiceInfo(SERVICE, name)
                         if info.load_from_cache(zeroconf):
-                            seen = self._heard(info)
+                            peer = self._on_record(info)
                         elif name not in self._seen and len(incomplete) < INCOMPLETE_MAX:
                             incomplete[name] = None
-                if seen is not None:
-                    yield seen
+                if peer is not None:
+                    yield peer
 
-    def _has_moved(self) -> bool:
+    def _interfaces_changed(self) -> bool:
         try:
-            return self._audible() != self._used
+            return self._multicast_interfaces() != self._used
         except NetworkError:
             return True
 
-    def _removed(self, name: str) -> PeerAnnouncement | None:
-        """Tell that a node is gone, unless it is announced under another name too."""
-        seen = self._seen.pop(name, None)
-        if seen is None:
+    def _on_removed(self, name: str) -> PeerAnnouncement | None:
+        """Report a node as gone, unless it is also announced under another name."""
+        peer = self._seen.pop(name, None)
+        if peer is None:
             return None
-        others = (other for other in self._seen.values() if other.node == seen.node)
-        return next(others, replace(seen, gone=True))
+        others = (other for other in self._seen.values() if other.node == peer.node)
+        return next(others, replace(peer, gone=True))
 
-    def _heard(self, info: AsyncServiceInfo) -> PeerAnnouncement | None:
-        """What is new of an instance, if it is a node's."""
+    def _on_record(self, info: AsyncServiceInfo) -> PeerAnnouncement | None:
+        """Return the announcement of an instance if it is valid and has changed."""
         addresses = best_first(info.parsed_scoped_addresses(), self._used)[:ADDRESSES_MAX]
         port, ours = info.port or 0, self._announcement
-        seen = parse_record(info.decoded_properties, [join(address, port) for address in addresses])
-        if seen is None or not port:
+        peer = parse_record(info.decoded_properties, [join(address, port) for address in addresses])
+        if peer is None or not port:
             return None
-        if ours and seen.node == ours.node:
+        if ours and peer.node == ours.node:
             # Our id at an address that is not ours: a copy of our state, on another device.
-            at = _served(self._address())[1]
+            at = _split_address(self._address())[1]
             own = {join(scoped(a), at) for used in self._used for a in used.addresses}
-            seen = replace(seen, addresses=tuple(a for a in seen.addresses if a not in own))
-        if ours and is_keyed(seen.swarm) and seen.swarm == ours.swarm:
-            seen = replace(seen, swarm=None)
-        if not seen.addresses or self._seen.get(info.name) == seen:
+            peer = replace(peer, addresses=tuple(a for a in peer.addresses if a not in own))
+        if ours and is_keyed(peer.swarm) and peer.swarm == ours.swarm:
+            peer = replace(peer, swarm=None)
+        if not peer.addresses or self._seen.get(info.name) == peer:
             return None
-        if info.name not in self._seen and len(self._seen) >= self._known:
+        if info.name not in self._seen and len(self._seen) >= self._max_peers:
             del self._seen[next(iter(self._seen))]
-        self._seen[info.name] = seen
-        return seen
+        self._seen[info.name] = peer
+        return peer
 
 
 async def browse(seconds: float, interfaces: Sequence[str] = ()) -> list[PeerAnnouncement]:
-    """Listen for some seconds and give the nodes that are there, of any swarm and layout.
+    """Browse for `seconds` and return all nodes found, of any swarm and layout.
 
     Raises:
         NetworkError: a wanted interface does not exist, or none is usable.
@@ -404,28 +410,28 @@ async def browse(seconds: float, interfaces: Sequence[str] = ()) -> list[PeerAnn
             asyncio.timeout(seconds),
             aclosing(Mdns(None, interfaces=interfaces).events()) as (events),
         ):
-            async for seen in events:
-                found.pop(seen.node, None)
-                if not seen.gone:
-                    found[seen.node] = seen
-    return [_shared_last(seen, found.values()) for seen in found.values()]
+            async for peer in events:
+                found.pop(peer.node, None)
+                if not peer.gone:
+                    found[peer.node] = peer
+    return [_shared_last(peer, found.values()) for peer in found.values()]
 
 
-def _shared_last(seen: PeerAnnouncement, others: Collection[PeerAnnouncement]) -> PeerAnnouncement:
-    """The same with addresses last that another device has too: each means itself by them.
+def _shared_last(peer: PeerAnnouncement, others: Collection[PeerAnnouncement]) -> PeerAnnouncement:
+    """Move addresses that another device also announces to the end, as they are ambiguous.
 
     Two nodes are on different devices if each has a host's address that the other lacks.
     """
-    ours = {parse(address)[0] for address in seen.addresses}
+    ours = {parse(address)[0] for address in peer.addresses}
     shared: set[str] = set()
     for other in others:
         theirs = {parse(address)[0] for address in other.addresses}
         if ours - theirs and theirs - ours:
             shared |= ours & theirs
-    order = sorted(seen.addresses, key=lambda address: parse(address)[0] in shared)
-    return replace(seen, addresses=tuple(order))
+    order = sorted(peer.addresses, key=lambda address: parse(address)[0] in shared)
+    return replace(peer, addresses=tuple(order))
 
 
-def _served(address: str) -> tuple[str, int]:
+def _split_address(address: str) -> tuple[str, int]:
     host, _, port = address.rpartition(":")
     return host.strip("[]").partition("%")[0], int(port)

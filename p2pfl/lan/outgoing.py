@@ -1,7 +1,6 @@
-"""The asking side of HTTP: connections to peers, and in words why one failed.
+"""The pool of outbound connections, and the classification of connection errors.
 
-Rule of the file: a failure is the error that says whose fault it is (see `p2pfl.errors`), with a
-text for people that names what to check.
+Each failure becomes a `PeerError` whose message tells the user what to check.
 """
 
 from __future__ import annotations
@@ -22,26 +21,25 @@ from p2pfl.errors import PeerError, PeerForeign, PeerGone, PeerUnreachable, Peer
 if TYPE_CHECKING:
     from p2pfl.lan.certificates import Chain, Credentials, PeerNode
 
-MOST_PER_PEER = 8
-"""Connections that are open to one address at once."""
+MAX_PER_PEER = 8
+"""Maximum concurrent connections to one address."""
 
 IS_BANNED = "may not take part in this swarm"
-_KEPT_IDLE_S = 30.0
-_OF_PLAIN_HTTP = ("WRONG_VERSION_NUMBER", "PACKET_LENGTH_TOO_LONG", "RECORD_LAYER_FAILURE")
+_KEEPALIVE_S = 30.0
+_PLAIN_HTTP_ERRORS = ("WRONG_VERSION_NUMBER", "PACKET_LENGTH_TOO_LONG", "RECORD_LAYER_FAILURE")
 # of X509_verify_cert_error_string(3)
 _NOT_YET_VALID, _EXPIRED = 9, 10
 
 
 class Outgoing(aiohttp.TCPConnector):
-    """Connections to peers; in a swarm with a key none is used past the certificates it began with.
+    """A connection pool that never reuses a connection with an outdated certificate.
 
-    One that showed a certificate of ours which was replaced since, or one of the peer's which has
-    ended, is closed when it would be used again, and a new one shows the new certificates.
+    It reconnects if our certificate was renewed or the peer's has expired.
 
     Args:
-        credentials: of a swarm with a key.
+        credentials: enable mutual TLS; None in an open swarm.
         wall: Unix seconds.
-        is_banned: nothing is said to whoever shows the certificate of such a node.
+        is_banned: connections to such nodes are closed before a request is sent.
     """
 
     def __init__(
@@ -52,50 +50,52 @@ class Outgoing(aiohttp.TCPConnector):
     ) -> None:
         super().__init__(
             limit=0,
-            limit_per_host=MOST_PER_PEER,
-            keepalive_timeout=_KEPT_IDLE_S,
+            limit_per_host=MAX_PER_PEER,
+            keepalive_timeout=_KEEPALIVE_S,
             ssl=True if credentials is None else credentials.client_context(),
         )
         self._credentials = credentials
         self._wall = wall
         self._is_banned = is_banned
-        self._shown: WeakKeyDictionary[ssl.SSLObject, tuple[Chain, PeerNode]] = WeakKeyDictionary()
+        self._sessions: WeakKeyDictionary[ssl.SSLObject, tuple[Chain, PeerNode]] = (
+            WeakKeyDictionary()
+        )
 
-    def peer(self, shaken: ssl.SSLObject | None) -> PeerNode | None:
-        """Who is at the other end of the connection that began with this handshake."""
-        shown = None if shaken is None else self._shown.get(shaken)
-        return None if shown is None else shown[1]
+    def peer(self, tls: ssl.SSLObject | None) -> PeerNode | None:
+        """The authenticated peer of a TLS session."""
+        session = None if tls is None else self._sessions.get(tls)
+        return None if session is None else session[1]
 
     async def connect(
         self, req: aiohttp.ClientRequest, traces: list[Trace], timeout: aiohttp.ClientTimeout
     ) -> Connection:
-        """A kept connection that is still good, or a new one; aiohttp's own interface.
+        """Return a pooled connection that is still valid, or a new one; overrides aiohttp.
 
         Raises:
-            PeerError: a new one showed another node's name, or who is there is banned.
+            PeerError: the peer's certificate does not match its key, or the peer is banned.
         """
         if self._credentials is None:
             return await super().connect(req, traces, timeout)
         from p2pfl.lan.certificates import peer_node
 
         while True:
-            own = self._credentials.chain  # what is replaced while we wait was not shown yet
+            own = self._credentials.chain  # read first: it may be renewed during the await
             connection = await super().connect(req, traces, timeout)
             transport = connection.transport
-            shaken = None if transport is None else transport.get_extra_info("ssl_object")
-            if shaken is None:
+            tls = None if transport is None else transport.get_extra_info("ssl_object")
+            if tls is None:
                 return connection
-            is_new = shaken not in self._shown
+            is_new = tls not in self._sessions
             try:
                 if is_new:
-                    self._shown[shaken] = own, peer_node(shaken)
-                began_with, peer = self._shown[shaken]
+                    self._sessions[tls] = own, peer_node(tls)
+                presented, peer = self._sessions[tls]
                 if self._is_banned(peer.node):
                     raise PeerUnreachable(f"{peer.node} {IS_BANNED}")
             except PeerError:
                 connection.close()
                 raise
-            if is_new or (began_with is own and not peer.is_over(self._wall())):
+            if is_new or (presented is own and not peer.is_expired(self._wall())):
                 return connection
             connection.close()
 
@@ -103,28 +103,28 @@ class Outgoing(aiohttp.TCPConnector):
 def connection_error(
     error: aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError,
 ) -> PeerUnreachable:
-    """Why no connection came about, in words for people; in those of TLS if that refused it."""
+    """Convert aiohttp's connection error to the matching `PeerUnreachable`."""
     if isinstance(error, aiohttp.ConnectionTimeoutError):
         return PeerUnreachable("no answer in time")
-    # what aiohttp raises is an SSLError too, but an empty one
+    # aiohttp's exception is an SSLError too, but only its cause has the details
     cause = error.__cause__
     if isinstance(cause, ssl.SSLCertVerificationError):
         is_dated = cause.verify_code in (_NOT_YET_VALID, _EXPIRED)
         return (PeerUntimely if is_dated else PeerForeign)(handshake_failure(cause))
-    if isinstance(cause, ssl.SSLError) and cause.reason in _OF_PLAIN_HTTP:
+    if isinstance(cause, ssl.SSLError) and cause.reason in _PLAIN_HTTP_ERRORS:
         return PeerForeign("it is not in a swarm with a key (it speaks plain HTTP)")
     if isinstance(cause, ssl.SSLError):
         return PeerForeign(handshake_failure(cause))
     if isinstance(error.os_error, ConnectionRefusedError):
         return PeerGone("nothing runs there")
-    # asyncio's own text repeats the address; names that are not found have no system's code
+    # asyncio's message repeats the address; resolver errors have no system errno
     code = error.os_error.errno
-    said = os.strerror(code) if code and code > 0 else error.os_error.strerror
-    return PeerUnreachable(str(said or error.os_error).lower())
+    reason = os.strerror(code) if code and code > 0 else error.os_error.strerror
+    return PeerUnreachable(str(reason or error.os_error).lower())
 
 
 def handshake_failure(error: OSError) -> str:
-    """What was wrong in a handshake, of whoever is at the other end."""
+    """Describe a failed TLS handshake, with the peer as the subject."""
     if isinstance(error, ssl.SSLCertVerificationError):
         dated = {_NOT_YET_VALID: "not yet valid", _EXPIRED: "expired"}.get(error.verify_code)
         why = (

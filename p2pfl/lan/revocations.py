@@ -1,15 +1,15 @@
-"""Who may not take part: revocations that people made, and evidence against who was caught.
+"""Storage of deny lists, revocations, and evidence of equivocation.
 
-    --deny NODE-ID          this node's own opinion: obeyed here, told to nobody
-    --deny-list FILE        lines of `p2pfl cert revoke`, signed by the admission key, or bare node
-                            ids, which are an own opinion again; read anew whenever it changes
-    denials.jsonl           in the state directory: signed revocations that peers passed on
-    evidence/<node>.json    there too: two statements that no honest node signs (`core.trust`)
+    --deny NODE-ID          a local ban, which is not gossiped
+    --deny-list FILE        signed revocations (`p2pfl cert revoke`) or bare node ids (local bans);
+                            reloaded when it changes
+    denials.jsonl           in the state directory: revocations received from peers
+    evidence/<node>.json    in the state directory: two conflicting signed digests (`core.trust`)
 
-A line of a list is `{"node": "3f2a...", "at": 1767225600, "proof": "..."}`; empty ones, and those
-that begin with `#`, say nothing. Rules of the file: a list is taken as a whole or not at all; who
-is denied stays denied while the node runs, whatever becomes of a file. Evidence is verified from
-its file alone, by anybody: the node's id is the fingerprint of the key that signed both statements.
+A revocation is one line, `{"node": "3f2a...", "at": 1767225600, "proof": "..."}`; empty lines and
+`#` comments are ignored. A list is accepted whole or not at all, and removing a line lifts no ban
+while the node runs. Anybody can verify an evidence file on its own, because the node id is the
+fingerprint of the signing key.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ log = logging.getLogger(__name__)
 DENIALS = "denials.jsonl"
 EVIDENCE = "evidence"
 CASES_MAX = 1000
-"""Of as many nodes: one case convicts a node as well as a thousand, and it can make any number."""
+"""Maximum number of evidence files; one per offender is enough."""
 
 _LIST_MAX, _CASE_MAX = 2**20, 2**16
 _CASES = "[0-9a-f]" * NODE_DIGITS + "*.json"
@@ -55,18 +55,18 @@ class _Line(BaseModel):
 
 
 def sign(key: SwarmKey, node: str, at: int) -> Revocation:
-    """A revocation for everybody in the swarm.
+    """Sign a revocation, which applies to the whole swarm.
 
     Args:
         key: the admission key.
-        node: who is denied.
-        at: since when, Unix seconds.
+        node: the id to revoke.
+        at: time of revocation, Unix seconds.
     """
     return Revocation(node, at, key.authority.sign(revocation_bytes(Revocation(node, at, b""))))
 
 
 def line(revocation: Revocation) -> bytes:
-    """As it stands in a list."""
+    """Encode an entry as one line of a deny list."""
     text = revocation.node
     if revocation.proof:
         text = _Line(node=text, at=revocation.at, proof=revocation.proof).model_dump_json()
@@ -74,7 +74,7 @@ def line(revocation: Revocation) -> bytes:
 
 
 def read(path: Path) -> dict[str, Revocation]:
-    """What a list says, by node; of two of one node the signed one, else the first.
+    """Read a deny list, keyed by node; a signed entry takes precedence over a bare id.
 
     Raises:
         ConfigError: it cannot be read, or a line of it is neither a revocation nor a node id.
@@ -108,13 +108,13 @@ class RevocationFiles:
 
     Args:
         remembered: `denials.jsonl` of its state directory.
-        is_signed_by_admission_key: whether a signature is the admission key's, as in `ports.Signer`.
-        own: node ids that are denied here.
+        is_signed_by_admission_key: verifies a signature, as in `ports.Signer`.
+        own: node ids given with `--deny`.
         shared: a deny list to watch.
 
     Raises:
         ConfigError: the shared list cannot be read, is damaged or of another swarm.
-        StateError: what was remembered is damaged.
+        StateError: `denials.jsonl` is damaged.
     """
 
     def __init__(
@@ -131,22 +131,22 @@ class RevocationFiles:
         self._known: dict[str, Revocation] = {}
         self._new = {node: Revocation(node, 0, b"") for node in own}
         if shared is not None:
-            self._take(self._of_this_swarm(shared))
+            self._add(self._read_verified(shared))
         try:
-            kept = read(remembered) if remembered.exists() else {}
+            stored = read(remembered) if remembered.exists() else {}
         except ConfigError as error:
-            raise StateError(f"{error}; or delete it: peers tell it again") from None
-        # of a swarm whose key was another, what peers said has no weight any more
-        self._kept = {
-            node: revocation for node, revocation in kept.items() if self._is_signed(revocation)
+            raise StateError(f"{error}; or delete it: peers send the revocations again") from None
+        # ignore revocations signed by an earlier admission key
+        self._stored = {
+            node: revocation for node, revocation in stored.items() if self._is_signed(revocation)
         }
-        self._take(self._kept)
+        self._add(self._stored)
 
     def fresh(self) -> tuple[Revocation, ...]:
-        """Denials that came to the list since this was last asked; all of them at first."""
+        """Return the entries added since the last call; the first call returns all."""
         if self._shared is not None and self._shared.has_changed():
             try:
-                self._take(self._of_this_swarm(self._shared.path))
+                self._add(self._read_verified(self._shared.path))
             except ConfigError as error:
                 log.warning("the last good deny list stays in force: %s", error)
         new, self._new = self._new, {}
@@ -154,27 +154,27 @@ class RevocationFiles:
         return tuple(new.values())
 
     def keep(self, revocation: Revocation) -> None:
-        """Remember what a peer told; it was found to be signed."""
-        if revocation.node in self._kept:
+        """Persist a verified revocation that was received from a peer."""
+        if revocation.node in self._stored:
             return
-        self._kept[revocation.node] = self._known[revocation.node] = revocation
+        self._stored[revocation.node] = self._known[revocation.node] = revocation
         try:
             with atomic_write(self._file, private=True) as file:
-                file.writelines(map(line, self._kept.values()))
+                file.writelines(map(line, self._stored.values()))
         except OSError as error:
             log.warning(
                 "the revocation of %s is forgotten at the next start: %s", revocation.node, error
             )
 
-    def _take(self, denials: Mapping[str, Revocation]) -> None:
-        """An own opinion that turns out to be signed is news again."""
-        for node, revocation in denials.items():
+    def _add(self, entries: Mapping[str, Revocation]) -> None:
+        """Queue new entries, including signed ones that replace a local ban."""
+        for node, revocation in entries.items():
             known = self._new.get(node) or self._known.get(node)
             if known is None or (revocation.proof and not known.proof):
                 self._new[node] = revocation
 
-    def _of_this_swarm(self, shared: Path) -> Mapping[str, Revocation]:
-        """What a shared list says.
+    def _read_verified(self, shared: Path) -> Mapping[str, Revocation]:
+        """Read a deny list and verify its signatures.
 
         Raises:
             ConfigError: as `read`; or a line is signed, and not by this swarm's admission key.
@@ -183,11 +183,9 @@ class RevocationFiles:
         for revocation in found.values():
             if revocation.proof and not self._is_signed(revocation):
                 raise ConfigError(
-                    f"deny list {shared}: the revocation of {revocation.node} "
-                    f"is not signed by this swarm's "
-                    "admission key; only a strict swarm has one. A line that is "
-                    "only the node id is "
-                    "obeyed by this node alone"
+                    f"deny list {shared}: the revocation of {revocation.node} is not signed by "
+                    "this swarm's admission key; only a strict swarm has one. To ban a node "
+                    "locally, list only its id"
                 )
         return found
 
@@ -199,11 +197,11 @@ class RevocationFiles:
 
 
 class Case(BaseModel):
-    """A file that convicts a node.
+    """The content of an evidence file.
 
     Attributes:
-        swarm: in which it was said.
-        statements: the two that contradict each other.
+        swarm: the swarm name, which the signatures cover.
+        statements: two conflicting signed digests.
     """
 
     model_config = _HEX
@@ -214,12 +212,12 @@ class Case(BaseModel):
 
 @dataclass(frozen=True, slots=True)
 class EvidenceFiles:
-    """Keeps what a node finds out about others: one case of each, of `CASES_MAX` nodes at most.
+    """Stores one equivocation proof per offender, for at most `CASES_MAX` nodes.
 
-    It waits for the disk, and is to be called off the event loop.
+    Its methods block on the disk; call them off the event loop.
 
     Attributes:
-        folder: where; made when it is needed.
+        folder: created on first use.
         swarm: name of the swarm, which is signed too.
     """
 
@@ -227,7 +225,7 @@ class EvidenceFiles:
     swarm: str
 
     def __call__(self, evidence: EquivocationProof) -> None:
-        """Write one case; a disk that is full costs the proof and nothing else."""
+        """Write one proof; a failure only logs a warning."""
         node = evidence.first.node
         path = self.folder / f"{node}.json"
         try:
@@ -246,7 +244,7 @@ class EvidenceFiles:
             log.warning("the evidence against %s is %s", node, path)
 
     def offenders(self) -> Iterator[str]:
-        """The nodes that the files convict; a file that convicts nobody is left out, and logged."""
+        """Yield the ids of proven offenders; invalid files are logged and skipped."""
         for path in sorted(self.folder.glob(_CASES)):
             try:
                 case = verify_evidence(path)
@@ -258,26 +256,26 @@ class EvidenceFiles:
 
 
 def verify_evidence(path: Path) -> Case:
-    """Read a file of evidence and check all that it claims.
+    """Read an evidence file, and verify both signatures and the conflict.
 
     Raises:
-        ConfigError: it cannot be read, or does not convict anybody.
+        ConfigError: the file is unreadable or proves nothing.
     """
     data = read_user_file(path, "evidence", _CASE_MAX)
     try:
         case = Case.model_validate_json(_upgrade(data))
     except ValidationError as error:
         raise ConfigError(
-            f"{explain(error, Case, f'evidence {path}')}; it convicts nobody"
+            f"{explain(error, Case, f'evidence {path}')}; it proves nothing"
         ) from None
     for number, statement in enumerate(case.statements, start=1):
         if not _is_signed(case.swarm, statement):
             raise ConfigError(
                 f"evidence {path}: statement {number} is not signed by the key of "
-                f"{statement.node[:NODE_DIGITS]}; it convicts nobody"
+                f"{statement.node[:NODE_DIGITS]}; it proves nothing"
             )
     if not contradict(*case.statements):
-        raise ConfigError(f"evidence {path}: the two do not contradict; it convicts nobody")
+        raise ConfigError(f"evidence {path}: the two do not contradict; it proves nothing")
     return case
 
 
@@ -295,14 +293,14 @@ def _upgrade(data: bytes) -> bytes:
 
 def _is_signed(swarm: str, statement: SignedDigest) -> bool:
     try:
-        said = statement_bytes(swarm, statement)
-    except OverflowError:  # a number that no node can say
+        message = statement_bytes(swarm, statement)
+    except OverflowError:  # a number too large for the wire format
         return False
-    return NodeKey.is_signed(statement.node, said, statement.proof)
+    return NodeKey.is_signed(statement.node, message, statement.proof)
 
 
 def evidence_paths(path: Path) -> Iterator[Path]:
-    """The files of evidence that a path stands for: itself, its own, or a state directory's.
+    """List the evidence files of a path: a single file, a folder, or a state directory.
 
     Raises:
         ConfigError: there is no such path.

@@ -1,7 +1,6 @@
-"""Requests for a node's status, by commands and the doctor, and in words how one failed.
+"""Client for `GET /v1/status`, used by the commands and the doctor.
 
-Rule of the file: asking never raises, it tells what came of it; and of a stranger no more is read
-than a status can have.
+A failed request returns an outcome instead of raising, and responses are limited in size.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ STATUS_BYTES = 1 << 20
 OUTCOME_TEXTS: Mapping[Outcome, str] = {
     "node": "answers as another node",
     "clock": "has a certificate that is not valid by this device's clock",
-    "keyed": "answers only who has its swarm's key",
+    "keyed": "requires its swarm's key",
     "foreign": "answers, but not with this swarm's key",
     "cut": "sends small answers only, large ones do not arrive",
     "silent": "does not answer in time",
@@ -38,23 +37,23 @@ OUTCOME_TEXTS: Mapping[Outcome, str] = {
     "unreachable": "is not reachable",
     "stranger": "answers, but is not a node",
 }
-"""What came of asking an address, to be read after it."""
+"""Describes each outcome, as a phrase that follows the address."""
 
 _DECLINED = b"in a swarm with a key"
-"""Of the sentence, which is no JSON, with which a node that has a key declines plain HTTP."""
-_SAID_BYTES = 200
+"""Part of the message with which a node that has a key rejects plain HTTP."""
+_DETAIL_BYTES = 200
 _OUTCOMES: Mapping[type[PeerUnreachable], Outcome]
 _OUTCOMES = {PeerGone: "refused", PeerUntimely: "clock", PeerForeign: "foreign"}
 
 
 @dataclass(frozen=True, slots=True)
 class StatusReply:
-    """What came of asking an address for its status.
+    """The result of one status request.
 
     Attributes:
-        outcome: a node, something that is no node, or no answer, and how; see `HOW`.
-        status: what a node says of itself; empty otherwise.
-        detail: what was said or went wrong instead.
+        outcome: "node" on success, otherwise the kind of failure.
+        status: the decoded status; empty on failure.
+        detail: the error or unexpected response.
     """
 
     address: str
@@ -63,7 +62,7 @@ class StatusReply:
     detail: str = ""
 
     def __str__(self) -> str:
-        """For people: the address, and how it failed."""
+        """Describe the failure, beginning with the address."""
         return (
             f"{self.address} {OUTCOME_TEXTS[self.outcome]}{f': {self.detail}' * bool(self.detail)}"
         )
@@ -75,9 +74,9 @@ class StatusReply:
 
 
 def session(credentials: Credentials | None, seconds: float) -> aiohttp.ClientSession:
-    """For asking nodes of an open swarm, or of the swarm that the credentials are of.
+    """Create a client session, with mutual TLS if credentials are given.
 
-    Nodes compress nothing; what a stranger compressed could become a thousand times as long here.
+    Decompression is disabled: nodes do not compress, and a stranger could send a zip bomb.
     """
     context = True if credentials is None else credentials.client_context()
     return aiohttp.ClientSession(
@@ -89,10 +88,10 @@ def session(credentials: Credentials | None, seconds: float) -> aiohttp.ClientSe
 
 
 async def read_body(response: aiohttp.ClientResponse) -> bytes:
-    """What a stranger answers, read no farther than a status can be.
+    """Read an untrusted response body.
 
     Raises:
-        ValueError: it is longer than that.
+        ValueError: it exceeds `STATUS_BYTES`.
     """
     body = bytearray()
     async for chunk in response.content.iter_chunked(1 << 16):
@@ -105,17 +104,19 @@ async def read_body(response: aiohttp.ClientResponse) -> bytes:
 async def request_statuses(
     addresses: Sequence[str], credentials: Credentials | None = None, seconds: float = STATUS_S
 ) -> list[StatusReply]:
-    """Ask each address, `host:port`, for its status, all at the same time."""
+    """Request the status of each `host:port` concurrently."""
     scheme = "http" if credentials is None else "https"
-    async with session(credentials, seconds) as asker:
-        return await asyncio.gather(*(_ask(asker, scheme, at) for at in dict.fromkeys(addresses)))
+    async with session(credentials, seconds) as client:
+        return await asyncio.gather(
+            *(_request_status(client, scheme, at) for at in dict.fromkeys(addresses))
+        )
 
 
-async def _ask(asker: aiohttp.ClientSession, scheme: str, address: str) -> StatusReply:
+async def _request_status(client: aiohttp.ClientSession, scheme: str, address: str) -> StatusReply:
     body = b""
     try:
-        where = f"{scheme}://{address}/v1/status"
-        async with asker.get(where, allow_redirects=False) as response:
+        url = f"{scheme}://{address}/v1/status"
+        async with client.get(url, allow_redirects=False) as response:
             body = await read_body(response)
         status = json.loads(body) if response.status == 200 else None
     except TimeoutError:
@@ -129,11 +130,11 @@ async def _ask(asker: aiohttp.ClientSession, scheme: str, address: str) -> Statu
         )
     if isinstance(status, dict) and isinstance(status.get("node"), str):
         return StatusReply(address, "node", status)
-    said = (
+    detail = (
         ""
         if response.status == 200
-        else f"{response.status} {body[:_SAID_BYTES].decode(errors='replace')}"
+        else f"{response.status} {body[:_DETAIL_BYTES].decode(errors='replace')}"
     )
     return StatusReply(
-        address, "keyed" if _DECLINED in body else "stranger", detail=printable(said.strip())
+        address, "keyed" if _DECLINED in body else "stranger", detail=printable(detail.strip())
     )

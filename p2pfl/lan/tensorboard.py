@@ -1,12 +1,12 @@
-"""TensorBoard scalars of one node: a journal in front of the journal (`--tensorboard DIR`).
+"""Writes a node's metrics as TensorBoard scalars (`--tensorboard DIR`).
 
-    record(event)   event loop: keeps numbers, nothing else
-    run(status)     every two seconds hands what came over to a thread that writes it
+    record(event)   event loop: buffers the values and forwards the event to the journal
+    run(status)     writes the buffer in a thread every two seconds
 
 Each node writes to a folder of its own below the directory, so one TensorBoard shows a whole
 device's nodes side by side. The step of a scalar is the node's training cycle.
 
-Rule of the file: the event loop never waits for a disk, and what cannot be written costs a warning.
+The event loop never blocks on the disk, and a failed write only logs a warning.
 """
 
 from __future__ import annotations
@@ -33,17 +33,17 @@ log = logging.getLogger(__name__)
 
 EVERY_S = 2.0
 WAITING = 2000
-"""Scalars that wait for a disk; more are dropped."""
+"""Maximum number of buffered scalars; further ones are dropped."""
 
 _SWARM = ("count", "mean_accuracy", "worst_tenth_accuracy", "mean_loss", "consensus_distance")
 
 
 class Scalars:
-    """The `Journal` of a node whose scalars are written.
+    """A `Journal` that wraps another and also writes scalars.
 
     Args:
-        journal: where the events go.
-        folder: of this node's scalars; made if there is none.
+        journal: receives every event.
+        folder: this node's log directory; created if missing.
         wall: Unix seconds.
 
     Raises:
@@ -63,8 +63,8 @@ class Scalars:
         self._cycle = 0
         self._exchanges: list[Exchanged] = []
         self._since = wall()
-        # a flush that was cancelled at shutdown may still run in its thread when `close` comes
-        self._writing = Lock()
+        # a flush cancelled at shutdown may still be running when `close` is called
+        self._write_lock = Lock()
         try:
             self._writer: SummaryWriter | None = SummaryWriter(str(folder))
         except OSError as error:
@@ -73,52 +73,51 @@ class Scalars:
             ) from None
 
     def record(self, event: Event) -> None:
-        """Pass an event on, and keep its numbers; cheap, and never raises."""
+        """Forward an event and buffer its values; cheap, and never raises."""
         self.journal.record(event)
         if isinstance(event, Cycle):
             self._cycle = event.cycle
-            self._keep("train/loss", event.loss)
-            self._keep("train/age_steps", event.age)
+            self._add("train/loss", event.loss)
+            self._add("train/age_steps", event.age)
         elif isinstance(event, Evaluated):
-            self._keep("test/loss", event.loss)
-            self._keep("test/accuracy", event.accuracy)
+            self._add("test/loss", event.loss)
+            self._add("test/accuracy", event.accuracy)
         elif isinstance(event, Exchanged) and len(self._exchanges) < WAITING:
             self._exchanges.append(event)
 
     async def run(self, status: Callable[[], Mapping[str, Any]]) -> None:
-        """Write, off the event loop, until cancelled; then call `close`.
+        """Write periodically in a thread until cancelled; call `close` afterwards.
 
         Args:
-            status: the node's `/v1/status`, for what is known of the whole swarm.
+            status: returns the node's status, which holds the swarm-wide figures.
         """
         while True:
             await asyncio.sleep(EVERY_S)
-            self.look(status())
+            self.sample(status())
             await asyncio.to_thread(self.flush)
 
-    def look(self, status: Mapping[str, Any]) -> None:
-        """Keep what no event tells: rates, and the estimates of the whole swarm."""
+    def sample(self, status: Mapping[str, Any]) -> None:
+        """Buffer the values that are not events: rates and swarm-wide estimates."""
         now, ended = self._wall(), self._exchanges
         if now > self._since:
-            self._keep("exchanges/per_second", len(ended) / (now - self._since))
+            self._add("exchanges/per_second", len(ended) / (now - self._since))
         self._since, self._exchanges = now, []
         if mixed := [event for event in ended if event.weight]:
             for name, values in (
                 ("staleness_cycles", [event.staleness for event in mixed]),
                 ("distance", [event.distance for event in mixed]),
             ):
-                self._keep(f"exchanges/{name}", sum(values) / len(mixed))
+                self._add(f"exchanges/{name}", sum(values) / len(mixed))
         swarm = status.get("overall") or {}
         for key in _SWARM:
-            self._keep(f"swarm/{key}", swarm.get(key))
+            self._add(f"swarm/{key}", swarm.get(key))
 
     def flush(self) -> None:
-        """Write what was kept, and see that it is in the file; blocks, and never raises.
+        """Write the buffered scalars; blocks, and never raises.
 
-        What a disk did not take is lost, and so is all that comes after it: the file would have a
-        torn record in its middle.
+        After a failure nothing more is written, since the file may end in a partial record.
         """
-        with self._writing:
+        with self._write_lock:
             rows, self._rows = self._rows, []
             if self._writer is None or not rows:
                 return
@@ -128,17 +127,17 @@ class Scalars:
                 self._writer.flush()
             except OSError as error:
                 log.warning(
-                    "scalars in %s cannot be written, no more are: %s", self.folder, error.strerror
+                    "scalars in %s cannot be written, giving up: %s", self.folder, error.strerror
                 )
-                self._end()
+                self._close_writer()
 
     def close(self) -> None:
-        """Write the rest and end; closing twice does nothing."""
+        """Flush and close the writer; idempotent."""
         self.flush()
-        with self._writing:
-            self._end()
+        with self._write_lock:
+            self._close_writer()
 
-    def _end(self) -> None:
+    def _close_writer(self) -> None:
         writer, self._writer = self._writer, None
         try:
             if writer is not None:
@@ -146,25 +145,25 @@ class Scalars:
         except OSError as error:
             log.debug("scalars in %s: %s", self.folder, error)
 
-    def _keep(self, name: str, value: float | None) -> None:
+    def _add(self, name: str, value: float | None) -> None:
         if value is not None and math.isfinite(value) and len(self._rows) < WAITING:
             self._rows.append((name, float(value), self._cycle, self._wall()))
 
 
 def check() -> None:
-    """See that what writes the scalars is installed.
+    """Check that torch and tensorboard are installed.
 
     Raises:
-        ConfigError: it is not; the text says how to get it.
+        ConfigError: one is missing; the message says how to install it.
     """
     missing = [package for package in ("torch", "tensorboard") if find_spec(package) is None]
     if missing:
         raise ConfigError(
-            f"tensorboard needs {' and '.join(missing)}, which this Python has not; "
+            f"tensorboard needs {' and '.join(missing)}, which this Python lacks; "
             f"pip install {' '.join(missing)}, or start the node without --tensorboard"
         )
 
 
 def folder_of(directory: Path, name: str, node: str) -> Path:
-    """Where a node's scalars go below a directory that several share."""
+    """The log directory of one node below the shared `directory`."""
     return directory / f"{re.sub(r'[^A-Za-z0-9_.-]+', '-', name)[:64]}-{node[:8]}"

@@ -1,7 +1,7 @@
-"""The worker: what takes longer than a few milliseconds runs in a thread, not on the event loop.
+"""The thread pool for work that would block the event loop.
 
-Two threads, so that a checkpoint is written while a step is being trained; the node itself never
-enters its learner twice.
+It has two threads, so that a checkpoint can be written during a training step. The node never calls
+its learner concurrently.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 
 class Worker:
-    """The `Run` port of a real node."""
+    """The `Executor` of a real node."""
 
     def __init__(self) -> None:
         self._pool = ThreadPoolExecutor(2, thread_name_prefix="p2pfl-worker")
@@ -25,5 +25,5 @@ class Worker:
         return asyncio.get_running_loop().run_in_executor(self._pool, function, *args)
 
     def close(self) -> None:
-        """Take nothing new; what runs is not waited for."""
+        """Cancel queued work and reject new work, without waiting for running calls."""
         self._pool.shutdown(wait=False, cancel_futures=True)

@@ -95,7 +95,7 @@ def test_help_waits_for_nothing_it_does_not_need(arguments: list[str], heavy: se
     ("arguments", "sentence"),
     [
         (["node", "digit"], "p2pfl: no task 'digit': did you mean 'digits'?"),
-        (["status", "localhost"], "p2pfl: 'localhost' is no address, expected HOST:PORT as in"),
+        (["status", "localhost"], "p2pfl: 'localhost' is not an address, expected HOST:PORT as in"),
         (["export", "nowhere", "out.npz"], "p2pfl: there is no state directory nowhere"),
         (["peers", "--interface", "nowhere0"], "p2pfl: unknown interface 'nowhere0'"),
     ],

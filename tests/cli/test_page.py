@@ -184,7 +184,7 @@ async def test_with_the_key_the_page_is_shown_on_this_device_until_ctrl_c(
 async def test_without_the_key_the_error_says_how_to_give_it() -> None:
     async with living("anna", swarm_key=KEY) as anna:
         wrong = str(await refused(at(anna)))
-        assert wrong.startswith(f"{at(anna)} answers only who has its swarm's key")
+        assert wrong.startswith(f"{at(anna)} requires its swarm's key")
         assert "; give its key: --key-file FILE, or in a strict swarm --cert FILE" in wrong
         assert "--key-file" in str(await refused(anna.url))
 

@@ -111,7 +111,7 @@ async def test_a_page_of_another_site_gets_nothing_through_somebodys_browser() -
                     assert "Set-Cookie" not in response.headers
         async with browser.get(f"{anna.url}/v1/view", headers=rebound) as response:
             assert await response.text() == (
-                f"'evil.com:{port}' is no address of this node: ask by its IP address, as in "
+                f"'evil.com:{port}' is not an address of this node: use its IP address, as in "
                 "http://192.168.1.7:4000/\n"
             )
         followed = {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "navigate"}

@@ -1,6 +1,6 @@
 """One input for one reader: what came of it, within bounds of time and memory.
 
-Rule of the file: a reader may give a value or raise one of the errors it documents; anything else,
+A reader may give a value or raise one of the errors it documents; anything else,
 more than `SECONDS` of processor time or more than `BYTES` of memory is a finding.
 """
 

@@ -1,6 +1,6 @@
 """What stands in files: configuration, scenarios, topologies, data, and a node's own state.
 
-Rule of the file: where a checksum would stop every changed byte, a second target puts the right
+Where a checksum would stop every changed byte, a second target puts the right
 one on.
 """
 

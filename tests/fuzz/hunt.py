@@ -1,6 +1,6 @@
 """One target under atheris, in a process of its own: `-m tests.fuzz.hunt NAME SECONDS FOLDER`.
 
-Rule of the file: libFuzzer ends at what kills it; an exception does not, it is written down and the
+LibFuzzer ends at what kills it; an exception does not, it is written down and the
 hunt goes on. Of inputs that find the same mistake the shortest is kept.
 """
 

@@ -1,6 +1,6 @@
 """Changes msgpack or JSON value by value: what bytes flipped at random seldom do.
 
-Rule of the file: chance is an argument; what comes out is well-formed wherever what went in was.
+Chance is an argument; what comes out is well-formed wherever what went in was.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@
 The bridge has a namespace of its own, so nothing of the machine's own network is touched. Host h
 is 10.77.x.(h+1)/24 and fd77:x::(h+1)/64, where x counts the LANs of this process.
 
-Rule of the file: what was made is removed, also when making it failed half-way, and also when the
+What was made is removed, also when making it failed half-way, and also when the
 process that made it was killed: the next `Lan` sweeps what dead processes left.
 """
 

@@ -9,7 +9,7 @@
 On a host of a `Lan` (`nodes.start("anna", lan=lan, host=0)`) a node uses that host's network, and
 is asked from inside it, so that one whose cable is pulled still answers us.
 
-Rules of the file: what a test waits for is a condition with a bound, never a period; and however a
+What a test waits for is a condition with a bound, never a period; and however a
 test ends, its processes end first. None of them may ever print a traceback.
 
 To import p2pfl takes two seconds of a processor, most of such a test. So commands are forked from a

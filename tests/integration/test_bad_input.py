@@ -116,8 +116,8 @@ def refused(
         ("--minutes 0", "'stop.minutes' is '0': Input should be greater than 0"),
         ("--swarm ", "'swarm' is '': "),
         ("--topology rnig", "neighbour rule 'rnig': no such rule; did you mean 'ring'?"),
-        ("--peer 192.168.1.5", "'192.168.1.5' is no address, expected HOST:PORT as in"),
-        ("--peer fd00::5:4000", "'fd00::5:4000' is no address, expected HOST:PORT as in"),
+        ("--peer 192.168.1.5", "'192.168.1.5' is not an address, expected HOST:PORT as in"),
+        ("--peer fd00::5:4000", "'fd00::5:4000' is not an address, expected HOST:PORT as in"),
         ("--shard 6/5", "shard is 6/5, must be 1/5 .. 5/5"),
         ("--shard one", "shard 'one' is not of the form 3/20"),
         (
@@ -179,7 +179,7 @@ def test_a_state_directory_of_another_model_or_run_is_left_alone(
     said = refused("breast-cancer", *LOOPBACK)
     assert "state directory state belongs to swarm 'default', model " in said
     assert "give this node another --state-dir, or delete that one" in said
-    assert "but this node is of swarm 'other'" in refused(TASK, *LOOPBACK, "--swarm", "other")
+    assert "but this node has swarm 'other'" in refused(TASK, *LOOPBACK, "--swarm", "other")
 
 
 async def test_a_state_directory_of_a_running_node_is_left_alone(nodes: Nodes) -> None:

@@ -305,9 +305,9 @@ async def test_connections_that_are_silent_or_drip_are_closed_and_counted(nodes:
                 await asyncio.gather(*crowd, return_exceptions=True)
         now = await stranger.victim.status()
         assert mixed(now) > began + 20, "nobody was answered meanwhile"
-        assert counted(stranger.victim, HOST)["more than 8 that ask nothing"] >= 50
-        assert counted(stranger.victim, HOST)["asked nothing for 1 s"] >= 1
-        assert refusals(now, "slower than the bound on a body") >= 5
+        assert counted(stranger.victim, HOST)["more than 8 silent connections"] >= 50
+        assert counted(stranger.victim, HOST)["sent no request for 1 s"] >= 1
+        assert refusals(now, "transfer is below the minimum rate") >= 5
 
 
 async def test_a_flood_is_refused_above_the_rate_and_others_are_not(nodes: Nodes) -> None:

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from p2pfl.core.messages import Packet, Probe, Rumour, Status
 from p2pfl.errors import ConfigError
-from p2pfl.lan.addresses import Ends, StaticPeers, canonical, ends_of, join, parse
+from p2pfl.lan.addresses import Endpoints, StaticPeers, canonical, endpoints_of, join, parse
 from p2pfl.ports import PeerAnnouncement
 
 
@@ -45,7 +45,9 @@ def test_an_address_is_split_into_host_and_port(text: str, expected: tuple[str, 
 def test_what_is_no_address_is_an_error_that_names_it_and_shows_one(text: str) -> None:
     with pytest.raises(ConfigError) as caught:
         StaticPeers(["10.0.0.1:4000", text])
-    assert str(caught.value).startswith(f"'{text}' is no address, expected HOST:PORT as in 192.")
+    assert str(caught.value).startswith(
+        f"'{text}' is not an address, expected HOST:PORT as in 192."
+    )
 
 
 @settings(max_examples=50)
@@ -83,12 +85,15 @@ async def test_named_peers_are_sighted_once_in_the_users_order_and_then_others()
 # --- what peers tell ----------------------------------------------------------------------------
 
 
-LAN, LINK = Ends(ip_address("10.0.0.7"), False), Ends(ip_address("fe80::7%eth0"), False)
-OLD_LINK = Ends(ip_address("169.254.0.7"), False)
-HERE, HERE_BY_LAN = Ends(ip_address("127.0.0.1"), True), Ends(ip_address("10.0.0.1"), True)
+LAN, LINK = Endpoints(ip_address("10.0.0.7"), False), Endpoints(ip_address("fe80::7%eth0"), False)
+OLD_LINK = Endpoints(ip_address("169.254.0.7"), False)
+HERE, HERE_BY_LAN = (
+    Endpoints(ip_address("127.0.0.1"), True),
+    Endpoints(ip_address("10.0.0.1"), True),
+)
 
 
-def told(ends: Ends, address: str) -> tuple[str, tuple[str, ...]]:
+def told(ends: Endpoints, address: str) -> tuple[str, tuple[str, ...]]:
     """Where the speaker is, and another of which it says the same."""
     rumour = Rumour("b" * 8, (address,), Status.ALIVE, 1)
     packet = Packet("kitchen", "9a8b7c6d5e4f3a2b", "a" * 8, address, 1, Probe(), rumours=(rumour,))
@@ -110,7 +115,7 @@ def told(ends: Ends, address: str) -> tuple[str, tuple[str, ...]]:
     ],
 )
 def test_what_means_the_speakers_device_or_link_is_there_and_not_here(
-    ends: Ends, address: str, seen: str
+    ends: Endpoints, address: str, seen: str
 ) -> None:
     assert told(ends, address) == (seen, (seen,))
 
@@ -125,5 +130,5 @@ def test_addresses_are_written_as_peers_accept_them() -> None:
     assert canonical("[FD00:0::5]:4000") == "[fd00::5]:4000"
     assert canonical("[::ffff:10.0.0.5]:4000") == "10.0.0.5:4000"
     ends = {"peername": ("fe80::9", 50000, 0, 2), "sockname": ("fe80::1", 4000, 0, 2)}
-    over_link = ends_of(SimpleNamespace(get_extra_info=ends.get))
-    assert over_link == Ends(ip_address("fe80::9%2"), is_here=False)
+    over_link = endpoints_of(SimpleNamespace(get_extra_info=ends.get))
+    assert over_link == Endpoints(ip_address("fe80::9%2"), is_local=False)

@@ -181,15 +181,15 @@ def test_a_certificate_is_of_one_node_and_one_run_and_one_purpose(tmp_path: Path
         access.credentials(OTHER)
     file.write_bytes(issue(ADMIT, OWN.public, takes_part=False).pem)
     assert not access.credentials(OWN, allow_read_only=True).chain.owner.takes_part
-    with pytest.raises(ConfigError, match="only lets its holder look"):
+    with pytest.raises(ConfigError, match="is read-only"):
         access.credentials(OWN)
     issued(file, by=SwarmKey.new(ADMISSION))
     with pytest.raises(ConfigError, match="is of another swarm"):
         access.credentials(OWN)
-    with pytest.raises(ConfigError, match="is not of the swarm of"):
+    with pytest.raises(ConfigError, match="does not belong to the swarm of"):
         Access.of(cert=str(file), swarm_cert=str(swarm))
     file.write_bytes(pem(Chain.read(file).leaf) + swarm.read_bytes())
-    with pytest.raises(ConfigError, match="not made by the authority of that run"):
+    with pytest.raises(ConfigError, match="not issued by the authority of that swarm"):
         Chain.read(file)
 
 
@@ -209,7 +209,7 @@ def test_a_certificate_that_is_replaced_is_picked_up_and_one_of_no_use_is_said_o
         caplog.clear()
         assert not anna.renew(now)
         assert not anna.renew(now)
-        assert caplog.text.count("the new one is of no use") == 1
+        assert caplog.text.count("the new one is unusable") == 1
         assert anna.chain is kept
     issued(file, days=90)
     assert [anna.renew(now), anna.renew(now)] == [True, False]
@@ -229,6 +229,6 @@ def test_a_certificate_that_is_about_to_end_is_said_in_time_and_not_every_minute
     said = [record.getMessage() for record in caplog.records]
     assert 3 <= len(said) <= 7
     assert all("p2pfl cert issue" in text for text in said)
-    assert ["is refused by peers, it ended" in text for text in said] == [False] * (
+    assert ["is refused by peers, it expired" in text for text in said] == [False] * (
         len(said) - 1
     ) + [True]

@@ -216,9 +216,9 @@ def test_no_header_however_odd_is_more_than_damage(tail: bytes, known: bool, dat
     ("said", "instead", "told"),
     [
         (b'"age":"1"', b'"age":"x"', "its age is 'x', expected a number"),
-        (b'"age":"1"', b'"old":"1"', "its header does not tell age"),
+        (b'"age":"1"', b'"old":"1"', "its header lacks age"),
         (b'"cycles":"', b'"cycles":"-', "its cycles is '-2"),
-        (b'"swarm":', b'"ran":', "its header does not tell swarm"),
+        (b'"swarm":', b'"ran":', "its header lacks swarm"),
         (b"[0,24]", b"[8,32]", "its header is not as p2pfl writes it"),
         (np.float32(2).tobytes(), np.float32(np.nan).tobytes(), "values that are not finite"),
         (b"checkpoint-1", b"checkpoint-2", "its format is 'p2pfl-checkpoint-2', expected 'p2pfl-c"),

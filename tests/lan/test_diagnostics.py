@@ -202,7 +202,7 @@ async def test_a_visible_peer_that_refuses_is_wrong_and_the_firewall_is_named() 
         (finding,) = await examined(peer(address))
     port = address.split(":")[1]
     assert finding.verdict == "wrong"
-    assert f"cannot be talked to: {address} refuses the connection" in finding.text
+    assert f"cannot be reached: {address} refuses the connection" in finding.text
     assert f"`sudo ufw allow {port}/tcp`" in finding.fix
 
 

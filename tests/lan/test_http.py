@@ -257,7 +257,7 @@ class Work:
     """Counts the chunks that are mixed."""
 
     steps: int = 0
-    is_over: bool = False
+    is_expired: bool = False
 
     def __call__(self, packet: Packet) -> Mixing | None:
         payload = payload_of(packet.body)
@@ -268,7 +268,7 @@ class Work:
         return True
 
     def _ended(self, _: bool) -> None:
-        self.is_over = True
+        self.is_expired = True
 
 
 def streamed(work: Work) -> Someone:
@@ -298,7 +298,7 @@ async def test_an_answer_begins_before_its_question_has_ended() -> None:
     returned = payload_of(answer.body)
     assert returned is not None
     assert returned.data.tobytes() == encoded(BIG).data.tobytes()
-    assert work.is_over
+    assert work.is_expired
     assert boris.faults == []
 
 
@@ -310,7 +310,7 @@ async def test_mixing_ends_where_the_question_breaks_off() -> None:
             writer.write(post(asked[: -2 * 4 * CHUNK], length=len(asked)))
             await come_true(lambda: work.steps == 1)
         await come_true(lambda: boris.faults)
-        assert (work.steps, work.is_over, boris.arriving) == (1, True, 0)
+        assert (work.steps, work.is_expired, boris.arriving) == (1, True, 0)
 
 
 async def test_an_answer_is_mixed_while_it_arrives() -> None:
@@ -318,7 +318,7 @@ async def test_an_answer_is_mixed_while_it_arrives() -> None:
     async with two(streamed(Work())) as (asker, answerer):
         asked = packet(exchange(encoded(BIG)))
         await asker.request(answerer.address, asked, begin=work)
-    assert (work.steps, work.is_over) == (4, True)
+    assert (work.steps, work.is_expired) == (4, True)
 
 
 async def test_mixing_ends_where_the_answer_breaks_off() -> None:
@@ -327,7 +327,7 @@ async def test_mixing_ends_where_the_answer_breaks_off() -> None:
     async with serving() as asker, saying(broken) as address:
         with pytest.raises(PeerTimeout, match="broke off"):
             await asker.request(address, packet(Probe()), begin=work)
-    assert (work.steps, work.is_over) == (1, True)
+    assert (work.steps, work.is_expired) == (1, True)
 
 
 # --- probes on behalf of others ------------------------------------------------------------------
@@ -690,7 +690,7 @@ async def test_what_drips_is_cut_off_whatever_length_it_claims() -> None:
     async with serving(boris, limits=IMPATIENT) as transport:
         answers = await asyncio.gather(*(told(transport, drip) for drip in drips))
     assert all(answer.startswith(b"HTTP/1.1 408 ") for answer in answers)
-    assert boris.faults == [("127.0.0.1:0", "slower than the bound on a body")] * 3
+    assert boris.faults == [("127.0.0.1:0", "transfer is below the minimum rate")] * 3
     assert boris.arriving == 0
 
 
@@ -702,7 +702,7 @@ async def test_an_answer_that_nobody_reads_is_given_up() -> None:
         pull = wire.encode(packet(Pull()))
         writer.write(post(pull, "pull"))
         await come_true(lambda: boris.faults)
-        assert boris.faults == [("127.0.0.1:0", "slower than the bound on a body")]
+        assert boris.faults == [("127.0.0.1:0", "transfer is below the minimum rate")]
 
 
 @pytest.mark.slow
@@ -743,7 +743,7 @@ async def test_a_connection_that_asks_nothing_is_closed_and_counted() -> None:
     ):
         writer.write(b"POST /v1/probe HTTP/1.1\r\nHost:")
         assert all(await asyncio.gather(is_closed(mute), is_closed(slow)))
-    assert boris.faults == [("127.0.0.1:0", "asked nothing for 0.3 s")] * 2
+    assert boris.faults == [("127.0.0.1:0", "sent no request for 0.3 s")] * 2
 
 
 async def test_beyond_the_limit_the_silent_go_first_and_the_longest_silent_of_them() -> None:
@@ -785,7 +785,7 @@ async def test_the_silent_have_a_quarter_of_the_seats() -> None:
         silent = [(await crowd.enter_async_context(connected(answerer)))[0] for _ in range(20)]
         assert all(await asyncio.gather(*map(is_closed, silent[:4])))
         await asker.request(answerer.address, packet(Probe()))
-        complaint = "more than 16 that ask nothing"
+        complaint = "more than 16 silent connections"
         assert set(boris.faults) == {("127.0.0.1:0", complaint)}
         assert len(boris.faults) == 5, "the asker took a seat of the silent, until it had asked"
 

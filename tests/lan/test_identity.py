@@ -179,9 +179,7 @@ def test_a_node_that_never_ran_has_a_key_to_be_admitted_with_and_starts_with_it(
     tmp_path: Path,
 ) -> None:
     key = node_key(tmp_path, swarm="digits")
-    with pytest.raises(
-        StateError, match=r"belongs to swarm 'digits', but this node is of swarm 'x'"
-    ):
+    with pytest.raises(StateError, match=r"belongs to swarm 'digits', but this node has swarm 'x'"):
         opened(tmp_path, swarm="x")
     with StateDir.open(tmp_path, swarm="digits", layout=SMALL) as state:
         assert (state.node, state.incarnation) == (key.node, 1)

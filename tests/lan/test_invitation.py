@@ -55,12 +55,12 @@ def test_a_broken_text_is_told_in_one_sentence(text: str, said: str) -> None:
 def test_a_node_that_joins_gets_the_runs_name_key_and_addresses() -> None:
     config = DeviceConfig(task="digits", peers=("10.0.0.9:1",))
     invitation = to(KEYED, "10.0.0.1:4000")
-    joined = invitation.completed(config)
+    joined = invitation.apply_to(config)
     assert (joined.swarm, joined.peers) == ("küche", ("10.0.0.9:1", "10.0.0.1:4000"))
     assert invitation.access(OPEN) == invitation.access(KEYED) == KEYED
     assert to(OPEN).access(OPEN) == OPEN
     with pytest.raises(ConfigError, match=r"to swarm 'küche', but swarm is 'attic'; leave --swarm"):
-        invitation.completed(DeviceConfig(task="digits", swarm="attic"))
+        invitation.apply_to(DeviceConfig(task="digits", swarm="attic"))
 
 
 def test_a_strict_run_still_asks_for_a_certificate_and_for_one_of_its_own() -> None:

@@ -223,7 +223,7 @@ def test_a_place_that_cannot_be_written_costs_one_warning_and_only_what_did_not_
     ]
     cannot, lost = caplog.messages
     assert "cannot be written" in cannot
-    assert lost == f"journal {path}: 4 events were not kept, too many waited"
+    assert lost == f"journal {path}: 4 events were dropped, the buffer was full"
 
 
 def test_a_full_disk_costs_one_warning(small_disk: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -112,25 +112,25 @@ def at(host: str, name: str = "laptop", node: str = NODE) -> AsyncServiceInfo:
 def test_a_crowd_of_made_up_nodes_takes_bounded_room_and_hides_no_latecomer() -> None:
     mdns = Mdns(None, known=5)
     for number in range(12):
-        assert mdns._heard(at("192.168.1.8", node=f"{number:032x}"))
+        assert mdns._on_record(at("192.168.1.8", node=f"{number:032x}"))
     assert len(mdns._seen) == 5
-    assert mdns._heard(at("192.168.1.9"))
+    assert mdns._on_record(at("192.168.1.9"))
 
 
 def test_a_node_that_is_announced_under_two_names_is_gone_with_the_last() -> None:
     mdns, old, renamed = Mdns(None), at("192.168.1.8"), at("192.168.1.9", "pi")
-    first, second = mdns._heard(old), mdns._heard(renamed)
+    first, second = mdns._on_record(old), mdns._on_record(renamed)
     assert first is not None
     assert second is not None
-    assert mdns._removed(old.name) == second
-    assert mdns._removed(renamed.name) == replace(second, gone=True)
+    assert mdns._on_removed(old.name) == second
+    assert mdns._on_removed(renamed.name) == replace(second, gone=True)
 
 
 def test_our_own_address_on_a_link_is_nobody_elses() -> None:
     mdns = Mdns(ANNOUNCEMENT, lambda: "[::]:4000")
     mdns._used = (Interface("eth0", 2, (IPv6Interface("fd00::1/64"),), Verdict.USED),)
-    assert mdns._heard(at("fd00::1")) is None
-    copied = mdns._heard(at("fd00::9"))
+    assert mdns._on_record(at("fd00::1")) is None
+    copied = mdns._on_record(at("fd00::9"))
     assert copied is not None
     assert copied.addresses == ("[fd00::9]:4000",)
 

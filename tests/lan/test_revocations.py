@@ -156,7 +156,7 @@ def test_what_a_peer_told_is_obeyed_after_a_restart_and_a_full_disk_costs_the_me
     listed(tmp_path / DENIALS, sign(OTHER, ANNA, 7), sign(KEY, BORIS, 7))
     assert {d.node for d in opened().fresh()} == {BORIS}, "of another key it has no weight"
     (tmp_path / DENIALS).write_text("{\n")
-    with pytest.raises(StateError, match="delete it: peers tell it again"):
+    with pytest.raises(StateError, match="delete it: peers send the revocations again"):
         opened()
     RevocationFiles(tmp_path / "gone" / DENIALS, is_signed_by_admission_key).keep(
         sign(KEY, ANNA, 7)
@@ -193,7 +193,7 @@ def test_what_was_kept_is_verified_from_its_file_alone_wherever_it_lies(
     with pytest.raises(ConfigError, match="give a state directory or a file of evidence"):
         list(evidence_paths(tmp_path / "nowhere"))
     os.mkfifo(tmp_path / "pipe")
-    with pytest.raises(ConfigError, match="it convicts nobody"):
+    with pytest.raises(ConfigError, match="it proves nothing"):
         verify_evidence(tmp_path / "pipe")
 
 
@@ -225,7 +225,7 @@ def test_nobody_is_convicted_by_what_agrees_another_signed_or_was_said_elsewhere
         ({"statements": [once]}, "is missing"),
     ):
         case.write_text(json.dumps(good | fields))
-        with pytest.raises(ConfigError, match=f"{complaint}.*; it convicts nobody"):
+        with pytest.raises(ConfigError, match=f"{complaint}.*; it proves nothing"):
             verify_evidence(case)
 
 

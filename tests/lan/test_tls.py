@@ -175,7 +175,7 @@ async def test_whoever_asks_under_a_certificate_that_has_ended_is_not_answered()
         wall.ahead_s = SHORT_S + CLOCK_ERROR_S + 10.0
         with pytest.raises(PeerTimeout, match=r"broke off|Server disconnected"):
             await asker.request(answerer.address, said(packet(Probe()), carla.node))
-    assert boris.faults == [("127.0.0.1:0", "its certificate has ended since it connected")]
+    assert boris.faults == [("127.0.0.1:0", "its certificate expired after it connected")]
     assert boris.charged == [], "a wrong clock is no malice"
     assert len(boris.heard) == 2
 
@@ -194,7 +194,7 @@ async def test_an_idle_connection_does_not_outlive_its_certificate() -> None:
                 assert await reader.read() == b""
         writer.transport.abort()
     assert [complaint for _, complaint in boris.faults] == [
-        "its certificate has ended since it connected"
+        "its certificate expired after it connected"
     ]
 
 
@@ -276,7 +276,7 @@ async def test_a_question_in_anothers_name_does_not_get_room_for_its_payload() -
 async def test_an_answer_in_anothers_name_is_not_believed() -> None:
     liar = speaking(member("boris"), lambda heard: Response(replace(heard, body=Ack(9, 9))))
     async with anna_and_boris(liar) as (asker, answerer, _):
-        with pytest.raises(WireError, match=f"answer is of {ANNA}, the certificate of {BORIS}"):
+        with pytest.raises(WireError, match=f"reply is from {ANNA}, the certificate of {BORIS}"):
             await asker.request(answerer.address, said(packet(Probe())))
 
 
@@ -316,7 +316,7 @@ async def test_nobody_answers_for_the_member_that_was_meant() -> None:
 
     async with keyed(member("anna")) as asker, keyed(carla, speaking(carla, says)) as there:
         asked = replace(said(packet(exchange(encoded(BIG)))), recipient=BORIS)
-        with pytest.raises(PeerUnreachable, match=f"{carla.node} lives there, not {BORIS}"):
+        with pytest.raises(PeerUnreachable, match=f"{carla.node} is at that address, not {BORIS}"):
             await asker.request(there.address, asked, room)
     assert rooms == []
 
@@ -330,7 +330,7 @@ async def test_a_relay_may_pass_on_what_its_target_says_and_nothing_else() -> No
         async with anna_and_boris(relay) as (asker, answerer, _):
             got = await asker.request(answerer.address, said(packet(Probe(carla.node))))
             assert (got.sender, got.body) == (carla.node, Ack(1, 1))
-            with pytest.raises(WireError, match=f"answer is of {carla.node}"):
+            with pytest.raises(WireError, match=f"reply is from {carla.node}"):
                 await asker.request(answerer.address, said(packet(Probe("d" * 32))))
 
 
@@ -499,7 +499,7 @@ async def test_half_open_connections_do_not_keep_a_member_out() -> None:
         await come_true(lambda: len(boris.faults) >= 100 - 16)
     assert {address for address, _ in boris.faults} == {"127.0.0.66:0"}
     assert {complaint for _, complaint in boris.faults} == {
-        "more than 16 that ask nothing",
+        "more than 16 silent connections",
         "more than 16 connections a second",
     }
 
