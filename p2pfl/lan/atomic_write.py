@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 import os
 import secrets
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
@@ -18,17 +18,9 @@ TEMPORARY = ".p2pfl-*.tmp"
 """Glob pattern of temporary files; a crash can leave them behind."""
 
 
-def unwatched(_: str) -> None:
-    """Nobody looks at the steps of a write."""
-
-
 @contextmanager
 def atomic_write(
-    path: Path,
-    *,
-    keep: Path | None = None,
-    step: Callable[[str], None] = unwatched,
-    private: bool = False,
+    path: Path, *, keep: Path | None = None, private: bool = False
 ) -> Iterator[BinaryIO]:
     """Open a temporary file that replaces `path` if the block exits without an exception.
 
@@ -36,7 +28,6 @@ def atomic_write(
         path: the destination.
         keep: backup name for an existing `path`. Between the two renames only `keep` exists; hard
             links would close that gap, but phones and memory cards often lack them.
-        step: called after every operation with its name; tests let the process die there.
         private: create the file with mode 0600.
 
     Raises:
@@ -46,18 +37,13 @@ def atomic_write(
     mode = 0o600 if private else 0o666
     try:
         with open(temporary, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
-            step("opened")
             yield file
             file.flush()
             os.fsync(file.fileno())
-            step("synced")
         if keep is not None and path.exists():
             path.replace(keep)
-            step("kept")
         temporary.replace(path)
-        step("replaced")
         sync_directory(path.parent)
-        step("directory synced")
     finally:
         temporary.unlink(missing_ok=True)
 

@@ -412,11 +412,10 @@ async def peer_findings(
     for peer in others:
         who = _label(peer)
         if peer not in same_swarm:
-            is_open, key = (
-                not is_keyed(peer.swarm),
-                "keyed swarm" if not credentials else "other key",
-            )
-            check = ("open swarm" if is_keyed(swarm) else "other swarm") if is_open else key
+            if is_keyed(peer.swarm):
+                check = "other key" if credentials else "keyed swarm"
+            else:
+                check = "open swarm" if is_keyed(swarm) else "other swarm"
             findings.append(_finding(check, who=who, theirs=peer.swarm, swarm=swarm))
             continue
         if mismatch := incompatibility(peer, swarm, layout, version):

@@ -437,7 +437,7 @@ class _Handlers:
             for by, own in enumerate(initiator):
                 evicted = holder_to_evict((holder[by] for holder in self._pulls.values()), own)
                 if evicted is not None:
-                    newest = [at for at, holder in self._pulls.items() if holder[by] == evicted][-1]
+                    *_, newest = (at for at, holder in self._pulls.items() if holder[by] == evicted)
                     del self._pulls[newest]
                     abort(newest)
                     break

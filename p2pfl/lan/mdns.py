@@ -408,7 +408,7 @@ async def browse(seconds: float, interfaces: Sequence[str] = ()) -> list[PeerAnn
     with suppress(TimeoutError):
         async with (
             asyncio.timeout(seconds),
-            aclosing(Mdns(None, interfaces=interfaces).events()) as (events),
+            aclosing(Mdns(None, interfaces=interfaces).events()) as events,
         ):
             async for peer in events:
                 found.pop(peer.node, None)

@@ -130,11 +130,6 @@ async def _request_status(client: aiohttp.ClientSession, scheme: str, address: s
         )
     if isinstance(status, dict) and isinstance(status.get("node"), str):
         return StatusReply(address, "node", status)
-    detail = (
-        ""
-        if response.status == 200
-        else f"{response.status} {body[:_DETAIL_BYTES].decode(errors='replace')}"
-    )
-    return StatusReply(
-        address, "keyed" if _DECLINED in body else "stranger", detail=printable(detail.strip())
-    )
+    text = body[:_DETAIL_BYTES].decode(errors="replace")
+    detail = "" if response.status == 200 else printable(f"{response.status} {text}".strip())
+    return StatusReply(address, "keyed" if _DECLINED in body else "stranger", detail=detail)

@@ -204,7 +204,8 @@ async def test_the_doctor_tells_why_each_of_several_others_does_not_mix() -> Non
                 await stack.enter_async_context(
                     on(lan, host, f"{host}" * 32, "--host", "::", *options)
                 )
-                await anna.sees(f"{host}" * 32)
+            for host in "1234":
+                await anna.sees(host * 32)
             code, said = await doctor(lan, 0)
     assert code == 1
     lines = said.splitlines()

@@ -346,7 +346,7 @@ async def test_ten_thousand_made_up_members_do_not_fit(nodes: Nodes) -> None:
 @pytest.mark.slow
 async def test_ten_thousand_made_up_members_do_not_stop_the_mixing(nodes: Nodes) -> None:
     async with besieged(nodes) as (stranger, boris):
-        quiet = await rate(boris)
+        quiet = await rate(boris, 2)
         for _ in range(160):
             await stranger.ask(stranger.packet(Probe(), rumours=made_up(63)))
         assert await rate(boris) > quiet / 5
@@ -355,18 +355,21 @@ async def test_ten_thousand_made_up_members_do_not_stop_the_mixing(nodes: Nodes)
 @pytest.mark.slow
 async def test_a_thousand_made_up_members_that_speak_do_not_stop_the_mixing(nodes: Nodes) -> None:
     async with besieged(nodes) as (stranger, boris):
-        quiet = await rate(boris)
-        for victim in (stranger.victim, boris):
+        quiet = await rate(boris, 2)
+
+        async def flood(victim: NodeProcess) -> None:
             for _ in range(1500):
                 probe = stranger.packet(Probe(), sender=secrets.token_hex(16))
                 await replace(stranger, victim=victim).ask(probe)
+
+        await asyncio.gather(flood(stranger.victim), flood(boris))
         assert await rate(boris) > quiet / 5
 
 
-async def rate(node: NodeProcess) -> float:
-    """Exchanges a second over five seconds."""
+async def rate(node: NodeProcess, seconds: float = 5) -> float:
+    """Exchanges per second, measured over `seconds`."""
     before = await node.status()
-    after = await node.until(lambda now: now["uptime_s"] > before["uptime_s"] + 5)
+    after = await node.until(lambda now: now["uptime_s"] > before["uptime_s"] + seconds)
     return (mixed(after) - mixed(before)) / (after["uptime_s"] - before["uptime_s"])
 
 

@@ -1,4 +1,4 @@
-"""Runs with a key, among real processes: who has it takes part, and nobody else connects.
+"""Swarms with a key, among real processes: who has it takes part, and nobody else connects.
 
 Nodes find each other by mDNS on loopback, speak mutual TLS, and are asked for their status by
 somebody who has the key.
@@ -28,7 +28,6 @@ from p2pfl.lan.certificates import Credentials, issue
 from p2pfl.lan.diagnostics import peer_findings
 from p2pfl.lan.http import HttpTransport
 from p2pfl.lan.identity import node_key
-from p2pfl.lan.invitation import INVITATION_FILE
 from p2pfl.lan.keys import NodeKey, SwarmKey
 from p2pfl.lan.mdns import keyed_name
 from p2pfl.lan.status_request import request_statuses
@@ -112,7 +111,8 @@ async def test_who_has_the_key_meets_and_mixes_and_a_stranger_gets_nothing(
     anna = nodes.start("anna", "--key-file", file, "--shard", "1/2")
     address = await located(anna)
     # the text of `p2pfl invite` is all that boris needs
-    invitation = (anna.state_dir / INVITATION_FILE).read_text()
+    invited = await p2pfl("invite", "--state-dir", str(anna.state_dir))
+    invitation = re.findall(r"p2pfl-invite-[-\w]{20,}", invited.out)[0]
     boris = nodes.start("boris", "--join", invitation, "--no-mdns", "--shard", "2/2")
     eye = Eye(Credentials.observer(drawn))
     now = await eye.until(anna, lambda now: mixed(now) >= 5 and len(alive(now)) == 1)
@@ -143,7 +143,7 @@ async def test_who_has_the_key_meets_and_mixes_and_a_stranger_gets_nothing(
 
 
 async def announced_swarms() -> set[str]:
-    """The runs that are told to everybody on loopback."""
+    """The swarm names that are announced on loopback."""
     done = await p2pfl("peers", "--interface", "lo", "--json", "--seconds", "3")
     assert done.code == 0, done.errors
     return {peer["swarm"] for peer in json.loads(done.out)}

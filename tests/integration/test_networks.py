@@ -63,8 +63,9 @@ def are_equally_good(found: Sequence[Status]) -> bool:
 
 @pytest.mark.slow
 @needs_netns
-async def test_three_hosts_find_each_other_and_learn(nodes: Nodes, lan: Lan) -> None:
-    swarm = settle(nodes, lan)
+async def test_both_sides_of_a_cut_go_on_and_end_up_as_one(nodes: Nodes, lan: Lan) -> None:
+    """Three hosts first find each other by mDNS and learn; then one cable is pulled."""
+    anna, boris, chloe = swarm = settle(nodes, lan)
     await nodes.ready()
     await until_one(swarm)
     for host, node in enumerate(swarm):
@@ -72,14 +73,6 @@ async def test_three_hosts_find_each_other_and_learn(nodes: Nodes, lan: Lan) -> 
             others = [h for h in range(lan.hosts) if h != host]
             reachable = {a for h in others for a in (lan.address(h), f"[{lan.address6(h)}]")}
             assert member["addresses"][0].rpartition(":")[0] in reachable
-
-
-@pytest.mark.slow
-@needs_netns
-async def test_both_sides_of_a_cut_go_on_and_end_up_as_one(nodes: Nodes, lan: Lan) -> None:
-    anna, boris, chloe = swarm = settle(nodes, lan)
-    await nodes.ready()
-    await until_one(swarm)
     lan.link_down(2)
     await until_all((anna, boris), lambda now: belief(now, chloe.id) == "dead")
     await chloe.until(lambda now: alive(now) == set())

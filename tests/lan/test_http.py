@@ -679,7 +679,13 @@ async def test_a_question_that_breaks_off_is_counted_and_not_logged(
     assert [record for record in caplog.records if record.levelname == "ERROR"] == []
 
 
-@pytest.mark.slow
+@pytest.fixture
+def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
+    for constant in ("http.GRACE_S", "bodies.GRACE_S", "listener._LINGER_S"):
+        monkeypatch.setattr(f"p2pfl.lan.{constant}", 1.0)
+
+
+@pytest.mark.usefixtures("short_grace")
 async def test_what_drips_is_cut_off_whatever_length_it_claims() -> None:
     boris = Someone()
     drips = (
@@ -694,7 +700,7 @@ async def test_what_drips_is_cut_off_whatever_length_it_claims() -> None:
     assert boris.arriving == 0
 
 
-@pytest.mark.slow
+@pytest.mark.usefixtures("short_grace")
 async def test_an_answer_that_nobody_reads_is_given_up() -> None:
     model = Model(1, encoded(8 * BIG))
     boris = Someone(lambda _: model)
@@ -705,9 +711,9 @@ async def test_an_answer_that_nobody_reads_is_given_up() -> None:
         assert boris.faults == [("127.0.0.1:0", "transfer is below the minimum rate")]
 
 
-@pytest.mark.slow
+@pytest.mark.usefixtures("short_grace")
 async def test_a_large_answer_may_take_longer_than_a_small_question() -> None:
-    """The grace is five seconds; what counts beyond it is the rate, of either direction."""
+    """The grace is one second here; what counts beyond it is the rate, of either direction."""
     model = encoded(BIG)
     slowly = LimitsConfig(body_min_bytes_per_s=model.nbytes / 60)
     async with (
@@ -718,7 +724,7 @@ async def test_a_large_answer_may_take_longer_than_a_small_question() -> None:
         received = 0
         async with asyncio.timeout(PATIENCE_S):
             began = asyncio.get_running_loop().time()
-            while received < model.nbytes // 8 or asyncio.get_running_loop().time() < began + 6:
+            while received < model.nbytes // 8 or asyncio.get_running_loop().time() < began + 2:
                 received += len(await reader.read(model.nbytes // 64))
                 await asyncio.sleep(0.1)
 
@@ -765,6 +771,7 @@ async def test_beyond_the_limit_the_silent_go_first_and_the_longest_silent_of_th
         assert not any(reader.at_eof() for reader in late[7:])
 
 
+@pytest.mark.usefixtures("short_grace")
 async def test_a_connection_that_is_closed_under_its_question_is_not_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

@@ -333,21 +333,22 @@ def test_a_write_that_fails_leaves_the_old_file_and_no_other(tmp_path: Path) -> 
 
 
 def test_a_file_has_its_name_only_after_its_bytes_are_on_the_disk_and_is_never_readable(
-    tmp_path: Path,
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    steps: list[str] = []
+    synced: list[tuple[bool, bytes | None]] = []
     modes: set[int] = set()
 
-    def looked(step: str) -> None:
-        steps.append(step)
+    def fsync(handle: int) -> None:
+        synced.append((stat.S_ISDIR(os.fstat(handle).st_mode), contents(tmp_path).get("x")))
         modes.update(stat.S_IMODE(file.stat().st_mode) for file in tmp_path.iterdir())
 
+    monkeypatch.setattr(os, "fsync", fsync)
     watch = FileWatch(tmp_path / "x")
     for data in (b"1", b"2"):
-        with atomic_write(tmp_path / "x", keep=tmp_path / "y", step=looked, private=True) as file:
+        with atomic_write(tmp_path / "x", keep=tmp_path / "y", private=True) as file:
+            modes.add(stat.S_IMODE(os.fstat(file.fileno()).st_mode))
             file.write(data)
         assert [watch.has_changed(), watch.has_changed()] == [True, False]
-    first = ["opened", "synced", "replaced", "directory synced"]
-    assert steps == [*first, *first[:2], "kept", *first[2:]]
+    assert synced == [(False, None), (True, b"1"), (False, b"1"), (True, b"2")]
     assert modes == {0o600}
     assert contents(tmp_path) == {"x": b"2", "y": b"1"}
