@@ -263,8 +263,8 @@ def _load_key(path: Path, stored: Identity) -> NodeKey:
         key = NodeKey.load(file)
     except FileNotFoundError:
         raise StateError(
-            f"{file} is missing, the key of node {stored.node}; put back a copy of it (mode 0600), or "
-            + _RESET_HINT.format(IDENTITY)
+            f"{file} is missing, the key of node {stored.node}; put back a copy of it (mode 0600), "
+            f"or {_RESET_HINT.format(IDENTITY)}"
         ) from None
     if key.node != stored.node:
         raise StateError(

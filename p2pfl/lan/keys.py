@@ -112,8 +112,8 @@ def decode(kind: Kind, text: str) -> bytes:
         data = b""
     if _letters(kind, data) != typed or len(data) != (kind.nbytes or len(data)):
         raise ConfigError(
-            f"{kind.what}: a letter is wrong, swapped or missing, its checksum does not match; copy "
-            "all of it again as it was printed"
+            f"{kind.what}: a letter is wrong, swapped or missing, its checksum does not match; "
+            "copy all of it again as it was printed"
         )
     return data
 

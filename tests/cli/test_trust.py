@@ -100,7 +100,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         (("--join", ""), "invitation: it does not begin with 'p2pfl-invite-'"),
         (("--join", KEYED.text[:-5]), "a letter is wrong, swapped or missing"),
         (("--join", KEYED.text, "--swarm", "attic"), "leave --swarm out"),
-        (("--join", KEYED.text, "--key", SwarmKey.new().text), "are of two runs"),
+        (("--join", KEYED.text, "--key", SwarmKey.new().text), "belong to different swarms"),
         (("--join", KEYED.text), "trains another model, of 7 values"),
         (("--deny", ""), "is not a node id"),
         (("--deny", "anna"), "is not a node id"),
@@ -140,7 +140,7 @@ def test_a_certificate_that_is_anothers_or_over_and_a_key_that_is_not_ours_end_a
     refused(capsys, "has mode 0644", "--cert", "me.crt")
     refused(capsys, "has mode 0644", "--key-file", "swarm.key")
     (here / "state" / "node.key").unlink()
-    refused(capsys, "node.key is gone", "--cert", "me.crt")
+    refused(capsys, "node.key is missing", "--cert", "me.crt")
 
 
 def test_a_denial_that_is_not_of_this_run_ends_a_node(

@@ -299,7 +299,7 @@ async def test_with_a_key_the_page_and_its_data_are_for_who_has_a_certificate_of
         for kind in ("exchange", "queryoutcome", "probe", "pull"):
             async with reader.post(f"{anna.url}/v1/{kind}", data=b"x") as response:
                 assert response.status == 403
-                assert "lets it look at nodes, not take part" in await response.text()
+                assert "has a read-only certificate" in await response.text()
 
 
 async def test_who_is_denied_reads_nothing_any_more_and_what_it_had_open_ends() -> None:

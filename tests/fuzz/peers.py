@@ -85,12 +85,12 @@ def conversation() -> list[Packet]:
     ask = Exchange(1, 100, 90, 5, 0.1, 1.0, 0.5, model["float32"])
     news = {
         "rumours": (Rumour(THIRD, ("10.0.0.3:1", "[fd00::3]:1"), Status.SUSPECT, 2, 1, 50),),
-        "statements": (
+        "digests": (
             SignedDigest(THIRD, 1, 2, 3, *signed),
             SignedDigest(THIRD, 1, 2, 4, *signed),
         ),
-        "denials": (Revocation(THIRD, 1_700_000_000, b"a" * 64),),
-        "told": (_status(PEER), _status(THIRD)),
+        "revocations": (Revocation(THIRD, 1_700_000_000, b"a" * 64),),
+        "statuses": (_status(PEER), _status(THIRD)),
     }
     return [
         packet(ask),

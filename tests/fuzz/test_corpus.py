@@ -37,12 +37,12 @@ def fails(name: str, data: bytes, place: Path) -> str:
 
 
 @pytest.mark.parametrize("path", FOUND, ids=lambda path: f"{path.parent.name}-{path.name[:12]}")
-def test_what_was_found_once_is_borne(path: Path, place: Path) -> None:
+def test_what_was_found_once_is_handled(path: Path, place: Path) -> None:
     assert not fails(path.parent.name, path.read_bytes(), place)
 
 
 @pytest.mark.parametrize("name", TARGETS)
-def test_what_a_reader_takes_is_borne_whole_and_cut_anywhere(name: str, place: Path) -> None:
+def test_what_a_reader_takes_is_handled_whole_and_cut_anywhere(name: str, place: Path) -> None:
     for seed in TARGETS[name].seeds():
         step = max(len(seed) // CUTS, 1)
         for end in (*range(0, len(seed), step), len(seed)):
@@ -50,7 +50,7 @@ def test_what_a_reader_takes_is_borne_whole_and_cut_anywhere(name: str, place: P
 
 
 @pytest.mark.parametrize("name", [name for name, target in TARGETS.items() if target.is_tree])
-def test_what_a_reader_takes_is_borne_with_values_changed(name: str, place: Path) -> None:
+def test_what_a_reader_takes_is_handled_with_values_changed(name: str, place: Path) -> None:
     rng, kind = np.random.default_rng(7), TARGETS[name].is_tree or ""
     seeds = TARGETS[name].seeds()
     for number in range(TWISTS):

@@ -171,7 +171,7 @@ def test_a_state_directory_that_is_a_file_is_one_sentence(refused: Refused, stat
     assert f"state directory {state} cannot be used: it, or a directory above it, is a file" in said
 
 
-def test_a_state_directory_of_another_model_or_run_is_left_alone(
+def test_a_state_directory_of_another_model_or_swarm_is_left_alone(
     folder: Path, refused: Refused
 ) -> None:
     mine = [*PROGRAM, "node", TASK, "--no-mdns", *LOOPBACK, "--state-dir", "state"]

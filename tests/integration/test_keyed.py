@@ -290,7 +290,7 @@ def admitted(folder: Path, swarm: str, names: Sequence[str]) -> dict[str, str]:
     return ids
 
 
-async def test_a_strict_run_takes_whom_it_admitted_and_cuts_off_whom_it_denies(
+async def test_a_strict_swarm_takes_whom_it_admitted_and_cuts_off_whom_it_denies(
     nodes: Nodes, tmp_path: Path
 ) -> None:
     ids = admitted(tmp_path, nodes.swarm, ("anna", "boris", "carla"))

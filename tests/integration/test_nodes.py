@@ -153,7 +153,7 @@ async def test_a_late_node_takes_a_model_over_and_is_soon_as_good_as_the_others(
 # --- who does not fit ----------------------------------------------------------------------------
 
 
-async def test_other_models_and_other_runs_are_left_out_and_named_by_both_sides(
+async def test_other_models_and_other_swarms_are_left_out_and_named_by_both_sides(
     nodes: Nodes,
 ) -> None:
     """A torch model has another layout than the same in numpy."""

@@ -106,13 +106,13 @@ def test_who_is_admitted_gets_in_and_admits_nobody(tmp_path: Path, admitted: Cre
     liar = SwarmKey(bytes(16))
     liar.__dict__["authority"] = OWN._private
     forged = issue(liar, NodeKey.new().public)
-    with pytest.raises(ConfigError, match="not made by the authority"):
+    with pytest.raises(ConfigError, match="not issued by the authority"):
         Chain.of(forged.leaf, ours.chain.leaf)
     with pytest.raises(ssl.SSLCertVerificationError):
         know_each_other(admitted, Credentials(key=OWN, chain=issue(liar, OWN.public)))
 
 
-def test_a_run_key_does_not_open_the_strict_run_of_the_same_secret(tmp_path: Path) -> None:
+def test_a_swarm_key_does_not_open_the_strict_swarm_of_the_same_secret(tmp_path: Path) -> None:
     secret = os.urandom(16)
     file = issued(tmp_path / "me.crt", by=SwarmKey(secret, ADMISSION))
     with pytest.raises(ssl.SSLCertVerificationError):
@@ -123,7 +123,7 @@ def test_a_run_key_does_not_open_the_strict_run_of_the_same_secret(tmp_path: Pat
         Credentials.observer(SwarmKey(secret, ADMISSION))
 
 
-def test_only_the_runs_authority_is_trusted_and_the_private_key_never_lies_unsealed(
+def test_only_the_swarms_authority_is_trusted_and_the_private_key_never_lies_unsealed(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     seen: list[bytes] = []
@@ -148,7 +148,7 @@ def test_only_the_runs_authority_is_trusted_and_the_private_key_never_lies_unsea
         Credentials.observer(KEY)
 
 
-def test_only_the_admission_key_denies_and_only_in_a_strict_run(admitted: Credentials) -> None:
+def test_only_the_admission_key_denies_and_only_in_a_strict_swarm(admitted: Credentials) -> None:
     said = revocation_bytes(Revocation("ab" * 16, 1, b""))
     proof, keyed = ADMIT.authority.sign(said), KEY.authority.sign(said)
     assert admitted.is_signed_by_admission_key(said, proof)
@@ -172,7 +172,7 @@ def test_a_certificate_that_is_not_valid_now_is_refused_and_the_error_speaks_of_
         know_each_other(admitted, wrong)
 
 
-def test_a_certificate_is_of_one_node_and_one_run_and_one_purpose(tmp_path: Path) -> None:
+def test_a_certificate_is_of_one_node_and_one_swarm_and_one_purpose(tmp_path: Path) -> None:
     file, swarm = issued(tmp_path / "me.crt"), tmp_path / "swarm.crt"
     swarm.write_bytes(pem(authority_certificate(ADMIT)))
     access = Access.of(cert=str(file), swarm_cert=str(swarm))

@@ -150,7 +150,7 @@ def test_what_cannot_be_saved_is_refused_before_anything_is_touched(tmp_path: Pa
 @pytest.mark.parametrize(
     ("layout", "swarm"), [(LAYOUT, "mnist"), (Layout((Entry("w", (9,)),)), "digits")]
 )
-def test_a_checkpoint_of_another_run_or_model_is_refused_and_names_both(
+def test_a_checkpoint_of_another_swarm_or_model_is_refused_and_names_both(
     tmp_path: Path, layout: Layout, swarm: str
 ) -> None:
     store(tmp_path).save(state(1))

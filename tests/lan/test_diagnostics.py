@@ -126,7 +126,7 @@ async def test_an_address_that_is_not_here_joins_no_group_and_takes_no_connectio
     elsewhere = made("eth7", Verdict.USED, "192.0.2.77/24")
     finding = multicast_finding(elsewhere, "192.0.2.77")
     assert finding.verdict == "wrong"
-    assert finding.text.startswith("eth7 joins 224.0.0.251 not: ")
+    assert finding.text.startswith("eth7 cannot join 224.0.0.251: ")
     assert "--peer HOST:PORT" in finding.fix
     finding = await listener_finding("192.0.2.77")
     assert finding.verdict == "wrong"
@@ -134,7 +134,7 @@ async def test_an_address_that_is_not_here_joins_no_group_and_takes_no_connectio
     assert (await listener_finding("127.0.0.1")).verdict == "ok"
 
 
-async def test_the_node_at_the_given_port_is_asked_and_its_run_compared_with() -> None:
+async def test_the_node_at_the_given_port_is_asked_and_its_swarm_compared_with() -> None:
     async with answering(is_node) as address:
         port = int(address.split(":")[1])
         findings = await diagnose(interfaces=["lo"], port=port, seconds=0.1)
@@ -261,12 +261,12 @@ async def test_whatever_else_answers_there_is_not_the_peer(answer: dict[str, Any
             "is of another swarm, 'garage'",
             "start both with --swarm kitchen",
         ),
-        ({"swarm": f"key-{'a' * 16}"}, "info", "looked at without one", "--key-file"),
+        ({"swarm": f"key-{'a' * 16}"}, "info", "but no key was given", "--key-file"),
         ({"layout": "3f" * 8}, "wrong", "other model", "the same TASK"),
         ({"version": "7"}, "wrong", "other protocol version 7 (this is 1)", "the same version"),
     ],
 )
-async def test_a_peer_that_does_not_fit_is_told_with_the_fix(
+async def test_a_peer_that_does_not_fit_is_reported_with_the_fix(
     says: dict[str, str], verdict: str, text: str, fix: str
 ) -> None:
     async with answering(is_node) as address:

@@ -166,7 +166,7 @@ SMALL = encoded(1000)
     ],
     ids=lambda body: type(body).__name__,
 )
-async def test_every_question_and_answer_arrives_as_it_was_sent(
+async def test_every_request_and_answer_arrives_as_it_was_sent(
     question: Body, answer: Body
 ) -> None:
     boris = Someone(lambda _: answer)
@@ -282,7 +282,7 @@ def streamed(work: Work) -> Someone:
     return Someone(says)
 
 
-async def test_an_answer_begins_before_its_question_has_ended() -> None:
+async def test_an_answer_begins_before_its_request_has_ended() -> None:
     work, asked = Work(), wire.encode(packet(exchange(encoded(BIG))))
     half = len(asked) - 2 * 4 * CHUNK
     boris = streamed(work)
@@ -302,7 +302,7 @@ async def test_an_answer_begins_before_its_question_has_ended() -> None:
     assert boris.faults == []
 
 
-async def test_mixing_ends_where_the_question_breaks_off() -> None:
+async def test_mixing_ends_where_the_request_breaks_off() -> None:
     work, asked = Work(), wire.encode(packet(exchange(encoded(BIG))))
     boris = streamed(work)
     async with serving(boris) as transport:
@@ -638,7 +638,7 @@ PROBE = wire.encode(packet(Probe()))
         ),
     ],
 )
-async def test_a_question_that_is_no_message_is_answered_with_400_and_counted(
+async def test_a_request_that_is_no_message_is_answered_with_400_and_counted(
     request_: bytes, complaint: str
 ) -> None:
     boris = Someone()
@@ -664,7 +664,7 @@ async def test_what_is_not_even_http_is_counted_and_not_logged(
     assert [record for record in caplog.records if record.levelname == "ERROR"] == []
 
 
-async def test_a_question_that_breaks_off_is_counted_and_not_logged(
+async def test_a_request_that_breaks_off_is_counted_and_not_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     boris = Someone()
@@ -712,7 +712,7 @@ async def test_an_answer_that_nobody_reads_is_given_up() -> None:
 
 
 @pytest.mark.usefixtures("short_grace")
-async def test_a_large_answer_may_take_longer_than_a_small_question() -> None:
+async def test_a_large_answer_may_take_longer_than_a_small_request() -> None:
     """The grace is one second here; what counts beyond it is the rate, of either direction."""
     model = encoded(BIG)
     slowly = LimitsConfig(body_min_bytes_per_s=model.nbytes / 60)
@@ -772,7 +772,7 @@ async def test_beyond_the_limit_the_silent_go_first_and_the_longest_silent_of_th
 
 
 @pytest.mark.usefixtures("short_grace")
-async def test_a_connection_that_is_closed_under_its_question_is_not_logged(
+async def test_a_connection_that_is_closed_under_its_request_is_not_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     boris = Someone()
@@ -785,7 +785,7 @@ async def test_a_connection_that_is_closed_under_its_question_is_not_logged(
     assert [record for record in caplog.records if record.levelname == "ERROR"] == []
 
 
-async def test_the_silent_have_a_quarter_of_the_seats() -> None:
+async def test_the_silent_have_a_quarter_of_the_slots() -> None:
     boris = Someone()
     limits = LimitsConfig(connections=64, idle_timeout_s=60.0)
     async with two(boris, limits) as (asker, answerer), AsyncExitStack() as crowd:
@@ -797,7 +797,7 @@ async def test_the_silent_have_a_quarter_of_the_seats() -> None:
         assert len(boris.faults) == 5, "the asker took a seat of the silent, until it had asked"
 
 
-async def test_an_address_that_takes_all_seats_gives_way_to_another() -> None:
+async def test_an_address_that_takes_all_slots_gives_way_to_another() -> None:
     boris = Someone()
     limits = LimitsConfig(connections=8, idle_timeout_s=60.0)
     status = b"GET /v1/status HTTP/1.1\r\nHost: localhost\r\n\r\n"
@@ -821,7 +821,7 @@ async def test_an_address_that_takes_all_seats_gives_way_to_another() -> None:
         assert {address for address, _ in boris.faults} == {"127.0.0.66:0"}
 
 
-async def test_whoever_has_spoken_keeps_its_seats_whatever_crowd_comes() -> None:
+async def test_whoever_has_spoken_keeps_its_slots_whatever_crowd_comes() -> None:
     boris = Someone()
     limits = LimitsConfig(connections=8, idle_timeout_s=60.0)
     probe = packet(Probe())
@@ -867,7 +867,7 @@ async def test_an_address_that_knocks_too_fast_is_sent_away_and_others_are_not()
 # --- more at once than anybody honest asks -------------------------------------------------------
 
 
-async def test_pipelined_questions_are_answered_in_their_order() -> None:
+async def test_pipelined_requests_are_answered_in_their_order() -> None:
     model = encoded(BIG)
     boris = Someone(lambda asked: Model(1, model) if isinstance(asked.body, Pull) else Ack(1, 1))
     asked = post(wire.encode(packet(Pull())), "pull") + post(PROBE, "probe") * 40
@@ -898,7 +898,7 @@ async def test_four_pull_at_once_and_whoever_ends_makes_room() -> None:
             try:
                 return not isinstance((await asker.request(answerer.address, pull)).body, Model)
             except PeerTimeout as error:
-                assert "answered 503: others pull" in str(error)
+                assert "answered 503: too many pulls" in str(error)
                 assert len(boris.heard) == heard
                 return True
 
@@ -1010,7 +1010,7 @@ async def test_a_page_of_another_site_can_neither_read_a_node_nor_speak_to_it():
         home = f"http://127.0.0.1:{transport.port}/v1"
         async with browser.get(f"{home}/status", headers={"Host": "evil.example"}) as answer:
             assert answer.status == 403
-            assert "ask by its IP address" in await answer.text()
+            assert "use its IP address" in await answer.text()
         async with browser.get(
             f"{home}/status", headers={"Origin": "http://evil.example"}
         ) as answer:

@@ -192,7 +192,7 @@ def test_a_node_that_never_ran_has_a_key_to_be_admitted_with_and_starts_with_it(
 
 
 @pytest.mark.parametrize(("swarm", "layout"), [("digits", OTHER), ("mnist", SMALL)])
-def test_a_directory_of_another_run_or_model_is_refused_names_both_and_nothing_changes(
+def test_a_directory_of_another_swarm_or_model_is_refused_names_both_and_nothing_changes(
     tmp_path: Path, swarm: str, layout: Layout
 ) -> None:
     opened(tmp_path)
@@ -268,7 +268,7 @@ def test_a_directory_that_cannot_grow_keeps_its_incarnation(tmp_path: Path) -> N
 # --- paths ---------------------------------------------------------------------------------------
 
 
-def test_a_user_without_a_home_directory_is_told_of_the_option(
+def test_a_user_without_a_home_directory_is_reported_of_the_option(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for name in ("HOME", "XDG_STATE_HOME"):
@@ -284,7 +284,7 @@ def test_a_user_without_a_home_directory_is_told_of_the_option(
 @example("../..", "/etc")
 @example(".hidden", "a\0b")
 @example("ä" * 64, "\U0001f600" * 64)
-def test_every_run_and_name_has_a_directory_of_its_own_below_the_users(
+def test_every_swarm_and_name_has_a_directory_of_its_own_below_the_users(
     swarm: str, name: str
 ) -> None:
     root, path = default_path("r", "n").parent.parent, default_path(swarm, name)

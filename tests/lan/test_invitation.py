@@ -47,12 +47,12 @@ def test_what_a_node_invites_to_is_read_again_and_lies_there_for_its_owner_alone
         (encode(INVITATION, b"\x95\xa1x\xa1x\x01\xc4\x00\x90"), "another version of p2pfl"),
     ],
 )
-def test_a_broken_text_is_told_in_one_sentence(text: str, said: str) -> None:
+def test_a_broken_text_is_reported_in_one_sentence(text: str, said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         Invitation.parse(text)
 
 
-def test_a_node_that_joins_gets_the_runs_name_key_and_addresses() -> None:
+def test_a_node_that_joins_gets_the_swarms_name_key_and_addresses() -> None:
     config = DeviceConfig(task="digits", peers=("10.0.0.9:1",))
     invitation = to(KEYED, "10.0.0.1:4000")
     joined = invitation.apply_to(config)
@@ -63,17 +63,17 @@ def test_a_node_that_joins_gets_the_runs_name_key_and_addresses() -> None:
         invitation.apply_to(DeviceConfig(task="digits", swarm="attic"))
 
 
-def test_a_strict_run_still_asks_for_a_certificate_and_for_one_of_its_own() -> None:
+def test_a_strict_swarm_still_asks_for_a_certificate_and_for_one_of_its_own() -> None:
     assert to(STRICT).access(STRICT) is STRICT
-    with pytest.raises(ConfigError, match=r"`p2pfl cert issue`.*`p2pfl id --swarm küche`.*--cert"):
+    with pytest.raises(ConfigError, match=r"`p2pfl id --swarm küche`.*`p2pfl cert issue`.*--cert"):
         to(STRICT).access(OPEN)
     foreign = Access(cert=Path("me.crt"), tag="cd" * 8)
     for invitation in (to(STRICT), to(KEYED), to(OPEN)):
-        with pytest.raises(ConfigError, match="are of two runs"):
+        with pytest.raises(ConfigError, match="belong to different swarms"):
             invitation.access(foreign)
 
 
-def test_another_model_than_the_runs_is_told_in_words() -> None:
+def test_another_model_than_the_swarms_is_reported_in_words() -> None:
     to(OPEN).check_model(LAYOUT)
     with pytest.raises(ConfigError, match=r"another model, of 6 values .*, than this task, of 9"):
         to(OPEN).check_model(Layout((Entry("w", (3, 3)),)))

@@ -314,7 +314,7 @@ def test_a_file_of_a_later_schema_is_moved_aside_and_one_without_a_new_field_con
 # --- reading what others wrote ------------------------------------------------------------------
 
 
-def test_what_is_not_there_is_told_and_not_made(path: Path) -> None:
+def test_what_is_not_there_is_reported_and_not_made(path: Path) -> None:
     with pytest.raises(ConfigError, match=r"no table 'cycles'; it has cycle, evaluated"):
         read(path, "cycles")
     with pytest.raises(StateError, match="there is no journal"):

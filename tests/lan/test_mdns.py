@@ -49,7 +49,7 @@ keys = st.sampled_from(["v", "node", "swarm", "layout", "name", "V", "", "x"])
 
 
 @given(st.dictionaries(keys, st.none() | st.text(max_size=80)), st.booleans())
-def test_any_record_is_a_sound_sighting_or_nothing(
+def test_any_record_is_a_sound_parsed_record_or_nothing(
     record: dict[str, str | None], is_node: bool
 ) -> None:
     seen = parse_record(record | ({"v": "1", "node": NODE} if is_node else {}), ["a:1"])

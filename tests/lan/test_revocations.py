@@ -59,7 +59,7 @@ def opened(tmp_path: Path) -> Opened:
 # --- lists ---------------------------------------------------------------------------------------
 
 
-def test_a_line_is_a_signed_denial_an_id_as_people_write_it_a_comment_or_empty(
+def test_a_line_is_a_signed_revocation_an_id_as_people_write_it_a_comment_or_empty(
     tmp_path: Path,
 ) -> None:
     carla = sign(KEY, CARLA, 7)
@@ -133,7 +133,7 @@ def test_a_damaged_foreign_or_vanished_list_is_said_once_and_the_last_good_one_s
     assert deny.fresh() == (Revocation(BORIS, 0, b""),)
 
 
-def test_a_denial_that_this_runs_admission_key_did_not_sign_is_refused(
+def test_a_revocation_that_this_swarms_admission_key_did_not_sign_is_refused(
     tmp_path: Path, opened: Opened
 ) -> None:
     moved = Revocation(BORIS, 7, sign(KEY, ANNA, 7).proof)
@@ -197,7 +197,7 @@ def test_what_was_kept_is_verified_from_its_file_alone_wherever_it_lies(
         verify_evidence(tmp_path / "pipe")
 
 
-def test_a_convict_stays_one_in_its_run_until_its_file_is_deleted(case: Path) -> None:
+def test_an_offender_stays_banned_in_its_swarm_until_its_file_is_deleted(case: Path) -> None:
     case.with_name(f"{'0' * 32}-1-2.json").write_text("{}")
     assert list(EvidenceFiles(case.parent, "kitchen").offenders()) == [LIAR.node]
     assert list(EvidenceFiles(case.parent, "garden").offenders()) == []

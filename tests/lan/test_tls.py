@@ -131,7 +131,7 @@ async def test_a_large_exchange_between_members_arrives_bit_for_bit() -> None:
     assert boris.faults == []
 
 
-async def test_many_questions_share_few_handshakes() -> None:
+async def test_many_requests_share_few_handshakes() -> None:
     async with anna_and_boris() as (asker, answerer, boris):
         for _ in range(5):
             await asyncio.gather(
@@ -254,7 +254,7 @@ async def test_a_certificate_is_read_once_for_each_end_of_a_connection(
 
 async def test_a_member_that_speaks_for_another_is_refused_counted_and_cut_off() -> None:
     async with anna_and_boris() as (asker, answerer, boris):
-        complaint = f"sender is {'c' * 32}, the certificate of {ANNA}"
+        complaint = f"sender is {'c' * 32}, but the certificate is for {ANNA}"
         with pytest.raises(PeerTimeout, match=f"answered 400: {complaint}"):
             await asker.request(answerer.address, said(packet(Probe()), "c" * 32))
         assert boris.faults == [("127.0.0.1:0", complaint)]
@@ -265,7 +265,7 @@ async def test_a_member_that_speaks_for_another_is_refused_counted_and_cut_off()
         assert (await asker.request(answerer.address, said(packet(Probe())))).sender == BORIS
 
 
-async def test_a_question_in_anothers_name_does_not_get_room_for_its_payload() -> None:
+async def test_a_request_in_anothers_name_does_not_get_room_for_its_payload() -> None:
     async with anna_and_boris() as (asker, answerer, boris):
         asked = said(packet(exchange(encoded(BIG))), "c" * 32)
         with pytest.raises(PeerTimeout, match=r"400: sender is|broke off"):
@@ -276,7 +276,9 @@ async def test_a_question_in_anothers_name_does_not_get_room_for_its_payload() -
 async def test_an_answer_in_anothers_name_is_not_believed() -> None:
     liar = speaking(member("boris"), lambda heard: Response(replace(heard, body=Ack(9, 9))))
     async with anna_and_boris(liar) as (asker, answerer, _):
-        with pytest.raises(WireError, match=f"reply is from {ANNA}, the certificate of {BORIS}"):
+        with pytest.raises(
+            WireError, match=f"reply is from {ANNA}, but the certificate is for {BORIS}"
+        ):
             await asker.request(answerer.address, said(packet(Probe())))
 
 
@@ -401,7 +403,7 @@ async def test_nothing_is_said_to_whoever_shows_the_certificate_of_a_banned_node
     assert boris.heard == []
 
 
-async def test_a_node_of_another_run_is_told_so_when_it_connects() -> None:
+async def test_a_node_of_another_swarm_is_told_so_when_it_connects() -> None:
     boris = speaking(member("boris"))
     eve = member("eve", THEIRS)
     async with keyed(eve) as asker, keyed(member("boris"), boris) as answerer:
