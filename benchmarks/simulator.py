@@ -150,7 +150,7 @@ def curve(sizes: tuple[int, ...]) -> list[dict[str, Any]]:
 
 def until_good() -> dict[str, Any]:
     """How long `thousand` takes to its accuracy bounds, and whether all of them held."""
-    from p2pfl.scenario.checks import check_expectations, passed
+    from p2pfl.scenario.checks import passed
 
     progress(THOUSAND)
     scenario = load(THOUSAND)
@@ -164,7 +164,7 @@ def until_good() -> dict[str, Any]:
             reached[0] = time.perf_counter() - began
 
     trace: Trace = simulate(scenario, show)
-    held = passed(check_expectations(trace), trace)
+    held = passed(trace)
     return {"bounds reached after s": reached[0], "whole run s": trace.wall_s, "held": held}
 
 

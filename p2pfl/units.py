@@ -22,6 +22,11 @@ def size_text(nbytes: float) -> str:
     return f"{nbytes:.3g} TB"
 
 
+def count_text(count: int, noun: str) -> str:
+    """Format a count with its noun: `1 node`, `1,000 nodes`."""
+    return f"{count:,} {noun}" + "s" * (count != 1)
+
+
 def duration_text(seconds: float) -> str:
     """Format a duration: `42 s`, `1:05:00`, `3 days, 4:00:00`."""
     return f"{seconds:.3g} s" if seconds < 99.5 else str(timedelta(seconds=round(seconds)))

@@ -21,6 +21,7 @@ from p2pfl.errors import ConfigError, TaskError
 from p2pfl.files import read_bounded
 from p2pfl.text import json_text, printable
 from p2pfl.toml import parse_toml
+from p2pfl.units import count_text
 
 if TYPE_CHECKING:
     from p2pfl.config import DeviceConfig
@@ -234,8 +235,7 @@ def _as_text(recording: Recording, path: Path, command: str) -> str:
     cells = [list(rows[0]), *(list(row.values()) for row in rows)]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     text = [
-        f"swarm '{recording.swarm}': {len(rows)} node{'s' * (len(rows) != 1)} for "
-        f"{recording.seconds:.1f} s",
+        f"swarm '{recording.swarm}': {count_text(len(rows), 'node')} for {recording.seconds:.1f} s",
         "",
         *("  ".join(map(str.ljust, line, widths)).rstrip() for line in cells),
         "",

@@ -319,22 +319,22 @@ def _write_results(
 ) -> bool:
     """Write all files, print the result, and return whether the run passed."""
     from p2pfl.learning.task import task_file
-    from p2pfl.scenario.checks import check_expectations, passed
+    from p2pfl.scenario.checks import passed
     from p2pfl.scenario.progress import print_result
     from p2pfl.scenario.tables import summary, write_tables
 
-    verdicts, files = check_expectations(trace), []
+    files = []
     again = f"run it again with: {command}"
     if trace.event_hash is not None:
         again = f"replay it with: {shlex.join(['p2pfl', 'replay', str(folder)])}"
         again += " --allow-code" * (task_file(trace.scenario.task.name) is not None)
     try:
-        files = write_tables(trace, verdicts, folder, command=command)
+        files = write_tables(trace, folder, command=command)
         if not no_report:
             from p2pfl.scenario.report import write_report
 
             report, picture = folder / "report.html", folder / "curves.png"
-            write_report(trace, verdicts, report, command=command)
+            write_report(trace, report, command=command)
             files.insert(0, report)
             if not missing_packages("matplotlib"):
                 from p2pfl.scenario.plots import plot_run
@@ -343,10 +343,10 @@ def _write_results(
                 files.insert(1, picture)
     finally:
         # print the result even if the files could not be written
-        print_result(trace, verdicts, console, files, again)
+        print_result(trace, console, files, again)
     if as_json:
-        echo(json.dumps(summary(trace, verdicts, command), allow_nan=False))
-    return passed(verdicts, trace)
+        echo(json.dumps(summary(trace, command), allow_nan=False))
+    return passed(trace)
 
 
 # --- a replay -----------------------------------------------------------------------------------

@@ -14,6 +14,7 @@ from p2pfl.cli.completion import scenarios
 from p2pfl.cli.options import allow_code, interruptible, require_packages
 from p2pfl.cli.output import echo, make_console
 from p2pfl.errors import ConfigError
+from p2pfl.units import count_text
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -220,14 +221,11 @@ def _remaining_text(seconds: float | None) -> str:
 def _print_plan(console: Console, plan: Sweep, path: Path, done: int) -> None:
     from rich.text import Text
 
-    def count(number: int, what: str) -> str:
-        return f"{number} {what}{'s' * (number != 1)}"
-
     what = " × ".join(f"{one.key} {', '.join(one.texts)}" for one in plan.axes)
     console.print(Text.assemble(("p2pfl sweep", "bold"), f"  {plan.name}{what and ': '}{what}"))
-    cells, seeds = count(len(plan.cells), "cell"), count(len(plan.seeds), "seed")
+    cells, seeds = count_text(len(plan.cells), "cell"), count_text(len(plan.seeds), "seed")
     before = f", {done} of them done before: they are kept" if done else ""
-    _print(console, f"{cells} × {seeds} = {count(len(plan.runs), 'run')}{before}, in {path}")
+    _print(console, f"{cells} × {seeds} = {count_text(len(plan.runs), 'run')}{before}, in {path}")
 
 
 def _print_result(

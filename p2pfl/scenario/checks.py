@@ -6,7 +6,6 @@ All functions are pure. A figure that could not be measured is None and fails an
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -37,8 +36,9 @@ def check_expectations(trace: Trace) -> list[Verdict]:
     ]
 
 
-def passed(verdicts: Sequence[Verdict], trace: Trace) -> bool:
+def passed(trace: Trace) -> bool:
     """Whether all expectations held and no node died, unless `expect.deaths` allows it."""
+    verdicts = check_expectations(trace)
     bounds_deaths = any(verdict.name == "deaths" for verdict in verdicts)
     return all(verdict.held for verdict in verdicts) and (bounds_deaths or not trace.deaths)
 
@@ -48,27 +48,24 @@ def figures(trace: Trace) -> dict[str, float | None]:
     last = _final_mask(trace)
     accuracy = trace.accuracy[last]
     seconds = max(trace.seconds, 1e-9)
-    cycles = float(np.nansum(trace.cycles[-1])) if len(trace.times) else 0.0
+    cycles = float(np.nansum(trace.cycles[-1:]))
+    messages = nodewise(np.nansum, trace.messages[-1:])
     return {
         "mean_accuracy": _mean(nodewise(np.nanmean, accuracy)),
         "worst_tenth_accuracy": _mean(worst_tenth(accuracy)),
-        "alone_accuracy": _or_none(trace.alone),
+        "alone_accuracy": None if math.isnan(trace.alone) else trace.alone,
         "std_accuracy": _mean(nodewise(np.nanstd, accuracy)),
         "consensus_distance": _mean(trace.distance[last]),
         "optimum_distance": _mean(trace.optimum[last]),
         "stall_s": _max(trace.stalls),
-        "bytes_per_node_per_s": _or_none(np.nanmean(trace.sent[-1]) / seconds)
-        if _has_final_value(trace.sent)
-        else None,
-        "messages_per_cycle": _or_none(np.nansum(trace.messages[-1]) / cycles)
-        if _has_final_value(trace.messages) and cycles
-        else None,
-        "pending": _or_none(trace.pending[-1]) if len(trace.pending) else None,
-        "mass_drift": _or_none(trace.drift[-1]) if len(trace.drift) else None,
+        "bytes_per_node_per_s": _mean(trace.sent[-1:] / seconds),
+        "messages_per_cycle": _mean(messages / cycles) if cycles else None,
+        "pending": _mean(trace.pending[-1:]),
+        "mass_drift": _mean(trace.drift[-1:]),
         "recovery_s": recovery_s(trace),
         "deaths": float(len(trace.deaths)),
-        "backdoor_success": _final_mean(trace.backdoor, last),
-        "suspended": _final_mean(trace.suspended, last),
+        "backdoor_success": _mean(trace.backdoor[last]) if len(trace.backdoor) else None,
+        "suspended": _mean(trace.suspended[last]) if len(trace.suspended) else None,
     }
 
 
@@ -134,11 +131,6 @@ def _final_mask(trace: Trace) -> NDArray[np.bool_]:
     return late
 
 
-def _final_mean(values: Floats, last: NDArray[np.bool_]) -> float | None:
-    """The mean over the last samples of a series that may be empty."""
-    return _mean(values[last]) if len(values) else None
-
-
 def _mean(values: Floats) -> float | None:
     """The mean without NaN. Infinity counts, so that diverged models fail their bounds."""
     known = values[~np.isnan(values)]
@@ -148,21 +140,6 @@ def _mean(values: Floats) -> float | None:
 def _max(values: Floats) -> float | None:
     known = values[~np.isnan(values)]
     return float(known.max()) if len(known) else None
-
-
-def _or_none(value: Any) -> float | None:
-    return None if np.isnan(value) else float(value)
-
-
-def _has_final_value(values: Floats) -> bool:
-    return bool(len(values)) and bool(np.isfinite(values[-1]).any())
-
-
-def actions_text(trace: Trace) -> str:
-    """Summarise the actions on nodes, as in `1 killed, 1 started again`; empty if none."""
-    order = ("killed", "asked to stop", "started again", "joined late", "frozen", "fell asleep")
-    done = [(trace.done.get(what, 0), what) for what in order]
-    return ", ".join(f"{count:,} {what}" for count, what in done if count)
 
 
 def nodes_up(trace: Trace) -> Floats:

@@ -189,6 +189,12 @@ def initially_absent(scenario: Scenario) -> list[int]:
 # --- step times -----------------------------------------------------------------------------------
 
 
+def scenario_step_times(scenario: Scenario) -> NDArray[np.float64]:
+    """The step times for the scenario's seed, so that the same nodes are slow on both stages."""
+    rng = np.random.default_rng([scenario.seed, 0x57E9])
+    return step_times(scenario.compute, scenario.names, rng)
+
+
 def step_times(
     compute: Compute, names: Sequence[str], rng: np.random.Generator
 ) -> NDArray[np.float64]:

@@ -1,8 +1,7 @@
-"""Builds the `Trace` of a run from samples and events, for both stages.
+"""Observations of a run, for both stages: samples, event counts and topology links.
 
     Sample        the state of all nodes at one time
     Recorder      counts the events of all nodes, live or from their journals
-    build_trace   combines samples and counts
 
 Missing measurements are NaN, never interpolated. `Recorder` is called thousands of times a second
 and keeps only counts.
@@ -15,10 +14,10 @@ from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -28,8 +27,7 @@ from p2pfl.core.topology import Rule
 from p2pfl.errors import StateError
 from p2pfl.lan.journal import TABLES, read
 from p2pfl.scenario.replay import EventLog
-from p2pfl.scenario.spec import Scenario
-from p2pfl.scenario.trace import STALENESS_EDGES, Floats, Trace
+from p2pfl.scenario.trace import STALENESS_EDGES, Floats
 
 E = TypeVar("E", bound=Event)
 
@@ -126,35 +124,6 @@ class Recorder:
             self._since[index] = now
 
 
-def build_trace(
-    scenario: Scenario, engine: str, samples: Sequence[Sample], recorder: Recorder, **facts: Any
-) -> Trace:
-    """Combine the samples and event counts of a run into a `Trace`.
-
-    Args:
-        samples: at least one.
-        recorder: has counted all events.
-        facts: the remaining fields of `Trace`.
-    """
-    columns: dict[str, Any] = {}
-    for name in (one.name for one in fields(Sample)):
-        values = [getattr(sample, name) for sample in samples]
-        columns[name] = np.array([value for value in values if value is not None])
-    stalls = recorder.stalls.copy()
-    stalls[list(scenario.byzantine)] = np.nan
-    return Trace(
-        scenario=scenario,
-        engine=engine,
-        **columns,
-        staleness=recorder.staleness,
-        outcomes=dict(sorted(recorder.outcomes.items())),
-        stalls=stalls,
-        steps=int(recorder.steps.sum()),
-        byzantine=scenario.byzantine,
-        **facts,
-    )
-
-
 def topology_links(
     rule: Rule, ids: Mapping[int, str], names: Sequence[str], rng: np.random.Generator
 ) -> tuple[tuple[int, int], ...]:
@@ -189,16 +158,8 @@ def topology_links(
 # --- journals of real nodes ---------------------------------------------------------------------
 
 
-class Recorded(NamedTuple, Generic[E]):
-    """A journal entry: row id, Unix time and event."""
-
-    id: int
-    wall: float
-    event: E
-
-
-def journal_entries(journal: Path, kind: type[E]) -> Iterator[Recorded[E]]:
-    """The events of one kind in a journal, in the order in which they were written.
+def journal_entries(journal: Path, kind: type[E]) -> Iterator[tuple[int, float, E]]:
+    """Yield (row id, Unix time, event) for a journal's events of one kind, in written order.
 
     Raises:
         StateError: the journal cannot be read.
@@ -215,7 +176,7 @@ def journal_entries(journal: Path, kind: type[E]) -> Iterator[Recorded[E]]:
                 f"journal {journal} cannot be read: table {table} lacks a column; "
                 "start its node once with this version, or leave it out"
             ) from None
-        yield Recorded(number, wall, event)
+        yield number, wall, event
 
 
 def from_journals(

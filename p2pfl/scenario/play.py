@@ -15,31 +15,26 @@ node's current state is skipped.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import fields
 from functools import partial
 from pathlib import Path
-from typing import Literal, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 import numpy as np
 
 from p2pfl.config import NodeConfig
 from p2pfl.scenario.checks import worst_tenth
 from p2pfl.scenario.churn import ChurnAction, initially_absent, schedule, select_nodes
-from p2pfl.scenario.observe import Sample
-from p2pfl.scenario.spec import (
-    FAULTS,
-    ChurnEvent,
-    FaultEvent,
-    FaultKind,
-    Scenario,
-    Who,
-)
+from p2pfl.scenario.load import topology_rule
+from p2pfl.scenario.observe import Recorder, Sample, topology_links
+from p2pfl.scenario.spec import FAULTS, ChurnEvent, FaultEvent, FaultKind, Scenario, Who
 from p2pfl.scenario.stage import Stage, Undo
 from p2pfl.scenario.trace import Floats, Mark, NodeProgress, Presence, Progress, Trace
 from p2pfl.sim.faults import Link
+from p2pfl.sim.world import rng_for
 
 NODES_SHOWN = 16
 """Progress lists individual nodes for swarms up to this size."""
@@ -374,6 +369,34 @@ class Run:
                 f"{stage.sample_s:g} s at most"
             )
 
+    def trace(self, recorder: Recorder, ids: Mapping[int, str], **facts: Any) -> Trace:
+        """Combine the samples, actions and event counts of the finished run.
+
+        Args:
+            recorder: has counted all events.
+            ids: the nodes' ids by index, as far as they are known.
+            facts: the fields of `Trace` that only the stage knows.
+        """
+        scenario = self._scenario
+        for name in (one.name for one in fields(Sample)):
+            values = [getattr(sample, name) for sample in self.samples]
+            facts[name] = np.array([value for value in values if value is not None])
+        stalls = recorder.stalls.copy()
+        stalls[list(scenario.byzantine)] = np.nan
+        rng = rng_for(scenario.seed, "links")
+        return Trace(
+            scenario=scenario,
+            staleness=recorder.staleness,
+            outcomes=dict(sorted(recorder.outcomes.items())),
+            stalls=stalls,
+            steps=int(recorder.steps.sum()),
+            links=topology_links(topology_rule(scenario), ids, scenario.names, rng),
+            marks=tuple(self.director.marks),
+            done=dict(self.director.done),
+            byzantine=scenario.byzantine,
+            **facts,
+        )
+
     async def _sleep_until(self, seconds: float) -> None:
         """Sleep until a time of the run, refreshing the progress display meanwhile."""
         while True:
@@ -428,12 +451,6 @@ class Run:
                 page=stage.page,
             )
         )
-
-
-def rng_for(seed: int, concern: str) -> np.random.Generator:
-    """The generator of one concern, the same as the simulator's for it (`World.rng`)."""
-    digest = hashlib.blake2b(concern.encode(), digest_size=8).digest()
-    return np.random.default_rng([seed, int.from_bytes(digest, "big")])
 
 
 def expected_s(cycles: int, config: NodeConfig, step_s: Floats) -> float:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import networkx as nx
 import numpy as np
@@ -20,11 +20,10 @@ from numpy.typing import NDArray
 
 from p2pfl.core.topology import Rule
 from p2pfl.core.topology_analysis import Shape, adjacency
-from p2pfl.scenario.checks import check_expectations, nodewise, passed
+from p2pfl.scenario.checks import nodewise, passed
 from p2pfl.scenario.tables import series
-from p2pfl.scenario.trace import Trace
-
-Floats: TypeAlias = NDArray[np.float64]
+from p2pfl.scenario.trace import Floats, Trace
+from p2pfl.units import count_text
 
 BLUE, ORANGE, RED = "#33669c", "#b8560f", "#cc3311"
 _INK, _FAINT, _SHADE = "#1b1f24", "#6a737d", "#b8860b"
@@ -68,7 +67,7 @@ def plot_run(trace: Trace, path: Path) -> None:
         axes.grid(axis="y", color="#e5e5e5", lw=0.8)
         axes.spines[["top", "right"]].set_visible(False)
     _label(trace, accuracy)
-    verdict = "passed" if passed(check_expectations(trace), trace) else "FAILED"
+    verdict = "passed" if passed(trace) else "FAILED"
     about = f"{scenario.nodes:,} nodes, {scenario.topology}, {trace.engine}, seed {scenario.seed}"
     title = _escape(f"{scenario.name} ({about}): {verdict}", 120)
     figure.suptitle(title, x=0.01, ha="left", fontsize=11)
@@ -195,7 +194,7 @@ def plot_topology(
             graph, above, labels, font_size=9, verticalalignment="bottom", ax=axes
         )
     title = _escape(name or (topology.name if topology.links else topology.text), 60)
-    nodes = f"{measured.nodes:,} node{'s' * (measured.nodes != 1)}"
+    nodes = count_text(measured.nodes, "node")
     figure.suptitle(f"{title}: {nodes}", x=0.01, ha="left", fontsize=12, weight="bold")
     axes.set_title(_metrics_text(measured), fontsize=9.5, color=_FAINT, loc="left")
     figure.supxlabel(note.removeprefix("; "), x=0.01, ha="left", fontsize=9, color=_FAINT)
@@ -205,7 +204,7 @@ def plot_topology(
 def _metrics_text(measured: Shape) -> str:
     low, high = measured.degree_min, measured.degree_max
     return (
-        f"{measured.links:,} link{'s' * (measured.links != 1)}, "
+        f"{count_text(measured.links, 'link')}, "
         f"degree {low if low == high else f'{low}-{high}'}, diameter {measured.diameter:g}, "
         f"spectral gap {measured.gap:.3g}"
     )

@@ -21,7 +21,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Column, Table
 from rich.text import Text
 
-from p2pfl.scenario.checks import Verdict, figures, passed
+from p2pfl.scenario.checks import check_expectations, passed
 from p2pfl.scenario.trace import NodeProgress, Progress, Trace
 from p2pfl.scenario.wording import (
     bound_text,
@@ -32,6 +32,7 @@ from p2pfl.scenario.wording import (
     run_size_text,
     title,
 )
+from p2pfl.units import count_text
 
 _BARS = "▁▂▃▄▅▆▇█"
 _CURVE = 32
@@ -264,9 +265,7 @@ def _short(value: float | None) -> str:
 # --- the result -----------------------------------------------------------------------------------
 
 
-def print_result(
-    trace: Trace, verdicts: list[Verdict], console: Console, files: list[Path], again: str
-) -> None:
+def print_result(trace: Trace, console: Console, files: list[Path], again: str) -> None:
     """Print the verdicts, the other figures and the paths of the output files.
 
     Args:
@@ -274,7 +273,7 @@ def print_result(
         again: how to reproduce the run; printed if it failed.
     """
     console.print()
-    if verdicts:
+    if verdicts := check_expectations(trace):
         table = _table(Column("expected"), *(Column(c, no_wrap=True) for c in _VERDICT))
         for one in verdicts:
             mark = Text("held", "green") if one.held else Text("MISSED", "bold red")
@@ -295,11 +294,11 @@ def print_result(
         grid.add_row(Text(name), Text(text))
     console.print(grid)
     console.print()
-    ok, held = passed(verdicts, trace), sum(one.held for one in verdicts)
+    ok, held = passed(trace), sum(one.held for one in verdicts)
     head = Text("PASSED", "bold green") if ok else Text("FAILED", "bold red")
     why = f"{held} of {len(verdicts)} expectations held" if verdicts else "nothing was expected"
     if count := len(trace.deaths):
-        why += f", {count} node{'s' * (count != 1)} died"
+        why += f", {count_text(count, 'node')} died"
     console.print(head.append(f"  {why}", "default not bold"))
     # never wrapped, so that they can be copied
     for path in files:
@@ -310,7 +309,7 @@ def print_result(
 
 def _details(trace: Trace) -> Iterator[tuple[str, str]]:
     """Yield (label, text) for the measurements that have no expectation."""
-    yield from other_figures(trace, figures(trace)).items()
+    yield from other_figures(trace).items()
     if total := sum(trace.outcomes.values()):
         parts = sorted(trace.outcomes.items(), key=lambda item: -item[1])
         ended = ", ".join(f"{percent(count / total)} {how}" for how, count in parts if count)

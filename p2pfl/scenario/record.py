@@ -45,6 +45,7 @@ from p2pfl.lan.journal import CALM_S, EAGER_S
 from p2pfl.scenario.observe import journal_entries
 from p2pfl.scenario.spec import Scenario, names
 from p2pfl.text import printable
+from p2pfl.units import count_text
 
 E = TypeVar("E", bound=Event)
 Timed: TypeAlias = tuple[float, Event]
@@ -203,8 +204,8 @@ def read_journals(paths: Iterable[Path]) -> list[Journal]:
     found = [journal for folder in folders if (journal := _read(folder)) is not None]
     if not found:
         raise ConfigError(
-            f"none of {counted(len(folders), 'journal')} holds the start of a node; let nodes run "
-            "for some seconds"
+            f"none of {count_text(len(folders), 'journal')} holds the start of a node; "
+            "let nodes run for some seconds"
         )
     return found
 
@@ -214,8 +215,8 @@ def _read(folder: Path) -> Journal | None:
     path, events, complete_since = folder / JOURNAL, list[Timed](), -math.inf
     for kind in (Started, Cycle, Evaluated, Exchanged, Stopped):  # their order at equal times
         found = list(journal_entries(path, kind))
-        if kind is Cycle and found and found[0].id > 1:
-            complete_since = found[0].wall
+        if kind is Cycle and found and found[0][0] > 1:  # earlier rows were pruned
+            _, complete_since, _ = found[0]
         for _, wall, event in found:
             # without bytes it is the late outcome of an exchange that is there already
             if not isinstance(event, Exchanged) or (
@@ -405,11 +406,11 @@ def _notes(
     peers = {event.peer for node in nodes for event in node.of(Exchanged)}
     if unknown := peers.difference(*(journal.ids for journal in journals)):
         yield (
-            f"{counted(len(unknown), 'peer')} without a journal here took part; "
+            f"{count_text(len(unknown), 'peer')} without a journal here took part; "
             "give their state directories too, the replay lacks them"
         )
     if trained := sum(j.events[0][0] < zero or j.of(Started)[0].age > 0 for j in journals):
-        yield f"{counted(trained, 'node')} had trained before; in the replay all begin untrained"
+        yield f"{count_text(trained, 'node')} had trained before; in the replay all begin untrained"
 
 
 def _estimates(nodes: Sequence[Journal], seconds: float) -> tuple[dict[str, Any], dict[str, str]]:
@@ -421,7 +422,7 @@ def _estimates(nodes: Sequence[Journal], seconds: float) -> tuple[dict[str, Any]
             "seconds, or give another --from and --until"
         )
     count = sum(len(node.cycles) for node in trained)
-    cycles = f"{count:,} training cycles of {counted(len(trained), 'node')} in {seconds:.0f} s"
+    cycles = f"{count:,} training cycles of {count_text(len(trained), 'node')} in {seconds:.0f} s"
     ratios = np.concatenate([np.divide(node.steps_s, node.step_s or 1.0) for node in trained])
     low, high = np.quantile(np.log(ratios), [0.16, 0.84])  # one sigma to each side of the median
     compute = {
@@ -515,7 +516,8 @@ def write_scenario(
     factors = [_short((node.step_s or usual) / usual) for node in found.nodes]
     tables = {
         "name": name,
-        "description": f"Recorded from {counted(len(found.nodes), 'node')} of swarm {found.swarm}.",
+        "description": f"Recorded from {count_text(len(found.nodes), 'node')} "
+        f"of swarm {found.swarm}.",
         "nodes": len(found.nodes),
         "task": {"name": task, "partition": partition},
         "duration": {"seconds": round(found.seconds, 3)},
@@ -610,8 +612,3 @@ def _short(value: float) -> float:
 def moment(wall: float) -> str:
     """Format a Unix time as `--from` accepts it."""
     return datetime.fromtimestamp(wall).astimezone().isoformat(" ", timespec="milliseconds")
-
-
-def counted(count: int, what: str) -> str:
-    """`1 node`, `2 nodes`, `1,000 nodes`."""
-    return f"{count:,} {what}" + "s" * (count != 1)

@@ -24,7 +24,7 @@ import tomli_w
 
 import p2pfl
 from p2pfl.dashboard.view import FIELDS, FORMAT
-from p2pfl.scenario.checks import Verdict, figures
+from p2pfl.scenario.checks import check_expectations
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.tables import series, summary
 from p2pfl.scenario.trace import STALENESS_EDGES, Floats, Trace
@@ -40,17 +40,16 @@ _MODULES = "dom format swarm chart figures graph table panels live playback main
 """The script's modules in dependency order; they are concatenated, so names must not clash."""
 
 
-def write_report(trace: Trace, verdicts: Sequence[Verdict], path: Path, *, command: str) -> None:
+def write_report(trace: Trace, path: Path, *, command: str) -> None:
     """Write the report of a run.
 
     Args:
-        verdicts: of its scenario.
         command: the command that reproduces the run.
 
     Raises:
         OSError: it cannot be written.
     """
-    path.write_text(page(recording(trace, verdicts, command)), encoding="utf-8")
+    path.write_text(page(recording(trace, command)), encoding="utf-8")
 
 
 def page(recorded: dict[str, Any]) -> str:
@@ -90,7 +89,7 @@ def _hash(text: str) -> str:
 # --- the embedded data ----------------------------------------------------------------------------
 
 
-def recording(trace: Trace, verdicts: Sequence[Verdict], command: str) -> dict[str, Any]:
+def recording(trace: Trace, command: str) -> dict[str, Any]:
     """Everything that the page shows of a run, as plain JSON values."""
     scenario, names = trace.scenario, trace.names
     indices = _evenly(scenario.nodes, NODES)
@@ -104,7 +103,7 @@ def recording(trace: Trace, verdicts: Sequence[Verdict], command: str) -> dict[s
         "age": trace.age,
         "bytes_out": trace.sent,
     }
-    result = summary(trace, verdicts, command)
+    result = summary(trace, command)
     whole = scenario.model_dump(mode="json", by_alias=True, exclude_none=True)
     return {
         "view": {
@@ -144,7 +143,7 @@ def recording(trace: Trace, verdicts: Sequence[Verdict], command: str) -> dict[s
             "settings": _toml(whole, scenario),
             "facts": f"Written by p2pfl {p2pfl.__version__}: one file, which loads nothing.",
         },
-        "facts": {"checks": _checks(trace, verdicts), "made": _run_facts(result)},
+        "facts": {"checks": _checks(trace), "made": _run_facts(result)},
     }
 
 
@@ -165,7 +164,7 @@ def _curves(trace: Trace) -> dict[str, Any]:
     }
 
 
-def _checks(trace: Trace, verdicts: Sequence[Verdict]) -> list[Sequence[str]]:
+def _checks(trace: Trace) -> list[Sequence[str]]:
     """Rows for the verdicts, followed by the other figures."""
     expected = [
         (
@@ -174,9 +173,9 @@ def _checks(trace: Trace, verdicts: Sequence[Verdict]) -> list[Sequence[str]]:
             f"{'held' if one.held else 'MISSED'}: {bound_text(one.name, one.bound)}",
             "passed" if one.held else "failed",
         )
-        for one in verdicts
+        for one in check_expectations(trace)
     ]
-    return [*expected, *other_figures(trace, figures(trace)).items()]
+    return [*expected, *other_figures(trace).items()]
 
 
 def _run_facts(result: dict[str, Any]) -> list[tuple[str, str]]:

@@ -14,7 +14,7 @@ from the scenario become notes; unsupported keys are rejected before anything st
 from __future__ import annotations
 
 import asyncio
-import heapq
+import sched
 import secrets
 import signal
 import sys
@@ -22,7 +22,6 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from itertools import count
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -37,12 +36,11 @@ from p2pfl.core.messages import Model, Packet, Pull
 from p2pfl.core.mixing import consensus_distance
 from p2pfl.core.parameters import Vector
 from p2pfl.errors import ConfigError, NetworkError, WireError
-from p2pfl.scenario.churn import step_times
+from p2pfl.scenario.churn import scenario_step_times
 from p2pfl.scenario.faulty_transport import HOST, FaultyNetwork, free_ports
 from p2pfl.scenario.guard import Guard
-from p2pfl.scenario.load import topology_rule
-from p2pfl.scenario.observe import Sample, build_trace, from_journals, topology_links
-from p2pfl.scenario.play import Run, Show, first_exception, rng_for
+from p2pfl.scenario.observe import Recorder, Sample, from_journals
+from p2pfl.scenario.play import Run, Show, first_exception
 from p2pfl.scenario.process_config import (
     LOOPBACK_S,
     STATUS_S,
@@ -90,9 +88,7 @@ async def run_processes(scenario: Scenario, folder: Path, show: Show | None = No
     """
     check_supported(scenario)
     began, guard = time.monotonic(), Guard()
-    # the same chance as the simulator's, so that the same nodes are slow
-    chance = np.random.default_rng([scenario.seed, 0x57E9])
-    step_s = step_times(scenario.compute, scenario.names, chance)
+    step_s = scenario_step_times(scenario)
     try:
         timeout = aiohttp.ClientTimeout(total=10)
         async with (
@@ -109,20 +105,15 @@ async def run_processes(scenario: Scenario, folder: Path, show: Show | None = No
         raise first_exception(group) from None
     finally:
         guard.close()
-    events = from_journals(*stage.lived())
-    return build_trace(
-        scenario,
-        "processes",
-        run.samples,
+    events = stage.count_events()
+    ids = {index: node.status["node"] for index, node in enumerate(stage.nodes) if node.status}
+    return run.trace(
         events,
-        links=stage.links(),
-        marks=tuple(run.director.marks),
-        done=dict(run.director.done),
-        events=None,
-        event_hash=None,
+        ids,
+        engine="processes",
         wall_s=time.monotonic() - began,
         deaths=stage.deaths,
-        notes=(*stage.notes, *run.notes, *stage.device_notes(events.training_s, events.steps)),
+        notes=(*stage.notes, *run.notes, *stage.device_notes(events)),
     )
 
 
@@ -166,7 +157,7 @@ class ProcessStage(Stage):
         self.notes: list[str] = []
         self.sample_s = SAMPLE_S if scenario.duration.cycles is None else STATUS_S
         self._scenario, self._tasks, self._session = scenario, tasks, session
-        self._rule, self._step_s = topology_rule(scenario), step_s
+        self._step_s = step_s
         self._name = f"{scenario.name}-{secrets.token_hex(4)}"
         folder.mkdir(parents=True, exist_ok=True)
         ports = dict(zip(scenario.names, free_ports(scenario.nodes), strict=True))
@@ -189,8 +180,7 @@ class ProcessStage(Stage):
         self._late: list[str] = []
         self._distance = -FRESH_S, float("nan")
         self._announce: Callable[[str], None] = lambda text: None
-        self._due_calls: list[tuple[float, int, Callable[[], None]]] = []
-        self._numbers = count()
+        self._scheduler = sched.scheduler(self.now, lambda seconds: None)
         loops = [*map(self._poll_status, self.nodes), self._poll_distance(), self._run_scheduled()]
         self._loops = [tasks.create_task(loop) for loop in loops]
 
@@ -342,15 +332,13 @@ class ProcessStage(Stage):
 
     def at(self, seconds: float, do: Callable[[], None]) -> object:
         """Schedule a call; calls due at the same time run in the order of scheduling."""
-        heapq.heappush(self._due_calls, (seconds, next(self._numbers), do))
-        return None
+        return self._scheduler.enterabs(seconds, 0, do)
 
     async def _run_scheduled(self) -> None:
         """Run scheduled calls when due; an exception in one ends the run."""
         await self._has_begun.wait()
         while True:
-            while self._due_calls and self._due_calls[0][0] <= self.now():
-                heapq.heappop(self._due_calls)[2]()
+            self._scheduler.run(blocking=False)
             await asyncio.sleep(TICK_S)
 
     async def begin(self, first: Sequence[int], announce: Callable[[str], None]) -> None:
@@ -542,26 +530,20 @@ class ProcessStage(Stage):
 
     # --- results ----------------------------------------------------------------------------------
 
-    def lived(self) -> tuple[Any, float, float]:
-        """What `from_journals` takes."""
+    def count_events(self) -> Recorder:
+        """Count the events in the nodes' journals; call it after `end`."""
         shift = self._wall_zero - self._zero
         nodes = [
             (node.journals, [(since + shift, until + shift) for since, until in node.spans])
             for node in self.nodes
         ]
-        return nodes, self._wall_zero, self._wall_zero + self._end
+        return from_journals(nodes, self._wall_zero, self._wall_zero + self._end)
 
-    def links(self) -> tuple[tuple[int, int], ...]:
-        """The topology's links between the nodes whose ids are known."""
-        ids = {index: node.status["node"] for index, node in enumerate(self.nodes) if node.status}
-        rng = rng_for(self._scenario.seed, "links")
-        return topology_links(self._rule, ids, self._scenario.names, rng)
-
-    def device_notes(self, training_s: Floats, steps: Any) -> list[str]:
+    def device_notes(self, events: Recorder) -> list[str]:
         """Notes on the limits of this device: slow steps, models too large to pull."""
         found = []
-        did = steps > 0
-        slowness = training_s[did] / steps[did] / self._step_s[did]
+        trained = events.steps > 0
+        slowness = events.training_s[trained] / events.steps[trained] / self._step_s[trained]
         if len(slowness) and (times := float(np.median(slowness))) > SLOW:
             found.append(
                 f"a local step took {times:.1f} x what [compute] says: this device is too slow for "

@@ -23,15 +23,15 @@ from p2pfl.core.mixing import consensus_distance
 from p2pfl.core.parameters import Vector
 from p2pfl.learning.threads import one_thread
 from p2pfl.node import Node
-from p2pfl.scenario.churn import step_times
+from p2pfl.scenario.churn import scenario_step_times
 from p2pfl.scenario.learners import Learners
 from p2pfl.scenario.load import topology_rule
-from p2pfl.scenario.observe import Recorder, Sample, build_trace, topology_links
+from p2pfl.scenario.observe import Recorder, Sample
 from p2pfl.scenario.play import Run, Show, first_exception
 from p2pfl.scenario.replay import EventLog, LoggedEvent
 from p2pfl.scenario.spec import FaultEvent, NodeLink, Scenario
 from p2pfl.scenario.stage import Stage, Undo
-from p2pfl.scenario.trace import Floats, Progress, Trace
+from p2pfl.scenario.trace import Floats, Trace
 from p2pfl.sim.byzantine import Adversary
 from p2pfl.sim.faults import Conditions, Link
 from p2pfl.sim.host import Host, Presence
@@ -122,15 +122,13 @@ class Simulation:
         self, scenario: Scenario, learners: Learners, log: EventLog, show: Show | None = None
     ) -> None:
         self.scenario, self._log = scenario, log
-        self._rule = topology_rule(scenario)
-        rng = np.random.default_rng([scenario.seed, 0x57E9])
-        step_s = step_times(scenario.compute, scenario.names, rng)
+        step_s = scenario_step_times(scenario)
         self.recorder = Recorder(scenario.nodes, lambda: self.world.loop.now_ns, log)
         self.world = World(
             seed=scenario.seed,
             names=scenario.names,
             config=scenario.node.model_copy(
-                update={"swarm": scenario.name, "topology": self._rule.text}
+                update={"swarm": scenario.name, "topology": topology_rule(scenario).text}
             ),
             learner=learners.create,
             step_s=step_s,
@@ -141,7 +139,7 @@ class Simulation:
         )
         self._configure_hosts(learners)
         self._stage = SimulatedStage(scenario, self.world, learners, self.recorder)
-        self.run = Run(scenario, self._stage, step_s, show and _unisolated(show))
+        self.run = Run(scenario, self._stage, step_s, show and outside()(show))
 
     def _configure_hosts(self, learners: Learners) -> None:
         """Set up the adversary, and the hosts' bandwidths and disks."""
@@ -171,28 +169,16 @@ class Simulation:
     def trace(self, wall_s: float) -> Trace:
         """Return the trace of the finished run, which took `wall_s` real seconds."""
         ids = {one.place: one.disk.node or one.name for one in self.world.hosts}
-        return build_trace(
-            self.scenario,
-            "virtual",
-            self.run.samples,
+        return self.run.trace(
             self.recorder,
-            links=topology_links(self._rule, ids, self.scenario.names, self.world.rng("links")),
-            marks=tuple(self.run.director.marks),
-            done=dict(self.run.director.done),
+            ids,
+            engine="virtual",
             events=self._log.count,
             event_hash=self._log.digest(),
             wall_s=wall_s,
             deaths=dict(self.world.deaths),
             notes=tuple(self.run.notes),
         )
-
-
-def _unisolated(show: Show) -> Show:
-    def wrapper(progress: Progress) -> None:
-        with outside():
-            show(progress)
-
-    return wrapper
 
 
 def conditions(scenario: Scenario) -> Conditions:

@@ -17,14 +17,19 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean, stdev
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from matplotlib.transforms import ScaledTranslation
+from scipy.special import stdtrit
+
+from p2pfl.scenario import wording
 from p2pfl.scenario.spec import Bound
 from p2pfl.scenario.sweep import Axis, Cell, Sweep
+from p2pfl.scenario.tables import json_number
 from p2pfl.scenario.workers import Summary
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
+from p2pfl.units import count_text
 
 TABLE, MARKDOWN, RUNS, PICTURE = "table.csv", "table.md", "runs.csv", "sweep.png"
 
@@ -76,8 +81,6 @@ def _short(value: float, digits: int) -> str:
 
 def estimate(values: Sequence[float]) -> Estimate:
     """Mean and confidence interval of n >= 1 values."""
-    from scipy.special import stdtrit
-
     n, mean, half = len(values), fmean(values), None
     if n > 1 and math.isfinite(mean):
         half = float(stdtrit(n - 1, 0.975)) * stdev(values) / math.sqrt(n)
@@ -166,12 +169,8 @@ def main_figures(sweep: Sweep, found: Sequence[Row]) -> list[str]:
 
 def title(name: str) -> str:
     """A figure's name and unit."""
-    from p2pfl.scenario.wording import title as words
-
-    if name == "wall_s":
-        return "time a run took [s]"
     unit = " [B/s]" if name == "bytes_per_node_per_s" else " [s]" if name.endswith("_s") else ""
-    return words(name) + unit
+    return wording.title(name) + unit
 
 
 # --- files --------------------------------------------------------------------------------------
@@ -271,11 +270,7 @@ def as_json(found: Iterable[Row]) -> list[dict[str, Any]]:
             "held": row.held,
             "held_share": row.held_share,
             "figures": {
-                name: {
-                    "mean": one.mean if math.isfinite(one.mean) else str(one.mean),
-                    "ci95": one.half,
-                    "n": len(one.values),
-                }
+                name: {"mean": json_number(one.mean), "ci95": one.half, "n": len(one.values)}
                 for name, one in row.figures.items()
             },
         }
@@ -295,8 +290,6 @@ def draw(sweep: Sweep, found: Sequence[Row], path: Path) -> None:
     Raises:
         OSError: it cannot be written.
     """
-    from matplotlib.figure import Figure
-
     names, expected = main_figures(sweep, found), bounds(sweep)
     across = next((one for one in sweep.axes if one.is_numeric), next(iter(sweep.axes), None))
     lines: dict[str, list[Row]] = {}
@@ -318,7 +311,7 @@ def draw(sweep: Sweep, found: Sequence[Row], path: Path) -> None:
         handles = figure.axes[0].get_legend_handles_labels()
         figure.legend(*handles, loc="outside lower center", ncols=4, frameon=False, fontsize=9)
     n = len(sweep.seeds)
-    words = f"{n} seed{'s' * (n != 1)}: means with 95 % confidence intervals, faint dots are runs"
+    words = f"{count_text(n, 'seed')}: means with 95 % confidence intervals, faint dots are runs"
     title = f"p2pfl sweep: {sweep.name}, {words}"
     figure.suptitle(title, x=0.012, ha="left", fontsize=10)
     figure.savefig(path)
@@ -331,8 +324,6 @@ def _panel(
     name: str,
     bound: Bound | None,
 ) -> None:
-    from matplotlib.transforms import ScaledTranslation
-
     values = across.values if across else (0,)
     is_scale = across is not None and across.is_numeric
     everything: list[float] = []

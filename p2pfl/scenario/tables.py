@@ -24,7 +24,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.scenario.checks import (
-    Verdict,
+    check_expectations,
     figures,
     mean_accuracy,
     nodes_up,
@@ -43,9 +43,7 @@ _BLOCK_ROWS = 500_000
 _COLUMNS = ("seconds", "node", "presence", "accuracy", "cycles", "age", "sent_bytes")
 
 
-def write_tables(
-    trace: Trace, verdicts: Sequence[Verdict], folder: Path, *, command: str = ""
-) -> list[Path]:
+def write_tables(trace: Trace, folder: Path, *, command: str = "") -> list[Path]:
     """Write the tables and the summary into a folder, creating it; return their paths.
 
     Args:
@@ -67,7 +65,7 @@ def write_tables(
             zip(*(column.tolist() for column in block), strict=True) for block in _nodes(trace)
         )
         _csv(nodes, _COLUMNS, chain.from_iterable(blocks))
-    text = json.dumps(summary(trace, verdicts, command), indent=2, allow_nan=False)
+    text = json.dumps(summary(trace, command), indent=2, allow_nan=False)
     (folder / SUMMARY).write_text(text + "\n", encoding="utf-8")
     return [folder / SUMMARY, folder / SERIES, nodes]
 
@@ -105,11 +103,11 @@ def total(counters: Floats) -> Floats:
     return nodewise(np.nansum, np.where(latest >= 0, last, np.nan))
 
 
-def summary(trace: Trace, verdicts: Sequence[Verdict], command: str) -> dict[str, Any]:
+def summary(trace: Trace, command: str) -> dict[str, Any]:
     """A run without its curves, as plain JSON values."""
     scenario = trace.scenario
     return {
-        "ok": passed(verdicts, trace),
+        "ok": passed(trace),
         "scenario": scenario.name,
         "engine": trace.engine,
         "seed": scenario.seed,
@@ -121,12 +119,12 @@ def summary(trace: Trace, verdicts: Sequence[Verdict], command: str) -> dict[str
             {
                 "name": one.name,
                 "bound": str(one.bound),
-                "value": _plain(one.value),
+                "value": json_number(one.value),
                 "held": one.held,
             }
-            for one in verdicts
+            for one in check_expectations(trace)
         ],
-        "figures": {name: _plain(value) for name, value in figures(trace).items()},
+        "figures": {name: json_number(value) for name, value in figures(trace).items()},
         "outcomes": {how: int(count) for how, count in trace.outcomes.items()},
         "staleness": {
             "edges_cycles": list(STALENESS_EDGES),
@@ -138,7 +136,7 @@ def summary(trace: Trace, verdicts: Sequence[Verdict], command: str) -> dict[str
         ],
         "deaths": dict(trace.deaths),
         "notes": list(trace.notes),
-        "seconds": _plain(trace.seconds),
+        "seconds": json_number(trace.seconds),
         "wall_s": round(trace.wall_s, 3),
         "steps": int(trace.steps),
         "events": trace.events,
@@ -149,7 +147,8 @@ def summary(trace: Trace, verdicts: Sequence[Verdict], command: str) -> dict[str
     }
 
 
-def _plain(value: float | None) -> float | str | None:
+def json_number(value: float | None) -> float | str | None:
+    """Convert a figure for JSON: NaN becomes None, infinity the text "inf"."""
     if value is None or math.isnan(value):
         return None
     return float(value) if math.isfinite(value) else str(float(value))

@@ -25,10 +25,6 @@ STALENESS_EDGES = (0.0, 0.25, 0.5, 0.75, 1.0, 1.5, 2.0, 3.0, 5.0, 10.0, 30.0, 10
 """In cycles; the last bin of `Trace.staleness` holds all that is above the last edge."""
 
 
-def _none() -> Floats:
-    return np.zeros(0)
-
-
 @dataclass(frozen=True, slots=True)
 class Mark:
     """A scheduled event or fault, for annotating curves.
@@ -104,16 +100,16 @@ class Trace:
     stalls: Floats
     links: tuple[tuple[int, int], ...]
     marks: tuple[Mark, ...]
-    events: int | None
-    event_hash: str | None
+    events: int | None = None
+    event_hash: str | None = None
     wall_s: float
     steps: int
     done: Mapping[str, int] = field(default_factory=dict)
     deaths: Mapping[str, str] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
     byzantine: tuple[int, ...] = ()
-    backdoor: Floats = field(default_factory=_none)
-    suspended: Floats = field(default_factory=_none)
+    backdoor: Floats = field(default_factory=lambda: np.zeros(0))
+    suspended: Floats = field(default_factory=lambda: np.zeros(0))
     alone: float = math.nan
 
     @property

@@ -6,12 +6,11 @@ The terminal, the report and the plots share them, so each of `checks.figures` h
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
 
-from p2pfl.scenario.checks import actions_text
-from p2pfl.scenario.spec import Bound, Expect
+from p2pfl.scenario.checks import figures
+from p2pfl.scenario.spec import Bound
 from p2pfl.scenario.trace import Trace
-from p2pfl.units import size_text
+from p2pfl.units import count_text, size_text
 
 _TITLES = {
     "alone_accuracy": "accuracy alone",
@@ -27,19 +26,14 @@ _TITLES = {
 UNKNOWN = "not measured"
 
 
-def number(value: float | None, digits: int = 3) -> str:
+def number(value: float | None) -> str:
     """Format with three decimals; a dash for None."""
-    return "-" if value is None else f"{value:.{digits}f}"
+    return "-" if value is None else f"{value:.3f}"
 
 
 def title(name: str) -> str:
     """A figure's name in words: `stall_s` is the longest stall."""
     return _TITLES.get(name, name.replace("_", " "))
-
-
-def meaning(name: str) -> str:
-    """What a figure is, in half a sentence."""
-    return str(Expect.model_fields[name].description or "")
 
 
 def figure_text(name: str, value: float | None) -> str:
@@ -67,10 +61,10 @@ def bound_text(name: str, bound: Bound) -> str:
     return f"{sign} {bound.value:g}" + (" s" if name.endswith("_s") else "")
 
 
-def other_figures(trace: Trace, measured: Mapping[str, float | None]) -> dict[str, str]:
+def other_figures(trace: Trace) -> dict[str, str]:
     """Format the figures that have no expectation, by title, and the actions on nodes."""
     bounds = trace.scenario.expect.bounds()
-    known = {name: value for name, value in measured.items() if name not in bounds}
+    known = {name: value for name, value in figures(trace).items() if name not in bounds}
     found = {
         title(name): figure_text(name, value) for name, value in known.items() if value is not None
     }
@@ -86,6 +80,12 @@ def percent(share: float) -> str:
 def run_size_text(trace: Trace) -> str:
     """Describe a run's size: `20 nodes for 60 s, computed in 4.2 s, 24,000 local steps`."""
     wall = f"{trace.wall_s:.3g}" if trace.wall_s < 100 else f"{trace.wall_s:,.0f}"
-    nodes, seconds = trace.scenario.nodes, f"{trace.seconds:,.4g}"
-    counted = f"{nodes:,} node" + "s" * (nodes != 1)
-    return f"{counted} for {seconds} s, computed in {wall} s, {trace.steps:,} local steps"
+    nodes, seconds = count_text(trace.scenario.nodes, "node"), f"{trace.seconds:,.4g}"
+    return f"{nodes} for {seconds} s, computed in {wall} s, {trace.steps:,} local steps"
+
+
+def actions_text(trace: Trace) -> str:
+    """Summarise the actions on nodes, as in `1 killed, 1 started again`; empty if none."""
+    order = ("killed", "asked to stop", "started again", "joined late", "frozen", "fell asleep")
+    done = [(trace.done.get(what, 0), what) for what in order]
+    return ", ".join(f"{count:,} {what}" for count, what in done if count)

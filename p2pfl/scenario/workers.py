@@ -26,7 +26,9 @@ from p2pfl.configuring import from_mapping
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.scenario.guard import Guard
 from p2pfl.scenario.load import dump
+from p2pfl.scenario.play import play
 from p2pfl.scenario.spec import Scenario
+from p2pfl.scenario.tables import summary
 
 Summary: TypeAlias = Mapping[str, Any]
 """A run's result, as `tables.summary` returns it: figures, ok, wall_s, event_hash, ..."""
@@ -87,16 +89,12 @@ def run_scenario(values: Mapping[str, Any], command: str, log: Path | None = Non
         command: the command that reproduces the run.
         log: a file to which stdout and stderr are redirected.
     """
-    from p2pfl.scenario.checks import check_expectations
-    from p2pfl.scenario.play import play
-    from p2pfl.scenario.tables import summary
-
     if log is not None:
         with log.open("wb") as file:
             os.dup2(file.fileno(), 1)
             os.dup2(file.fileno(), 2)
     trace = play(from_mapping(values, Scenario, where="the run"))
-    return summary(trace, check_expectations(trace), command)
+    return summary(trace, command)
 
 
 # --- on this machine ----------------------------------------------------------------------------

@@ -122,8 +122,7 @@ class World:
 
     def rng(self, concern: str, *numbers: int) -> np.random.Generator:
         """Return an independent generator for one concern."""
-        digest = hashlib.blake2b(concern.encode(), digest_size=8).digest()
-        return np.random.default_rng([self.seed, int.from_bytes(digest, "big"), *numbers])
+        return rng_for(self.seed, concern, *numbers)
 
     def signer(self, node: str) -> SimSigner:
         """Return the signer for a node id."""
@@ -329,3 +328,9 @@ def _describe_error(error: BaseException) -> str:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return f"{type(error).__name__}: {error}"
+
+
+def rng_for(seed: int, concern: str, *numbers: int) -> np.random.Generator:
+    """Derive the generator of one concern from a seed; runs of real processes use it too."""
+    digest = hashlib.blake2b(concern.encode(), digest_size=8).digest()
+    return np.random.default_rng([seed, int.from_bytes(digest, "big"), *numbers])

@@ -13,7 +13,7 @@ import pytest
 
 from p2pfl.lan.identity import IDENTITY, JOURNAL
 from p2pfl.lan.journal import read
-from p2pfl.scenario.checks import check_expectations, figures, mean_accuracy, passed
+from p2pfl.scenario.checks import figures, mean_accuracy, passed
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.stage_processes import run_processes
 from p2pfl.scenario.stage_sim import simulate
@@ -92,7 +92,7 @@ def test_what_is_done_to_real_nodes_is_done_and_seen(tmp_path: Path) -> None:
         (4.0, "pause", (2,)),
         (APART[0], "partition", ()),
     ]
-    assert passed(check_expectations(trace), trace), figures(trace)
+    assert passed(trace), figures(trace)
     # what they came back with
     assert [row["resumed"] for row in read(tmp_path / "n2" / JOURNAL, "started")] == [False, True]
     assert [row["resumed"] for row in read(tmp_path / "n4" / JOURNAL, "started")] == [False]

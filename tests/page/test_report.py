@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 
 from p2pfl.configuring import from_mapping
-from p2pfl.scenario.checks import check_expectations
 from p2pfl.scenario.report import recording, write_report
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.trace import Mark, Trace
@@ -26,13 +25,13 @@ COMMAND = "p2pfl run made-up --seed 0"
 
 
 def recorded(trace: Trace) -> dict[str, Any]:
-    return recording(trace, check_expectations(trace), COMMAND)
+    return recording(trace, COMMAND)
 
 
 def opened(browser: Any, trace: Trace, folder: Path, **options: Any) -> AbstractContextManager[Any]:
     """The report in a browser; `options`: as of `visit`."""
     path = folder / "report.html"
-    write_report(trace, check_expectations(trace), path, command=COMMAND)
+    write_report(trace, path, command=COMMAND)
     return visit(browser, path.as_uri(), **options)
 
 

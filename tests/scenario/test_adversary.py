@@ -110,9 +110,9 @@ def test_the_success_of_a_backdoor_is_measured_and_can_be_bounded() -> None:
     found = figures(trace)
     assert found["backdoor_success"] is not None
     assert 0 <= found["backdoor_success"] <= 1
-    assert passed(check_expectations(trace), trace)
+    assert passed(trace)
     assert {"backdoor_success", "suspended"} <= set(series(trace))
-    assert len(summary(trace, [], "")["hostile"]) == 2
+    assert len(summary(trace, "")["hostile"]) == 2
 
 
 def test_what_is_measured_of_attacks_follows_from_them() -> None:
@@ -120,7 +120,7 @@ def test_what_is_measured_of_attacks_follows_from_them() -> None:
     assert honest.byzantine == ()
     assert figures(honest)["suspended"] is None
     assert "suspended" not in series(honest)
-    assert summary(honest, [], "")["hostile"] == []
+    assert summary(honest, "")["hostile"] == []
     assert figures(simulate(scenario(attack="sign-flip")))["recovery_s"] is None, "it has no end"
     ended = simulate(scenario(attack="sign-flip", begins_s=0.2, ends_s=0.3))
     assert [(mark.at, mark.until) for mark in ended.marks] == [(0.2, 0.3)]
@@ -133,7 +133,7 @@ def test_robust_mode_holds_what_its_scenarios_expect(name: str, cycles: int) -> 
     trace = simulate(load(f"adversary-{name}", [f"duration.cycles={cycles}"]))
     verdicts = check_expectations(trace)
     assert verdicts
-    assert passed(verdicts, trace), [f"{v.name} {v.bound}: {v.value}" for v in verdicts]
+    assert passed(trace), [f"{v.name} {v.bound}: {v.value}" for v in verdicts]
 
 
 @pytest.mark.slow

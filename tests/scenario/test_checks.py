@@ -11,7 +11,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.scenario.checks import (
-    actions_text,
     check_expectations,
     figures,
     mean_accuracy,
@@ -23,7 +22,7 @@ from p2pfl.scenario.checks import (
 )
 from p2pfl.scenario.spec import Expect
 from p2pfl.scenario.trace import Mark, Presence
-from p2pfl.scenario.wording import figure_text
+from p2pfl.scenario.wording import actions_text, figure_text
 from tests.scenario.traces import EXPECT, empty, made, made_scenario, without_accuracy
 
 
@@ -36,21 +35,21 @@ def test_a_run_as_expected_passes() -> None:
     verdicts = check_expectations(trace)
     assert [one.name for one in verdicts] == list(EXPECT)
     assert all(one.held for one in verdicts)
-    assert passed(verdicts, trace)
+    assert passed(trace)
 
 
 def test_one_missed_bound_fails_the_run() -> None:
     trace = made(scenario=made_scenario(expect=EXPECT | {"mean_accuracy": "> 0.99"}))
     verdicts = check_expectations(trace)
     assert [one.name for one in verdicts if not one.held] == ["mean_accuracy"]
-    assert not passed(verdicts, trace)
+    assert not passed(trace)
 
 
 def test_a_death_fails_a_run_that_expected_nothing_of_it() -> None:
     trace = made(scenario=made_scenario(expect={}), deaths={"n01": "gone"})
-    assert not passed(check_expectations(trace), trace)
+    assert not passed(trace)
     asked = made(scenario=made_scenario(expect={"deaths": "<= 1"}), deaths={"n01": "gone"})
-    assert passed(check_expectations(asked), asked)
+    assert passed(asked)
 
 
 def test_what_was_not_measured_is_unknown_and_no_bound_on_it_holds() -> None:

@@ -13,7 +13,6 @@ import pytest
 from rich.console import Console
 
 from p2pfl.scenario import progress as shown
-from p2pfl.scenario.checks import check_expectations
 from p2pfl.scenario.progress import Curves, print_result, progress_display, screen, status_line
 from p2pfl.scenario.trace import NodeProgress, Progress, Trace
 from tests.scenario.traces import made, made_scenario
@@ -177,7 +176,7 @@ def test_without_a_terminal_the_page_is_told_once_and_each_node_by_its_accuracy(
 
 def told(trace: Trace, again: str = "replay it with: p2pfl replay runs/a", width: int = 80) -> str:
     on = console(width=width)
-    print_result(trace, check_expectations(trace), on, [Path("runs/a/report.html")], again)
+    print_result(trace, on, [Path("runs/a/report.html")], again)
     return written(on)
 
 

@@ -37,7 +37,7 @@ def holds(name: str, seed: int, *changes: str) -> None:
     verdicts = check_expectations(trace)
     missed = [f"{v.name} {v.bound}: {v.value}" for v in verdicts if not v.held]
     assert verdicts
-    assert passed(verdicts, trace), f"p2pfl run {name} --seed {seed}: {missed} {trace.deaths}"
+    assert passed(trace), f"p2pfl run {name} --seed {seed}: {missed} {trace.deaths}"
 
 
 @pytest.mark.slow
@@ -63,4 +63,4 @@ def test_every_shipped_scenario_loads_and_expects_something(name: str) -> None:
 def test_a_bound_that_is_not_reached_fails_a_run() -> None:
     """The twin: nothing can be learnt in two cycles."""
     trace = simulate(load("hello-8", ["duration.seconds=0.3"]))
-    assert not passed(check_expectations(trace), trace)
+    assert not passed(trace)

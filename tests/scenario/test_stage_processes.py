@@ -26,12 +26,10 @@ from p2pfl.core.messages import Model, Packet, Pull
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.scenario import stage_processes
 from p2pfl.scenario.guard import Guard
-from p2pfl.scenario.play import rng_for
 from p2pfl.scenario.process_config import check_supported, needs_network, node_config
 from p2pfl.scenario.processes import UNFLUSHED_S, NodeProcess
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.stage_processes import ProcessStage, run_processes
-from p2pfl.sim import world as sim
 
 LIVE = (
     "import pathlib, signal, sys, time; signal.signal(signal.SIGTERM, lambda *_: sys.exit(0)); "
@@ -379,10 +377,3 @@ def test_every_node_is_told_its_share_and_what_is_not_the_default() -> None:
     assert from_mapping({"task": "digits", **found[2]}, DeviceConfig).gossip.codec == "int8"
     rare = scenario(node={"train": {"evaluate_every_s": 7.0}})
     assert node_config(rare, 0, 0.25)["train"] == {"evaluate_every_s": 7.0}
-
-
-def test_chance_is_the_same_as_in_the_simulator() -> None:
-    world = sim.World.__new__(sim.World)
-    world.seed = 7
-    for concern in ("churn", "faults"):
-        assert rng_for(7, concern).random() == sim.World.rng(world, concern).random()

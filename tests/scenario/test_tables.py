@@ -14,7 +14,6 @@ import pytest
 
 from p2pfl.configuring import from_mapping
 from p2pfl.scenario import tables
-from p2pfl.scenario.checks import check_expectations
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.tables import NODES, NODES_CSV, SERIES, SUMMARY, summary, total, write_tables
 from p2pfl.scenario.trace import Presence, Trace
@@ -37,7 +36,7 @@ def without_pyarrow(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_the_series_has_a_row_for_each_look(tmp_path: Path) -> None:
     trace = made()
-    write_tables(trace, check_expectations(trace), tmp_path / "new" / "folder")
+    write_tables(trace, tmp_path / "new" / "folder")
     found = rows(tmp_path / "new" / "folder" / SERIES)
     assert len(found) == len(trace.times)
     last = found[-1]
@@ -52,7 +51,7 @@ def test_nodes_are_written_as_csv_where_there_is_no_pyarrow(
     tmp_path: Path, without_pyarrow: None
 ) -> None:
     trace = made(3, 10)
-    files = write_tables(trace, check_expectations(trace), tmp_path)
+    files = write_tables(trace, tmp_path)
     assert files[-1] == tmp_path / NODES_CSV
     found = rows(files[-1])
     assert [row["node"] for row in found[:4]] == ["n1", "n2", "n3", "n1"]
@@ -74,7 +73,7 @@ def test_nodes_are_written_as_parquet_and_read_back_the_same(
 
     monkeypatch.setattr(tables, "_BLOCK_ROWS", 50)  # several blocks, the last one smaller
     trace = made(20, 7)
-    files = write_tables(trace, check_expectations(trace), tmp_path)
+    files = write_tables(trace, tmp_path)
     assert files[-1] == tmp_path / NODES
     found = pq.read_table(files[-1])
     assert found.num_rows == 7 * 20
@@ -90,16 +89,15 @@ def test_nodes_are_written_as_parquet_and_read_back_the_same(
 @needs_pyarrow
 def test_a_thousand_nodes_and_looks_take_little_room(tmp_path: Path) -> None:
     trace = made(1000, 1000)
-    write_tables(trace, check_expectations(trace), tmp_path)
+    write_tables(trace, tmp_path)
     assert (tmp_path / NODES).stat().st_size < 40e6
 
 
 def test_the_summary_is_plain_json_with_all_that_is_needed_to_run_it_again(tmp_path: Path) -> None:
     trace = made(notes=("links are ignored",))
-    verdicts = check_expectations(trace)
-    write_tables(trace, verdicts, tmp_path, command="p2pfl run made-up")
+    write_tables(trace, tmp_path, command="p2pfl run made-up")
     found = json.loads((tmp_path / SUMMARY).read_text())
-    assert found == summary(trace, verdicts, "p2pfl run made-up")
+    assert found == summary(trace, "p2pfl run made-up")
     assert found["ok"] is True
     assert found["command"] == "p2pfl run made-up"
     first = found["expectations"][0]
@@ -115,10 +113,10 @@ def test_the_summary_is_plain_json_with_all_that_is_needed_to_run_it_again(tmp_p
 
 def test_the_summary_says_null_for_unknown_and_inf_for_infinity() -> None:
     trace = without_accuracy(nodes=4)
-    found = summary(trace, check_expectations(trace), "")
+    found = summary(trace, "")
     assert found["figures"]["mean_accuracy"] is None
     runaway = replace(trace, distance=np.full(len(trace.times), np.inf))
-    found = summary(runaway, check_expectations(runaway), "")
+    found = summary(runaway, "")
     assert found["figures"]["consensus_distance"] == "inf"
     json.dumps(found, allow_nan=False)
 
@@ -129,7 +127,7 @@ def test_the_summary_says_null_for_unknown_and_inf_for_infinity() -> None:
     ids=["nobody looked", "one node", "nothing learnt", "processes"],
 )
 def test_tables_are_written_of_any_trace(trace: Trace, tmp_path: Path) -> None:
-    for path in write_tables(trace, check_expectations(trace), tmp_path):
+    for path in write_tables(trace, tmp_path):
         assert path.is_file()
 
 
