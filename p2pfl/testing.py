@@ -150,7 +150,7 @@ def swarm(request: pytest.FixtureRequest) -> Callable[..., Swarm]:
     """Return a factory of `Swarm`s that looks for task files beside the test first."""
 
     def create(task: str, *arguments: Any, **named: Any) -> Swarm:
-        beside = request.path.with_name(task)
+        beside = request.path.parent / task
         return Swarm(str(beside) if beside.is_file() else task, *arguments, **named)
 
     return create

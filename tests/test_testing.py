@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -11,7 +12,7 @@ from click.testing import CliRunner
 
 from p2pfl.cli import cli
 from p2pfl.errors import ConfigError
-from p2pfl.testing import Swarm
+from p2pfl.testing import Swarm, swarm  # noqa: F401 (the fixture)
 
 TASK = """
 import numpy as np
@@ -47,6 +48,15 @@ def test_what_init_writes_passes_in_a_fresh_folder_and_can_fail(tmp_path: Path) 
     nodes = Swarm(str(task))
     nodes.run(2)
     assert nodes.accuracy < 0.9
+
+
+def test_the_fixture_accepts_a_task_in_another_folder(
+    swarm: Callable[..., Swarm],  # noqa: F811
+    task: str,
+) -> None:
+    nodes = swarm(task, nodes=2)
+    nodes.run(0.5)
+    assert nodes.accuracy > 0
 
 
 def test_what_hits_a_swarm_is_seen_and_can_be_healed(task: str) -> None:

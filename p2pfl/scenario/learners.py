@@ -121,12 +121,12 @@ class Learners:
     def backdoor_success(self, models: NDArray[np.float32]) -> float | None:
         """Share of triggered samples of other classes that (n, d) models give to the trigger's.
 
-        The mean over the models; None where there is no trigger.
+        The mean over the models; NaN if there are none, None without a backdoor attack.
         """
-        if self._trigger is None or not len(models):
+        if self._trigger is None:
             return None
         found = [self._trigger.evaluate(model).accuracy for model in models]
-        return float(np.mean([0.0 if one is None else one for one in found]))
+        return float(np.mean([0.0 if one is None else one for one in found])) if found else np.nan
 
     def close(self) -> None:
         """Stop the training thread."""

@@ -337,7 +337,7 @@ class SimulatedStage(Stage):
             pending=float(max(pending, default=0)),
             drift=self._drift(),
             optimum=float(np.linalg.norm(off)) if known else np.nan,
-            backdoor=self._learners.backdoor_success(models) if up else None,
+            backdoor=self._learners.backdoor_success(models),
             suspended=self._suspended() if self._byzantine else None,
         )
 

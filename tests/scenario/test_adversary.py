@@ -115,6 +115,14 @@ def test_the_success_of_a_backdoor_is_measured_and_can_be_bounded() -> None:
     assert len(summary(trace, "")["hostile"]) == 2
 
 
+def test_backdoor_success_has_a_gap_while_all_honest_nodes_are_down() -> None:
+    values = scenario(attack="backdoor").model_dump(exclude_defaults=True)
+    events = [{"at": 0.1, "kill": 1.0}, {"at": 0.5, "start": 1.0}]
+    trace = simulate(from_mapping({**values, "churn": {"events": events}}, Scenario))
+    assert figures(trace)["backdoor_success"] is not None
+    assert np.isnan(trace.backdoor).any()
+
+
 def test_what_is_measured_of_attacks_follows_from_them() -> None:
     honest = simulate(scenario())
     assert honest.byzantine == ()

@@ -140,9 +140,8 @@ async def test_about_the_stated_share_of_messages_is_lost_in_both_directions(wor
 
 
 async def test_islands_do_not_hear_each_other_and_outsiders_hear_all(world: World) -> None:
-    cut = world.network.links.partition(
-        [world.addresses["n1"]], [world.addresses["n2"], world.addresses["n3"]]
-    )
+    one, rest = [world.addresses["n1"]], [world.addresses["n2"], world.addresses["n3"]]
+    cut = world.network.links.cut(one, rest), world.network.links.cut(rest, one)
     world.network.publish()
     assert not await world.is_answered("n1", "n2")
     assert not await world.is_answered("n3", "n1")
