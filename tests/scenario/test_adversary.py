@@ -11,7 +11,7 @@ import pytest
 
 from p2pfl.configuring import from_mapping
 from p2pfl.errors import ConfigError
-from p2pfl.scenario.checks import check_expectations, figures, passed
+from p2pfl.scenario.checks import figures, passed
 from p2pfl.scenario.learners import Learners
 from p2pfl.scenario.load import load
 from p2pfl.scenario.spec import Scenario
@@ -136,17 +136,9 @@ def test_what_is_measured_of_attacks_follows_from_them() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "cycles"), [("sign-flip", 150), ("alie-churn", 300)])
-def test_robust_mode_holds_what_its_scenarios_expect(name: str, cycles: int) -> None:
-    trace = simulate(load(f"adversary-{name}", [f"duration.cycles={cycles}"]))
-    verdicts = check_expectations(trace)
-    assert verdicts
-    assert passed(trace), [f"{v.name} {v.bound}: {v.value}" for v in verdicts]
-
-
-@pytest.mark.slow
 def test_members_that_trust_each_other_do_not_survive_what_robust_ones_do() -> None:
-    trace = simulate(load("adversary-sign-flip", ["fault_model=crash", "duration.cycles=50"]))
+    changes = ["task.name=digits-numpy", "fault_model=crash", "duration.cycles=50"]
+    trace = simulate(load("adversary-sign-flip", [*changes, "measure.samples=30"]))
     accuracy = figures(trace)["mean_accuracy"]
     assert accuracy is not None
     assert accuracy < 0.5

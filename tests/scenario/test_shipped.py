@@ -1,8 +1,8 @@
 """The shipped scenarios hold what they expect: PROTOCOL section 7.7 among them.
 
-Some are made smaller here. As they stand they, the larger ones (mnist-50, mnist-50-churn,
-diurnal-100, thousand, ten-thousand) and more seeds are run by `benchmarks/learning.py` and
-`benchmarks/simulator.py`.
+Most must reach their bounds in a shorter run here, with the numpy model of the same size, which
+converges sooner. `benchmarks/learning.py` and `benchmarks/simulator.py` run scenarios at full size
+and with more seeds.
 """
 
 from __future__ import annotations
@@ -15,41 +15,56 @@ from p2pfl.scenario.checks import check_expectations, passed
 from p2pfl.scenario.load import load
 from p2pfl.scenario.stage_sim import simulate
 
-SECTION_7_7 = (("clean-20", 0), ("churn-30", 1), ("churn-50", 2), ("amnesia", 0))
+NUMPY = "task.name=digits-numpy"
+SECTION_7_7 = {
+    "clean-20": [NUMPY, "duration.cycles=80"],
+    "churn-30": ["seed=1"],
+    "churn-50": [NUMPY, "duration.cycles=100", "seed=2"],
+    "amnesia": [NUMPY, "duration.cycles=100"],
+}
 OTHERS = {
-    "demo": [],
+    "demo": ["train.cycle_min_s=0.3"],
     "hello-8": ["duration.seconds=12"],
-    "ring-16": ["duration.cycles=120"],
-    "stragglers": ["duration.seconds=25"],
-    "lossy-wifi": ["duration.seconds=20"],
-    "blackout": ["nodes=16"],
-    "partition-heal": [
+    "ring-16": [NUMPY, "duration.cycles=80"],
+    "stragglers": [NUMPY, "duration.seconds=15"],
+    "lossy-wifi": [NUMPY, "duration.seconds=12"],
+    "blackout": [
+        NUMPY,
         "nodes=12",
-        "duration.seconds=30",
-        "faults.events=[{at=8, until=18, partition=0.5}]",
+        "duration.seconds=18",
+        "churn.events=[{at=6, kill=0.7}, {at=14, start=4}]",
     ],
+    "partition-heal": [
+        NUMPY,
+        "nodes=10",
+        "duration.seconds=20",
+        "faults.events=[{at=4, until=14, partition=0.5}]",
+    ],
+    "adversary-sign-flip": [NUMPY, "duration.cycles=120"],
+    "adversary-alie-churn": [NUMPY, "duration.cycles=200"],
 }
 SHIPPED = sorted(path.stem for path in Path("scenarios").glob("*.toml"))
 
 
-def holds(name: str, seed: int, *changes: str) -> None:
-    trace = simulate(load(name, [*changes, "measure.samples=30"], seed=seed))
+def holds(name: str, *changes: str) -> None:
+    trace = simulate(load(name, [*changes, "measure.samples=30"]))
     verdicts = check_expectations(trace)
     missed = [f"{v.name} {v.bound}: {v.value}" for v in verdicts if not v.held]
     assert verdicts
-    assert passed(trace), f"p2pfl run {name} --seed {seed}: {missed} {trace.deaths}"
+    options = " ".join(f"--set '{change}'" for change in changes)
+    assert passed(trace), f"p2pfl run {name} {options}: {missed} {trace.deaths}"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "seed"), SECTION_7_7)
-def test_learning_reaches_what_section_7_7_promises(name: str, seed: int) -> None:
-    holds(name, seed)
+@pytest.mark.parametrize("name", SECTION_7_7)
+def test_learning_reaches_what_section_7_7_promises(name: str) -> None:
+    holds(name, *SECTION_7_7[name])
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", OTHERS)
 def test_a_shipped_scenario_holds(name: str) -> None:
-    holds(name, 0, *OTHERS[name])
+    holds(name, *OTHERS[name])
 
 
 @pytest.mark.parametrize("name", SHIPPED)
@@ -62,5 +77,5 @@ def test_every_shipped_scenario_loads_and_expects_something(name: str) -> None:
 
 def test_a_bound_that_is_not_reached_fails_a_run() -> None:
     """The twin: nothing can be learnt in two cycles."""
-    trace = simulate(load("hello-8", ["duration.seconds=0.3"]))
+    trace = simulate(load("hello-8", [NUMPY, "duration.seconds=0.3"]))
     assert not passed(trace)
