@@ -26,9 +26,8 @@ from numpy.typing import NDArray
 
 from p2pfl.config import OPTIONS_IN_TABLES, DeviceConfig
 from p2pfl.configuring import from_mapping, put
-from p2pfl.core import aggregation, wire
+from p2pfl.core import wire
 from p2pfl.core.reply_cache import SEQS_PER_INCARNATION
-from p2pfl.core.topology import parse_rule
 from p2pfl.core.topology_files import load_rule
 from p2pfl.dashboard.server import DashboardServer
 from p2pfl.dashboard.state import DashboardState
@@ -50,7 +49,7 @@ from p2pfl.lan.worker import Worker
 from p2pfl.learning.partition import parse_partition, parse_shard
 from p2pfl.learning.slow_device import SlowDevice
 from p2pfl.learning.task import build_learner, find_task, with_hyperparameters
-from p2pfl.node import Node
+from p2pfl.node import Node, check_config
 from p2pfl.node.status import describe
 from p2pfl.ports import Discovery, Journal, Learner, Transport
 
@@ -123,8 +122,7 @@ def prepare(
         CodeError: the task is a Python file and `allow_code` is False.
         ConfigError: the task, its data, a key, an invitation or an option cannot be used.
     """
-    parse_rule(config.topology)
-    aggregation.check(config)
+    check_config(config)
     ours = Access.of(
         key=key, key_file=config.key_file, cert=config.cert, swarm_cert=config.swarm_cert
     )

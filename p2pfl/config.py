@@ -33,7 +33,6 @@ Positive = Annotated[float, Field(gt=0)]
 NonNegative = Annotated[float, Field(ge=0)]
 Count = Annotated[int, Field(ge=1)]
 Name = Annotated[str, AfterValidator(nfc)]
-CodecName = Literal["float32", "float16", "int8"]
 
 
 class _Frozen(BaseModel):
@@ -64,7 +63,7 @@ class TrainConfig(_Frozen):
 class GossipConfig(_Frozen):
     """How a node exchanges models (PROTOCOL sections 2, 4 and 5)."""
 
-    codec: CodecName = Field("float32", description="how weights travel")
+    codec: str = Field("float32", description="wire encoding, such as float32, float16 or int8")
     mixing_weight: float = Field(0.5, gt=0, le=1, description="c0, mixing weight of a fresh model")
     max_in_flight: Count = Field(2, description="exchanges this node may have in flight")
     exchanges_per_cycle: Count = Field(2, description="exchanges started after each cycle")

@@ -21,6 +21,7 @@ from p2pfl.config import (
 from p2pfl.configuring import from_mapping
 from p2pfl.core.codecs import CODECS
 from p2pfl.errors import ConfigError
+from p2pfl.node import check_config
 
 PARTS = [TrainConfig, GossipConfig, MembershipConfig, LimitsConfig, StopConfig, NodeConfig]
 
@@ -59,8 +60,9 @@ def test_every_field_says_what_it_is(part):
 
 def test_every_codec_can_be_configured_and_nothing_else():
     for codec in CODECS:
-        assert from_mapping({"codec": codec}, GossipConfig).codec == codec
-    assert "'codec' is 'float64'" in mistake({"codec": "float64"}, GossipConfig)
+        check_config(NodeConfig(gossip=GossipConfig(codec=codec)))
+    with pytest.raises(ConfigError, match=r"'int9': no such codec; did you mean 'int8'\? known: "):
+        check_config(NodeConfig(gossip=GossipConfig(codec="int9")))
 
 
 # --- frozen -------------------------------------------------------------------------------------

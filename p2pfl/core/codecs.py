@@ -21,6 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector, chunks, is_finite
+from p2pfl.core.registry import Registry
 
 Bytes: TypeAlias = NDArray[np.uint8]
 
@@ -145,11 +146,10 @@ def _finite_int8(data: Bytes) -> bool:
         return is_finite(_decode_int8(data, blocks.size * INT8_BLOCK))
 
 
-CODECS: dict[str, Codec] = {
-    "float32": Codec(1, 4, _encode_float32, _decode_float32, _finite_float32, in_place=True),
-    "float16": Codec(1, 2, _encode_float16, _decode_float16, _finite_float16),
-    "int8": Codec(INT8_BLOCK, _INT8.itemsize, _encode_int8, _decode_int8, _finite_int8),
-}
+CODECS: Registry[Codec] = Registry("codec")
+CODECS.add("float32", Codec(1, 4, _encode_float32, _decode_float32, _finite_float32, in_place=True))
+CODECS.add("float16", Codec(1, 2, _encode_float16, _decode_float16, _finite_float16))
+CODECS.add("int8", Codec(INT8_BLOCK, _INT8.itemsize, _encode_int8, _decode_int8, _finite_int8))
 
 
 def largest_nbytes(size: int) -> int:

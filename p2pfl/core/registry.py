@@ -49,4 +49,4 @@ class Registry(dict[str, T]):
         hint = f"did you mean '{near[0]}'? " if near else ""
         known = ", ".join(written or sorted(self))
         where = where or f"{self.what} '{name}'"
-        raise ConfigError(f"{where}: no such rule; {hint}known: {known}")
+        raise ConfigError(f"{where}: no such {self.what.split()[-1]}; {hint}known: {known}")

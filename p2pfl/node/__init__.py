@@ -17,6 +17,6 @@ and in the simulator.
     status.py        the status shown to peers, users and tools
 """
 
-from p2pfl.node.node import Node
+from p2pfl.node.node import Node, check_config
 
-__all__ = ["Node"]
+__all__ = ["Node", "check_config"]

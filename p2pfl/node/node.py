@@ -116,7 +116,7 @@ class Node:
         first_seq: int = 0,
         home: str = "",
     ) -> None:
-        aggregation.check(config)
+        check_config(config)
         _check_throttle(config, learner.layout, monitor)
         self.id, self.incarnation, self.config = node_id, incarnation, config
         self.layout, self.clock, self.started_at = learner.layout, clock, clock()
@@ -446,6 +446,18 @@ class Node:
             for peer in peers:
                 self._start_task(tasks, self.peering.send_leave(peer), name=f"goodbye {peer[:8]}")
         self.recorder.record(events.Stopped(self.clock(), reason))
+
+
+def check_config(config: NodeConfig) -> None:
+    """Check the names in a configuration against the registries, before anything starts.
+
+    Raises:
+        ConfigError: the codec, topology rule or aggregation rule is unknown, or `robust.window` is
+            too small for the rule.
+    """
+    CODECS.find(config.gossip.codec)
+    parse_rule(config.topology)
+    aggregation.check(config)
 
 
 def _check_throttle(config: NodeConfig, layout: Layout, monitor: DeviceMonitor | None) -> None:

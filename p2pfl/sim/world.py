@@ -29,11 +29,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.config import NodeConfig, StatusConfig
-from p2pfl.core import aggregation
 from p2pfl.core.events import Event, Fault
-from p2pfl.core.topology import parse_rule
 from p2pfl.errors import P2pflError
-from p2pfl.node import Node
+from p2pfl.node import Node, check_config
 from p2pfl.node.recorder import BUG
 from p2pfl.ports import Learner, PeerAnnouncement, Transport
 from p2pfl.sim.faults import Conditions
@@ -100,8 +98,7 @@ class World:
         recorder: Recorder,
         signs: bool = False,
     ) -> None:
-        aggregation.check(config)
-        parse_rule(config.topology)
+        check_config(config)
         self.seed = seed
         self.loop = VirtualLoop()
         self.network = Network(self.rng("network"), conditions)
