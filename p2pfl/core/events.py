@@ -1,19 +1,15 @@
-"""A node's measurements: events for the journal and counters for its status.
+"""The events that a node writes to its journal.
 
 `at` is the node's own clock in seconds; journals add the wall time. Each event is a row and each
-field a column. Counters are bounded, because untrusted peers choose their keys.
+field a column.
 """
 
 from __future__ import annotations
 
 import math
-from bisect import bisect_right
-from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TypeAlias
-
-from p2pfl.core.limits import smoothed
 
 REFUSED = "refused: "
 """Outcome prefix, followed by the reason: a request was refused."""
@@ -26,12 +22,6 @@ ACCEPTED = ("flow", "swap", "catch-up", "caught-up")
 
 STALENESS_EDGES = (0.0, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, math.inf)
 """Cycles: an exchange is counted where edge <= staleness < next edge."""
-
-_REASONS = 32
-"""Distinct reasons counted per peer; the text of a `WireError` contains peer input."""
-
-_MIN_TIMEOUTS = 3
-"""Timeouts without any success that indicate a persistent problem."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,56 +136,3 @@ class Evaluated:
 Event: TypeAlias = (
     Started | Stopped | Cycle | Exchanged | MemberChanged | Fault | Notice | Evaluated
 )
-
-
-@dataclass(slots=True)
-class Counters:
-    """The counters of one node; `limit` bounds the number of peers tracked.
-
-    Attributes:
-        initiator, responder: exchanges by outcome, at either end.
-        faults: our own, by kind.
-        by_peer: faults of others, by reason.
-        staleness, distance: moving averages over exchanges that moved something.
-        staleness_counts: these exchanges, by bins of their staleness (`STALENESS_EDGES`).
-        staleness_sum: of all of them, in cycles.
-    """
-
-    limit: int
-    initiator: Counter[str] = field(default_factory=Counter)
-    responder: Counter[str] = field(default_factory=Counter)
-    faults: Counter[str] = field(default_factory=Counter)
-    by_peer: dict[str, Counter[str]] = field(default_factory=dict)
-    staleness: float = 0.0
-    distance: float = 0.0
-    staleness_counts: list[int] = field(default_factory=lambda: [0] * (len(STALENESS_EDGES) - 1))
-    staleness_sum: float = 0.0
-
-    @property
-    def has_only_timeouts(self) -> bool:
-        """Whether several exchanges timed out and none has ever succeeded."""
-        if self.initiator["timeout"] < _MIN_TIMEOUTS:
-            return False
-        return not any(
-            ended[done] for ended in (self.initiator, self.responder) for done in ACCEPTED
-        )
-
-    def exchange(self, role: str, outcome: str, staleness: float, distance: float | None) -> None:
-        """Count one end of an exchange; `distance` is None where nothing flowed.
-
-        A non-finite distance (overflow) is skipped, because it would corrupt the mean permanently.
-        """
-        (self.initiator if role == "initiator" else self.responder)[outcome] += 1
-        if distance is not None and math.isfinite(distance):
-            self.staleness = smoothed(self.staleness, staleness)
-            self.staleness_sum += staleness
-            self.distance = smoothed(self.distance, distance)
-            place = bisect_right(STALENESS_EDGES, staleness) - 1
-            self.staleness_counts[min(max(place, 0), len(self.staleness_counts) - 1)] += 1
-
-    def count_peer_fault(self, peer: str, reason: str) -> None:
-        """Count a peer's fault; peers and reasons beyond the limits share an overflow entry."""
-        if peer not in self.by_peer and len(self.by_peer) >= self.limit:
-            peer = "others"
-        reasons = self.by_peer.setdefault(peer, Counter())
-        reasons[reason if reason in reasons or len(reasons) < _REASONS else "other"] += 1

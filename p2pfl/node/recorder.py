@@ -1,15 +1,21 @@
 """Records a node's events in its journal, counters and log.
 
-It makes no decisions, and bounds everything that comes from peers.
+All counters are bounded, because untrusted peers choose their keys.
 """
 
 from __future__ import annotations
 
 import logging
+import math
+from bisect import bisect_right
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 
 from p2pfl.core import events
+from p2pfl.core.events import ACCEPTED, STALENESS_EDGES
+from p2pfl.core.limits import smoothed
 from p2pfl.core.messages import Body, payload_of
 from p2pfl.core.mixing import MixResult
 from p2pfl.ports import Clock, Journal
@@ -20,6 +26,64 @@ BUG = "bug"
 """The fault kind of an unexpected exception."""
 
 _BUG_SHOWN = 200
+_REASONS = 32
+"""Distinct reasons counted per peer; the text of a `WireError` contains peer input."""
+
+_MIN_TIMEOUTS = 3
+"""Timeouts without any success that indicate a persistent problem."""
+
+
+@dataclass(slots=True)
+class Counters:
+    """The counters of one node; `limit` bounds the number of peers tracked.
+
+    Attributes:
+        initiator, responder: exchanges by outcome, at either end.
+        faults: our own, by kind.
+        by_peer: faults of others, by reason.
+        staleness, distance: moving averages over exchanges that moved something.
+        staleness_counts: these exchanges, by bins of their staleness (`STALENESS_EDGES`).
+        staleness_sum: of all of them, in cycles.
+    """
+
+    limit: int
+    initiator: Counter[str] = field(default_factory=Counter)
+    responder: Counter[str] = field(default_factory=Counter)
+    faults: Counter[str] = field(default_factory=Counter)
+    by_peer: dict[str, Counter[str]] = field(default_factory=dict)
+    staleness: float = 0.0
+    distance: float = 0.0
+    staleness_counts: list[int] = field(default_factory=lambda: [0] * (len(STALENESS_EDGES) - 1))
+    staleness_sum: float = 0.0
+
+    @property
+    def has_only_timeouts(self) -> bool:
+        """Whether several exchanges timed out and none has ever succeeded."""
+        if self.initiator["timeout"] < _MIN_TIMEOUTS:
+            return False
+        return not any(
+            ended[done] for ended in (self.initiator, self.responder) for done in ACCEPTED
+        )
+
+    def exchange(self, role: str, outcome: str, staleness: float, distance: float | None) -> None:
+        """Count one end of an exchange; `distance` is None where nothing flowed.
+
+        A non-finite distance (overflow) is skipped, because it would corrupt the mean permanently.
+        """
+        (self.initiator if role == "initiator" else self.responder)[outcome] += 1
+        if distance is not None and math.isfinite(distance):
+            self.staleness = smoothed(self.staleness, staleness)
+            self.staleness_sum += staleness
+            self.distance = smoothed(self.distance, distance)
+            place = bisect_right(STALENESS_EDGES, staleness) - 1
+            self.staleness_counts[min(max(place, 0), len(self.staleness_counts) - 1)] += 1
+
+    def count_peer_fault(self, peer: str, reason: str) -> None:
+        """Count a peer's fault; peers and reasons beyond the limits share an overflow entry."""
+        if peer not in self.by_peer and len(self.by_peer) >= self.limit:
+            peer = "others"
+        reasons = self.by_peer.setdefault(peer, Counter())
+        reasons[reason if reason in reasons or len(reasons) < _REASONS else "other"] += 1
 
 
 class Recorder:
@@ -35,7 +99,7 @@ class Recorder:
     """
 
     def __init__(self, journal: Journal, clock: Clock, limit: int) -> None:
-        self.counters = events.Counters(limit)
+        self.counters = Counters(limit)
         self._journal = journal
         self._clock = clock
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 
-from p2pfl.core.events import STALENESS_EDGES, Counters
+from p2pfl.core.events import STALENESS_EDGES
+from p2pfl.node.recorder import Counters
 
 
 def test_only_exchanges_that_moved_something_enter_the_means():
