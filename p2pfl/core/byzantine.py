@@ -21,10 +21,10 @@ from p2pfl.config import RobustConfig
 from p2pfl.core.aggregation import CLIP, is_enough
 from p2pfl.core.codecs import Encoded
 from p2pfl.core.events import REJECTED
-from p2pfl.core.limits import smoothed
+from p2pfl.core.limits import put_bounded, smoothed
 from p2pfl.core.messages import CatchUp, CaughtUp, Exchange, Flow, ModelReply, Reason, Reply
-from p2pfl.core.mixing import FlowNorm, MixResult, squared
-from p2pfl.core.parameters import Vector, chunks
+from p2pfl.core.mixing import FlowNorm, MixResult
+from p2pfl.core.parameters import Vector, chunks, squared
 from p2pfl.core.reply_cache import OpenExchange
 
 CORRUPT_FACTOR = 30.0
@@ -79,10 +79,7 @@ class DistanceFilter:
     def record_peer(self, peer: str, distance: float, age: int) -> None:
         """Record the distance and claimed age of an accepted model of `peer`."""
         self.record_distance(distance)
-        self._peers.pop(peer, None)
-        if len(self._peers) >= self._limit:
-            del self._peers[next(iter(self._peers))]
-        self._peers[peer] = (distance, age)
+        put_bounded(self._peers, peer, (distance, age), self._limit)
         self.refused_by.clear()
 
     def record_norm(self, norm: float) -> None:
@@ -193,10 +190,7 @@ class ByzantineFilter:
         if distance > farthest:
             return MixResult(f"{REJECTED}{Reason.NORM}", distance=distance, reach=farthest)
         self._distances.record_peer(peer, distance, age)
-        self.window.pop(peer, None)
-        if len(self.window) >= self.config.window - 1:
-            del self.window[next(iter(self.window))]
-        self.window[peer] = model.values()
+        put_bounded(self.window, peer, model.values(), self.config.window - 1)
         return MixResult("swap")
 
     def take_window(self, neighbours: int) -> dict[str, Vector] | None:

@@ -71,6 +71,8 @@ class Encoded:
 
     def chunk(self, at: slice) -> Bytes:
         """The bytes of the values `at`, whose start is a multiple of the codec's block."""
+        if at.stop - at.start == self.size:
+            return self.data
         codec = CODECS[self.codec]
         start = codec.nbytes(at.start)
         return self.data[start : start + codec.nbytes(at.stop - at.start)]
@@ -215,6 +217,16 @@ class Snapshot:
     users: int = 0
     digest: bytes = b""
 
+    def release(self) -> None:
+        """Drop one reference, as leaving a `with` block does."""
+        self.users -= 1
+
+    def __enter__(self) -> Snapshot:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
+
 
 class Snapshots:
     """A reference-counted cache of the latest snapshot per codec.
@@ -239,10 +251,6 @@ class Snapshots:
             self._newest[codec] = known
         known.users += 1
         return known
-
-    def release(self, snapshot: Snapshot) -> None:
-        """Drop one reference to a snapshot."""
-        snapshot.users -= 1
 
     def take_over(self, snapshot: Snapshot, nbytes: int) -> Bytes | None:
         """Hand the snapshot's buffer to its only user for overwriting; None if it is shared."""

@@ -47,12 +47,11 @@ from p2pfl.core.mixing import (
     MixResult,
     add_flow_step,
     mixing_weight,
-    squared,
     staleness,
     subtract_flow_step,
 )
 from p2pfl.core.momentum import QuasiGlobalMomentum
-from p2pfl.core.parameters import Vector, chunks
+from p2pfl.core.parameters import Vector, chunks, squared
 from p2pfl.core.reply_cache import OpenExchange, OpenExchanges, ReplyCache
 
 _BUSY_RETRY_S = 0.05
@@ -130,15 +129,10 @@ class GossipState:
     def snapshot(self, codec: str, now: float) -> Snapshot:
         """Return the current weights, encoded with `codec`.
 
-        The caller exhausts `snapshot.work` before reading and calls `snapshots.release` after.
+        The caller exhausts `snapshot.work` before reading, and releases it with a `with` block.
         """
         return self.snapshots.acquire(
-            self.x,
-            codec,
-            version=self._version,
-            age=self.age,
-            own_steps=self.own_steps,
-            now=now,
+            self.x, codec, version=self._version, age=self.age, own_steps=self.own_steps, now=now
         )
 
     # --- changes of the model -------------------------------------------------------------------
@@ -318,17 +312,9 @@ class GossipState:
             return MixResult("repeated"), None
         if isinstance(reply, Busy) and exchange.unresolved:
             return MixResult("busy"), None
-        if isinstance(reply, Flow | CatchUp | CaughtUp | Cancelled) and reply.seq != exchange.seq:
+        if (outcome := _inconclusive(reply, exchange.seq)) is not None:
             self.unanswered(exchange, exchange.next_attempt)
-            return MixResult("mismatched"), None
-        if isinstance(reply, Ack | Model):
-            # not a valid reply to an exchange, but the peer may have mixed anyway
-            self.unanswered(exchange, exchange.next_attempt)
-            return MixResult(f"{REJECTED}{Reason.MALFORMED}"), None
-        if isinstance(reply, Refused) and reply.reason in (Reason.STALE_SEQ, Reason.RATE):
-            # a duplicate of the request may take effect; QueryOutcome finds out
-            self.unanswered(exchange, exchange.next_attempt)
-            return MixResult(f"{REFUSED}{reply.reason}"), None
+            return MixResult(outcome), None
         times = self.times.of(exchange.peer)
         passed = (self.own_steps - exchange.own_steps) / max(self.cycle_steps, 1)
         times.lag_cycles = smoothed(times.lag_cycles, passed)
@@ -605,3 +591,15 @@ class GossipState:
         self._next_expiry = now + self._config.dedup_window_s / _EXPIRIES_PER_HORIZON
         self.reply_cache.expire(now)
         return self.open_exchanges.expire(now)
+
+
+def _inconclusive(reply: Reply, seq: int) -> str | None:
+    """Return the outcome to record if a reply leaves open whether exchange `seq` took effect."""
+    match reply:
+        case Flow() | CatchUp() | CaughtUp() | Cancelled():
+            return None if reply.seq == seq else "mismatched"
+        case Ack() | Model():  # invalid, but the peer may have mixed anyway
+            return f"{REJECTED}{Reason.MALFORMED}"
+        case Refused(reason=Reason.STALE_SEQ | Reason.RATE):  # a duplicate may take effect
+            return f"{REFUSED}{reply.reason}"
+    return None

@@ -14,8 +14,11 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
+from typing import TypeVar
 
 from p2pfl.config import NodeConfig, TrainConfig
+
+T = TypeVar("T")
 
 _SMOOTHING = 0.2
 """Share of a new measurement in a moving average: about the last ten count."""
@@ -28,6 +31,14 @@ _MEDIAN_KEPT = 32
 def smoothed(mean: float, value: float) -> float:
     """Exponential moving average whose first value is the first measurement."""
     return value if mean == 0 else mean + _SMOOTHING * (value - mean)
+
+
+def put_bounded(table: dict[str, T], key: str, value: T, limit: int) -> None:
+    """Store `value` as the newest entry; evict the oldest if there are more than `limit`."""
+    table.pop(key, None)
+    table[key] = value
+    if len(table) > limit:
+        del table[next(iter(table))]
 
 
 @dataclass(slots=True)
@@ -93,9 +104,8 @@ class PeerTimes:
         """Return a peer's estimators, creating them if needed."""
         times = self._peers.get(peer)
         if times is None:
-            if len(self._peers) >= self._limit:
-                del self._peers[next(iter(self._peers))]
-            times = self._peers[peer] = PeerRtt()
+            times = PeerRtt()
+            put_bounded(self._peers, peer, times, self._limit)
         return times
 
     def median_s(self) -> float:
@@ -121,7 +131,8 @@ class PeerTimes:
             # a whole exchange takes no less than a round trip, however lucky the first one was
             return max(mine.timeout_s(), known.small.timeout_s())
         all_known = [one.whole if whole else one.small for one in self._peers.values()]
-        return max((known.timeout_s() for known in all_known), default=0.0) * 2.0**mine.misses
+        longest_s = max([rtt.timeout_s() for rtt in all_known if rtt.mean_s], default=0.0)
+        return longest_s * 2.0**mine.misses
 
 
 # --- rates ----------------------------------------------------------------------------------------
@@ -206,12 +217,10 @@ class RateLimiter:
     def allows(self, key: str, now: float) -> bool:
         """Take one token of `key`, if there is one."""
         burst = max(2 * self._per_s, 1.0)
-        tokens, since = self._buckets.pop(key, (burst, now))
+        tokens, since = self._buckets.get(key, (burst, now))
         tokens = min(tokens + (now - since) * self._per_s, burst)
         allowed = tokens >= 1
-        if len(self._buckets) >= self._limit:
-            del self._buckets[next(iter(self._buckets))]
-        self._buckets[key] = (tokens - 1 if allowed else tokens, now)
+        put_bounded(self._buckets, key, (tokens - 1 if allowed else tokens, now), self._limit)
         return allowed
 
 
@@ -239,23 +248,19 @@ class ContactBackoff:
         """
         if address in self._answered:
             return True
-        attempts, last = self._attempts.pop(address, (0, -math.inf))
+        attempts, last = self._attempts.get(address, (0, -math.inf))
         pause_s = 2.0 ** (attempts - self._free) if attempts >= self._free else 0.0
         allowed = now >= last + pause_s or last_heard > last
         if allowed:
             attempts, last = min(attempts + 1, self._free + DOUBLINGS), now
-        if len(self._attempts) >= self._limit:
-            del self._attempts[next(iter(self._attempts))]
-        self._attempts[address] = attempts, last
+        put_bounded(self._attempts, address, (attempts, last), self._limit)
         return allowed
 
     def answered(self, address: str) -> None:
         """Record that a node replied from `address`."""
         if address not in self._answered:
             self._attempts.pop(address, None)
-            if len(self._answered) >= self._limit:
-                del self._answered[next(iter(self._answered))]
-            self._answered[address] = None
+            put_bounded(self._answered, address, None, self._limit)
 
 
 # --- pace -----------------------------------------------------------------------------------------

@@ -15,6 +15,7 @@ interleave between chunks.
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import TypeAlias
@@ -23,7 +24,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.codecs import CODECS, Encoded
-from p2pfl.core.parameters import CHUNK, Vector
+from p2pfl.core.parameters import CHUNK, Vector, squared
 
 STALENESS_MAX = 1e6
 """Upper bound on staleness, in cycles."""
@@ -110,7 +111,8 @@ class Mixing:
 
     def __del__(self) -> None:
         # the owner may have failed before its first call of `advance`
-        self.abort()
+        if not self.is_over:
+            self.abort()
 
     def _end(self, error: Exception | None) -> None:
         if self.is_over:
@@ -135,8 +137,8 @@ class Mixing:
 
 def finish(mixing: Mixing | None) -> None:
     """Process the rest of a complete payload without yielding."""
-    for _ in mixing or ():
-        pass
+    if mixing is not None:
+        mixing.advance(sys.maxsize)
 
 
 class FlowNorm:
@@ -165,10 +167,10 @@ class FlowNorm:
     @property
     def norm(self) -> float:
         """l2 norm of the flow so far."""
-        return float(np.sqrt(self.squared))
+        return math.sqrt(self.squared)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class MixResult:
     """The result of one end of an exchange, for the journal.
 
@@ -279,12 +281,6 @@ class MixingBudget:
 # --- the arithmetic of one chunk ----------------------------------------------------------------
 
 
-def squared(values: Vector) -> float:
-    """Return the squared l2 norm of (n,) float32; infinite on overflow."""
-    with np.errstate(over="ignore", invalid="ignore"):
-        return float(np.dot(values, values))
-
-
 def add_flow_step(
     x: Vector, received: Encoded, weight: float, rng: np.random.Generator, norm: FlowNorm
 ) -> Step:
@@ -307,11 +303,11 @@ def add_flow_step(
         with np.errstate(over="ignore", invalid="ignore"):
             flow -= x[at]
             flow *= np.float32(weight)
-            size_squared = float(np.dot(flow, flow))
+            size_squared = squared(flow)
             if not math.isfinite(size_squared):
                 # non-finite values do not flow, so they cannot corrupt the initiator's model
                 np.nan_to_num(flow, copy=False, nan=0.0, posinf=0.0, neginf=0.0)
-                size_squared = float(np.dot(flow, flow))
+                size_squared = squared(flow)
             if not norm.try_add(size_squared):
                 return False
             if not codec.in_place:
@@ -332,7 +328,7 @@ def subtract_flow_step(x: Vector, flow: Encoded, norm: FlowNorm) -> Step:
     def step(at: slice) -> bool:
         values = flow.values(at)
         with np.errstate(over="ignore", invalid="ignore"):
-            if not norm.try_add(float(np.dot(values, values))):
+            if not norm.try_add(squared(values)):
                 return False
             x[at] -= values
         return True

@@ -19,8 +19,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from p2pfl.core.limits import smoothed
-from p2pfl.core.mixing import squared
-from p2pfl.core.parameters import Vector, chunks, read_only
+from p2pfl.core.parameters import Vector, chunks, read_only, squared
 
 JUMP = 2.0
 """Movement is clipped to this multiple of the mean training update's norm."""

@@ -101,15 +101,19 @@ def chunks(size: int, piece: int = CHUNK) -> Iterator[slice]:
         yield slice(start, min(start + piece, size))
 
 
+def squared(values: Vector) -> float:
+    """Return the squared l2 norm of (n,) float32; infinite on overflow."""
+    # unlike dot, vdot does not warn of overflow; np.errstate would cost more than the product
+    return float(np.vdot(values, values))
+
+
 def is_finite(values: Vector) -> bool:
     """Whether all values of (n,) float32 are finite.
 
     A dot product is several times faster than `isfinite`. It can overflow for huge finite values,
     so a non-finite product falls back to the exact check.
     """
-    with np.errstate(over="ignore", invalid="ignore"):
-        quick = np.isfinite(np.dot(values, values))
-    return bool(quick) or bool(np.isfinite(values).all())
+    return math.isfinite(squared(values)) or bool(np.isfinite(values).all())
 
 
 def read_only(vector: Vector) -> Vector:

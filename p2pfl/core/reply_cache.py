@@ -86,10 +86,11 @@ class OpenExchanges:
 
     def busy_peers(self) -> set[str]:
         """Return peers with a pending request or too many open exchanges, to avoid congestion."""
-        asked = {exchange.peer for exchange in self._in_flight.values()} | self._slow.keys()
-        return asked | {
-            peer for peer, by_seq in self._open.items() if len(by_seq) >= _OPEN_PER_PEER_MAX
-        }
+        busy = set(self._slow)
+        for peer, by_seq in self._open.items():
+            if len(by_seq) >= _OPEN_PER_PEER_MAX or not self._in_flight.keys().isdisjoint(by_seq):
+                busy.add(peer)
+        return busy
 
     def reserved(self, lineage: int) -> float:
         """Return Q, the total weight reserved by exchanges in flight."""
@@ -225,7 +226,8 @@ class ReplyCache:
             initiator.incarnation, initiator.ack_floor = incarnation, floor
             return True
         initiator.ack_floor = max(initiator.ack_floor, floor)
-        self._drop(initiator, [seq for seq in initiator.replies if seq < floor])
+        if floor > 0 and initiator.replies:
+            self._drop(initiator, [seq for seq in initiator.replies if seq < floor])
         return True
 
     def find(self, peer: str, seq: int) -> CachedReply | None:

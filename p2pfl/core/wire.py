@@ -49,7 +49,7 @@ LENGTH = struct.Struct("<I")
 MAX_PAYLOAD_VALUES = 1 << 34
 """A bound on what a header may claim; the receiver's own layout is the real one."""
 
-_MAX_STATUS_KEYS = _MAX_STATUS_ITEMS = 64
+_MAX_STATUS_ITEMS = 64
 _MAX_KEY_CHARS, _MAX_TEXT_CHARS = 32, 160
 _MAX_LIST = 256
 """Bounds what msgpack allocates for nested lists. It exceeds every field's own limit, so that the
@@ -72,13 +72,10 @@ def _getter(names: Iterable[str]) -> Callable[[Any], tuple[Any, ...]]:
     return lambda message: (getattr(message, first),)
 
 
-_fields_of_packet, _fields_of_rumour = _getter(_PACKET), _getter(checks_of(Rumour))
-_fields_of_body = {kind: _getter(checks) for kind, (_, checks) in _BODIES.items()}
-_fields_of_digest, _fields_of_revocation = (
-    _getter(checks_of(SignedDigest)),
-    _getter(checks_of(Revocation)),
-)
-_fields_of_status = _getter(checks_of(NodeStatus))
+_FIELDS = {
+    kind: _getter(checks_of(kind))
+    for kind in (Packet, Rumour, SignedDigest, Revocation, NodeStatus, *_KINDS.values())
+}
 assert list(_PACKET)[-3:] == ["rumours", "digests", "revocations"]
 _NAMES = {kind: name for name, kind in _KINDS.items()}
 _WITH_PAYLOAD = {kind for kind in _KINDS.values() if "payload" in {f.name for f in fields(kind)}}
@@ -117,21 +114,21 @@ def header(packet: Packet) -> bytes:
     """Serialise the length-prefixed header."""
     kind = name_of(packet.body)
     payload = payload_of(packet.body)
-    *fields, rumours, digests, revocations = _fields_of_packet(packet)
+    *fields, rumours, digests, revocations = _FIELDS[Packet](packet)
     head: tuple[Any, ...] = (
         VERSION,
         kind,
         (
             *fields,
-            [_fields_of_rumour(rumour) for rumour in rumours],
-            [_fields_of_digest(digest) for digest in digests],
-            [_fields_of_revocation(revocation) for revocation in revocations],
+            [*map(_FIELDS[Rumour], rumours)],
+            [*map(_FIELDS[SignedDigest], digests)],
+            [*map(_FIELDS[Revocation], revocations)],
         ),
-        _fields_of_body[kind](packet.body),
+        _FIELDS[type(packet.body)](packet.body),
         (payload.codec, payload.size) if payload is not None else None,
     )
     if packet.statuses:
-        head += ([_fields_of_status(status) for status in packet.statuses],)
+        head += ([*map(_FIELDS[NodeStatus], packet.statuses)],)
     packed: bytes = msgpack.packb(head, use_bin_type=True)
     return LENGTH.pack(len(packed)) + packed
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from enum import Enum
 
@@ -45,8 +44,8 @@ from p2pfl.node.recorder import Recorder
 from p2pfl.node.rpc import Rpc, RpcResult
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.trust import Trust
-from p2pfl.node.work import Spawn, drive, hold_snapshot
-from p2pfl.ports import Clock
+from p2pfl.node.work import Spawn, drive
+from p2pfl.ports import Clock, Signer
 
 _BACKOFF_MAX_S = 60.0
 _UNREACHABLE_BACKOFF_S, _NEVER_REPLIED_BACKOFF_S = 1.0, 60.0
@@ -61,8 +60,13 @@ _PROMPT_ACK_BYTES = 1 << 20
 """Larger replies are acknowledged immediately, to free the responder's cache."""
 
 
-class _Outcome(Enum):
+class Outcome(Enum):
+    """How an exchange ended; true only if it was accepted."""
+
     MIXED, NOTHING, UNREACHABLE = range(3)
+
+    def __bool__(self) -> bool:
+        return self is Outcome.MIXED
 
 
 @dataclass(kw_only=True)
@@ -107,10 +111,10 @@ class Initiator:
             chosen = self.pick(1)
             if not chosen:
                 return
-            outcome = await self._exchange(chosen[0])
-            misses -= outcome is _Outcome.UNREACHABLE
-            tries -= outcome is not _Outcome.UNREACHABLE
-            wanted -= outcome is _Outcome.MIXED
+            outcome = await self.exchange(chosen[0])
+            misses -= outcome is Outcome.UNREACHABLE
+            tries -= outcome is not Outcome.UNREACHABLE
+            wanted -= outcome is Outcome.MIXED
 
     # --- peer selection --------------------------------------------------------------------------
 
@@ -173,43 +177,30 @@ class Initiator:
 
     # --- one exchange ---------------------------------------------------------------------------
 
-    async def exchange(self, peer: str) -> bool:
-        """Run one exchange; return False if it was refused or got no reply.
-
-        Requires `GossipState.can_initiate`.
-        """
-        return await self._exchange(peer) is _Outcome.MIXED
-
-    async def _exchange(self, peer: str) -> _Outcome:
+    async def exchange(self, peer: str) -> Outcome:
+        """Run one exchange with `peer`; requires `GossipState.can_initiate`."""
         exchange = self.state.open(peer, self.clock())
-        with self._ending(exchange):
-            return await self._send(exchange)
-
-    @contextmanager
-    def _ending(self, exchange: OpenExchange) -> Iterator[None]:
-        """Whatever surprises us inside, an exchange that was opened ends: QueryOutcome will tell
-        how.
-
-        Its peer rests meanwhile: what surprised us once may do so again.
-        """
-        is_surprised = True
         try:
-            yield
-            is_surprised = False
-        finally:
-            if is_surprised:
-                now = self.clock()
-                self._backoff_until[exchange.peer] = now + _BLOCKED_BACKOFF_S
-                if self.state.open_exchanges.is_open(exchange):
-                    self.state.unanswered(exchange, now)
+            return await self._send(exchange)
+        except BaseException:
+            self._on_interrupted(exchange)
+            raise
 
-    async def _send(self, exchange: OpenExchange) -> _Outcome:
+    def _on_interrupted(self, exchange: OpenExchange) -> None:
+        """After an exception, query the outcome later and back off in case the peer caused it."""
+        now = self.clock()
+        self._backoff_until[exchange.peer] = now + _BLOCKED_BACKOFF_S
+        if self.state.open_exchanges.is_open(exchange):
+            self.state.unanswered(exchange, now)
+
+    async def _send(self, exchange: OpenExchange) -> Outcome:
         state, peer, throttle = self.state, exchange.peer, self.throttle
         settled: list[MixResult] = []
-        async with hold_snapshot(state, self.config.gossip.codec, self.clock) as snapshot:
-            request = await self._sign(
-                state.build_request(exchange, snapshot, self.clock()), snapshot
-            )
+        with state.snapshot(self.config.gossip.codec, self.clock()) as snapshot:
+            await drive(snapshot.work)
+            request = state.build_request(exchange, snapshot, self.clock())
+            if self.trust.signer is not None:
+                request = await self._sign(self.trust.signer, request, snapshot)
 
             def room(nbytes: int) -> Bytes:
                 reused = state.snapshots.take_over(snapshot, nbytes)
@@ -243,11 +234,11 @@ class Initiator:
                 self._record(exchange, settled[0], request, result)
             else:
                 await self._settle(exchange, request, result)
-            return _Outcome.NOTHING if is_refused else _Outcome.MIXED
+            return Outcome.NOTHING if is_refused else Outcome.MIXED
 
     def _on_no_reply(
         self, exchange: OpenExchange, request: Exchange, result: RpcResult, *, has_begun: bool
-    ) -> _Outcome:
+    ) -> Outcome:
         state, peer = self.state, exchange.peer
         self._record(exchange, MixResult(result.outcome), request, result)
         times = state.times.of(peer)
@@ -256,16 +247,13 @@ class Initiator:
             answered_once = times.whole.mean_s > 0 or times.small.mean_s > 0
             backoff_s = _UNREACHABLE_BACKOFF_S if answered_once else _NEVER_REPLIED_BACKOFF_S
             self._backoff_until[peer] = self.clock() + backoff_s
-            return _Outcome.UNREACHABLE
+            return Outcome.UNREACHABLE
         times.whole.on_timeout()
         state.unanswered(exchange, self.clock())
-        return _Outcome.NOTHING
+        return Outcome.NOTHING
 
-    async def _sign(self, request: Exchange, snapshot: Snapshot) -> Exchange:
-        """Sign the request if the swarm uses signatures."""
-        signer = self.trust.signer
-        if signer is None:
-            return request
+    async def _sign(self, signer: Signer, request: Exchange, snapshot: Snapshot) -> Exchange:
+        """Add the snapshot's digest and our signature to a request."""
         if not snapshot.digest:
             await drive(_compute_digest(snapshot))
         incarnation = self.rpc.incarnation
@@ -291,8 +279,10 @@ class Initiator:
             return
         self._resolving.add(exchange.seq)
         try:
-            with self._ending(exchange):
-                await self._resolve(exchange)
+            await self._resolve(exchange)
+        except BaseException:
+            self._on_interrupted(exchange)
+            raise
         finally:
             self._resolving.discard(exchange.seq)
 

@@ -40,7 +40,7 @@ from p2pfl.node.status import SharedStatus, describe
 from p2pfl.node.throttle import SAMPLE_EVERY_S, Throttle
 from p2pfl.node.trainer import Finished, Trainer
 from p2pfl.node.trust import Trust
-from p2pfl.node.work import hold_snapshot
+from p2pfl.node.work import drive
 from p2pfl.ports import (
     Checkpoint,
     Clock,
@@ -392,7 +392,8 @@ class Node:
         drift, previous = self.state.momentum.drift, self.state.momentum.previous
         if not (is_last or self._pace.is_whole):
             drift = previous = None
-        async with hold_snapshot(self.state, "float32", self.clock) as snapshot:
+        with self.state.snapshot("float32", self.clock()) as snapshot:
+            await drive(snapshot.work)
             saved = Checkpoint(
                 snapshot.encoded.values(),
                 None if drift is None else await self._executor(np.copy, drift),

@@ -9,8 +9,7 @@ import logging
 import math
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from p2pfl.core import events
@@ -121,15 +120,6 @@ class Recorder:
         """Record an unexpected exception in `where`; call it from the `except` block."""
         log.error("a bug of p2pfl, please report it with these lines: %s", where, exc_info=error)
         self.fault(BUG, f"{where}: {type(error).__name__}: {error}"[:_BUG_SHOWN])
-
-    @contextmanager
-    def guard(self, doing: str, peer: str) -> Iterator[None]:
-        """Record a surprise inside, which goes on to whoever serves the peer and survives it."""
-        try:
-            yield
-        except Exception as error:
-            self.bug(f"{doing} {peer[:8]}", error)
-            raise
 
     def members(self, changes: Iterable[events.MemberChanged]) -> None:
         """Record membership changes."""

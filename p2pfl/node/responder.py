@@ -101,13 +101,16 @@ class Responder:
 
     def admit(self, packet: Packet) -> Packet | None:
         """Check a packet before its payload is read; return a refusal, or None to accept it."""
-        with self.recorder.guard("a question of", packet.sender):
+        try:
             refusal = self._refusal(packet)
             if refusal is None:
                 return None
             if isinstance(refusal, Refused) and refusal.reason is not Reason.SELF:
                 self.trust.record_fault(packet.sender, refusal.reason)
             return self.rpc.packet(refusal, to=None)
+        except Exception as error:
+            self._record_bug("a request of", packet.sender, error)
+            raise
 
     def _refusal(self, packet: Packet) -> Refused | Busy | None:
         sender, body = packet.sender, packet.body
@@ -160,7 +163,7 @@ class Responder:
         if sender in trust.denied:
             return Refused(Reason.DENIED, "you may not take part in this swarm")
         is_about_models = isinstance(packet.body, Exchange | Pull)
-        if trust.is_banned(sender) or (is_about_models and trust.is_blocked(sender)):
+        if trust.is_blocked(sender) if is_about_models else trust.is_banned(sender):
             return Refused(Reason.SUSPENDED, "for your faults, as this node sees them")
         return None
 
@@ -221,8 +224,11 @@ class Responder:
 
     def handle(self, packet: Packet) -> HandlerResult:
         """Handle an admitted request; a large payload may still be arriving."""
-        with self.recorder.guard("the answer to", packet.sender):
+        try:
             return self._reply(packet)
+        except Exception as error:
+            self._record_bug("the answer to", packet.sender, error)
+            raise
 
     def _reply(self, packet: Packet) -> HandlerResult:
         state, sender, body, now = self.state, packet.sender, packet.body, self.clock()

@@ -16,7 +16,7 @@ from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import CODECS, Bytes, largest_nbytes
 from p2pfl.core.events import REJECTED
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.limits import FREE_PER_ADDRESS, FREE_PER_HOST, ContactBackoff
+from p2pfl.core.limits import FREE_PER_ADDRESS, FREE_PER_HOST, ContactBackoff, put_bounded
 from p2pfl.core.membership import Membership
 from p2pfl.core.messages import (
     Ack,
@@ -72,7 +72,7 @@ _VALID_REPLIES: Mapping[type[Body], tuple[type[Body], ...]] = {
 """Valid reply types per request type, in any mode; any other reply is the peer's fault."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class RpcResult:
     """The result of a request.
 
@@ -153,7 +153,6 @@ class Rpc:
     def on_message(self, packet: Packet, addresses: tuple[str, ...]) -> None:
         """Mark the sender as alive and process the piggybacked gossip."""
         now = self.clock()
-        self.trust.member_spoke(now)
         self.recorder.members(
             self.members.on_message(
                 packet.sender,
@@ -167,8 +166,8 @@ class Rpc:
         )
         if packet.rumours:
             self.recorder.members(self.members.on_rumours(packet.rumours, packet.sender, now))
-        self.trust.on_message(packet)
-        if self.status is not None:
+        self.trust.on_message(packet, now)
+        if packet.statuses and self.status is not None:
             self.status.gossip.receive(packet.statuses, now)
 
     def exchanged(
@@ -321,7 +320,9 @@ class Rpc:
             return RpcResult(reply, "ok", seconds)
         self.on_message(reply, () if was_relayed else (reply.address,))
         if not was_relayed:
-            self._remember(reply.sender, reply.address)
+            put_bounded(
+                self.last_addresses, reply.sender, reply.address, self.config.limits.max_peers
+            )
             fault = self._fault_of(packet.body, reply.body)
             if fault is not None:
                 self.trust.record_fault(reply.sender, fault)
@@ -357,12 +358,6 @@ class Rpc:
         return self._hosts.allows(host, now) or (
             is_met and self._hosts.allows(f"{host} met", now, spoke)
         )
-
-    def _remember(self, node: str, address: str) -> None:
-        self.last_addresses.pop(node, None)
-        if len(self.last_addresses) >= self.config.limits.max_peers:
-            del self.last_addresses[next(iter(self.last_addresses))]
-        self.last_addresses[node] = address
 
     def timeout_s(self, peer: str, body: Body) -> float:
         """Return a request's timeout, based on round-trip times and payload size."""

@@ -27,7 +27,7 @@ from p2pfl.core.parameters import Vector, is_finite, read_only
 from p2pfl.errors import LearnerError
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.throttle import Throttle
-from p2pfl.node.work import drive, hold_snapshot
+from p2pfl.node.work import drive
 from p2pfl.ports import Clock, Executor, Learner, Update
 
 _TRIES_BEFORE_ROLL_BACK = 3
@@ -109,7 +109,8 @@ class Trainer:
     async def _cycle(self) -> bool:
         state = self.state
         lineage, steps, drift = state.lineage, self._pace.steps, state.drift()
-        async with hold_snapshot(state, "float32", self.clock) as snapshot:
+        with state.snapshot("float32", self.clock()) as snapshot:
+            await drive(snapshot.work)
             weights = read_only(snapshot.encoded.values())
             started = self.clock()
             try:
@@ -151,7 +152,8 @@ class Trainer:
             self._warn_if_too_few(robust.config, neighbours)
             return
         lineage = state.lineage
-        async with hold_snapshot(state, "float32", self.clock) as snapshot:
+        with state.snapshot("float32", self.clock()) as snapshot:
+            await drive(snapshot.work)
             own = read_only(snapshot.encoded.values())
             moved = await self.executor(
                 _aggregation_delta, robust.config, own, tuple(arrived.values())
@@ -177,7 +179,7 @@ class Trainer:
         """Keep weights that trained successfully as the target of a rollback."""
         self._failures = 0
         if self._good is not None:
-            self.state.snapshots.release(self._good)
+            self._good.release()
         snapshot.users += 1
         self._good = snapshot
 
@@ -194,7 +196,8 @@ class Trainer:
 
     async def _evaluate(self) -> None:
         target = self.config.stop.target_accuracy
-        async with hold_snapshot(self.state, "float32", self.clock) as snapshot:
+        with self.state.snapshot("float32", self.clock()) as snapshot:
+            await drive(snapshot.work)
             weights, age = read_only(snapshot.encoded.values()), snapshot.age
             try:
                 found = await self.executor(self.learner.evaluate, weights)

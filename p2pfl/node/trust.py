@@ -107,13 +107,11 @@ class Trust:
             signed = [signed[place] for place in sorted(chosen)]
         return tuple(signed)
 
-    def member_spoke(self, now: float) -> None:
-        """From the first word of a member on we listen only so long for denials."""
+    def on_message(self, packet: Packet, now: float) -> None:
+        """Process the signed digests and revocations that a member piggybacked."""
+        if self.signer is None:
+            return
         self._wait_until = min(self._wait_until, now + _REVOCATION_WAIT_S)
-
-    def on_message(self, packet: Packet) -> None:
-        """Process a member's digests and revocations; the first message starts the wait for
-        them."""
         for signed in packet.digests[:_VERIFIED_PER_MESSAGE]:
             # verified members only: keys are free to create and could evict real entries
             if signed.node in self.members.verified() and not self.check(signed):
@@ -130,10 +128,8 @@ class Trust:
         message = statement_bytes(self.swarm, signed)
         if not self.signer.is_signed(signed.node, message, signed.proof):
             return False
-        evidence, was_verified = (
-            self.equivocations.observe(signed),
-            signed.node in self.members.verified(),
-        )
+        evidence = self.equivocations.observe(signed)
+        was_verified = signed.node in self.members.verified()
         if evidence is not None and self.ban(signed.node):
             self.recorder.counters.count_peer_fault(signed.node, Reason.EQUIVOCATION)
             self._report(signed.node, f"signed two models for exchange {signed.seq}")

@@ -3,13 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Coroutine, Iterable
-from contextlib import asynccontextmanager
+from collections.abc import Coroutine, Iterable
 from typing import Any, Protocol
-
-from p2pfl.core.codecs import Snapshot
-from p2pfl.core.exchange import GossipState
-from p2pfl.ports import Clock
 
 _STEPS_AT_ONCE = 8
 """Chunks between yields to the event loop: one to two milliseconds on a laptop."""
@@ -36,14 +31,3 @@ async def drive(work: Iterable[None] | None) -> None:
     finally:
         for _ in steps:
             pass
-
-
-@asynccontextmanager
-async def hold_snapshot(state: GossipState, codec: str, clock: Clock) -> AsyncIterator[Snapshot]:
-    """Hold an encoded snapshot of the current weights, shared among users of that version."""
-    snapshot = state.snapshot(codec, clock())
-    try:
-        await drive(snapshot.work)
-        yield snapshot
-    finally:
-        state.snapshots.release(snapshot)

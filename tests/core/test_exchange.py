@@ -68,9 +68,7 @@ def test_ten_thousand_random_pairs_keep_their_sum_to_half_a_unit_of_each_result(
     unit in the last place each, can differ from exactness."""
     rng = np.random.default_rng(11)
     i, j = gossip_state(np.zeros(1)), gossip_state(np.zeros(1))
-    i.distances.norm = j.distances.norm = (
-        np.inf
-    )  # models of another scale each time are not broken here
+    i.distances.norm = j.distances.norm = np.inf  # no scale counts as corrupt here
     for pair in range(10_000 // len(CODECS) + 1):
         size, scale = int(rng.integers(1, 40)), 10.0 ** rng.integers(-6, 6)
         i.x, j.x = (rng.normal(scale=scale, size=size).astype(np.float32) for _ in "ij")
@@ -342,7 +340,7 @@ class Unbounded(GossipState):
     def max_reply_weight(self) -> float:
         return 1.0
 
-    def _share(self) -> float:
+    def _request_weight(self) -> float:
         return 0.5
 
 
@@ -429,8 +427,8 @@ def test_a_snapshot_is_encoded_once_for_all_who_want_the_same_version_and_codec(
     finished(second.work)
     assert next(first.work, "done") == "done"
     assert state.snapshot("float32", 1.0) is not first
-    state.snapshots.release(first)
-    state.snapshots.release(second)
+    first.release()
+    second.release()
     assert first.users == 0
     assert state.snapshot("int8", 2.0) is first, "what nobody reads any more is still good"
 
@@ -484,7 +482,7 @@ def test_only_the_sole_user_of_a_snapshot_may_overwrite_it():
     snapshot, nbytes = state.snapshot("float32", 0.0), 40
     state.snapshot("float32", 0.0)
     assert state.snapshots.take_over(snapshot, nbytes) is None
-    state.snapshots.release(snapshot)
+    snapshot.release()
     assert state.snapshots.take_over(snapshot, nbytes) is snapshot.encoded.data
     assert state.snapshot("float32", 0.0) is not snapshot, "nobody else may read it now"
 

@@ -93,7 +93,7 @@ def asked(
     snapshot = state.snapshot(codec, now)
     finished(snapshot.work)
     ask = copied(state.build_request(pending, snapshot, now))
-    state.snapshots.release(snapshot)
+    snapshot.release()
     assert isinstance(ask, Exchange)
     return pending, ask
 
