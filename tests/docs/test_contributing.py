@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ from p2pfl.scenario.spec import FAULTS
 from p2pfl.sim import attacks
 from tests.docs.playing import Session
 from tests.docs.reading import ROOT, Cell, blocks, steps
+from tests.node.swarm import Quadratic, Swarm, virtual
 from tests.sim.test_attacks import ran
 
 REGISTRIES: tuple[dict[str, Any], ...] = (
@@ -83,3 +85,11 @@ def test_a_scenario_can_name_the_attack_and_it_pulls_honest_models_towards_zero(
         for run in (ran(attack, duration={"seconds": 4.0}) for attack in ("none", "nothing-learnt"))
     ]
     assert norms[1] < 0.8 * norms[0]
+
+
+@virtual
+async def test_registering_the_codec_is_enough_for_nodes_to_use_it(swarm: Swarm) -> None:
+    for name in ("a1", "b2"):
+        node = swarm.start(name, Quadratic(np.ones(9, np.float32)), gossip={"codec": "bfloat16"})
+    await asyncio.sleep(5)
+    assert node.recorder.counters.initiator["flow"] > 0
