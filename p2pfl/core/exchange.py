@@ -337,6 +337,10 @@ class GossipState:
                 return MixResult("replaced"), None
             case CatchUp() if self.should_catch_up(reply.age):
                 return MixResult("catch-up"), self._replace(reply.payload, reply.age)
+            case CatchUp():
+                return MixResult("catch-up"), None
+            case CaughtUp():
+                return MixResult("caught-up"), None
             case ModelReply() if self.robust is not None:
                 return self._buffer(self.robust, exchange.peer, reply.payload, reply.age), None
             case ModelReply():

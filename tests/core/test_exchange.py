@@ -182,15 +182,16 @@ def test_what_is_no_answer_to_the_exchange_changes_nothing_and_leaves_it_to_reso
 
 def test_whatever_is_not_an_answer_ends_the_exchange_without_a_change():
     state = gossip_state(constant(1))
-    for answer in (
-        Refused(Reason.SHAPE),
-        Cancelled(1),
-        CatchUp(2, 0, question(constant(5)).payload),
-    ):
+    for outcome, answer in {
+        "refused: shape": Refused(Reason.SHAPE),
+        "cancelled": Cancelled(1),
+        "catch-up": CatchUp(2, 0, question(constant(5)).payload),
+        "caught-up": CaughtUp(3),
+    }.items():
         pending, _ = asked(state, "j", 0.0)
         mixed, work = state.settle(pending, answer)
         finished(work)
-        assert mixed.outcome.split(":")[0] == type(answer).__name__.lower()
+        assert mixed.outcome == outcome
         assert not state.open_exchanges.is_open(pending)
     assert np.array_equal(state.x, constant(1))
 
