@@ -390,7 +390,7 @@ class GossipState:
         """Record a packet's ack floor; return a refusal if its incarnation is outdated."""
         if self.reply_cache.acknowledged(peer, incarnation, floor):
             return None
-        return Refused(Reason.INCARNATION, f"{incarnation} is over")
+        return Refused(Reason.INCARNATION, f"incarnation {incarnation} is outdated")
 
     def decline(self, peer: str, incarnation: int, seq: int, now: float) -> None:
         """Cancel an unanswered exchange, so that a later duplicate cannot take effect."""
@@ -426,7 +426,7 @@ class GossipState:
         cached = cache.find(peer, request.seq)
         if cached is not None:
             if cached.is_mixing:
-                return Refused(Reason.STALE_SEQ, "is being answered"), MixResult("repeated"), None
+                return Refused(Reason.STALE_SEQ, "still in progress"), MixResult("repeated"), None
             return cached.reply, MixResult("repeated"), None
         if cache.is_finished(peer, request.seq):
             return (

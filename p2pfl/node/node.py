@@ -369,8 +369,8 @@ class Node:
     async def _checkpoints(self) -> None:
         if self._store is not None and self._pace.loss_s() > LOSS_S:
             log.warning(
-                "a crash may cost %.0f minutes of training: so large a model is not saved more "
-                "often, for the disk's sake; checkpoint_bytes_per_day allows more",
+                "a crash may cost %.0f minutes of training: checkpoints of this model are spaced "
+                "out to limit disk wear; raise checkpoint_bytes_per_day to save more often",
                 self._pace.loss_s() / 60,
             )
         while self._store is not None:
@@ -464,9 +464,8 @@ def check_config(config: NodeConfig) -> None:
 def _check_throttle(config: NodeConfig, layout: Layout, monitor: DeviceMonitor | None) -> None:
     if config.throttle.needs_looking and monitor is None:
         raise ConfigError(
-            "throttle.quiet_hours, only_on_ac and only_when_load_below need a "
-            "real device; here there "
-            "is none, leave them out"
+            "throttle.quiet_hours, only_on_ac and only_when_load_below need a real device, and "
+            "this node has none: remove them"
         )
     rate, most = config.throttle.rate_bytes_per_s, config.gossip.dedup_window_s / 2
     takes_s = 2 * CODECS[config.gossip.codec].nbytes(layout.size) / rate if rate else 0.0

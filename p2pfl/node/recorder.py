@@ -118,7 +118,7 @@ class Recorder:
 
     def bug(self, where: str, error: Exception) -> None:
         """Record an unexpected exception in `where`; call it from the `except` block."""
-        log.error("a bug of p2pfl, please report it with these lines: %s", where, exc_info=error)
+        log.error("unexpected exception in %s; please report this p2pfl bug", where, exc_info=error)
         self.fault(BUG, f"{where}: {type(error).__name__}: {error}"[:_BUG_SHOWN])
 
     def members(self, changes: Iterable[events.MemberChanged]) -> None:

@@ -128,7 +128,7 @@ class Responder:
             most = self.config.limits.requests_per_peer_per_s
             return Refused(Reason.RATE, f"more than {most:g} requests a second")
         if packet.recipient not in ("", self.me):
-            return Refused(Reason.RECIPIENT, "another node lives here now")
+            return Refused(Reason.RECIPIENT, "this address belongs to another node")
         other = mismatch(self.config.swarm, self.layout.digest, packet.swarm, packet.layout)
         if other is not None:
             self.incompatible.mark(packet.address, other, packet.swarm)
@@ -149,7 +149,7 @@ class Responder:
             return None
         if self.trust.equivocations.has_forgotten(sender, packet.incarnation, body.seq):
             # too old to be checked for equivocation
-            return Refused(Reason.STALE_SEQ, f"{body.seq} is too long ago")
+            return Refused(Reason.STALE_SEQ, f"seq {body.seq} is too old")
         busy = self._busy(sender, packet.incarnation, body)
         if busy is None and not self._is_signed(packet, body):
             return Refused(Reason.PROOF, "an exchange must be signed by its sender's key")
@@ -161,10 +161,10 @@ class Responder:
         """Refuse all requests of banned peers, and model transfers of suspended ones."""
         trust, sender = self.trust, packet.sender
         if sender in trust.denied:
-            return Refused(Reason.DENIED, "you may not take part in this swarm")
+            return Refused(Reason.DENIED, "the sender is revoked or on the deny list")
         is_about_models = isinstance(packet.body, Exchange | Pull)
         if trust.is_blocked(sender) if is_about_models else trust.is_banned(sender):
-            return Refused(Reason.SUSPENDED, "for your faults, as this node sees them")
+            return Refused(Reason.SUSPENDED, "the sender is suspended or banned for its faults")
         return None
 
     def _is_signed(self, packet: Packet, request: Exchange) -> bool:
@@ -227,7 +227,7 @@ class Responder:
         try:
             return self._reply(packet)
         except Exception as error:
-            self._record_bug("the answer to", packet.sender, error)
+            self._record_bug("the reply to", packet.sender, error)
             raise
 
     def _reply(self, packet: Packet) -> HandlerResult:
@@ -260,14 +260,14 @@ class Responder:
                 onward = self.rpc.packet(Probe(), to=target)
                 return Relay(self.members.addresses(target)[0], onward)
             case Probe():
-                reply = Refused(Reason.UNREACHABLE, "never met that member")
+                reply = Refused(Reason.UNREACHABLE, "the target is not a verified member")
             case Pull():
                 reply, mixing = state.model(body.codec)
                 if mixing is not None:
-                    mixing.on_done = lambda error: self._record_bug("the answer to", sender, error)
+                    mixing.on_done = lambda error: self._record_bug("the reply to", sender, error)
             case _:
                 self.trust.record_fault(sender, Reason.MALFORMED)
-                reply = Refused(Reason.MALFORMED, f"{type(body).__name__} is an answer")
+                reply = Refused(Reason.MALFORMED, f"{type(body).__name__} is not a request")
         try:
             return Response(self.rpc.packet(reply, to=sender), mixing)
         except BaseException:

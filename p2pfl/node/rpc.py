@@ -60,7 +60,7 @@ log = logging.getLogger(__name__)
 _TIMEOUT_MIN_S = 0.2
 _FIRST_TIMEOUT_S = 2.0
 _FIRST_RATE_BYTES_PER_S = 1e6
-_BANNED = "it may not take part in this swarm"
+_BANNED = "the peer is banned from this swarm"
 _INCOMPATIBLE = (Reason.SWARM, Reason.LAYOUT, Reason.SELF, Reason.VERSION)
 _REASON_OF_ERROR = {PeerForeign: Reason.KEY, PeerUntimely: Reason.CLOCK}
 _VALID_REPLIES: Mapping[type[Body], tuple[type[Body], ...]] = {
@@ -238,7 +238,9 @@ class Rpc:
             return RpcResult(None, "unreachable", 0.0, _BANNED)
         host = address.rpartition(":")[0]
         if not (is_sought or self._may_contact(address, host, packet.recipient, started)):
-            return RpcResult(None, "unreachable", 0.0, "nobody has answered there yet")
+            return RpcResult(
+                None, "unreachable", 0.0, "backing off: this address has never replied"
+            )
 
         def allocate(nbytes: int) -> Bytes:
             """Allocate the reply's buffer, unless it is larger than our model in any codec."""

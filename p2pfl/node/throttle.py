@@ -194,14 +194,14 @@ class Throttle:
         left_min, texts = self._quiet_left(now)
         if texts:
             until = _clock_time(self._minute(now) + left_min, with_day=left_min > DAY_MIN)
-            until = f" until {until}" if left_min < WEEK_MIN else " for ever"
-            found["quiet"] = f"training and exchanges rest{until}: quiet hours {', '.join(texts)}"
+            until = f" until {until}" if left_min < WEEK_MIN else " indefinitely"
+            found["quiet"] = f"training and exchanges paused{until}: quiet hours {', '.join(texts)}"
         if self._config.only_on_ac and self._sample.is_on_battery:
-            found["battery"] = "training rests: on battery (only_on_ac)"
+            found["battery"] = "training paused: on battery (only_on_ac)"
         bound = self._config.only_when_load_below
         if self._is_loaded and bound is not None and self._sample.load is not None:
             found["load"] = (
-                f"training rests: other programs take {100 * self._sample.load:.0f} % of the "
+                f"training paused: other programs take {100 * self._sample.load:.0f} % of the "
                 f"processor (only_when_load_below = {bound:g})"
             )
         return found
@@ -260,7 +260,7 @@ class Throttle:
                 found["rate"] = (
                     f"exchanges wait {wait_s:.1f} s: {rate} is used up"
                     if wait_s > 0
-                    else f"exchanges are kept to {rate}"
+                    else f"exchanges are limited to {rate}"
                 )
         return found
 
@@ -268,8 +268,8 @@ class Throttle:
 _OVER: Mapping[str, str] = {
     "quiet": "quiet hours are over",
     "battery": "not on battery any more",
-    "load": "other programs leave enough of the processor again",
-    "rate": "exchanges do not wait any more",
+    "load": "processor load is below the limit again",
+    "rate": "the rate limit no longer delays exchanges",
 }
 
 

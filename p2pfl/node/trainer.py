@@ -169,10 +169,10 @@ class Trainer:
             self._too_few_since = math.inf
             self.recorder.fault(
                 "too-few",
-                f"{robust.rule} cannot judge the models of {neighbours} "
+                f"{robust.rule} cannot aggregate the models of {neighbours} "
                 f"neighbour{'s' * (neighbours != 1)}, of which "
                 f"{robust.byzantine_fraction:.0%} may be "
-                'hostile: nothing is mixed until there are more (robust.rule = "clip" needs none)',
+                'byzantine: nothing is mixed until more join (robust.rule = "clip" needs none)',
             )
 
     def _mark_good(self, snapshot: Snapshot) -> None:

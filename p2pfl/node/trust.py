@@ -144,7 +144,7 @@ class Trust:
         """Count a peer's fault; too many suspend it, if senders are authenticated."""
         self.recorder.counters.count_peer_fault(peer, reason)
         if self.authenticates and self.reputation.fault(peer, reason, self.clock()):
-            self._report(peer, f"too many faults, lately {reason}")
+            self._report(peer, f"too many faults, most recently {reason}")
 
     def ban(self, peer: str) -> bool:
         """Ban a peer against which there is proof; True if it was not banned yet."""
@@ -160,8 +160,8 @@ class Trust:
             return
         self.denied[revocation.node] = revocation
         self.recorder.members(self.members.ban(revocation.node, self.clock()))
-        by = "by the swarm's admission key" if revocation.proof else "here"
-        self._report(revocation.node, f"denied {by}", kind="denied")
+        why = "revoked by the swarm's admission key" if revocation.proof else "denied here"
+        self._report(revocation.node, why, kind="denied")
 
     def _on_revocation(self, revocation: Revocation) -> bool:
         """Apply a gossiped revocation if it is new; return False if its signature is invalid."""

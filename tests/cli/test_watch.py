@@ -362,14 +362,14 @@ async def is_clean(tmux: Tmux) -> bool:
 
 @pytest.mark.slow
 async def test_on_a_terminal_it_is_a_screen_with_keys_that_leaves_no_trace(tmp_path: Path) -> None:
-    node = server(0, 12, throttled=["training rests until 07:00"])
+    node = server(0, 12, throttled=["training paused until 07:00"])
     async with node.running(), terminal(tmp_path, 80, 24) as tmux:
         await tmux.until(lambda seen: "$" in seen)
         watch = f"{' '.join(COMMAND)} {node.address}; echo exit code $?"
         await tmux.type("echo here before", "Enter", watch, "Enter")
         seen = await tmux.until(lambda seen: "anna" in seen and "worst tenth" in seen)
         assert "swarm 'kitchen'  12 nodes: 12 training" in seen
-        assert "training rests until 07:00" in seen
+        assert "training paused until 07:00" in seen
         assert "here before" not in seen
         await tmux.type("/", "emil")
         await tmux.until(lambda seen: "1 of 12 nodes" in seen)

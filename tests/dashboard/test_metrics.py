@@ -45,7 +45,7 @@ FULL: dict[str, Any] = status(
         "mean_loss": 0.2,
         "consensus_distance": 1.4,
     },
-    throttled=["training rests"],
+    throttled=["training paused"],
     suspended={CHLOE: {"clip": 3}},
 )
 needs_promtool = pytest.mark.skipif(

@@ -125,17 +125,17 @@ def test_faults_suspensions_and_denials_are_told_once() -> None:
         changed("alive", 1, "met"),
         changed("dead", 1, "denied"),
         Notice(1.0, "denied", "denied here", BORIS),
-        Notice(2.0, "suspended", "too many faults, lately clip", CHLOE),
+        Notice(2.0, "suspended", "too many faults, most recently clip", CHLOE),
         Notice(3.0, "resynced", "refused by all: 5 models"),
         Fault(5.0, "checkpoint", "not written"),
-        Notice(6.0, "throttled", "training rests"),
+        Notice(6.0, "throttled", "training paused"),
     )
     assert looked.timeline[1:] == [
         ("denied", BORIS, "denied here"),
-        ("suspended", CHLOE, "too many faults, lately clip"),
+        ("suspended", CHLOE, "too many faults, most recently clip"),
         ("resynced", None, "refused by all: 5 models"),
         ("fault", None, "checkpoint: not written"),
-        ("throttled", None, "training rests"),
+        ("throttled", None, "training paused"),
     ]
 
 

@@ -269,7 +269,7 @@ async def test_nobody_learns_from_a_node_what_there_is_at_an_address() -> None:
         answer = await home.request(there, ask)
         assert (answer.sender, answer.body) == (
             anna.id,
-            Refused(Reason.UNREACHABLE, "never met that member"),
+            Refused(Reason.UNREACHABLE, "the target is not a verified member"),
         )
         await home.request(there, replace(words(anna, boris, home, Probe()), address=victim))
         assert anna.members.addresses(boris.node)[0] == victim

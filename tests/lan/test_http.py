@@ -362,7 +362,7 @@ async def test_a_forwarded_probe_gives_the_answer_of_its_target() -> None:
     ("node", "body"),
     [
         ("dddd" * 4, Ack(77, 7)),
-        ("dddd" * 4, Refused(Reason.RECIPIENT, "another node lives here now")),
+        ("dddd" * 4, Refused(Reason.RECIPIENT, "this address belongs to another node")),
         (CARLA, Refused(Reason.SWARM, "other swarm 'secret plans'")),
         (CARLA, Model(5, None)),
     ],

@@ -49,7 +49,7 @@ async def test_a_probe_is_passed_on_to_members_that_were_met_and_to_nobody_else(
 
     ghost = Rumour(GHOST, (PRINTER,), Status.ALIVE, 1)
     said = refusal(asked(a1, GHOST, ghost))
-    assert said == Refused(Reason.UNREACHABLE, "never met that member")
+    assert said == Refused(Reason.UNREACHABLE, "the target is not a verified member")
     assert a1.members.addresses(GHOST) == (PRINTER,), "it was heard of all the same"
     assert refusal(asked(a1, "8" * 8)) == said, "nobody learns who was heard of"
     assert refusal(asked(a1, a1.id)) == said

@@ -156,7 +156,7 @@ async def test_everybody_hears_what_every_node_says_of_itself_and_how_long_ago_t
         # a ring: most never exchange a model with most others
         swarm.start(name, learner, topology="ring", **SPARING)
     await asyncio.sleep(30)
-    swarm.nodes["03"].throttle.throttled.append("training rests until 07:00")
+    swarm.nodes["03"].throttle.throttled.append("training paused until 07:00")
     await asyncio.sleep(12)
     for name, node in swarm.nodes.items():
         told = {report["name"]: report for report in node.responder.status()["reports"]}

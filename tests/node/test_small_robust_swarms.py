@@ -57,7 +57,7 @@ async def test_a_rule_without_enough_neighbours_says_once_that_it_mixes_nothing(
     await asyncio.sleep(60)
     assert swarm.nodes["a1"].state.mixes == 0
     (said,) = faults(swarm, "a1", "too-few")
-    assert said.startswith("median cannot judge the models of 1 neighbour, of which 25% may")
+    assert said.startswith("median cannot aggregate the models of 1 neighbour, of which 25% may")
 
 
 @virtual

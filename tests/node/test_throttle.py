@@ -158,7 +158,7 @@ def test_in_quiet_hours_a_node_rests_and_stays_a_member() -> None:
         assert node.throttle.throttled == []
         await asyncio.sleep(SAMPLE_EVERY_S + 2)
         assert node.throttle.throttled == [
-            "training and exchanges rest until 22:03: quiet hours 22:00-22:03"
+            "training and exchanges paused until 22:03: quiet hours 22:00-22:03"
         ]
         assert not node.throttle.is_only_rate_limited
         assert node.responder.status()["state"] == "throttled"
@@ -185,7 +185,7 @@ def test_in_quiet_hours_a_node_rests_and_stays_a_member() -> None:
 
     swarm.play(script)
     assert swarm.held("1") == [
-        "training and exchanges rest until 22:03: quiet hours 22:00-22:03",
+        "training and exchanges paused until 22:03: quiet hours 22:00-22:03",
         "quiet hours are over",
     ]
     for name in "12":
@@ -234,7 +234,7 @@ def test_on_battery_training_rests_and_others_are_answered() -> None:
         assert cycles > 10
         device.is_on_battery = True
         await asyncio.sleep(SAMPLE_EVERY_S + 1)
-        assert node.throttle.throttled == ["training rests: on battery (only_on_ac)"]
+        assert node.throttle.throttled == ["training paused: on battery (only_on_ac)"]
         since, cycles = asyncio.get_running_loop().time(), node.trainer.cycles
         await asyncio.sleep(20)
         assert node.trainer.cycles == cycles
@@ -250,7 +250,7 @@ def test_on_battery_training_rests_and_others_are_answered() -> None:
 
     swarm.play(script)
     assert swarm.held("1") == [
-        "training rests: on battery (only_on_ac)",
+        "training paused: on battery (only_on_ac)",
         "not on battery any more",
     ]
 
@@ -280,7 +280,7 @@ def test_load_that_comes_and_goes_does_not_make_training_come_and_go() -> None:
     assert is_paused(0.1, 0.9, 0.1, 0.9, 0.9, 0.1) == [False] * 6
     assert is_paused(0.6, 0.7, 0.9) == [False, False, True]
     assert holding(throttle) == [
-        "training rests: other programs take 90 % of the processor (only_when_load_below = 0.5)"
+        "training paused: other programs take 90 % of the processor (only_when_load_below = 0.5)"
     ]
     assert is_paused(0.45, 0.3, 0.3, 0.4, 0.3, 0.3) == [True] * 6
     assert is_paused(0.3) == [False]
@@ -296,7 +296,7 @@ def test_hours_that_follow_each_other_are_told_as_one() -> None:
     throttle = throttled(quiet_hours=("Fri 22:00-24:00", "Sat 00:00-24:00", "Sun 00:00-08:00"))
     throttle.on_sample(DeviceState(4 * DAY_MIN + 23 * 60))
     assert holding(throttle) == [
-        "training and exchanges rest until Sun 08:00: "
+        "training and exchanges paused until Sun 08:00: "
         "quiet hours Fri 22:00-24:00, Sat 00:00-24:00, Sun 00:00-08:00"
     ]
     assert throttle.busy_s(1000) == 33 * 3600
@@ -305,7 +305,9 @@ def test_hours_that_follow_each_other_are_told_as_one() -> None:
 def test_hours_that_never_end_are_told_as_such() -> None:
     throttle = throttled(quiet_hours=("00:00-24:00",))
     throttle.on_sample(DeviceState(700.0))
-    assert holding(throttle) == ["training and exchanges rest for ever: quiet hours 00:00-24:00"]
+    assert holding(throttle) == [
+        "training and exchanges paused indefinitely: quiet hours 00:00-24:00"
+    ]
 
 
 def test_energy_is_in_the_status_where_the_machine_tells() -> None:

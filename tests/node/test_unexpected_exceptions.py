@@ -307,7 +307,7 @@ async def test_an_answer_that_could_not_be_given_flows_nothing_and_holds_no_plac
     with suppress(Bug):
         service.handle(ask)
     pair.buggy.has_address = True
-    assert [event.detail for event in pair.bugs()] == ["the answer to ffffffff: Bug: number 1"]
+    assert [event.detail for event in pair.bugs()] == ["the reply to ffffffff: Bug: number 1"]
     told = service.handle(replace(ask, body=QueryOutcome(3)))
     assert isinstance(told, Response)
     assert isinstance(told.packet.body, Flow)

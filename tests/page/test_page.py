@@ -151,8 +151,8 @@ def test_a_node_that_is_silent_or_refuses_is_told_from_one_that_is_gone(browser:
 def test_what_is_held_back_or_to_be_mended_stands_on_top_while_it_lasts(browser: Any) -> None:
     with Node(view()) as node, visit(browser, node.url) as page:
         assert not page.is_visible(".held")
-        node.tell(throttled=["training rests"], warnings=["another runs as this node"])
-        page.wait_for_selector("#throttled >> text=training rests")
+        node.tell(throttled=["training paused"], warnings=["another runs as this node"])
+        page.wait_for_selector("#throttled >> text=training paused")
         page.wait_for_selector("#warnings >> text=another runs as this node")
         node.tell(throttled=[], warnings=[])
         page.wait_for_selector("#throttled", state="hidden")
