@@ -1,4 +1,4 @@
-"""Gate: what is too far, what counts, whose age is believed."""
+"""DistanceFilter: distance limits, the clip radius and plausible ages."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_an_age_is_believed_as_far_as_most_peers_bear_it_out():
     assert made.plausible_age(90) == 90
 
 
-def test_rescue_is_due_after_refusals_of_several_peers_and_not_once_somebody_mixed():
+def test_resync_is_due_after_refusals_of_several_peers_and_not_once_somebody_mixed():
     made = gate()
     made.refused_by.update({"a"})
     made.refused_by.update({"a"})

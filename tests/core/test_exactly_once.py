@@ -17,7 +17,7 @@ from p2pfl.config import GossipConfig, LimitsConfig
 from p2pfl.core.codecs import CODECS
 from p2pfl.core.messages import Busy, Cancelled, Flow, QueryOutcome, Reason, Refused
 from p2pfl.core.parameters import CHUNK
-from tests.core.world import World, answered, asked, copied, finished, gossip_state, question
+from tests.core.world import World, copied, gossip_state, initiate, make_request, respond, run_all
 
 LARGE = CHUNK + 257
 INDEX = st.integers(0, 63)
@@ -207,7 +207,7 @@ def pair(**options: object) -> World:
     return World.of(start(2), **options)
 
 
-def test_a_lost_question_is_cancelled_for_good_and_may_come_late():
+def test_a_lost_request_is_cancelled_permanently_and_may_come_late():
     world = pair()
     world.ask(0, 1)
     late = world.letters.pop()
@@ -220,7 +220,7 @@ def test_a_lost_question_is_cancelled_for_good_and_may_come_late():
     assert_whole(world)
 
 
-def test_a_lost_answer_is_given_again_and_applied_once():
+def test_a_lost_reply_is_given_again_and_applied_once():
     world = pair()
     world.ask(0, 1)
     world.deliver(0)
@@ -232,7 +232,7 @@ def test_a_lost_answer_is_given_again_and_applied_once():
     assert_whole(world)
 
 
-def test_an_answer_that_comes_twice_while_the_first_is_subtracted_is_applied_once():
+def test_a_reply_that_comes_twice_while_the_first_is_subtracted_is_applied_once():
     world = pair()
     world.ask(0, 1)
     world.deliver(0)
@@ -245,7 +245,7 @@ def test_an_answer_that_comes_twice_while_the_first_is_subtracted_is_applied_onc
     assert_whole(world)
 
 
-def test_a_question_repeated_while_it_is_answered_is_answered_once():
+def test_a_request_repeated_while_it_is_answered_is_answered_once():
     world = World.of(start(2, LARGE))
     world.ask(0, 1)
     world.repeat(0)
@@ -259,7 +259,7 @@ def test_a_question_repeated_while_it_is_answered_is_answered_once():
 
 
 @pytest.mark.parametrize("steps", [0, 1])
-def test_what_was_not_reached_when_the_question_broke_off_does_not_flow_at_either_end(steps):
+def test_what_was_not_reached_when_the_request_broke_off_does_not_flow_at_either_end(steps):
     world = World.of(start(2, LARGE))
     models = [m.state.x.copy() for m in world.members]
     world.ask(0, 1)
@@ -276,7 +276,7 @@ def test_what_was_not_reached_when_the_question_broke_off_does_not_flow_at_eithe
         assert not changed[CHUNK:].any()
 
 
-def test_an_answer_that_broke_off_is_finished_from_where_it_stopped():
+def test_a_reply_that_broke_off_is_finished_from_where_it_stopped():
     world = World.of(start(2, LARGE))
     world.ask(0, 1)
     world.deliver(0)
@@ -293,7 +293,7 @@ def test_an_answer_that_broke_off_is_finished_from_where_it_stopped():
 
 def test_resolve_is_told_busy_while_the_arithmetic_runs_and_the_flow_afterwards():
     asker, answerer = gossip_state(np.zeros(LARGE)), gossip_state(np.ones(LARGE))
-    pending, ask = asked(asker, "j", 0.0)
+    pending, ask = initiate(asker, "j", 0.0)
     flow, _, mixing = answerer.on_request("i", 1, ask, newest_steps=0, now=0.0)
     work = iter(mixing or ())
     next(work)
@@ -302,32 +302,32 @@ def test_resolve_is_told_busy_while_the_arithmetic_runs_and_the_flow_afterwards(
     assert isinstance(busy, Busy)
     assert asker.settle(pending, busy)[0].outcome == "busy"
     assert asker.open_exchanges.is_open(pending)
-    finished(work)
+    run_all(work)
     told = answerer.on_query_outcome("i", 1, QueryOutcome(pending.seq), 2.0)
     assert told is flow
-    finished(asker.settle(pending, copied(told))[1])
+    run_all(asker.settle(pending, copied(told))[1])
     assert np.array_equal(asker.x, answerer.x)
     assert len(asker.open_exchanges) == 0
 
 
 def test_replays_of_old_packets_after_the_floor_passed_change_nothing():
     state = gossip_state(np.zeros(3))
-    asks = [question(np.ones(3), seq=seq) for seq in range(4)]
+    asks = [make_request(np.ones(3), seq=seq) for seq in range(4)]
     for ask in asks[:3]:
-        answered(state, copied(ask))
+        respond(state, copied(ask))
     state.refuse("aa", 1, 3)
     x, kept = state.x.copy(), state.reply_cache.nbytes
     for ask in asks[:3]:
-        answer, mixed = answered(state, copied(ask))
+        answer, mixed = respond(state, copied(ask))
         assert answer == Refused(Reason.STALE_SEQ, f"{ask.seq} is finished")
         assert mixed.outcome == "repeated"
         assert state.on_query_outcome("aa", 1, QueryOutcome(ask.seq), 0.0) == Cancelled(ask.seq)
     assert np.array_equal(state.x, x)
     assert state.reply_cache.nbytes == kept == 0
-    assert isinstance(answered(state, asks[3])[0], Flow)
+    assert isinstance(respond(state, asks[3])[0], Flow)
 
 
-def test_an_asker_that_was_restarted_counts_anew_and_its_earlier_life_changes_nothing():
+def test_an_initiator_that_was_restarted_counts_anew_and_its_earlier_incarnation_changes_nothing():
     world = pair()
     world.ask(0, 1)
     world.repeat(0)
@@ -350,13 +350,13 @@ def test_over_the_budget_nothing_is_answered_until_answers_are_acknowledged():
     nbytes = 4000
     for seq in range(2):
         assert state.reply_cache.has_room(nbytes)
-        answered(state, question(np.ones(1000), seq=seq))
+        respond(state, make_request(np.ones(1000), seq=seq))
     assert not state.reply_cache.has_room(nbytes), "two of our own models, however small the limit"
     state.refuse("aa", 1, 1)
     assert state.reply_cache.has_room(nbytes)
 
 
-def test_strangers_cannot_fill_our_memory_with_questions_about_nothing():
+def test_strangers_cannot_fill_our_memory_with_requests_about_nothing():
     limits = LimitsConfig(max_peers=10)
     state = gossip_state(np.zeros(3), limits=limits)
     for k in range(100):
@@ -364,7 +364,7 @@ def test_strangers_cannot_fill_our_memory_with_questions_about_nothing():
             state.on_query_outcome(f"{k:08x}", 1, QueryOutcome(seq), 0.0)
     assert len(state.reply_cache) <= 10 * 256
     assert isinstance(state.on_query_outcome("ff", 1, QueryOutcome(0), 0.0), Busy)
-    assert isinstance(answered(state, question(np.ones(3)), peer="ff")[0], Busy)
+    assert isinstance(respond(state, make_request(np.ones(3)), peer="ff")[0], Busy)
     assert not state.x.any()
     state.expire(1000.0)
-    assert isinstance(answered(state, question(np.ones(3)), peer="ff")[0], Flow)
+    assert isinstance(respond(state, make_request(np.ones(3)), peer="ff")[0], Flow)

@@ -26,12 +26,12 @@ from p2pfl.core.mixing import consensus_distance
 from p2pfl.core.parameters import CHUNK
 from tests.core.world import (
     World,
-    answered,
-    asked,
     copied,
-    finished,
     gossip_state,
-    question,
+    initiate,
+    make_request,
+    respond,
+    run_all,
     ulp,
 )
 
@@ -53,9 +53,9 @@ def wide(*vectors: np.ndarray) -> np.ndarray:
 
 def exchanged(i: GossipState, j: GossipState, codec: str) -> float:
     """One whole exchange; the weight it had."""
-    pending, ask = asked(i, "j", 0.0, codec)
-    answer, mixed = answered(j, ask, peer="i")
-    finished(i.settle(pending, answer)[1])
+    exchange, request = initiate(i, "j", 0.0, codec)
+    reply, mixed = respond(j, request, peer="i")
+    run_all(i.settle(exchange, reply)[1])
     return mixed.weight
 
 
@@ -92,20 +92,20 @@ def test_a_model_of_several_chunks_keeps_the_sum_while_others_change_it_between_
     states = (i, j, k)
     before = wide(*(state.x for state in states))
 
-    (first, ask), (second, other) = (asked(state, "j", 0.0, codec) for state in (i, k))
+    (first, request), (second, other) = (initiate(state, "j", 0.0, codec) for state in (i, k))
     answers = [
-        j.on_request(who, 1, question, newest_steps=0, now=0.0)
-        for who, question in (("i", ask), ("k", other))
+        j.on_request(who, 1, make_request, newest_steps=0, now=0.0)
+        for who, make_request in (("i", request), ("k", other))
     ]
     works = [work for _, _, work in answers]
     works += [state.apply(delta, 1, 0.1, state.lineage) for state in states]
-    finished(zip_longest(*(work or () for work in works)))
+    run_all(zip_longest(*(work or () for work in works)))
     works = [
-        state.settle(pending, copied(flow))[1]
-        for state, pending, (flow, _, _) in zip((i, k), (first, second), answers, strict=True)
+        state.settle(exchange, copied(flow))[1]
+        for state, exchange, (flow, _, _) in zip((i, k), (first, second), answers, strict=True)
     ]
     works.append(i.apply(delta, 1, 0.1, i.lineage))
-    finished(zip_longest(*(work or () for work in works)))
+    run_all(zip_longest(*(work or () for work in works)))
 
     assert [mixed.outcome for _, mixed, _ in answers] == ["flow", "flow"]
     # three additions at i and j, two at k, half a unit of the next binade each
@@ -122,12 +122,12 @@ def test_each_way_of_being_stale_lowers_the_weight():
         state.cycle_s = cycle_s
         state.times.of("i").small = RttEstimator(mean_s=trip_s)
         state.times.of("i").whole = RttEstimator(mean_s=whole_s)
-        ask = question(constant(1))
+        request = make_request(constant(1))
         for name, value in told.items():
             if name != "newest_steps":
-                object.__setattr__(ask, name, value)
+                object.__setattr__(request, name, value)
         _, mixed, _ = state.on_request(
-            "i", 1, ask, newest_steps=told.get("newest_steps", 0), now=0.0
+            "i", 1, request, newest_steps=told.get("newest_steps", 0), now=0.0
         )
         return mixed.weight
 
@@ -141,58 +141,56 @@ def test_each_way_of_being_stale_lowers_the_weight():
     assert weight(residence_s=4.0, cycle_s=0.0) == 0.5
 
 
-def test_the_lag_is_learnt_from_how_far_we_trained_before_an_answer_came():
+def test_the_lag_is_learnt_from_how_far_we_trained_before_a_reply_came():
     i, j = gossip_state(constant(0)), gossip_state(constant(1))
-    pending, ask = asked(i, "j", 0.0)
+    exchange, request = initiate(i, "j", 0.0)
     for _ in range(6):
-        finished(i.apply(constant(0), 5, 0.1, i.lineage))
-    answer, _ = answered(j, ask)
-    i.settle(pending, answer)
+        run_all(i.apply(constant(0), 5, 0.1, i.lineage))
+    reply, _ = respond(j, request)
+    i.settle(exchange, reply)
     assert i.times.of("j").lag_cycles == 6
-    assert asked(i, "j", 0.0)[1].lag_cycles == 6
+    assert initiate(i, "j", 0.0)[1].lag_cycles == 6
 
 
 def test_a_model_of_another_size_is_refused_with_both_sizes_and_nothing_changes():
     state = gossip_state(constant(1, 10))
-    answer, mixed = answered(state, question(constant(0, 7)))
-    assert answer == Refused(Reason.SHAPE, "model has 7 values, expected 10")
+    reply, mixed = respond(state, make_request(constant(0, 7)))
+    assert reply == Refused(Reason.SHAPE, "model has 7 values, expected 10")
     assert mixed.outcome == "refused: shape"
     assert np.array_equal(state.x, constant(1, 10))
     assert len(state.reply_cache) == 0
 
 
 @pytest.mark.parametrize(
-    ("outcome", "answer"),
+    ("outcome", "reply"),
     [
         ("rejected: malformed", Ack(1, 1)),
         ("rejected: malformed", Model(1, None)),
-        ("mismatched", Flow(9, 0, 0.5, 0.0, question(constant(5)).payload)),
+        ("mismatched", Flow(9, 0, 0.5, 0.0, make_request(constant(5)).payload)),
     ],
 )
-def test_what_is_no_answer_to_the_exchange_changes_nothing_and_leaves_it_to_resolve(
-    outcome, answer
-):
+def test_what_is_no_reply_to_the_exchange_changes_nothing_and_leaves_it_to_resolve(outcome, reply):
     state = gossip_state(constant(1))
-    pending, _ = asked(state, "j", 0.0)
-    mixed, mixing = state.settle(pending, answer)
+    exchange, _ = initiate(state, "j", 0.0)
+    mixed, mixing = state.settle(exchange, reply)
     assert (mixed.outcome, mixing) == (outcome, None)
     assert not state.open_exchanges.in_flight
-    assert state.open_exchanges.overdue(1.0) == [pending]
+    assert state.open_exchanges.overdue(1.0) == [exchange]
 
 
-def test_whatever_is_not_an_answer_ends_the_exchange_without_a_change():
+def test_whatever_is_not_a_reply_ends_the_exchange_without_a_change():
     state = gossip_state(constant(1))
-    for outcome, answer in {
+    for outcome, reply in {
         "refused: shape": Refused(Reason.SHAPE),
         "cancelled": Cancelled(1),
-        "catch-up": CatchUp(2, 0, question(constant(5)).payload),
+        "catch-up": CatchUp(2, 0, make_request(constant(5)).payload),
         "caught-up": CaughtUp(3),
     }.items():
-        pending, _ = asked(state, "j", 0.0)
-        mixed, work = state.settle(pending, answer)
-        finished(work)
+        exchange, _ = initiate(state, "j", 0.0)
+        mixed, work = state.settle(exchange, reply)
+        run_all(work)
         assert mixed.outcome == outcome
-        assert not state.open_exchanges.is_open(pending)
+        assert not state.open_exchanges.is_open(exchange)
     assert np.array_equal(state.x, constant(1))
 
 
@@ -200,13 +198,13 @@ def test_whatever_is_not_an_answer_ends_the_exchange_without_a_change():
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_an_asker_without_history_is_given_the_model_and_mixes_nothing(codec):
+def test_an_initiator_without_history_is_given_the_model_and_mixes_nothing(codec):
     newcomer, old = gossip_state(constant(0), age=0), gossip_state(constant(7), age=1000)
-    pending, ask = asked(newcomer, "j", 0.0, codec)
-    answer, mixed = answered(old, ask)
+    exchange, request = initiate(newcomer, "j", 0.0, codec)
+    reply, mixed = respond(old, request)
     assert mixed.outcome == "catch-up"
-    assert isinstance(answer, CatchUp)
-    finished(newcomer.settle(pending, answer)[1])
+    assert isinstance(reply, CatchUp)
+    run_all(newcomer.settle(exchange, reply)[1])
     assert np.allclose(newcomer.x, 7, rtol=1e-2)
     assert newcomer.age == 1000
     assert np.array_equal(old.x, constant(7))
@@ -214,41 +212,43 @@ def test_an_asker_without_history_is_given_the_model_and_mixes_nothing(codec):
 
 
 @pytest.mark.parametrize(
-    ("asker", "answerer", "kind"),
+    ("initiator", "responder", "kind"),
     [(0, 0, Flow), (0, 1, CatchUp), (1, 0, CaughtUp), (99, 1000, CatchUp), (100, 1000, Flow),
      (1000, 100, Flow), (1000, 99, CaughtUp)],
 )  # fmt: skip
-def test_a_tenth_of_the_others_age_is_the_line_below_which_a_model_is_adopted(
-    asker, answerer, kind
+def test_a_tenth_of_the_others_age_is_the_line_below_which_a_node_catches_up(
+    initiator, responder, kind
 ):
-    ask = question(constant(1), age=asker)
-    assert type(answered(gossip_state(constant(0), age=answerer), ask)[0]) is kind
+    request = make_request(constant(1), age=initiator)
+    assert type(respond(gossip_state(constant(0), age=responder), request)[0]) is kind
 
 
-def test_a_newcomer_that_found_history_meanwhile_no_longer_adopts():
+def test_a_newcomer_that_found_history_meanwhile_no_longer_catches_up():
     state = gossip_state(constant(0), age=0)
-    pending, _ = asked(state, "j", 0.0)
-    finished(state.apply(constant(1), 500, 0.1, state.lineage))
-    finished(state.settle(pending, CatchUp(pending.seq, 1000, question(constant(9)).payload))[1])
-    finished(state.catch_up(Model(1000, question(constant(9)).payload)))
+    exchange, _ = initiate(state, "j", 0.0)
+    run_all(state.apply(constant(1), 500, 0.1, state.lineage))
+    run_all(
+        state.settle(exchange, CatchUp(exchange.seq, 1000, make_request(constant(9)).payload))[1]
+    )
+    run_all(state.catch_up(Model(1000, make_request(constant(9)).payload)))
     assert np.array_equal(state.x, constant(1))
 
 
-def test_a_pulled_model_is_adopted_and_a_node_without_history_gives_none():
+def test_a_pulled_model_is_taken_over_and_a_node_without_history_gives_none():
     old, newcomer = gossip_state(normal(LARGE), age=50), gossip_state(constant(0, LARGE), age=0)
     model, work = old.model("float32")
-    finished(work)
-    finished(newcomer.catch_up(model))
+    run_all(work)
+    run_all(newcomer.catch_up(model))
     assert np.array_equal(newcomer.x, old.x)
     assert newcomer.age == 50
     assert gossip_state(constant(0), age=0).model("float32")[0] == Model(0, None)
-    finished(newcomer.catch_up(Model(0, None)))
+    run_all(newcomer.catch_up(Model(0, None)))
 
 
-def test_of_two_adoptions_at_the_same_time_one_counts_and_is_whole():
+def test_of_two_catch_ups_at_the_same_time_one_counts_and_is_whole():
     state = gossip_state(constant(1, LARGE), age=0)
-    first = state.catch_up(Model(1000, question(constant(8, LARGE)).payload))
-    second = state.catch_up(Model(2000, question(constant(9, LARGE)).payload))
+    first = state.catch_up(Model(1000, make_request(constant(8, LARGE)).payload))
+    second = state.catch_up(Model(2000, make_request(constant(9, LARGE)).payload))
     for _ in range(5):
         next(first, None)
         next(second, None)
@@ -260,20 +260,20 @@ def test_of_two_adoptions_at_the_same_time_one_counts_and_is_whole():
 # --- lineages -----------------------------------------------------------------------------------
 
 
-def adoption(state: GossipState, value: float = 9.0) -> None:
+def catch_up(state: GossipState, value: float = 9.0) -> None:
     state.age = 0
-    finished(state.catch_up(Model(1000, question(constant(value, state.x.size)).payload)))
+    run_all(state.catch_up(Model(1000, make_request(constant(value, state.x.size)).payload)))
 
 
 def test_flows_and_deltas_of_replaced_weights_are_dropped():
     i, j = gossip_state(constant(0)), gossip_state(constant(1))
-    pending, ask = asked(i, "j", 0.0)
-    answer, _ = answered(j, ask)
+    exchange, request = initiate(i, "j", 0.0)
+    reply, _ = respond(j, request)
     lineage = i.lineage
-    adoption(i)
-    mixed, work = i.settle(pending, answer)
-    finished(work)
-    finished(i.apply(constant(5), 3, 0.1, lineage))
+    catch_up(i)
+    mixed, work = i.settle(exchange, reply)
+    run_all(work)
+    run_all(i.apply(constant(5), 3, 0.1, lineage))
     assert mixed.outcome == "replaced"
     assert np.array_equal(i.x, constant(9))
     assert (i.age, i.own_steps) == (1000, 0)
@@ -282,23 +282,24 @@ def test_flows_and_deltas_of_replaced_weights_are_dropped():
 @pytest.mark.parametrize("begun", [0, 1, 2])
 def test_work_on_weights_that_are_replaced_between_two_chunks_ends_on_the_old_ones(begun):
     state = gossip_state(constant(0, LARGE), beta=0.9)
-    pending, ask = asked(state, "j", 0.0)
-    flow, _ = answered(gossip_state(constant(4, LARGE)), ask)
+    exchange, request = initiate(state, "j", 0.0)
+    flow, _ = respond(gossip_state(constant(4, LARGE)), request)
     works = [
         state.apply(constant(5, LARGE), 3, 0.1, state.lineage),
-        iter(state.settle(pending, flow)[1] or ()),
+        iter(state.settle(exchange, flow)[1] or ()),
         iter(
-            state.on_request("k", 1, question(constant(2, LARGE)), newest_steps=0, now=0)[2] or ()
+            state.on_request("k", 1, make_request(constant(2, LARGE)), newest_steps=0, now=0)[2]
+            or ()
         ),
     ]
     for work in works:
         for _ in range(begun):
             next(work)
     old = state.x
-    adoption(state)
+    catch_up(state)
     age = state.age
     for work in works:
-        finished(work)
+        run_all(work)
     assert np.array_equal(state.x, constant(9, LARGE))
     assert state.age == age
     assert state.momentum.previous is None
@@ -310,12 +311,12 @@ def test_what_training_reads_does_not_change_while_the_model_is_mixed_and_replac
     state.momentum.drift, state.momentum.previous = constant(2), constant(0)
     state.mixes += 1
     snapshot, drift = state.snapshot("float32", 0.0), state.drift()
-    finished(snapshot.work)
+    run_all(snapshot.work)
     weights = snapshot.encoded.values()
-    answered(state, question(constant(4)))
-    adoption(state)
-    answered(state, question(constant(-4), seq=1))
-    finished(state.apply(constant(1), 1, 0.1, state.lineage))
+    respond(state, make_request(constant(4)))
+    catch_up(state)
+    respond(state, make_request(constant(-4), seq=1))
+    run_all(state.apply(constant(1), 1, 0.1, state.lineage))
     assert np.array_equal(weights, constant(0))
     assert np.array_equal(drift, constant(2))
 
@@ -324,11 +325,11 @@ def test_rolling_back_begins_a_new_lineage_and_leaves_the_good_weights_alone():
     state = gossip_state(constant(0, LARGE), beta=0.9)
     good = normal(LARGE)
     keep, lineage = good.copy(), state.lineage
-    finished(state.roll_back(good))
+    run_all(state.roll_back(good))
     assert np.array_equal(state.x, keep)
-    finished(state.apply(constant(1, LARGE), 1, 0.1, lineage))
+    run_all(state.apply(constant(1, LARGE), 1, 0.1, lineage))
     assert np.array_equal(state.x, keep)
-    finished(state.apply(constant(1, LARGE), 1, 0.1, state.lineage))
+    run_all(state.apply(constant(1, LARGE), 1, 0.1, state.lineage))
     assert np.array_equal(good, keep)
 
 
@@ -359,7 +360,7 @@ def spread_after(
     for _ in range(cycles):
         for i in rng.permutation(n):
             for _ in range(max_in_flight):
-                world.ask(int(i), int((i + rng.integers(1, n)) % n))
+                world.request(int(i), int((i + rng.integers(1, n)) % n))
         world.now += 1
         world.deliver_due()
     after = consensus_distance(np.array([m.state.x for m in world.members]))
@@ -374,7 +375,7 @@ def test_two_outstanding_exchanges_contract_at_any_delay_even_in_step(delay):
     assert after < before / 100
 
 
-def test_sixteen_outstanding_exchanges_diverge_without_the_account_of_shares():
+def test_sixteen_outstanding_exchanges_diverge_without_the_mixing_budget():
     before, after = spread_after(30, Unbounded, max_in_flight=16)
     assert after > 1000 * before
     _, bounded = spread_after(30, GossipState, max_in_flight=16)
@@ -401,7 +402,7 @@ def bias_after(speeds: np.ndarray, *, scaled: bool = False) -> float:
             world.train(int(i), np.float32(share) * (b[i] - world.members[i].state.x))
             world.work_all()
             for _ in range(2):
-                world.ask(int(i), int((i + rng.integers(1, n)) % n))
+                world.request(int(i), int((i + rng.integers(1, n)) % n))
         world.now += 1
         world.deliver_due()
     mean = np.mean([m.state.x for m in world.members], axis=0)
@@ -425,7 +426,7 @@ def test_a_snapshot_is_encoded_once_for_all_who_want_the_same_version_and_codec(
     assert second is first
     assert first.users == 2
     next(first.work)
-    finished(second.work)
+    run_all(second.work)
     assert next(first.work, "done") == "done"
     assert state.snapshot("float32", 1.0) is not first
     first.release()
@@ -434,48 +435,49 @@ def test_a_snapshot_is_encoded_once_for_all_who_want_the_same_version_and_codec(
     assert state.snapshot("int8", 2.0) is first, "what nobody reads any more is still good"
 
 
-@pytest.mark.parametrize("change", ["answer", "settle", "apply", "catch-up"])
+@pytest.mark.parametrize("change", ["reply", "settle", "apply", "catch-up"])
 def test_every_change_of_the_weights_makes_a_new_snapshot_also_between_its_chunks(change):
     state = gossip_state(constant(0, LARGE))
-    pending, ask = asked(state, "j", 0.0)
-    flow, _ = answered(gossip_state(constant(1, LARGE)), ask)
+    exchange, request = initiate(state, "j", 0.0)
+    flow, _ = respond(gossip_state(constant(1, LARGE)), request)
     before = state.snapshot("float32", 0.0)
-    finished(before.work)
+    run_all(before.work)
     if change == "catch-up":
         state.age = 0
     work = {
-        "answer": lambda: iter(
-            state.on_request("k", 1, question(constant(2, LARGE)), newest_steps=0, now=0)[2] or ()
+        "reply": lambda: iter(
+            state.on_request("k", 1, make_request(constant(2, LARGE)), newest_steps=0, now=0)[2]
+            or ()
         ),
-        "settle": lambda: iter(state.settle(pending, flow)[1] or ()),
+        "settle": lambda: iter(state.settle(exchange, flow)[1] or ()),
         "apply": lambda: state.apply(constant(3, LARGE), 1, 0.1, state.lineage),
-        "catch-up": lambda: state.catch_up(Model(1000, question(constant(4, LARGE)).payload)),
+        "catch-up": lambda: state.catch_up(Model(1000, make_request(constant(4, LARGE)).payload)),
     }[change]()
     next(work)
     during = state.snapshot("float32", 0.0)
-    finished(during.work)
+    run_all(during.work)
     assert (during is before) == (change == "catch-up"), (
         "an adoption shows nothing before it is whole"
     )
-    finished(work)
+    run_all(work)
     after = state.snapshot("float32", 0.0)
-    finished(after.work)
+    run_all(after.work)
     assert after is not during
     assert np.array_equal(before.encoded.values(), constant(0, LARGE))
     assert np.array_equal(after.encoded.values(), state.x)
 
 
-def test_an_answer_never_takes_what_our_own_exchanges_were_promised():
+def test_a_reply_never_takes_what_our_own_exchanges_were_promised():
     state = gossip_state(constant(0), mixing_weight=0.5, max_in_flight=1)
-    pending, _ = asked(state, "j", 0.0)
-    assert (pending.weight, state.can_initiate()) == (0.5, False)
-    assert answered(state, question(constant(1), seq=0))[1].weight == 0.5
-    busy, mixed = answered(state, question(constant(1), seq=1))
+    exchange, _ = initiate(state, "j", 0.0)
+    assert (exchange.weight, state.can_initiate()) == (0.5, False)
+    assert respond(state, make_request(constant(1), seq=0))[1].weight == 0.5
+    busy, mixed = respond(state, make_request(constant(1), seq=1))
     assert isinstance(busy, Busy)
     assert mixed.outcome == "busy"
-    state.open_exchanges.close(pending)
-    assert answered(state, question(constant(1), seq=1))[0] == Cancelled(1), "busy is for good"
-    assert answered(state, question(constant(1), seq=2, weight=0.125))[1].weight == 0.125
+    state.open_exchanges.close(exchange)
+    assert respond(state, make_request(constant(1), seq=1))[0] == Cancelled(1), "busy is for good"
+    assert respond(state, make_request(constant(1), seq=2, weight=0.125))[1].weight == 0.125
 
 
 def test_only_the_sole_user_of_a_snapshot_may_overwrite_it():
@@ -490,11 +492,11 @@ def test_only_the_sole_user_of_a_snapshot_may_overwrite_it():
 
 def test_resolving_is_tried_again_at_growing_pauses_of_at_most_eight_seconds_for_ever():
     state = gossip_state(constant(0))
-    pending = state.open("j", 0.0)
+    exchange = state.open("j", 0.0)
     pauses = []
     for _ in range(3000):
-        state.unanswered(pending, 100.0)
-        pauses.append(pending.next_attempt - 100.0)
+        state.unanswered(exchange, 100.0)
+        pauses.append(exchange.next_attempt - 100.0)
     assert pauses[:4] == pytest.approx([0.2, 0.4, 0.8, 1.6])
     assert pauses == sorted(pauses)
     assert pauses[-1] == 8.0

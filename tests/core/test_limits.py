@@ -1,4 +1,4 @@
-"""What is waited for, how much may move, who may ask, and how many steps a cycle takes."""
+"""Timeouts, rate limits, and the pacing of training and checkpoints."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ RATE = 1e6
 # --- round-trip times ---------------------------------------------------------------------------
 
 
-def test_patience_follows_what_is_usual_and_doubles_once_after_misses():
+def test_the_timeout_follows_what_is_usual_and_doubles_once_after_misses():
     rtt = RttEstimator()
     assert rtt.timeout_s() == 0
     for _ in range(50):
@@ -174,7 +174,7 @@ def test_any_keys_are_kept_within_the_limit_and_no_one_exceeds_burst_plus_rate(a
         assert all(count <= 4 + 2 * now for count in passed.values())
 
 
-def test_where_nobody_answers_all_who_are_said_to_live_there_share_a_few_questions():
+def test_where_nobody_answers_all_who_are_said_to_live_there_share_a_few_requests():
     unanswered = ContactBackoff(FREE_PER_ADDRESS, limit=8)
     asked = [now for now in range(120) for _ in range(50) if unanswered.allows("10.0.0.9:80", now)]
     assert asked == [0] * FREE_PER_ADDRESS + [1, 3, 7, *range(15, 120, 16)]
@@ -183,7 +183,7 @@ def test_where_nobody_answers_all_who_are_said_to_live_there_share_a_few_questio
     assert late == [True] + [False] * 15
 
 
-def test_a_word_is_worth_a_question_and_an_answer_any_number():
+def test_a_contact_allows_a_request_and_a_reply_any_number():
     unanswered = ContactBackoff(FREE_PER_ADDRESS, limit=8)
     for _ in range(FREE_PER_ADDRESS + DOUBLINGS):
         unanswered.allows("10.0.0.9:80", 0.0)

@@ -24,7 +24,7 @@ from p2pfl.core.mixing import (
     subtract_flow_step,
 )
 from p2pfl.core.parameters import CHUNK, chunks
-from tests.core.world import answered, asked, finished, gossip_state
+from tests.core.world import gossip_state, initiate, respond, run_all
 
 LARGEST = np.finfo(np.float32).max
 FRESH = {
@@ -134,9 +134,9 @@ def test_what_one_end_adds_the_other_subtracts_bit_by_bit(codec, size):
     x, y = (np.random.default_rng(seed).normal(size=size).astype(np.float32) for seed in (1, 2))
     received, came, went = encode(codec, y, rng()), FlowNorm(), FlowNorm()
     mine, theirs = np.zeros(size, np.float32), np.zeros(size, np.float32)
-    finished(added(x, received, 0.3, came))
+    run_all(added(x, received, 0.3, came))
     mine += received.values()
-    finished(subtracted(theirs, received, went))
+    run_all(subtracted(theirs, received, went))
     assert np.array_equal(mine, -theirs)
     assert went.norm == pytest.approx(np.linalg.norm(received.values()), rel=1e-4)
     assert came.norm == pytest.approx(went.norm, rel=2e-2)
@@ -148,7 +148,7 @@ def test_a_model_is_mixed_while_it_arrives_and_what_is_final_can_be_sent_back(co
     size, nbytes = 2 * CHUNK + 257, CODECS[codec].nbytes
     model = encode(codec, np.linspace(-1, 1, size, dtype=np.float32), rng())
     whole, at_once = replace(model, data=model.data.copy()), np.zeros(size, np.float32)
-    finished(added(at_once, whole, 0.5))
+    run_all(added(at_once, whole, 0.5))
 
     x, y = np.zeros(size, np.float32), np.zeros(size, np.float32)
     question, answer = (replace(model, data=np.full_like(model.data, 0xFF)) for _ in "xy")
@@ -198,7 +198,7 @@ def test_what_is_cut_stays_cut_though_the_rest_of_the_model_still_arrives():
     assert np.array_equal(x, received.values())
 
 
-def test_a_surprise_ends_the_mixing_and_is_told() -> None:
+def test_an_exception_ends_the_mixing_and_is_told() -> None:
     received, told = encode("float32", np.ones(4, np.float32), rng()), list[object]()
 
     def broken(_: slice) -> bool:
@@ -214,10 +214,10 @@ def test_a_surprise_ends_the_mixing_and_is_told() -> None:
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_where_we_hold_no_number_nothing_flows_and_the_asker_stays_whole(codec):
+def test_where_we_hold_no_number_nothing_flows_and_the_initiator_stays_whole(codec):
     x = np.array([np.nan, np.inf, -np.inf, 1.0], np.float32)
     received, norm = encode(codec, np.full(4, 2.0, np.float32), rng()), FlowNorm()
-    finished(added(x, received, 0.5, norm))
+    run_all(added(x, received, 0.5, norm))
     assert CODECS[codec].finite(received.data)
     assert np.allclose(received.values(), [0, 0, 0, 0.5])
     assert norm.norm == pytest.approx(0.5)
@@ -235,16 +235,16 @@ def test_where_we_hold_no_number_nothing_flows_and_the_asker_stays_whole(codec):
 def test_a_flow_between_huge_models_is_finite_and_warns_nobody(codec, values, weight):
     x = np.array(values, np.float32)
     received = encode(codec, x[::-1].copy(), rng())
-    finished(added(x, received, weight))
+    run_all(added(x, received, weight))
     assert CODECS[codec].finite(received.data)
-    finished(subtracted(x[::-1].copy(), received))
+    run_all(subtracted(x[::-1].copy(), received))
 
 
 # --- the budget (invariant 5) -------------------------------------------------------------------
 
 
 @given(st.lists(st.tuples(st.sampled_from(["ask", "answer", "settle"]), st.floats(0, 1))))
-def test_what_is_left_of_a_model_always_covers_what_is_set_aside(happenings):
+def test_what_is_left_of_a_model_always_covers_what_is_reserved(happenings):
     """kappa >= Q after any sequence of questions, answers and settlements."""
     budget, promised, left = MixingBudget(0.5), [], 1.0
     for what, fraction in happenings:
@@ -292,10 +292,10 @@ def test_one_random_exchange_contracts_as_in_section_7_invariant_2(c):
     before, after = consensus_distance(models) ** 2, []
     for i, j in itertools.permutations(range(n), 2):
         asker, answerer = (gossip_state(models[k], mixing_weight=c) for k in (i, j))
-        pending, ask = asked(asker, "j", now=0.0)
-        answer, mixed = answered(answerer, ask)
+        pending, ask = initiate(asker, "j", now=0.0)
+        answer, mixed = respond(answerer, ask)
         assert mixed.weight == c
-        finished(asker.settle(pending, answer)[1])
+        run_all(asker.settle(pending, answer)[1])
         mixed_models = models.copy()
         mixed_models[i], mixed_models[j] = asker.x, answerer.x
         after.append(consensus_distance(mixed_models) ** 2)

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.core.momentum import QuasiGlobalMomentum
-from tests.core.world import finished, gossip_state
+from tests.core.world import gossip_state, run_all
 
 ETA = 0.05
 TARGET = np.array([3.0, -1.0, 0.5, 8.0])
@@ -67,7 +67,7 @@ def local_steps(x: np.ndarray, steps: int, drift: np.ndarray | None) -> np.ndarr
 def test_momentum_is_section_3_step_by_step(beta, cycles):
     state = gossip_state(np.ones(4), beta=beta)
     twin = Twin(state.x, beta)
-    finished(state.apply(np.zeros(4, np.float32), 1, ETA, state.lineage))
+    run_all(state.apply(np.zeros(4, np.float32), 1, ETA, state.lineage))
     twin.x_previous = list(twin.x)
     for steps, mixed in cycles:
         if mixed:
@@ -77,7 +77,7 @@ def test_momentum_is_section_3_step_by_step(beta, cycles):
             twin.x = [a + float(f) for a, f in zip(twin.x, flow, strict=True)]
             twin.exchanges_since_last_cycle += 1
         delta = local_steps(state.x, steps, state.drift())
-        finished(state.apply(delta, steps, ETA, state.lineage))
+        run_all(state.apply(delta, steps, ETA, state.lineage))
         twin.cycle(steps)
         assert np.allclose(state.x, twin.x, rtol=1e-3, atol=1e-4)
         if state.momentum.drift is not None:
@@ -87,10 +87,10 @@ def test_momentum_is_section_3_step_by_step(beta, cycles):
 def test_momentum_carries_on_in_the_direction_the_swarm_moved():
     momentum = QuasiGlobalMomentum(0.5)
     x = np.zeros(3, np.float32)
-    finished(momentum.learn(x, 0.1, 2, mixed=True))
+    run_all(momentum.learn(x, 0.1, 2, mixed=True))
     assert momentum.gated(True) is None, "one point is no movement"
     x -= np.float32(0.4)
-    finished(momentum.learn(x, 0.1, 2, mixed=True))
+    run_all(momentum.learn(x, 0.1, 2, mixed=True))
     drift = momentum.gated(True)
     assert drift is not None
     # beta m = 0.5 x 0.5 x 0.4 / (0.1 x 2)
@@ -102,7 +102,7 @@ def test_the_gate_is_closed_without_an_exchange_and_what_was_learnt_is_kept():
         0.5, drift=np.ones(2, np.float32), previous=np.zeros(2, np.float32)
     )
     assert momentum.gated(False) is None
-    finished(momentum.learn(np.full(2, 7, np.float32), 0.1, 1, mixed=False))
+    run_all(momentum.learn(np.full(2, 7, np.float32), 0.1, 1, mixed=False))
     assert np.array_equal(momentum.drift, np.ones(2)), "local movement alone teaches nothing"
     assert np.array_equal(momentum.previous, np.full(2, 7)), (
         "and is not taken for the swarm's later"
@@ -116,7 +116,7 @@ def test_an_exchange_during_a_cycle_opens_the_gate_of_the_next_one_only():
     for mixes_while_training in (0, 3, 0, 0, 1, 1, 0):
         used.append(state.drift() is not None)
         state.mixes += mixes_while_training
-        finished(state.apply(np.zeros(2, np.float32), 1, 0.1, state.lineage))
+        run_all(state.apply(np.zeros(2, np.float32), 1, 0.1, state.lineage))
     assert used == [False, False, True, False, False, True, True]
 
 
@@ -124,7 +124,7 @@ def test_a_learning_rate_that_ran_down_to_zero_teaches_nothing_and_breaks_nothin
     momentum = QuasiGlobalMomentum(
         0.9, drift=np.ones(2, np.float32), previous=np.zeros(2, np.float32)
     )
-    finished(momentum.learn(np.ones(2, np.float32), 0.0, 5, mixed=True))
+    run_all(momentum.learn(np.ones(2, np.float32), 0.0, 5, mixed=True))
     assert np.array_equal(momentum.drift, np.ones(2))
     assert np.array_equal(momentum.previous, np.ones(2))
 
@@ -140,15 +140,15 @@ def test_what_a_worker_was_given_cannot_be_written_and_outlives_a_reset():
     momentum.reset()
     assert momentum.gated(True) is None
     for _ in range(3):
-        finished(momentum.learn(np.ones(3, np.float32), 0.1, 1, mixed=True))
+        run_all(momentum.learn(np.ones(3, np.float32), 0.1, 1, mixed=True))
     assert np.array_equal(given_away, [0, 1, 2])
 
 
 def test_a_jump_is_learnt_only_as_far_as_training_goes() -> None:
     """Whoever comes back from an absence must not be followed with acceleration."""
     momentum, x = QuasiGlobalMomentum(0.9), np.zeros(4, np.float32)
-    finished(momentum.learn(x, 0.1, 1, mixed=True, update_norm=0.5))
+    run_all(momentum.learn(x, 0.1, 1, mixed=True, update_norm=0.5))
     x += np.float32(100)
-    finished(momentum.learn(x, 0.1, 1, mixed=True, update_norm=0.5))
+    run_all(momentum.learn(x, 0.1, 1, mixed=True, update_norm=0.5))
     assert momentum.drift is not None
     assert np.linalg.norm(momentum.drift) == pytest.approx(0.9 * 0.1 * 2 * 0.5 / 0.1, rel=1e-5)

@@ -90,7 +90,7 @@ def test_everything_below_the_floor_is_closed_and_the_floor_never_falls(moves):
 # --- the answerer -------------------------------------------------------------------------------
 
 
-def test_an_answer_is_kept_until_the_asker_says_it_has_finished_with_it():
+def test_a_reply_is_kept_until_the_initiator_says_it_has_finished_with_it():
     box = inbox()
     box.acknowledged("a", 1, 0)
     kept = box.keep("a", 1, flow(5), now=0.0)
@@ -106,7 +106,7 @@ def test_an_answer_is_kept_until_the_asker_says_it_has_finished_with_it():
     assert box.is_finished("a", 5), "a late packet does not lower the floor"
 
 
-def test_a_restarted_asker_forgets_and_its_earlier_life_is_refused():
+def test_a_restarted_initiator_forgets_and_its_earlier_incarnation_is_refused():
     box = inbox()
     box.acknowledged("a", 1, 4)
     box.keep("a", 1, flow(7), now=0.0)
@@ -119,7 +119,7 @@ def test_a_restarted_asker_forgets_and_its_earlier_life_is_refused():
     assert not box.acknowledged("a", 1, 9), "housekeeping does not forget which life is over"
 
 
-def test_strangers_push_out_idle_askers_but_never_a_kept_answer():
+def test_strangers_push_out_idle_initiators_but_never_a_kept_reply():
     box = inbox(askers=3)
     box.acknowledged("idle", 1, 5)
     box.keep("busy", 1, flow(0), now=0.0)
@@ -129,7 +129,7 @@ def test_strangers_push_out_idle_askers_but_never_a_kept_answer():
     assert not box.is_finished("idle", 0), "an idle asker was forgotten"
 
 
-def test_one_asker_cannot_make_us_keep_endlessly_many_answers():
+def test_one_initiator_cannot_make_us_keep_endlessly_many_answers():
     box, kept = inbox(), 0
     while box.has_place("a") and kept < 10_000:
         box.keep("a", 1, Cancelled(kept), now=0.0)
@@ -145,7 +145,7 @@ def test_one_asker_cannot_make_us_keep_endlessly_many_answers():
     st.floats(0, 4 * HORIZON_S),
     st.floats(0.9, 1.1),
 )
-def test_the_answerer_forgets_later_than_the_asker_even_if_its_clock_is_a_tenth_off(
+def test_the_responder_forgets_later_than_the_initiator_even_if_its_clock_is_a_tenth_off(
     way_s, patience_s, asked_s, pace
 ):
     asker, answerer = outbox(), inbox()

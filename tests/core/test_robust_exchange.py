@@ -1,4 +1,4 @@
-"""An exchange in robust mode: the gate, the agreed clip, models that wait to be judged, rescue."""
+"""Exchanges in robust mode: the distance filter, clipping, aggregation and resync."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from p2pfl.config import RobustConfig
 from p2pfl.core.codecs import CODECS, encode
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.messages import Busy, CatchUp, CaughtUp, Flow, Model, ModelReply, Reason, Refused
-from tests.core.world import answered, asked, finished, gossip_state, question
+from tests.core.world import gossip_state, initiate, make_request, respond, run_all
 
 CLIP = RobustConfig()
 MEDIAN = RobustConfig(rule="median", window=4)
@@ -40,9 +40,9 @@ def sound(payload: np.ndarray):
 def test_a_model_out_of_reach_is_refused_and_changes_nothing():
     x = model()
     state = robust(x)
-    answer, mixed = answered(state, question(near(x, 0.31 * np.linalg.norm(x))))
-    assert isinstance(answer, Refused)
-    assert answer.reason is Reason.DISTANCE
+    reply, mixed = respond(state, make_request(near(x, 0.31 * np.linalg.norm(x))))
+    assert isinstance(reply, Refused)
+    assert reply.reason is Reason.DISTANCE
     assert mixed.outcome == "rejected: distance"
     size = np.linalg.norm(x)
     assert (mixed.distance, mixed.reach) == pytest.approx((0.31 * size, 0.3 * size), rel=1e-3)
@@ -52,10 +52,10 @@ def test_a_model_out_of_reach_is_refused_and_changes_nothing():
 def test_a_refused_exchange_never_takes_effect_later():
     x = model()
     state = robust(x)
-    ask = question(-x)
-    answered(state, ask)
+    request = make_request(-x)
+    respond(state, request)
     state.x = -x
-    again, _ = answered(state, ask)
+    again, _ = respond(state, request)
     assert type(again).__name__ == "Cancelled"
     assert (state.x == -x).all()
 
@@ -65,14 +65,14 @@ def test_what_flows_is_at_most_the_weight_times_the_agreed_clip_and_keeps_the_su
     x = model()
     state = robust(x)
     v = near(x, 0.2 * np.linalg.norm(x))
-    ask = replace(question(v, codec=codec, weight=0.5), clip=0.05)
-    sent = ask.payload.values().copy()
-    answer, mixed = answered(state, ask)
-    assert isinstance(answer, Flow)
-    flow = answer.payload.values()
+    request = replace(make_request(v, codec=codec, weight=0.5), clip=0.05)
+    sent = request.payload.values().copy()
+    reply, mixed = respond(state, request)
+    assert isinstance(reply, Flow)
+    flow = reply.payload.values()
     assert np.linalg.norm(flow) <= 1.06 * 0.5 * 0.05
     assert np.allclose(state.x - x, flow, atol=1e-6)
-    assert answer.weight == pytest.approx(0.5 * 0.05 / np.linalg.norm(sent - x), rel=1e-3)
+    assert reply.weight == pytest.approx(0.5 * 0.05 / np.linalg.norm(sent - x), rel=1e-3)
     assert mixed.norm is not None
     distance = mixed.norm.norm / mixed.weight
     assert distance == pytest.approx(np.linalg.norm(sent - x), rel=0.01)
@@ -87,10 +87,10 @@ def test_two_honest_members_keep_their_sum_whatever_clips_they_have(seed, share)
         for number in range(5):
             state.distances.record_peer(f"p{first + number}", 0.01 * (1 + number + seed % 7), 900)
     before = i.x.astype(np.float64) + j.x
-    pending, ask = asked(i, "j", 0.0)
-    answer, _ = answered(j, ask, peer="i")
-    mixed, work = i.settle(pending, answer)
-    finished(work)
+    exchange, request = initiate(i, "j", 0.0)
+    reply, _ = respond(j, request, peer="i")
+    mixed, work = i.settle(exchange, reply)
+    run_all(work)
     assert mixed.outcome == "flow"
     assert np.allclose(i.x.astype(np.float64) + j.x, before, atol=1e-5)
 
@@ -98,85 +98,85 @@ def test_two_honest_members_keep_their_sum_whatever_clips_they_have(seed, share)
 def test_a_flow_larger_than_what_was_agreed_is_rejected():
     x = model()
     i = robust(x)
-    pending, ask = asked(i, "j", 0.0)
-    assert ask.clip == pytest.approx(0.03 * np.linalg.norm(x), rel=1e-4)
-    honest = near(np.zeros_like(x), 0.99 * pending.weight * ask.clip)
-    lie = near(np.zeros_like(x), 1.2 * pending.weight * ask.clip)
-    mixed, work = i.settle(pending, Flow(pending.seq, 1000, 0.5, 0.0, sound(lie)))
-    finished(work)
+    exchange, request = initiate(i, "j", 0.0)
+    assert request.clip == pytest.approx(0.03 * np.linalg.norm(x), rel=1e-4)
+    honest = near(np.zeros_like(x), 0.99 * exchange.weight * request.clip)
+    lie = near(np.zeros_like(x), 1.2 * exchange.weight * request.clip)
+    mixed, work = i.settle(exchange, Flow(exchange.seq, 1000, 0.5, 0.0, sound(lie)))
+    run_all(work)
     assert mixed.outcome == "rejected: clip"
     assert (mixed.distance, mixed.reach) == pytest.approx(
-        (1.2 * ask.clip, 1.05 * ask.clip), rel=1e-3
+        (1.2 * request.clip, 1.05 * request.clip), rel=1e-3
     )
     assert (i.x == x).all()
-    pending, _ = asked(i, "j", 0.0)
-    mixed, work = i.settle(pending, Flow(pending.seq, 1000, 0.5, 0.0, sound(honest)))
-    finished(work)
+    exchange, _ = initiate(i, "j", 0.0)
+    mixed, work = i.settle(exchange, Flow(exchange.seq, 1000, 0.5, 0.0, sound(honest)))
+    run_all(work)
     assert mixed.outcome == "flow"
 
 
 @pytest.mark.parametrize(
-    "answer",
+    "reply",
     [
         CatchUp(0, 2**53, sound(model(9))),
         CaughtUp(0),
         ModelReply(0, 5, 5, sound(model())),
     ],
 )
-def test_nothing_is_adopted_and_nothing_judged_because_one_answer_says_so(answer):
+def test_nothing_is_taken_over_and_nothing_aggregated_because_one_reply_says_so(reply):
     x = model()
     i = robust(x)
-    pending, _ = asked(i, "j", 0.0)
-    mixed, work = i.settle(pending, replace(answer, seq=pending.seq))
-    finished(work)
+    exchange, _ = initiate(i, "j", 0.0)
+    mixed, work = i.settle(exchange, replace(reply, seq=exchange.seq))
+    run_all(work)
     assert mixed.outcome == "ignored"
     assert (i.x == x).all()
     assert len(i.open_exchanges) == 0
 
 
-def test_a_huge_age_makes_nobody_adopt_and_nobody_old():
+def test_a_huge_age_makes_nobody_catch_up_and_nobody_old():
     x = model()
     j = robust(x, age=1000)
     for number in range(9):
         j.distances.record_peer(f"p{number}", 0.5, 1000 + number)
-    answer, _ = answered(j, replace(question(near(x, 0.1)), age=2**53))
-    assert isinstance(answer, Flow)
+    reply, _ = respond(j, replace(make_request(near(x, 0.1)), age=2**53))
+    assert isinstance(reply, Flow)
     assert j.age == 1004
 
 
 def test_who_has_no_history_neither_mixes_nor_is_mixed():
     x = model()
-    assert isinstance(answered(robust(x, age=0), question(x))[0], Busy)
-    assert isinstance(answered(robust(x), question(x, age=0))[0], Busy)
+    assert isinstance(respond(robust(x, age=0), make_request(x))[0], Busy)
+    assert isinstance(respond(robust(x), make_request(x, age=0))[0], Busy)
 
 
-def test_refused_by_several_in_a_row_a_node_needs_rescue_and_the_median_rescues_it():
+def test_refused_by_several_in_a_row_a_node_needs_resync_and_the_median_resyncs_it():
     i = robust(model(5.0))
     for peer in "abc":
-        pending, _ = asked(i, peer, 0.0)
-        i.settle(pending, Refused(Reason.DISTANCE, ""))
+        exchange, _ = initiate(i, peer, 0.0)
+        i.settle(exchange, Refused(Reason.DISTANCE, ""))
     assert i.distances.needs_resync()
     truth = model(seed=7)
     models = [Model(500 + n, sound(near(truth, 0.01, n))) for n in range(3)]
     lies = [Model(2**53, sound(-50 * truth)), Model(2**53, sound(99 * truth)), Model(0, None)]
-    finished(i.catch_up_with_median([*models, *lies]))
+    run_all(i.catch_up_with_median([*models, *lies]))
     assert not i.distances.needs_resync()
     assert np.linalg.norm(i.x - truth) < 0.05
     assert i.age == 502
 
 
-def test_models_wait_to_be_judged_each_once_and_only_the_newest_of_a_peer():
+def test_models_wait_to_be_aggregated_each_once_and_only_the_newest_of_a_peer():
     x = model()
     j = robust(x, MEDIAN)
     for seq, peer in enumerate(["a", "a", "b"]):
-        answer, mixed = answered(j, question(near(x, 0.1, seq), seq=seq), peer=peer)
-        assert isinstance(answer, ModelReply)
+        reply, mixed = respond(j, make_request(near(x, 0.1, seq), seq=seq), peer=peer)
+        assert isinstance(reply, ModelReply)
         assert mixed.outcome == "swap"
-        assert (answer.payload.values() == x).all()
+        assert (reply.payload.values() == x).all()
         assert (j.x == x).all()
         assert j.robust.take_window(9) is None
-    pending, _ = asked(j, "c", 0.0)
-    j.settle(pending, ModelReply(pending.seq, 1000, 5, sound(near(x, 0.1, 9))))
+    exchange, _ = initiate(j, "c", 0.0)
+    j.settle(exchange, ModelReply(exchange.seq, 1000, 5, sound(near(x, 0.1, 9))))
     arrived = j.robust.take_window(9)
     assert arrived is not None
     assert list(arrived) == ["a", "b", "c"]
@@ -187,19 +187,19 @@ def test_models_wait_to_be_judged_each_once_and_only_the_newest_of_a_peer():
 def test_in_a_small_swarm_no_more_models_are_waited_for_than_there_are_neighbours():
     x = model()
     j = robust(x, MEDIAN)
-    answered(j, question(near(x, 0.1), seq=0), peer="a")
+    respond(j, make_request(near(x, 0.1), seq=0), peer="a")
     assert j.robust.take_window(1) is None  # of one other's model and our own, one could decide
-    answered(j, question(near(x, 0.1), seq=1), peer="b")
+    respond(j, make_request(near(x, 0.1), seq=1), peer="b")
     assert j.robust.take_window(3) is None
     assert set(j.robust.take_window(2) or ()) == {"a", "b"}
 
 
-def test_a_broken_model_is_not_even_judged():
+def test_a_broken_model_is_not_even_aggregated():
     x = model()
     j = robust(x, MEDIAN)
-    answer, mixed = answered(j, question(1e6 * x))
-    assert isinstance(answer, Refused)
-    assert answer.reason is Reason.NORM
+    reply, mixed = respond(j, make_request(1e6 * x))
+    assert isinstance(reply, Refused)
+    assert reply.reason is Reason.NORM
     assert mixed.outcome == "rejected: norm"
     assert j.robust.window == {}
 
@@ -211,20 +211,20 @@ def test_a_broken_model_is_not_even_judged():
 def test_a_broken_model_is_stopped_before_it_ruins_the_other_and_the_sum_is_kept(codec):
     x = model(1.0)
     j = gossip_state(x)
-    answer, mixed = answered(j, question(model(1e3, seed=3), codec=codec))
-    assert isinstance(answer, Flow)
+    reply, mixed = respond(j, make_request(model(1e3, seed=3), codec=codec))
+    assert isinstance(reply, Flow)
     assert mixed.norm is not None
     assert mixed.norm.is_cut
     assert (j.x == x).all()
-    assert (answer.payload.values() == 0).all()
+    assert (reply.payload.values() == 0).all()
 
 
 def test_a_broken_flow_is_not_subtracted():
     x = model(1.0)
     i = gossip_state(x)
-    pending, _ = asked(i, "j", 0.0)
-    mixed, work = i.settle(pending, Flow(pending.seq, 1000, 0.5, 0.0, sound(model(1e3))))
-    finished(work)
+    exchange, _ = initiate(i, "j", 0.0)
+    mixed, work = i.settle(exchange, Flow(exchange.seq, 1000, 0.5, 0.0, sound(model(1e3))))
+    run_all(work)
     assert mixed.norm is not None
     assert mixed.norm.is_cut
     assert (i.x == x).all()

@@ -358,14 +358,16 @@ def test_another_version_is_told_what_was_expected(version):
         (lambda h: h[2].__setitem__(12, [h[2][12][0]] * 17), "packet.revocations is"),
         (lambda h: h[2].__setitem__(12, [7]), "packet.revocations is 7, expected 3 fields"),
         (lambda h: h[2][12][0].__setitem__(0, ""), "packet.revocations.node is '', expected"),
-        (lambda h: h[2][12][0].__setitem__(1, -1), "packet.revocations.at is -1, expected an integer"),
+        (lambda h: h[2][12][0].__setitem__(1, -1),
+         "packet.revocations.at is -1, expected an integer"),
         (lambda h: h[2][12][0].__setitem__(2, b"a" * 96), "packet.revocations.proof is b'aaa"),
         (lambda h: h[2][10][0].__setitem__(1, ["é" * 65]), "packet.rumours.addresses is 'ééé"),
         (lambda h: h.__setitem__(5, h[5] * 10), "packet.statuses is"),
         (lambda h: h[5][0].pop(), "packet.statuses is ['ffffffff', 3, 9, "),
         (lambda h: h[5][0].__setitem__(0, ""), "packet.statuses.node is '', expected"),
         (lambda h: h[5][0].__setitem__(3, -0.5), "packet.statuses.ago_s is -0.5, expected a"),
-        (lambda h: h[5][0].__setitem__(4, "x"), "packet.statuses.values is 'x', expected at most 2048"),
+        (lambda h: h[5][0].__setitem__(4, "x"),
+         "packet.statuses.values is 'x', expected at most 2048"),
         (lambda h: h[5][0].__setitem__(4, b"x" * 2049), "packet.statuses.values is b'xxx"),
         (lambda h: h[3].append(1), "queryoutcome is [7, 1], expected 1 fields"),
         (lambda h: h[3].__setitem__(0, None), "queryoutcome.seq is None, expected an integer"),
@@ -584,7 +586,7 @@ def test_a_header_that_claims_a_payload_of_2_to_the_60_values_allocates_nothing(
 # --- who mixes with whom ------------------------------------------------------------------------
 
 
-def test_another_run_or_layout_is_told_and_what_is_not_known_is_no_mismatch():
+def test_another_swarm_or_layout_is_told_and_what_is_not_known_is_no_mismatch():
     ours = ("digits", "0" * 16)
     assert mismatch(*ours, *ours) is None
     assert mismatch(*ours, None, None) is None

@@ -28,7 +28,7 @@ Effect = tuple[str, int, int]
 """One exchange: (asker, incarnation, seq)."""
 
 
-def finished(work: Iterable[object] | None) -> None:
+def run_all(work: Iterable[object] | None) -> None:
     """Drive arithmetic to its end."""
     for _ in work or ():
         pass
@@ -68,7 +68,7 @@ def gossip_state(
     )
 
 
-def question(
+def make_request(
     x: Vector, *, seq: int = 0, age: int = 1000, codec: str = "float32", weight: float = 1.0
 ) -> Exchange:
     """An exchange asked by a stranger whose model is `x`: (d,)."""
@@ -76,22 +76,22 @@ def question(
     return Exchange(seq, age, 0, 1, 0.0, 0.0, weight, payload)
 
 
-def answered(
+def respond(
     state: GossipState, ask: Exchange, *, peer: str = "aa", incarnation: int = 1, now: float = 0.0
 ) -> tuple[Reply, MixResult]:
     """The answer to a question, its arithmetic done."""
     answer, mixed, mixing = state.on_request(peer, incarnation, ask, newest_steps=0, now=now)
-    finished(mixing)
+    run_all(mixing)
     return answer, mixed
 
 
-def asked(
+def initiate(
     state: GossipState, peer: str, now: float, codec: str = "float32"
 ) -> tuple[OpenExchange, Exchange]:
     """A question on its way: its payload is in memory of its own."""
     pending = state.open(peer, now)
     snapshot = state.snapshot(codec, now)
-    finished(snapshot.work)
+    run_all(snapshot.work)
     ask = copied(state.build_request(pending, snapshot, now))
     snapshot.release()
     assert isinstance(ask, Exchange)
@@ -192,7 +192,7 @@ class World:
         asker = self.members[i]
         if not asker.state.can_initiate():
             return False
-        pending, ask = asked(asker.state, self.members[j].name, self.now, self.codec)
+        pending, ask = initiate(asker.state, self.members[j].name, self.now, self.codec)
         self._send_question(asker, j, pending, ask)
         return True
 

@@ -37,6 +37,7 @@ from p2pfl.sim.host import SimSigner
 from p2pfl.sim.loop import VirtualLoop, run
 from p2pfl.sim.network import MemoryDiscovery, MemoryTransport, Network
 
+NAMES = ["a1", "b2", "c3", "d4", "e5", "f6"]
 FAST = {"cycle_min_s": 0.1}
 """Training as fast as real nodes do it, for tests that count or time cycles."""
 SLOW = {"cycle_min_s": 0.5}
@@ -174,11 +175,21 @@ class Swarm:
         self._tasks[name] = self._group.create_task(self._live(name, node), name=name)
         return node
 
+    def start_averaging(self, name: str, model: Vector, **options: Any) -> Node:
+        """Start a node that resumes from a trained `model` and only averages."""
+        saved = Checkpoint(model.copy(), None, None, 1000, 1000, 10)
+        train = {"momentum": 0.0} | options.pop("train", {})
+        return self.start(name, Quadratic(model, 0.0), saved=saved, train=train, **options)
+
+    def start_all(self, count: int, learner: Any, **options: Any) -> list[Node]:
+        """Start `count` equal nodes, named a1, b2, ..."""
+        return [self.start(name, learner, **options) for name in NAMES[:count]]
+
     async def _live(self, name: str, node: Node) -> None:
         self.ended[name] = await node.run()
 
     async def stop(self, name: str) -> None:
-        """Ctrl-C: cancel the node and wait for its farewell."""
+        """Ctrl-C: cancel the node and wait for its shutdown."""
         task = self._tasks.pop(name)
         task.cancel()
         with suppress(asyncio.CancelledError):

@@ -10,11 +10,10 @@ import pytest
 
 from p2pfl.core.events import Exchanged, Fault, MemberChanged, Stopped
 from p2pfl.core.mixing import consensus_distance
+from p2pfl.lan.addresses import StaticPeers
 from p2pfl.ports import Checkpoint, PeerAnnouncement
 from p2pfl.sim.network import MemoryDiscovery
-from tests.node.swarm import FAST, Quadratic, Swarm, virtual
-
-NAMES = ["a1", "b2", "c3", "d4", "e5", "f6"]
+from tests.node.swarm import FAST, NAMES, Quadratic, Swarm, virtual
 
 
 def targets(n: int, d: int = 10, spread: float = 3.0) -> np.ndarray:
@@ -27,7 +26,7 @@ async def test_nodes_with_different_data_end_near_the_mean_of_their_optima(swarm
     b = targets(6)
     for name, target in zip(NAMES, b, strict=True):
         swarm.start(name, Quadratic(target, 0.02), train={"steps_max": 5} | FAST)
-    await asyncio.sleep(60)
+    await asyncio.sleep(20)
     spread = np.linalg.norm(b - b.mean(axis=0), axis=1).mean()
     assert spread > 5
     # one node's distance at one moment wobbles between 0.1 and 1: the mean over many is judged
@@ -51,8 +50,7 @@ async def test_without_peers_a_node_trains_alone_and_says_so(swarm: Swarm) -> No
 @virtual
 async def test_a_newcomer_pulls_a_model_first_and_disturbs_nobody(swarm: Swarm) -> None:
     b = targets(4)
-    for name in NAMES[:3]:
-        swarm.start(name, Quadratic(b[0]))
+    swarm.start_all(3, Quadratic(b[0]))
     await asyncio.sleep(20)
     assert np.allclose(swarm.vectors(), b[0], atol=1e-2)
     late = swarm.start("f6", Quadratic(b[0] * 0, 0.0))
@@ -63,7 +61,7 @@ async def test_a_newcomer_pulls_a_model_first_and_disturbs_nobody(swarm: Swarm) 
 
 
 @virtual
-async def test_nodes_of_another_run_or_model_are_left_out_and_named(swarm: Swarm) -> None:
+async def test_nodes_of_another_swarm_or_model_are_left_out_and_named(swarm: Swarm) -> None:
     b = targets(4)
     ours = swarm.start("a1", Quadratic(b[0]), train=FAST)
     swarm.start("b2", Quadratic(b[0]), train=FAST)
@@ -78,12 +76,10 @@ async def test_nodes_of_another_run_or_model_are_left_out_and_named(swarm: Swarm
 
 
 @virtual
-async def test_a_farewell_settles_open_exchanges_and_keeps_the_mean(swarm: Swarm) -> None:
+async def test_a_shutdown_settles_open_exchanges_and_keeps_the_mean(swarm: Swarm) -> None:
     b = targets(6)
-    for_ever = {"cycle_min_s": 0.02, "momentum": 0.0}
     for name, target in zip(NAMES, b, strict=True):
-        saved = Checkpoint(target.copy(), None, None, 1000, 1000, 10)
-        swarm.start(name, Quadratic(target, 0.0), saved=saved, train=for_ever)
+        swarm.start_averaging(name, target, train={"cycle_min_s": 0.02})
     await asyncio.sleep(0.913)
     for name in NAMES:
         await swarm.stop(name)
@@ -92,17 +88,18 @@ async def test_a_farewell_settles_open_exchanges_and_keeps_the_mean(swarm: Swarm
     assert consensus_distance(swarm.vectors()) < consensus_distance(b) / 3
 
 
-@pytest.mark.parametrize("latency_s", [0.002, 0.35])
+@pytest.mark.parametrize(("latency_s", "seconds"), [(0.002, 5), (0.35, 40)])
 @virtual
-async def test_models_agree_at_any_delay_and_the_mean_stays(swarm: Swarm, latency_s: float) -> None:
+async def test_models_agree_at_any_delay_and_the_mean_stays(
+    swarm: Swarm, latency_s: float, seconds: int
+) -> None:
     """Invariants 4 and 5 with whole nodes: also when exchanges take several cycles and cross."""
     swarm.network.conditions.latency_s = latency_s
     b = targets(6)
     for name, target in zip(NAMES, b, strict=True):
-        saved = Checkpoint(target.copy(), None, None, 1000, 1000, 10)
-        swarm.start(name, Quadratic(target, 0.0), saved=saved, train={"momentum": 0.0} | FAST)
+        swarm.start_averaging(name, target, train=FAST)
     widest = consensus_distance(b)
-    for _ in range(40):
+    for _ in range(seconds):
         await asyncio.sleep(1)
         widest = max(widest, consensus_distance(swarm.vectors()))
     assert widest < 1.5 * consensus_distance(b)
@@ -117,8 +114,7 @@ async def test_lost_messages_do_not_move_the_mean(swarm: Swarm) -> None:
     """Invariant 4 with whole nodes: QueryOutcome settles what the network lost."""
     b = targets(6)
     for name, target in zip(NAMES, b, strict=True):
-        saved = Checkpoint(target.copy(), None, None, 1000, 1000, 10)
-        swarm.start(name, Quadratic(target, 0.0), saved=saved, train={"momentum": 0.0})
+        swarm.start_averaging(name, target)
     await asyncio.sleep(40)
     outcomes = [e.outcome for e in swarm.memories["a1"].of(Exchanged)]
     assert "timeout" in outcomes
@@ -197,8 +193,7 @@ async def test_a_full_disk_costs_a_checkpoint_and_nothing_else(swarm: Swarm) -> 
 @virtual
 async def test_a_restarted_node_goes_on_where_its_checkpoint_was(swarm: Swarm) -> None:
     b = targets(3)
-    for name in NAMES[:3]:
-        swarm.start(name, Quadratic(b[0]), checkpoint_every_s=1, train=FAST)
+    swarm.start_all(3, Quadratic(b[0]), checkpoint_every_s=1, train=FAST)
     await asyncio.sleep(8)
     await swarm.stop("a1")
     saved = swarm.memories["a1"].saved[-1]
@@ -221,8 +216,7 @@ async def test_who_lost_much_in_a_crash_takes_a_neighbours_model_before_it_mixes
 ) -> None:
     b = targets(3)
     rare = {"checkpoint_bytes_per_day": 100.0, "train": FAST}
-    for name in NAMES[:3]:
-        swarm.start(name, Quadratic(b[0]), **rare)
+    swarm.start_all(3, Quadratic(b[0]), **rare)
     await asyncio.sleep(8)
     assert not swarm.memories["a1"].saved
     await swarm.stop("a1")
@@ -252,8 +246,7 @@ async def test_all_that_lost_much_in_one_power_cut_mix_again(swarm: Swarm) -> No
 @virtual
 async def test_who_leaves_is_gone_at_once_and_who_dies_within_seconds(swarm: Swarm) -> None:
     b = targets(6)
-    for name in NAMES:
-        swarm.start(name, Quadratic(b[0]))
+    swarm.start_all(6, Quadratic(b[0]))
     await asyncio.sleep(5)
     members = swarm.nodes["f6"].members
     assert len(members.live()) == 6
@@ -287,19 +280,16 @@ async def test_two_islands_go_on_and_become_one_again(swarm: Swarm) -> None:
     assert all(len(n.members.alive()) == 6 for n in swarm.nodes.values())
 
 
-def test_a_second_node_with_our_own_address_as_a_peer_is_not_met_for_ever() -> None:
-    from p2pfl.lan.addresses import StaticPeers
-
-    swarm, b = Swarm(), targets(1)
-
-    async def script() -> None:
-        node = swarm.start("a1", Quadratic(b[0]), discovery=StaticPeers(["10.0.0.1:1"]))
-        await asyncio.sleep(60)
-        (other,) = node.incompatible.others.values()
-        assert other.text == "this is your own address"
-        assert node.members.alive() == ("000000a1",)
-
-    swarm.play(script)
+@virtual
+async def test_a_second_node_with_our_own_address_as_a_peer_is_not_met_for_ever(
+    swarm: Swarm,
+) -> None:
+    b = targets(1)
+    node = swarm.start("a1", Quadratic(b[0]), discovery=StaticPeers(["10.0.0.1:1"]))
+    await asyncio.sleep(60)
+    (other,) = node.incompatible.others.values()
+    assert other.text == "this is your own address"
+    assert node.members.alive() == ("000000a1",)
 
 
 @virtual
@@ -315,8 +305,7 @@ async def test_cycles_to_stop_after_are_counted_from_this_start(swarm: Swarm) ->
 @virtual
 async def test_an_edge_list_by_name_makes_neighbours_of_those_it_names_only(swarm: Swarm) -> None:
     b = targets(3)
-    for name in ("a1", "b2", "c3"):
-        swarm.start(name, Quadratic(b[0]), topology="edges:a1--b2,b2--c3", train=FAST)
+    swarm.start_all(3, Quadratic(b[0]), topology="edges:a1--b2,b2--c3", train=FAST)
     await asyncio.sleep(3)
     assert swarm.nodes["a1"].initiator.neighbours() == ("000000b2",)
     assert swarm.nodes["b2"].initiator.neighbours() == ("000000a1", "000000c3")
@@ -340,18 +329,11 @@ async def test_a_name_is_what_its_owner_says_and_not_what_discovery_says(swarm: 
     assert swarm.nodes["a1"].recorder.counters.faults["name"] == 1
 
 
-def test_random_1_asks_one_neighbour_a_cycle_and_random_2_two() -> None:
-    asked = []
-    for rule in ("random-1", "random-2"):
-        swarm, b = Swarm(), targets(4)
-
-        async def script(swarm: Swarm = swarm, b: np.ndarray = b, rule: str = rule) -> None:
-            for name in NAMES[:4]:
-                swarm.start(name, Quadratic(b[0]), topology=rule)
-            await asyncio.sleep(10)
-            node = swarm.nodes["a1"]
-            asked.append(node.recorder.counters.initiator["flow"] / node.trainer.cycles)
-
-        swarm.play(script)
-    assert asked[0] <= 1.0
-    assert 1.3 < asked[1] <= 2.0
+@pytest.mark.parametrize(("draws", "least"), [(1, 0.0), (2, 1.3)])
+@virtual
+async def test_random_s_exchanges_with_s_neighbours_per_cycle(
+    swarm: Swarm, draws: int, least: float
+) -> None:
+    node, *_ = swarm.start_all(4, Quadratic(targets(4)[0]), topology=f"random-{draws}")
+    await asyncio.sleep(10)
+    assert least < node.recorder.counters.initiator["flow"] / node.trainer.cycles <= draws

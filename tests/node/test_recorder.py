@@ -1,4 +1,4 @@
-"""Counters for people, bounded because strangers choose the keys."""
+"""A node's counters."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a node answers, and to whom it passes a question on."""
+"""The responder relays indirect probes, to verified members only."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Robust mode where there are few others: who decides then, and what is said of it."""
+"""Robust aggregation and bootstrapping in swarms with few nodes."""
 
 from __future__ import annotations
 
@@ -40,9 +40,10 @@ def answers_pulls_with(node: Node, lie: np.ndarray) -> None:
 
 
 @virtual
-async def test_a_rule_that_judges_five_models_also_mixes_among_three_nodes(swarm: Swarm) -> None:
-    for name in ("a1", "b2", "c3"):
-        swarm.start(name, Quadratic(GOAL, 0.02), **MEDIAN)
+async def test_a_rule_that_aggregates_five_models_also_mixes_among_three_nodes(
+    swarm: Swarm,
+) -> None:
+    swarm.start_all(3, Quadratic(GOAL, 0.02), **MEDIAN)
     await asyncio.sleep(30)
     assert all(node.state.mixes > 10 for node in swarm.nodes.values())
     assert faults(swarm, "a1", "too-few") == []
@@ -52,8 +53,7 @@ async def test_a_rule_that_judges_five_models_also_mixes_among_three_nodes(swarm
 async def test_a_rule_without_enough_neighbours_says_once_that_it_mixes_nothing(
     swarm: Swarm,
 ) -> None:
-    for name in ("a1", "b2"):
-        swarm.start(name, Quadratic(GOAL, 0.02), **MEDIAN)
+    swarm.start_all(2, Quadratic(GOAL, 0.02), **MEDIAN)
     await asyncio.sleep(60)
     assert swarm.nodes["a1"].state.mixes == 0
     (said,) = faults(swarm, "a1", "too-few")
@@ -62,8 +62,7 @@ async def test_a_rule_without_enough_neighbours_says_once_that_it_mixes_nothing(
 
 @virtual
 async def test_one_liar_among_three_cannot_choose_the_model_of_a_newcomer(swarm: Swarm) -> None:
-    for name in ("a1", "b2", "c3"):
-        swarm.start(name, Quadratic(GOAL, 0.02), **ROBUST)
+    swarm.start_all(3, Quadratic(GOAL, 0.02), **ROBUST)
     await asyncio.sleep(30)
     answers_pulls_with(swarm.nodes["c3"], -50 * GOAL)
     late = swarm.start("d4", Quadratic(GOAL * 0, 0.0), **ROBUST)
@@ -74,8 +73,7 @@ async def test_one_liar_among_three_cannot_choose_the_model_of_a_newcomer(swarm:
 
 @virtual
 async def test_a_newcomer_that_gets_too_few_answers_takes_none(swarm: Swarm) -> None:
-    for name in ("a1", "b2", "c3"):
-        swarm.start(name, Quadratic(GOAL, 0.02), **ROBUST)
+    swarm.start_all(3, Quadratic(GOAL, 0.02), **ROBUST)
     await asyncio.sleep(30)
     answers_pulls_with(swarm.nodes["c3"], -50 * GOAL)
     for name in ("a1", "b2"):

@@ -1,4 +1,4 @@
-"""A node that leaves to others what it was asked to leave: in virtual time."""
+"""Rate limits, quiet hours, battery and load, in virtual time."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ import pytest
 from p2pfl.config import ThrottleConfig
 from p2pfl.core.events import Cycle, Exchanged, Fault, MemberChanged, Notice
 from p2pfl.errors import ConfigError
-from p2pfl.node import Node
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.throttle import SAMPLE_EVERY_S, THROTTLED, Throttle
 from p2pfl.ports import Checkpoint, DeviceState, Traffic
 from p2pfl.units import DAY_MIN
-from tests.node.swarm import FAST, Memory, Quadratic, Swarm
+from tests.node.swarm import FAST, Memory, Quadratic, Swarm, virtual
 
 EVENING = 22 * 60 - 1
 """Monday, a minute before it is quiet."""
 QUIET = {"quiet_hours": ["22:00-22:03"]}
+TARGET = np.random.default_rng(3).standard_normal(10).astype(np.float32)
 RATE, SIZE, SECONDS = 1e6, 50_000, 40
 
 
@@ -41,18 +41,12 @@ class Scripted:
         return DeviceState(self.minute + passed / 60, self.is_on_battery, self.load, self.energy_j)
 
 
-class Devices(Swarm):
-    """A swarm with nodes that run on a device."""
+def notices(swarm: Swarm, name: str) -> list[str]:
+    return [event.detail for event in swarm.memories[name].of(Notice) if event.kind == THROTTLED]
 
-    def on(self, monitor: Scripted, name: str, learner: Quadratic, **throttle: Any) -> Node:
-        return self.start(name, learner, monitor=monitor, throttle=throttle)
 
-    def held(self, name: str) -> list[str]:
-        """What it said that it holds back, or does not any more."""
-        return [event.detail for event in self.memories[name].of(Notice) if event.kind == THROTTLED]
-
-    def outcomes(self, name: str, role: str) -> set[str]:
-        return {event.outcome for event in self.memories[name].of(Exchanged) if event.role == role}
+def outcomes(swarm: Swarm, name: str, role: str) -> set[str]:
+    return {event.outcome for event in swarm.memories[name].of(Exchanged) if event.role == role}
 
 
 def models(n: int, size: int) -> list[np.ndarray]:
@@ -64,7 +58,7 @@ def models(n: int, size: int) -> list[np.ndarray]:
 
 
 def test_a_bounded_node_takes_its_rate_and_no_exchange_is_lost() -> None:
-    swarm, given = Devices(), models(4, SIZE)
+    swarm, given = Swarm(), models(4, SIZE)
 
     async def script() -> None:
         for name, model in zip(("a", "b", "c", "d"), given, strict=True):
@@ -84,15 +78,15 @@ def test_a_bounded_node_takes_its_rate_and_no_exchange_is_lost() -> None:
         assert swarm.nodes["a"].responder.status()["state"] == "training"
 
     swarm.play(script)
-    assert swarm.outcomes("a", "initiator") <= {"flow", "busy"}
-    assert set().union(*(swarm.outcomes(name, "initiator") for name in "bcd")) == {"flow", "busy"}
+    assert outcomes(swarm, "a", "initiator") <= {"flow", "busy"}
+    assert set().union(*(outcomes(swarm, name, "initiator") for name in "bcd")) == {"flow", "busy"}
     assert len([e for e in swarm.memories["a"].of(Exchanged) if e.outcome == "flow"]) > 60
     for name in "abcd":
         faults = [event.kind for event in swarm.memories[name].of(Fault | Notice)]
         assert set(faults) <= {THROTTLED}
         assert all(change.status != "suspect" for change in swarm.memories[name].of(MemberChanged))
     # each reason is news once, however often something waits for it
-    assert len(swarm.held("a")) == 1
+    assert len(notices(swarm, "a")) == 1
     # what all models add up to has not changed
     mass = swarm.vectors().astype(np.float64).sum(axis=0)
     expected = np.stack(given).astype(np.float64).sum(axis=0)
@@ -103,7 +97,7 @@ def test_a_bounded_node_takes_its_rate_and_no_exchange_is_lost() -> None:
 def test_a_slow_line_behind_the_bound_loses_nothing_either() -> None:
     """The other end waits for as long as it takes, and QueryOutcome tells what it did not wait
     for."""
-    swarm, given = Devices(loss_probability=0.05), models(3, SIZE)
+    swarm, given = Swarm(loss_probability=0.05), models(3, SIZE)
 
     async def script() -> None:
         for name, model in zip(("a", "b", "c"), given, strict=True):
@@ -130,61 +124,53 @@ def test_a_slow_line_behind_the_bound_loses_nothing_either() -> None:
     assert faults <= {THROTTLED, "incompatible"}
 
 
-def test_a_bound_that_no_exchange_could_keep_is_an_error() -> None:
-    swarm = Devices()
-
-    async def script() -> None:
-        with pytest.raises(ConfigError, match="one exchange of this model takes 122 s"):
-            swarm.start(
-                "a",
-                Quadratic(np.zeros(1_000_000, np.float32)),
-                throttle={"rate_bytes_per_s": 65_536},
-            )
-
-    swarm.play(script)
+@virtual
+async def test_a_bound_that_no_exchange_could_keep_is_an_error(swarm: Swarm) -> None:
+    with pytest.raises(ConfigError, match="one exchange of this model takes 122 s"):
+        swarm.start(
+            "a",
+            Quadratic(np.zeros(1_000_000, np.float32)),
+            throttle={"rate_bytes_per_s": 65_536},
+        )
 
 
 # --- quiet hours --------------------------------------------------------------------------------
 
 
-def test_in_quiet_hours_a_node_rests_and_stays_a_member() -> None:
-    swarm, (target, *_) = Devices(), models(3, 10)
-
-    async def script() -> None:
-        node = swarm.on(Scripted(EVENING), "1", Quadratic(target), **QUIET)
-        other = swarm.start("2", Quadratic(target))
-        await asyncio.sleep(59)
-        assert node.trainer.cycles > 100
-        assert node.throttle.throttled == []
-        await asyncio.sleep(SAMPLE_EVERY_S + 2)
-        assert node.throttle.throttled == [
-            "training and exchanges paused until 22:03: quiet hours 22:00-22:03"
-        ]
-        assert not node.throttle.is_only_rate_limited
-        assert node.responder.status()["state"] == "throttled"
-        memory, cycles = swarm.memories["1"], node.trainer.cycles
-        # what was trained is on the disk
-        assert memory.saved[-1].cycles == cycles
-        since, moved = asyncio.get_running_loop().time(), node.transport.traffic.bytes_in
-        await asyncio.sleep(100)
-        assert node.trainer.cycles == cycles
-        assert {e.outcome for e in memory.of(Exchanged) if e.at > since} <= {"busy"}
-        asked = [e for e in swarm.memories["2"].of(Exchanged) if e.at > since]
-        assert {e.outcome for e in asked} == {"busy"}
-        # told how long it lasts, nobody asks again and again
-        assert len(asked) <= 3
-        assert node.transport.traffic.bytes_in - moved < 100 * 2000
-        assert other.members.alive() == ("00000001", "00000002")
-        await asyncio.sleep(80)
-        assert node.throttle.throttled == []
-        assert node.trainer.cycles > cycles
-        # the night was no long cycle
-        assert node.state.cycle_s < 1
-        late = [e for e in memory.of(Exchanged) if e.at > since + 176]
-        assert "flow" in {e.outcome for e in late}
-
-    swarm.play(script)
-    assert swarm.held("1") == [
+@virtual
+async def test_in_quiet_hours_a_node_pauses_and_stays_a_member(swarm: Swarm) -> None:
+    node = swarm.start("1", Quadratic(TARGET), monitor=Scripted(EVENING), throttle=QUIET)
+    other = swarm.start("2", Quadratic(TARGET))
+    await asyncio.sleep(59)
+    assert node.trainer.cycles > 100
+    assert node.throttle.throttled == []
+    await asyncio.sleep(SAMPLE_EVERY_S + 2)
+    assert node.throttle.throttled == [
+        "training and exchanges paused until 22:03: quiet hours 22:00-22:03"
+    ]
+    assert not node.throttle.is_only_rate_limited
+    assert node.responder.status()["state"] == "throttled"
+    memory, cycles = swarm.memories["1"], node.trainer.cycles
+    # what was trained is on the disk
+    assert memory.saved[-1].cycles == cycles
+    since, moved = asyncio.get_running_loop().time(), node.transport.traffic.bytes_in
+    await asyncio.sleep(100)
+    assert node.trainer.cycles == cycles
+    assert {e.outcome for e in memory.of(Exchanged) if e.at > since} <= {"busy"}
+    asked = [e for e in swarm.memories["2"].of(Exchanged) if e.at > since]
+    assert {e.outcome for e in asked} == {"busy"}
+    # told how long it lasts, nobody asks again and again
+    assert len(asked) <= 3
+    assert node.transport.traffic.bytes_in - moved < 100 * 2000
+    assert other.members.alive() == ("00000001", "00000002")
+    await asyncio.sleep(80)
+    assert node.throttle.throttled == []
+    assert node.trainer.cycles > cycles
+    # the night was no long cycle
+    assert node.state.cycle_s < 1
+    late = [e for e in memory.of(Exchanged) if e.at > since + 176]
+    assert "flow" in {e.outcome for e in late}
+    assert notices(swarm, "1") == [
         "training and exchanges paused until 22:03: quiet hours 22:00-22:03",
         "quiet hours are over",
     ]
@@ -192,64 +178,52 @@ def test_in_quiet_hours_a_node_rests_and_stays_a_member() -> None:
         assert all(change.status != "suspect" for change in swarm.memories[name].of(MemberChanged))
 
 
-def test_in_quiet_hours_a_newcomer_is_still_given_the_model() -> None:
-    swarm, (target, *_) = Devices(), models(2, 10)
-
-    async def script() -> None:
-        node = swarm.on(Scripted(EVENING), "1", Quadratic(target), **QUIET)
-        await asyncio.sleep(70)
-        assert node.throttle.throttled
-        late = swarm.start("2", Quadratic(target, 0.0))
-        await asyncio.sleep(1)
-        assert late.state.age >= node.state.age > 100
-        assert np.allclose(late.state.x, node.state.x, atol=1e-6)
-
-    swarm.play(script)
+@virtual
+async def test_in_quiet_hours_a_newcomer_is_still_given_the_model(swarm: Swarm) -> None:
+    node = swarm.start("1", Quadratic(TARGET), monitor=Scripted(EVENING), throttle=QUIET)
+    await asyncio.sleep(70)
+    assert node.throttle.throttled
+    late = swarm.start("2", Quadratic(TARGET, 0.0))
+    await asyncio.sleep(1)
+    assert late.state.age >= node.state.age > 100
+    assert np.allclose(late.state.x, node.state.x, atol=1e-6)
 
 
-def test_a_node_that_is_started_in_quiet_hours_does_not_train() -> None:
-    swarm, (target, *_) = Devices(), models(1, 10)
-
-    async def script() -> None:
-        node = swarm.on(Scripted(EVENING + 2), "1", Quadratic(target), **QUIET)
-        await asyncio.sleep(60)
-        assert node.trainer.cycles == 0
-
-    swarm.play(script)
+@virtual
+async def test_a_node_that_is_started_in_quiet_hours_does_not_train(swarm: Swarm) -> None:
+    node = swarm.start("1", Quadratic(TARGET), monitor=Scripted(EVENING + 2), throttle=QUIET)
+    await asyncio.sleep(60)
+    assert node.trainer.cycles == 0
     assert swarm.memories["1"].of(Cycle) == []
 
 
 # --- the device ---------------------------------------------------------------------------------
 
 
-def test_on_battery_training_rests_and_others_are_answered() -> None:
-    swarm, (target, *_) = Devices(), models(1, 10)
-
-    async def script() -> None:
-        device = Scripted()
-        node = swarm.on(device, "1", Quadratic(target), only_on_ac=True)
-        swarm.start("2", Quadratic(target))
-        await asyncio.sleep(10)
-        cycles = node.trainer.cycles
-        assert cycles > 10
-        device.is_on_battery = True
-        await asyncio.sleep(SAMPLE_EVERY_S + 1)
-        assert node.throttle.throttled == ["training paused: on battery (only_on_ac)"]
-        since, cycles = asyncio.get_running_loop().time(), node.trainer.cycles
-        await asyncio.sleep(20)
-        assert node.trainer.cycles == cycles
-        answered = [
-            event.outcome
-            for event in swarm.memories["1"].of(Exchanged)
-            if event.at > since and event.role == "responder"
-        ]
-        assert answered.count("flow") > 10
-        device.is_on_battery = False
-        await asyncio.sleep(SAMPLE_EVERY_S + 1)
-        assert node.trainer.cycles > cycles
-
-    swarm.play(script)
-    assert swarm.held("1") == [
+@virtual
+async def test_on_battery_training_pauses_and_others_are_answered(swarm: Swarm) -> None:
+    device = Scripted()
+    node = swarm.start("1", Quadratic(TARGET), monitor=device, throttle={"only_on_ac": True})
+    swarm.start("2", Quadratic(TARGET))
+    await asyncio.sleep(10)
+    cycles = node.trainer.cycles
+    assert cycles > 10
+    device.is_on_battery = True
+    await asyncio.sleep(SAMPLE_EVERY_S + 1)
+    assert node.throttle.throttled == ["training paused: on battery (only_on_ac)"]
+    since, cycles = asyncio.get_running_loop().time(), node.trainer.cycles
+    await asyncio.sleep(20)
+    assert node.trainer.cycles == cycles
+    answered = [
+        event.outcome
+        for event in swarm.memories["1"].of(Exchanged)
+        if event.at > since and event.role == "responder"
+    ]
+    assert answered.count("flow") > 10
+    device.is_on_battery = False
+    await asyncio.sleep(SAMPLE_EVERY_S + 1)
+    assert node.trainer.cycles > cycles
+    assert notices(swarm, "1") == [
         "training paused: on battery (only_on_ac)",
         "not on battery any more",
     ]
@@ -260,7 +234,7 @@ def throttled(now: Callable[[], float] = lambda: 0.0, **config: Any) -> Throttle
     return Throttle(ThrottleConfig(**config), Traffic(), recorder, now)
 
 
-def holding(throttle: Throttle) -> list[str]:
+def reasons(throttle: Throttle) -> list[str]:
     throttle.report()
     return throttle.throttled
 
@@ -279,59 +253,53 @@ def test_load_that_comes_and_goes_does_not_make_training_come_and_go() -> None:
     assert throttle.is_paused  # until it has looked
     assert is_paused(0.1, 0.9, 0.1, 0.9, 0.9, 0.1) == [False] * 6
     assert is_paused(0.6, 0.7, 0.9) == [False, False, True]
-    assert holding(throttle) == [
+    assert reasons(throttle) == [
         "training paused: other programs take 90 % of the processor (only_when_load_below = 0.5)"
     ]
     assert is_paused(0.45, 0.3, 0.3, 0.4, 0.3, 0.3) == [True] * 6
     assert is_paused(0.3) == [False]
 
 
-def test_a_busy_device_is_left_alone_from_the_first_look() -> None:
+def test_a_busy_device_is_left_alone_from_the_first_sample() -> None:
     throttle = throttled(only_when_load_below=0.5)
     throttle.on_sample(DeviceState(0.0, load=0.8))
     assert throttle.is_paused
 
 
-def test_hours_that_follow_each_other_are_told_as_one() -> None:
+def test_hours_that_follow_each_other_are_reported_as_one() -> None:
     throttle = throttled(quiet_hours=("Fri 22:00-24:00", "Sat 00:00-24:00", "Sun 00:00-08:00"))
     throttle.on_sample(DeviceState(4 * DAY_MIN + 23 * 60))
-    assert holding(throttle) == [
+    assert reasons(throttle) == [
         "training and exchanges paused until Sun 08:00: "
         "quiet hours Fri 22:00-24:00, Sat 00:00-24:00, Sun 00:00-08:00"
     ]
     assert throttle.busy_s(1000) == 33 * 3600
 
 
-def test_hours_that_never_end_are_told_as_such() -> None:
+def test_hours_that_never_end_are_reported_as_such() -> None:
     throttle = throttled(quiet_hours=("00:00-24:00",))
     throttle.on_sample(DeviceState(700.0))
-    assert holding(throttle) == [
+    assert reasons(throttle) == [
         "training and exchanges paused indefinitely: quiet hours 00:00-24:00"
     ]
 
 
-def test_energy_is_in_the_status_where_the_machine_tells() -> None:
-    swarm, (target, *_) = Devices(), models(1, 10)
-
-    async def script() -> None:
-        device = Scripted(energy_j=0.0)
-        node = swarm.on(device, "1", Quadratic(target))
-        silent = swarm.on(Scripted(), "2", Quadratic(target))
-        await asyncio.sleep(1)
-        device.energy_j = 41.5
-        await asyncio.sleep(SAMPLE_EVERY_S)
-        assert node.responder.status()["energy_j"] == 41.5
-        assert silent.responder.status()["energy_j"] is None
-
-    swarm.play(script)
+@virtual
+async def test_energy_is_in_the_status_where_the_machine_tells(swarm: Swarm) -> None:
+    device = Scripted(energy_j=0.0)
+    node = swarm.start("1", Quadratic(TARGET), monitor=device)
+    silent = swarm.start("2", Quadratic(TARGET), monitor=Scripted())
+    await asyncio.sleep(1)
+    device.energy_j = 41.5
+    await asyncio.sleep(SAMPLE_EVERY_S)
+    assert node.responder.status()["energy_j"] == 41.5
+    assert silent.responder.status()["energy_j"] is None
 
 
 @pytest.mark.parametrize("asked", [QUIET, {"only_on_ac": True}, {"only_when_load_below": 0.5}])
-def test_what_needs_a_device_is_an_error_where_there_is_none(asked: dict[str, Any]) -> None:
-    swarm = Devices()
-
-    async def script() -> None:
-        with pytest.raises(ConfigError, match="need a real device"):
-            swarm.start("a", Quadratic(np.zeros(4, np.float32)), throttle=asked)
-
-    swarm.play(script)
+@virtual
+async def test_what_needs_a_device_is_an_error_where_there_is_none(
+    swarm: Swarm, asked: dict[str, Any]
+) -> None:
+    with pytest.raises(ConfigError, match="need a real device"):
+        swarm.start("a", Quadratic(np.zeros(4, np.float32)), throttle=asked)

@@ -1,4 +1,4 @@
-"""Whole nodes among members that lie: what is refused, who is suspended, convicted, denied."""
+"""Nodes among byzantine peers: refusals, suspensions, bans and revocations."""
 
 from __future__ import annotations
 
@@ -47,13 +47,10 @@ ROBUST = {"fault_model": "byzantine"}
 MEDIAN = {"rule": "median", "window": 4}
 SECRET = b"the world's"
 LIAR = "f" * 8
+GOAL = np.random.default_rng(0).normal(size=SIZE).astype(np.float32)
 
 
-def target(seed: int = 0) -> np.ndarray:
-    return np.random.default_rng(seed).normal(size=SIZE).astype(np.float32)
-
-
-def ask(
+def exchange_packet(
     node: Node,
     model: np.ndarray,
     seq: int,
@@ -86,7 +83,7 @@ def replaced(packet: Packet, **changes: Any) -> Packet:
     return replace(packet, body=replace(packet.body, **changes))
 
 
-def told(node: Node, packet: Packet) -> Any:
+def reply_to(node: Node, packet: Packet) -> Any:
     """What a node answers."""
     service = node.responder
     refused = service.admit(packet)
@@ -98,13 +95,19 @@ def told(node: Node, packet: Packet) -> Any:
     return reply.packet.body
 
 
+def revoke(node: str) -> Revocation:
+    """Return a revocation that is signed with the admission key."""
+    message = revocation_bytes(Revocation(node, 0, b""))
+    return Revocation(node, 0, SimSigner("x" * 8, SECRET)._mac("admission", message))
+
+
 def nearby(node: Node, distance: float = 0.01, seed: int = 3) -> np.ndarray:
     way = np.random.default_rng(seed).normal(size=SIZE)
     return node.state.x + distance * way / np.linalg.norm(way)
 
 
 @dataclass
-class List:
+class MemoryRevocations:
     """A deny list in memory."""
 
     new: list[Revocation] = field(default_factory=list)
@@ -119,24 +122,20 @@ class List:
 
 @virtual
 async def test_a_robust_newcomer_takes_the_median_of_several_models(swarm: Swarm) -> None:
-    goal = target()
-    for name in ("a1", "b2", "c3", "d4", "e5"):
-        swarm.start(name, Quadratic(goal, 0.02), **ROBUST)
+    swarm.start_all(5, Quadratic(GOAL, 0.02), **ROBUST)
     await asyncio.sleep(30)
-    late = swarm.start("f6", Quadratic(goal * 0, 0.0), **ROBUST)
+    late = swarm.start("f6", Quadratic(GOAL * 0, 0.0), **ROBUST)
     await asyncio.sleep(4)
-    assert np.allclose(late.state.x, goal, atol=0.02)
-    rescued = [e for e in swarm.memories["f6"].of(Notice) if e.kind == "resynced"]
-    assert [event.detail for event in rescued] == ["newcomer: 5 models"]
+    assert np.allclose(late.state.x, GOAL, atol=0.02)
+    resynced = [e for e in swarm.memories["f6"].of(Notice) if e.kind == "resynced"]
+    assert [event.detail for event in resynced] == ["newcomer: 5 models"]
 
 
 @virtual
-async def test_members_that_swap_models_judge_them_together(swarm: Swarm) -> None:
-    goal = target()
-    for name in ("a1", "b2", "c3", "d4", "e5", "f6"):
-        swarm.start(name, Quadratic(goal, 0.02), **ROBUST, robust=MEDIAN)
+async def test_members_that_swap_models_aggregate_them_together(swarm: Swarm) -> None:
+    swarm.start_all(6, Quadratic(GOAL, 0.02), **ROBUST, robust=MEDIAN)
     await asyncio.sleep(30)
-    assert np.allclose(swarm.vectors(), goal, atol=0.01)
+    assert np.allclose(swarm.vectors(), GOAL, atol=0.01)
     asked = sum(node.recorder.counters.initiator["swap"] for node in swarm.nodes.values())
     assert asked > 50
     assert all(node.state.mixes > 10 for node in swarm.nodes.values())
@@ -144,9 +143,8 @@ async def test_members_that_swap_models_judge_them_together(swarm: Swarm) -> Non
 
 @virtual
 async def test_flows_beyond_the_agreed_clip_suspend_who_answers_them(swarm: Swarm) -> None:
-    goal = target()
-    node = swarm.start("a1", Quadratic(goal, 0.02), **ROBUST, train=FAST)
-    other = swarm.start("b2", Quadratic(goal, 0.02), **ROBUST, train=FAST)
+    node = swarm.start("a1", Quadratic(GOAL, 0.02), **ROBUST, train=FAST)
+    other = swarm.start("b2", Quadratic(GOAL, 0.02), **ROBUST, train=FAST)
     await asyncio.sleep(2)
     handle = other.responder.handle
 
@@ -169,44 +167,42 @@ async def test_flows_beyond_the_agreed_clip_suspend_who_answers_them(swarm: Swar
     before = dict(node.recorder.counters.initiator)
     await asyncio.sleep(3)
     assert dict(node.recorder.counters.initiator) == before
-    refused = told(node, ask(node, goal, 9, sender=other.id))
+    refused = reply_to(node, exchange_packet(node, GOAL, 9, sender=other.id))
     assert isinstance(refused, Refused)
     assert refused.reason is Reason.SUSPENDED
     probe = Packet("default", node.layout.digest, other.id, "10.0.0.2:1", 1, Probe())
-    assert isinstance(told(node, probe), Ack)
-    assert np.linalg.norm(node.state.x - goal) < 1
+    assert isinstance(reply_to(node, probe), Ack)
+    assert np.linalg.norm(node.state.x - GOAL) < 1
 
 
 @virtual
 async def test_an_exchange_must_be_signed_by_its_sender_where_members_sign(swarm: Swarm) -> None:
-    goal = target()
-    node = swarm.start("a1", Quadratic(goal, 0.02), signer=True)
+    node = swarm.start("a1", Quadratic(GOAL, 0.02), signer=True)
     await asyncio.sleep(2)
     model = nearby(node)
-    assert isinstance(told(node, ask(node, model, 0, sign=True)), Flow)
+    assert isinstance(reply_to(node, exchange_packet(node, model, 0, sign=True)), Flow)
     for number, wrong in enumerate(
         [
-            ask(node, model, 1),
-            ask(node, model, 2, sign=True, proof=b"x" * 96),
-            replaced(ask(node, model, 3, sign=True), age=7),
-            replace(ask(node, model, 4, sign=True), sender="e" * 8),
-            replace(ask(node, model, 5, sign=True), incarnation=2),
+            exchange_packet(node, model, 1),
+            exchange_packet(node, model, 2, sign=True, proof=b"x" * 96),
+            replaced(exchange_packet(node, model, 3, sign=True), age=7),
+            replace(exchange_packet(node, model, 4, sign=True), sender="e" * 8),
+            replace(exchange_packet(node, model, 5, sign=True), incarnation=2),
         ]
     ):
-        refused = told(node, wrong)
+        refused = reply_to(node, wrong)
         assert isinstance(refused, Refused), number
         assert refused.reason in (Reason.PROOF, Reason.SUSPENDED), number
 
 
 @virtual
-async def test_a_member_that_signs_two_models_for_one_seq_is_convicted_by_whoever_hears_both(
+async def test_a_member_that_signs_two_models_for_one_seq_is_banned_by_whoever_hears_both(
     swarm: Swarm,
 ) -> None:
-    goal = target()
-    nodes = [swarm.start(name, Quadratic(goal, 0.02), signer=True) for name in ("a1", "b2")]
+    nodes = [swarm.start(name, Quadratic(GOAL, 0.02), signer=True) for name in ("a1", "b2")]
     await asyncio.sleep(2)
     for number, node in enumerate(nodes):
-        body = told(node, ask(node, nearby(node, seed=number), 77, sign=True))
+        body = reply_to(node, exchange_packet(node, nearby(node, seed=number), 77, sign=True))
         assert isinstance(body, Flow | Busy)
     await asyncio.sleep(5)
     assert len(swarm.evidence) >= 1
@@ -219,10 +215,8 @@ async def test_a_member_that_signs_two_models_for_one_seq_is_convicted_by_whoeve
 
 
 @virtual(loss_probability=0.2, duplicate_probability=0.2)
-async def test_honest_members_that_sign_are_never_convicted(swarm: Swarm) -> None:
-    goal = target()
-    for name in ("a1", "b2", "c3", "d4"):
-        swarm.start(name, Quadratic(goal, 0.02), signer=True)
+async def test_honest_members_that_sign_are_never_banned(swarm: Swarm) -> None:
+    swarm.start_all(4, Quadratic(GOAL, 0.02), signer=True)
     await asyncio.sleep(30)
     assert swarm.evidence == []
     for node in swarm.nodes.values():
@@ -231,26 +225,20 @@ async def test_honest_members_that_sign_are_never_convicted(swarm: Swarm) -> Non
 
 
 @virtual
-async def test_a_signed_denial_spreads_and_cuts_the_denied_off(swarm: Swarm) -> None:
-    goal, lists = target(), List()
-    for name in ("a1", "b2", "c3", "d4"):
-        swarm.start(
-            name,
-            Quadratic(goal, 0.02),
-            signer=True,
-            revocations=lists if name == "a1" else None,
-        )
+async def test_a_signed_revocation_spreads_and_cuts_the_denied_off(swarm: Swarm) -> None:
+    lists = MemoryRevocations()
+    swarm.start("a1", Quadratic(GOAL, 0.02), signer=True, revocations=lists)
+    for name in ("b2", "c3", "d4"):
+        swarm.start(name, Quadratic(GOAL, 0.02), signer=True)
     await asyncio.sleep(5)
     bad = swarm.nodes["d4"].id
-    revocation = Revocation(bad, 1_700_000_000, b"")
-    seal = SimSigner("x" * 8, SECRET)._seal("admission", revocation_bytes(revocation))
-    lists.new.append(replace(revocation, proof=seal))
+    lists.new.append(revoke(bad))
     await asyncio.sleep(3)
     honest = [swarm.nodes[name] for name in ("a1", "b2", "c3")]
     for node in honest:
         assert bad not in node.members.live()
         assert node.responder.status()["denied"] == [bad]
-        body = told(node, ask(node, goal, 9, sender=bad))
+        body = reply_to(node, exchange_packet(node, GOAL, 9, sender=bad))
         assert isinstance(body, Refused)
         assert body.reason is Reason.DENIED
     mixed = [
@@ -268,21 +256,22 @@ async def test_a_signed_denial_spreads_and_cuts_the_denied_off(swarm: Swarm) -> 
 async def test_a_denied_members_model_does_not_spread_through_a_newcomer(
     swarm: Swarm, *, was_deceived: bool
 ) -> None:
-    goal, shown = target(), Shown()
-    bad, notary = "d4".rjust(8, "0"), SimSigner("x" * 8, SECRET)
-    denials = [Revocation(f"{number:08x}", 0, b"") for number in range(9)] + [
-        Revocation(bad, 0, b"")
-    ]
-    signed = [replace(d, proof=notary._seal("admission", revocation_bytes(d))) for d in denials]
-    nobody, ancient = StaticPeers([]), Checkpoint(goal * 0, None, None, 2**52, 1, 1)
+    shown = Shown()
+    bad = "d4".rjust(8, "0")
+    signed = [revoke(f"{number:08x}") for number in range(9)] + [revoke(bad)]
+    nobody, ancient = StaticPeers([]), Checkpoint(GOAL * 0, None, None, 2**52, 1, 1)
     a1 = swarm.start(
-        "a1", Quadratic(goal, 0.02), signer=True, revocations=List(signed), discovery=shown
+        "a1",
+        Quadratic(GOAL, 0.02),
+        signer=True,
+        revocations=MemoryRevocations(signed),
+        discovery=shown,
     )
-    d4 = swarm.start("d4", Quadratic(goal * 0, 0.0), saved=ancient, discovery=nobody)
+    d4 = swarm.start("d4", Quadratic(GOAL * 0, 0.0), saved=ancient, discovery=nobody)
     first = StaticPeers([d4.transport.address])
     c3 = swarm.start(
         "c3",
-        Quadratic(goal, 0.02),
+        Quadratic(GOAL, 0.02),
         signer=True,
         discovery=first,
         saved=replace(ancient, own_steps=50) if was_deceived else None,
@@ -298,15 +287,11 @@ async def test_a_denied_members_model_does_not_spread_through_a_newcomer(
 
 
 @virtual
-async def test_a_denial_that_is_not_signed_binds_nobody_else(swarm: Swarm) -> None:
-    goal, lists = target(), List()
-    for name in ("a1", "b2", "c3"):
-        swarm.start(
-            name,
-            Quadratic(goal, 0.02),
-            signer=True,
-            revocations=lists if name == "a1" else None,
-        )
+async def test_a_revocation_that_is_not_signed_binds_nobody_else(swarm: Swarm) -> None:
+    lists = MemoryRevocations()
+    swarm.start("a1", Quadratic(GOAL, 0.02), signer=True, revocations=lists)
+    for name in ("b2", "c3"):
+        swarm.start(name, Quadratic(GOAL, 0.02), signer=True)
     await asyncio.sleep(3)
     denied = swarm.nodes["c3"].id
     lists.new.append(Revocation(denied, 0, b""))
@@ -315,9 +300,10 @@ async def test_a_denial_that_is_not_signed_binds_nobody_else(swarm: Swarm) -> No
     b2 = swarm.nodes["b2"]
     assert denied in b2.members.live()
     forged = replace(
-        ask(b2, nearby(b2), 1, sign=True), revocations=(Revocation("ab" * 4, 0, b"z" * 64),)
+        exchange_packet(b2, nearby(b2), 1, sign=True),
+        revocations=(Revocation("ab" * 4, 0, b"z" * 64),),
     )
-    told(b2, forged)
+    reply_to(b2, forged)
     assert b2.responder.status()["denied"] == []
 
 
@@ -327,9 +313,8 @@ async def test_a_denial_that_is_not_signed_binds_nobody_else(swarm: Swarm) -> No
 async def test_nobody_speaks_to_the_banned_nor_takes_their_model(
     swarm: Swarm, is_denied: bool, fault_model: str
 ) -> None:
-    goal = target()
     honest = [
-        swarm.start(name, Quadratic(goal, 0.02), fault_model=fault_model) for name in ("a1", "b2")
+        swarm.start(name, Quadratic(GOAL, 0.02), fault_model=fault_model) for name in ("a1", "b2")
     ]
     bad = "d4".rjust(8, "0")
     for node in honest:
@@ -339,7 +324,7 @@ async def test_nobody_speaks_to_the_banned_nor_takes_their_model(
             node.trust.ban(bad)
     await asyncio.sleep(2)
     saved = Checkpoint(np.full(SIZE, 99, np.float32), None, None, 2**52, 1, 1)
-    ancient = swarm.start("d4", Quadratic(goal * 0, 0.0), saved=saved, fault_model=fault_model)
+    ancient = swarm.start("d4", Quadratic(GOAL * 0, 0.0), saved=saved, fault_model=fault_model)
     heard: list[Packet] = []
     ancient.responder.admit = heard.append  # type: ignore[method-assign]
     await asyncio.sleep(10)
@@ -351,18 +336,18 @@ async def test_nobody_speaks_to_the_banned_nor_takes_their_model(
         assert bad not in node.members.live()
         for body in (Probe(), Probe(honest[0].id), Pull(), QueryOutcome(1)):
             assert isinstance(
-                told(node, replace(ask(node, goal, 1, sender=bad), body=body)), Refused
+                reply_to(node, replace(exchange_packet(node, GOAL, 1, sender=bad), body=body)),
+                Refused,
             )
 
 
 @virtual
 async def test_who_is_banned_while_its_model_arrives_is_not_believed(swarm: Swarm) -> None:
-    goal = target()
-    node = swarm.start("a1", Quadratic(goal, 0.0))
+    node = swarm.start("a1", Quadratic(GOAL, 0.0))
     await asyncio.sleep(1)
     for number, is_handled in enumerate((False, True)):
         liar = f"{number}" * 8
-        ancient = ask(node, goal * 9, 1, sender=liar, age=2**52)
+        ancient = exchange_packet(node, GOAL * 9, 1, sender=liar, age=2**52)
         assert node.responder.admit(ancient) is None
         if is_handled:
             reply = node.responder.handle(ancient)
@@ -380,31 +365,28 @@ async def test_who_is_banned_while_its_model_arrives_is_not_believed(swarm: Swar
 
 @virtual
 async def test_one_peer_cannot_fill_the_room_for_arriving_models(swarm: Swarm) -> None:
-    goal = target()
-    node = swarm.start("a1", Quadratic(goal, 0.02))
+    node = swarm.start("a1", Quadratic(GOAL, 0.02))
     await asyncio.sleep(1)
-    service, inbox = node.responder, node.state.reply_cache
-    half = inbox.limit // 2
+    service, cache = node.responder, node.state.reply_cache
+    half = cache.limit // 2
     with service.room(half, LIAR):
-        refused = told(node, ask(node, nearby(node), 0))
+        refused = reply_to(node, exchange_packet(node, nearby(node), 0))
         assert isinstance(refused, Busy)
-        body = told(node, ask(node, nearby(node), 0, sender="e" * 8))
+        body = reply_to(node, exchange_packet(node, nearby(node), 0, sender="e" * 8))
         assert isinstance(body, Flow)
-    assert isinstance(told(node, ask(node, nearby(node), 1)), Flow)
+    assert isinstance(reply_to(node, exchange_packet(node, nearby(node), 1)), Flow)
     assert not service._arriving
 
 
-def test_a_rule_with_too_few_models_is_refused_before_anything_runs() -> None:
-    async def script() -> None:
-        with pytest.raises(ConfigError, match="krum with 1 of 3 others Byzantine needs at least 5"):
-            Swarm().start(
-                "a1",
-                Quadratic(target()),
-                fault_model="byzantine",
-                robust={"rule": "krum", "window": 4},
-            )
-
-    Swarm().play(script)
+@virtual
+async def test_a_rule_with_too_few_models_is_refused_before_anything_runs(swarm: Swarm) -> None:
+    with pytest.raises(ConfigError, match="krum with 1 of 3 others Byzantine needs at least 5"):
+        swarm.start(
+            "a1",
+            Quadratic(GOAL),
+            fault_model="byzantine",
+            robust={"rule": "krum", "window": 4},
+        )
 
 
 # --- who is charged for what --------------------------------------------------------------------
@@ -415,7 +397,7 @@ def points(node: Node, peer: str, reason: str) -> int:
     return node.recorder.counters.by_peer.get(peer, {}).get(reason, 0)
 
 
-def says(node: Node, kind: type[Body], answer: Body) -> None:
+def override_reply(node: Node, kind: type[Body], answer: Body) -> None:
     """From now on a node does what it should at such questions, and says something else."""
     handle = node.responder.handle
 
@@ -440,23 +422,15 @@ def payload(value: float = 1.0) -> Any:
     ids=lambda body: type(body).__name__,
 )
 @virtual
-async def test_what_is_no_answer_to_an_exchange_is_charged_and_left_to_resolve(
+async def test_what_is_no_reply_to_an_exchange_is_charged_and_left_to_resolve(
     swarm: Swarm, fault_model: str, answer: Body
 ) -> None:
-    goal = target()
-    models = [goal, goal + np.float32(0.01)]
+    models = [GOAL, GOAL + np.float32(0.01)]
     for name, model in zip(("a1", "b2"), models, strict=True):
-        saved = Checkpoint(model.copy(), None, None, 1000, 1000, 10)
-        swarm.start(
-            name,
-            Quadratic(model, 0.0),
-            saved=saved,
-            fault_model=fault_model,
-            train={"momentum": 0.0},
-        )
+        swarm.start_averaging(name, model, fault_model=fault_model)
     asker, liar = swarm.nodes["a1"], swarm.nodes["b2"]
     truth = liar.responder.handle
-    says(liar, Exchange, answer)
+    override_reply(liar, Exchange, answer)
     await asyncio.sleep(1.5)
     assert points(asker, liar.id, Reason.MALFORMED) > 0
     assert asker.recorder.counters.initiator["malformed"] > 0
@@ -492,35 +466,31 @@ async def test_what_is_no_answer_to_an_exchange_is_charged_and_left_to_resolve(
 async def test_what_no_honest_peer_answers_is_charged_to_who_answers_it(
     swarm: Swarm, kind: type[Body], answer: Body, fault_model: str
 ) -> None:
-    goal = target()
-    for name in ("a1", "b2"):
-        swarm.start(name, Quadratic(goal, 0.0), fault_model=fault_model)
+    swarm.start_all(2, Quadratic(GOAL, 0.0), fault_model=fault_model)
     await asyncio.sleep(2)
     asker, liar = swarm.nodes["a1"], swarm.nodes["b2"]
     before, bad, home = asker.state.x.copy(), liar.id, "10.0.0.2:1"
-    says(liar, kind, answer)
+    override_reply(liar, kind, answer)
     asked = kind() if kind is not QueryOutcome else QueryOutcome(0)
     packet = asker.rpc.packet(asked, to=bad)
-    reached = await asker.rpc.send(home, packet, 1.0, expected=bad)
-    assert reached.packet is None
-    assert reached.outcome == "malformed"
-    assert reached.detail == f"{kind.__name__} is answered with {type(answer).__name__}"
+    result = await asker.rpc.send(home, packet, 1.0, expected=bad)
+    assert result.packet is None
+    assert result.outcome == "malformed"
+    assert result.detail == f"{kind.__name__} is answered with {type(answer).__name__}"
     assert points(asker, bad, Reason.MALFORMED) == 1
     assert asker.trust.reputation.points(bad, asker.clock()) > 0
     assert np.array_equal(asker.state.x, before)
 
 
 @virtual
-async def test_whoever_brings_a_strange_answer_of_another_is_not_charged_and_neither_is_the_other(
+async def test_whoever_brings_a_strange_reply_of_another_is_not_charged_and_neither_is_the_other(
     swarm: Swarm,
 ) -> None:
-    goal = target()
-    for name in ("a1", "b2", "c3"):
-        swarm.start(name, Quadratic(goal, 0.0), signer=True)
+    swarm.start_all(3, Quadratic(GOAL, 0.0), signer=True)
     await asyncio.sleep(2)
     asker, relay, strange = (swarm.nodes[name] for name in ("a1", "b2", "c3"))
     false = SignedDigest(relay.id, 1, 10**6, 1, b"d" * 32, b"p" * 96)
-    says(strange, Probe, Cancelled(0))
+    override_reply(strange, Probe, Cancelled(0))
     handle = strange.responder.handle
 
     def lying(packet: Packet) -> Any:
@@ -550,30 +520,27 @@ async def test_whoever_brings_a_strange_answer_of_another_is_not_charged_and_nei
     ],
 )
 @virtual
-async def test_a_false_digest_is_charged_whatever_the_answer_is(
+async def test_a_false_digest_is_charged_whatever_the_reply_is(
     swarm: Swarm, fault_model: str, age: int | None, far: bool, kind: type[Body], is_honest: bool
 ) -> None:
-    goal = target()
-    node = swarm.start("a1", Quadratic(goal, 0.02), signer=True, fault_model=fault_model)
+    node = swarm.start("a1", Quadratic(GOAL, 0.02), signer=True, fault_model=fault_model)
     await asyncio.sleep(2)
-    model = nearby(node) if not far else 50 * goal
+    model = nearby(node) if not far else 50 * GOAL
     said = model if is_honest else np.ones(SIZE)
-    packet = ask(node, model, 4, sign=True, said=said, age=age)
-    assert isinstance(told(node, packet), kind)
+    packet = exchange_packet(node, model, 4, sign=True, said=said, age=age)
+    assert isinstance(reply_to(node, packet), kind)
     assert points(node, LIAR, Reason.PROOF) == (not is_honest)
     if kind in (CatchUp, Busy):
-        again = ask(node, model, 4, sign=True, said=said, age=age)
-        assert isinstance(told(node, again), Cancelled)
+        again = exchange_packet(node, model, 4, sign=True, said=said, age=age)
+        assert isinstance(reply_to(node, again), Cancelled)
         assert points(node, LIAR, Reason.PROOF) == 2 * (not is_honest)
 
 
 @virtual
-async def test_a_statement_with_a_false_signature_is_charged_to_who_passed_it_on(
+async def test_a_digest_with_a_false_signature_is_charged_to_who_passed_it_on(
     swarm: Swarm,
 ) -> None:
-    goal = target()
-    for name in ("a1", "b2"):
-        swarm.start(name, Quadratic(goal, 0.0), signer=True)
+    swarm.start_all(2, Quadratic(GOAL, 0.0), signer=True)
     await asyncio.sleep(2)
     node, friend = swarm.nodes["a1"], swarm.nodes["b2"].id
     heard = next(iter(node.trust.equivocations._seen[friend].values()))
@@ -581,8 +548,8 @@ async def test_a_statement_with_a_false_signature_is_charged_to_who_passed_it_on
     for number, (statement, faults) in enumerate(
         [(heard, 0), (unmet, 0), (replace(heard, proof=b"x" * 96), 1)]
     ):
-        packet = ask(node, nearby(node), number, sign=True)
-        told(node, replace(packet, digests=(statement,)))
+        packet = exchange_packet(node, nearby(node), number, sign=True)
+        reply_to(node, replace(packet, digests=(statement,)))
         assert points(node, LIAR, Reason.PROOF) == faults
         assert points(node, friend, Reason.PROOF) == 0
     reputation, now = node.trust.reputation, node.clock()
@@ -591,47 +558,48 @@ async def test_a_statement_with_a_false_signature_is_charged_to_who_passed_it_on
 
 
 @virtual
-async def test_a_denial_that_nobody_signed_is_charged_to_who_passed_it_on(swarm: Swarm) -> None:
-    goal = target()
-    node = swarm.start("a1", Quadratic(goal, 0.0), signer=True)
+async def test_a_revocation_that_nobody_signed_is_charged_to_who_passed_it_on(swarm: Swarm) -> None:
+    node = swarm.start("a1", Quadratic(GOAL, 0.0), signer=True)
     await asyncio.sleep(1)
     revocation = Revocation("ab" * 4, 0, b"")
-    seal = SimSigner("x" * 8, SECRET)._seal("admission", revocation_bytes(revocation))
+    seal = revoke(revocation.node).proof
     for number, (proof, faults) in enumerate([(b"z" * 64, 1), (seal, 1), (b"z" * 64, 1)]):
-        packet = ask(node, nearby(node), number, sign=True)
-        told(node, replace(packet, revocations=(replace(revocation, proof=proof),)))
+        packet = exchange_packet(node, nearby(node), number, sign=True)
+        reply_to(node, replace(packet, revocations=(replace(revocation, proof=proof),)))
         assert points(node, LIAR, Reason.PROOF) == faults
     assert node.responder.status()["denied"] == ["ab" * 4]
 
 
 @virtual
-async def test_an_exchange_about_which_the_witness_has_forgotten_is_refused_and_not_charged(
+async def test_an_exchange_about_which_the_detector_has_forgotten_is_refused_and_not_charged(
     swarm: Swarm,
 ) -> None:
-    goal = target()
-    node = swarm.start("a1", Quadratic(goal, 0.02), signer=True)
+    node = swarm.start("a1", Quadratic(GOAL, 0.02), signer=True)
     await asyncio.sleep(2)
     for seq in range(7, 50):
-        told(node, ask(node, nearby(node), seq, sign=True))
-    refused = told(node, ask(node, nearby(node, seed=9), 7, sign=True))
+        reply_to(node, exchange_packet(node, nearby(node), seq, sign=True))
+    refused = reply_to(node, exchange_packet(node, nearby(node, seed=9), 7, sign=True))
     assert isinstance(refused, Refused)
     assert refused.reason is Reason.STALE_SEQ
-    assert told(node, replace(ask(node, goal, 3), body=QueryOutcome(3))) == Cancelled(3)
+    assert reply_to(
+        node, replace(exchange_packet(node, GOAL, 3), body=QueryOutcome(3))
+    ) == Cancelled(3)
     assert not node.trust.reputation
     assert not swarm.evidence
-    assert told(node, ask(node, nearby(node, seed=9), 49, sign=True)) is not None
+    assert reply_to(node, exchange_packet(node, nearby(node, seed=9), 49, sign=True)) is not None
     await asyncio.sleep(1)
     assert [proof.first.seq for proof in swarm.evidence] == [49]
 
 
 @virtual
-async def test_a_key_that_only_convicts_itself_is_suspended_and_costs_no_disk(swarm: Swarm) -> None:
-    goal = target()
-    node = swarm.start("a1", Quadratic(goal, 0.02), signer=True)
+async def test_a_key_that_only_incriminates_itself_is_suspended_and_costs_no_disk(
+    swarm: Swarm,
+) -> None:
+    node = swarm.start("a1", Quadratic(GOAL, 0.02), signer=True)
     await asyncio.sleep(2)
     for seed in range(2):
         # the connection breaks off before the payload is there
-        node.responder.admit(ask(node, nearby(node, seed=seed), 7, sign=True))
+        node.responder.admit(exchange_packet(node, nearby(node, seed=seed), 7, sign=True))
     await asyncio.sleep(1)
     assert node.trust.reputation.is_suspended(LIAR, 1e9)
     assert not swarm.evidence

@@ -1,4 +1,4 @@
-"""A bug that one peer's words set off: the node survives it, says so, and loses nothing."""
+"""A node survives and records an exception that a peer triggers, and loses no exchange."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from p2pfl.core.mixing import Mixing
 from p2pfl.core.parameters import CHUNK
 from p2pfl.core.trust import EquivocationProof
 from p2pfl.node import Node
-from p2pfl.ports import Checkpoint, Response, Service, Traffic
+from p2pfl.ports import Response, Service, Traffic
 from p2pfl.sim.network import MemoryTransport
 from tests.node.swarm import Quadratic, Swarm, virtual
 
@@ -64,7 +64,7 @@ class Buggy:
     @property
     def address(self) -> str:
         if not self.has_address:
-            self.surprise()
+            self.fail()
         return self.true.address
 
     @property
@@ -85,19 +85,19 @@ class Buggy:
     ) -> Packet:
         self.asked.append(packet)
         if isinstance(packet.body, self.before):
-            self.surprise()
+            self.fail()
         answer = await self.true.request(address, packet, room, None if self.halfway else begin)
         if isinstance(packet.body, self.after):
-            self.surprise()
+            self.fail()
         if self.halfway and begin is not None and (mixing := begin(answer)) is not None:
             try:
                 mixing.advance(4 * CHUNK)
-                self.surprise()
+                self.fail()
             finally:
                 mixing.abort()  # as every transport ends what it drives
         return answer
 
-    def surprise(self) -> None:
+    def fail(self) -> None:
         self.raised += 1
         raise Bug(f"number {self.raised}")
 
@@ -110,13 +110,11 @@ class Pair:
         self.models = rng.normal(size=(2, size)).astype(np.float32)
         self.swarm = swarm
         for name, model in zip(("a1", "b2"), self.models, strict=True):
-            swarm.start(
+            swarm.start_averaging(
                 name,
-                Quadratic(model, 0.0),
-                saved=Checkpoint(model.copy(), None, None, 1000, 1000, 10),
+                model,
                 around=self._around if name == "a1" else lambda transport: transport,
                 awaits_bugs=name == "a1",
-                train={"momentum": 0.0},
                 **config,
             )
 
@@ -152,7 +150,7 @@ class Pair:
 
 
 @virtual
-async def test_a_bug_before_a_question_leaves_costs_the_exchange_and_no_share(swarm: Swarm) -> None:
+async def test_a_bug_before_a_request_leaves_costs_the_exchange_and_no_share(swarm: Swarm) -> None:
     pair = Pair(swarm)
     pair.buggy.before = (Exchange,)
     await asyncio.sleep(2)
@@ -172,7 +170,7 @@ async def test_a_bug_before_a_question_leaves_costs_the_exchange_and_no_share(sw
     ids=["crash", "robust"],
 )
 @virtual
-async def test_a_bug_after_the_answer_leaves_the_exchange_to_resolve_and_the_mean_where_it_was(
+async def test_a_bug_after_the_reply_leaves_the_exchange_to_resolve_and_the_mean_where_it_was(
     swarm: Swarm, config: dict[str, Any]
 ) -> None:
     pair = Pair(swarm, **config)
@@ -192,7 +190,7 @@ async def test_a_bug_halfway_through_a_flow_leaves_the_rest_to_resolve(swarm: Sw
 
 
 @virtual
-async def test_a_bug_that_comes_again_and_again_in_one_kind_of_question_is_survived(
+async def test_a_bug_that_comes_again_and_again_in_one_kind_of_request_is_survived(
     swarm: Swarm,
 ) -> None:
     pair = Pair(swarm)
@@ -206,7 +204,9 @@ async def test_a_bug_that_comes_again_and_again_in_one_kind_of_question_is_survi
 
 
 @virtual
-async def test_who_surprised_us_rests_and_the_others_are_asked(swarm: Swarm) -> None:
+async def test_a_peer_that_triggered_a_bug_is_avoided_and_the_others_are_asked(
+    swarm: Swarm,
+) -> None:
     pair = Pair(swarm)
     swarm.start("c3", Quadratic(pair.models[0], 0.0))
     await asyncio.sleep(3)
@@ -214,13 +214,13 @@ async def test_who_surprised_us_rests_and_the_others_are_asked(swarm: Swarm) -> 
     pair.buggy.asked.clear()
     request = pair.buggy.request
 
-    async def surprised_by_one(address: str, packet: Packet, *args: Any) -> Packet:
+    async def fail_for_one(address: str, packet: Packet, *args: Any) -> Packet:
         answer = await request(address, packet, *args)
         if isinstance(packet.body, Exchange) and packet.recipient == bad:
-            pair.buggy.surprise()
+            pair.buggy.fail()
         return answer
 
-    pair.buggy.request = surprised_by_one  # type: ignore[method-assign]
+    pair.buggy.request = fail_for_one  # type: ignore[method-assign]
     began = swarm.network.loop.time()
     await asyncio.sleep(20)
     asked = [p.recipient for p in pair.buggy.asked if isinstance(p.body, Exchange)]
@@ -229,7 +229,7 @@ async def test_who_surprised_us_rests_and_the_others_are_asked(swarm: Swarm) -> 
 
 
 @virtual
-async def test_a_bug_in_the_farewell_costs_neither_the_checkpoint_nor_the_goodbye(
+async def test_a_bug_in_the_shutdown_costs_neither_the_checkpoint_nor_the_goodbye(
     swarm: Swarm,
 ) -> None:
     pair = Pair(swarm)
@@ -285,7 +285,7 @@ def test_a_bug_that_no_test_awaits_ends_the_world_with_its_own_traceback() -> No
 # --- what is answered ---------------------------------------------------------------------------
 
 
-def question(node: Node, seq: int) -> Packet:
+def request_packet(node: Node, seq: int) -> Packet:
     model = node.state.x + np.float32(0.01)
     payload = encode("float32", model, np.random.default_rng(0))
     body = Exchange(seq, node.state.age, 5, 5, 0.0, 0.0, 0.5, payload)
@@ -294,24 +294,24 @@ def question(node: Node, seq: int) -> Packet:
 
 @pytest.mark.parametrize("fault_model", ["crash", "byzantine"])
 @virtual
-async def test_an_answer_that_could_not_be_given_flows_nothing_and_holds_no_place(
+async def test_a_reply_that_could_not_be_given_flows_nothing_and_holds_no_place(
     swarm: Swarm, fault_model: str
 ) -> None:
     pair = Pair(swarm, fault_model=fault_model)
     await asyncio.sleep(1)
     node, service = pair.node, pair.node.responder
     before, x = node.state.x.copy(), node.state.x
-    ask = question(node, 3)
+    ask = request_packet(node, 3)
     assert service.admit(ask) is None
     pair.buggy.has_address = False
     with suppress(Bug):
         service.handle(ask)
     pair.buggy.has_address = True
     assert [event.detail for event in pair.bugs()] == ["the reply to ffffffff: Bug: number 1"]
-    told = service.handle(replace(ask, body=QueryOutcome(3)))
-    assert isinstance(told, Response)
-    assert isinstance(told.packet.body, Flow)
-    assert not told.packet.body.payload.values().any()
+    response = service.handle(replace(ask, body=QueryOutcome(3)))
+    assert isinstance(response, Response)
+    assert isinstance(response.packet.body, Flow)
+    assert not response.packet.body.payload.values().any()
     assert np.array_equal(before, x)
     service.handle(replace(ask, body=QueryOutcome(3), floor=4))
     service.admit(replace(ask, body=QueryOutcome(5), floor=4))
@@ -323,13 +323,13 @@ async def test_work_that_nobody_drives_ends_all_the_same(swarm: Swarm) -> None:
     pair = Pair(swarm)
     await asyncio.sleep(1)
     service = pair.node.responder
-    ask = question(pair.node, 3)
+    ask = request_packet(pair.node, 3)
     assert service.admit(ask) is None
     service.handle(ask)  # and the answer is dropped
-    told = service.handle(replace(ask, body=QueryOutcome(3)))
-    assert isinstance(told, Response)
-    assert isinstance(told.packet.body, Flow)
-    assert not told.packet.body.payload.values().any()
+    response = service.handle(replace(ask, body=QueryOutcome(3)))
+    assert isinstance(response, Response)
+    assert isinstance(response.packet.body, Flow)
+    assert not response.packet.body.payload.values().any()
     unseen = service.handle(replace(ask, body=QueryOutcome(4)))
     assert isinstance(unseen, Response)
     assert unseen.packet.body == Cancelled(4)
@@ -338,7 +338,7 @@ async def test_work_that_nobody_drives_ends_all_the_same(swarm: Swarm) -> None:
 # --- evidence -----------------------------------------------------------------------------------
 
 
-def case(number: int) -> EquivocationProof:
+def proof(number: int) -> EquivocationProof:
     said = SignedDigest(f"{number:08x}", 1, 1, 1, b"a" * 32, b"p" * 96)
     return EquivocationProof(said, replace(said, digest=b"b" * 32))
 
@@ -351,20 +351,20 @@ async def test_evidence_is_kept_off_the_loop_and_by_the_time_the_node_has_stoppe
     node = swarm.start("a1", Quadratic(np.ones(3, np.float32)), step_s=1.0)
     await asyncio.sleep(3)
     for number in range(4):
-        node._on_proof(case(number))
+        node._on_proof(proof(number))
     assert swarm.evidence == []
     await asyncio.sleep(1.5)
-    assert swarm.evidence == [case(0), case(1)]
+    assert swarm.evidence == [proof(0), proof(1)]
     await swarm.stop("a1")
-    assert {e.first.node for e in swarm.evidence} == {case(n).first.node for n in range(4)}
+    assert {e.first.node for e in swarm.evidence} == {proof(n).first.node for n in range(4)}
 
 
 @virtual
-async def test_a_case_that_cannot_be_kept_does_not_keep_out_the_next(swarm: Swarm) -> None:
+async def test_a_proof_that_cannot_be_kept_does_not_keep_out_the_next(swarm: Swarm) -> None:
     kept = list[EquivocationProof]()
 
     def keep(evidence: EquivocationProof) -> None:
-        if evidence == case(0):
+        if evidence == proof(0):
             raise Bug("of a keeper")
         kept.append(evidence)
 
@@ -372,9 +372,9 @@ async def test_a_case_that_cannot_be_kept_does_not_keep_out_the_next(swarm: Swar
     node = swarm.start("a1", Quadratic(target), evidence=keep, awaits_bugs=True)
     await asyncio.sleep(3)
     for number in range(2):
-        node._on_proof(case(number))
+        node._on_proof(proof(number))
     await asyncio.sleep(1)
-    node._on_proof(case(2))
+    node._on_proof(proof(2))
     await swarm.stop("a1")
-    assert set(kept) == {case(1), case(2)}
+    assert set(kept) == {proof(1), proof(2)}
     assert node.recorder.counters.faults["bug"] == 1

@@ -29,7 +29,7 @@ from p2pfl.node.initiator import Initiator
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.stage_sim import simulate
 from p2pfl.scenario.trace import Trace
-from tests.core.world import finished
+from tests.core.world import run_all
 
 Switch = Callable[[pytest.MonkeyPatch], None]
 
@@ -54,9 +54,9 @@ def worst_change(codec: str, *, both_ends: bool) -> float:
         before = x.astype(np.float64) + y
         payload = encode(codec, y, rng)
         weight = float(rng.uniform(0.05, 1))
-        finished(Mixing(payload, add_flow_step(x, payload, weight, rng, FlowNorm())))
+        run_all(Mixing(payload, add_flow_step(x, payload, weight, rng, FlowNorm())))
         if both_ends:
-            finished(Mixing(payload, subtract_flow_step(y, payload, FlowNorm())))
+            run_all(Mixing(payload, subtract_flow_step(y, payload, FlowNorm())))
         allowed = np.spacing(np.abs(x)) + np.spacing(np.abs(y))
         worst = max(worst, float((np.abs(x.astype(np.float64) + y - before) / allowed).max()))
     return worst
