@@ -360,7 +360,7 @@ def spread_after(
     for _ in range(cycles):
         for i in rng.permutation(n):
             for _ in range(max_in_flight):
-                world.request(int(i), int((i + rng.integers(1, n)) % n))
+                world.ask(int(i), int((i + rng.integers(1, n)) % n))
         world.now += 1
         world.deliver_due()
     after = consensus_distance(np.array([m.state.x for m in world.members]))
@@ -402,7 +402,7 @@ def bias_after(speeds: np.ndarray, *, scaled: bool = False) -> float:
             world.train(int(i), np.float32(share) * (b[i] - world.members[i].state.x))
             world.work_all()
             for _ in range(2):
-                world.request(int(i), int((i + rng.integers(1, n)) % n))
+                world.ask(int(i), int((i + rng.integers(1, n)) % n))
         world.now += 1
         world.deliver_due()
     mean = np.mean([m.state.x for m in world.members], axis=0)

@@ -188,7 +188,7 @@ def test_what_is_cut_stays_cut_though_the_rest_of_the_model_still_arrives():
     size = 3 * CHUNK
     x, told = np.zeros(size, np.float32), list[bool]()
     received = encode("float32", np.zeros(size, np.float32), rng())
-    step = add_flow_step(x, received, 1.0, rng(), FlowNorm(most=1.0))
+    step = add_flow_step(x, received, 1.0, rng(), FlowNorm(limit=1.0))
     mixing = Mixing(received, step, told.append, is_reply=True)
     for at in chunks(size):
         received.chunk(at).view(np.float32)[:] = 1.0 if at.start == CHUNK else 1e-6

@@ -155,7 +155,7 @@ class World:
 
     def __post_init__(self) -> None:
         self.start = self.total()
-        self.update_norm = np.zeros_like(self.start)
+        self.trained = np.zeros_like(self.start)
         self.rounding = np.zeros_like(self.start)
 
     @classmethod
@@ -183,7 +183,7 @@ class World:
 
     def drift(self) -> np.ndarray:
         """How far the sum is from what training made of it, (d,) float64."""
-        return self.total() - self.start - self.update_norm
+        return self.total() - self.start - self.trained
 
     # --- what members do ------------------------------------------------------------------------
 
@@ -200,7 +200,7 @@ class World:
         """Member i finishes a cycle."""
         state = self.members[i].state
         self._begin(state.apply(delta, 1, 0.1, state.lineage), lambda: None)
-        self.update_norm += delta
+        self.trained += delta
         self._rounded(state.x + delta)
 
     def time_out(self, i: int, patience_s: float = PATIENCE_S) -> None:
@@ -245,7 +245,7 @@ class World:
             next(job.steps)
         except StopIteration:
             self.jobs.remove(job)
-            job.on_done()
+            job.then()
 
     def break_off(self, at: int) -> None:
         """The connection dies while a message is mixed that still arrives; adoptions are whole."""

@@ -279,7 +279,7 @@ def test_a_bug_that_no_test_awaits_ends_the_world_with_its_own_traceback() -> No
 
     with pytest.raises(Bug) as caught:
         swarm.play(script)
-    assert [entry.name for entry in caught.traceback][-2:] == ["request", "surprise"]
+    assert [entry.name for entry in caught.traceback][-2:] == ["request", "fail"]
 
 
 # --- what is answered ---------------------------------------------------------------------------
