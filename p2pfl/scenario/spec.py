@@ -40,6 +40,7 @@ from pydantic import (
 )
 
 from p2pfl.config import Count, NodeConfig, NonNegative, Positive
+from p2pfl.core.codecs import CODECS
 from p2pfl.errors import ConfigError
 from p2pfl.sim.attacks import ATTACKS, Attack
 
@@ -594,6 +595,10 @@ class Scenario(Table):
         for key in {"swarm", "name", "topology"} & node.model_fields_set:
             where = "is a key of the scenario itself" if key == "topology" else "is set by the run"
             raise ValueError(f"'{key}' cannot be set for nodes: it {where}")
+        try:
+            CODECS.find(node.gossip.codec)
+        except ConfigError as error:
+            raise ValueError(str(error)) from None
         return node
 
     @model_validator(mode="after")
