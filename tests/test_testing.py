@@ -77,7 +77,7 @@ def test_what_hits_a_swarm_is_seen_and_can_be_healed(task: str) -> None:
     assert [mark.kind for mark in nodes.trace.marks] == ["kill", "pause", "partition", "start"]
 
 
-def test_the_same_seed_gives_the_same_and_looking_changes_nothing(task: str) -> None:
+def test_the_same_seed_gives_the_same_and_sampling_changes_nothing(task: str) -> None:
     looked, other, again = Swarm(task, 3, seed=1), Swarm(task, 3, seed=2), Swarm(task, 3, seed=1)
     looked.run(1)
     assert looked.accuracy > 0
@@ -86,7 +86,7 @@ def test_the_same_seed_gives_the_same_and_looking_changes_nothing(task: str) -> 
     assert looked.trace.event_hash == again.trace.event_hash != other.trace.event_hash
 
 
-def test_a_mistake_is_one_sentence_and_a_node_that_dies_fails_the_test(task: str) -> None:
+def test_a_mistake_is_a_clear_error_and_a_node_that_dies_fails_the_test(task: str) -> None:
     nodes = Swarm(task, 2)
     with pytest.raises(ConfigError, match=r"call run\(seconds\) first"):
         _ = nodes.accuracy

@@ -88,7 +88,7 @@ def test_another_task_may_take_its_place_and_that_is_said(run: Path, tmp_path: P
     assert load(str(tmp_path / "x.toml")).task.name == "averaging"
 
 
-def test_what_nobody_knows_is_asked_for(tmp_path: Path) -> None:
+def test_missing_information_is_asked_for(tmp_path: Path) -> None:
     assert "no STATE_DIR given" in refused()
     assert "has no journal in it" in refused(tmp_path)
     Made("anna").lives(0, 10).keep(tmp_path)

@@ -265,7 +265,7 @@ def test_on_a_terminal_there_is_a_bar(moody: Path) -> None:
         (["--ray", "127.0.0.1:1"], "--ray 127.0.0.1:1: cannot connect"),
     ],
 )
-def test_a_mistake_is_one_sentence(
+def test_a_mistake_is_a_clear_error(
     moody: Path, options: list[str], sentence: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     if "--ray" in options and find_spec("ray") is None:

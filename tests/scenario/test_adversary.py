@@ -1,4 +1,4 @@
-"""`[adversary]` in scenarios: who is meant, what cannot be meant, and what is measured."""
+"""`[adversary]` in scenarios: node selection, validation and measurements."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def scenario(**adversary: Any) -> Scenario:
         (7, 8, (0, 1, 2, 4, 5, 6, 7)),
     ],
 )
-def test_hostile_nodes_are_spread_evenly_or_just_those_named(
+def test_byzantine_nodes_are_spread_evenly_or_just_those_named(
     who: Any, nodes: int, places: tuple[int, ...]
 ) -> None:
     values = {"nodes": nodes, "duration": {"seconds": 1}, "adversary": {"attack": "alie"}}
@@ -50,7 +50,7 @@ def test_hostile_nodes_are_spread_evenly_or_just_those_named(
     assert Scenario.model_validate(values).byzantine == places
 
 
-def test_nobody_is_hostile_unless_an_attack_is_named() -> None:
+def test_nobody_is_byzantine_unless_an_attack_is_named() -> None:
     assert scenario().byzantine == ()
     assert scenario(who=3).byzantine == ()
 
@@ -71,7 +71,7 @@ def test_nobody_is_hostile_unless_an_attack_is_named() -> None:
         ({"attack": "alie", "share": 0.1}, "unknown key 'adversary.share'"),
     ],
 )
-def test_what_cannot_be_is_one_sentence(adversary: dict[str, Any], says: str) -> None:
+def test_an_invalid_adversary_is_a_clear_error(adversary: dict[str, Any], says: str) -> None:
     with pytest.raises(ConfigError) as told:
         scenario(**adversary)
     assert says in str(told.value)
@@ -136,7 +136,7 @@ def test_what_is_measured_of_attacks_follows_from_them() -> None:
 
 
 @pytest.mark.slow
-def test_members_that_trust_each_other_do_not_survive_what_robust_ones_do() -> None:
+def test_the_crash_fault_model_does_not_survive_sign_flipping() -> None:
     changes = ["task.name=digits-numpy", "fault_model=crash", "duration.cycles=50"]
     trace = simulate(load("adversary-sign-flip", [*changes, "measure.samples=30"]))
     accuracy = figures(trace)["mean_accuracy"]

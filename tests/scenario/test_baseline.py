@@ -1,4 +1,4 @@
-"""The local-only figure: the same learner, nobody to talk to, and honest about how many steps."""
+"""The local-only baseline and its step limit."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_it_is_the_learners_own_steps_and_nothing_else() -> None:
     assert train_alone(learners(3), 40) == (40, fmean(expected))
 
 
-def test_whoever_is_slow_takes_fewer_steps_and_says_so() -> None:
+def test_a_slow_learner_takes_fewer_steps_and_says_so() -> None:
     clock = count(0.0, TIME_LIMIT_S / 2)
     steps, accuracy = train_alone(learners(2), 2000, lambda: next(clock))
     assert steps == 100
@@ -48,7 +48,7 @@ def test_a_run_is_compared_with_no_more_steps_than_its_nodes_took() -> None:
     assert 0.1 < alone < 0.8, "one class or two are not ten"
 
 
-def test_where_nobody_asked_it_is_not_known() -> None:
+def test_the_baseline_is_unknown_unless_requested() -> None:
     assert figures(made())["alone_accuracy"] is None
 
 

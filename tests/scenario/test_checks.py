@@ -61,7 +61,7 @@ def test_what_was_not_measured_is_unknown_and_no_bound_on_it_holds() -> None:
     assert missed == {"mean_accuracy", "worst_tenth_accuracy", "recovery_s"}
 
 
-def test_a_run_nobody_looked_at_has_no_figures_but_its_deaths() -> None:
+def test_a_run_without_samples_has_no_figures_but_its_deaths() -> None:
     assert {name for name, value in figures(empty()).items() if value is not None} == {"deaths"}
 
 
@@ -78,7 +78,7 @@ def test_final_figures_are_means_over_the_last_share_of_the_run() -> None:
     assert figures(trace)["mean_accuracy"] == pytest.approx((0.8 + 0.9 + 1.0) / 3)
 
 
-def test_models_that_ran_away_are_not_left_out_of_the_consensus_distance() -> None:
+def test_diverged_models_are_not_left_out_of_the_consensus_distance() -> None:
     distance = np.full(100, 1.0)
     distance[95:] = np.inf
     verdict = {one.name: one for one in check_expectations(made(distance=distance))}[
@@ -138,7 +138,7 @@ def test_accuracy_that_does_not_come_back_has_recovered_never() -> None:
     assert recovered([0.8, 0.8, 0.5, 0.5], Mark(1.0, 2.0, "a", (), "kill")) == math.inf
 
 
-def test_who_is_back_at_the_first_look_recovered_at_once() -> None:
+def test_recovery_by_the_first_sample_is_immediate() -> None:
     # looks fall on the end of a fault, but for the last digit
     assert figure_text("recovery_s", 1e-09) == "at once"
     assert figure_text("recovery_s", 2.5) == "2.5 s"
@@ -149,7 +149,7 @@ def test_without_a_fault_there_is_no_recovery_to_measure() -> None:
     assert recovered([0.8, 0.8], Mark(1.0, None, "n3 joins", (), "start")) is None
 
 
-def test_what_was_done_to_nodes_is_told_in_the_order_in_which_it_matters() -> None:
+def test_actions_are_listed_by_severity() -> None:
     done = {"frozen": 2, "started again": 1, "killed": 1, "joined late": 0}
     assert actions_text(made(done=done)) == "1 killed, 1 started again, 2 frozen"
     assert actions_text(made()) == ""

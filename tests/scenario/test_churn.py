@@ -1,4 +1,4 @@
-"""Who comes and goes, and how fast each is: shares that are right, and files that are read."""
+"""Churn schedules and step times: distributions and CSV traces."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def test_every_state_has_its_own_way_of_coming_back() -> None:
         assert set(found) == set(whats)
 
 
-def test_the_stated_share_of_comebacks_forgets() -> None:
+def test_the_stated_share_of_returns_loses_its_state() -> None:
     given = scenario(300, mode="on-off", state="kept", amnesia=0.25)
     whats = [what for _, what, _ in planned(given, horizon_s=2000.0)]
     wiped, resumed = whats.count("wipe"), whats.count("resume")
@@ -147,12 +147,12 @@ def test_a_trace_is_played_as_it_stands_within_the_bounds(tmp_path: Path) -> Non
         ("node,at,up\n1,1,yes\n", "line 2: 'up' is 'yes': Input should be '0' or '1'"),
     ],
 )
-def test_what_is_wrong_in_a_trace_is_one_sentence(tmp_path: Path, text: str, words: str) -> None:
+def test_an_invalid_trace_is_a_clear_error(tmp_path: Path, text: str, words: str) -> None:
     with pytest.raises(ConfigError, match=words):
         traced(tmp_path, text)
 
 
-def test_a_trace_that_is_not_there_is_one_sentence() -> None:
+def test_a_trace_that_is_not_there_is_a_clear_error() -> None:
     with pytest.raises(ConfigError, match=r"none\.csv cannot be read: No such file"):
         planned(scenario(mode="trace", trace="none.csv"))
 
@@ -178,7 +178,7 @@ def test_names_mean_exactly_these_and_numbers_are_drawn_among_those_who_are_up()
 @pytest.mark.parametrize(
     ("who", "places"), [(None, []), (2, [4, 5]), (0.5, [3, 4, 5]), (["n2", "n4"], [1, 3])]
 )
-def test_those_who_come_later_are_the_last_ones_unless_named(who: Any, places: list[int]) -> None:
+def test_late_joiners_are_the_last_ones_unless_named(who: Any, places: list[int]) -> None:
     assert initially_absent(scenario(6, absent=who)) == places
 
 

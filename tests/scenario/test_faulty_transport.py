@@ -1,4 +1,4 @@
-"""What becomes of messages on a bad network, between transports that otherwise lose nothing."""
+"""Network fault injection over an otherwise lossless transport."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ async def world(tmp_path: Path) -> AsyncIterator[World]:
 
 
 @pytest.mark.parametrize("values", [0, 7, 100_000])
-async def test_what_is_said_and_answered_arrives_as_it_was(world: World, values: int) -> None:
+async def test_requests_and_replies_arrive_unchanged(world: World, values: int) -> None:
     answer, sent = payload_of((await world.ask("n1", "n2", values)).body), packet(values)
     expected = payload_of(sent.body)
     assert (answer is None) == (expected is None)
@@ -153,7 +153,7 @@ async def test_islands_do_not_hear_each_other_and_outsiders_hear_all(world: Worl
     await world.ask("n1", "n2")
 
 
-async def test_a_one_way_cut_swallows_requests_one_way_and_answers_the_other(world: World) -> None:
+async def test_a_one_way_cut_swallows_requests_one_way_and_replies_the_other(world: World) -> None:
     world.network.links.cut([world.addresses["n1"]], [world.addresses["n2"]])
     world.network.publish()
     assert not await world.is_answered("n1", "n2")

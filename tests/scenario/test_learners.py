@@ -1,4 +1,4 @@
-"""Who learns what in a simulated swarm: by the seed, the place and the start, and nothing else."""
+"""Learners of a simulated swarm depend only on the seed, the index and the restart count."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def test_data_are_split_and_every_place_and_start_has_batches_of_its_own() -> No
         assert not np.array_equal(first, other)
 
 
-def test_models_are_judged_on_the_common_test_set() -> None:
+def test_models_are_evaluated_on_the_common_test_set() -> None:
     with learners(name="digits-numpy", partition="iid") as found:
         learner = found.create(0, 0)
         x = learner.initial()
@@ -129,6 +129,6 @@ def test_rate_and_batch_size_of_the_scenario_replace_the_tasks_own() -> None:
     assert moved(batch_size=1) != moved()
 
 
-def test_more_nodes_than_the_data_can_serve_is_one_sentence() -> None:
+def test_more_nodes_than_the_data_can_serve_is_a_clear_error() -> None:
     with pytest.raises(TaskError), learners(nodes=5000, name="digits-numpy"):
         pass

@@ -1,4 +1,4 @@
-"""Scenarios from files: what is read, what is changed, and that a mistake is one sentence."""
+"""Loading scenarios: files, overrides and error messages."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_a_file_is_a_scenario_named_after_it_with_its_seed_or_another(tmp_path: 
     assert load(path, ["seed=6"]).seed == 6
 
 
-def test_a_scenario_that_is_not_there_is_told_with_those_that_are(tmp_path: Path) -> None:
+def test_a_scenario_that_is_unknown_lists_the_known_ones(tmp_path: Path) -> None:
     assert "there is no scenario 'nothing'; there are " in mistake("nothing")
     assert "hello-8" in mistake("nothing")
     assert "nothing.toml" in mistake(str(tmp_path / "nothing.toml"))
@@ -60,7 +60,7 @@ def test_a_scenario_that_is_not_there_is_told_with_those_that_are(tmp_path: Path
 
 
 @pytest.mark.parametrize("text", ["nodes = ", "nodes = 4\nnodes = 5", "[[", "\x00"])
-def test_what_is_no_toml_is_named(tmp_path: Path, text: str) -> None:
+def test_invalid_toml_is_named(tmp_path: Path, text: str) -> None:
     path = written(tmp_path, text)
     assert mistake(path).startswith(f"{path}: not TOML: ")
 

@@ -39,7 +39,7 @@ def exchanged(role: str, outcome: str, staleness: float = 0.0) -> Exchanged:
     return Exchanged(0.0, "bb", role, outcome, staleness=staleness)
 
 
-def test_asked_exchanges_count_by_outcome_and_answered_ones_by_staleness() -> None:
+def test_initiated_exchanges_count_by_outcome_and_answered_ones_by_staleness() -> None:
     story = Story()
     for outcome in ("flow", "flow", "busy"):
         story.at(1, 0, exchanged("initiator", outcome, 50.0))
@@ -86,7 +86,7 @@ def written(path: Path, *events: tuple[float, Event]) -> Path:
     return path
 
 
-def test_journals_of_all_lives_are_counted_within_the_run(tmp_path: Path) -> None:
+def test_journals_of_all_incarnations_are_counted_within_the_run(tmp_path: Path) -> None:
     first = written(
         tmp_path / "a.sqlite",
         (1.0, cycle(50)),  # before time began

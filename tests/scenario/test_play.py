@@ -1,4 +1,4 @@
-"""What a scenario says is done to the swarm, when it says so, and to whom."""
+"""The director applies churn and faults at the right time to the right nodes."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_nodes_are_killed_stopped_and_started_when_the_scenario_says_so() -> Non
     assert trace.done == {"killed": 1, "asked to stop": 1, "started again": 2, "joined late": 1}
 
 
-def test_who_is_meant_by_number_or_share_is_drawn_among_those_who_are_up() -> None:
+def test_a_number_or_share_is_drawn_among_those_who_are_up() -> None:
     events = [{"at": 3.5, "kill": 2}, {"at": 5.5, "kill": 1.0}, {"at": 7.5, "start": 2}]
     trace, _ = run(scenario(churn={"events": events}))
     first, second, third = (set(mark.nodes) for mark in trace.marks)
@@ -97,7 +97,7 @@ def test_the_disk_of_a_node_that_is_up_is_not_emptied() -> None:
     assert marks(trace)[-1][2] == "n1 started"
 
 
-def test_churn_by_chance_is_counted_but_not_marked_and_ends_when_it_is_to_end() -> None:
+def test_random_churn_is_counted_but_not_marked_and_ends_when_it_is_to_end() -> None:
     churn = {"mode": "on-off", "session_s": 2.0, "offline": 0.5, "state": "kept", "ends_s": 12.0}
     trace, _ = run(scenario(churn=churn))
     assert marks(trace) == []
@@ -106,7 +106,7 @@ def test_churn_by_chance_is_counted_but_not_marked_and_ends_when_it_is_to_end() 
     assert (trace.presence[13:] == Presence.UP).all()
 
 
-def test_chance_brings_back_only_whom_chance_took_away() -> None:
+def test_random_churn_restores_only_the_nodes_it_removed() -> None:
     churn = {"mode": "on-off", "session_s": 1.0, "offline": 0.5, "ends_s": 15.0}
     trace, _ = run(scenario(churn={**churn, "events": [{"at": 0.01, "kill": ["n1"]}]}))
     assert set(presence(trace, 0)[1:]) == {"D"}
@@ -208,7 +208,7 @@ def test_links_differ_where_the_scenario_says_so() -> None:
     assert cut == [(2, 3)]
 
 
-def test_of_many_nodes_the_count_is_told_and_of_none_that_it_is_nobody() -> None:
+def test_of_many_nodes_the_count_is_shown_and_of_none_that_it_is_nobody() -> None:
     events = [{"at": 1.5, "start": 2}, {"at": 2.5, "kill": ["n1-n8"]}]
     trace, _ = run(scenario(9, churn={"events": events}))
     assert [text for _, _, text, _, _ in marks(trace)] == ["nobody started", "8 nodes killed"]

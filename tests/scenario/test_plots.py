@@ -92,7 +92,7 @@ def test_a_picture_is_drawn_of_any_rule(text: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", sorted(TOPOLOGIES.iterdir()), ids=lambda path: path.name)
-def test_a_picture_of_every_shipped_file_says_what_it_is_worth(path: Path) -> None:
+def test_a_picture_of_every_shipped_file_shows_its_metrics(path: Path) -> None:
     found = texts(picture(read_rule(path), 16, path.stem))
     assert any(text.startswith(f"{path.stem}: ") for text in found)
     assert any("spectral gap" in text for text in found)

@@ -1,4 +1,4 @@
-"""What a viewer of a run sees, what it costs, and that nobody else moves meanwhile."""
+"""Terminal output of a run, and its cost."""
 
 from __future__ import annotations
 
@@ -141,7 +141,7 @@ def test_the_screen_fits(width: int) -> None:
     assert max(map(len, lines)) <= width
 
 
-def test_few_nodes_have_a_row_each_with_a_curve_and_the_page_is_told() -> None:
+def test_few_nodes_have_a_row_each_with_a_curve_and_the_page_is_shown() -> None:
     on, curves, page = console(), Curves(), "http://127.0.0.1:40000/"
     for i in range(32):
         curves.take(replace(HALF, done=i / 32, nodes=NODES))
@@ -158,7 +158,7 @@ def test_few_nodes_have_a_row_each_with_a_curve_and_the_page_is_told() -> None:
     assert "killed" in second
 
 
-def test_without_a_terminal_the_page_is_told_once_and_each_node_by_its_accuracy() -> None:
+def test_without_a_terminal_the_page_is_shown_once_and_each_node_by_its_accuracy() -> None:
     on, page = console(), "http://127.0.0.1:40000/"
     early = replace(HALF, has_begun=False, nodes=NODES)
     with progress_display(on, "made-up") as show:
@@ -180,7 +180,7 @@ def told(trace: Trace, again: str = "replay it with: p2pfl replay runs/a", width
     return written(on)
 
 
-def test_a_run_that_passed_is_told_without_how_to_repeat_it() -> None:
+def test_a_run_that_passed_is_shown_without_how_to_repeat_it() -> None:
     text = told(made(notes=("latency of [links] is ignored",)))
     assert "PASSED  6 of 6 expectations held" in text
     assert "runs/a/report.html" in text
@@ -190,7 +190,7 @@ def test_a_run_that_passed_is_told_without_how_to_repeat_it() -> None:
     assert "MISSED" not in text
 
 
-def test_a_run_that_failed_is_told_with_the_command_in_one_line() -> None:
+def test_a_run_that_failed_is_shown_with_the_command_in_one_line() -> None:
     expect = {"mean_accuracy": ">= 0.99", "bytes_per_node_per_s": "<= 50000"}
     long = "run it again with: p2pfl run made-up " + "--set gossip.codec=int8 " * 9
     text = told(made(scenario=made_scenario(expect=expect)), long)
@@ -200,7 +200,7 @@ def test_a_run_that_failed_is_told_with_the_command_in_one_line() -> None:
     assert long in text
 
 
-def test_deaths_are_told_with_their_last_words_as_they_are() -> None:
+def test_deaths_are_shown_with_their_exit_reports_as_they_are() -> None:
     deaths = {f"n{i:02d}": "[red]line\n" * 40 + "ValueError: [x]" for i in range(1, 6)}
     text = told(made(deaths=deaths))
     assert "n01 exited unexpectedly" in text

@@ -1,4 +1,4 @@
-"""A recording says what happened, and its scenario does it again."""
+"""Estimating a scenario from journals, and replaying it."""
 
 from __future__ import annotations
 
@@ -109,9 +109,7 @@ def test_a_slow_node_may_be_silent_for_ten_of_its_cycles(end: float, died: bool)
 
 
 @pytest.mark.parametrize(("end", "died"), [(728, False), (732, True)])
-def test_who_has_lived_for_long_may_not_have_written_its_last_words_yet(
-    end: float, died: bool
-) -> None:
+def test_a_long_running_node_may_have_unflushed_events(end: float, died: bool) -> None:
     nodes = Made("a", period_s=2.0).lives(0, end), Made("b", period_s=2.0).lives(0, 700)
     assert [away.how for away in record(*nodes).nodes[1].absences] == ["crashed"] * died
 
@@ -214,7 +212,7 @@ def test_the_pause_between_evaluations(every: float) -> None:
 @pytest.mark.parametrize(
     ("nbytes", "codec"), [(4 * VALUES, "float32"), (2 * VALUES, "float16"), (2600, "int8")]
 )
-def test_the_codec_is_told_by_the_size_of_what_was_sent(nbytes: int, codec: str) -> None:
+def test_the_codec_is_inferred_from_the_size_of_what_was_sent(nbytes: int, codec: str) -> None:
     a, b = Made("a").lives(0, 20), Made("b").lives(0, 20)
     a.record(5, Exchanged, b.id, "initiator", "flow", 0.5, 0, 1.0, nbytes, nbytes, 0.01)
     assert record(a, b).tables["node"]["gossip"] == {"codec": codec}

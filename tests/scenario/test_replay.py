@@ -1,4 +1,4 @@
-"""Events as bytes: their hash, their file, and the first thing a replay does otherwise."""
+"""The event log: its hash, its file, and detection of divergence."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_the_first_difference_is_named_with_what_was_recorded(tmp_path: Path) ->
     assert "outcome='flow'" in text
 
 
-def test_a_replay_with_more_and_one_with_less_are_told_apart(tmp_path: Path) -> None:
+def test_a_replay_with_more_and_one_with_less_diverge(tmp_path: Path) -> None:
     path = _written(tmp_path)
     with pytest.raises(Diverged, match=r"event 6 differs: .*; the record ends before it"):
         replayed(path, [*STORY, (4_000_000_000, 0, CYCLE)])
@@ -113,7 +113,7 @@ def _items(*items: Any) -> bytes:
         gzip.compress(b"\xc1\xc1", mtime=0),
     ],
 )
-def test_whatever_is_no_log_is_one_sentence(tmp_path: Path, data: bytes) -> None:
+def test_an_invalid_log_is_a_clear_error(tmp_path: Path, data: bytes) -> None:
     path = tmp_path / LOG
     with pytest.raises(ConfigError, match="the run was made with --no-events"):
         list(read(path))

@@ -1,4 +1,4 @@
-"""What a scenario can say, and that whatever else it says is refused in one sentence."""
+"""Validation of scenarios."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_names_and_ranges_mean_places_in_order_each_once(who: list[str], places:
 
 
 @pytest.mark.parametrize("who", ["n0", "n13", "n5-n3", "n0-n1"])
-def test_who_is_not_there_is_named(who: str) -> None:
+def test_an_unknown_node_is_named(who: str) -> None:
     with pytest.raises(ConfigError, match=rf"'{who}' is not within n1 .. n12"):
         resolve_names([who], 12)
 
@@ -99,7 +99,7 @@ def test_who_is_not_there_is_named(who: str) -> None:
         (math.nan, "a share is > 0 and <= 1"),
     ],
 )
-def test_whoever_is_nobody_is_refused_wherever_somebody_is_meant(who: Any, words: str) -> None:
+def test_an_invalid_selector_is_refused_in_every_key(who: Any, words: str) -> None:
     for values in (
         {"churn": {"absent": who}},
         {"churn": {"events": [{"at": 1.0, "kill": who}]}},
@@ -147,7 +147,7 @@ def test_what_could_not_be_measured_keeps_no_bound() -> None:
 
 
 @pytest.mark.parametrize("text", ["0.5", "=> 5", ">= five", ">= 1 2", "", ">=", 5, None, [1]])
-def test_what_is_no_bound_says_what_one_is(text: Any) -> None:
+def test_an_invalid_bound_shows_an_example(text: Any) -> None:
     with pytest.raises(ValidationError, match="expected a bound such as"):
         Bound.model_validate(text)
 

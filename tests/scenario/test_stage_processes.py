@@ -1,4 +1,4 @@
-"""What is done to real processes, each of them small, and what is heard of them."""
+"""The process stage, with one-line programs in place of nodes."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ async def test_nodes_are_killed_stopped_and_started_again_with_or_without_their_
         assert stage.deaths == {}
 
 
-async def test_who_is_frozen_by_several_goes_on_when_all_of_them_are_over(tmp_path: Path) -> None:
+async def test_a_node_resumes_when_its_last_pause_ends(tmp_path: Path) -> None:
     asked = scenario(churn={"mode": "on-off", "state": "kept"})
     async with running_stage(tmp_path, asked) as stage:
         await begin(stage, [])
@@ -160,7 +160,7 @@ async def test_who_is_frozen_by_several_goes_on_when_all_of_them_are_over(tmp_pa
 
 
 @pytest.mark.parametrize(("stop", "dies"), [({}, True), ({"stop": {"cycles": 5}}, False)])
-async def test_who_ends_by_itself_is_mourned_unless_it_was_told_to(
+async def test_an_exit_is_a_death_unless_a_stop_condition_is_set(
     tmp_path: Path, stop: dict[str, Any], dies: bool
 ) -> None:
     async with running_stage(tmp_path, scenario(node=stop), LEAVING) as stage:
@@ -176,7 +176,7 @@ async def test_who_ends_by_itself_is_mourned_unless_it_was_told_to(
         assert ("n2 reached its stop condition" in messages) is not dies
 
 
-async def test_whoever_does_not_end_in_time_is_killed_and_named(
+async def test_a_node_that_does_not_exit_in_time_is_killed_and_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pfl.scenario.processes.STOPPING_S", 0.3)
@@ -229,7 +229,7 @@ time.sleep(600)
 # --- what is heard of them ----------------------------------------------------------------------
 
 
-def test_what_a_node_did_is_added_up_over_its_lives(tmp_path: Path) -> None:
+def test_what_a_node_did_is_added_up_over_its_incarnations(tmp_path: Path) -> None:
     node = NodeProcess("n1", ["x"], tmp_path, None)  # type: ignore[arg-type]
     for incarnation, name, cycles, sent, expected in (
         (1, "aa", 2, 100, (2, 100)),
@@ -332,7 +332,7 @@ async def test_what_cannot_be_done_to_real_processes_is_refused_before_anything_
         ({"churn": {"absent": ["all"]}}, "at least one must be there"),
     ],
 )
-def test_what_no_node_could_be_told_is_refused_too(changes: dict[str, Any], words: str) -> None:
+def test_invalid_node_configuration_is_refused_too(changes: dict[str, Any], words: str) -> None:
     with pytest.raises(ConfigError, match=words):
         check_supported(scenario(**changes))
 
@@ -356,7 +356,7 @@ def test_nodes_talk_directly_where_nothing_happens_on_the_way(
     assert needs_network(scenario(**changes)) is needs
 
 
-def test_every_node_is_told_its_share_and_what_is_not_the_default() -> None:
+def test_every_node_gets_its_share_and_what_is_not_the_default() -> None:
     node = {"gossip": {"codec": "int8", "mixing_weight": 0.5}, "train": {"momentum": 0.0}}
     task = {"name": "digits-numpy", "learning_rate": 0.03, "partition": "classes:3", "minimum": 5}
     asked = scenario(12, node=node, task=task, seed=7, topology="ring")

@@ -69,7 +69,7 @@ def test_a_run_in_cycles_ends_when_the_mean_node_has_done_them_or_nobody_trains(
     assert "of 12 cycles" in dead.notes[0]
 
 
-def test_a_run_is_told_of_while_it_goes_on_and_that_changes_nothing() -> None:
+def test_reporting_progress_changes_nothing() -> None:
     told: list[Progress] = []
     asked = scenario(faults={"events": [{"at": 1.0, "until": 2.0, "pause": ["n2"]}]})
     watched = simulate(asked, told.append)
@@ -85,7 +85,7 @@ def test_a_run_is_told_of_while_it_goes_on_and_that_changes_nothing() -> None:
     assert simulate(asked).event_hash == watched.event_hash == simulate(seldom).event_hash
 
 
-def test_a_run_can_be_replayed_and_another_one_is_told_apart(tmp_path: Path) -> None:
+def test_a_run_can_be_replayed_and_another_one_diverges(tmp_path: Path) -> None:
     path = tmp_path / LOG
     trace = simulate(scenario(), events=path)
     assert sum(1 for _ in read(path)) == trace.events
@@ -104,7 +104,7 @@ def test_a_world_beside_a_running_loop_as_in_a_notebook_is_the_same_as_one_alone
     assert asyncio.run(inside()) == play(scenario()).event_hash
 
 
-def test_a_task_that_cannot_be_used_is_one_sentence() -> None:
+def test_a_task_that_cannot_be_used_is_a_clear_error() -> None:
     with pytest.raises(ConfigError, match="cannot hold all 10 classes"):
         simulate(scenario(task={"name": "digits-numpy", "partition": "classes:1"}))
 
@@ -130,7 +130,7 @@ def test_the_first_sample_is_of_what_everybody_begins_with() -> None:
     assert not trace.cycles[0].any()
 
 
-def test_flows_under_way_and_lost_answers_are_accounted_for(
+def test_flows_under_way_and_lost_replies_are_accounted_for(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """With a latency of two cycles there is always something on its way."""
@@ -143,7 +143,7 @@ def test_flows_under_way_and_lost_answers_are_accounted_for(
     assert simulate(lossy).drift.max() > 0.1
 
 
-def test_who_is_down_counts_with_its_disk_and_who_never_came_with_its_beginning() -> None:
+def test_drift_counts_down_nodes_by_checkpoint_and_absent_ones_by_initial_weights() -> None:
     churn = {"absent": 1, "events": [{"at": 5.0, "stop": ["n1"]}]}
     trace = simulate(scenario(**AVERAGING, churn=churn))
     assert trace.drift[-1] < 1e-6
@@ -161,7 +161,7 @@ def test_distance_is_of_those_who_are_up() -> None:
     assert np.isnan(nobody.distance[1:]).all(), "one alone is no swarm"
 
 
-def test_looking_changes_nothing_and_takes_no_time() -> None:
+def test_sampling_changes_nothing_and_takes_no_time() -> None:
     asked = scenario(**AVERAGING, network={"latency_sigma": 0.5})
     log = EventLog()
     simulation = Simulation(asked, Learners(asked), log)

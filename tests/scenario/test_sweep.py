@@ -77,7 +77,7 @@ def test_every_value_meets_every_other_with_the_same_seeds_and_runs_go_seed_by_s
     assert (last.nodes, last.node.gossip.codec) == (8, "int8")
 
 
-def test_a_run_says_the_command_that_does_it_alone(file: Path) -> None:
+def test_a_run_says_the_command_that_reproduces_it(file: Path) -> None:
     run = grid(file, "nodes=4,8", changes=["task.size=7"]).runs[-1]
     assert run.command == f"p2pfl run {file} --seed 4 --set task.size=7 --set nodes=8"
 

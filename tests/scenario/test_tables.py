@@ -34,7 +34,7 @@ def without_pyarrow(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tables.importlib.util, "find_spec", lambda name: None)
 
 
-def test_the_series_has_a_row_for_each_look(tmp_path: Path) -> None:
+def test_the_series_has_a_row_for_each_sample(tmp_path: Path) -> None:
     trace = made()
     write_tables(trace, tmp_path / "new" / "folder")
     found = rows(tmp_path / "new" / "folder" / SERIES)
@@ -87,7 +87,7 @@ def test_nodes_are_written_as_parquet_and_read_back_the_same(
 
 
 @needs_pyarrow
-def test_a_thousand_nodes_and_looks_take_little_room(tmp_path: Path) -> None:
+def test_a_thousand_nodes_and_samples_take_little_room(tmp_path: Path) -> None:
     trace = made(1000, 1000)
     write_tables(trace, tmp_path)
     assert (tmp_path / NODES).stat().st_size < 40e6
@@ -131,7 +131,7 @@ def test_tables_are_written_of_any_trace(trace: Trace, tmp_path: Path) -> None:
         assert path.is_file()
 
 
-def test_who_is_gone_counts_in_totals_with_what_was_last_known_of_him() -> None:
+def test_a_down_node_counts_in_totals_with_its_last_value() -> None:
     nan = math.nan
     counters = np.array([[nan, nan], [1.0, nan], [2.0, 5.0], [nan, 6.0], [4.0, nan]])
     np.testing.assert_array_equal(total(counters), [nan, 1.0, 7.0, 8.0, 10.0])
