@@ -46,7 +46,7 @@ class Swarm:
     A probe that is lost times out; a frozen node gets its packets and its timers when it thaws.
     """
 
-    def __init__(self, n: int, *, seed: int = 0, loss: float = 0.0, met: bool = True) -> None:
+    def __init__(self, n: int, *, seed: int = 0, loss: float = 0.0) -> None:
         self.rng = np.random.default_rng(seed)
         self.now, self.loss = 0.0, loss
         self.nodes: dict[str, Membership] = {}
@@ -60,9 +60,8 @@ class Swarm:
         self._order = itertools.count()
         for number in range(n):
             self.start(f"{number:04x}")
-        if met:
-            for a, b in itertools.permutations(self.nodes, 2):
-                self.nodes[a].on_message(b, (f"{b}:1",), 1, 0, 0, 0.0)
+        for a, b in itertools.permutations(self.nodes, 2):
+            self.nodes[a].on_message(b, (f"{b}:1",), 1, 0, 0, 0.0)
 
     # what happens to it
 
@@ -580,10 +579,6 @@ def test_a_farewell_is_believed_of_the_member_itself_and_doubted_when_others_pas
     assert passed_on.status_of("b") is ALIVE
 
 
-def replace_config(**values) -> MembershipConfig:
-    return MembershipConfig(**{**CONFIG.model_dump(), **values})
-
-
 def test_our_own_missed_answers_slow_our_probes_down_and_answers_speed_them_up_again():
     """Lifeguard, LHA-Probe: interval and timeout grow with the local health multiplier."""
     peers = "bcdefghijklmno"
@@ -633,7 +628,7 @@ def test_a_caller_that_comes_late_holds_it_against_itself():
 
 
 def test_the_dead_are_asked_again_after_growing_pauses_until_they_are_forgotten():
-    membership = view("bc", config=replace_config(forget_dead_after_s=300.0))
+    membership = view("bc", config=MembershipConfig(forget_dead_after_s=300.0))
     membership.on_rumours([rumour_of("c", DEAD)], "b", 100.0)
     requests, _ = watch(membership, 100.0, 500.0, answering="b")
     times = [at for at, request in requests if request.target == "c"]

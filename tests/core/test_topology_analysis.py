@@ -57,6 +57,8 @@ def test_synchronous_mixing_shrinks_the_squared_distance_by_lambda2_squared_a_st
         distances.append(((x - mean) ** 2).sum(axis=1).mean())
     assert np.allclose(x.mean(axis=0), mean, atol=1e-12)
     assert distances[-1] / distances[-2] == pytest.approx(lambda2(weights) ** 2, rel=1e-4)
+    lazy = (weights + np.eye(n)) / 2
+    assert distances[-1] / distances[-2] != pytest.approx(lambda2(lazy) ** 2, abs=2e-3)
 
 
 def test_lambda2_counts_negative_eigenvalues_by_their_modulus():
@@ -122,6 +124,8 @@ def test_one_random_exchange_contracts_as_in_section_7_invariant_2():
         after[[i, j]] += weight * (x[[j, i]] - x[[i, j]])
         ratios.append(((after - x.mean(axis=0)) ** 2).sum() / ((x - x.mean(axis=0)) ** 2).sum())
     assert np.mean(ratios) == pytest.approx(exchange_contraction(16, weight), rel=1e-12)
+    assert np.mean(ratios) != pytest.approx(exchange_contraction(16, 0.5), rel=1e-3)
+    assert min(range(5, 100, 5), key=lambda c: exchange_contraction(16, c / 100)) == 50
     assert exchange_contraction(2) == 0
 
 

@@ -121,7 +121,7 @@ def test_every_field_is_signed(change):
 def test_a_statement_is_of_one_run_and_no_denial_can_pass_for_one():
     assert statement_bytes("swarm", SAID) != statement_bytes("other", SAID)
     assert b"snapshot" in statement_bytes("swarm", SAID)
-    assert b"revocation" in revocation_bytes(Revocation("ab" * 16, 1, b""))
+    assert b"denial" in revocation_bytes(Revocation("ab" * 16, 1, b""))
 
 
 def test_a_digest_is_of_the_bytes_however_they_were_cut():

@@ -3,10 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import json
+from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
+import pytest
 
-from p2pfl.core.messages import Rumour, Status
+from p2pfl.core.messages import Probe, Rumour, Status
+from p2pfl.core.mixing import consensus_distance
+from p2pfl.core.parameters import Entry, Layout, Vector
+from p2pfl.ports import Evaluation, Update
 from p2pfl.sim.network import MemoryTransport
 from tests.node.swarm import Quadratic, Swarm, virtual
 
@@ -42,12 +49,228 @@ async def test_a_member_that_said_goodbye_is_told_from_one_that_fell_silent(swar
     members = {one["node"]: one for one in node.responder.status()["members"]}
     assert not any(one["left"] for one in members.values())
     await swarm.stop("2")
-    # what this one says in the end, nobody hears
-    assert isinstance(killed.transport, MemoryTransport)
-    killed.transport.is_unplugged = True
-    await swarm.stop("3")
+    await crash(swarm, "3")
     await asyncio.sleep(60)
     members = {one["node"]: one for one in node.responder.status()["members"]}
     assert {one["status"] for one in members.values()} == {"dead"}
     assert members[stopped.id]["left"]
     assert not members[killed.id]["left"]
+
+
+SPARING: dict[str, Any] = {"train": {"cycle_min_s": 0.5, "steps_max": 1}}
+
+
+@dataclass
+class Evaluated:
+    """A model that never changes, and is as good as the test says."""
+
+    accuracy: float | None
+    loss: float = 1.0
+
+    @property
+    def layout(self) -> Layout:
+        return Layout((Entry("w", (40,)),))
+
+    def initial(self) -> Vector:
+        return np.zeros(40, np.float32)
+
+    def step(self, weights: Vector, steps: int, drift: Vector | None) -> Update:
+        return Update(np.zeros_like(weights), steps, self.loss, 0.1)
+
+    def evaluate(self, weights: Vector) -> Evaluation:
+        return Evaluation(self.loss, self.accuracy, 1)
+
+
+def status(swarm: Swarm, name: str) -> dict[str, Any]:
+    found = swarm.nodes[name].responder.status()
+    json.dumps(found, allow_nan=False)
+    return found
+
+
+def are_all_right(swarm: Swarm, learners: dict[str, Evaluated]) -> str:
+    """What the figures of whichever node are wrong in; empty if all of everybody's are right."""
+    accuracy = np.sort([learner.accuracy for learner in learners.values()])
+    shares = np.histogram(accuracy, 20, (0, 1))[0] / len(accuracy)
+    expected = {
+        "count": len(learners),
+        "reporting": 1.0,
+        "mean_accuracy": accuracy.mean(),
+        "worst_tenth_accuracy": accuracy[: max(1, round(len(accuracy) / 10))].mean(),
+        "mean_loss": np.mean([learner.loss for learner in learners.values()]),
+    }
+    for name in learners:
+        found = status(swarm, name)["overall"]
+        wrong = [key for key, value in expected.items() if found[key] != pytest.approx(value)]
+        if wrong or found["histogram"]["share"] != pytest.approx(shares):
+            return f"{name}: {wrong}, {found}, expected {expected}"
+    return ""
+
+
+async def crash(swarm: Swarm, name: str) -> None:
+    """It is gone at once: what its farewell says, nobody hears."""
+    transport = swarm.nodes[name].transport
+    assert isinstance(transport, MemoryTransport)
+    transport.is_unplugged = True
+    await swarm.stop(name)
+
+
+async def until_right(swarm: Swarm, learners: dict[str, Evaluated], within_s: float) -> None:
+    """Wait until everybody's estimates are right, and stay so."""
+    began, looks = asyncio.get_running_loop().time(), 0
+    while looks < 10:
+        await asyncio.sleep(1)
+        wrong = are_all_right(swarm, learners)
+        looks = 0 if wrong else looks + 1
+        assert asyncio.get_running_loop().time() - began < within_s, wrong
+
+
+@virtual(loss_probability=0.2, duplicate_probability=0.1)
+async def test_every_node_comes_to_know_the_true_figures_through_loss_duplicates_deaths_and_births(
+    swarm: Swarm,
+) -> None:
+    names = [f"{place:02x}" for place in range(1, 23)]
+    rng = np.random.default_rng(3)
+    accuracy = [0.11, 0.22, *rng.uniform(0.3, 0.99, 20)]
+    learners = {
+        name: Evaluated(float(one), float(rng.uniform(0.1, 3)))
+        for name, one in zip(names, accuracy, strict=True)
+    }
+    for name in names:
+        swarm.start(name, learners[name], **SPARING)
+    await until_right(swarm, learners, 45)
+    # they crash: nobody says goodbye; the smallest id and the worst are among them
+    for name in names[:2] + names[10:13]:
+        await crash(swarm, name)
+        del learners[name]
+    for place in range(3):
+        learners[f"0{place}aa"] = Evaluated(0.06 + 0.15 * place, 5.0)
+        swarm.start(f"0{place}aa", learners[f"0{place}aa"], **SPARING)
+    await until_right(swarm, learners, 60)
+
+
+def test_the_consensus_distance_is_known_without_anybody_seeing_two_models() -> None:
+    rng = np.random.default_rng(8)
+    learners = [
+        Quadratic(target) for target in rng.normal(size=(12, 400), scale=2).astype(np.float32)
+    ]
+    swarm = Swarm()
+
+    async def script() -> None:
+        for place, learner in enumerate(learners):
+            swarm.start(f"{place:02x}", learner, train={"cycle_min_s": 0.5, "momentum": 0.0})
+        await asyncio.sleep(15.999 - asyncio.get_running_loop().time())
+        exact: list[float] = []
+        ratios = []
+        for moment in range(10):
+            # all sketch every four seconds, and then compare the sketches of the time before
+            exact.append(consensus_distance(np.stack(swarm.vectors())))
+            await asyncio.sleep(4)
+            found = [status(swarm, name)["overall"]["consensus_distance"] for name in ("00", "05")]
+            if moment:
+                ratios.append(np.array(found) / exact[-2])
+        assert 0.85 < np.mean(ratios) < 1.15, "sketches of one swarm share their error"
+        assert np.std(ratios) < 0.1
+
+    swarm.play(script)
+
+
+# --- what nodes say of themselves ---------------------------------------------------------------
+
+
+@virtual
+async def test_everybody_hears_what_every_node_says_of_itself_and_how_long_ago_that_was(
+    swarm: Swarm,
+) -> None:
+    learners = {f"{place:02x}": Evaluated(place / 20, 1.0 + place) for place in range(14)}
+    for name, learner in learners.items():
+        # a ring: most never exchange a model with most others
+        swarm.start(name, learner, topology="ring", **SPARING)
+    await asyncio.sleep(30)
+    swarm.nodes["03"].throttle.throttled.append("training paused until 07:00")
+    await asyncio.sleep(12)
+    for name, node in swarm.nodes.items():
+        told = {report["name"]: report for report in node.responder.status()["reports"]}
+        assert set(told) == set(learners) - {name}
+        for other, report in told.items():
+            theirs = swarm.nodes[other]
+            assert report["node"] == theirs.id
+            assert report["accuracy"] == learners[other].accuracy
+            assert report["loss"] == learners[other].loss
+            assert report["state"] == ("throttled" if other == "03" else "training")
+            assert report["throttled"] == "; ".join(theirs.throttle.throttled)
+            assert 0 <= report["told_ago_s"] < 8
+            # it was true then, by nobody's clock but the teller's and ours
+            own_steps_ago = theirs.state.own_steps - report["own_steps"]
+            assert abs(own_steps_ago - report["told_ago_s"] / 0.5) <= 3
+            assert theirs.trainer.cycles - report["cycles"] == own_steps_ago
+            assert 1 <= len(report["recent"]) <= 3
+            for recent in report["recent"]:
+                assert abs(int(recent["peer"], 16) - int(other, 16)) in (1, 13)
+                assert recent["ago_s"] >= report["told_ago_s"]
+
+
+@virtual
+async def test_a_restarted_node_is_believed_and_a_dead_one_is_remembered(swarm: Swarm) -> None:
+    for name in ("0a", "0b", "0c"):
+        swarm.start(name, Evaluated(0.5), **SPARING)
+    await asyncio.sleep(20)
+    await crash(swarm, "0c")
+    await asyncio.sleep(1)
+    swarm.start("0c", Evaluated(0.75), incarnation=2, **SPARING)
+    await asyncio.sleep(8)
+    for name in ("0a", "0b"):
+        (report,) = [r for r in status(swarm, name)["reports"] if r["name"] == "0c"]
+        assert (report["incarnation"], report["accuracy"]) == (2, 0.75)
+        assert report["number"] < 12
+    await crash(swarm, "0c")
+    await asyncio.sleep(60)
+    for name in ("0a", "0b"):
+        (report,) = [r for r in status(swarm, name)["reports"] if r["name"] == "0c"]
+        assert report["told_ago_s"] > 50, "a dead node's last words are not made young again"
+        assert status(swarm, name)["overall"]["count"] == 2
+
+
+@virtual
+async def test_status_tells_estimates_reports_and_the_spread_of_staleness_as_plain_json(
+    swarm: Swarm,
+) -> None:
+    for place, name in enumerate(("0a", "0b", "0c")):
+        swarm.start(name, Evaluated(0.32 + 0.3 * place), **SPARING)
+    await asyncio.sleep(30)
+    found = status(swarm, "0b")
+    assert found["overall"]["count"] == pytest.approx(3)
+    assert found["overall"]["reporting"] == pytest.approx(1)
+    assert found["overall"]["mean_accuracy"] == pytest.approx(0.62)
+    assert found["overall"]["worst_tenth_accuracy"] == pytest.approx(0.32)
+    assert found["overall"]["consensus_distance"] == pytest.approx(0, abs=1e-4)
+    histogram = found["overall"]["histogram"]
+    assert histogram["edges"] == [place / 20 for place in range(21)]
+    assert histogram["share"][6] == pytest.approx(1 / 3)
+    assert len(histogram["share"]) == 20
+    staleness = found["staleness_histogram"]
+    assert staleness["edges"] == [0.0, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, None]
+    assert len(staleness["counts"]) == 9
+    assert sum(staleness["counts"]) > 20
+    assert found["throttled"] == []
+
+
+# --- switched off, and between others -----------------------------------------------------------
+
+
+@virtual
+async def test_where_it_is_off_nothing_rides_and_nothing_is_heard(swarm: Swarm) -> None:
+    off = {**SPARING, "status": {"enabled": False}}
+    quiet = swarm.start("0b", Evaluated(0.5), **off)
+    swarm.start("0a", Evaluated(0.3), **SPARING)
+    swarm.start("0c", Evaluated(0.7), **SPARING)
+    await asyncio.sleep(20)
+    said = quiet.rpc.packet(Probe(), to="0000000a")
+    assert said.statuses == ()
+    found = status(swarm, "0b")
+    assert (found["reports"], found["overall"]) == ([], None)
+    # the others do without it
+    for name in ("0a", "0c"):
+        assert status(swarm, name)["overall"]["count"] == 2
+        assert status(swarm, name)["overall"]["mean_accuracy"] == pytest.approx(0.5)
+        (report,) = status(swarm, name)["reports"]
+        assert report["name"] != "0b"

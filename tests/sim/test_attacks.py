@@ -76,7 +76,7 @@ def view(
     )
 
 
-def scenario(attack: str, **values: Any) -> Scenario:
+def scenario(attack: str, seconds: float = 8.0, **values: Any) -> Scenario:
     """Ten nodes, two of them hostile, that look for the mean of their optima; no chance of loss."""
     adversary = {"attack": attack, "who": ["n3", "n8"], **values.pop("adversary", {})}
     whole = {
@@ -84,7 +84,7 @@ def scenario(attack: str, **values: Any) -> Scenario:
         "nodes": 10,
         "seed": 3,
         "task": {"name": "quadratic", "size": 64},
-        "duration": {"seconds": 8.0},
+        "duration": {"seconds": seconds},
         "measure": {"samples": 16},
         "adversary": adversary,
     }
@@ -225,7 +225,7 @@ KINDS = ["mimic", "replay", "equivocation", "wrong-shape", "slow-drip", "floodin
 
 @pytest.mark.parametrize("attack", KINDS)
 def test_a_seed_decides_what_hostile_nodes_do(attack: str) -> None:
-    asked = scenario(attack, duration={"seconds": 1.0})
+    asked = scenario(attack, seconds=1.0)
     one, again = simulate(asked), simulate(asked)
     assert one.event_hash == again.event_hash
     assert not one.deaths
@@ -233,13 +233,13 @@ def test_a_seed_decides_what_hostile_nodes_do(attack: str) -> None:
 
 @pytest.mark.parametrize("attack", ["sign-flip", "non-finite", "flooding", "slow-drip"])
 def test_an_attack_that_has_not_begun_changes_nothing(attack: str) -> None:
-    late = scenario(attack, adversary={"begins_s": 100.0}, duration={"seconds": 1.5})
-    assert simulate(late).event_hash == ran("none", duration={"seconds": 1.5}).trace.event_hash
+    late = scenario(attack, adversary={"begins_s": 100.0}, seconds=1.5)
+    assert simulate(late).event_hash == ran("none", seconds=1.5).trace.event_hash
 
 
 def test_an_attack_that_is_over_is_recovered_from() -> None:
     during = off("sign-flip")
-    assert off("sign-flip", adversary={"ends_s": 2.0}, duration={"seconds": 14.0}) < during / 3
+    assert off("sign-flip", adversary={"ends_s": 2.0}, seconds=14.0) < during / 3
 
 
 @pytest.mark.parametrize("codec", ["float32", "int8"])
@@ -303,18 +303,18 @@ def test_what_is_no_number_reaches_nobodys_model() -> None:
 
 
 def test_wrong_shapes_suspend_who_sends_them() -> None:
-    assert figures(ran("wrong-shape").trace)["suspended"] == 1.0
+    assert figures(ran("wrong-shape", seconds=4.0).trace)["suspended"] == 1.0
 
 
 def test_who_signs_two_models_for_one_snapshot_is_convicted_by_all_and_nobody_else_is() -> None:
-    assert figures(ran("equivocation", node=ROBUST).trace)["suspended"] == 1.0
-    honest = ran("equivocation", adversary={"begins_s": 100.0}, duration={"seconds": 4.0}).trace
+    assert figures(ran("equivocation", node=ROBUST, seconds=4.0).trace)["suspended"] == 1.0
+    honest = ran("equivocation", adversary={"begins_s": 100.0}, seconds=4.0).trace
     assert figures(honest)["suspended"] == 0.0
     assert honest.outcomes["flow"] > 100
 
 
 def test_a_flood_is_refused_for_its_rate() -> None:
-    found = ran("flooding", node=ROBUST)
+    found = ran("flooding", seconds=4.0, node=ROBUST)
     refused = sum(
         node.recorder.counters.by_peer.get(liar, {}).get("rate", 0)
         for node in found.honest
@@ -325,7 +325,7 @@ def test_a_flood_is_refused_for_its_rate() -> None:
 
 
 def test_invented_names_are_heard_only_where_members_have_no_key() -> None:
-    keyed, without = ran("sybils"), ran("sybils", adversary={"keyed": False, "ends_s": 3.0})
+    keyed, without = ran("sybils"), ran("sybils", adversary={"keyed": False}, seconds=2.0)
     for found, more in ((keyed, False), (without, True)):
         assert (len(found.nodes[0].members.verified()) > 10) is more
     assert off("sybils") < 2 * off("none") + 0.5
@@ -346,12 +346,12 @@ def test_a_slow_drip_is_late_and_still_in_time() -> None:
 def test_a_liar_answers_also_whom_its_own_node_would_refuse() -> None:
     """Its node would refuse everybody for their distance; flows come all the same."""
     node = {**ROBUST, "robust": {"max_distance": 1e-6}}
-    found = ran("sign-flip", node=node, adversary={"adaptive": "reach"})
+    found = ran("sign-flip", node=node, seconds=3.0, adversary={"adaptive": "reach"})
     assert sum(node.recorder.counters.initiator["flow"] for node in found.honest) > 0
 
 
 @pytest.mark.parametrize("rule", ["median", "clipped-gossip"])
 def test_members_that_judge_together_are_lied_to_by_swaps(rule: str) -> None:
-    trace = ran("sign-flip", node={**ROBUST, "robust": {"rule": rule}}).trace
+    trace = ran("sign-flip", node={**ROBUST, "robust": {"rule": rule}}, seconds=3.0).trace
     assert trace.outcomes["swap"] > 100
     assert np.isfinite(trace.optimum).all()

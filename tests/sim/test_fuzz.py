@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -98,11 +99,9 @@ def test_every_scenario_ends_in_peace() -> None:
 
 
 def test_a_failing_seed_is_told_with_all_that_is_needed_to_see_it_again() -> None:
-    import tomllib
-
     text = told(7, Played(("n1 died: of curiosity",)))
     assert "seed 7 failed" in text
     assert "n1 died: of curiosity" in text
     assert "python -m tests.sim.fuzz --from 7 --seeds 1" in text
-    toml = "\n".join(line for line in text.splitlines() if " = " in line)
+    toml = text[text.index("\n\n") : text.index("replay:")]
     assert Scenario.model_validate(tomllib.loads(toml)) == scenario_of(7)

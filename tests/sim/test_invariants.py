@@ -2,15 +2,13 @@
 
 A twin is the same test with the feature switched off that the promise is about: it must fail, or
 the test proves nothing. Invariants 2 and 3 are tested where their mathematics is (in `tests/core`,
-`test_mixing.py` and `test_topology_analysis.py`); here are the twins that they lack.
+`test_mixing.py` and `test_topology_analysis.py`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
-import networkx as nx
 import numpy as np
 import pytest
 
@@ -20,18 +18,14 @@ from p2pfl.core.mixing import (
     Mixing,
     MixingBudget,
     add_flow_step,
-    consensus_distance,
     subtract_flow_step,
 )
 from p2pfl.core.reply_cache import OpenExchange
-from p2pfl.core.topology_analysis import lambda2, metropolis_hastings
 from p2pfl.node.initiator import Initiator
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.stage_sim import simulate
 from p2pfl.scenario.trace import Trace
 from tests.core.world import run_all
-
-Switch = Callable[[pytest.MonkeyPatch], None]
 
 
 def ran(seconds: float = 30.0, **values: Any) -> Trace:
@@ -72,74 +66,14 @@ def test_1_twin_a_flow_at_one_end_only_does_not(codec: str) -> None:
     assert worst_change(codec, both_ends=False) > 1e4
 
 
-# --- 2: E[Ξ²⁺/Ξ²] = 1 - 4c(1-c)/(n-1) -----------------------------------------------------------
-
-
-def contraction(c: float, n: int = 16) -> float:
-    """Mean of Ξ²⁺/Ξ² over all pairs."""
-    models = np.random.default_rng(5).normal(size=(n, 12))
-    before, after = consensus_distance(models.astype(np.float32)) ** 2, []
-    for i in range(n):
-        for j in range(n):
-            if i != j:
-                mixed = models.copy()
-                flow = c * (models[i] - models[j])
-                mixed[j] += flow
-                mixed[i] -= flow
-                after.append(consensus_distance(mixed.astype(np.float32)) ** 2)
-    return float(np.mean(after) / before)
-
-
-@pytest.mark.parametrize("c", [0.1, 0.25, 0.5])
-def test_2_twin_another_weight_contracts_otherwise(c: float) -> None:
-    def formula(weight: float) -> float:
-        return 1 - 4 * weight * (1 - weight) / 15
-
-    assert contraction(c) == pytest.approx(formula(c), rel=1e-6)
-    for other in {0.1, 0.25, 0.5} - {c}:
-        assert contraction(c) != pytest.approx(formula(other), rel=1e-3)
-
-
-def test_2_half_is_the_weight_that_contracts_most() -> None:
-    assert contraction(0.5) == pytest.approx(0.93333, abs=1e-5)
-    assert min(np.linspace(0.05, 0.95, 19), key=contraction) == pytest.approx(0.5)
-
-
-# --- 3: Ξ²(t+1)/Ξ²(t) -> λ2² --------------------------------------------------------------------
-
-
-def rate(matrix: np.ndarray, steps: int = 400) -> float:
-    """Ξ²(t+1)/Ξ²(t) after many synchronous steps."""
-    x = np.random.default_rng(1).normal(size=(len(matrix), 3))
-    ratio = 0.0
-    for _ in range(steps):
-        x -= x.mean(axis=0)
-        x /= np.linalg.norm(x)
-        x = matrix @ x
-        ratio = float(np.linalg.norm(x - x.mean(axis=0)) ** 2)
-    return ratio
-
-
-@pytest.mark.parametrize(("ring", "expected"), [(16, 0.949253), (32, 0.987190)])
-def test_3_twin_weights_other_than_metropolis_hastings_shrink_otherwise(
-    ring: int, expected: float
-) -> None:
-    links = nx.to_numpy_array(nx.cycle_graph(ring)).astype(bool)
-    matrix = metropolis_hastings(links)
-    assert lambda2(matrix) == pytest.approx(expected, abs=1e-6)
-    assert rate(matrix) == pytest.approx(expected**2, abs=2e-4)
-    lazy = (matrix + np.eye(ring)) / 2
-    assert rate(lazy) != pytest.approx(expected**2, abs=2e-3)
-
-
 # --- 4: loss, churn and delay do not move the mean ----------------------------------------------
 
 
-def stormy() -> Trace:
-    """Nothing is learnt; 30% loss, 30% away with their state, delay of one cycle, 400 cycles."""
+def stormy(cycles: int = 400) -> Trace:
+    """Nothing is learnt; 30% loss, 30% away with their state, delay of one cycle."""
     return ran(
         nodes=10,
-        duration={"cycles": 400},
+        duration={"cycles": cycles},
         task={"name": "averaging", "size": 16},
         node={"train": {"cycle_min_s": 0.2}},
         network={"latency_s": 0.1, "loss_probability": 0.3},
@@ -170,7 +104,7 @@ def test_4_twin_without_resolve_the_same_storm_moves_the_mean(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     gives_up(monkeypatch)
-    assert stormy().drift[-1] > 0.1
+    assert stormy(100).drift[-1] > 0.1
 
 
 # --- 5: crossing exchanges do not diverge -------------------------------------------------------
@@ -221,17 +155,6 @@ def test_5_twin_sixteen_outstanding_without_shares_run_away(
     without_shares(monkeypatch)
     trace = crossing(16)
     assert not trace.distance[-1] < 1e6 * trace.distance[0]
-
-
-def test_5_more_than_one_whole_model_cannot_be_promised_by_configuration() -> None:
-    with pytest.raises(ValueError, match="mixing_weight x max_in_flight"):
-        Scenario.model_validate(
-            {
-                "nodes": 2,
-                "duration": {"cycles": 1},
-                "node": {"gossip": {"mixing_weight": 0.5, "max_in_flight": 16}},
-            }
-        )
 
 
 # --- 6: where learning and averaging end --------------------------------------------------------

@@ -340,10 +340,6 @@ def test_a_bug_that_a_node_survives_ends_the_world_with_its_own_traceback() -> N
 
 
 class Reaching(Quadratic):
-    def __init__(self) -> None:
-        zero = np.zeros(5, np.float32)
-        super().__init__(zero, zero, 0.1)
-
     def step(self, *args: Any) -> Any:
         try:
             time.monotonic()
@@ -352,7 +348,7 @@ class Reaching(Quadratic):
 
 
 def test_a_learner_that_reads_a_clock_ends_the_world_though_it_swallows_the_error() -> None:
-    found, _ = world(1, learner=Reaching())
+    found, _ = world(1, learner=Reaching(*targets(2), 0.1))
 
     async def script() -> None:
         found.start(found.hosts[0])
