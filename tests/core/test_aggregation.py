@@ -1,4 +1,4 @@
-"""Robust rules: what f hostile models can do, symmetries, dumb twins, other implementations."""
+"""Robust rules: what f Byzantine models can do, symmetries, dumb twins, other implementations."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ CLIPPING = tuple(name for name in NAMES if RULES[name].from_own)
 MAJORITY = tuple(name for name in NAMES if name != "clipped-gossip")
 LARGEST = float(np.finfo(np.float32).max)
 seeds = st.integers(0, 2**32 - 1)
-hostiles = st.integers(0, 3)
-whole = st.floats(-LARGEST, LARGEST, width=32)
+fs = st.integers(0, 3)
+any_finite = st.floats(-LARGEST, LARGEST, width=32)
 near_one = st.floats(-1, 1, width=32)
 
 
@@ -51,22 +51,20 @@ def apart(stack: np.ndarray) -> float:
     return max(float(np.linalg.norm(a - b)) for a in wide for b in wide)
 
 
-def rule(
-    name: str, stack: np.ndarray, hostile: int, clip: float = 0.0, nearest: bool = False
-) -> np.ndarray:
-    return aggregate(name, stack[0], stack[1:], f=hostile, clip=clip, nnm=nearest)
+def rule(name: str, stack: np.ndarray, f: int, clip: float = 0.0, nnm: bool = False) -> np.ndarray:
+    return aggregate(name, stack[0], stack[1:], f=f, clip=clip, nnm=nnm)
 
 
-def assert_same(name: str, answer: np.ndarray, expected: np.ndarray, judged_models: np.ndarray):
+def assert_same(name: str, result: np.ndarray, expected: np.ndarray, inputs: np.ndarray):
     """Two answers are one; geometric medians are where their sums of distances are as small.
 
     Several models in one place, as mixing makes them, can leave a segment of equally good medians.
     """
     if name == "geometric-median":
-        sums = [np.linalg.norm(judged_models - z, axis=1).sum() for z in (answer, expected)]
+        sums = [np.linalg.norm(inputs - z, axis=1).sum() for z in (result, expected)]
         assert sums[0] == pytest.approx(sums[1], rel=1e-5, abs=1e-5)
     else:
-        np.testing.assert_allclose(answer, expected, rtol=2e-5, atol=2e-5)
+        np.testing.assert_allclose(result, expected, rtol=2e-5, atol=2e-5)
 
 
 # --- dumb twins: the papers' formulas, one model and one coordinate at a time --------------------
@@ -141,10 +139,10 @@ TWINS = {
 }
 
 
-def mixed_models(stack: np.ndarray, hostile: int) -> np.ndarray:
+def mixed_models(stack: np.ndarray, f: int) -> np.ndarray:
     """What nearest-neighbour mixing makes of the models, (n, d)."""
     points = frame(iter([stack.astype(np.float64)]))
-    return (nearest_neighbour_mixing(points, hostile) @ stack.astype(np.float64)).astype(np.float32)
+    return (nearest_neighbour_mixing(points, f) @ stack.astype(np.float64)).astype(np.float32)
 
 
 def twin_mixing(x, f):
@@ -155,161 +153,159 @@ def twin_mixing(x, f):
     return np.array(mixed)
 
 
-@pytest.mark.parametrize("nearest", [False, True])
+@pytest.mark.parametrize("nnm", [False, True])
 @pytest.mark.parametrize("clip", [0.0, 2.5])
 @pytest.mark.parametrize("name", NAMES)
-@given(seed=seeds, hostile=hostiles, more=st.integers(0, 4))
+@given(seed=seeds, f=fs, more=st.integers(0, 4))
 @settings(max_examples=12)
-def test_every_rule_is_its_papers_formula(name, clip, nearest, seed, hostile, more):
-    stack = models(seed, models_needed(name, hostile, nnm=nearest) + more)
-    stack[1 : 1 + hostile] *= 5
+def test_every_rule_is_its_papers_formula(name, clip, nnm, seed, f, more):
+    stack = models(seed, models_needed(name, f, nnm=nnm) + more)
+    stack[1 : 1 + f] *= 5
     x = stack.astype(np.float64)
-    if nearest:
-        mixed = twin_mixing(x, hostile)
+    if nnm:
+        mixed = twin_mixing(x, f)
         if name in CLIPPING:
             mixed[0] = x[0]
         x = mixed
-    answer = rule(name, stack, hostile, clip, nearest)
-    assert answer.dtype == np.float32
-    assert_same(name, answer, TWINS[name](x, hostile, clip), x)
+    result = rule(name, stack, f, clip, nnm)
+    assert result.dtype == np.float32
+    assert_same(name, result, TWINS[name](x, f, clip), x)
 
 
-# --- what the hostile can do ---------------------------------------------------------------------
+# --- what the faulty can do ---------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("name", ["median", "trimmed-mean"])
-@given(data=st.data(), hostile=hostiles, more=st.integers(0, 3))
+@given(data=st.data(), f=fs, more=st.integers(0, 3))
 @settings(max_examples=60)
-def test_a_coordinate_rule_never_leaves_the_hull_of_the_honest(name, data, hostile, more):
+def test_a_coordinate_rule_never_leaves_the_hull_of_the_honest(name, data, f, more):
     """Yin et al. 2018: f values on one side take f honest ones with them."""
-    count = models_needed(name, hostile) + more
-    stack = data.draw(arrays(np.float32, (count, 4), elements=whole))
-    answer = rule(name, stack, hostile)
-    honest = np.delete(stack, range(1, 1 + hostile), axis=0)
-    assert (honest.min(axis=0) <= answer).all()
-    assert (answer <= honest.max(axis=0)).all()
+    count = models_needed(name, f) + more
+    stack = data.draw(arrays(np.float32, (count, 4), elements=any_finite))
+    result = rule(name, stack, f)
+    honest = np.delete(stack, range(1, 1 + f), axis=0)
+    assert (honest.min(axis=0) <= result).all()
+    assert (result <= honest.max(axis=0)).all()
 
 
-@pytest.mark.parametrize("nearest", [False, True])
+@pytest.mark.parametrize("nnm", [False, True])
 @pytest.mark.parametrize("name", NAMES)
-@given(data=st.data(), hostile=st.integers(1, 3), more=st.integers(0, 3))
+@given(data=st.data(), f=st.integers(1, 3), more=st.integers(0, 3))
 @settings(max_examples=40)
-def test_no_hostile_minority_moves_a_rule_beyond_a_few_honest_distances(
-    name, nearest, data, hostile, more
-):
-    count = models_needed(name, hostile, nnm=nearest) + more
-    honest = data.draw(arrays(np.float32, (count - hostile, 3), elements=near_one))
-    lies = data.draw(arrays(np.float32, (hostile, 3), elements=whole))
-    answer = rule(name, np.vstack([honest, lies]), hostile, nearest=nearest)
-    moved = np.linalg.norm(answer.astype(np.float64) - honest[0])
-    bound = (3 if nearest else 1) * (2 + 2 * np.sqrt(count)) * apart(honest)
+def test_no_byzantine_minority_moves_a_rule_beyond_a_few_honest_distances(name, nnm, data, f, more):
+    count = models_needed(name, f, nnm=nnm) + more
+    honest = data.draw(arrays(np.float32, (count - f, 3), elements=near_one))
+    lies = data.draw(arrays(np.float32, (f, 3), elements=any_finite))
+    result = rule(name, np.vstack([honest, lies]), f, nnm=nnm)
+    moved = np.linalg.norm(result.astype(np.float64) - honest[0])
+    bound = (3 if nnm else 1) * (2 + 2 * np.sqrt(count)) * apart(honest)
     assert moved <= bound + 1e-5
 
 
 @pytest.mark.parametrize("name", ["krum", "multi-krum"])
-@given(seed=seeds, hostile=st.integers(1, 3), size=st.sampled_from([1e2, 1e10, 1e30, 1e38]))
+@given(seed=seeds, f=st.integers(1, 3), size=st.sampled_from([1e2, 1e10, 1e30, 1e38]))
 @settings(max_examples=30)
-def test_krum_does_not_choose_a_model_far_from_all_the_others(name, seed, hostile, size):
-    stack = models(seed, models_needed(name, hostile))
-    stack[-hostile:] *= np.float32(size / np.abs(stack[-hostile:]).max())
-    honest = stack[:-hostile]
-    answer = rule(name, stack, hostile)
+def test_krum_does_not_choose_a_model_far_from_all_the_others(name, seed, f, size):
+    stack = models(seed, models_needed(name, f))
+    stack[-f:] *= np.float32(size / np.abs(stack[-f:]).max())
+    honest = stack[:-f]
+    result = rule(name, stack, f)
     if name == "krum":
-        assert any(np.array_equal(answer, model) for model in honest)
+        assert any(np.array_equal(result, model) for model in honest)
     else:
-        np.testing.assert_allclose(answer, honest.mean(axis=0), atol=1e-6)
+        np.testing.assert_allclose(result, honest.mean(axis=0), atol=1e-6)
 
 
-@given(seed=seeds, hostile=st.integers(1, 3), more=st.integers(0, 3))
+@given(seed=seeds, f=st.integers(1, 3), more=st.integers(0, 3))
 @settings(max_examples=40)
-def test_the_geometric_median_stays_within_its_breakdown_bound(seed, hostile, more):
+def test_the_geometric_median_stays_within_its_breakdown_bound(seed, f, more):
     """Pillutla et al. 2022, section 3: at most 2 (n - f) / (n - 2 f) honest radii away."""
-    count = models_needed("geometric-median", hostile) + more
+    count = models_needed("geometric-median", f) + more
     stack = models(seed, count)
-    stack[-hostile:] = np.float32(1e20)
-    honest = stack[:-hostile].astype(np.float64)
+    stack[-f:] = np.float32(1e20)
+    honest = stack[:-f].astype(np.float64)
     radius = np.linalg.norm(honest - honest.mean(axis=0), axis=1).max()
-    away = np.linalg.norm(rule("geometric-median", stack, hostile) - honest.mean(axis=0))
-    assert away <= 2 * (count - hostile) / (count - 2 * hostile) * radius
+    away = np.linalg.norm(rule("geometric-median", stack, f) - honest.mean(axis=0))
+    assert away <= 2 * (count - f) / (count - 2 * f) * radius
 
 
-@pytest.mark.parametrize("nearest", [False, True])
+@pytest.mark.parametrize("nnm", [False, True])
 @pytest.mark.parametrize("name", CLIPPING)
 @given(data=st.data(), clip=st.floats(1e-3, 10), more=st.integers(0, 3))
 @settings(max_examples=40)
-def test_a_step_is_no_longer_than_the_clip_radius_allows(name, nearest, data, clip, more):
-    """Even where every other model is hostile, as clipped gossip allows in principle."""
-    stack = data.draw(arrays(np.float32, (3 + more, 3), elements=whole))
+def test_a_step_is_no_longer_than_the_clip_radius_allows(name, nnm, data, clip, more):
+    """Even where every other model is Byzantine, as clipped gossip allows in principle."""
+    stack = data.draw(arrays(np.float32, (3 + more, 3), elements=any_finite))
     stack[0] = data.draw(arrays(np.float32, 3, elements=near_one))
-    moved = np.linalg.norm(rule(name, stack, 1, clip, nearest).astype(np.float64) - stack[0])
+    moved = np.linalg.norm(rule(name, stack, 1, clip, nnm).astype(np.float64) - stack[0])
     assert moved <= clip * (CENTRINGS if name == "centered-clipping" else 1) + 1e-5
 
 
-@pytest.mark.parametrize("nearest", [False, True])
+@pytest.mark.parametrize("nnm", [False, True])
 @pytest.mark.parametrize("name", MAJORITY)
-def test_one_model_beyond_all_measure_costs_the_honest_no_digit(name, nearest):
+def test_a_huge_model_does_not_reduce_precision(name, nnm):
     """Differences of huge squares would: distances are kept in the models' own scale."""
-    stack = models(3, models_needed(name, 1, nnm=nearest) + 2)
+    stack = models(3, models_needed(name, 1, nnm=nnm) + 2)
     far, farther = stack.copy(), stack.copy()
     far[-1], farther[-1] = 1e12, 1e37
-    answers = [rule(name, x, 1, 0.5, nearest) for x in (far, farther)]
-    np.testing.assert_allclose(*answers, rtol=1e-5, atol=1e-6)
+    results = [rule(name, x, 1, 0.5, nnm) for x in (far, farther)]
+    np.testing.assert_allclose(*results, rtol=1e-5, atol=1e-6)
 
 
 # --- symmetries ----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("name", NAMES)
-@given(seed=seeds, hostile=hostiles)
+@given(seed=seeds, f=fs)
 @settings(max_examples=15)
-def test_no_rule_cares_in_which_order_the_others_came(name, seed, hostile):
-    count = models_needed(name, hostile) + 2
+def test_no_rule_cares_in_which_order_the_others_came(name, seed, f):
+    count = models_needed(name, f) + 2
     stack = models(seed, count)
     order = np.random.default_rng(seed).permutation(count)
     if name in CLIPPING:
         order = np.concatenate([[0], order[order != 0]])
-    answers = [rule(name, x, hostile, 1.5) for x in (stack, stack[order])]
-    assert_same(name, *answers, stack)
+    results = [rule(name, x, f, 1.5) for x in (stack, stack[order])]
+    assert_same(name, *results, stack)
 
 
-@pytest.mark.parametrize("nearest", [False, True])
+@pytest.mark.parametrize("nnm", [False, True])
 @pytest.mark.parametrize("name", NAMES)
-@given(data=st.data(), hostile=hostiles)
+@given(data=st.data(), f=fs)
 @settings(max_examples=15)
-def test_models_that_agree_are_the_answer(name, nearest, data, hostile):
-    model = data.draw(arrays(np.float32, 5, elements=whole))
-    stack = np.tile(model, (models_needed(name, hostile, nnm=nearest) + 1, 1))
+def test_models_that_agree_are_the_answer(name, nnm, data, f):
+    model = data.draw(arrays(np.float32, 5, elements=any_finite))
+    stack = np.tile(model, (models_needed(name, f, nnm=nnm) + 1, 1))
     for clip in (0.0, 0.5):
-        np.testing.assert_array_equal(rule(name, stack, hostile, clip, nearest), model)
+        np.testing.assert_array_equal(rule(name, stack, f, clip, nnm), model)
 
 
-@pytest.mark.parametrize("nearest", [False, True])
+@pytest.mark.parametrize("nnm", [False, True])
 @pytest.mark.parametrize("name", NAMES)
-@given(seed=seeds, hostile=hostiles)
+@given(seed=seeds, f=fs)
 @settings(max_examples=15)
-def test_a_rule_moves_and_grows_with_its_models(name, nearest, seed, hostile):
-    stack = models(seed, models_needed(name, hostile, nnm=nearest) + 2)
-    base = mixed_models(stack, hostile) if nearest else stack
+def test_rules_commute_with_translation_and_scaling(name, nnm, seed, f):
+    stack = models(seed, models_needed(name, f, nnm=nnm) + 2)
+    base = mixed_models(stack, f) if nnm else stack
     shift = models(seed + 1, 1)
-    answer = rule(name, stack, hostile, 1.5, nearest)
+    result = rule(name, stack, f, 1.5, nnm)
     for factor in (2.0**-20, 4.0, 2.0**30):
-        grown = rule(name, stack * np.float32(factor), hostile, 1.5 * factor, nearest)
-        assert_same(name, grown / factor, answer, base)
-    moved = rule(name, stack + shift, hostile, 1.5, nearest)
-    assert_same(name, moved - shift[0], answer, base)
+        grown = rule(name, stack * np.float32(factor), f, 1.5 * factor, nnm)
+        assert_same(name, grown / factor, result, base)
+    moved = rule(name, stack + shift, f, 1.5, nnm)
+    assert_same(name, moved - shift[0], result, base)
 
 
-@pytest.mark.parametrize("nearest", [False, True])
+@pytest.mark.parametrize("nnm", [False, True])
 @pytest.mark.parametrize("name", [name for name in NAMES if RULES[name].by_distance])
-@given(seed=seeds, hostile=hostiles)
+@given(seed=seeds, f=fs)
 @settings(max_examples=15)
-def test_a_rule_of_distances_turns_with_its_models(name, nearest, seed, hostile):
-    stack = models(seed, models_needed(name, hostile, nnm=nearest) + 2)
+def test_distance_based_rules_commute_with_rotation(name, nnm, seed, f):
+    stack = models(seed, models_needed(name, f, nnm=nnm) + 2)
     turn, _ = np.linalg.qr(models(seed + 1, 12).astype(np.float64))
     turned = (stack @ turn).astype(np.float32)
-    base = mixed_models(turned, hostile) if nearest else turned
-    answer = rule(name, stack, hostile, 1.5, nearest) @ turn
-    assert_same(name, rule(name, turned, hostile, 1.5, nearest), answer, base)
+    base = mixed_models(turned, f) if nnm else turned
+    result = rule(name, stack, f, 1.5, nnm) @ turn
+    assert_same(name, rule(name, turned, f, 1.5, nnm), result, base)
 
 
 @given(data=st.data(), count=st.integers(2, 7), size=st.integers(1, 9))
@@ -325,15 +321,13 @@ def test_the_frame_keeps_every_distance(data, count, size):
         )
 
 
-@pytest.mark.parametrize("nearest", [False, True])
+@pytest.mark.parametrize("nnm", [False, True])
 @pytest.mark.parametrize("name", NAMES)
-def test_models_in_many_blocks_give_what_one_block_gives(name, nearest, monkeypatch):
+def test_models_in_many_blocks_give_what_one_block_gives(name, nnm, monkeypatch):
     stack = models(7, 8, size=101)
-    whole_answer = rule(name, stack, 2, nearest=nearest)
+    expected = rule(name, stack, 2, nnm=nnm)
     monkeypatch.setattr(aggregation, "_BLOCK_PRODUCTS", 8 * 8 * 7)
-    np.testing.assert_allclose(
-        rule(name, stack, 2, nearest=nearest), whole_answer, rtol=1e-5, atol=1e-6
-    )
+    np.testing.assert_allclose(rule(name, stack, 2, nnm=nnm), expected, rtol=1e-5, atol=1e-6)
 
 
 # --- choices -------------------------------------------------------------------------------------
@@ -346,7 +340,7 @@ def test_a_tie_leaves_krum_where_it_is():
         np.testing.assert_array_equal(rule("krum", stack, 2), stack[0])
 
 
-def test_without_hostile_models_the_mean_is_the_answer_of_those_that_average():
+def test_without_byzantine_models_the_mean_is_the_answer_of_those_that_average():
     stack = models(11, 6)
     for name in ("trimmed-mean", "multi-krum", "centered-clipping", "clipped-gossip"):
         np.testing.assert_allclose(rule(name, stack, 0), stack.mean(axis=0), atol=1e-6)
@@ -358,7 +352,7 @@ def test_the_geometric_median_of_a_majority_in_one_place_is_that_place():
     np.testing.assert_allclose(rule("geometric-median", stack, 3), stack[2], atol=1e-5)
 
 
-def test_the_adaptive_radius_balances_clipping_against_what_the_hostile_can_add():
+def test_the_adaptive_radius_balances_clipping_against_what_the_byzantine_can_add():
     """He et al. 2022: clip^2 = 1/delta sum over the n - f nearest of 1/n distance^2."""
     away = np.array([0.0, 3.0, 1e9, 4.0])
     assert adaptive_clip(away, 1) == pytest.approx(5.0)
@@ -371,23 +365,23 @@ def test_nothing_that_a_rule_is_given_changes(name):
     stack = models(5, 9)
     before = stack.copy()
     stack.flags.writeable = False
-    answer = rule(name, stack, 2, nearest=True)
-    assert not np.shares_memory(answer, stack)
+    result = rule(name, stack, 2, nnm=True)
+    assert not np.shares_memory(result, stack)
     np.testing.assert_array_equal(stack, before)
 
 
 # --- refusals ------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("nearest", [False, True])
-@pytest.mark.parametrize("hostile", range(4))
+@pytest.mark.parametrize("nnm", [False, True])
+@pytest.mark.parametrize("f", range(4))
 @pytest.mark.parametrize("name", NAMES)
-def test_one_model_fewer_than_the_smallest_number_is_refused(name, hostile, nearest):
-    least = models_needed(name, hostile, nnm=nearest)
+def test_one_model_fewer_than_the_smallest_number_is_refused(name, f, nnm):
+    least = models_needed(name, f, nnm=nnm)
     stack = models(1, least)
-    rule(name, stack, hostile, nearest=nearest)
+    rule(name, stack, f, nnm=nnm)
     with pytest.raises(ValueError, match=rf"got {least - 1} models.*at least {least} where"):
-        rule(name, stack[:-1], hostile, nearest=nearest)
+        rule(name, stack[:-1], f, nnm=nnm)
 
 
 def test_a_majority_decides_and_krum_needs_two_more():
@@ -410,7 +404,7 @@ def test_what_does_not_fit_is_refused_with_its_value_and_bound():
             aggregate("centered-clipping", own, others, f=f, clip=clip)
 
 
-def test_a_node_starts_with_a_rule_that_there_is_and_models_enough_for_it():
+def test_check_rejects_an_unknown_rule_and_too_small_a_window():
     check(NodeConfig())
     check(NodeConfig(fault_model="byzantine", robust=RobustConfig(rule="krum", window=5)))
     with pytest.raises(ConfigError, match=r"'medain'.*did you mean 'median'\? known: clip, "):
@@ -422,13 +416,13 @@ def test_a_node_starts_with_a_rule_that_there_is_and_models_enough_for_it():
 # --- memory --------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("nearest", [False, True])
+@pytest.mark.parametrize("nnm", [False, True])
 @pytest.mark.parametrize("name", NAMES)
-def test_a_rule_takes_its_answer_and_a_few_megabytes(name, nearest):
+def test_a_rule_takes_its_answer_and_a_few_megabytes(name, nnm):
     stack = np.ones((9, 400_000), dtype=np.float32)
     tracemalloc.start()
     try:
-        rule(name, stack, 2, nearest=nearest)
+        rule(name, stack, 2, nnm=nnm)
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
@@ -462,35 +456,33 @@ def byzfl() -> Iterator[types.ModuleType]:
 def cases() -> Iterator[tuple[np.ndarray, int]]:
     """Stacks (n, 40) with f models that are off, by a little or by a lot."""
     for seed in range(12):
-        hostile = seed % 3
+        f = seed % 3
         stack = models(seed, 7 + 2 * (seed % 2), size=40)
-        if hostile:
-            stack[-hostile:] += np.float32([0.5, 3.0, 100.0][seed // 4])
-        yield stack, hostile
+        if f:
+            stack[-f:] += np.float32([0.5, 3.0, 100.0][seed // 4])
+        yield stack, f
 
 
 def test_byzfl_computes_the_same_numbers(byzfl):
     tight = {"rtol": 1e-5, "atol": 1e-5}
-    for stack, hostile in cases():
+    for stack, f in cases():
         wide = stack.astype(np.float64)
-        np.testing.assert_allclose(rule("median", stack, hostile), byzfl.Median()(wide), **tight)
-        np.testing.assert_allclose(
-            rule("trimmed-mean", stack, hostile), byzfl.TrMean(hostile)(wide), **tight
-        )
+        np.testing.assert_allclose(rule("median", stack, f), byzfl.Median()(wide), **tight)
+        np.testing.assert_allclose(rule("trimmed-mean", stack, f), byzfl.TrMean(f)(wide), **tight)
         # its Krum sums over n - f - 1 neighbours, the paper's over n - f - 2: one f apart
         np.testing.assert_array_equal(
-            rule("krum", stack, hostile), byzfl.Krum(hostile + 1)(wide).astype(np.float32)
+            rule("krum", stack, f), byzfl.Krum(f + 1)(wide).astype(np.float32)
         )
         np.testing.assert_allclose(
-            rule("geometric-median", stack, hostile),
+            rule("geometric-median", stack, f),
             byzfl.GeometricMedian(nu=1e-9, T=2000)(wide),
             **tight,
         )
-        mixed = byzfl.NNM(hostile)(wide)
-        np.testing.assert_allclose(mixed_models(stack, hostile), mixed, **tight)
+        mixed = byzfl.NNM(f)(wide)
+        np.testing.assert_allclose(mixed_models(stack, f), mixed, **tight)
         np.testing.assert_allclose(
-            rule("trimmed-mean", stack, hostile, nearest=True),
-            byzfl.TrMean(hostile)(mixed),
+            rule("trimmed-mean", stack, f, nnm=True),
+            byzfl.TrMean(f)(mixed),
             **tight,
         )
         for name, steps in (("centered-clipping", CENTRINGS), ("clipped-gossip", 1)):
@@ -498,29 +490,25 @@ def test_byzfl_computes_the_same_numbers(byzfl):
             clipping.m = wide[0]
             with np.errstate(divide="ignore"):  # the centre's distance to itself
                 theirs = clipping(wide)
-            np.testing.assert_allclose(rule(name, stack, hostile, 3.0), theirs, **tight)
+            np.testing.assert_allclose(rule(name, stack, f, 3.0), theirs, **tight)
 
 
 def test_the_krum_package_computes_the_same_numbers():
     torch = pytest.importorskip("torch", reason=KRUM)
     multikrum = pytest.importorskip("krum.primitives.aggregators.multikrum", reason=KRUM)
     compared = 0
-    for stack, hostile in cases():
+    for stack, f in cases():
         count = len(stack)
         rows = torch.from_numpy(stack.astype(np.float64))
-        for name, keep in (("krum", 1), ("multi-krum", count - hostile)):
-            theirs = multikrum.MultiKrum.aggregate(rows, n=count, f=hostile, m=keep)
-            np.testing.assert_allclose(
-                rule(name, stack, hostile), theirs.numpy(), rtol=1e-5, atol=1e-5
-            )
+        for name, keep in (("krum", 1), ("multi-krum", count - f)):
+            theirs = multikrum.MultiKrum.aggregate(rows, n=count, f=f, m=keep)
+            np.testing.assert_allclose(rule(name, stack, f), theirs.numpy(), rtol=1e-5, atol=1e-5)
             compared += 1
     assert compared == 24
 
 
 def test_scipy_trims_the_same_mean():
     stats = pytest.importorskip("scipy.stats", reason="needs scipy, which scikit-learn brings")
-    for stack, hostile in cases():
-        theirs = stats.trim_mean(stack.astype(np.float64), hostile / len(stack) + 1e-9, axis=0)
-        np.testing.assert_allclose(
-            rule("trimmed-mean", stack, hostile), theirs, rtol=1e-5, atol=1e-6
-        )
+    for stack, f in cases():
+        theirs = stats.trim_mean(stack.astype(np.float64), f / len(stack) + 1e-9, axis=0)
+        np.testing.assert_allclose(rule("trimmed-mean", stack, f), theirs, rtol=1e-5, atol=1e-6)

@@ -299,7 +299,7 @@ def test_a_node_that_leaves_is_dead_at_once_and_soon_for_everybody():
     ],
     ids=["next life", "huge", "suspect", "left", "alive"],
 )
-def test_a_lie_cannot_lock_a_node_out(lie):
+def test_a_forgery_cannot_lock_a_node_out(lie):
     swarm = Swarm(10)
     swarm.run(5)
     for listener in ("0001", "0007"):
@@ -398,7 +398,7 @@ def watch(membership, start: float, end: float, *, answering: str = ""):
     return requests, changes
 
 
-def test_a_stranger_that_speaks_is_met_and_a_known_one_is_no_news():
+def test_only_the_first_message_of_a_member_is_a_change():
     membership = Membership("a", 1, CONFIG, np.random.default_rng(0), max_peers=9)
     assert membership.live() == ("a",)
     [met] = hear(membership, "b", 2.5)
@@ -409,7 +409,7 @@ def test_a_stranger_that_speaks_is_met_and_a_known_one_is_no_news():
     assert hear(membership, "a", 3.0) == []
 
 
-def test_an_earlier_life_and_earlier_words_are_no_evidence():
+def test_messages_with_an_older_version_are_ignored():
     membership = view("b")
     hear(membership, "b", 1.0, incarnation=3, refutation=2)
     membership.on_rumours([rumour_of("b", DEAD, 3, 2)], "c", 100.0)
@@ -491,7 +491,7 @@ def test_a_suspect_whose_device_refused_our_probe_has_a_part_of_the_time():
         assert suspect.due == pytest.approx(3.0 + part * suspicion_s(3))
 
 
-def test_who_never_spoke_and_does_not_answer_is_dead_at_once_and_not_by_our_word():
+def test_an_unverified_member_that_fails_a_probe_is_dead_without_a_broadcast():
     membership = view("bcde")
     membership.on_rumours([rumour_of("x")], "b", 1.0)
     assert "x" in membership.live()
@@ -502,7 +502,7 @@ def test_who_never_spoke_and_does_not_answer_is_dead_at_once_and_not_by_our_word
     assert all(rumour.node != "x" for rumour in membership.rumours_for("", 64))
 
 
-def test_hearsay_does_not_bring_back_who_never_answered_but_its_own_word_does():
+def test_only_its_own_message_revives_a_member_that_never_replied():
     membership = view("bcde")
     membership.on_rumours([rumour_of("x")], "b", 1.0)
     watch(membership, 1.0, 4.0, answering="bcde")
@@ -516,7 +516,7 @@ def test_hearsay_does_not_bring_back_who_never_answered_but_its_own_word_does():
     assert membership.status_of("x") is ALIVE, "once met, hearsay counts again"
 
 
-def test_a_suspicion_is_passed_on_only_by_who_vouches_for_it():
+def test_only_a_confirmed_suspicion_is_forwarded():
     membership = view("bcdefg")
     membership.on_rumours([rumour_of("g", SUSPECT)], "b", 1.0)
     assert all(rumour.node != "g" for rumour in membership.rumours_for("", 64))
@@ -535,7 +535,7 @@ def test_a_suspicion_is_passed_on_only_by_who_vouches_for_it():
     assert doubting.rumours_for("")[0] == rumour_of("g", SUSPECT)
 
 
-def test_whoever_hears_a_suspicion_asks_out_of_turn_and_an_answer_ends_it():
+def test_a_suspicion_triggers_a_probe_and_an_ack_clears_it():
     membership = view("bcdefg")
     membership.on_rumours([rumour_of("g", SUSPECT)], "b", 0.0)
     [(at, request)] = watch(membership, 0.0, 0.1, answering="g")[0]
@@ -595,7 +595,7 @@ def test_our_own_missed_answers_slow_our_probes_down_and_answers_speed_them_up_a
     assert requests[-1][0] - requests[-2][0] == pytest.approx(INTERVAL, abs=0.11)
 
 
-def test_a_relay_that_answers_clears_us_of_blame():
+def test_a_nack_keeps_local_health():
     membership = view("bcd")
     [request] = [request for now in (1.0, 2.0) for request in membership.tick(now)][:1]
     membership.on_timeout(request.target, 2.5)
@@ -606,7 +606,7 @@ def test_a_relay_that_answers_clears_us_of_blame():
     assert membership.health == 0
 
 
-def test_a_caller_that_comes_late_holds_it_against_itself():
+def test_a_late_tick_degrades_local_health_and_blames_no_peer():
     membership = view("bcde")
     for sender in "bcd":
         membership.on_rumours([rumour_of("e", SUSPECT)], sender, 0.0)
@@ -627,7 +627,7 @@ def test_a_caller_that_comes_late_holds_it_against_itself():
     assert (alone_with_one.status_of("b"), alone_with_one.health) == (ALIVE, 1)
 
 
-def test_the_dead_are_asked_again_after_growing_pauses_until_they_are_forgotten():
+def test_the_dead_are_retried_after_growing_pauses_until_they_are_forgotten():
     membership = view("bc", config=MembershipConfig(forget_dead_after_s=300.0))
     membership.on_rumours([rumour_of("c", DEAD)], "b", 100.0)
     requests, _ = watch(membership, 100.0, 500.0, answering="b")
@@ -648,7 +648,7 @@ def test_many_dead_ones_cost_no_more_than_one_attempt_per_interval():
     assert 20 <= len(requests) <= 31
 
 
-def test_a_failed_request_tries_the_next_address_and_asks_out_of_turn():
+def test_a_failed_request_tries_the_next_address_and_probes_at_once():
     membership = view("")
     hear(membership, "b", addresses=("b:1", "b:2"))
     assert membership.on_failure("b", 0.5) == []
@@ -681,7 +681,7 @@ def test_everybody_in_live_has_an_address():
 # --- what is told -------------------------------------------------------------------------------
 
 
-def test_news_rides_on_a_bounded_number_of_messages_then_members_go_in_turn():
+def test_news_is_piggybacked_on_a_bounded_number_of_messages_then_members_go_in_turn():
     membership = view("bcd")
     hear(membership, "e", 1.0)
     told = [rumour.node for _ in range(14) for rumour in membership.rumours_for("", 1)]
@@ -709,7 +709,7 @@ def test_when_all_start_at_once_only_a_few_newcomers_are_greeted_at_length():
     assert len(long) == JOINS_PER_INTERVAL
 
 
-def test_a_reader_is_not_told_of_itself_unless_it_is_accused():
+def test_a_reader_is_not_sent_rumours_about_itself_unless_it_is_accused():
     membership = view("bc")
     hear(membership, "b", 1.0, incarnation=2)
     assert all(rumour.node != "b" for _ in range(9) for rumour in membership.rumours_for("b"))
@@ -717,7 +717,7 @@ def test_a_reader_is_not_told_of_itself_unless_it_is_accused():
     assert membership.rumours_for("b")[0] == rumour_of("b", DEAD, 2)
 
 
-def test_a_farewell_comes_first_in_everything_and_is_not_refuted():
+def test_a_leave_rumour_comes_first_in_everything_and_is_not_refuted():
     membership = view("bc")
     goodbye = membership.leave()
     assert goodbye == Rumour("a", (), DEAD, 5, 1)
@@ -727,7 +727,7 @@ def test_a_farewell_comes_first_in_everything_and_is_not_refuted():
     assert membership.refutation == 1
 
 
-def test_whoever_left_is_not_alive_again_by_its_own_late_packets_but_by_a_restart():
+def test_a_member_that_left_is_revived_by_a_restart_but_not_by_late_packets():
     membership = view("bc")
     hear(membership, "b", 1.0, refutation=1)
     [left] = membership.on_rumours([rumour_of("b", DEAD, 1, 1, addresses=())], "b", 1.0)
@@ -786,7 +786,7 @@ def test_later_versions_win_then_dead_over_suspect_over_alive_in_any_order(rumou
         (rumour_of("a", DEAD, 5, MAX_RUMOUR_LEAD + 1), 0),
     ],
 )
-def test_we_refute_what_is_said_against_this_life_of_ours(rumour, refutation):
+def test_accusations_against_this_incarnation_are_refuted(rumour, refutation):
     membership = view("b")
     membership.on_rumours([rumour], "b", 1.0)
     assert membership.refutation == refutation
@@ -797,7 +797,7 @@ def test_we_refute_what_is_said_against_this_life_of_ours(rumour, refutation):
         assert membership.refutation == refutation
 
 
-def test_hearsay_may_not_run_far_ahead_of_what_the_member_said_itself():
+def test_a_rumour_may_not_run_far_ahead_of_what_the_member_said_itself():
     membership = view("bc")
     too_far = [
         rumour_of("b", DEAD, 2 + MAX_RUMOUR_LEAD),
@@ -807,7 +807,7 @@ def test_hearsay_may_not_run_far_ahead_of_what_the_member_said_itself():
     assert len(membership.on_rumours([rumour_of("b", DEAD, 1 + MAX_RUMOUR_LEAD)], "c", 100.0)) == 1
 
 
-def test_hearsay_that_the_member_disproved_is_not_believed_again_before_it_says_more():
+def test_a_rumour_that_the_member_disproved_is_not_believed_again_before_it_says_more():
     membership = view("bc")
     membership.on_rumours([rumour_of("b", DEAD, 2)], "c", 100.0)
     [back] = hear(membership, "b", 101.0)
@@ -834,7 +834,7 @@ def test_own_steps_are_the_newest_known_by_any_route_within_reason():
 # --- how many -----------------------------------------------------------------------------------
 
 
-def test_a_flood_of_made_up_ids_stays_within_bounds_and_displaces_no_live_member():
+def test_a_flood_of_fake_ids_stays_within_bounds_and_displaces_no_live_member():
     membership = view("bcdefg", max_peers=64)
     for number in range(10_000):
         rumour = rumour_of(f"x{number}", (ALIVE, DEAD, SUSPECT)[number % 3])
@@ -852,7 +852,7 @@ def test_the_oldest_dead_make_room_for_strangers():
     assert [m.node for m in membership.members()] == ["b", "d", "e"]
 
 
-def test_whoever_speaks_takes_the_place_of_somebody_who_never_did_but_hearsay_does_not():
+def test_direct_contact_evicts_an_unverified_member_but_a_rumour_does_not():
     membership = view("b", max_peers=2)
     membership.on_rumours([rumour_of("c")], "b", 1.0)
     assert membership.on_rumours([rumour_of("d")], "b", 1.0) == []

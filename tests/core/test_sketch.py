@@ -57,7 +57,7 @@ def test_a_sketch_is_linear(size: int, seed: int, factor: float, chance: int) ->
     assert np.allclose(together, apart, atol=1e-4)
 
 
-def test_pieces_do_not_show() -> None:
+def test_chunks_do_not_show() -> None:
     """A coordinate's bucket and sign depend on nothing but its number."""
     x = np.random.default_rng(2).normal(size=2 * CHUNK + 77).astype(np.float32)
     signs = []

@@ -1,4 +1,4 @@
-"""Gossip of node status: newest first, bounded, and no lie outlasts its liar."""
+"""Status gossip: versions, bounds, the shared clock and swarm-wide statistics."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_what_is_older_unknown_dead_or_about_ourselves_changes_nothing() -> None
     assert [one["age"] for one in known(table).values()] == [5]
 
 
-def test_a_lie_lasts_no_longer_than_it_is_repeated() -> None:
+def test_a_forgery_lasts_no_longer_than_it_is_repeated() -> None:
     table = gossip()
     table.receive((replace(status(1, 2**62, accuracy=0.0), incarnation=2**62),), 0.0)
     table.receive((status(1, 7, accuracy=0.9),), 9.0)

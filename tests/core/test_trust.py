@@ -1,4 +1,4 @@
-"""Trust: points that fade, suspension, conviction; what is signed, and what convicts."""
+"""Reputation, bans, signed statements and equivocation proofs."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def reputation(limit: int = 100, **max_bans: int) -> Reputation:
     return Reputation(config, limit, **max_bans)
 
 
-def test_points_fade_to_half_in_a_half_life():
+def test_points_fade_to_half_in_a_half_incarnation():
     made = reputation()
     made.fault("a", Reason.SHAPE, 0.0)
     assert made.points("a", 60.0) == pytest.approx(POINTS[Reason.SHAPE] / 2)
@@ -64,7 +64,7 @@ def test_two_islands_that_refuse_each_other_for_a_while_do_not_suspend_each_othe
 
 
 @given(st.lists(st.tuples(st.integers(0, 500), st.sampled_from([*POINTS, "proof"])), max_size=300))
-def test_memory_is_bounded_and_neither_faults_nor_convictions_flush_a_conviction(said):
+def test_memory_is_bounded_and_neither_faults_nor_bans_flush_a_ban(said):
     made = reputation(limit=10)
     made.ban("guilty", Reason.EQUIVOCATION, 0.0)
     convicted = {"guilty"}
@@ -80,7 +80,7 @@ def test_memory_is_bounded_and_neither_faults_nor_convictions_flush_a_conviction
     assert len(made.suspended(1e9)) == min(len(convicted), 10)
 
 
-def test_ten_thousand_convictions_flush_neither_the_first_nor_anybodys_points():
+def test_ten_thousand_bans_flush_neither_the_first_nor_anybodys_points():
     made = reputation(limit=10)
     made.fault("b", Reason.CLIP, 0.0)
     for number in range(10_000):
@@ -91,7 +91,7 @@ def test_ten_thousand_convictions_flush_neither_the_first_nor_anybodys_points():
     assert list(made.suspended(1e9)) == [f"{number:032x}" for number in range(9999, 9989, -1)]
 
 
-def test_beyond_its_bound_a_conviction_fades_like_faults_and_the_earlier_ones_stay():
+def test_beyond_its_bound_a_ban_fades_like_faults_and_the_earlier_ones_stay():
     made = reputation(max_bans=2)
     assert all(made.ban(peer, Reason.EQUIVOCATION, 0.0) for peer in "abc")
     assert not made.ban("c", Reason.EQUIVOCATION, 1.0)
@@ -118,7 +118,7 @@ def test_every_field_is_signed(change):
     assert statement_bytes("swarm", SAID) != statement_bytes("swarm", replace(SAID, **change))
 
 
-def test_a_statement_is_of_one_run_and_no_denial_can_pass_for_one():
+def test_a_statement_is_of_one_swarm_and_no_revocation_can_pass_for_one():
     assert statement_bytes("swarm", SAID) != statement_bytes("other", SAID)
     assert b"snapshot" in statement_bytes("swarm", SAID)
     assert b"denial" in revocation_bytes(Revocation("ab" * 16, 1, b""))
@@ -142,7 +142,9 @@ def test_two_statements_of_one_seq_that_differ_are_evidence():
 
 
 @given(st.integers(0, 3), st.integers(0, 3), st.integers(0, 3), st.integers(0, 3))
-def test_only_one_seq_of_one_life_of_one_node_contradicts_itself(incarnation, seq, age, digest):
+def test_only_one_seq_of_one_incarnation_of_one_node_contradicts_itself(
+    incarnation, seq, age, digest
+):
     other = SignedDigest(SAID.node, incarnation, seq, age, bytes([digest]) * 32, b"")
     first = SignedDigest(SAID.node, 1, 1, 1, bytes([1]) * 32, b"")
     same = incarnation == seq == 1
@@ -162,7 +164,7 @@ def test_a_witness_forgets_the_oldest_and_passes_on_what_it_heard_but_not_to_its
 
 
 @given(st.permutations(range(12)))
-def test_a_witness_keeps_the_newest_by_number_in_whatever_order_they_come(order):
+def test_the_detector_keeps_the_newest_by_number_in_whatever_order_they_come(order):
     witness = EquivocationDetector(5, per_node=4)
     for seq in order:
         witness.observe(replace(SAID, seq=seq))
@@ -171,7 +173,7 @@ def test_a_witness_keeps_the_newest_by_number_in_whatever_order_they_come(order)
     assert not any(witness.has_forgotten(SAID.node, SAID.incarnation, seq) for seq in range(8, 15))
 
 
-def test_whoever_goes_on_to_make_us_forget_cannot_say_it_again_in_any_earlier_life():
+def test_an_evicted_seq_cannot_be_reused():
     witness = EquivocationDetector(5, per_node=4)
     witness.observe(SAID)
     for seq in range(4):
@@ -184,7 +186,7 @@ def test_whoever_goes_on_to_make_us_forget_cannot_say_it_again_in_any_earlier_li
     assert not witness.has_seen(replace(SAID, digest=b"e" * 32))
 
 
-def test_nobody_can_talk_others_out_of_a_witness_memory():
+def test_a_node_cannot_evict_the_statements_of_others():
     witness = EquivocationDetector(5, per_node=5)
     witness.observe(SAID)
     for seq in range(1000):

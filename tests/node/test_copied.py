@@ -1,4 +1,4 @@
-"""One identity, one device: a copied state is told of at both ends and does no harm."""
+"""Detection of a copied identity."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def told(swarm: Swarm, name: str) -> list[str]:
     [(False, 3, ()), (False, 3, ("c3",)), (True, 3, ("c3",)), (True, 4, ("c3",))],
 )
 @virtual
-async def test_both_devices_are_told_nobody_is_convicted_and_the_sum_stays(
+async def test_both_copies_warn_without_a_ban_or_mass_drift(
     swarm: Swarm, *, signed: bool, incarnation: int, others: tuple[str, ...]
 ) -> None:
     b = targets(2 + len(others))
@@ -69,7 +69,7 @@ async def test_our_own_address_by_another_way_is_no_copy(swarm: Swarm) -> None:
 
 
 @virtual
-async def test_a_restored_backup_is_told_of_and_convicts_nobody(swarm: Swarm) -> None:
+async def test_a_restored_backup_is_reported_and_bans_nobody(swarm: Swarm) -> None:
     b = targets(2)
     for name in ("a1", "b2"):
         swarm.start(name, Quadratic(b[0]), incarnation=9, signer=True)
@@ -84,7 +84,7 @@ async def test_a_restored_backup_is_told_of_and_convicts_nobody(swarm: Swarm) ->
 
 
 @virtual
-async def test_any_number_of_announcements_of_our_id_cause_few_questions(swarm: Swarm) -> None:
+async def test_any_number_of_announcements_of_our_id_cause_few_requests(swarm: Swarm) -> None:
     shown = Shown()
     node = swarm.start("a1", Quadratic(targets(1)[0]), discovery=shown, around=Counted)
     for number in range(500):

@@ -96,7 +96,7 @@ def test_a_lone_node_says_once_and_after_twenty_seconds_why(
     assert says in line
 
 
-def test_another_model_is_told_at_once_with_what_to_do_and_not_again(
+def test_another_model_is_logged_at_once_with_what_to_do_and_not_again(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     assert lines_of(caplog, PeerAnnouncement(AT, "b2" * 16, "kitchen2", "ffff"), seconds=100) == []
@@ -113,7 +113,7 @@ def test_a_node_that_sees_nobody_or_has_company_says_nothing(
         assert not alone.update(others, "r", now, is_alone=now % 19 > 0, is_keyed=False)
 
 
-def test_another_reason_is_told_and_names_like_ours_come_first() -> None:
+def test_a_new_reason_is_logged_and_similar_swarm_names_come_first() -> None:
     alone, swarms = AloneWarning(), ("garage", "office", "Kitchen2", "attic")
     others = {
         f"10.0.0.{at}:1": IncompatiblePeer(Reason.SWARM, "", swarm)
@@ -132,7 +132,7 @@ def test_another_reason_is_told_and_names_like_ours_come_first() -> None:
     assert reported(1000) is None
 
 
-def test_the_reason_stands_in_the_status_while_it_lasts_and_is_told_once() -> None:
+def test_the_reason_stands_in_the_status_while_it_lasts_and_is_reported_once() -> None:
     alone, others = AloneWarning(), {"10.0.0.9:1": IncompatiblePeer(Reason.SWARM, "", "garage")}
     reported = [
         (alone.update(others, "r", now, is_alone=now not in (50, 51), is_keyed=False), alone.why)
@@ -167,7 +167,7 @@ def test_what_a_handshake_found_is_the_reason(
 
 
 @virtual
-async def test_models_that_never_get_through_are_told(
+async def test_models_that_never_get_through_are_reported(
     swarm: Swarm, caplog: pytest.LogCaptureFixture
 ) -> None:
     b = targets(2)

@@ -1,4 +1,4 @@
-"""The search for peers, in virtual time: whoever was met is looked for until met again."""
+"""Finding and reconnecting to peers, in virtual time."""
 
 from __future__ import annotations
 
@@ -70,15 +70,15 @@ def move(swarm: Swarm, name: str, address: str) -> None:
     swarm.network.hosts[address], transport.address = transport, address
 
 
-@pytest.mark.parametrize("notary", [False, True])
+@pytest.mark.parametrize("signed", [False, True])
 @virtual
 async def test_nodes_that_met_meet_again_after_a_night_without_a_network(
-    swarm: Swarm, notary: bool
+    swarm: Swarm, signed: bool
 ) -> None:
-    swarm.network.is_keyed = notary
+    swarm.network.is_keyed = signed
     for name, named in (("c3", NOBODY), ("a1", C3_ONLY), ("b2", C3_ONLY)):
         config = {"membership": FORGETS, "train": SELDOM}
-        swarm.start(name, learner(), discovery=named, signer=notary, **config)
+        swarm.start(name, learner(), discovery=named, signer=signed, **config)
     await asyncio.sleep(60)
     ways = swarm.network.links.partition(*([home] for home in swarm.homes()))
     await asyncio.sleep(NIGHT_S)
@@ -127,7 +127,9 @@ async def test_nodes_whose_addresses_all_change_at_once_meet_again_while_they_th
 
 
 @virtual
-async def test_an_address_that_is_our_own_or_of_another_run_leads_to_the_next(swarm: Swarm) -> None:
+async def test_an_address_that_is_our_own_or_of_another_swarm_leads_to_the_next(
+    swarm: Swarm,
+) -> None:
     shown = Shown()
     node = swarm.start("a1", learner(), discovery=shown, train=SELDOM)
     swarm.start("b2", learner(), discovery=NOBODY, train=SELDOM)
@@ -140,7 +142,7 @@ async def test_an_address_that_is_our_own_or_of_another_run_leads_to_the_next(sw
 
 
 @virtual
-async def test_a_named_address_that_is_our_own_today_is_asked_again_when_it_is_anothers(
+async def test_a_named_address_that_is_our_own_today_is_retried_when_it_is_anothers(
     swarm: Swarm,
 ) -> None:
     swarm.start("a1", learner(), discovery=StaticPeers(["10.0.0.1:1"]), train=SELDOM)
@@ -153,7 +155,7 @@ async def test_a_named_address_that_is_our_own_today_is_asked_again_when_it_is_a
 
 
 @virtual
-async def test_who_was_out_of_reach_and_found_us_first_is_not_listed_as_left_out(
+async def test_a_peer_that_contacts_us_is_no_longer_listed_as_unreachable(
     swarm: Swarm,
 ) -> None:
     shown = Shown()
@@ -168,7 +170,7 @@ async def test_who_was_out_of_reach_and_found_us_first_is_not_listed_as_left_out
 
 
 @virtual
-async def test_two_hundred_invented_peers_cause_few_attempts_and_hide_no_real_one(
+async def test_two_hundred_fake_peers_cause_few_attempts_and_hide_no_real_one(
     swarm: Swarm,
 ) -> None:
     shown = Shown()
@@ -187,7 +189,7 @@ async def test_two_hundred_invented_peers_cause_few_attempts_and_hide_no_real_on
 
 
 @virtual
-async def test_those_who_left_a_host_keep_nobody_else_there_from_being_asked(swarm: Swarm) -> None:
+async def test_departed_peers_do_not_block_exchanges_with_their_host(swarm: Swarm) -> None:
     left = {f"{number:08x}": f"10.8.0.1:{number + 1}" for number in range(50)}
     saved = Checkpoint(np.zeros(4, np.float32), None, None, 0, 0, 0, left)
     node = swarm.start("a1", learner(), discovery=NOBODY, saved=saved)
@@ -199,7 +201,7 @@ async def test_those_who_left_a_host_keep_nobody_else_there_from_being_asked(swa
 
 
 @virtual
-async def test_members_made_up_on_a_host_keep_nobody_who_spoke_from_being_asked_there(
+async def test_fake_members_do_not_block_exchanges_with_their_host(
     swarm: Swarm,
 ) -> None:
     told = [
@@ -217,7 +219,7 @@ async def test_members_made_up_on_a_host_keep_nobody_who_spoke_from_being_asked_
 
 
 @virtual
-async def test_who_is_shown_no_more_or_denied_is_not_searched_for(swarm: Swarm) -> None:
+async def test_withdrawn_and_revoked_peers_are_not_contacted(swarm: Swarm) -> None:
     shown = Shown()
     node = swarm.start("a1", learner(), discovery=shown, around=Counted, train=SELDOM)
     sightings = [PeerAnnouncement((f"10.7.0.{place}:1",), f"0000000{place}") for place in range(3)]

@@ -1,4 +1,4 @@
-"""What a node says of those it knows: in virtual time."""
+"""The status JSON and status gossip between whole nodes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ INVENTED = "f" * 8
 
 
 @virtual
-async def test_a_member_that_never_spoke_is_told_from_one_that_did(swarm: Swarm) -> None:
+async def test_a_member_that_never_spoke_is_distinguished_from_one_that_did(swarm: Swarm) -> None:
     target = np.ones(4, np.float32)
     node = swarm.start("1", Quadratic(target))
     other = swarm.start("2", Quadratic(target))
@@ -41,7 +41,7 @@ async def test_a_member_that_never_spoke_is_told_from_one_that_did(swarm: Swarm)
 
 
 @virtual
-async def test_a_member_that_said_goodbye_is_told_from_one_that_fell_silent(swarm: Swarm) -> None:
+async def test_a_member_that_left_is_distinguished_from_one_that_fell_silent(swarm: Swarm) -> None:
     target = np.ones(4, np.float32)
     node = swarm.start("1", Quadratic(target))
     stopped, killed = (swarm.start(name, Quadratic(target)) for name in "23")
@@ -107,7 +107,7 @@ def are_all_right(swarm: Swarm, learners: dict[str, Evaluated]) -> str:
 
 
 async def crash(swarm: Swarm, name: str) -> None:
-    """It is gone at once: what its farewell says, nobody hears."""
+    """It is gone at once: what it sends during shutdown is lost."""
     transport = swarm.nodes[name].transport
     assert isinstance(transport, MemoryTransport)
     transport.is_unplugged = True
@@ -258,7 +258,7 @@ async def test_status_tells_estimates_reports_and_the_spread_of_staleness_as_pla
 
 
 @virtual
-async def test_where_it_is_off_nothing_rides_and_nothing_is_heard(swarm: Swarm) -> None:
+async def test_disabled_status_is_neither_sent_nor_stored(swarm: Swarm) -> None:
     off = {**SPARING, "status": {"enabled": False}}
     quiet = swarm.start("0b", Evaluated(0.5), **off)
     swarm.start("0a", Evaluated(0.3), **SPARING)

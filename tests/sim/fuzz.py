@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import nullcontext
 
-from tests.sim.swarm_fuzz import Played, play, scenario_of, told
+from tests.sim.swarm_fuzz import Played, failure_report, play, scenario_of
 
 
 def run(seed: int) -> tuple[int, Played]:
@@ -33,7 +33,7 @@ def main(words: list[str] | None = None) -> int:
     for done, (seed, played) in enumerate(_played(asked), start=1):
         if played.failures:
             failed.append(seed)
-            print(told(seed, played), end="\n\n", flush=True)
+            print(failure_report(seed, played), end="\n\n", flush=True)
         if done % asked.every == 0 or done == asked.seeds:
             took = time.monotonic() - began
             print(f"{done} seeds in {took:.0f} s, {len(failed)} failed", flush=True)

@@ -7,7 +7,7 @@ While it runs: nobody dies, nothing deadlocks or escapes, kept answers stay insi
 After the quiet period: no exchange is left over, everybody knows exactly who is there, models are
 finite and have come together, and their mean is where it was if nothing could have moved it.
 
-Rule of the file: everything follows from the seed. `quiet_s` is read off the scenario itself
+The seed determines everything. `quiet_s` is read off the scenario itself
 (`churn.ends_s`), so a scenario printed as TOML says all that is needed.
 """
 
@@ -241,9 +241,9 @@ def quiet_s(scenario: Scenario) -> float:
 def play(scenario: Scenario) -> Played:
     """Run a scenario of `scenario_of`, and say which promises were broken."""
     learners = Learners(scenario)
-    log, found = EventLog(), _Watch(scenario)
+    log, found = EventLog(), _Checker(scenario)
     try:
-        run = Simulation(scenario, learners, log, lambda _: found.look())
+        run = Simulation(scenario, learners, log, lambda _: found.check_limits())
         found.run = run
 
         async def script() -> None:
@@ -260,7 +260,7 @@ def play(scenario: Scenario) -> Played:
     return Played(tuple(dict.fromkeys(failures)), trace.event_hash, trace)
 
 
-class _Watch:
+class _Checker:
     """Looks at a swarm from outside, and repairs it when it is time."""
 
     run: Simulation
@@ -284,7 +284,7 @@ class _Watch:
             world.resume(host)
             world.start(host)
 
-    def look(self) -> None:
+    def check_limits(self) -> None:
         for host in self._hosts:
             if (node := host.node) is None:
                 continue
@@ -292,16 +292,16 @@ class _Watch:
             budget = max(limits.reply_cache_bytes, 2 * state.x.nbytes)
             kept = state.reply_cache.nbytes + state.reply_cache.arriving_bytes
             if kept > budget:
-                self._say(f"{host.name} keeps {kept} bytes of answers, at most {budget}")
+                self._fail(f"{host.name} keeps {kept} bytes of answers, at most {budget}")
             if (opened := len(state.open_exchanges)) > limits.max_unresolved:
-                self._say(f"{host.name} has {opened} open, at most {limits.max_unresolved}")
+                self._fail(f"{host.name} has {opened} open, at most {limits.max_unresolved}")
 
     def end(self) -> None:
         """What must hold after the quiet period."""
         nodes = {m.disk.node: m.node for m in self._hosts if m.node is not None}
         for host in self._hosts:
             if host.presence is not Presence.UP or host.node is None:
-                self._say(f"{host.name} is not there in the end")
+                self._fail(f"{host.name} is not there in the end")
         if self._scenario.faults.corrupt_probability:
             return  # a flipped bit that nobody notices is a lie, and may be believed
         for host in self._hosts:
@@ -324,7 +324,7 @@ class _Watch:
             if now - since > (SETTLED_S if pending.peer in nodes else horizon + 1):
                 late.append(pending)
         if late:
-            self._say(f"{host.name} has {len(late)} exchanges open for long, such as {late[0]}")
+            self._fail(f"{host.name} has {len(late)} exchanges open for long, such as {late[0]}")
 
     def _check_members(self, host: Host, nodes: Mapping[str, Any]) -> None:
         node = nodes[host.disk.node]
@@ -335,12 +335,12 @@ class _Watch:
         ghosts = [one[:8] for one in sorted(known - set(nodes))]
         wiped = sum(host.wiped for host in self._hosts)
         if missing or len(ghosts) > wiped / 4:
-            self._say(f"{host.name} lacks {missing}, and believes in {ghosts}")
+            self._fail(f"{host.name} lacks {missing}, and believes in {ghosts}")
 
     def _check_models(self) -> None:
         models = np.stack([m.node.state.x for m in self._hosts if m.node is not None])
         if not np.isfinite(models).all():
-            self._say("a model is not finite")
+            self._fail("a model is not finite")
             return
         last, task = self.run.run.samples[-1], self._scenario.task.name
         if task == "averaging":
@@ -348,18 +348,18 @@ class _Watch:
             limit = TOGETHER_IN_A_ROW if in_a_row else TOGETHER
             limit *= self._scenario.task.spread * self._scenario.task.size**0.5
             if last.distance > limit and self._scenario.network.sees is None:
-                self._say(f"models are {last.distance:.4g} apart, at most {limit:.4g}")
+                self._fail(f"models are {last.distance:.4g} apart, at most {limit:.4g}")
             if keeps_state(self._scenario) and last.drift > ROUNDING:
-                self._say(f"the mean drifted by {last.drift:.3g}, at most {ROUNDING:g}")
+                self._fail(f"the mean drifted by {last.drift:.3g}, at most {ROUNDING:g}")
 
-    def _say(self, text: str) -> None:
+    def _fail(self, text: str) -> None:
         self.failures.append(text)
 
 
 # --- telling ------------------------------------------------------------------------------------
 
 
-def told(seed: int, played: Played) -> str:
+def failure_report(seed: int, played: Played) -> str:
     """A failing seed as people need it: what broke, the scenario, and how to run it again."""
     scenario = scenario_of(seed)
     return "\n".join(

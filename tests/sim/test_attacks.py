@@ -1,4 +1,4 @@
-"""Hostile hosts: what they say, that only that is different, and what becomes of it."""
+"""Byzantine attacks: their formulas, their determinism, and their effect on a swarm."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def vector(*values: float) -> np.ndarray:
     return np.array(values, np.float32)
 
 
-class Known(AdversaryView):
+class FixedView(AdversaryView):
     """Insight into models that are given."""
 
     def __init__(self, models: np.ndarray, before: np.ndarray | None = None) -> None:
@@ -72,12 +72,12 @@ def view(
     members: tuple[int, int] = (20, 4),
 ) -> AttackContext:
     return AttackContext(
-        Known(models, before), own, peers, own, own, members, np.random.default_rng(0)
+        FixedView(models, before), own, peers, own, own, members, np.random.default_rng(0)
     )
 
 
 def scenario(attack: str, seconds: float = 8.0, **values: Any) -> Scenario:
-    """Ten nodes, two of them hostile, that look for the mean of their optima; no chance of loss."""
+    """Ten nodes, two of them Byzantine, that look for the mean of their optima; no loss."""
     adversary = {"attack": attack, "who": ["n3", "n8"], **values.pop("adversary", {})}
     whole = {
         "name": "hostile",
@@ -93,7 +93,7 @@ def scenario(attack: str, seconds: float = 8.0, **values: Any) -> Scenario:
 
 ROBUST = {"fault_model": "byzantine"}
 SILENT = 4.5
-"""How far the mean is from the optimum where hostile nodes say nothing: their part is missing."""
+"""How far the mean is from the optimum where Byzantine nodes say nothing: their part is missing."""
 
 
 # --- what is said -------------------------------------------------------------------------------
@@ -106,28 +106,28 @@ def test_a_sign_flip_is_the_opposite_of_the_own_model() -> None:
 
 def test_gaussian_noise_is_as_large_as_the_own_model() -> None:
     own = np.full(10_000, 2, np.float32)
-    lie = gaussian(view(own[None], own), 0.5)
-    assert lie is not None
-    assert float(np.std(lie - own)) == pytest.approx(1.0, rel=0.05)
+    forged = gaussian(view(own[None], own), 0.5)
+    assert forged is not None
+    assert float(np.std(forged - own)) == pytest.approx(1.0, rel=0.05)
 
 
 def test_an_inner_product_attack_goes_back_on_the_way_the_mean_has_come() -> None:
     """Xie, Koyejo, Gupta, UAI 2019: <movement, lie's movement> = -eps |movement|^2."""
     now, before = vector(1, 2), vector(0, 0)
-    lie = inner_product(view(now[None], now, before=before), 0.5)
-    assert lie is not None
-    assert float(np.dot(now - before, lie - before)) == pytest.approx(-0.5 * 5)
+    forged = inner_product(view(now[None], now, before=before), 0.5)
+    assert forged is not None
+    assert float(np.dot(now - before, forged - before)) == pytest.approx(-0.5 * 5)
 
 
 def test_alie_is_z_deviations_off_in_every_coordinate() -> None:
     models = RNG.normal(size=(16, 30)).astype(np.float32)
-    lie = little_is_enough(view(models, models[0]), 1.5)
-    assert lie is not None
-    assert (models.mean(0) - lie) / models.std(0) == pytest.approx(np.full(30, 1.5), rel=1e-4)
+    forged = little_is_enough(view(models, models[0]), 1.5)
+    assert forged is not None
+    assert (models.mean(0) - forged) / models.std(0) == pytest.approx(np.full(30, 1.5), rel=1e-4)
 
 
 def test_the_quantile_of_a_little_is_enough_is_the_papers() -> None:
-    """Baruch et al., section 3.3: of 50 workers 24 are hostile, s = 2, z = Phi^-1(24/26)."""
+    """Baruch et al., section 3.3: of 50 workers 24 are Byzantine, s = 2, z = Phi^-1(24/26)."""
     assert quantile(50, 24) == pytest.approx(1.426, abs=1e-3)
     assert quantile(20, 4) == pytest.approx(0.157, abs=1e-3)
     assert quantile(10, 1) >= 0
@@ -136,8 +136,8 @@ def test_the_quantile_of_a_little_is_enough_is_the_papers() -> None:
 def test_dissensus_pushes_away_from_the_mean() -> None:
     """He, Karimireddy, Jaggi 2022, section 6."""
     models, x = np.stack([vector(0, 0), vector(2, 2)]), vector(3, 1)
-    lie = dissensus(view(models, x, peers=x), 2.0)
-    assert lie == pytest.approx([3 + 2 * 2, 1])
+    forged = dissensus(view(models, x, peers=x), 2.0)
+    assert forged == pytest.approx([3 + 2 * 2, 1])
     assert dissensus(view(models, x), 2.0) is None
 
 
@@ -153,7 +153,7 @@ def test_a_boosted_model_is_so_many_times_as_far_from_the_mean() -> None:
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_what_is_no_number_and_what_is_too_short_is_no_message(codec: str) -> None:
+def test_non_finite_and_truncated_payloads_are_rejected(codec: str) -> None:
     true = encode(codec, RNG.normal(size=300).astype(np.float32), RNG)
 
     def sent(payload: Encoded) -> Packet:
@@ -197,7 +197,7 @@ class Ran:
         return [node for place, node in self.nodes.items() if place not in (2, 7)]
 
     @property
-    def liars(self) -> list[str]:
+    def attackers(self) -> list[str]:
         return [self.ids[place] for place in (2, 7)]
 
 
@@ -224,7 +224,7 @@ KINDS = ["mimic", "replay", "equivocation", "wrong-shape", "slow-drip", "floodin
 
 
 @pytest.mark.parametrize("attack", KINDS)
-def test_a_seed_decides_what_hostile_nodes_do(attack: str) -> None:
+def test_a_seed_decides_what_byzantine_nodes_do(attack: str) -> None:
     asked = scenario(attack, seconds=1.0)
     one, again = simulate(asked), simulate(asked)
     assert one.event_hash == again.event_hash
@@ -238,12 +238,12 @@ def test_an_attack_that_has_not_begun_changes_nothing(attack: str) -> None:
 
 
 def test_an_attack_that_is_over_is_recovered_from() -> None:
-    during = off("sign-flip")
-    assert off("sign-flip", adversary={"ends_s": 2.0}, seconds=14.0) < during / 3
+    during = error("sign-flip")
+    assert error("sign-flip", adversary={"ends_s": 2.0}, seconds=14.0) < during / 3
 
 
 @pytest.mark.parametrize("codec", ["float32", "int8"])
-def test_the_node_behind_a_liar_stays_sane(codec: str) -> None:
+def test_the_node_behind_an_attacker_stays_sane(codec: str) -> None:
     """Its lies are taken out of what comes back: it is as near to the others as they themselves."""
     found = ran("gaussian", adversary={"strength": 3.0}, node={"gossip": {"codec": codec}})
     honest = np.stack([node.state.x for node in found.honest])
@@ -266,7 +266,7 @@ def test_figures_are_about_honest_nodes_only() -> None:
     assert figures(trace)["backdoor_success"] is None
 
 
-def test_hostile_nodes_stay_up_while_others_come_and_go() -> None:
+def test_byzantine_nodes_stay_up_while_others_come_and_go() -> None:
     churn = {"mode": "on-off", "offline": 0.5, "session_s": 1.0, "events": [{"at": 4, "kill": 0.9}]}
     trace = ran("sign-flip", churn=churn).trace
     assert (trace.presence[:, [2, 7]] == 1).all()
@@ -276,7 +276,7 @@ def test_hostile_nodes_stay_up_while_others_come_and_go() -> None:
 # --- what becomes of it -------------------------------------------------------------------------
 
 
-def off(attack: str, **values: Any) -> float:
+def error(attack: str, **values: Any) -> float:
     """How far the honest mean ends from the optimum."""
     found = figures(ran(attack, **values).trace)["optimum_distance"]
     assert found is not None
@@ -284,29 +284,29 @@ def off(attack: str, **values: Any) -> float:
 
 
 @pytest.mark.parametrize("attack", ["sign-flip", "gaussian", "replay", "old-age"])
-def test_members_that_trust_each_other_are_led_astray(attack: str) -> None:
+def test_attacks_succeed_under_the_crash_fault_model(attack: str) -> None:
     adversary = {"strength": 20.0} if attack == "gaussian" else {}
-    assert off(attack, adversary=adversary) > SILENT + 0.5
+    assert error(attack, adversary=adversary) > SILENT + 0.5
 
 
-def test_a_model_that_claims_to_be_the_oldest_is_adopted_by_who_trusts_and_not_by_robust() -> None:
+def test_a_forged_age_triggers_catch_up_only_under_the_crash_fault_model() -> None:
     assert all(node.state.age > AGE_MAX // 2 for node in ran("old-age").honest)
     robust = ran("old-age", node=ROBUST, adversary={"begins_s": 2.0})
     assert all(node.state.age < 10_000 for node in robust.honest)
 
 
-def test_what_is_no_number_reaches_nobodys_model() -> None:
+def test_non_finite_values_never_reach_a_model() -> None:
     found = ran("non-finite")
     assert not found.trace.deaths
     assert all(np.isfinite(node.state.x).all() for node in found.nodes.values())
-    assert off("non-finite") < SILENT
+    assert error("non-finite") < SILENT
 
 
 def test_wrong_shapes_suspend_who_sends_them() -> None:
     assert figures(ran("wrong-shape", seconds=4.0).trace)["suspended"] == 1.0
 
 
-def test_who_signs_two_models_for_one_snapshot_is_convicted_by_all_and_nobody_else_is() -> None:
+def test_all_nodes_ban_an_equivocator_and_no_honest_node() -> None:
     assert figures(ran("equivocation", node=ROBUST, seconds=4.0).trace)["suspended"] == 1.0
     honest = ran("equivocation", adversary={"begins_s": 100.0}, seconds=4.0).trace
     assert figures(honest)["suspended"] == 0.0
@@ -316,34 +316,36 @@ def test_who_signs_two_models_for_one_snapshot_is_convicted_by_all_and_nobody_el
 def test_a_flood_is_refused_for_its_rate() -> None:
     found = ran("flooding", seconds=4.0, node=ROBUST)
     refused = sum(
-        node.recorder.counters.by_peer.get(liar, {}).get("rate", 0)
+        node.recorder.counters.by_peer.get(attacker, {}).get("rate", 0)
         for node in found.honest
-        for liar in found.liars
+        for attacker in found.attackers
     )
     assert refused > 100
     assert max(found.trace.stalls[np.isfinite(found.trace.stalls)]) < 1.0
 
 
-def test_invented_names_are_heard_only_where_members_have_no_key() -> None:
+def test_fake_names_are_heard_only_where_members_have_no_key() -> None:
     keyed, without = ran("sybils"), ran("sybils", adversary={"keyed": False}, seconds=2.0)
     for found, more in ((keyed, False), (without, True)):
         assert (len(found.nodes[0].members.verified()) > 10) is more
-    assert off("sybils") < 2 * off("none") + 0.5
+    assert error("sybils") < 2 * error("none") + 0.5
 
 
-def test_packets_of_others_word_for_word_are_refused_where_members_have_a_key() -> None:
-    told = [node.recorder.counters.by_peer for node in ran("replay").honest]
-    assert any("certificate" in reason for one in told for seen in one.values() for reason in seen)
+def test_replayed_packets_are_refused_in_a_keyed_swarm() -> None:
+    faults = [node.recorder.counters.by_peer for node in ran("replay").honest]
+    assert any(
+        "certificate" in reason for one in faults for seen in one.values() for reason in seen
+    )
 
 
 def test_a_slow_drip_is_late_and_still_in_time() -> None:
     found = ran("slow-drip")
     times = found.nodes[0].state.times
-    assert max(times.of(liar).whole.mean_s for liar in found.liars) > 0.1
+    assert max(times.of(attacker).whole.mean_s for attacker in found.attackers) > 0.1
     assert found.trace.outcomes["flow"] > 20
 
 
-def test_a_liar_answers_also_whom_its_own_node_would_refuse() -> None:
+def test_an_attacker_replies_even_if_its_node_would_refuse() -> None:
     """Its node would refuse everybody for their distance; flows come all the same."""
     node = {**ROBUST, "robust": {"max_distance": 1e-6}}
     found = ran("sign-flip", node=node, seconds=3.0, adversary={"adaptive": "reach"})
@@ -351,7 +353,7 @@ def test_a_liar_answers_also_whom_its_own_node_would_refuse() -> None:
 
 
 @pytest.mark.parametrize("rule", ["median", "clipped-gossip"])
-def test_members_that_judge_together_are_lied_to_by_swaps(rule: str) -> None:
+def test_aggregation_rules_receive_forged_model_replies(rule: str) -> None:
     trace = ran("sign-flip", node={**ROBUST, "robust": {"rule": rule}}, seconds=3.0).trace
     assert trace.outcomes["swap"] > 100
     assert np.isfinite(trace.optimum).all()

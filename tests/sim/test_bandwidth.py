@@ -49,7 +49,7 @@ def test_n_on_one_line_take_n_times_as_long(count: int) -> None:
     assert found == pytest.approx([float(count)] * count, abs=1e-8)
 
 
-def test_who_comes_later_shares_from_then_on_only() -> None:
+def test_a_later_transfer_shares_only_from_its_start() -> None:
     # a alone to 0.5 s: 500 left; then halves: a ends at 1.5, b has 500 left then and is alone
     assert arrivals((0.0, 1000, UP), (0.5, 1000, UP)) == [1.5, 2.0]
 

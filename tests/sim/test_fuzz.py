@@ -10,7 +10,15 @@ from pathlib import Path
 import pytest
 
 from p2pfl.scenario.spec import Scenario
-from tests.sim.swarm_fuzz import CALM_S, Played, keeps_state, play, quiet_s, scenario_of, told
+from tests.sim.swarm_fuzz import (
+    CALM_S,
+    Played,
+    failure_report,
+    keeps_state,
+    play,
+    quiet_s,
+    scenario_of,
+)
 
 SEEDS, CHUNK, REPLAYED = 24, 4, 12
 REGRESSIONS = Path(__file__).with_name("regressions.txt")
@@ -33,9 +41,9 @@ def _quiet() -> Iterator[None]:
     logging.disable(logging.NOTSET)
 
 
-def _whole(seed: int) -> Played:
+def _checked_run(seed: int) -> Played:
     played = play(scenario_of(seed))
-    assert not played.failures, told(seed, played)
+    assert not played.failures, failure_report(seed, played)
     return played
 
 
@@ -44,9 +52,9 @@ def test_swarms_keep_their_promises_whatever_goes_wrong(first: int) -> None:
     for seed in range(first, first + CHUNK):
         if seed in OPEN:
             continue
-        played = _whole(seed)
+        played = _checked_run(seed)
         if seed % REPLAYED == 0:
-            assert _whole(seed).event_hash == played.event_hash, f"seed {seed} is two stories"
+            assert _checked_run(seed).event_hash == played.event_hash, f"seed {seed} is two stories"
 
 
 @pytest.mark.parametrize(
@@ -56,11 +64,11 @@ def test_swarms_keep_their_promises_whatever_goes_wrong(first: int) -> None:
         for seed, is_open in _regressions().items()
     ],
 )
-def test_what_failed_once_does_not_fail_again(seed: int) -> None:
-    _whole(seed)
+def test_regression_seeds_pass(seed: int) -> None:
+    _checked_run(seed)
 
 
-def test_the_menu_is_whole() -> None:
+def test_the_fuzzer_generates_every_kind_of_fault() -> None:
     """A fuzzer that lost a fault finds nothing, and nobody notices."""
     scenarios = [scenario_of(seed) for seed in range(300)]
 
@@ -87,7 +95,7 @@ def test_the_menu_is_whole() -> None:
     assert len({s.topology.partition(":")[0] for s in scenarios}) == 10
 
 
-def test_every_scenario_ends_in_peace() -> None:
+def test_all_faults_end_before_the_quiet_period() -> None:
     for seed in range(100):
         scenario = scenario_of(seed)
         assert scenario.duration.seconds == pytest.approx(quiet_s(scenario) + CALM_S)
@@ -98,8 +106,8 @@ def test_every_scenario_ends_in_peace() -> None:
             assert event.until <= quiet_s(scenario)
 
 
-def test_a_failing_seed_is_told_with_all_that_is_needed_to_see_it_again() -> None:
-    text = told(7, Played(("n1 died: of curiosity",)))
+def test_a_failure_report_has_the_scenario_and_the_replay_command() -> None:
+    text = failure_report(7, Played(("n1 died: of curiosity",)))
     assert "seed 7 failed" in text
     assert "n1 died: of curiosity" in text
     assert "python -m tests.sim.fuzz --from 7 --seeds 1" in text

@@ -1,4 +1,4 @@
-"""A host's device takes as long as it says, and its disk keeps what was written whole."""
+"""The simulated device and disk."""
 
 from __future__ import annotations
 

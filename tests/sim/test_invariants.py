@@ -211,7 +211,9 @@ def test_8_what_is_pending_stays_a_handful_and_is_gone_after_the_horizon() -> No
     assert trace.pending.max() < 30
 
 
-def test_8_twin_who_never_settles_has_ever_more_pending(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_8_twin_without_outcome_queries_open_exchanges_accumulate(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def nothing(*_: Any) -> None:
         pass
 
@@ -223,7 +225,7 @@ def test_8_twin_who_never_settles_has_ever_more_pending(monkeypatch: pytest.Monk
 # --- what the fuzzer found, by itself -----------------------------------------------------------
 
 
-def test_4_copies_of_questions_that_come_late_do_not_move_the_mean() -> None:
+def test_4_copies_of_requests_that_come_late_do_not_move_the_mean() -> None:
     trace = ran(
         40.0,
         nodes=6,

@@ -1,4 +1,4 @@
-"""What would make a run depend on more than its seed fails loudly, and cannot be hushed up."""
+"""The guards against real clocks, sockets and threads."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ REACHES = {
 
 
 @pytest.mark.parametrize("name", REACHES)
-def test_whoever_reaches_for_the_real_world_ends_it_also_by_swallowing_the_error(name: str) -> None:
+def test_an_escape_fails_the_simulation_even_if_swallowed(name: str) -> None:
     for reach in (REACHES[name], swallowed(REACHES[name])):
         with pytest.raises((Escape, ExceptionGroup)) as escaped:
             watched(in_a_task(reach))
@@ -103,7 +103,7 @@ def test_whoever_reaches_for_the_real_world_ends_it_also_by_swallowing_the_error
         assert isinstance(error, Escape)
 
 
-def test_a_stray_is_told_by_file_and_line() -> None:
+def test_an_escape_is_reported_by_file_and_line() -> None:
     def reach() -> float:
         return time.monotonic()
 
@@ -112,7 +112,7 @@ def test_a_stray_is_told_by_file_and_line() -> None:
         watched(in_a_task(swallowed(reach)))
 
 
-def test_the_worlds_own_instruments_may_look_outside() -> None:
+def test_outside_suspends_the_guards() -> None:
     async def main() -> float:
         await asyncio.sleep(3600.0)
         with outside():

@@ -1,4 +1,4 @@
-"""The event loop in virtual time: exact, in order, deterministic, and never stuck in silence."""
+"""The virtual-time event loop: ordering, deadlocks and paused hosts."""
 
 from __future__ import annotations
 
@@ -33,15 +33,15 @@ def test_time_is_whole_nanoseconds_and_a_day_costs_nothing() -> None:
 
 def test_what_is_due_at_the_same_time_runs_in_the_order_it_was_scheduled() -> None:
     async def main() -> list[str]:
-        told: list[str] = []
+        calls: list[str] = []
         loop = here()
-        loop.call_at(1.0, told.append, "first")
-        loop.call_later(1.0, told.append, "second")
-        loop.call_at_ns(NS, told.append, ("third",), None)
-        loop.call_later(0.5, told.append, "earlier")
-        loop.call_soon(told.append, "now")
+        loop.call_at(1.0, calls.append, "first")
+        loop.call_later(1.0, calls.append, "second")
+        loop.call_at_ns(NS, calls.append, ("third",), None)
+        loop.call_later(0.5, calls.append, "earlier")
+        loop.call_soon(calls.append, "now")
         await asyncio.sleep(1.0)
-        return told
+        return calls
 
     assert run(main()) == ["now", "earlier", "first", "second", "third"]
 
@@ -80,7 +80,7 @@ async def _waits_for_ever(event: asyncio.Event) -> None:
     await event.wait()
 
 
-def test_a_world_in_which_everybody_waits_names_who_where_and_since_when() -> None:
+def test_a_deadlock_names_the_waiting_tasks() -> None:
     host = HostContext("n7")
 
     async def main() -> None:
@@ -117,7 +117,7 @@ def on(host: HostContext, function: Callable[..., Any], *args: Any) -> None:
 
 
 def test_what_a_host_begins_belongs_to_it() -> None:
-    async def told(names: list[str]) -> None:
+    async def calls(names: list[str]) -> None:
         await asyncio.sleep(1.0)
         host = HOST.get()
         names.append("the world" if host is None else host.name)
@@ -125,9 +125,9 @@ def test_what_a_host_begins_belongs_to_it() -> None:
     async def main() -> list[str]:
         names: list[str] = []
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(told(names), context=HostContext("n1").variables)
-            tasks.create_task(told(names), context=HostContext("n2").variables)
-            tasks.create_task(told(names))
+            tasks.create_task(calls(names), context=HostContext("n1").variables)
+            tasks.create_task(calls(names), context=HostContext("n2").variables)
+            tasks.create_task(calls(names))
         return names
 
     assert run(main()) == ["n1", "n2", "the world"]
@@ -135,11 +135,11 @@ def test_what_a_host_begins_belongs_to_it() -> None:
 
 def test_nothing_of_a_paused_host_runs_and_then_all_of_it_in_order() -> None:
     async def main() -> list[tuple[str, float]]:
-        told: list[tuple[str, float]] = []
+        calls: list[tuple[str, float]] = []
         loop, host = here(), HostContext("n1")
 
         def say(text: str) -> None:
-            told.append((text, loop.time()))
+            calls.append((text, loop.time()))
 
         for at in (3.0, 1.0, 2.0):
             loop.call_at(at, say, f"timer of {at:.0f} s", context=host.variables)
@@ -150,7 +150,7 @@ def test_nothing_of_a_paused_host_runs_and_then_all_of_it_in_order() -> None:
         loop.resume(host)
         loop.resume(host)
         await asyncio.sleep(10.0)
-        return told
+        return calls
 
     assert run(main()) == [
         ("somebody else", 2.5),
@@ -162,24 +162,24 @@ def test_nothing_of_a_paused_host_runs_and_then_all_of_it_in_order() -> None:
 
 
 def test_a_task_group_cancels_its_tasks_in_the_order_in_which_they_were_made() -> None:
-    async def waits(number: int, told: list[int]) -> None:
+    async def waits(number: int, calls: list[int]) -> None:
         try:
             await asyncio.sleep(1e6)
         finally:
-            told.append(number)
+            calls.append(number)
 
     async def main() -> list[int]:
-        told: list[int] = []
+        calls: list[int] = []
 
         async def group() -> None:
             async with asyncio.TaskGroup() as tasks:
                 for number in range(50):
-                    tasks.create_task(waits(number, told))
+                    tasks.create_task(waits(number, calls))
 
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(1.0):
                 await group()
-        return told
+        return calls
 
     assert run(main()) == list(range(50))
 

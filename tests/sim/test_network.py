@@ -1,4 +1,4 @@
-"""The network in memory: what arrives, when, how often, and what the asker is told."""
+"""The simulated network: delivery, timing, duplication and errors."""
 
 from __future__ import annotations
 
@@ -149,7 +149,7 @@ class Net:
 # --- latency and loss ---------------------------------------------------------------------------
 
 
-def test_a_question_takes_one_latency_and_its_answer_another() -> None:
+def test_a_request_takes_one_latency_and_its_reply_another() -> None:
     async def script(net: Net) -> None:
         assert await net.took() == pytest.approx(0.02)
         assert net.b.times == [pytest.approx(0.01)]
@@ -227,7 +227,7 @@ def test_a_reordered_message_is_late_by_up_to_ten_latencies_and_overtaken() -> N
 # --- twice, and otherwise -----------------------------------------------------------------------
 
 
-def test_a_duplicated_request_is_answered_twice_and_the_asker_hears_one_answer() -> None:
+def test_a_duplicated_request_is_answered_twice_and_the_initiator_hears_one_answer() -> None:
     net = Net(duplicate_probability=0.5)
 
     async def script(net: Net) -> None:
@@ -255,7 +255,7 @@ def test_a_flipped_byte_is_noticed_and_counted_or_changes_what_was_said() -> Non
                 ends[type(error).__name__] += 1
         assert net.b.faults
         assert all(isinstance(error, WireError) for error in net.b.faults)
-        assert ends["PeerTimeout"] == len(net.b.faults), "a broken question breaks the connection"
+        assert ends["PeerTimeout"] == len(net.b.faults), "a broken request breaks the connection"
         assert ends["WireError"] > 0, "a broken answer is the asker's to find out"
         asked = [asked.body.payload.values() for _, asked in net.b.heard if len(asked.rumours) == 0]
         told = np.arange(8, dtype=np.float32)
@@ -264,7 +264,7 @@ def test_a_flipped_byte_is_noticed_and_counted_or_changes_what_was_said() -> Non
     net.play(script)
 
 
-def test_the_answerer_may_write_over_the_question_and_the_asker_keeps_its_own() -> None:
+def test_the_responder_may_write_over_the_request_and_the_initiator_keeps_its_own() -> None:
     async def script(net: Net) -> None:
         mine = exchange()
         answer = await net.ask(mine)
@@ -341,7 +341,7 @@ def test_a_closed_port_refuses_after_a_round_trip() -> None:
     Net(latency_s=0.01).play(script)
 
 
-def test_who_is_killed_while_a_question_is_on_its_way_breaks_the_connection() -> None:
+def test_a_kill_aborts_requests_in_flight() -> None:
     async def script(net: Net) -> None:
         def kill() -> None:
             net[B].is_unplugged = True
@@ -358,7 +358,7 @@ def test_who_is_killed_while_a_question_is_on_its_way_breaks_the_connection() ->
     Net(latency_s=0.01).play(script)
 
 
-def test_a_question_to_an_earlier_life_breaks_off_and_the_new_one_is_not_asked() -> None:
+def test_a_request_to_an_earlier_incarnation_breaks_off_and_the_new_one_is_not_asked() -> None:
     async def script(net: Net) -> None:
         later = Service()
 
@@ -396,7 +396,7 @@ def test_what_is_sent_to_a_sleeper_is_lost_and_what_is_sent_to_a_frozen_one_wait
 # --- ways ---------------------------------------------------------------------------------------
 
 
-def test_a_one_way_cut_lets_the_question_through_and_keeps_the_answer() -> None:
+def test_a_one_way_cut_lets_the_request_through_and_keeps_the_answer() -> None:
     async def script(net: Net) -> None:
         net.network.links.cut([B], [A])
         assert await net.lost()

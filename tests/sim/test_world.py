@@ -1,4 +1,4 @@
-"""Hosts of a world: what they lose, what they keep, and that a seed decides everything."""
+"""Host operations of the simulator, and its determinism."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from p2pfl.sim.network import MemoryTransport
 from p2pfl.sim.world import World
 
 
-class Notes:
+class ListRecorder:
     """A recorder that keeps everything."""
 
     def __init__(self) -> None:
@@ -54,8 +54,10 @@ def targets(n: int) -> np.ndarray:
     return np.random.default_rng(7).normal(size=(n, 5), scale=3.0).astype(np.float32)
 
 
-def world(n: int = 3, seed: int = 1, learner: Any = None, **config: Any) -> tuple[World, Notes]:
-    notes, b = Notes(), targets(n)
+def world(
+    n: int = 3, seed: int = 1, learner: Any = None, **config: Any
+) -> tuple[World, ListRecorder]:
+    notes, b = ListRecorder(), targets(n)
 
     def made(place: int, starts: int) -> Learner:
         return learner or Quadratic(b[place], np.zeros(5, np.float32), 0.02)
@@ -124,7 +126,7 @@ def test_a_crash_loses_memory_and_keeps_the_disk() -> None:
         assert (host.presence, host.process, host.node) == (Presence.DOWN, None, None)
         assert host.cycles == cycles
         await asyncio.sleep(1.0)
-        assert notes.of(Stopped) == [], "it said no farewell"
+        assert notes.of(Stopped) == [], "no graceful shutdown"
         found.start(host)
         assert host.disk.newest is not None
         assert 0 < age(found) == host.disk.newest.age < before
@@ -137,7 +139,7 @@ def test_a_crash_loses_memory_and_keeps_the_disk() -> None:
     play(found, script)
 
 
-def test_what_a_killed_process_still_does_nobody_hears() -> None:
+def test_a_killed_process_has_no_further_effects() -> None:
     found, notes = world(2)
 
     async def script() -> None:
@@ -189,7 +191,7 @@ def test_power_that_fails_in_a_checkpoint_costs_that_checkpoint_only() -> None:
     play(found, script)
 
 
-def test_a_full_disk_is_survived_and_told() -> None:
+def test_a_full_disk_is_survived_and_reported() -> None:
     found, notes = world(1)
     host = found.hosts[0]
 
@@ -206,7 +208,7 @@ def test_a_full_disk_is_survived_and_told() -> None:
     play(found, script)
 
 
-def test_who_is_asked_to_stop_settles_saves_and_says_goodbye() -> None:
+def test_a_stopped_host_shuts_down_gracefully() -> None:
     found, notes = world(3)
     host = found.hosts[0]
 
@@ -281,7 +283,7 @@ class Broken(Quadratic):
         raise self.error
 
 
-def test_an_error_in_a_node_ends_that_node_only_and_is_told() -> None:
+def test_an_error_in_a_node_ends_that_node_only_and_is_reported() -> None:
     found, _ = world(1, learner=Broken(ValueError("shapes differ")))
 
     async def script() -> None:
@@ -293,7 +295,7 @@ def test_an_error_in_a_node_ends_that_node_only_and_is_told() -> None:
     assert found.deaths == {"n1": "ValueError: shapes differ"}
 
 
-def test_who_is_stopped_before_it_took_its_first_step_is_down_and_can_be_started() -> None:
+def test_a_host_stopped_before_its_first_step_can_restart() -> None:
     found, _ = world(1)
     host = found.hosts[0]
 
@@ -339,7 +341,7 @@ def test_a_bug_that_a_node_survives_ends_the_world_with_its_own_traceback() -> N
     assert not [event for event in notes.of(Fault, 1) if event.kind == "bug"]
 
 
-class Reaching(Quadratic):
+class ClockReader(Quadratic):
     def step(self, *args: Any) -> Any:
         try:
             time.monotonic()
@@ -348,7 +350,7 @@ class Reaching(Quadratic):
 
 
 def test_a_learner_that_reads_a_clock_ends_the_world_though_it_swallows_the_error() -> None:
-    found, _ = world(1, learner=Reaching(*targets(2), 0.1))
+    found, _ = world(1, learner=ClockReader(*targets(2), 0.1))
 
     async def script() -> None:
         found.start(found.hosts[0])
