@@ -69,7 +69,7 @@ class Service:
             return Relay(self.forwards_to, packet(Probe(), self.node))
         if isinstance(asked.body, Exchange):
             flow = Flow(asked.body.seq, 10, 0.5, 0.0, asked.body.payload)
-            return Response(packet(flow, self.node), Mixing(flow.payload, ended=self._ended))
+            return Response(packet(flow, self.node), Mixing(flow.payload, finalize=self._ended))
         return Response(packet(Ack(1, 2), self.node))
 
     def _ended(self, _: bool) -> None:
