@@ -151,7 +151,7 @@ def other_kind(file: Path) -> None:
         (lambda file: file.write_bytes(file.read_bytes()[:60]), "is damaged"),
         (lambda file: file.write_bytes(NodeKey.load(file).pem(b"word")), "is damaged"),
         (other_kind, "is damaged: not the Ed25519 key"),
-        (lambda file: file.unlink(), r"is gone.*put back a copy of it \(mode 0600\)"),
+        (lambda file: file.unlink(), r"is missing.*put back a copy of it \(mode 0600\)"),
         (lambda file: file.write_bytes(NodeKey.new().pem()), "is the key of node .*but"),
     ],
 )
