@@ -34,7 +34,7 @@ ROWS_MAX = 200
 WIDE = 120
 """Terminal width from which the panes are laid out in two columns."""
 
-_EVENTS = {"happened": "what happened", "merged": "latest exchanges"}
+_EVENTS = {"happened": "timeline", "merged": "latest exchanges"}
 _COLOURS = {
     "training": "green",
     "alone": "yellow",
