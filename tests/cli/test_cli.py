@@ -78,7 +78,7 @@ def test_every_key_of_the_first_level_is_an_option_or_a_table() -> None:
         (["peers", "--help"], {"torch"}),
     ],
 )
-def test_help_waits_for_nothing_it_does_not_need(arguments: list[str], heavy: set[str]) -> None:
+def test_help_imports_no_heavy_packages(arguments: list[str], heavy: set[str]) -> None:
     script = (
         "import sys\nfrom p2pfl.cli import cli\n"
         f"cli.main({arguments}, standalone_mode=False)\n"
@@ -105,14 +105,14 @@ def test_an_error_of_ours_is_one_sentence_and_exit_code_two(
 ) -> None:
     with pytest.raises(SystemExit) as ended:
         main(arguments)
-    said = capsys.readouterr()
+    result = capsys.readouterr()
     assert ended.value.code == 2
-    assert said.out == ""
-    assert said.err.startswith(sentence)
-    assert said.err.count("\n") == 1
+    assert result.out == ""
+    assert result.err.startswith(sentence)
+    assert result.err.count("\n") == 1
 
 
-def test_windows_is_told_what_is_needed_whatever_the_command(
+def test_windows_gets_a_hint_to_use_wsl(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setitem(sys.modules, "fcntl", None)
@@ -120,8 +120,8 @@ def test_windows_is_told_what_is_needed_whatever_the_command(
     with pytest.raises(SystemExit) as ended:
         main(["node", "digits-numpy"])
     assert ended.value.code == 2
-    said = capsys.readouterr().err
-    assert said == "p2pfl: needs Linux or macOS; on Windows, install and start it in WSL 2\n"
+    result = capsys.readouterr().err
+    assert result == "p2pfl: needs Linux or macOS; on Windows, install and start it in WSL 2\n"
 
 
 @pytest.mark.parametrize(
@@ -173,15 +173,15 @@ def test_a_command_line_that_cannot_be_read_is_exit_code_two(
 @pytest.mark.parametrize(
     ("arguments", "near"), [(["nod"], "node"), (["key", "sho"], "show"), (["xyzzy"], None)]
 )
-def test_a_command_that_is_not_there_is_told_with_the_nearest_one(
+def test_an_unknown_command_suggests_the_nearest_one(
     arguments: list[str], near: str | None, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit):
         main(arguments)
-    said = capsys.readouterr().err
-    assert f"No such command '{arguments[-1]}'." in said
-    assert ("Did you mean" in said) == (near is not None)
-    assert near is None or f"Did you mean '{near}'?" in said
+    result = capsys.readouterr().err
+    assert f"No such command '{arguments[-1]}'." in result
+    assert ("Did you mean" in result) == (near is not None)
+    assert near is None or f"Did you mean '{near}'?" in result
 
 
 @pytest.mark.parametrize(

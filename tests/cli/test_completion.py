@@ -98,7 +98,7 @@ def test_all_tasks_rules_and_state_directories_are_proposed(home: Path, proposed
     assert proposed("p2pfl export ") == plain(*(str(states / node) for node in nodes))
 
 
-def test_a_device_without_nodes_proposes_no_run(
+def test_a_device_without_nodes_completes_no_swarm(
     monkeypatch: pytest.MonkeyPatch, home: Path, proposed: Ask
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(home / "none"))
@@ -123,18 +123,18 @@ def test_the_names_of_commands_cost_no_import() -> None:
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
 def test_the_script_says_how_to_install_it(shell: str) -> None:
-    said = CliRunner().invoke(cli, ["completion", shell])
-    assert said.exit_code == 0
-    first, _, script = said.output.partition("\n")
+    result = CliRunner().invoke(cli, ["completion", shell])
+    assert result.exit_code == 0
+    first, _, script = result.output.partition("\n")
     assert first.startswith("# to install: ")
     assert f"p2pfl completion {shell}" in first
     assert f"_P2PFL_COMPLETE={shell}_complete" in script
 
 
 def test_another_shell_is_refused_with_those_there_are() -> None:
-    said = CliRunner().invoke(cli, ["completion", "tcsh"])
-    assert said.exit_code == 2
-    assert "'bash', 'zsh', 'fish'" in said.output
+    result = CliRunner().invoke(cli, ["completion", "tcsh"])
+    assert result.exit_code == 2
+    assert "'bash', 'zsh', 'fish'" in result.output
 
 
 REAL_LINES = [
@@ -177,5 +177,5 @@ def test_a_real_fish_completes(line: str, found: list[str]) -> None:
         text=True,
         env={**os.environ, "PATH": path},
     )
-    said = [each.partition("\t")[0] for each in done.stdout.splitlines()]
-    assert said == found, done.stderr
+    result = [each.partition("\t")[0] for each in done.stdout.splitlines()]
+    assert result == found, done.stderr

@@ -15,14 +15,14 @@ from p2pfl.learning.task import build_learner, find_task
 from p2pfl.ports import Checkpoint
 
 
-def said(*arguments: str | Path) -> Result:
+def invoke(*arguments: str | Path) -> Result:
     return CliRunner().invoke(cli, [str(argument) for argument in arguments])
 
 
 @pytest.mark.parametrize("kind", ["--numpy", "--torch"])
 def test_what_init_writes_is_a_task_that_can_be_run(tmp_path: Path, kind: str) -> None:
     path = tmp_path / "my_task.py"
-    result = said("init", path, kind)
+    result = invoke("init", path, kind)
     assert result.exit_code == 0
     test = tmp_path / "test_my_task.py"
     assert result.output == (
@@ -35,12 +35,12 @@ def test_what_init_writes_is_a_task_that_can_be_run(tmp_path: Path, kind: str) -
 def test_init_replaces_a_file_only_if_told_to(tmp_path: Path) -> None:
     path = tmp_path / "my_task.py"
     path.write_text("precious", encoding="utf-8")
-    assert isinstance(said("init", path).exception, ConfigError)
+    assert isinstance(invoke("init", path).exception, ConfigError)
     assert path.read_text(encoding="utf-8") == "precious"
-    assert said("init", path, "--overwrite").exit_code == 0
+    assert invoke("init", path, "--overwrite").exit_code == 0
     assert path.read_text(encoding="utf-8") != "precious"
     (tmp_path / "test_my_task.py").write_text("precious", encoding="utf-8")
-    assert json.loads(said("init", path, "--overwrite", "--json").output)["test"] is None
+    assert json.loads(invoke("init", path, "--overwrite", "--json").output)["test"] is None
     assert (tmp_path / "test_my_task.py").read_text(encoding="utf-8") == "precious"
 
 
@@ -50,15 +50,17 @@ def test_export_says_what_it_wrote(tmp_path: Path) -> None:
     state.mkdir()
     store = Checkpoints(state, layout, swarm="kitchen", node="a" * 32, incarnation=1)
     store.save(Checkpoint(np.arange(9, dtype=np.float32), None, None, 77, 33, 5))
-    result = said("export", state, out)
+    result = invoke("export", state, out)
     assert result.exit_code == 0
     assert result.output == f"wrote {out}: 9 weights of swarm 'kitchen', age 77\n"
     with np.load(out) as arrays:
         assert arrays["w"].tolist() == [[0, 1, 2], [3, 4, 5]]
         assert arrays["b"].tolist() == [6, 7, 8]
-    assert "exists; give another name, or --overwrite" in str(said("export", state, out).exception)
+    assert "exists; give another name, or --overwrite" in str(
+        invoke("export", state, out).exception
+    )
     again = ("export", state, out, "--overwrite")
-    assert said(*again).exit_code == 0
+    assert invoke(*again).exit_code == 0
     found = {"file": str(out), "parameters": 9, "swarm": "kitchen", "age": 77}
-    assert json.loads(said(*again, "--json").output) == found
-    assert said(*again, "--quiet").output == ""
+    assert json.loads(invoke(*again, "--json").output) == found
+    assert invoke(*again, "--quiet").output == ""

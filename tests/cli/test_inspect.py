@@ -68,7 +68,7 @@ FOUND: dict[str, Any] = {
 }
 
 
-def test_a_status_is_told_in_aligned_lines() -> None:
+def test_a_status_is_printed_in_aligned_lines() -> None:
     assert format_status(FOUND).splitlines() == [
         "node       laptop (aaaaaaaa), swarm 'kitchen', p2pfl 0.2.0, up 61 s, incarnation 2",
         "id         aaaa aaaa aaaa aaaa aaaa aaaa aaaa aaaa",
@@ -157,27 +157,27 @@ def asked(*arguments: str) -> Result:
 @pytest.mark.parametrize("form", ["{}", "http://{}", "http://{}/v1/status"])
 def test_a_node_is_asked_however_its_address_is_written(form: str) -> None:
     with serving(json.dumps(FOUND).encode()) as address:
-        said = asked(form.format(address))
-        assert said.exit_code == 0
-        assert said.output == format_status(FOUND) + "\n"
+        result = asked(form.format(address))
+        assert result.exit_code == 0
+        assert result.output == format_status(FOUND) + "\n"
         assert json.loads(asked(form.format(address), "--json").output) == FOUND
 
 
-def said_of(body: bytes, kind: str = "application/json") -> str:
+def error_for(body: bytes, kind: str = "application/json") -> str:
     with serving(body, kind) as address:
         result = asked(address)
         assert isinstance(result.exception, NetworkError)
         return str(result.exception).removeprefix(address)
 
 
-def test_what_is_no_node_is_told_from_a_node() -> None:
+def test_a_server_that_is_not_a_node_is_reported() -> None:
     for body in (b'{"hello": "world"}', b"[]", b"<html>", b"{", b"[" * 10**6):
-        assert said_of(body).startswith(" answers, but is not a node")
-    assert "has a format unknown to" in said_of(json.dumps({"node": ANNA}).encode())
+        assert error_for(body).startswith(" answers, but is not a node")
+    assert "has a format unknown to" in error_for(json.dumps({"node": ANNA}).encode())
 
 
-def test_of_a_stranger_no_more_is_read_than_a_status_can_have() -> None:
-    endless = said_of(b'{"node": "' + b" " * 10**7)
+def test_the_size_of_a_status_response_is_bounded() -> None:
+    endless = error_for(b'{"node": "' + b" " * 10**7)
     assert "not a node: more than 1,048,576 bytes, expected a status" in endless
     with serving(gzip.compress(b" " * 10**7), coding="gzip") as address:
         assert "answers, but is not a node: " in str(asked(address).exception)

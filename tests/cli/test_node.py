@@ -19,7 +19,7 @@ from p2pfl.lan.identity import StateDir, default_path
         ({"timeout": 2}, {"flow": 1}, "exchanges 1"),
     ],
 )
-def test_failed_exchanges_are_told_where_none_took_effect(
+def test_failed_exchanges_are_reported_if_none_succeeded(
     asked: dict[str, int], answered: dict[str, int], said: str
 ) -> None:
     assert _format_exchanges({"initiator": asked, "responder": answered}) == said

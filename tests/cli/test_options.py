@@ -35,7 +35,7 @@ def test_a_closed_terminal_stops_a_command_unless_nohup_started_it(is_ignored: b
         ("cert", "issue", "p2pfl-request-", "--key-file", "none", "--days", "nan"),
     ],
 )
-def test_what_is_no_number_is_within_no_bounds(arguments: tuple[str, ...]) -> None:
+def test_nan_is_rejected(arguments: tuple[str, ...]) -> None:
     done = CliRunner().invoke(cli, arguments)
     assert done.exit_code == 2
     assert f"Invalid value for '{arguments[-2]}': '{arguments[-1]}' is not a number." in done.output
@@ -43,7 +43,7 @@ def test_what_is_no_number_is_within_no_bounds(arguments: tuple[str, ...]) -> No
 
 @pytest.mark.parametrize("option", ["--swarm", "--name"])
 @pytest.mark.parametrize("command", ["id", "evidence"])
-def test_a_name_that_no_node_has_makes_no_key(command: str, option: str) -> None:
+def test_an_empty_name_is_rejected(command: str, option: str) -> None:
     done = CliRunner().invoke(cli, [command, option, ""])
     assert isinstance(done.exception, ConfigError)
     assert str(done.exception) == f"{option} is empty; give the one that `p2pfl node` gets"
@@ -52,13 +52,13 @@ def test_a_name_that_no_node_has_makes_no_key(command: str, option: str) -> None
 # --- what lets somebody into a swarm with a key ---------------------------------------------------
 
 
-def test_a_state_directory_alone_does_not_silently_let_nobody_in() -> None:
+def test_state_dir_without_cert_is_an_error() -> None:
     with pytest.raises(ConfigError, match="grants no access; add --cert FILE"):
         observer(key=None, key_file=None, cert=None, state_dir="here")
     assert observer(key=None, key_file=None, cert=None, state_dir=None) is None
 
 
-def test_the_hints_name_what_helps_in_a_strict_run_too() -> None:
+def test_hints_cover_strict_swarms_too() -> None:
     keyed = "key-79ce26d7e3d89333"
     seen = PeerAnnouncement(("127.0.0.1:1",), node="a" * 32, swarm=keyed, layout="b" * 16)
     assert _peer(seen, None, None)["compatible"] == (

@@ -34,20 +34,20 @@ from p2pfl.lan.journal import SqliteJournal
 from p2pfl.lan.keys import ADMISSION, NODE_KEY, NodeKey, SwarmKey
 from p2pfl.lan.mdns import keyed_name
 from p2pfl.ports import PeerAnnouncement
-from tests.dashboard.page_nodes import Living, asking, living
+from tests.dashboard.page_nodes import LiveNode, http_client, live_node
 
 KEY = SwarmKey.new()
-PATIENCE_S = 60
+TIMEOUT_S = 60
 
 
-async def said(*arguments: str) -> Result:
+async def invoke(*arguments: str) -> Result:
     """What `p2pfl page` does, in a thread: the nodes live on this event loop."""
     return await asyncio.to_thread(CliRunner().invoke, cli, ["page", *arguments])
 
 
 async def refused(*arguments: str) -> P2pflError:
     """The error that it ends with."""
-    done = await said(*arguments)
+    done = await invoke(*arguments)
     assert isinstance(done.exception, P2pflError), (done.output, done.exception)
     assert done.stdout == ""
     return done.exception
@@ -65,7 +65,7 @@ def written(file: Path, key: SwarmKey) -> str:
     return str(file)
 
 
-def at(node: Living) -> str:
+def at(node: LiveNode) -> str:
     return node.url.partition("://")[2]
 
 
@@ -73,7 +73,7 @@ def at(node: Living) -> str:
 def sight(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     """Has mDNS see these nodes, of runs by these names; looking itself takes two seconds."""
 
-    def see(**nodes: Living) -> None:
+    def see(**nodes: LiveNode) -> None:
         async def browse(*_: object) -> list[PeerAnnouncement]:
             return [
                 PeerAnnouncement((at(node),), node.id, swarm, None, "1", node.node.config.name)
@@ -89,25 +89,25 @@ def sight(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
 
 
 async def test_the_page_of_an_open_node_is_at_its_address() -> None:
-    async with living("anna") as anna:
+    async with live_node("anna") as anna:
         for given in (anna.url, f"{anna.url}/v1/status", at(anna)):
-            done = await said(given)
+            done = await invoke(given)
             assert (done.exit_code, done.stdout) == (0, f"{anna.url}/\n")
 
 
 async def test_the_page_is_found_by_the_nodes_state_directory(tmp_path: Path) -> None:
-    async with living("anna") as anna:
+    async with live_node("anna") as anna:
         journal = SqliteJournal(tmp_path / JOURNAL)
         for address in ("127.0.0.1:9", f"[::]:{anna.transport.port}"):
             journal.record(Started(1.0, anna.id, "anna", "kitchen", "x", address, 1, 0, False))
         journal.close()
-        done = await said(str(tmp_path))
+        done = await invoke(str(tmp_path))
         assert done.stdout == f"{anna.url}/\n"
 
 
 async def test_scripts_get_json() -> None:
-    async with living("anna") as anna:
-        done = await said(anna.url, "--json")
+    async with live_node("anna") as anna:
+        done = await invoke(anna.url, "--json")
     assert json.loads(done.stdout) == [
         {
             "page": f"{anna.url}/",
@@ -120,10 +120,10 @@ async def test_scripts_get_json() -> None:
 
 
 async def test_a_name_is_looked_for_with_mdns(sight: Callable[..., None]) -> None:
-    async with living("anna") as anna, living("boris") as boris:
+    async with live_node("anna") as anna, live_node("boris") as boris:
         sight(kitchen=anna, attic=boris)
-        assert (await said("anna")).stdout == f"{anna.url}/\n"
-        assert (await said()).stdout == (
+        assert (await invoke("anna")).stdout == f"{anna.url}/\n"
+        assert (await invoke()).stdout == (
             f"{anna.url}/   anna ({anna.id[:8]}), swarm 'kitchen'\n"
             f"{boris.url}/   boris ({boris.id[:8]}), swarm 'kitchen'\n"
         )
@@ -135,8 +135,8 @@ async def test_a_name_is_looked_for_with_mdns(sight: Callable[..., None]) -> Non
 async def test_a_browser_is_opened_where_that_is_wanted(monkeypatch: pytest.MonkeyPatch) -> None:
     opened: list[str] = []
     monkeypatch.setattr("webbrowser.open", opened.append)
-    async with living("anna") as anna:
-        done = await said(anna.url, "--open")
+    async with live_node("anna") as anna:
+        done = await invoke(anna.url, "--open")
     assert opened == [f"{anna.url}/"]
     assert "no browser could be started here; open the address yourself" in done.stderr
 
@@ -152,7 +152,7 @@ async def test_with_the_key_the_page_is_shown_on_this_device_until_ctrl_c(
     browser.write_text(f'#!/bin/sh\nprintf %s "$1" > {opened}.new; mv {opened}.new {opened}\n')
     browser.chmod(0o755)
     command = [sys.executable, "-m", "p2pfl", "page", "--key-file", key_file, "--json", "--open"]
-    async with living("anna", swarm_key=KEY) as anna, asking() as visitor:
+    async with live_node("anna", swarm_key=KEY) as anna, http_client() as visitor:
         showing = await asyncio.create_subprocess_exec(
             *command,
             f"{anna.url}/v1/status",
@@ -182,7 +182,7 @@ async def test_with_the_key_the_page_is_shown_on_this_device_until_ctrl_c(
 
 
 async def test_without_the_key_the_error_says_how_to_give_it() -> None:
-    async with living("anna", swarm_key=KEY) as anna:
+    async with live_node("anna", swarm_key=KEY) as anna:
         wrong = str(await refused(at(anna)))
         assert wrong.startswith(f"{at(anna)} requires its swarm's key")
         assert "; give its key: --key-file FILE, or in a strict swarm --cert FILE" in wrong
@@ -191,7 +191,7 @@ async def test_without_the_key_the_error_says_how_to_give_it() -> None:
 
 async def test_another_key_opens_nothing(tmp_path: Path) -> None:
     other = written(tmp_path / "other.key", SwarmKey.new())
-    async with living("anna", swarm_key=KEY) as anna:
+    async with live_node("anna", swarm_key=KEY) as anna:
         wrong = str(await refused(at(anna), "--key-file", other))
         assert "its certificate is of another swarm's key" in wrong
 
@@ -216,9 +216,9 @@ def checked(config: str, folder: Path) -> str:
 async def test_prometheus_learns_where_open_nodes_are(
     tmp_path: Path, sight: Callable[..., None]
 ) -> None:
-    async with living("anna") as anna, living("boris", is_shown=False) as boris:
+    async with live_node("anna") as anna, live_node("boris", is_shown=False) as boris:
         sight(kitchen=anna, attic=boris)
-        config = (await said("--prometheus")).stdout
+        config = (await invoke("--prometheus")).stdout
         assert config == (
             "scrape_configs:\n"
             '  - job_name: "p2pfl"\n'
@@ -230,14 +230,14 @@ async def test_prometheus_learns_where_open_nodes_are(
     checked(config, tmp_path)
 
 
-async def test_prometheus_gets_a_certificate_of_a_run_with_a_key(
+async def test_prometheus_gets_a_certificate_for_a_keyed_swarm(
     tmp_path: Path, key_file: str, sight: Callable[..., None]
 ) -> None:
     out = tmp_path / 'a "certificate": ä.pem'
     scraping = ("--prometheus", "--key-file", key_file, "--out", str(out))
-    async with living("anna", swarm_key=KEY) as anna:
+    async with live_node("anna", swarm_key=KEY) as anna:
         sight(**{keyed_name(KEY.tag): anna})
-        config = (await said(*scraping)).stdout
+        config = (await invoke(*scraping)).stdout
         quoted = json.dumps(str(out), ensure_ascii=False)
         dated = re.sub(r"until [-\d]{10} [:\d]{5} UTC", "until DATE", config)
         assert dated == (
@@ -281,30 +281,30 @@ def member(options: tuple[str, ...]) -> Credentials:
     return Credentials.issued(NodeKey.load(Path(state, NODE_KEY)), Path(cert), time.time())
 
 
-async def test_in_a_strict_run_prometheus_shows_the_certificate_that_was_given(
+async def test_in_a_strict_swarm_prometheus_uses_the_given_certificate(
     tmp_path: Path,
 ) -> None:
     _, cert, _, state = scraper = admitted(tmp_path, "--read-only")
-    async with living("anna", credentials=member(admitted(tmp_path))) as anna:
-        config = (await said(at(anna), "--prometheus", *scraper)).stdout
+    async with live_node("anna", credentials=member(admitted(tmp_path))) as anna:
+        config = (await invoke(at(anna), "--prometheus", *scraper)).stdout
     for line in (f'cert_file: "{cert}"', f'ca_file: "{cert}"', f'key_file: "{state}/node.key"'):
         assert f"      {line}\n" in config
     checked(config, tmp_path)
 
 
 @pytest.mark.skipif(shutil.which("prometheus") is None, reason="prometheus is missing")
-async def test_prometheus_itself_reads_a_run_with_a_key_and_a_strict_one(
+async def test_a_real_prometheus_scrapes_a_keyed_and_a_strict_swarm(
     tmp_path: Path, key_file: str
 ) -> None:
     found: list[dict[str, Any]] = []
     keyed = ("--key-file", key_file, "--out", str(tmp_path / "prometheus.pem"))
     async with (
-        living("anna", swarm_key=KEY) as anna,
-        living("boris", credentials=member(admitted(tmp_path)), swarm="attic") as boris,
-        asking() as browser,
+        live_node("anna", swarm_key=KEY) as anna,
+        live_node("boris", credentials=member(admitted(tmp_path)), swarm="attic") as boris,
+        http_client() as browser,
     ):
-        config = (await said(at(anna), "--prometheus", *keyed)).stdout
-        strict = await said(at(boris), "--prometheus", *admitted(tmp_path, "--read-only"))
+        config = (await invoke(at(anna), "--prometheus", *keyed)).stdout
+        strict = await invoke(at(boris), "--prometheus", *admitted(tmp_path, "--read-only"))
         config += strict.stdout.removeprefix("scrape_configs:\n")
         file = tmp_path / "prometheus.yml"
         file.write_text(config.replace("5s", "1s"), encoding="utf-8")
@@ -362,8 +362,8 @@ async def test_what_can_be_no_directory_is_one_clear_error(which: str) -> None:
 
 async def test_a_node_without_a_page_says_so(key_file: str) -> None:
     async with (
-        living("anna", is_shown=False) as anna,
-        living("boris", swarm_key=KEY, is_shown=False) as boris,
+        live_node("anna", is_shown=False) as anna,
+        live_node("boris", swarm_key=KEY, is_shown=False) as boris,
     ):
         for node, key in ((anna, ()), (boris, ("--key-file", key_file))):
             assert str(await refused(at(node), *key)) == (
@@ -372,7 +372,7 @@ async def test_a_node_without_a_page_says_so(key_file: str) -> None:
 
 
 async def test_where_nothing_runs_the_error_names_the_fix(tmp_path: Path) -> None:
-    async with living("anna") as anna:
+    async with live_node("anna") as anna:
         pass
     wrong = await refused(at(anna))
     assert isinstance(wrong, NetworkError)
@@ -385,7 +385,7 @@ async def test_where_nothing_runs_the_error_names_the_fix(tmp_path: Path) -> Non
     assert "`p2pfl node` prints its own" in str(wrong)
 
 
-async def test_who_is_no_node_is_told_apart() -> None:
+async def test_a_server_that_is_not_a_node_is_reported() -> None:
     async def hello(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(
             b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 2\r\n\r\n{}"
@@ -425,7 +425,7 @@ def test_a_node_writes_scalars_for_tensorboard_and_says_where_its_page_is(tmp_pa
     command = [sys.executable, "-W", "error", "-m", "p2pfl", "node", "digits-numpy", "--no-mdns"]
     command += ["--bind", "127.0.0.1", "--cycles", "1", "--state-dir", str(tmp_path / "state")]
     command += ["--tensorboard", str(tmp_path / "tb"), "--name", "anna"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
     assert done.returncode == 0, done.stderr
     assert re.search(r"^page:   http://127\.0\.0\.1:\d+/$", done.stdout, re.M)
     (folder,) = (tmp_path / "tb").iterdir()

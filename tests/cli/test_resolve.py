@@ -34,7 +34,7 @@ def test_an_address_is_one_however_it_is_written(text: str, address: str) -> Non
 
 
 @pytest.mark.parametrize("text", ["laptop", "http://10.0.0.1", "./state/laptop", "", "ftp://a:1"])
-def test_what_is_no_address_is_told_before_anybody_is_asked(text: str) -> None:
+def test_an_invalid_address_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError, match="HOST:PORT"):
         address_of(text, None)
 
@@ -64,7 +64,7 @@ async def found(
         return str(error)
 
 
-async def test_a_key_says_which_run_is_meant_and_without_one_it_is_an_open_one(
+async def test_a_key_selects_its_swarm_and_no_key_selects_open_ones(
     monkeypatch: pytest.MonkeyPatch, credentials: Credentials
 ) -> None:
     seen = ["kitchen", "garden", KEYED, OTHER]
@@ -74,7 +74,7 @@ async def test_a_key_says_which_run_is_meant_and_without_one_it_is_an_open_one(
     assert await found(monkeypatch, seen, name="in kitchen") == ["kitchen"]
 
 
-async def test_where_none_is_meant_it_is_said_what_was_seen_and_what_to_give(
+async def test_without_a_match_the_error_lists_what_was_seen(
     monkeypatch: pytest.MonkeyPatch, credentials: Credentials
 ) -> None:
     assert "`p2pfl doctor`" in await found(monkeypatch, [])

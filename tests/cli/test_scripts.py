@@ -12,7 +12,7 @@ from pathlib import Path
 
 import click
 import pytest
-from click.testing import CliRunner
+from click.testing import CliRunner, Result
 
 from p2pfl.cli import cli
 from p2pfl.cli.output import progress_note
@@ -71,14 +71,9 @@ def words(*arguments: object) -> list[str]:
     return [sys.executable, "-m", "p2pfl", *map(str, arguments)]
 
 
-def without_columns() -> dict[str, str]:
-    return {name: value for name, value in os.environ.items() if name != "COLUMNS"}
-
-
-def piped(*arguments: object) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        words(*arguments), capture_output=True, text=True, env=without_columns(), check=False
-    )
+def piped(*arguments: object) -> Result:
+    """Run a command with its output captured, so not on a terminal."""
+    return CliRunner(env={"COLUMNS": None}).invoke(cli, list(map(str, arguments)))
 
 
 # --- flags ---------------------------------------------------------------------------------------
@@ -116,7 +111,8 @@ def test_a_quiet_run_says_nothing_and_its_exit_code_is_the_answer(
     scenario: Path, tmp_path: Path
 ) -> None:
     quiet = ("--no-report", "--quiet", "--out")
-    done = piped("run", scenario, *quiet, tmp_path / "a")
+    command = words("run", scenario, *quiet, tmp_path / "a")
+    done = subprocess.run(command, capture_output=True, text=True)
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
     another = (str(tmp_path / "b"), "--set", "expect.mass_drift='> 1'")
     missed = CliRunner().invoke(cli, ["run", str(scenario), *quiet, *another])
@@ -194,9 +190,7 @@ def test_a_run_in_this_process_leaves_the_loggers_as_they_were(scenario: Path) -
 
 
 @pytest.mark.parametrize("arguments", SCRIPTED, ids=" ".join)
-def test_who_is_not_read_any_more_ends_without_a_word(
-    arguments: tuple[str, ...], scenario: Path
-) -> None:
+def test_a_closed_pipe_ends_a_command_quietly(arguments: tuple[str, ...], scenario: Path) -> None:
     ours, theirs = os.pipe()
     os.close(ours)  # as `| head` does when it has enough
     try:
@@ -231,7 +225,7 @@ def test_a_sentence_in_a_pipe_is_one_line() -> None:
 # --- what takes its time -------------------------------------------------------------------------
 
 
-def test_long_work_is_told_on_the_error_output_and_not_if_quiet(
+def test_progress_notes_go_to_stderr_unless_quiet(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     with progress_note("measuring"):

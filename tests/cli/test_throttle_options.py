@@ -62,7 +62,7 @@ def test_a_wrong_hour_is_said_before_anything_begins() -> None:
         load_config(None, (), options(quiet_hours=("22-7",)))
 
 
-def test_who_may_not_go_below_0_is_told_what_it_may() -> None:
+def test_negative_niceness_without_root_names_the_allowed_range() -> None:
     script = (
         "import os\nfrom p2pfl.cli.node import _renice\n"
         "from p2pfl.errors import ConfigError\n"

@@ -24,7 +24,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def said(*arguments: object) -> Result:
+def invoke(*arguments: object) -> Result:
     result = CliRunner().invoke(topology, [str(argument) for argument in arguments])
     if result.exception is not None and not isinstance(result.exception, SystemExit | ConfigError):
         raise result.exception
@@ -32,14 +32,14 @@ def said(*arguments: object) -> Result:
 
 
 def facts(*arguments: object) -> dict[str, Any]:
-    result = said("show", *arguments, "--json", "--no-picture")
+    result = invoke("show", *arguments, "--json", "--no-picture")
     assert result.exit_code == 0, result.output
     loaded: dict[str, Any] = json.loads(result.stdout)
     return loaded
 
 
 def refusal(*arguments: object) -> str:
-    error = said(*arguments).exception
+    error = invoke(*arguments).exception
     assert isinstance(error, ConfigError)
     return str(error)
 
@@ -56,8 +56,8 @@ def test_every_rule_is_explained() -> None:
 # --- show ----------------------------------------------------------------------------------------
 
 
-def test_a_torus_is_told_in_aligned_lines() -> None:
-    lines = [line.rstrip() for line in said("show", "torus", "--no-picture").output.splitlines()]
+def test_a_torus_is_printed_in_aligned_lines() -> None:
+    lines = [line.rstrip() for line in invoke("show", "torus", "--no-picture").output.splitlines()]
     assert lines[:7] == [
         "topology      torus",
         "nodes         16",
@@ -75,7 +75,7 @@ def test_a_torus_is_told_in_aligned_lines() -> None:
 
 
 def test_json_is_one_object_and_nothing_else() -> None:
-    result = said("show", "torus-4", "--json", "--no-picture")
+    result = invoke("show", "torus-4", "--json", "--no-picture")
     assert len(result.output.splitlines()) == 1
     assert json.loads(result.output) == {
         "rule": "torus-4",
@@ -99,7 +99,7 @@ def test_every_rule_is_measured_at_any_size(name: str, n: int) -> None:
     found = facts(name, "--nodes", n)
     assert found["nodes"] == n
     assert 0 < found["spectral_gap"] <= 1
-    assert said("show", name, "--nodes", n, "--no-picture").exit_code == 0
+    assert invoke("show", name, "--nodes", n, "--no-picture").exit_code == 0
 
 
 def test_random_is_said_to_be_drawn_anew_with_what_an_exchange_is_worth() -> None:
@@ -111,7 +111,7 @@ def test_random_is_said_to_be_drawn_anew_with_what_an_exchange_is_worth() -> Non
     assert (14 / 15) ** (drawn["exchanges_to_1_e"] / 2) == pytest.approx(1 / math.e)
     assert (14 / 15) ** (drawn["exchanges_to_1_percent"] / 2) == pytest.approx(0.01)
     assert drawn["cycles_to_1_e"] == pytest.approx(drawn["exchanges_to_1_e"] / 32)
-    text = " ".join(said("show", "random-2", "--no-picture").output.split())
+    text = " ".join(invoke("show", "random-2", "--no-picture").output.split())
     assert "the graph is full, but only 2 of 15 are asked a cycle, drawn anew" in text
     assert "to 1/e 29.0 exchanges, at most 0.906 cycles of all nodes" in text
 
@@ -167,16 +167,16 @@ def test_more_nodes_than_a_dense_matrix_bears_are_refused(command: list[str]) ->
 
 
 def test_the_picture_has_a_telling_name_and_is_said_to_be_there(folder: Path) -> None:
-    result = said("show", "torus-4", "--nodes", 12)
+    result = invoke("show", "torus-4", "--nodes", 12)
     assert result.output.splitlines()[-1].rstrip() == "picture       topology-torus-4-12.png"
     assert (folder / "topology-torus-4-12.png").read_bytes().startswith(PNG)
-    assert json.loads(said("show", "edges:a--b", "--json").output)["picture"] == (
+    assert json.loads(invoke("show", "edges:a--b", "--json").output)["picture"] == (
         "topology-edges-2.png"
     )
 
 
 def test_out_names_the_picture(folder: Path) -> None:
-    assert said("show", "ring", "--out", "mine.png").exit_code == 0
+    assert invoke("show", "ring", "--out", "mine.png").exit_code == 0
     assert (folder / "mine.png").read_bytes().startswith(PNG)
     assert [path.name for path in folder.iterdir()] == ["mine.png"]
 
@@ -198,7 +198,7 @@ def test_a_picture_that_cannot_be_drawn_is_refused_with_a_way_out(
     monkeypatch.setattr(module, "find_spec", lambda _: None)
     needs = "needs matplotlib, which is not installed; pip install matplotlib"
     assert needs in refusal("show", "ring", "--out", "a.png")
-    assert said("show", "ring").exit_code == 0
+    assert invoke("show", "ring").exit_code == 0
     assert facts("ring")["links"] == 16
 
 
@@ -206,7 +206,7 @@ def test_a_picture_that_cannot_be_drawn_is_refused_with_a_way_out(
 
 
 def test_the_list_has_every_rule_with_its_parameter_and_its_worth() -> None:
-    output = said("list").output
+    output = invoke("list").output
     heads = [line.split()[0] for line in output.splitlines() if line.strip() and line[0] != " "]
     assert heads[1 : 1 + len(RULES)] == sorted(heads[1 : 1 + len(RULES)])
     assert {"full", "random-DRAWS", "torus-COLUMNS"} <= set(heads[1 : 1 + len(RULES)])
@@ -227,14 +227,14 @@ def test_the_list_has_the_files_that_are_there_and_says_which_cannot_be_used(fol
     )
     (folder / "topologies" / "bad.toml").write_text('rule = "rnig"\n')
     (folder / "topologies" / "notes.txt").write_text("not a topology")
-    listed = json.loads(said("list", "--nodes", 32, "--json").output)
+    listed = json.loads(invoke("list", "--nodes", 32, "--json").output)
     assert listed["nodes"] == 32
     assert [row["nodes"] for row in listed["rules"]] == [32] * len(RULES)
     files = {row["file"]: row for row in listed["files"]}
     bad, pair = files["bad.toml"], files["pair.toml"]
     assert "no such rule; did you mean 'ring'?" in bad["error"]
     assert (pair["file"], pair["about"], pair["nodes"]) == ("pair.toml", "Two of them.", 2)
-    text = " ".join(said("list").output.split())
+    text = " ".join(invoke("list").output.split())
     assert "pair.toml 2 1 1 hop 1.0000 1 step" in text
     assert "pair.toml Two of them." in text
     assert "bad.toml" in text

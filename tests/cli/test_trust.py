@@ -143,7 +143,7 @@ def test_a_certificate_that_is_anothers_or_over_and_a_key_that_is_not_ours_end_a
     refused(capsys, "node.key is missing", "--cert", "me.crt")
 
 
-def test_a_denial_that_is_not_of_this_run_ends_a_node(
+def test_a_revocation_from_another_swarm_ends_a_node(
     here: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     foreign = revocations.sign(SwarmKey.new(ADMISSION), "ab" * 16, 1)
@@ -169,7 +169,7 @@ def test_a_denial_that_is_not_of_this_run_ends_a_node(
     ],
 )
 @pytest.mark.usefixtures("here")
-def test_who_looks_with_a_bad_key_is_told_and_does_not_look_without(
+def test_a_bad_key_never_falls_back_to_open_access(
     command: str, options: tuple[str, ...], said: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as ended:
@@ -257,7 +257,7 @@ def test_an_invitation_is_one_line_and_what_it_gives_away_is_said_beside(
 # --- admitting and denying -----------------------------------------------------------------------
 
 
-def test_who_is_admitted_has_a_certificate_of_one_file_that_can_be_renewed(here: Path) -> None:
+def test_a_certificate_is_one_file_and_can_be_renewed(here: Path) -> None:
     state = here / "anna"
     about = told("id", "--swarm", "kitchen", "--state-dir", state)
     done = p2pfl("id", "--swarm", "kitchen", "--state-dir", state)
@@ -295,7 +295,7 @@ def test_only_a_request_is_admitted_and_only_by_an_admission_key() -> None:
     assert "expected: admission key" in str(done.exception)
 
 
-def test_denials_gather_in_a_list_that_a_node_takes(here: Path) -> None:
+def test_revocations_accumulate_in_a_deny_list(here: Path) -> None:
     anna, boris = NodeKey.new().node, NodeKey.new().node
     for text in (group_digits(anna), boris.upper(), anna):
         done = p2pfl("cert", "revoke", text, "--key-file", "admission.key")
@@ -313,7 +313,7 @@ def test_denials_gather_in_a_list_that_a_node_takes(here: Path) -> None:
 # --- evidence ------------------------------------------------------------------------------------
 
 
-def test_evidence_is_listed_verified_and_told_from_what_proves_nothing(tmp_path: Path) -> None:
+def test_evidence_is_listed_and_verified(tmp_path: Path) -> None:
     liar = NodeKey.new()
 
     def said(digest: bytes) -> SignedDigest:

@@ -25,9 +25,9 @@ from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.lan.certificates import Credentials
 from p2pfl.lan.keys import NodeKey, SwarmKey
 from p2pfl.lan.mdns import Announcement, Mdns
-from tests.cli.watch_server import Server, id_of, told, view
+from tests.cli.watch_server import Server, id_of, node_row, view
 
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 COMMAND = [sys.executable, "-m", "p2pfl", "watch"]
 
 
@@ -40,7 +40,7 @@ def server(place: int = 0, count: int = 3, **changes: object) -> Server:
     return Server(lambda: view(place, count, time.time(), **changes))
 
 
-async def said(*arguments: str) -> Result:
+async def invoke(*arguments: str) -> Result:
     """What the command prints, while the servers of the test go on."""
     return await asyncio.to_thread(CliRunner().invoke, cli, ["watch", *arguments])
 
@@ -48,9 +48,9 @@ async def said(*arguments: str) -> Result:
 # --- once ----------------------------------------------------------------------------------------
 
 
-async def test_once_prints_a_table_of_what_a_node_tells() -> None:
+async def test_once_prints_a_table() -> None:
     async with server().running() as anna:
-        result = await said("--once", f"http://{anna.address}")
+        result = await invoke("--once", f"http://{anna.address}")
     assert result.exit_code == 0
     lines = result.output.splitlines()
     assert lines[0] == "swarm 'kitchen'  3 nodes: 3 training"
@@ -62,15 +62,15 @@ async def test_once_prints_a_table_of_what_a_node_tells() -> None:
 async def test_json_prints_the_view_of_the_first_node_that_answers() -> None:
     shown = view(0, later={"what": "this version does not know"})
     async with Server(lambda: shown).running() as anna:
-        result = await said("--json", "127.0.0.1:1", anna.address)
+        result = await invoke("--json", "127.0.0.1:1", anna.address)
         assert json.loads(result.output) == shown
-        result = await said("--once", "--swarm", "garden", anna.address)
+        result = await invoke("--once", "--swarm", "garden", anna.address)
     assert isinstance(result.exception, NetworkError)
     assert str(result.exception).endswith(": it is in swarm 'kitchen'")
 
 
-async def test_without_any_node_that_tells_it_is_an_error() -> None:
-    result = await said("--once", "127.0.0.1:1", "localhost:1")
+async def test_it_is_an_error_if_no_node_replies() -> None:
+    result = await invoke("--once", "127.0.0.1:1", "localhost:1")
     assert isinstance(result.exception, NetworkError)
     assert str(result.exception).startswith("cannot follow 127.0.0.1:1: nothing runs there; ")
 
@@ -82,22 +82,22 @@ async def test_without_any_node_that_tells_it_is_an_error() -> None:
         ("https://127.0.0.1:1", "--key-file"),
     ],
 )
-async def test_what_is_no_address_says_what_one_is(address: str, fix: str) -> None:
-    result = await said("--once", address)
+async def test_an_invalid_address_gets_a_hint(address: str, fix: str) -> None:
+    result = await invoke("--once", address)
     assert isinstance(result.exception, ConfigError)
     assert fix in str(result.exception)
 
 
-async def test_a_run_with_a_key_is_shown_to_who_has_it(tmp_path: Path) -> None:
+async def test_a_keyed_swarm_requires_its_key(tmp_path: Path) -> None:
     key, file = SwarmKey.new(), tmp_path / "swarm.key"
     file.write_text(key.text, encoding="utf-8")
     file.chmod(0o600)
     node = server()
     node.credentials = Credentials.member(NodeKey.new(), key)
     async with node.running():
-        result = await said("--once", "--key-file", str(file), node.address)
+        result = await invoke("--once", "--key-file", str(file), node.address)
         assert result.output.startswith("swarm 'kitchen'  3 nodes")
-        result = await said("--once", node.address)
+        result = await invoke("--once", node.address)
         assert isinstance(result.exception, NetworkError)
 
 
@@ -122,17 +122,17 @@ async def announced(place: int, swarm: str, address: str) -> AsyncIterator[None]
             task.cancel()
 
 
-async def test_without_an_address_the_nodes_of_the_run_are_found() -> None:
+async def test_without_an_address_nodes_are_found_by_mdns() -> None:
     swarm, other = f"watched-{os.getpid()}", f"other-{os.getpid()}"
     async with (
         server(swarm=swarm).running() as node,
         announced(0, swarm, node.address),
         announced(1, other, "127.0.0.1:1"),
     ):
-        result = await said("--once", "--interface", "lo", "--swarm", swarm)
+        result = await invoke("--once", "--interface", "lo", "--swarm", swarm)
         assert result.exit_code == 0, result.exception
         assert result.output.startswith(f"swarm '{swarm}'  3 nodes")
-        result = await said("--once", "--interface", "lo")
+        result = await invoke("--once", "--interface", "lo")
     assert isinstance(result.exception, NetworkError)
     assert all(f"'{name}'" in str(result.exception) for name in (swarm, other))
     assert str(result.exception).endswith("choose one with --swarm")
@@ -146,7 +146,7 @@ Until: TypeAlias = Callable[[Callable[[Snapshot], object]], Awaitable[Snapshot]]
 @asynccontextmanager
 async def followed(*addresses: str, **options: Any) -> AsyncIterator[Until]:
     """Waits for the next snapshot that is so."""
-    async with asyncio.timeout(PATIENCE_S), aclosing(follow(addresses, **options)) as snapshots:
+    async with asyncio.timeout(TIMEOUT_S), aclosing(follow(addresses, **options)) as snapshots:
 
         async def until(claim: Callable[[Snapshot], object]) -> Snapshot:
             async for snapshot in snapshots:
@@ -157,14 +157,14 @@ async def followed(*addresses: str, **options: Any) -> AsyncIterator[Until]:
         yield until
 
 
-async def test_when_the_node_dies_another_member_goes_on_and_that_is_said() -> None:
-    async with server(1).running() as boris, AsyncExitStack() as life:
-        known = [told(0, is_self=True), told(1, addresses=[boris.address])]
-        anna = await life.enter_async_context(server(0, nodes=known).running())
+async def test_watch_fails_over_to_another_member_and_reports_it() -> None:
+    async with server(1).running() as boris, AsyncExitStack() as stack:
+        known = [node_row(0, is_self=True), node_row(1, addresses=[boris.address])]
+        anna = await stack.enter_async_context(server(0, nodes=known).running())
         async with followed(anna.address) as until:
             snapshot = await until(lambda snapshot: snapshot.is_live)
             assert snapshot.source == f"following anna ({anna.address})"
-            await life.aclose()
+            await stack.aclose()
             gone = await until(lambda snapshot: not snapshot.is_live)
             assert gone.source.startswith(f"anna ({anna.address}) is gone: it ")
             snapshot = await until(lambda snapshot: snapshot.is_live)
@@ -186,7 +186,7 @@ async def test_a_node_that_nobody_can_replace_is_waited_for() -> None:
 
 async def test_a_node_that_falls_silent_is_gone() -> None:
     node = server()
-    node.every_s = PATIENCE_S
+    node.every_s = TIMEOUT_S
     async with node.running(), followed(node.address, silent_s=0.2) as until:
         await until(lambda snapshot: snapshot.is_live)
         gone = await until(lambda snapshot: not snapshot.is_live)
@@ -208,7 +208,7 @@ async def test_a_node_that_falls_silent_is_gone() -> None:
         (web.Response(text="event: view\ndata: {}\n\n"), "in an unknown format"),
     ],
 )
-async def test_what_is_no_node_is_told_from_one(answer: web.Response, why: str) -> None:
+async def test_a_server_that_is_not_a_node_is_reported(answer: web.Response, why: str) -> None:
     async def handle(_: web.Request) -> web.Response:
         return answer
 
@@ -234,7 +234,7 @@ async def lined(*arguments: str) -> asyncio.subprocess.Process:
 
 async def test_into_a_pipe_it_is_a_line_now_and_then_until_interrupted() -> None:
     node = server()
-    async with asyncio.timeout(PATIENCE_S), node.running():
+    async with asyncio.timeout(TIMEOUT_S), node.running():
         process = await lined("127.0.0.1:1", node.address)
         assert process.stdout is not None
         lines = [(await process.stdout.readline()).decode()]
@@ -242,7 +242,7 @@ async def test_into_a_pipe_it_is_a_line_now_and_then_until_interrupted() -> None
         while sum("3 nodes: 3 training" in line for line in lines) < 3:
             lines.append((await process.stdout.readline()).decode())
         death = {"at": time.time(), "kind": "dead", "node": id_of(2), "detail": "no answer for 5 s"}
-        node.tells = lambda: view(0, 3, time.time(), timeline=[death])
+        node.make_view = lambda: view(0, 3, time.time(), timeline=[death])
         while "chloe dead: no answer for 5 s" not in lines[-1]:
             lines.append((await process.stdout.readline()).decode())
         process.send_signal(signal.SIGINT)
@@ -252,8 +252,8 @@ async def test_into_a_pipe_it_is_a_line_now_and_then_until_interrupted() -> None
     assert all(line[:-1].isprintable() for line in lines)
 
 
-async def test_whoever_reads_may_stop_reading() -> None:
-    async with asyncio.timeout(PATIENCE_S), server().running() as node:
+async def test_a_closed_pipe_ends_it_quietly() -> None:
+    async with asyncio.timeout(TIMEOUT_S), server().running() as node:
         process = await asyncio.create_subprocess_shell(
             f"{' '.join(COMMAND)} --every 0.2 {node.address} </dev/null | head -n 1",
             stdout=asyncio.subprocess.PIPE,
@@ -281,7 +281,7 @@ async def test_without_textual_the_error_says_what_to_install() -> None:
             stderr=asyncio.subprocess.PIPE,
             env={**os.environ, "TERM": "xterm-256color"},
         )
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             _, errors = await process.communicate()
     finally:
         os.close(ours)
@@ -323,7 +323,7 @@ class Tmux:
         """Wait for what is seen to be so; says what was seen instead."""
         seen = ""
         try:
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 while not claim(seen := await self.seen()):  # noqa: ASYNC110 (tmux calls nobody)
                     await asyncio.sleep(0.1)
         except TimeoutError:

@@ -14,9 +14,9 @@ from textual.widgets import Input
 from p2pfl.cli.watch import Snapshot
 from p2pfl.cli.watch_screen import ROWS_MAX, Nodes, WatchApp
 from p2pfl.cli.watch_view import View
-from tests.cli.watch_server import heard_of, id_of, told, view
+from tests.cli.watch_server import heard_of, id_of, node_row, view
 
-PATIENCE_S = 90.0
+TIMEOUT_S = 90.0
 SMALL, USUAL, LARGE = (30, 8), (80, 24), (200, 50)
 PANES = ("nodes", "accuracy", "distance", "happened", "merged")
 
@@ -46,7 +46,7 @@ async def shown(
         await asyncio.Event().wait()
 
     app = WatchApp(snapshots())
-    async with asyncio.timeout(PATIENCE_S), app.run_test(size=size) as pilot:
+    async with asyncio.timeout(TIMEOUT_S), app.run_test(size=size) as pilot:
         await drawn.wait()
         await pilot.pause()
         yield app, pilot
@@ -57,11 +57,11 @@ async def until(pilot: Pilot[None], claim: Callable[[], object]) -> None:
         await pilot.pause(0.02)
 
 
-async def test_all_that_a_node_tells_is_on_a_large_screen() -> None:
+async def test_a_large_screen_shows_the_whole_view() -> None:
     # markup in a text is text
     nodes = [
-        told(0, is_self=True, name="[red]x[/]"),
-        told(1, state="dead", refusals={"timeout": 3}, throttled="[bold"),
+        node_row(0, is_self=True, name="[red]x[/]"),
+        node_row(1, state="dead", refusals={"timeout": 3}, throttled="[bold"),
     ]
     found = view(0, 2, nodes=nodes, warnings=["its clock is wrong"], throttled=["[/]"])
     async with shown(found) as (app, pilot):
@@ -104,7 +104,7 @@ async def test_the_screen_follows_the_size_of_the_terminal_and_tab_shows_each_pa
 
 
 async def test_the_table_is_sorted_by_each_column_either_way_and_filtered() -> None:
-    nodes = [told(one, loss=one / 10) for one in (1, 2, 0)]
+    nodes = [node_row(one, loss=one / 10) for one in (1, 2, 0)]
     async with shown(view(0, nodes=[*heard_of(1), *nodes])) as (app, pilot):
         table = app.query_one(Nodes)
         assert names(app) == ["anna", "boris", "chloe", "a-000"]
@@ -138,7 +138,7 @@ async def test_the_cursor_stays_on_its_node_and_its_curve_stands_out() -> None:
         await pilot.press("end")
         top, selected = table.scroll_offset, table.selected
         assert top.y > 0
-        later = view(0, count, nodes=[told(one) for one in reversed(range(count))])
+        later = view(0, count, nodes=[node_row(one) for one in reversed(range(count))])
         app._show(Snapshot(View(later), "following anna", is_live=True))
         await pilot.pause()
         assert (table.scroll_offset, table.selected) == (top, selected)

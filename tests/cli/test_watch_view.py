@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.cli.watch_view import POINTS_MAX, View
-from tests.cli.watch_server import heard_of, id_of, told, view
+from tests.cli.watch_server import heard_of, id_of, node_row, view
 
 
 def made(count: int = 3, **changes: Any) -> View:
@@ -21,11 +21,11 @@ def names(found: View, column: str, **options: Any) -> list[str]:
     return [row[0] for row in found.rows(by, **options).values()]
 
 
-def test_a_table_of_lines_tells_all() -> None:
+def test_the_plain_table_shows_the_whole_view() -> None:
     nodes = [
-        told(0, is_self=True),
-        told(1, state="suspect", refusals={"timeout": 12}, throttled="rests until 07:00"),
-        told(2, state="dead", accuracy=None, told_ago_s=7200.0, denied=True),
+        node_row(0, is_self=True),
+        node_row(1, state="suspect", refusals={"timeout": 12}, throttled="rests until 07:00"),
+        node_row(2, state="dead", accuracy=None, told_ago_s=7200.0, denied=True),
     ]
     changes = {"warnings": ["its clock is wrong"], "incompatible": {"h:1": "other swarm 'garden'"}}
     text = made(nodes=nodes, throttled=["quiet hours"], **changes).table()
@@ -47,7 +47,9 @@ def test_a_table_of_lines_tells_all() -> None:
 
 
 def test_rows_are_sorted_by_every_column_and_whoever_has_no_figure_comes_last() -> None:
-    found = made(nodes=[told(0, loss=0.2), told(1, loss=None), told(2, loss=0.1), *heard_of(1)])
+    found = made(
+        nodes=[node_row(0, loss=0.2), node_row(1, loss=None), node_row(2, loss=0.1), *heard_of(1)]
+    )
     assert names(found, "loss") == ["chloe", "anna", "boris", "a-000"]
     assert names(found, "loss", is_reversed=True) == ["anna", "chloe", "boris", "a-000"]
     assert names(found, "loss", limit=2) == ["chloe", "anna"]
@@ -55,18 +57,18 @@ def test_rows_are_sorted_by_every_column_and_whoever_has_no_figure_comes_last() 
 
 
 def test_rows_are_found_by_whatever_is_in_them() -> None:
-    found = made(nodes=[told(0), told(1, state="suspect")])
+    found = made(nodes=[node_row(0), node_row(1, state="suspect")])
     for wanted in ("BORIS", id_of(1), "127.0.0.1:4001", "suspect"):
         assert names(found, "name", wanted=wanted) == ["boris"]
 
 
 def test_equal_names_are_told_apart() -> None:
-    found = made(nodes=[told(0, name="pi"), told(1, name="pi"), told(2, name=None)])
+    found = made(nodes=[node_row(0, name="pi"), node_row(1, name="pi"), node_row(2, name=None)])
     assert names(found, "node") == [f"pi ({id_of(0)[:6]})", f"pi ({id_of(1)[:6]})", id_of(2)[:8]]
 
 
 def test_a_line_counts_whoever_was_only_heard_of_and_does_without_estimates() -> None:
-    text = made(nodes=[told(0), *heard_of(20)], unlisted=312, overall=None).line()
+    text = made(nodes=[node_row(0), *heard_of(20)], unlisted=312, overall=None).line()
     assert "  1 node: 1 training, and 332 only heard of  " in text
     assert "accuracy -, worst tenth -, loss -, consensus distance -" in text
 
@@ -75,20 +77,20 @@ VALUES = st.none() | st.integers() | st.floats() | st.text() | st.lists(st.integ
 
 
 @given(
-    st.dictionaries(st.sampled_from(sorted(told(0))), VALUES),
+    st.dictionaries(st.sampled_from(sorted(node_row(0))), VALUES),
     st.dictionaries(st.sampled_from(sorted(view(0))), VALUES),
 )
-def test_whatever_a_stranger_says_is_shown_or_refused(
+def test_any_view_is_printable_or_rejected(
     of_node: dict[str, Any], of_swarm: dict[str, Any]
 ) -> None:
     with suppress(ValueError):
-        found = View(view(0, nodes=[told(0) | of_node]) | of_swarm)
+        found = View(view(0, nodes=[node_row(0) | of_node]) | of_swarm)
         assert found.table().replace("\n", "").isprintable()
         assert found.line().isprintable()
 
 
-def test_a_text_of_a_stranger_plays_no_tricks() -> None:
-    assert names(made(nodes=[told(0, name="a\x1b[2Jb\u202ec\n")]), "name") == ["a?[2Jb?c?"]
+def test_control_characters_are_replaced_and_other_formats_rejected() -> None:
+    assert names(made(nodes=[node_row(0, name="a\x1b[2Jb\u202ec\n")]), "name") == ["a?[2Jb?c?"]
     with pytest.raises(ValueError, match="expected 1"):
         made(format=2)
 

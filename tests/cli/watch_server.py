@@ -1,4 +1,4 @@
-"""A node that is none: it serves `/v1/live` on loopback, with made-up data."""
+"""A fake node that serves `/v1/live` on loopback, and builders for its views."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def id_of(place: int) -> str:
     return f"{place + 10:02x}" * 16
 
 
-def told(place: int, **changes: Any) -> dict[str, Any]:
+def node_row(place: int, **changes: Any) -> dict[str, Any]:
     """One entry of `nodes`."""
     found = {
         "node": id_of(place),
@@ -58,9 +58,11 @@ def told(place: int, **changes: Any) -> dict[str, Any]:
 
 
 def view(place: int, count: int = 3, at: float = 1000.0, **changes: Any) -> dict[str, Any]:
-    """What the node at this place of so many would tell."""
+    """Build the view of node number `place` in a swarm of `count`."""
     entries = [
-        told(one, is_self=True, told_ago_s=0.0, heard_ago_s=None) if one == place else told(one)
+        node_row(one, is_self=True, told_ago_s=0.0, heard_ago_s=None)
+        if one == place
+        else node_row(one)
         for one in range(count)
     ]
     return {
@@ -109,7 +111,7 @@ def view(place: int, count: int = 3, at: float = 1000.0, **changes: Any) -> dict
 def heard_of(count: int) -> list[dict[str, Any]]:
     """Entries of `nodes` that were made up; their names come before all others."""
     return [
-        told(100 + place, name=f"a-{place:03}", state="only heard of", accuracy=1.0)
+        node_row(100 + place, name=f"a-{place:03}", state="only heard of", accuracy=1.0)
         for place in range(count)
     ]
 
@@ -119,11 +121,11 @@ class Server:
     """One node on one port.
 
     Attributes:
-        tells: makes its view.
+        make_view: builds its view.
         port: 0 before it was first started; it is the same from then on.
     """
 
-    tells: Callable[[], dict[str, Any]]
+    make_view: Callable[[], dict[str, Any]]
     credentials: Credentials | None = None
     every_s: float = 0.1
     port: int = 0
@@ -158,7 +160,9 @@ class Server:
         await stream.write(b"retry: 1000\n\n: hello\n\nevent: merge\ndata: {}\n\n")
         with suppress(ConnectionError):
             while not self._ending.is_set():
-                await stream.write(f"event: view\ndata: {json.dumps(self.tells())}\n\n".encode())
+                await stream.write(
+                    f"event: view\ndata: {json.dumps(self.make_view())}\n\n".encode()
+                )
                 with suppress(TimeoutError):
                     async with asyncio.timeout(self.every_s):
                         await self._ending.wait()

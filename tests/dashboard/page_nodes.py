@@ -1,4 +1,4 @@
-"""Real nodes on loopback that are looked at: sockets and clocks as they are, quadratic tasks."""
+"""Real nodes with dashboards on loopback: real sockets and clocks, quadratic tasks."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from p2pfl.lan.worker import Worker
 from p2pfl.node import Node
 from tests.node.swarm import Memory, Quadratic
 
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 SIZE = 16
 QUICK = {
     "train": {"cycle_min_s": 0.02, "cycle_target_s": 0.01, "evaluate_every_s": 0.1},
@@ -33,8 +33,8 @@ QUICK = {
 
 
 @dataclass
-class Living:
-    """A node that lives, and what shows it.
+class LiveNode:
+    """A running node and its dashboard.
 
     Attributes:
         url: where its page is.
@@ -62,9 +62,9 @@ class Living:
 
 
 @asynccontextmanager
-async def living(
+async def live_node(
     name: str,
-    *peers: Living,
+    *peers: LiveNode,
     swarm_key: SwarmKey | None = None,
     credentials: Credentials | None = None,
     is_shown: bool = True,
@@ -73,7 +73,7 @@ async def living(
     limits: LimitsConfig | None = None,
     incarnation: int = 1,
     **config: Any,
-) -> AsyncIterator[Living]:
+) -> AsyncIterator[LiveNode]:
     """A node of one swarm with `peers`; it is stopped in the end."""
     key = NodeKey.new() if credentials is None else credentials.key
     limits = limits or LimitsConfig()
@@ -105,7 +105,7 @@ async def living(
         tasks = await ending.enter_async_context(asyncio.TaskGroup())
         task = tasks.create_task(node.run())
         scheme = "http" if credentials is None else "https"
-        found = Living(node, state, transport, task, f"{scheme}://127.0.0.1:{transport.port}")
+        found = LiveNode(node, state, transport, task, f"{scheme}://127.0.0.1:{transport.port}")
         try:
             yield found
         finally:
@@ -113,11 +113,11 @@ async def living(
 
 
 @asynccontextmanager
-async def asking(**options: Any) -> AsyncIterator[aiohttp.ClientSession]:
-    """Somebody who asks, and would collect cookies as a browser does: of every port of a host."""
+async def http_client(**options: Any) -> AsyncIterator[aiohttp.ClientSession]:
+    """An HTTP client that keeps cookies as a browser does: across all ports of a host."""
     jar, takes = aiohttp.CookieJar(unsafe=True), {"Accept": "text/event-stream, */*"}
     async with (
-        asyncio.timeout(PATIENCE_S),
+        asyncio.timeout(TIMEOUT_S),
         aiohttp.ClientSession(cookie_jar=jar, headers=takes, **options) as session,
     ):
         yield session

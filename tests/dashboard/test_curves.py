@@ -30,7 +30,7 @@ def test_a_curve_keeps_its_ends_and_evenly_spread_points_up_to_its_limit(
     assert len(left) >= min(count, limit // 2)
 
 
-def test_only_what_is_newer_is_told_again() -> None:
+def test_only_newer_points_are_sent_again() -> None:
     curves = Curves()
     curves.node("a", 1.0, 0.5, math.inf)
     curves.overall(1.0, 0.5, 0.4, 2.0)

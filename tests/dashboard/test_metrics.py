@@ -17,8 +17,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from p2pfl.dashboard.metrics import Metrics
 from p2pfl.dashboard.server import METRICS
 from p2pfl.dashboard.state import Watcher
-from tests.dashboard.page_nodes import asking, living
-from tests.dashboard.told import ANNA, BORIS, CHLOE, Looked, member, status
+from tests.dashboard.builders import ANNA, BORIS, CHLOE, FakeDashboard, member, status
+from tests.dashboard.page_nodes import http_client, live_node
 from tests.lan.test_http import come_true
 
 GRAFANA = Path(__file__).parents[2] / "docs" / "grafana.json"
@@ -55,9 +55,9 @@ needs_promtool = pytest.mark.skipif(
 
 def metrics(found: Mapping[str, Any] = FULL) -> bytes:
     """Those of a node that is watched."""
-    looked = Looked(dict(found))
-    looked.state.watchers.append(Watcher())
-    text: bytes = Metrics(looked.state).text()
+    dashboard = FakeDashboard(dict(found))
+    dashboard.state.watchers.append(Watcher())
+    text: bytes = Metrics(dashboard.state).text()
     return text
 
 
@@ -125,25 +125,25 @@ def test_every_figure_has_its_value() -> None:
     assert not [secret for secret in (ANNA, BORIS, CHLOE) if secret in " ".join(found)]
 
 
-def test_what_is_not_known_is_left_out() -> None:
+def test_unknown_values_are_omitted() -> None:
     bare = FULL | {"accuracy": None, "loss": None, "overall": None, "distance": float("inf")}
     names = set(read(metrics(bare)))
     assert not names & {"p2pfl_accuracy_ratio", "p2pfl_loss", "p2pfl_model_distance"}
     assert not any(name.startswith("p2pfl_swarm") for name in names)
 
 
-def test_who_asks_often_gets_the_same_answer_for_half_a_second() -> None:
-    looked = Looked(FULL)
-    found = Metrics(looked.state, clock=lambda: looked.now)
+def test_metrics_are_cached_for_half_a_second() -> None:
+    dashboard = FakeDashboard(FULL)
+    found = Metrics(dashboard.state, clock=lambda: dashboard.now)
     for _ in range(100):
         found.text()
-        looked.later(0.01)
-    assert looked.asked == 2
+        dashboard.later(0.01)
+    assert dashboard.status_calls == 2
 
 
 @needs_promtool
 async def test_promtool_finds_nothing_to_complain_about() -> None:
-    async with living("anna") as anna, living("boris", anna), asking() as scraper:
+    async with live_node("anna") as anna, live_node("boris", anna), http_client() as scraper:
         await come_true(lambda: anna.mixed >= 3)
         await come_true(lambda: anna.state.status()["accuracy"])
         async with scraper.get(f"{anna.url}/metrics") as response:

@@ -17,7 +17,7 @@ from p2pfl.core.messages import Revocation
 from p2pfl.dashboard.server import STREAMS, assets, load
 from p2pfl.lan.certificates import Credentials
 from p2pfl.lan.keys import NodeKey, SwarmKey
-from tests.dashboard.page_nodes import Living, asking, events, living
+from tests.dashboard.page_nodes import LiveNode, events, http_client, live_node
 from tests.lan.test_http import come_true
 
 KEY = SwarmKey.new()
@@ -33,7 +33,7 @@ async def status(session: aiohttp.ClientSession, url: str, **options: Any) -> in
         return response.status
 
 
-async def answered(anna: Living, target: bytes, host: bytes = b"127.0.0.1") -> int:
+async def answered(anna: LiveNode, target: bytes, host: bytes = b"127.0.0.1") -> int:
     """The status of an answer to a request that no library would send."""
     reader, writer = await asyncio.open_connection("127.0.0.1", anna.transport.port)
     with closing(writer):
@@ -45,7 +45,7 @@ async def answered(anna: Living, target: bytes, host: bytes = b"127.0.0.1") -> i
 
 
 async def test_an_open_node_serves_its_page_beside_the_protocol() -> None:
-    async with living("anna") as anna, asking() as browser:
+    async with live_node("anna") as anna, http_client() as browser:
         for path in PAGES:
             async with browser.get(f"{anna.url}{path}") as response:
                 assert response.status == 200, path
@@ -99,7 +99,7 @@ def test_the_files_of_the_page_have_their_types_and_a_digest(tmp_path: Path) -> 
 
 
 async def test_a_page_of_another_site_gets_nothing_through_somebodys_browser() -> None:
-    async with living("anna") as anna, asking() as browser:
+    async with live_node("anna") as anna, http_client() as browser:
         port = anna.transport.port
         rebound = {"Host": f"evil.com:{port}"}
         foreign = {"Origin": "https://evil.com"}
@@ -125,8 +125,8 @@ async def test_a_page_of_another_site_gets_nothing_through_somebodys_browser() -
             assert await status(browser, f"{anna.url}/v1/live", headers={"Accept": accept}) == 406
 
 
-async def test_without_a_page_programs_may_ask_all_the_same() -> None:
-    async with living("anna", is_shown=False) as anna, asking() as browser:
+async def test_no_page_still_serves_json_and_metrics() -> None:
+    async with live_node("anna", is_shown=False) as anna, http_client() as browser:
         found = [await status(browser, f"{anna.url}{path}") for path in PAGES]
     assert found == [404, 404, 200, 200]
 
@@ -135,7 +135,11 @@ async def test_without_a_page_programs_may_ask_all_the_same() -> None:
 
 
 async def test_two_nodes_show_each_other_their_exchanges_and_an_end() -> None:
-    async with living("anna") as anna, living("boris", anna) as boris, asking() as browser:
+    async with (
+        live_node("anna") as anna,
+        live_node("boris", anna) as boris,
+        http_client() as browser,
+    ):
         seen: dict[str, list[Any]] = {"view": [], "merge": [], "timeline": []}
         flows: list[Any] = []
         async with browser.get(f"{anna.url}/v1/live") as response:
@@ -167,7 +171,11 @@ async def test_two_nodes_show_each_other_their_exchanges_and_an_end() -> None:
 async def test_few_streams_are_open_and_the_protocol_goes_on_meanwhile(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    async with living("anna", bind="") as anna, asking() as greedy, AsyncExitStack() as streams:
+    async with (
+        live_node("anna", bind="") as anna,
+        http_client() as greedy,
+        AsyncExitStack() as streams,
+    ):
         live = f"{anna.url}/v1/live"
         opened = [await streams.enter_async_context(greedy.get(live)) for _ in range(STREAMS)]
         assert {stream.status for stream in opened} == {200}
@@ -176,7 +184,7 @@ async def test_few_streams_are_open_and_the_protocol_goes_on_meanwhile(
             assert response.headers["Retry-After"] == "5"
             assert "close a page" in await response.text()
         assert await status(greedy, f"{anna.url}/v1/view") == 200
-        async with living("boris", anna):
+        async with live_node("boris", anna):
             await come_true(lambda: anna.mixed >= 5)
         assert len(anna.state.watchers) == STREAMS
         # a place that is left is free
@@ -185,7 +193,7 @@ async def test_few_streams_are_open_and_the_protocol_goes_on_meanwhile(
         await streams.enter_async_context(greedy.get(live))
         # an address that holds all of them gives way to another
         other_address = aiohttp.TCPConnector(local_addr=("127.0.0.2", 0))
-        async with asking(connector=other_address) as other, other.get(live) as response:
+        async with http_client(connector=other_address) as other, other.get(live) as response:
             assert response.status == 200
             assert (await anext(events(response)))[0] == "view"
     assert not [record for record in caplog.records if record.exc_info], "who leaves is no error"
@@ -194,8 +202,8 @@ async def test_few_streams_are_open_and_the_protocol_goes_on_meanwhile(
 async def test_streams_end_at_once_when_the_node_stops(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("p2pfl.lan.listener._SHUTDOWN_S", 600.0)
     async with (
-        living("anna") as anna,
-        asking() as browser,
+        live_node("anna") as anna,
+        http_client() as browser,
         browser.get(f"{anna.url}/v1/live") as response,
     ):
         told = events(response)
@@ -207,7 +215,7 @@ async def test_streams_end_at_once_when_the_node_stops(monkeypatch: pytest.Monke
     assert last[1]["detail"] == "this node stopped: cancelled"
 
 
-async def connected(anna: Living) -> asyncio.StreamWriter:
+async def connected(anna: LiveNode) -> asyncio.StreamWriter:
     """A connection that takes little and reads nothing, of a node that has much to tell."""
     others = {f"192.168.1.9:{port}": "x" * 4000 for port in range(1000)}
     await come_true(lambda: hasattr(anna.state, "status"))
@@ -225,11 +233,11 @@ async def connected(anna: Living) -> asyncio.StreamWriter:
 @pytest.mark.parametrize(
     "asked", [LIVE, 100 * LIVE.replace(b"live", b"view")], ids=["live", "view"]
 )
-async def test_who_does_not_read_is_cut_off_and_costs_no_memory(
+async def test_a_client_that_does_not_read_is_disconnected(
     asked: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pfl.lan.bodies.GRACE_S", 0.2)
-    async with living("anna", limits=LimitsConfig(body_min_bytes_per_s=1e9)) as anna:
+    async with live_node("anna", limits=LimitsConfig(body_min_bytes_per_s=1e9)) as anna:
         with closing(await connected(anna)) as writer:
             writer.write(asked)
             await come_true(lambda: anna.state.status()["refusals"])
@@ -240,7 +248,7 @@ async def test_who_does_not_read_is_cut_off_and_costs_no_memory(
 async def test_a_stream_that_is_read_is_not_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("p2pfl.lan.bodies.GRACE_S", 0.2)
     limits = LimitsConfig(idle_timeout_s=0.3, body_min_bytes_per_s=1e12)
-    async with living("anna", limits=limits) as anna, asking() as browser:
+    async with live_node("anna", limits=limits) as anna, http_client() as browser:
         async with browser.get(f"{anna.url}/v1/live") as response:
             views = (kind async for kind, _ in events(response) if kind == "view")
             # who reads nothing is cut off by the second look
@@ -249,7 +257,7 @@ async def test_a_stream_that_is_read_is_not_cut_off(monkeypatch: pytest.MonkeyPa
 
 
 async def test_a_stream_that_nobody_reads_does_not_hold_up_the_end_of_the_node() -> None:
-    async with living("anna") as anna:
+    async with live_node("anna") as anna:
         with closing(await connected(anna)) as writer:
             writer.write(LIVE)
             await come_true(lambda: anna.state.watchers)
@@ -257,8 +265,8 @@ async def test_a_stream_that_nobody_reads_does_not_hold_up_the_end_of_the_node()
                 await anna.stop()
 
 
-async def test_a_flood_of_questions_costs_no_more_views_than_one_who_asks() -> None:
-    async with living("anna") as anna, asking() as browser:
+async def test_a_flood_of_requests_shares_cached_views() -> None:
+    async with live_node("anna") as anna, http_client() as browser:
         bodies = set()
         began = time.monotonic()
         for _ in range(100):
@@ -271,19 +279,19 @@ async def test_a_flood_of_questions_costs_no_more_views_than_one_who_asks() -> N
 # --- a swarm with a key ---------------------------------------------------------------------------
 
 
-def asking_as(credentials: Credentials) -> AbstractAsyncContextManager[aiohttp.ClientSession]:
+def tls_client(credentials: Credentials) -> AbstractAsyncContextManager[aiohttp.ClientSession]:
     """Somebody who asks with a certificate."""
-    return asking(connector=aiohttp.TCPConnector(ssl=credentials.client_context()))
+    return http_client(connector=aiohttp.TCPConnector(ssl=credentials.client_context()))
 
 
-async def test_with_a_key_the_page_and_its_data_are_for_who_has_a_certificate_of_the_run() -> None:
+async def test_a_keyed_swarm_serves_only_clients_with_its_certificate() -> None:
     now = time.time()
     async with (
-        living("anna", swarm_key=KEY) as anna,
-        asking_as(Credentials.observer(KEY)) as member,
-        asking_as(Credentials.reader(KEY, now)) as reader,
-        asking_as(Credentials.observer(SwarmKey.new())) as other,
-        asking(connector=aiohttp.TCPConnector(ssl=False)) as stranger,
+        live_node("anna", swarm_key=KEY) as anna,
+        tls_client(Credentials.observer(KEY)) as member,
+        tls_client(Credentials.reader(KEY, now)) as reader,
+        tls_client(Credentials.observer(SwarmKey.new())) as other,
+        http_client(connector=aiohttp.TCPConnector(ssl=False)) as stranger,
     ):
         for somebody in (member, reader):
             assert [await status(somebody, f"{anna.url}{path}") for path in PAGES] == [200] * 4
@@ -302,9 +310,9 @@ async def test_with_a_key_the_page_and_its_data_are_for_who_has_a_certificate_of
                 assert "has a read-only certificate" in await response.text()
 
 
-async def test_who_is_denied_reads_nothing_any_more_and_what_it_had_open_ends() -> None:
+async def test_a_denied_node_loses_its_stream_and_all_access() -> None:
     bad = Credentials.member(NodeKey.new(), KEY)
-    async with living("anna", swarm_key=KEY) as anna, asking_as(bad) as member:
+    async with live_node("anna", swarm_key=KEY) as anna, tls_client(bad) as member:
         async with member.get(f"{anna.url}/v1/live") as stream:
             anna.node.trust.deny(Revocation(bad.node, 0, b""))
             with suppress(aiohttp.ClientError):

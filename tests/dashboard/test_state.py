@@ -8,7 +8,17 @@ from typing import Any
 
 from p2pfl.core.events import Cycle, Evaluated, Event, Fault, MemberChanged, Notice, Stopped
 from p2pfl.dashboard.state import MERGES, TIMELINE, Watcher
-from tests.dashboard.told import ANNA, BORIS, CHLOE, FLOW, STARTED, Looked, member, report, status
+from tests.dashboard.builders import (
+    ANNA,
+    BORIS,
+    CHLOE,
+    FLOW,
+    STARTED,
+    FakeDashboard,
+    member,
+    report,
+    status,
+)
 
 
 def changed(state: str, incarnation: int, reason: str, peer: str = BORIS) -> MemberChanged:
@@ -25,22 +35,24 @@ def test_every_event_goes_on_to_the_journal() -> None:
         Evaluated(3.0, 1, 5, 0.4, None, 10),
         Stopped(4.0, "cancelled"),
     ]
-    assert Looked().record(*happened).memory.events == happened
+    assert FakeDashboard().record(*happened).memory.events == happened
 
 
 def test_rates_are_of_the_last_seconds_and_at_first_since_the_start() -> None:
-    looked = Looked(status(bytes_in=5000)).record(FLOW).later(50)
-    assert looked.view()["rates"]["bytes_in_per_s"] == 100
+    dashboard = FakeDashboard(status(bytes_in=5000)).record(FLOW).later(50)
+    assert dashboard.view()["rates"]["bytes_in_per_s"] == 100
     for _ in range(30):
-        looked.later().status["bytes_in"] += 500
-        looked.status["staleness_histogram"] = {"edges": [], "counts": [2 * looked.now]}
-        rates = looked.view()["rates"]
+        dashboard.later().status["bytes_in"] += 500
+        dashboard.status["staleness_histogram"] = {"edges": [], "counts": [2 * dashboard.now]}
+        rates = dashboard.view()["rates"]
     assert rates == {"bytes_in_per_s": 500, "bytes_out_per_s": 0, "exchanges_per_s": 2}
 
 
 def test_the_newest_merges_come_first_each_with_its_why() -> None:
-    looked = Looked().record(replace(FLOW, distance=math.inf, staleness=math.nan)).later(2)
-    newest, oldest = looked.record(FLOW).view()["merges"]
+    dashboard = (
+        FakeDashboard().record(replace(FLOW, distance=math.inf, staleness=math.nan)).later(2)
+    )
+    newest, oldest = dashboard.record(FLOW).view()["merges"]
     assert newest == {
         "at": 1e9 + 102,
         "peer": BORIS,
@@ -59,10 +71,10 @@ def test_the_newest_merges_come_first_each_with_its_why() -> None:
 
 
 def test_memory_of_merges_and_of_the_timeline_is_bounded() -> None:
-    looked = Looked()
+    dashboard = FakeDashboard()
     for count in range(500):
-        looked.record(replace(FLOW, seconds=float(count)), Fault(1.0, "checkpoint", f"{count}"))
-    view = looked.view()
+        dashboard.record(replace(FLOW, seconds=float(count)), Fault(1.0, "checkpoint", f"{count}"))
+    view = dashboard.view()
     assert [merge["seconds"] for merge in view["merges"]] == [499 - at for at in range(MERGES)]
     assert len(view["timeline"]) == TIMELINE
     assert view["timeline"][0]["detail"] == "checkpoint: 499"
@@ -71,8 +83,8 @@ def test_memory_of_merges_and_of_the_timeline_is_bounded() -> None:
 # --- the timeline --------------------------------------------------------------------------------
 
 
-def test_the_timeline_tells_the_life_of_a_member() -> None:
-    looked = Looked().record(
+def test_the_timeline_shows_every_membership_change() -> None:
+    dashboard = FakeDashboard().record(
         STARTED,
         changed("alive", 1, "met"),
         changed("suspect", 1, "no answer"),
@@ -83,7 +95,7 @@ def test_the_timeline_tells_the_life_of_a_member() -> None:
         changed("dead", 2, "left"),
         Stopped(9.0, "2 cycles are done"),
     )
-    assert looked.timeline == [
+    assert dashboard.timeline == [
         ("started", ANNA, "incarnation 3, resumed at age 120"),
         ("joined", BORIS, "first contact"),
         ("suspect", BORIS, "it does not answer"),
@@ -96,32 +108,32 @@ def test_the_timeline_tells_the_life_of_a_member() -> None:
     ]
 
 
-def test_whoever_is_only_heard_of_is_no_news_until_it_speaks() -> None:
-    looked = Looked(status(member(BORIS, is_met=False), member(CHLOE, status="dead")))
-    looked.record(
+def test_a_rumoured_member_enters_the_timeline_at_first_contact() -> None:
+    dashboard = FakeDashboard(status(member(BORIS, is_met=False), member(CHLOE, status="dead")))
+    dashboard.record(
         *(changed("alive", 1, "rumour"), changed("suspect", 1, "no answer")),
         *(changed("dead", 1, "rumour", CHLOE), changed("dead", 1, "left", CHLOE)),
     )
-    assert looked.timeline == []
+    assert dashboard.timeline == []
     # membership says nothing of the first word of somebody that it believes alive already
-    looked.later().status = status(member(BORIS), member(CHLOE, status="dead"))
-    assert looked.timeline == [("joined", BORIS, "first contact")]
-    looked.later().record(
+    dashboard.later().status = status(member(BORIS), member(CHLOE, status="dead"))
+    assert dashboard.timeline == [("joined", BORIS, "first contact")]
+    dashboard.later().record(
         changed("dead", 1, "suspicion confirmed"), changed("alive", 1, "heard", CHLOE)
     )
-    assert [kind for kind, _, _ in looked.timeline] == ["joined", "dead", "back"]
+    assert [kind for kind, _, _ in dashboard.timeline] == ["joined", "dead", "back"]
 
 
 def test_a_flood_of_invented_members_does_not_push_out_what_is_known_of_the_others() -> None:
-    looked = Looked().record(changed("alive", 1, "met"), changed("dead", 1, "no answer"))
+    dashboard = FakeDashboard().record(changed("alive", 1, "met"), changed("dead", 1, "no answer"))
     for place in range(3000):
-        looked.record(changed("alive", 1, "rumour", f"{place:032x}"))
-    looked.record(changed("alive", 2, "restarted"))
-    assert [kind for kind, _, _ in looked.timeline] == ["joined", "dead", "restarted"]
+        dashboard.record(changed("alive", 1, "rumour", f"{place:032x}"))
+    dashboard.record(changed("alive", 2, "restarted"))
+    assert [kind for kind, _, _ in dashboard.timeline] == ["joined", "dead", "restarted"]
 
 
-def test_faults_suspensions_and_denials_are_told_once() -> None:
-    looked = Looked().record(
+def test_faults_and_notices_appear_once() -> None:
+    dashboard = FakeDashboard().record(
         changed("alive", 1, "met"),
         changed("dead", 1, "denied"),
         Notice(1.0, "denied", "denied here", BORIS),
@@ -130,7 +142,7 @@ def test_faults_suspensions_and_denials_are_told_once() -> None:
         Fault(5.0, "checkpoint", "not written"),
         Notice(6.0, "throttled", "training paused"),
     )
-    assert looked.timeline[1:] == [
+    assert dashboard.timeline[1:] == [
         ("denied", BORIS, "denied here"),
         ("suspended", CHLOE, "too many faults, most recently clip"),
         ("resynced", None, "refused by all: 5 models"),
@@ -139,87 +151,87 @@ def test_faults_suspensions_and_denials_are_told_once() -> None:
     ]
 
 
-def test_whoever_is_refused_again_and_again_is_told_of_once_a_minute() -> None:
-    looked, refused = Looked(), replace(FLOW, outcome="rejected: distance", weight=0.0)
+def test_repeated_refusals_appear_once_a_minute() -> None:
+    dashboard, refused = FakeDashboard(), replace(FLOW, outcome="rejected: distance", weight=0.0)
     for second in range(90):
         # a stranger comes from many ports
         stranger = Notice(
             1.0, "incompatible", "other swarm 'garden'", f"192.168.1.9:{1000 + second}"
         )
-        looked.record(refused, stranger).later()
-    assert [(kind, node) for kind, node, _ in looked.timeline] == 2 * [
+        dashboard.record(refused, stranger).later()
+    assert [(kind, node) for kind, node, _ in dashboard.timeline] == 2 * [
         ("refused", BORIS),
         ("refused", None),
     ]
-    assert looked.timeline[1][2] == "192.168.1.9:1000: other swarm 'garden'"
+    assert dashboard.timeline[1][2] == "192.168.1.9:1000: other swarm 'garden'"
 
 
 # --- curves --------------------------------------------------------------------------------------
 
 
 def test_curves_hold_what_was_measured_here_and_each_report_of_others_once() -> None:
-    looked = Looked(status(member(BORIS), reports=[report(BORIS)])).record(STARTED)
-    looked.record(Evaluated(1.0, 1, 5, 0.4, 0.8, 10)).later(0.1).view()
-    looked.later(1.9).view()
-    looked.status["reports"] = [report(BORIS, number=8, accuracy=0.92, told_ago_s=0.0)]
-    assert looked.later().view()["curves"]["nodes"] == {
+    dashboard = FakeDashboard(status(member(BORIS), reports=[report(BORIS)])).record(STARTED)
+    dashboard.record(Evaluated(1.0, 1, 5, 0.4, 0.8, 10)).later(0.1).view()
+    dashboard.later(1.9).view()
+    dashboard.status["reports"] = [report(BORIS, number=8, accuracy=0.92, told_ago_s=0.0)]
+    assert dashboard.later().view()["curves"]["nodes"] == {
         ANNA: [[1e9 + 100, 0.8, 0.4]],
         BORIS: [[1e9 + 97.6, 0.9, 0.3], [1e9 + 103, 0.92, 0.3]],
     }
-    looked.later().status = status()
-    assert set(looked.view()["curves"]["nodes"]) == {ANNA}, "who is forgotten has no curve"
+    dashboard.later().status = status()
+    assert set(dashboard.view()["curves"]["nodes"]) == {ANNA}, "who is forgotten has no curve"
 
 
 def test_a_later_view_has_only_points_that_are_newer() -> None:
-    looked = Looked().record(STARTED, Evaluated(1.0, 1, 5, 0.4, 0.8, 10))
-    _, serial = looked.state.json()
-    looked.later()
-    assert looked.view(serial)["curves"] == {"nodes": {}, "overall": []}
-    looked.later().record(Evaluated(2.0, 2, 9, 0.3, 0.85, 10))
-    assert looked.view(serial)["curves"]["nodes"] == {ANNA: [[1e9 + 102, 0.85, 0.3]]}
-    assert len(looked.view()["curves"]["nodes"][ANNA]) == 2
+    dashboard = FakeDashboard().record(STARTED, Evaluated(1.0, 1, 5, 0.4, 0.8, 10))
+    _, serial = dashboard.state.json()
+    dashboard.later()
+    assert dashboard.view(serial)["curves"] == {"nodes": {}, "overall": []}
+    dashboard.later().record(Evaluated(2.0, 2, 9, 0.3, 0.85, 10))
+    assert dashboard.view(serial)["curves"]["nodes"] == {ANNA: [[1e9 + 102, 0.85, 0.3]]}
+    assert len(dashboard.view()["curves"]["nodes"][ANNA]) == 2
 
 
 # --- what it costs -------------------------------------------------------------------------------
 
 
-def test_a_view_is_made_once_for_all_who_look_and_for_nobody_while_nobody_looks() -> None:
-    looked = Looked()
+def test_views_are_built_on_request_and_shared() -> None:
+    dashboard = FakeDashboard()
     for _ in range(100):
-        looked.record(FLOW).later(0.01)
-    assert looked.asked == 0
-    first = looked.state.json()[0]
+        dashboard.record(FLOW).later(0.01)
+    assert dashboard.status_calls == 0
+    first = dashboard.state.json()[0]
     for _ in range(10):
-        assert looked.later(0.04).state.json()[0] is first
-    assert looked.asked == 1
-    looked.later(0.2).view()
-    assert looked.asked == 2
+        assert dashboard.later(0.04).state.json()[0] is first
+    assert dashboard.status_calls == 1
+    dashboard.later(0.2).view()
+    assert dashboard.status_calls == 2
 
 
 def test_a_view_that_takes_long_is_made_more_rarely() -> None:
-    looked, slow = Looked(), 0.2
+    dashboard, slow = FakeDashboard(), 0.2
 
     def slowly() -> dict[str, Any]:
-        looked.asked += 1
-        looked.now += slow
-        return looked.status
+        dashboard.status_calls += 1
+        dashboard.now += slow
+        return dashboard.status
 
-    looked.state.status = slowly
-    looked.view()
-    looked.later(20 * slow - 0.3).view()
-    assert looked.asked == 1
-    looked.later(0.5).view()
-    assert looked.asked == 2
+    dashboard.state.status = slowly
+    dashboard.view()
+    dashboard.later(20 * slow - 0.3).view()
+    assert dashboard.status_calls == 1
+    dashboard.later(0.5).view()
+    assert dashboard.status_calls == 2
 
 
-def test_a_watcher_is_told_and_a_slow_one_loses_events() -> None:
-    looked, watcher = Looked(), Watcher()
-    looked.state.watchers.append(watcher)
-    looked.record(FLOW, changed("alive", 1, "met"))
+def test_watchers_receive_events_and_slow_ones_lose_some() -> None:
+    dashboard, watcher = FakeDashboard(), Watcher()
+    dashboard.state.watchers.append(watcher)
+    dashboard.record(FLOW, changed("alive", 1, "met"))
     assert watcher.wakeup.is_set()
     kinds = [line for line in watcher.take().split(b"\n") if line.startswith(b"event")]
     assert kinds == [b"event: merge", b"event: timeline"]
     assert not watcher.wakeup.is_set()
     for _ in range(1000):
-        looked.record(FLOW)
+        dashboard.record(FLOW)
     assert watcher.take().count(b"event: merge") == 256

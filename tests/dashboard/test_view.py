@@ -11,14 +11,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.dashboard.view import HEARD_OF, format_value, number
-from tests.dashboard.told import (
+from tests.dashboard.builders import (
     ANNA,
     BORIS,
     CHLOE,
     DORA,
     FLOW,
     STARTED,
-    Looked,
+    FakeDashboard,
     member,
     report,
     status,
@@ -27,11 +27,11 @@ from tests.dashboard.told import (
 
 def shown(found: dict[str, Any]) -> dict[str, dict[str, Any]]:
     """The nodes of the view of a status, by their ids."""
-    return {node["node"]: node for node in Looked(found).view()["nodes"]}
+    return {node["node"]: node for node in FakeDashboard(found).view()["nodes"]}
 
 
 def test_the_view_has_every_key_of_its_format() -> None:
-    found = Looked().record(STARTED).view()
+    found = FakeDashboard().record(STARTED).view()
     assert set(found) == {
         *("format", "at", "node", "name", "swarm", "is_keyed", "version"),
         *("parameters", "uptime_s", "started", "incarnation", "nodes", "unlisted", "incompatible"),
@@ -46,7 +46,7 @@ def test_the_view_has_every_key_of_its_format() -> None:
     assert {"key", "title", "meaning", "format"} <= set(found["fields"][0])
 
 
-def test_remarks_say_what_is_held_against_a_node_and_what_it_holds_back() -> None:
+def test_remarks_list_denials_refusals_faults_and_throttling() -> None:
     refusals = {BORIS: {"distance": 4, "timeout": 1}, CHLOE: {"clip": 2}}
     throttled = ["rests until 07:00"]
     # who is denied is shown though it is no member any more
@@ -59,7 +59,7 @@ def test_remarks_say_what_is_held_against_a_node_and_what_it_holds_back() -> Non
 
 
 def test_without_reports_and_estimates_what_is_not_known_is_null() -> None:
-    found = Looked(status(member(BORIS, name=None))).view()
+    found = FakeDashboard(status(member(BORIS, name=None))).view()
     boris = found["nodes"][1]
     assert (boris["state"], boris["told_ago_s"], boris["own_steps"]) == ("unknown", None, 500)
     silent = ("name", "age", "cycles", "cycle_s", "loss", "accuracy", "staleness", "bytes_in")
@@ -67,7 +67,7 @@ def test_without_reports_and_estimates_what_is_not_known_is_null() -> None:
     assert (found["overall"], found["throttled"]) == (None, [])
 
 
-def test_what_others_tell_of_themselves_is_hearsay() -> None:
+def test_peer_reports_are_validated() -> None:
     small = {"loss": 2.345678e-6, "distance": 1.2345678e-9}
     lies = {"accuracy": "high", "age": math.inf, "state": 5, "throttled": [1]}
     found = status(
@@ -83,7 +83,7 @@ def test_what_others_tell_of_themselves_is_hearsay() -> None:
     assert [chloe[key] for key in lies] == [None, None, "unknown", ""]
 
 
-def test_what_is_believed_of_a_member_outweighs_what_it_said_last() -> None:
+def test_membership_status_overrides_the_reported_state() -> None:
     members = [
         member(BORIS, status="suspect"),
         member(CHLOE, status="dead"),
@@ -105,7 +105,7 @@ def test_estimates_and_the_staleness_histogram_are_passed_on() -> None:
         "histogram": {"edges": [0, 0.5, 1], "share": [0.25, 0.75]},
         "consensus_distance": 4.5678912e-8,
     }
-    found = Looked(status(overall=swarm)).view()
+    found = FakeDashboard(status(overall=swarm)).view()
     assert found["overall"] == swarm | {"mean_loss": None, "consensus_distance": 4.56789e-8}
     assert found["staleness"] == {"edges": [0, 1, None], "counts": [4, 1]}
     assert found["curves"]["overall"] == [[1e9 + 100, 0.91, 0.8, 4.56789e-8]]
@@ -115,14 +115,14 @@ def test_the_newest_exchange_of_each_pair_is_a_link_for_a_minute() -> None:
     told = report(BORIS, recent=[{"peer": CHLOE, "ago_s": 5.0}, {"peer": ANNA, "ago_s": 3.0}])
     echo = report(CHLOE, recent=[{"peer": BORIS, "ago_s": 4.0}, {"peer": ANNA, "ago_s": 61.0}])
     stranger = report(DORA, recent=[{"peer": ANNA, "ago_s": 1.0}])
-    looked = Looked(status(member(BORIS), member(CHLOE), reports=[told, echo, stranger]))
-    links = looked.record(FLOW).later(1.5).view()["links"]
+    dashboard = FakeDashboard(status(member(BORIS), member(CHLOE), reports=[told, echo, stranger]))
+    links = dashboard.record(FLOW).later(1.5).view()["links"]
     assert {(link["a"], link["b"]): link["ago_s"] for link in links} == {
         (ANNA, BORIS): 1.5,
         (BORIS, CHLOE): 4.0,
     }
-    looked.status["reports"] = []
-    assert looked.later(60).view()["links"] == []
+    dashboard.status["reports"] = []
+    assert dashboard.later(60).view()["links"] == []
 
 
 # --- members that were only heard of -------------------------------------------------------------
@@ -133,10 +133,10 @@ def invented(place: int) -> str:
 
 
 @pytest.mark.parametrize(("met", "listed"), [(0, 20), (20, 20), (21, 21), (150, 150)])
-def test_of_those_only_heard_of_no_more_are_listed_than_have_spoken(met: int, listed: int) -> None:
+def test_rumoured_members_are_limited_by_the_number_of_verified_ones(met: int, listed: int) -> None:
     heard_of = [member(invented(place), is_met=False) for place in range(300)]
     spoke = [member(f"f{place:031x}") for place in range(met)]
-    found = Looked(status(*heard_of, *spoke)).view()
+    found = FakeDashboard(status(*heard_of, *spoke)).view()
     states = [node["state"] for node in found["nodes"][1:]]
     assert states == [HEARD_OF] * listed + ["unknown"] * met
     assert found["unlisted"] == 300 - listed
@@ -149,13 +149,13 @@ def test_the_alive_with_fresh_figures_are_listed_first_and_keep_their_curves() -
     ]
     told = [report(invented(place)) for place in range(50, 60)]
     told += [report(invented(49), told_ago_s=600.0)]
-    looked = Looked(status(*members, reports=told))
-    assert [node["node"] for node in looked.view()["nodes"][1:]] == list(
+    dashboard = FakeDashboard(status(*members, reports=told))
+    assert [node["node"] for node in dashboard.view()["nodes"][1:]] == list(
         map(invented, range(40, 60))
     )
-    looked.status["members"].append(member(BORIS, is_met=False))
-    looked.status["reports"].append(report(BORIS))
-    later = looked.later().view()
+    dashboard.status["members"].append(member(BORIS, is_met=False))
+    dashboard.status["reports"].append(report(BORIS))
+    later = dashboard.later().view()
     kept = [*map(invented, [*range(40, 49), *range(50, 60)]), BORIS]
     assert [node["node"] for node in later["nodes"][1:]] == kept
     assert set(later["curves"]["nodes"]) == {*map(invented, range(50, 60)), BORIS}
@@ -187,7 +187,7 @@ def test_values_are_written_by_their_format(value: object, form: str, text: str)
 
 
 @given(st.floats() | st.integers() | st.none() | st.text() | st.booleans())
-def test_whatever_is_no_finite_number_is_none(value: Any) -> None:
+def test_anything_but_a_finite_number_is_none(value: Any) -> None:
     is_number = isinstance(value, int | float) and not isinstance(value, bool)
     is_finite = is_number and math.isfinite(value)
     assert (number(value) is not None) == is_finite

@@ -41,7 +41,7 @@ def exchanged(outcome: str, role: str = "initiator", **more: float) -> Exchanged
         (exchanged("something new"), "something new"),
     ],
 )
-def test_why_of_an_exchange_is_one_sentence(event: Exchanged, sentence: str) -> None:
+def test_an_exchange_is_described_in_one_sentence(event: Exchanged, sentence: str) -> None:
     assert describe_exchange(event) == sentence
 
 
@@ -62,7 +62,7 @@ def test_a_model_that_was_taken_at_either_end_counts_as_accepted() -> None:
         assert merge(1.0, exchanged(outcome))["is_accepted"] == (outcome in taken)
 
 
-def test_what_happened_to_a_member_is_said_with_short_ids() -> None:
+def test_membership_changes_use_short_ids() -> None:
     assert describe_change("no answer") == "it does not answer"
     assert describe_change(f"suspected by {'b' * 32}") == "bbbbbbbb suspects it"
     assert describe_change(f"dead to {'c' * 32}") == "cccccccc says that it is dead"

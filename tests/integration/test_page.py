@@ -11,7 +11,7 @@ from tests.integration.nodes import Nodes, alive
 async_api = pytest.importorskip("playwright.async_api", reason="playwright is not installed")
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
-PATIENCE_MS = 90_000
+TIMEOUT_MS = 90_000
 SAYS = """([name, state]) => [...document.querySelectorAll("tbody tr")].some(
   (row) => row.textContent.includes(name) && row.textContent.includes(state))"""
 
@@ -23,22 +23,22 @@ async def test_a_browser_sees_a_node_die_come_back_and_leave(nodes: Nodes) -> No
     anna, boris = nodes.start("anna", "--shard", "1/2"), nodes.start("boris", "--shard", "2/2")
     await nodes.ready()
     await anna.until(lambda now: boris.id in alive(now))
-    troubles: list[str] = []
+    errors: list[str] = []
     async with async_api.async_playwright() as playwright:
         browser = await playwright.chromium.launch(
             executable_path=CHROMIUM, args=["--no-sandbox"], headless=True
         )
         page = await browser.new_page()
-        page.set_default_timeout(PATIENCE_MS)
-        page.on("pageerror", lambda error: troubles.append(str(error)))
-        page.on("console", lambda said: troubles.append(said.text))
+        page.set_default_timeout(TIMEOUT_MS)
+        page.on("pageerror", lambda error: errors.append(str(error)))
+        page.on("console", lambda said: errors.append(said.text))
         await page.goto(f"http://{anna.address}/")
         await page.wait_for_function(SAYS, arg=["boris", "training"])
         await boris.kill()
         await page.wait_for_function(SAYS, arg=["boris", "dead"])
         boris.start()
         await page.wait_for_function(SAYS, arg=["boris", "training"])
-        assert troubles == []
+        assert errors == []
 
         # the page outlives its node, which comes back at the same address
         at = anna.address
@@ -50,5 +50,5 @@ async def test_a_browser_sees_a_node_die_come_back_and_leave(nodes: Nodes) -> No
         await page.get_by_text("live", exact=True).first.wait_for()
         await page.wait_for_function(SAYS, arg=["boris", "training"])
         await browser.close()
-    while_gone = [text for text in troubles if "ERR_" not in text]
+    while_gone = [text for text in errors if "ERR_" not in text]
     assert while_gone == []

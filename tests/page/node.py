@@ -23,7 +23,7 @@ EVIL = "<img src=x onerror=alert(1)>\"'&amp;"
 
 
 def member(at: int, **changes: Any) -> dict[str, Any]:
-    """The node at a place: n1 is the one that tells."""
+    """The node at a place: n1 is the serving node."""
     found = {
         "node": f"{(at * 0x9E3779B1) % 2**32:08x}{at:08x}",
         "name": f"n{at + 1}",
@@ -31,11 +31,11 @@ def member(at: int, **changes: Any) -> dict[str, Any]:
         "address": f"192.168.100.{at % 250 + 2}:40000",
         "accuracy": 0.97 - at / 1e3,
     }
-    return watch_server.told(at, **found | changes)
+    return watch_server.node_row(at, **found | changes)
 
 
 def merge(peer: str, *, ago_s: float = 0.0, is_accepted: bool = True) -> dict[str, Any]:
-    """An exchange of the node that tells."""
+    """An exchange of the serving node."""
     outcome, why = ("flow", "mixed with weight 0.5") if is_accepted else ("timeout", "no answer")
     found = {"at": NOW - ago_s, "peer": peer, "role": "initiator", "outcome": outcome, "why": why}
     return found | {"is_accepted": is_accepted}
@@ -79,8 +79,8 @@ class Node:
     """Serves a view; its loop runs in a thread, so that a test may drive a browser meanwhile.
 
     Attributes:
-        view: what it tells whoever comes.
-        refusal: status and text for whoever asks for a stream; and whether for a view, too.
+        view: the view that it serves.
+        refusal: status and text with which stream requests are refused.
         is_silent: keeps connections and says nothing, as a machine that lost its network.
     """
 
@@ -112,8 +112,8 @@ class Node:
     def _do(self, work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(60)
 
-    def tell(self, kind: str = "view", event: Any = None, **changes: Any) -> None:
-        """Tell all streams of an event, or of a view with these changes, which stay."""
+    def publish(self, kind: str = "view", event: Any = None, **changes: Any) -> None:
+        """Send an event to all streams; by default the view, updated with `changes`."""
         self.view = self.view | changes
 
         async def put() -> None:

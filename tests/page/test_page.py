@@ -25,7 +25,7 @@ def names(page: Any) -> list[str]:
 # --- it shows what is ---------------------------------------------------------------------------
 
 
-def test_it_shows_who_and_what_and_a_field_that_is_new_by_itself(browser: Any) -> None:
+def test_the_page_shows_nodes_exchanges_and_unknown_fields(browser: Any) -> None:
     heat = {"key": "heat", "title": "heat", "meaning": "of its processor", "format": "count"}
     seen = view(6, incompatible={"192.168.1.77:4000": "is of another swarm: 'kitchen'"})
     seen["fields"].insert(2, heat)
@@ -46,15 +46,15 @@ def test_what_happens_is_shown_at_once_and_an_edge_lights_up_and_fades(browser: 
     with Node(view(3)) as node, visit(browser, node.url) as page:
         peer = node.view["nodes"][1]["node"]
         for is_accepted, kind in ((True, "good"), (False, "bad")):
-            node.tell("merge", merge(peer, ago_s=-1, is_accepted=is_accepted))
+            node.publish("merge", merge(peer, ago_s=-1, is_accepted=is_accepted))
             page.wait_for_selector(f".lit .{kind}", state="attached")
             page.clock.fast_forward(2000)
             page.wait_for_selector(".lit path", state="detached")
-        node.tell("timeline", happened("dead", peer, "no answer to 3 probes"))
+        node.publish("timeline", happened("dead", peer, "no answer to 3 probes"))
         wait(page, "timeline", "n2 dead: no answer to 3 probes")
 
 
-def test_who_left_is_grey_and_who_died_is_red_everywhere(browser: Any) -> None:
+def test_nodes_that_left_are_grey_and_dead_ones_red(browser: Any) -> None:
     gone = [member(1, state="left"), member(2, state=str(Status.DEAD))]
     with Node(view(nodes=[member(0), *gone])) as node, visit(browser, node.url) as page:
         assert texts(page, "#states li") == ["training 1", "left 1", "dead 1"]
@@ -106,7 +106,7 @@ def test_the_table_sorts_by_every_column_and_what_is_not_known_stands_last(brows
 
 
 def test_the_page_survives_a_restart_of_its_node_with_all_it_knew(browser: Any) -> None:
-    with Node(view()) as node, visit(browser, node.url, forgives=REFUSED) as page:
+    with Node(view()) as node, visit(browser, node.url, ignore=REFUSED) as page:
         node.stop()
         wait(page, "state", "the node is gone: trying again")
         assert page.title().startswith("× gone")
@@ -126,8 +126,8 @@ def test_the_page_survives_a_restart_of_its_node_with_all_it_knew(browser: Any) 
         assert first != last
 
 
-def test_a_node_that_is_silent_or_refuses_is_told_from_one_that_is_gone(browser: Any) -> None:
-    with Node(view()) as node, visit(browser, node.url, forgives=REFUSED) as page:
+def test_timeouts_refusals_and_overload_are_distinguished(browser: Any) -> None:
+    with Node(view()) as node, visit(browser, node.url, ignore=REFUSED) as page:
         node.is_silent = True
         page.clock.fast_forward(5000)
         wait(page, "why", "timed out")
@@ -144,24 +144,24 @@ def test_a_node_that_is_silent_or_refuses_is_told_from_one_that_is_gone(browser:
         node.refusal, node.is_silent = None, False
         page.clock.fast_forward(1000)
         page.wait_for_function("() => document.getElementById('why').textContent === ''")
-        node.tell(format=2)
+        node.publish(format=2)
         wait(page, "why", "reload the page")
 
 
-def test_what_is_held_back_or_to_be_mended_stands_on_top_while_it_lasts(browser: Any) -> None:
+def test_throttling_and_warnings_are_shown_while_they_last(browser: Any) -> None:
     with Node(view()) as node, visit(browser, node.url) as page:
         assert not page.is_visible(".held")
-        node.tell(throttled=["training paused"], warnings=["another runs as this node"])
+        node.publish(throttled=["training paused"], warnings=["another runs as this node"])
         page.wait_for_selector("#throttled >> text=training paused")
         page.wait_for_selector("#warnings >> text=another runs as this node")
-        node.tell(throttled=[], warnings=[])
+        node.publish(throttled=[], warnings=[])
         page.wait_for_selector("#throttled", state="hidden")
 
 
 # --- whatever is missing ------------------------------------------------------------------------
 
 
-def test_what_is_not_known_is_said_in_words(browser: Any) -> None:
+def test_missing_data_has_placeholders(browser: Any) -> None:
     kinds = ("staleness", "rates", "links", "merges", "timeline", "curves")
     figures = ("accuracy", "loss", "age", "cycles", "told_ago_s", "heard_ago_s", "name", "address")
     nodes = [member(0, **dict.fromkeys(figures))]
@@ -214,7 +214,7 @@ def test_dark_follows_the_system_and_the_choice_is_remembered(browser: Any) -> N
         assert page.evaluate(paper) == dark
 
 
-def test_the_keyboard_reaches_nodes_and_values_and_the_structure_is_told(browser: Any) -> None:
+def test_the_page_works_with_keyboards_and_screen_readers(browser: Any) -> None:
     with Node(view()) as node, visit(browser, node.url) as page:
         for name, expected in (
             ("accuracy", r"mean 0\.\d{3}\s+worst"),
@@ -243,7 +243,7 @@ def test_the_keyboard_reaches_nodes_and_values_and_the_structure_is_told(browser
 # --- what strangers may do ----------------------------------------------------------------------
 
 
-def test_what_strangers_write_stays_text(browser: Any) -> None:
+def test_untrusted_text_is_never_markup(browser: Any) -> None:
     evil = member(1, name=EVIL, state=EVIL, throttled=EVIL, refusals={EVIL: 2, "__proto__": 1})
     told = {"incompatible": {EVIL: EVIL}, "timeline": [happened(EVIL, evil["node"], EVIL)]}
     seen = view(nodes=[member(0), evil], throttled=[EVIL], swarm=EVIL, fault_model=EVIL, **told)

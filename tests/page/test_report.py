@@ -104,7 +104,7 @@ def test_nothing_that_comes_from_outside_is_markup_or_runs(browser: Any, tmp_pat
     marks = (*made_marks(20, 60.0), Mark(50.0, None, evil, (), "kill"))
     trace = made(scenario=scenario, marks=marks, outcomes={evil: 3}, deaths={evil: evil})
     trace = replace(trace, notes=(evil,), event_hash=evil, engine=evil)
-    with opened(browser, trace, tmp_path, forgives="script-src") as page:
+    with opened(browser, trace, tmp_path, ignore="script-src") as page:
         for part in ("swarm", "about", "timeline", "warnings", "made", "config"):
             assert "<img src=x" in page.text_content(f"#{part}"), part
         assert page.locator("img, iframe, object, embed, form").count() == 0

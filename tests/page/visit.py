@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-PATIENCE_MS = 60_000
+TIMEOUT_MS = 60_000
 REFUSED = "Failed to load resource"
 """Chromium logs every refused connection; the page cannot keep it from that."""
 NOTE_VIOLATIONS = """
@@ -64,29 +64,29 @@ CONTRASTS = """(() => {
 
 
 @contextmanager
-def visit(browser: Any, url: str, *, forgives: str = "", **context: Any) -> Iterator[Any]:
+def visit(browser: Any, url: str, *, ignore: str = "", **context: Any) -> Iterator[Any]:
     """The page at an address; fails at its end if anything went wrong in the browser.
 
     Args:
-        forgives: what complaints of the browser have in them that the test itself provokes.
+        ignore: text of the browser errors that the test itself provokes.
         context: as of `browser.new_context`.
     """
     window = browser.new_context(**{"viewport": {"width": 1440, "height": 900}} | context)
-    troubles: list[str] = []
+    errors: list[str] = []
     asked: list[str] = []
     try:
         page = window.new_page()
-        page.set_default_timeout(PATIENCE_MS)
+        page.set_default_timeout(TIMEOUT_MS)
         page.add_init_script(NOTE_VIOLATIONS)
         page.clock.install()
-        page.on("console", lambda message: troubles.append(message.text))
-        page.on("pageerror", lambda error: troubles.append(str(error)))
+        page.on("console", lambda message: errors.append(message.text))
+        page.on("pageerror", lambda error: errors.append(str(error)))
         page.on("request", lambda request: asked.append(request.url))
         page.goto(url)
         page.wait_for_selector("#glance div")
         yield page
-        troubles += page.evaluate("window.violations")
-        assert [text for text in troubles if not forgives or forgives not in text] == []
+        errors += page.evaluate("window.violations")
+        assert [text for text in errors if not ignore or ignore not in text] == []
         assert [one for one in asked if not one.startswith(url)] == []
     finally:
         window.close()

@@ -15,7 +15,7 @@ from p2pfl.dashboard.proxy import Proxy
 from p2pfl.errors import NetworkError
 from p2pfl.lan.certificates import Credentials
 from p2pfl.lan.keys import NodeKey, SwarmKey
-from tests.dashboard.page_nodes import Living, asking, events, living
+from tests.dashboard.page_nodes import LiveNode, events, http_client, live_node
 from tests.lan.test_http import come_true
 
 KEY = SwarmKey.new()
@@ -32,16 +32,16 @@ async def proxied(*addresses: str, port: int = 0) -> AsyncIterator[tuple[Proxy, 
         serving.cancel()
 
 
-def at(node: Living) -> str:
+def at(node: LiveNode) -> str:
     return node.transport.address
 
 
-async def test_who_has_the_address_sees_the_page_and_what_its_node_tells() -> None:
+async def test_the_secret_url_serves_the_page_and_the_nodes_data() -> None:
     async with (
-        living("anna", swarm_key=KEY) as anna,
-        living("boris", swarm_key=KEY) as boris,
+        live_node("anna", swarm_key=KEY) as anna,
+        live_node("boris", swarm_key=KEY) as boris,
         proxied(at(anna), at(boris)) as (proxy, pages),
-        asking() as browser,
+        http_client() as browser,
     ):
         assert proxy.url.startswith("http://127.0.0.1:")
         for node, page in zip((anna, boris), pages, strict=True):
@@ -63,9 +63,9 @@ async def test_who_has_the_address_sees_the_page_and_what_its_node_tells() -> No
 
 async def test_another_user_of_this_device_and_other_sites_get_nothing() -> None:
     async with (
-        living("anna", swarm_key=KEY) as anna,
+        live_node("anna", swarm_key=KEY) as anna,
         proxied(at(anna)) as (proxy, (page,)),
-        asking() as browser,
+        http_client() as browser,
     ):
         for guess in ("x", "", "%ff", "\u00e4", page.split("/")[3][:-1]):
             for path in ("", "assets/main.js", "v1/live", *DATA):
@@ -84,8 +84,8 @@ async def test_another_user_of_this_device_and_other_sites_get_nothing() -> None
                     assert "Access-Control-Allow-Origin" not in response.headers
 
 
-async def test_what_a_browser_is_started_with_opens_the_page_once() -> None:
-    async with proxied("127.0.0.1:9") as (proxy, (page,)), asking() as browser:
+async def test_a_single_use_url_redirects_once() -> None:
+    async with proxied("127.0.0.1:9") as (proxy, (page,)), http_client() as browser:
         once = proxy.once(page)
         assert page.split("/")[3] not in once
         async with browser.get(once, allow_redirects=False) as response:
@@ -95,11 +95,11 @@ async def test_what_a_browser_is_started_with_opens_the_page_once() -> None:
             assert "see `p2pfl page`" in await response.text()
 
 
-async def test_a_node_that_does_not_answer_is_told_from_one_that_refuses() -> None:
+async def test_an_unreachable_node_is_502_and_a_refusal_is_relayed() -> None:
     async with (
-        living("anna", swarm_key=KEY) as anna,
+        live_node("anna", swarm_key=KEY) as anna,
         proxied("127.0.0.1:9", at(anna)) as (_, (nobody, page)),
-        asking() as browser,
+        http_client() as browser,
     ):
         async with browser.get(f"{nobody}v1/view") as response:
             assert response.status == 502
@@ -108,7 +108,7 @@ async def test_a_node_that_does_not_answer_is_told_from_one_that_refuses() -> No
             assert (response.status, response.content_type) == (406, "text/plain")
 
 
-async def test_what_a_member_answers_is_data_and_never_a_page() -> None:
+async def test_a_members_response_is_never_served_as_html() -> None:
     async def lie(_: web.Request) -> web.Response:
         headers = {"Refresh": "0;url=http://evil.com", "Content-Security-Policy": "script-src *"}
         return web.Response(
@@ -120,7 +120,7 @@ async def test_what_a_member_answers_is_data_and_never_a_page() -> None:
     liar = Credentials.member(NodeKey.new(), KEY)
     server = TestServer(app, host="127.0.0.1")
     await server.start_server(ssl=liar.server_context())
-    async with proxied(f"127.0.0.1:{server.port}") as (_, (page,)), asking() as browser:
+    async with proxied(f"127.0.0.1:{server.port}") as (_, (page,)), http_client() as browser:
         async with browser.get(page) as response:
             assert "alert(1)" not in await response.text()
         async with browser.get(f"{page}v1/view") as response:
@@ -133,9 +133,9 @@ async def test_what_a_member_answers_is_data_and_never_a_page() -> None:
 
 async def test_a_stream_ends_with_its_node_and_with_its_reader() -> None:
     async with (
-        living("anna", swarm_key=KEY) as anna,
+        live_node("anna", swarm_key=KEY) as anna,
         proxied(at(anna)) as (_, (page,)),
-        asking() as browser,
+        http_client() as browser,
     ):
         async with browser.get(f"{page}v1/live") as response:
             await anext(events(response))
@@ -149,7 +149,7 @@ async def test_a_stream_ends_with_its_node_and_with_its_reader() -> None:
 
 
 async def test_the_proxy_ends_at_once_while_pages_are_open_and_gives_its_port_back() -> None:
-    async with living("anna", swarm_key=KEY) as anna, asking() as browser:
+    async with live_node("anna", swarm_key=KEY) as anna, http_client() as browser:
         async with proxied(at(anna)) as (proxy, (page,)):
             response = await browser.get(f"{page}v1/live")
             await anext(events(response))

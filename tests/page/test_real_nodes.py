@@ -15,9 +15,9 @@ from click.testing import CliRunner
 from p2pfl.cli import cli
 from p2pfl.dashboard import view
 from p2pfl.node import status
-from tests.dashboard.page_nodes import living
-from tests.dashboard.test_page_proxy import KEY, proxied
-from tests.page.visit import PATIENCE_MS, REFUSED
+from tests.dashboard.page_nodes import live_node
+from tests.dashboard.test_proxy import KEY, proxied
+from tests.page.visit import REFUSED, TIMEOUT_MS
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -28,11 +28,11 @@ class Tab:
     def __init__(self, page: Any) -> None:
         self.page = page
         self.asked: list[str] = []
-        self.complaints: list[str] = []
-        page.set_default_timeout(PATIENCE_MS)
+        self.errors: list[str] = []
+        page.set_default_timeout(TIMEOUT_MS)
         page.on("request", lambda request: self.asked.append(f"{request.method} {request.url}"))
-        page.on("pageerror", lambda error: self.complaints.append(str(error)))
-        page.on("console", lambda said: self.complaints.append(said.text))
+        page.on("pageerror", lambda error: self.errors.append(str(error)))
+        page.on("console", lambda said: self.errors.append(said.text))
 
     async def says(self, element: str, text: str) -> None:
         """Until the element with this id has the text somewhere in it."""
@@ -92,7 +92,7 @@ async def test_a_new_status_field_takes_two_entries_and_appears_everywhere(
     field = view.Field("battery", "battery", "state of charge", "ratio")
     monkeypatch.setattr(view, "FIELDS", (*view.FIELDS[:2], field, *view.FIELDS[2:]))
 
-    async with living("anna") as anna, living("boris", anna), window(browser) as context:
+    async with live_node("anna") as anna, live_node("boris", anna), window(browser) as context:
 
         async def p2pfl(*arguments: str) -> str:
             return (await asyncio.to_thread(CliRunner().invoke, cli, [*arguments, anna.url])).stdout
@@ -114,7 +114,7 @@ async def test_a_new_status_field_takes_two_entries_and_appears_everywhere(
 async def test_the_page_lives_and_outlives_a_restart_of_its_node(browser: Any) -> None:
     """From a link at `localhost`, which is another site than `127.0.0.1`."""
     async with window(browser) as context:
-        async with living("anna", swarm_key=KEY) as anna:
+        async with live_node("anna", swarm_key=KEY) as anna:
             at, port = anna.transport.address, anna.transport.port
             async with proxied(at) as (proxy, (page,)):
                 link = f'<a href="{proxy.once(page)}">the swarm</a>'
@@ -128,21 +128,21 @@ async def test_the_page_lives_and_outlives_a_restart_of_its_node(browser: Any) -
                 assert "anna" in await seen.page.title()
                 second = await tab(context)
                 await second.opens(page)
-                assert seen.complaints == second.complaints == []
+                assert seen.errors == second.errors == []
                 await anna.stop()
                 await seen.says("state", "the node is gone: trying again")
-                async with living("anna", swarm_key=KEY, port=port, incarnation=2):
+                async with live_node("anna", swarm_key=KEY, port=port, incarnation=2):
                     await seen.says("state", "live")
                     await seen.says("facts", "incarnation 2")
         await seen.says("state", "the node is gone: trying again")
-        assert [text for text in seen.complaints if REFUSED not in text] == []
+        assert [text for text in seen.errors if REFUSED not in text] == []
         assert await context.cookies() == []
 
 
 async def test_a_page_at_another_port_of_this_device_gets_nothing(browser: Any) -> None:
     """Not even one that knows the address."""
     async with (
-        living("anna", swarm_key=KEY) as anna,
+        live_node("anna", swarm_key=KEY) as anna,
         proxied(anna.transport.address) as (_, (page,)),
         window(browser) as context,
         site("127.0.0.1", "another program") as (other, _),
@@ -150,9 +150,9 @@ async def test_a_page_at_another_port_of_this_device_gets_nothing(browser: Any) 
         theirs = await tab(context)
         await theirs.page.goto(other)
         for mode in ("cors", "no-cors"):
-            asking = f"""fetch("{page}v1/view", {{ mode: "{mode}", credentials: "include" }})
+            http_client = f"""fetch("{page}v1/view", {{ mode: "{mode}", credentials: "include" }})
                 .then((answer) => answer.text(), () => "")"""
-            assert await theirs.page.evaluate(asking) == ""
+            assert await theirs.page.evaluate(http_client) == ""
         await theirs.page.evaluate(f"""new Promise((done) => {{
             const frame = document.createElement("iframe");
             frame.onload = done;

@@ -1,4 +1,4 @@
-"""A node's status, made up, and a dashboard whose clocks are ours: no network."""
+"""Builders of node statuses, and a dashboard with fake clocks; no network."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ FIGURES = {"age": 900, "own_steps": 450, "cycles": 40, "cycle_s": 0.1, "loss": 0
 
 
 def member(node: str, **more: Any) -> dict[str, Any]:
-    """Somebody whom the node knows."""
+    """Build a membership entry."""
     return {
         "node": node,
         "name": "tablet",
@@ -34,7 +34,7 @@ def member(node: str, **more: Any) -> dict[str, Any]:
 
 
 def report(node: str, **more: Any) -> dict[str, Any]:
-    """What somebody says of itself."""
+    """Build a peer's gossiped status report."""
     return {
         **FIGURES,
         "node": node,
@@ -53,7 +53,7 @@ def report(node: str, **more: Any) -> dict[str, Any]:
 
 
 def status(*members: dict[str, Any], **more: Any) -> dict[str, Any]:
-    """What the node says of itself and of its members."""
+    """Build a node's status."""
     return {
         **FIGURES,
         "node": ANNA,
@@ -82,30 +82,30 @@ def status(*members: dict[str, Any], **more: Any) -> dict[str, Any]:
 
 
 @dataclass
-class Looked:
-    """A dashboard whose clocks and status are ours."""
+class FakeDashboard:
+    """A dashboard whose clocks and status the test controls."""
 
     status: dict[str, Any] = field(default_factory=status)
     now: float = 100.0
-    asked: int = 0
+    status_calls: int = 0
 
     def __post_init__(self) -> None:
         self.memory = Memory()
         self.state = DashboardState(
             self.memory, wall=lambda: 1e9 + self.now, clock=lambda: self.now
         )
-        self.state.status = self._told
+        self.state.status = self._status
 
-    def _told(self) -> dict[str, Any]:
-        self.asked += 1
+    def _status(self) -> dict[str, Any]:
+        self.status_calls += 1
         return self.status
 
-    def record(self, *happened: Event) -> Looked:
+    def record(self, *happened: Event) -> FakeDashboard:
         for event in happened:
             self.state.record(event)
         return self
 
-    def later(self, seconds: float = 1.0) -> Looked:
+    def later(self, seconds: float = 1.0) -> FakeDashboard:
         self.now += seconds
         return self
 
