@@ -33,7 +33,7 @@ def test_data():
 """
 FILES = {
     "unknown.toml": 'swram = "kitchen"',
-    "deep.toml": "[gossip]\nout_standing = 1",
+    "deep.toml": "[gossip]\nmax_inflight = 1",
     "type.toml": 'port = "many"',
     "deep-type.toml": '[train]\nsteps_max = "many"',
     "bounds.toml": "[gossip]\nmixing_weight = 0.9",
@@ -111,7 +111,7 @@ def refused(
         ("--set =3", "--set =3: expected KEY=VALUE"),
         ("--set gosip.codec=int8", "unknown key 'gosip', did you mean 'gossip'?"),
         ("--set name.first=anna", "'name' is {'first': 'anna'}: Input should be a valid string"),
-        ("--set gossip.codec=int9", "'gossip.codec' is 'int9': "),
+        ("--set gossip.codec=int9", "codec 'int9': no such codec"),
         ("--port 65536", "'port' is '65536': "),
         ("--minutes 0", "'stop.minutes' is '0': Input should be greater than 0"),
         ("--swarm ", "'swarm' is '': "),

@@ -121,7 +121,8 @@ async def test_nodes_come_go_with_a_goodbye_and_come_again() -> None:
             assert seen == PeerAnnouncement(
                 ("127.0.0.1:4002",), BORIS, "kitchen", LAYOUT, "1", "laptop"
             )
-        assert (await anna.until(lambda seen: seen.gone)).addresses == ("127.0.0.1:4002",)
+        left = await anna.until(lambda seen: seen.node == BORIS and seen.gone)
+        assert left.addresses == ("127.0.0.1:4002",)
         async with here(BORIS, 4003):
             assert (await anna.sees(BORIS)).addresses == ("127.0.0.1:4003",)
     assert all(seen.node != ANNA for seen in anna.heard), "it sighted itself"
