@@ -208,7 +208,7 @@ async def test_a_packet_that_does_not_fit_is_refused_with_the_reason(nodes: Node
         late = await stranger.ask(stranger.packet(exchange, incarnation=4))
         assert isinstance(late, Refused)
         assert late.reason is Reason.INCARNATION
-        now = await victim.status()
+        now = await victim.until(lambda now: refusals(now, "incarnation"))  # status is cached
         # the victim may have asked the stranger meanwhile, which is not there
         counts = {why: n for why, n in counted(victim, stranger.id).items() if why != "unreachable"}
         assert counts == dict.fromkeys(("swarm", "layout", "recipient", "shape", "incarnation"), 1)
