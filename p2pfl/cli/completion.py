@@ -46,7 +46,7 @@ def completion(ctx: click.Context, shell: str) -> None:
     echo(f"# to install: {_INSTALL[shell]}\n{script.rstrip()}")
 
 
-# --- completion callbacks ------------------------ ----------------------------------------------
+# --- completion callbacks -----------------------------------------------------------------------
 
 
 def tasks(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:

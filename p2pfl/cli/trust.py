@@ -40,7 +40,7 @@ _ADMISSION_KEY = click.option(
 )
 
 
-# --- shared options ----------- ------------------------------------------------------------------
+# --- shared options ------------------------------------------------------------------------------
 
 
 observer_options = combine(
@@ -147,6 +147,18 @@ def write_secret(path: Path, text: str) -> None:
     _write(path, text.encode(), private=True)
 
 
+_qr_option = click.option(
+    "--qr/--no-qr", default=None, help="Also print a QR code. Default: only on a terminal."
+)
+
+
+def _print_qr(text: str) -> None:
+    import segno
+
+    # upper case gives a smaller QR code, and keys and invitations are case-insensitive
+    segno.make(text.upper(), micro=False).terminal(out=sys.stdout, compact=True)
+
+
 def _write(path: Path, data: bytes, *, private: bool = False) -> None:
     from p2pfl.lan.atomic_write import atomic_write
 
@@ -157,7 +169,7 @@ def _write(path: Path, data: bytes, *, private: bool = False) -> None:
         raise ConfigError(f"{path}: {error.strerror}; give another --out") from None
 
 
-# --- swarm keys - --------------------------------------------------------------------------------
+# --- swarm keys ----------------------------------------------------------------------------------
 
 
 @click.group(
@@ -193,8 +205,9 @@ Examples:
     type=_PATH,
     help="Write the key to this new file instead of printing it; with --strict, a new folder.",
 )
+@_qr_option
 @json_option
-def new(strict: bool, out: Path | None, as_json: bool) -> None:
+def new(strict: bool, out: Path | None, qr: bool | None, as_json: bool) -> None:
     """Generate a new key and print how to use it."""
     from p2pfl.lan.keys import SwarmKey
 
@@ -215,6 +228,8 @@ def new(strict: bool, out: Path | None, as_json: bool) -> None:
     if out is None:
         text += "\nOthers on a device see it with `ps`; --key-file FILE keeps it from them."
     _print_result(as_json, text, **where, tag=new_key.tag)
+    if not as_json and (qr if qr is not None else out is None and sys.stdout.isatty()):
+        _print_qr(new_key.text)
 
 
 def _new_strict(out: Path | None, as_json: bool) -> None:
@@ -256,8 +271,9 @@ def _new_strict(out: Path | None, as_json: bool) -> None:
 @key.command()
 @click.option("--key", "text", metavar="TEXT", help=KEY_HELP)
 @click.option("--key-file", metavar="FILE", help="File with the swarm's key, or admission.key.")
+@click.option("--qr", is_flag=True, help="Print the key itself as a QR code.")
 @json_option
-def show(text: str | None, key_file: str | None, as_json: bool) -> None:
+def show(text: str | None, key_file: str | None, qr: bool, as_json: bool) -> None:
     """Show a key's public tag for comparison, without the key itself."""
     from p2pfl.lan.keys import ADMISSION, SWARM, SwarmKey, kind_of, read_key_file
 
@@ -268,6 +284,8 @@ def show(text: str | None, key_file: str | None, as_json: bool) -> None:
     _print_result(
         as_json, f"{found.kind.what}, tag {found.tag}", kind=found.kind.what, tag=found.tag
     )
+    if qr and not as_json:
+        _print_qr(found.text)
 
 
 # --- invitations ---------------------------------------------------------------------------------
@@ -281,9 +299,7 @@ Examples:
 """,
 )
 @_node_options
-@click.option(
-    "--qr/--no-qr", default=None, help="Also print a QR code. Default: only on a terminal."
-)
+@_qr_option
 @json_option
 def invite(
     swarm: str, name: str | None, state_dir: Path | None, qr: bool | None, as_json: bool
@@ -318,10 +334,7 @@ def invite(
     if as_json:
         return
     if qr if qr is not None else sys.stdout.isatty():
-        import segno
-
-        # upper case gives a smaller QR code, and invitations are case-insensitive
-        segno.make(found.text.upper(), micro=False).terminal(out=sys.stdout, compact=True)
+        _print_qr(found.text)
     echo(f"{who}. On the other device:\n  p2pfl node TASK --join TEXT", err=True)
 
 

@@ -338,3 +338,9 @@ def test_evidence_is_listed_and_verified(tmp_path: Path) -> None:
     done = p2pfl("evidence", file)
     assert done.exit_code == 1
     assert done.output.startswith("proves nothing: ")
+
+
+@pytest.mark.parametrize("command", [("new",), ("show", "--key", KEY.text)], ids=["new", "show"])
+def test_a_key_is_printed_as_a_qr_code_on_request(command: tuple[str, ...]) -> None:
+    assert "█" in p2pfl("key", *command, "--qr").stdout
+    assert "█" not in p2pfl("key", *command).stdout
