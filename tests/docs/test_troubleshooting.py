@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from p2pfl.lan import diagnostics
 from p2pfl.lan.interfaces import Verdict
 from p2pfl.lan.status_request import OUTCOME_TEXTS
 from tests.docs.reading import ROOT
@@ -75,46 +76,11 @@ def test_no_way_to_fail_and_no_reason_to_skip_is_left_out() -> None:
 
 def test_everything_the_doctor_can_find_wrong_stands_on_the_page() -> None:
     """Of each finding that is not `ok`, a part of its text that is not a value."""
-    tree = ast.parse((ROOT / "p2pfl/lan/diagnostics.py").read_text(encoding="utf-8"))
-    for function in ast.walk(tree):
-        if not isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
-            continue
-        for call in ast.walk(function):
-            if _is_finding(call) and not _is_ok(call):
-                text = _text(call.args[2], function)
-                pieces = [piece for piece in re.split(r"[\0:;(]", text) if len(piece.strip()) > 8]
-                assert not pieces or any(piece.strip(" ,") in FOUND for piece in pieces), text
-
-
-def _is_finding(node: ast.AST) -> bool:
-    is_call = isinstance(node, ast.Call) and isinstance(node.func, ast.Name)
-    return is_call and node.func.id == "Finding" and len(node.args) > 2
-
-
-def _is_ok(call: ast.Call) -> bool:
-    verdict = call.args[1]
-    return isinstance(verdict, ast.Constant) and verdict.value == "ok"
-
-
-def _text(node: ast.expr, function: ast.AST) -> str:
-    """What a finding says; a name is what was assigned to it last above."""
-    if isinstance(node, ast.Name):
-        assigned = [
-            one
-            for one in ast.walk(function)
-            if isinstance(one, ast.Assign)
-            and isinstance(one.targets[0], ast.Name)
-            and one.targets[0].id == node.id
-            and one.lineno < node.lineno
-        ]
-        latest = max(assigned, key=lambda one: one.lineno, default=None)
-        return "" if latest is None else _text(latest.value, function)
-    if isinstance(node, ast.Constant):
-        return str(node.value)
-    if isinstance(node, ast.JoinedStr):
-        parts = (v.value if isinstance(v, ast.Constant) else HOLE for v in node.values)
-        return "".join(map(str, parts))
-    return ""
+    problems = [text for _, verdict, text, _ in diagnostics._TABLE.values() if verdict != "ok"]
+    assert problems
+    for text in problems:
+        pieces = [piece for piece in re.split(r"{.*?}|[:;(]", text) if len(piece.strip()) > 8]
+        assert not pieces or any(piece.strip(" ,") in FOUND for piece in pieces), text
 
 
 def test_the_instruments_find_what_is_not_said() -> None:
