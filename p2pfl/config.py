@@ -282,7 +282,7 @@ class ThrottleConfig(_Frozen):
         return rate
 
     @property
-    def needs_looking(self) -> bool:
+    def needs_monitor(self) -> bool:
         """Whether what the node may do depends on the time of day or on the device."""
         return bool(self.quiet_hours) or self.only_on_ac or self.only_when_load_below is not None
 

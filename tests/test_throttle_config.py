@@ -79,4 +79,4 @@ def test_a_rate_that_others_take_for_death_is_an_error(rate: float) -> None:
 
 def test_nothing_is_asked_for_by_default() -> None:
     config = ThrottleConfig()
-    assert (config.rate_bytes_per_s, config.needs_looking) == (0, False)
+    assert (config.rate_bytes_per_s, config.needs_monitor) == (0, False)

@@ -108,10 +108,10 @@ class Initiator:
         while wanted and tries and misses and self.state.can_initiate():
             if self.throttle.defers_exchange() or self.trust.revocation_wait_s:
                 return
-            chosen = self.pick(1)
-            if not chosen:
+            peer = self.pick()
+            if peer is None:
                 return
-            outcome = await self.exchange(chosen[0])
+            outcome = await self.exchange(peer)
             misses -= outcome is Outcome.UNREACHABLE
             tries -= outcome is not Outcome.UNREACHABLE
             wanted -= outcome is Outcome.MIXED
@@ -138,8 +138,8 @@ class Initiator:
                 detail = f"{called[name]} nodes are called '{name}' and share its links"
                 self.recorder.fault("name", detail)
 
-    def pick(self, count: int) -> list[str]:
-        """Pick up to `count` random neighbours that are not suspected, backed off or busy."""
+    def pick(self) -> str | None:
+        """Pick a random neighbour that is not suspected, backed off or busy, if there is one."""
         now, rng = self.clock(), self.rng
         for peer in [peer for peer, until in self._backoff_until.items() if until <= now]:
             del self._backoff_until[peer]
@@ -149,15 +149,17 @@ class Initiator:
             free = tuple([peer for peer in free if peer not in avoided])
         if self.trust.reputation:
             free = tuple([peer for peer in free if self._is_trusted(peer, now)])
-        if count == 1 and free:
-            for _ in range(_PICKS):
-                chosen_one = free[int(rng.integers(len(free)))]
-                slowness = self.state.times.slowness(chosen_one)
-                if slowness <= _SLOW or float(rng.random()) < _SLOW / slowness:
-                    return [chosen_one]
-            return []
-        chosen = rng.choice(len(free), min(count, len(free)), replace=False)
-        return [free[i] for i in chosen]
+        for _ in range(_PICKS if free else 0):
+            peer = free[int(rng.integers(len(free)))]
+            slowness = self.state.times.slowness(peer)
+            if slowness <= _SLOW or float(rng.random()) < _SLOW / slowness:
+                return peer
+        return None
+
+    def sample_neighbours(self, count: int) -> list[str]:
+        """Return up to `count` random unsuspected neighbours, including busy ones."""
+        peers = [peer for peer in self._unsuspected() if not self.trust.is_banned(peer)]
+        return [peers[at] for at in self.rng.permutation(len(peers))[:count]]
 
     def _is_trusted(self, peer: str, now: float) -> bool:
         """Accept a peer with a probability that halves per fault point; never if suspended."""

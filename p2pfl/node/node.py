@@ -354,7 +354,7 @@ class Node:
         while True:
             seen = await self._executor(monitor.sample)
             self.throttle.on_sample(seen)
-            if seen.energy_j is None and not self.config.throttle.needs_looking:
+            if seen.energy_j is None and not self.config.throttle.needs_monitor:
                 return
             await asyncio.sleep(SAMPLE_EVERY_S)
 
@@ -441,7 +441,7 @@ class Node:
         await self._guarded(self._save_proofs(), name="evidence")
         if self._store is not None:
             await self._save(self._store, is_last=True)
-        peers = self.initiator.pick(_GOODBYES)
+        peers = self.initiator.sample_neighbours(_GOODBYES)
         self.members.leave()
         async with asyncio.TaskGroup() as tasks:
             for peer in peers:
@@ -462,7 +462,7 @@ def check_config(config: NodeConfig) -> None:
 
 
 def _check_throttle(config: NodeConfig, layout: Layout, monitor: DeviceMonitor | None) -> None:
-    if config.throttle.needs_looking and monitor is None:
+    if config.throttle.needs_monitor and monitor is None:
         raise ConfigError(
             "throttle.quiet_hours, only_on_ac and only_when_load_below need a real device, and "
             "this node has none: remove them"

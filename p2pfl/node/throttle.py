@@ -77,7 +77,7 @@ class Throttle:
         self._is_loaded = False
         self._samples_beyond = 0
         self._may_train = asyncio.Event()
-        if not config.needs_looking:
+        if not config.needs_monitor:
             self._may_train.set()
         self._reported: dict[str, str] = {}
 
@@ -239,7 +239,7 @@ class Throttle:
 
     def report(self) -> None:
         """Update `throttled`, and record a notice for each reason that started or ended."""
-        if self._bucket is None and not self._config.needs_looking:
+        if self._bucket is None and not self._config.needs_monitor:
             return
         reasons = self._reasons()
         self.throttled = list(reasons.values())

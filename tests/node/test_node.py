@@ -244,6 +244,18 @@ async def test_all_that_lost_much_in_one_power_cut_mix_again(swarm: Swarm) -> No
 
 
 @virtual
+async def test_a_shutdown_is_announced_to_a_neighbour_that_is_busy(swarm: Swarm) -> None:
+    swarm.start_all(2, Quadratic(targets(1)[0]))
+    await asyncio.sleep(5)
+    busy = swarm.nodes["b2"]
+    busy.responder.is_leaving = True  # replies Busy, so that its neighbour backs off
+    while swarm.nodes["a1"].initiator.pick():  # noqa: ASYNC110 (virtual time)
+        await asyncio.sleep(0.01)
+    await swarm.stop("a1")
+    assert busy.members.live() == (busy.id,)
+
+
+@virtual
 async def test_who_leaves_is_gone_at_once_and_who_dies_within_seconds(swarm: Swarm) -> None:
     b = targets(6)
     swarm.start_all(6, Quadratic(b[0]))
