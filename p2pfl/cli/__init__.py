@@ -132,8 +132,10 @@ def main(args: list[str] | None = None) -> NoReturn:
     except click.exceptions.Abort:
         sys.exit(130)
     except click.ClickException as error:
-        if isinstance(error, click.NoSuchOption) and error.option_name in _RENAMED:
-            error.possibilities = [_RENAMED[error.option_name]]  # type: ignore[misc]
+        if isinstance(error, click.NoSuchOption) and error.ctx is not None:
+            renamed = _RENAMED.get(error.option_name, "")
+            if any(renamed in param.opts for param in error.ctx.command.params):
+                error.possibilities = [renamed]  # type: ignore[misc]
         error.message = printable(error.message, lines=True)  # type: ignore[misc]
         error.show()
         sys.exit(error.exit_code)

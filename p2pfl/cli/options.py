@@ -44,8 +44,9 @@ def gc_paused() -> Iterator[None]:
         yield
     finally:
         # this moves the new objects to the oldest generation without scanning them
-        gc.freeze()
-        gc.unfreeze()
+        if not gc.get_freeze_count():
+            gc.freeze()
+            gc.unfreeze()
         gc.enable()
 
 

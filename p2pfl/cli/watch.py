@@ -222,7 +222,7 @@ async def _views(
                 message = (
                     (await response.content.read(_MAX_ERROR_BYTES)).decode(errors="replace").strip()
                 )
-                if "swarm with a key" in message:
+                if "with a key" in message:
                     raise NetworkError(f"it is in a swarm with a key; give its key: {KEY_FIX}")
                 raise NetworkError(f"it answers {response.status}: {printable(message)}")
             try:

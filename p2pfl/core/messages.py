@@ -56,7 +56,7 @@ NodeId: TypeAlias = Annotated[str, matches("[0-9a-f]{8,64}")]
 
 
 class Reason(StrEnum):
-    """Why a packet was refused; every value is explained by `p2pfl peers` and `/v1/status`."""
+    """Why a packet was refused; PROTOCOL section 4 explains each value."""
 
     VERSION = "version"
     SWARM = "swarm"

@@ -39,8 +39,8 @@ OUTCOME_TEXTS: Mapping[Outcome, str] = {
 }
 """Describes each outcome, as a phrase that follows the address."""
 
-_DECLINED = b"in a swarm with a key"
-"""Part of the message with which a node that has a key rejects plain HTTP."""
+_DECLINED = b"with a key: start yours"
+"""Part of the message with which a node that has a key rejects plain HTTP, in 0.1 too."""
 _DETAIL_BYTES = 200
 _OUTCOMES: Mapping[type[PeerUnreachable], Outcome]
 _OUTCOMES = {PeerGone: "refused", PeerUntimely: "clock", PeerForeign: "foreign"}

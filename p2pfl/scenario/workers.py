@@ -119,7 +119,7 @@ def _local_pool(jobs: int | None) -> Iterator[Workers]:
             pool = loky.ProcessPoolExecutor(
                 1, env=_ENVIRONMENT, initializer=_init_worker, initargs=(guard.group,)
             )
-        # until `_begin` a process is in our group, and Ctrl-C in a terminal goes to all of that
+        # until `_init_worker` a process is in our group, and Ctrl-C in a terminal reaches it
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         try:
             pools[pool] = pool.submit(run_scenario, dump(scenario), command, log)

@@ -111,7 +111,7 @@ def test_what_a_configuration_says_is_taken(run: Path, tmp_path: Path) -> None:
     assert scenario.node.train.steps_max == 7
     text = (tmp_path / "kitchen.toml").read_text()
     assert "; train: as given with --config" in text
-    assert "run" not in tomllib.loads(text)["node"]
+    assert "swarm" not in tomllib.loads(text)["node"]
     file.write_text("topologi = 1\n")
     assert "did you mean 'topology'?" in refused(run, "--out", tmp_path, "--config", file)
     file.write_text("= 1\n")

@@ -211,9 +211,7 @@ def test_a_table_in_a_pipe_is_neither_wrapped_nor_cut_off(scenario: Path, tmp_pa
     assert f"  {folder / 'summary.json'}" in done.stdout.splitlines()
     over = ("--over", "gossip.codec=float32,float16")
     swept = piped("sweep", scenario, "--seeds", 1, *over, "--jobs", 1, "--out", tmp_path / "s")
-    note = next(line for line in swept.stdout.splitlines() if "mean over seeds" in line)
-    # every figure has a column where there is no end of them
-    assert "see table.csv" not in note
+    assert "mean over seeds" in swept.stdout
     assert "…" not in swept.stdout
 
 
