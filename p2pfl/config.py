@@ -236,7 +236,7 @@ class StatusConfig(_Frozen):
         4,
         ge=0,
         le=8,
-        description="statuses of other nodes that are forwarded with one message",
+        description="statuses of other nodes that are forwarded with a model; a probe takes one",
     )
 
 

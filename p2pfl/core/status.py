@@ -110,10 +110,15 @@ class StatusGossip:
         status = NodeStatus(self._me, self._incarnation, version, 0.0, packed)
         self._own = StatusEntry(status, unpack_values(packed), now)
 
-    def piggyback(self, reader: str, now: float) -> tuple[NodeStatus, ...]:
-        """Return the states for a message to `reader`; each call counts as a transmission."""
+    def piggyback(self, reader: str, now: float, *, brief: bool = False) -> tuple[NodeStatus, ...]:
+        """Return the states for a message to `reader`; each call counts as a transmission.
+
+        A `brief` message, one without a model, forwards one state at most: states would otherwise
+        be nearly all of an idle node's traffic.
+        """
+        most = min(self._max_forwarded, 1) if brief else self._max_forwarded
         entries, again = [self._own] if self._own is not None else [], []
-        while self._queue and len(entries) <= self._max_forwarded:
+        while self._queue and len(entries) <= most:
             node, times = self._queue.popitem()
             if not self._is_live(node):
                 continue

@@ -146,7 +146,7 @@ class Rpc:
             rumours=self.members.rumours_for(to, limit) if to else (),
             digests=trust.digests_for(to) if to and payload_of(body) is not None else (),
             revocations=trust.sample_revocations() if trust.denied else (),
-            statuses=self.status.piggyback(to) if to and self.status else (),
+            statuses=self.status.piggyback(to, body) if to and self.status else (),
             body=body,
         )
 

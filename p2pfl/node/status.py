@@ -88,7 +88,7 @@ class SharedStatus:
         self._sketch: dict[str, Value] = {}
         self._distance: float | None = None
 
-    def piggyback(self, to: str) -> tuple[NodeStatus, ...]:
+    def piggyback(self, to: str, body: Body) -> tuple[NodeStatus, ...]:
         """Return the states for a message to a member, refreshing our own if it is due."""
         now = self._node.clock()
         if self.gossip.is_due(now):
@@ -97,7 +97,7 @@ class SharedStatus:
             values["recent"] = [peer for peer, _ in recent]
             values["recent_ago_s"] = [max(now - at, 0.0) for _, at in recent]
             self.gossip.write(values | self._sketch, now)
-        return self.gossip.piggyback(to, now)
+        return self.gossip.piggyback(to, now, brief=payload_of(body) is None)
 
     def on_exchange(self, peer: str, reply: Body | None) -> None:
         """Record a peer as a recent partner if the exchange transferred a model."""

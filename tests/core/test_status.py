@@ -61,6 +61,7 @@ def test_the_own_state_comes_first_and_then_what_was_learnt_last() -> None:
         table.receive((status(place),), 1.0)
     told = [[one.node for one in table.piggyback(node(4), 2.0)] for _ in range(3)]
     assert told == [[node(99), node(3), node(2)], [node(99), node(1), node(0)], told[0]]
+    assert [one.node for one in table.piggyback(node(4), 2.0, brief=True)] == [node(99), node(1)]
 
 
 def test_what_is_older_unknown_dead_or_about_ourselves_changes_nothing() -> None:
