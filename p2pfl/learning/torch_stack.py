@@ -47,6 +47,8 @@ class TorchStack:
         self._eval_module = copy.deepcopy(self._module).eval()
         named = dict(self._module.named_parameters())
         self._names, self._shapes = list(named), [p.shape for p in named.values()]
+        linear = {id(m.weight) for m in self._module.modules() if isinstance(m, nn.Linear)}
+        self._is_linear = [id(p) in linear for p in named.values()]
         self._data, self._test = tensors(parts.train), tensors(parts.test)
         self._programs: dict[int, Callable[..., Tensor]] = {}
 
@@ -133,7 +135,7 @@ class TorchStack:
                 torch.zeros(size, width, dtype=torch.int64),
                 torch.full((size, width), 1 / width),
                 *self._data,
-                *(torch.zeros(size, *shape) for shape in 2 * self._shapes),
+                *(part.zero_() for part in (*self._allocate(size), *self._allocate(size))),
             )
             self._programs[size] = compile_step(self._step, example)
         return self._programs[size]
@@ -145,17 +147,23 @@ class TorchStack:
             size //= 2
         return size
 
-    def _stack_parameters(self, vectors: Sequence[Vector]) -> list[Tensor]:
-        """The parameters of n models, each (n, ...) in memory of its own.
+    def _allocate(self, n: int) -> list[Tensor]:
+        """Uninitialised parameters of n models, each (n, ...).
 
-        It is torch's: matrix products may round otherwise where numpy's happens to begin.
+        The memory is torch's, because the rounding of matrix products depends on alignment. Weights
+        of linear layers are stored transposed, like their gradients, so updates are contiguous.
         """
-        parts, start = [], 0
-        for shape in self._shapes:
+        return [
+            torch.empty(n, *reversed(shape)).mT if is_linear else torch.empty(n, *shape)
+            for shape, is_linear in zip(self._shapes, self._is_linear, strict=True)
+        ]
+
+    def _stack_parameters(self, vectors: Sequence[Vector]) -> list[Tensor]:
+        """Copy n flat vectors into stacked parameters, each (n, ...)."""
+        parts, start = self._allocate(len(vectors)), 0
+        for part, shape in zip(parts, self._shapes, strict=True):
             stop = start + shape.numel()
-            part = torch.empty(len(vectors), stop - start)
-            np.stack([vector[start:stop] for vector in vectors], out=part.numpy())
-            parts.append(part.view(len(vectors), *shape))
+            np.stack([vector[start:stop].reshape(shape) for vector in vectors], out=part.numpy())
             start = stop
         return parts
 
