@@ -141,7 +141,10 @@ def _is_free(last: Future[Summary]) -> bool:
 
 def _init_worker(group: int) -> None:
     """Join the guard's process group and detach stdin."""
-    os.setpgid(0, group)
+    try:
+        os.setpgid(0, group)
+    except PermissionError:  # the group is gone: the sweep ended while this process started
+        os._exit(1)
     with open(os.devnull, "rb") as nothing:  # noqa: PTH123
         os.dup2(nothing.fileno(), 0)
 

@@ -192,6 +192,15 @@ def test_a_run_that_fails_or_crashes_costs_no_other_is_named_and_tried_again(moo
     assert not list(moody.glob("out/runs/*/error.log"))
 
 
+def test_a_worker_that_starts_after_its_sweep_has_ended_exits_silently() -> None:
+    code = (
+        "from p2pfl.scenario.workers import Guard, _init_worker\n"
+        "guard = Guard(); guard.close(); _init_worker(guard.group); print('still running')"
+    )
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
+    assert (done.returncode, done.stdout, done.stderr) == (1, "", "")
+
+
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_a_sweep_that_is_stopped_leaves_no_process_and_goes_on_where_it_was(
     moody: Path, number: signal.Signals
