@@ -140,7 +140,7 @@ def test_timeouts_refusals_and_overload_are_distinguished(browser: Any) -> None:
         node.refusal, node.view["swarm"] = (503, "too many"), "attic"
         page.clock.fast_forward(1000)
         wait(page, "why", "too many pages are open")
-        assert page.text_content("#swarm") == "attic"
+        wait(page, "swarm", "attic")
         node.refusal, node.is_silent = None, False
         page.clock.fast_forward(1000)
         page.wait_for_function("() => document.getElementById('why').textContent === ''")
