@@ -53,14 +53,14 @@ class Job:
         weights: (d,) float32 to start from.
         momentum: (d,) float32 that each step subtracts besides the gradient.
         rows: (K, b) training samples of each step.
-        delta: (d,) float32, once it is done.
+        ended: (d,) float32 weights, once it is done.
         losses: (K,) float32, once it is done.
     """
 
     weights: Vector
     momentum: Vector
     rows: NDArray[np.int64]
-    delta: Vector = field(init=False)
+    ended: Vector = field(init=False)
     losses: NDArray[np.float32] = field(init=False)
 
 
@@ -158,7 +158,7 @@ class BatchedLearner:
         assert job is not None
         with user_errors("training", self._task.path):
             self._queue.wait(job)
-        return checked_update(job.delta, job.losses, self._task.learning_rate)
+        return checked_update(job.ended - job.weights, job.losses, self._task.learning_rate)
 
 
 class BatchedTrainer:
@@ -310,7 +310,7 @@ class NumpyStack:
                 self._model, self._task, self._train, rows, weights[:n], momentum[:n]
             )
         for job, ended, lost in zip(jobs, weights, losses.T, strict=True):
-            job.delta, job.losses = ended - job.weights, lost[: len(job.rows)]
+            job.ended, job.losses = ended, lost[: len(job.rows)]
 
 
 def step_ranges(jobs: Sequence[Job]) -> Iterator[tuple[int, int, int]]:

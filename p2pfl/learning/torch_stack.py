@@ -2,15 +2,17 @@
 
 `torch.func.vmap` makes of a module's step one over a stack of models. Its operations are recorded
 once and compiled to one program of TorchScript, which is as fast as stacked arithmetic written by
-hand and leaves Python's global lock to the event loop from the beginning of a step to its end.
+hand and leaves Python's global lock to the event loop from the first step of a batch to its last.
 """
 
 from __future__ import annotations
 
 import copy
+import math
 import warnings
 from collections.abc import Callable, Sequence
-from typing import Any
+from contextlib import suppress
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -46,11 +48,9 @@ class TorchStack:
         self._module = copy.deepcopy(parts.model).requires_grad_(False)
         self._eval_module = copy.deepcopy(self._module).eval()
         named = dict(self._module.named_parameters())
-        self._names, self._shapes = list(named), [p.shape for p in named.values()]
-        linear = {id(m.weight) for m in self._module.modules() if isinstance(m, nn.Linear)}
-        self._is_linear = [id(p) in linear for p in named.values()]
+        self._names, self._shapes = list(named), [list(p.shape) for p in named.values()]
         self._data, self._test = tensors(parts.train), tensors(parts.test)
-        self._programs: dict[int, Callable[..., Tensor]] = {}
+        self._programs: dict[int, Callable[..., tuple[Tensor, Tensor]]] = {}
 
     def train(self, jobs: Sequence[Job]) -> None:
         """Run the jobs, which are sorted by descending number of steps."""
@@ -61,20 +61,18 @@ class TorchStack:
         for at, job in enumerate(filled):
             steps, batch = job.rows.shape
             rows[:steps, at, :batch], share[at, :batch] = job.rows, 1 / batch
-        weights = self._stack_parameters([job.weights for job in filled])
-        momentum = self._stack_parameters([job.momentum for job in filled])
-        picked, shares = torch.from_numpy(rows), torch.from_numpy(share)
-        losses = torch.empty(rows.shape[:2])
+        weights = _stacked([job.weights for job in filled])
+        momentum = _stacked([job.momentum for job in filled])
+        losses = np.empty(rows.shape[:2], np.float32)
         for begin, end, n in step_ranges(jobs):
             size = self._program_size(n)
-            step, state = self._program(size), [part[:size] for part in (*weights, *momentum)]
-            for k in range(begin, end):
-                losses[k, :size] = step(picked[k, :size], shares[:size], *self._data, *state)
-            over = [at for at in range(n) if len(jobs[at].rows) == end]
-            ended = torch.cat([part[over].flatten(1) for part in weights], 1).numpy()
-            for at, vector in zip(over, ended, strict=True):
-                jobs[at].delta = vector - jobs[at].weights
-                jobs[at].losses = losses[:end, at].numpy()
+            given = rows[begin:end, :size], share[:size], weights[:size], momentum[:size]
+            with torch.jit.optimized_execution(False):  # type: ignore[attr-defined]
+                ended, lost = self._program(size)(*map(torch.from_numpy, given), *self._data)
+            weights, losses[begin:end, :size] = ended.numpy(), lost.numpy()
+            for at, job in enumerate(jobs[:n]):
+                if len(job.rows) == end:
+                    job.ended, job.losses = weights[at], losses[:end, at]
 
     def accuracy(self, weights: NDArray[np.float32]) -> NDArray[np.float64]:
         """Test accuracy of each row of (n, d) weights: (n,), NaN if the task has no classes."""
@@ -82,7 +80,7 @@ class TorchStack:
         share = vmap(lambda own: accuracy_of(self._outputs(self._eval_module, own, x), y))
         with torch.no_grad():
             parts = [
-                share(self._stack_parameters(list(weights[at])))
+                share(self._split(torch.tensor(weights[at])))
                 for at in chunks(len(weights), STACK_MIN)
             ]
         found: NDArray[np.float64] = torch.cat(parts).double().numpy()
@@ -127,17 +125,19 @@ class TorchStack:
         named = dict(zip(self._names, weights, strict=True))
         return functional_call(module, named, (x,))  # type: ignore[no-any-return]
 
-    def _program(self, size: int) -> Callable[..., Tensor]:
-        """The step function for a stack of `size` models, compiled on first use."""
+    def _program(self, size: int) -> Callable[..., tuple[Tensor, Tensor]]:
+        """The training loop for a stack of `size` models, compiled on first use."""
         if size not in self._programs:
             width = self._task.batch_size
-            example = (
+            flat = torch.zeros(size, sum(map(math.prod, self._shapes)))
+            example = [
                 torch.zeros(size, width, dtype=torch.int64),
                 torch.full((size, width), 1 / width),
                 *self._data,
-                *(part.zero_() for part in (*self._allocate(size), *self._allocate(size))),
-            )
-            self._programs[size] = compile_step(self._step, example)
+                *self._split(flat),
+                *self._split(flat),
+            ]
+            self._programs[size] = _compile_loop(self._step, example, self._split, flat)
         return self._programs[size]
 
     def _program_size(self, models: int) -> int:
@@ -147,25 +147,20 @@ class TorchStack:
             size //= 2
         return size
 
-    def _allocate(self, n: int) -> list[Tensor]:
-        """Uninitialised parameters of n models, each (n, ...).
+    def _split(self, flat: Tensor) -> list[Tensor]:
+        """Copy (n, d) weights into stacked parameters, each (n, ...).
 
-        The memory is torch's, because the rounding of matrix products depends on alignment. Weights
-        of linear layers are stored transposed, like their gradients, so updates are contiguous.
+        The memory is torch's, because the rounding of matrix products depends on alignment.
         """
-        return [
-            torch.empty(n, *reversed(shape)).mT if is_linear else torch.empty(n, *shape)
-            for shape, is_linear in zip(self._shapes, self._is_linear, strict=True)
-        ]
+        parts = flat.split_with_sizes([math.prod(shape) for shape in self._shapes], 1)
+        shaped = (part.view(-1, *shape) for part, shape in zip(parts, self._shapes, strict=True))
+        return [part.clone(memory_format=torch.contiguous_format) for part in shaped]
 
-    def _stack_parameters(self, vectors: Sequence[Vector]) -> list[Tensor]:
-        """Copy n flat vectors into stacked parameters, each (n, ...)."""
-        parts, start = self._allocate(len(vectors)), 0
-        for part, shape in zip(parts, self._shapes, strict=True):
-            stop = start + shape.numel()
-            np.stack([vector[start:stop].reshape(shape) for vector in vectors], out=part.numpy())
-            start = stop
-        return parts
+
+def _stacked(vectors: Sequence[Vector]) -> NDArray[np.float32]:
+    """`np.stack`, which would release Python's lock, and wait for it, once per vector."""
+    joined = bytearray().join(vector.data for vector in vectors)
+    return np.frombuffer(joined, np.float32).reshape(len(vectors), -1)
 
 
 # --- compiling ----------------------------------------------------------------------------------
@@ -190,33 +185,74 @@ class _Recorder(TorchDispatchMode):  # type: ignore[no-untyped-call]
         return result
 
 
-def compile_step(
-    function: Callable[..., Tensor], example: Sequence[Tensor]
-) -> Callable[..., Tensor]:
-    """Trace a function of tensors to TorchScript, for arguments shaped like the example.
+def _compile_loop(
+    eager_step: Callable[..., Tensor],
+    example: list[Tensor],
+    eager_split: Callable[[Tensor], list[Tensor]],
+    flat: Tensor,
+) -> Callable[..., tuple[Tensor, Tensor]]:
+    """Compile the loop over local steps; it stays Python if TorchScript lacks an operation.
 
-    TorchScript cannot look into `vmap` and gradients, but it can follow the operations that these
-    come down to. A function with an operation that it does not know is given back as it is.
+    Args:
+        eager_step, example: `TorchStack._step`, and arguments of the right shapes.
+        eager_split, flat: `TorchStack._split`, and such an argument.
+    """
+    step, split = (lambda arguments: eager_step(*arguments)), eager_split
+
+    def loop(
+        rows: Tensor, share: Tensor, start: Tensor, momentum: Tensor, x: Tensor, y: Tensor
+    ) -> tuple[Tensor, Tensor]:
+        weights = split(start)
+        state = weights + split(momentum)
+        losses = [step([batch, share, x, y] + state) for batch in rows.unbind()]  # noqa: RUF005
+        ended = [part.reshape(len(start), -1) for part in weights]
+        return torch.cat(ended, 1), torch.stack(losses)
+
+    replay, jit = _record(eager_step, example), cast(Any, torch.jit)
+    with warnings.catch_warnings(), suppress(RuntimeError, OSError):
+        warnings.simplefilter("ignore")  # deprecated, and nothing else frees Python's lock
+        step = jit.trace(replay, (example,), check_trace=False)
+        split = jit.trace(eager_split, flat, check_trace=False)
+        return jit.script(loop)  # type: ignore[no-any-return]
+    return loop
+
+
+def _record(
+    function: Callable[..., Tensor], example: list[Tensor]
+) -> Callable[[list[Tensor]], Tensor]:
+    """Reduce a function to its elementary operations: TorchScript cannot trace `vmap` or autograd.
+
+    A gradient that is a matrix product is accumulated straight into its weights, and never stored.
     """
     with _Recorder() as recorder:
         result = function(*example)
+    aten, changing = torch.ops.aten, {tensor.data_ptr() for tensor in example}
+    products = {
+        (gave.data_ptr(), gave.mT.shape, gave.mT.stride()): args
+        for operation, (args, _), gave in recorder.operations
+        if operation is aten.bmm.default and changing.isdisjoint(a.data_ptr() for a in args)
+    }
 
-    def replay(*arguments: Tensor) -> Tensor:
+    def fused(operation: Any, args: Any, kwargs: Any) -> tuple[Any, Any]:
+        if operation is aten.sub_.Tensor and args[0].data_ptr() in changing:
+            factors = products.get((args[1].data_ptr(), args[1].shape, args[1].stride()))
+            if factors is not None:
+                return _subtract_product, ((args[0], *factors), kwargs)
+        return operation, (args, kwargs)
+
+    program = [(*fused(operation, *given), gave) for operation, given, gave in recorder.operations]
+
+    def replay(arguments: list[Tensor]) -> Tensor:
         known = {id(one): other for one, other in zip(example, arguments, strict=True)}
-
-        def present(value: Any) -> Any:
-            return known.get(id(value), value)
-
-        for operation, given, gave in recorder.operations:
-            args, kwargs = pytree.tree_map(present, given)
-            now = operation(*args, **kwargs)
-            known |= zip(map(id, pytree.tree_leaves(gave)), pytree.tree_leaves(now), strict=True)
+        for operation, given, gave in program:
+            args, kwargs = pytree.tree_map(lambda value: known.get(id(value), value), given)
+            now = pytree.tree_leaves(operation(*args, **kwargs))
+            known.update(zip(map(id, pytree.tree_leaves(gave)), now, strict=True))
         return known[id(result)]
 
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # deprecated, and nothing else frees Python's lock
-        try:
-            trace: Callable[..., Callable[..., Tensor]] = torch.jit.trace
-            return trace(replay, example, check_trace=False)
-        except RuntimeError:
-            return function
+    return replay
+
+
+def _subtract_product(weights: Tensor, left: Tensor, right: Tensor, alpha: float = 1) -> Tensor:
+    """weights -= alpha (left right)^T, for each model."""
+    return weights.baddbmm_(right.mT, left.mT, alpha=-alpha)
