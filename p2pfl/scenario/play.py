@@ -360,6 +360,7 @@ class Run:
                 done = f"{stage.cycles():.0f} of {wanted} cycles"
                 self.notes.append(f"ended after {stage.now():.0f} s with {done}")
                 break
+        await self._wait_for_starting(every_s)
         if self._scenario.measure.alone:
             self.announce("training each node alone, for comparison ...")
         asked = self._scenario.measure.samples
@@ -396,6 +397,16 @@ class Run:
             byzantine=scenario.byzantine,
             **facts,
         )
+
+    async def _wait_for_starting(self, every_s: float) -> None:
+        """Extend the run while nodes are still starting, so that they are not judged unseen."""
+        stage, planned_s = self._stage, self._stage.now()
+        if names := ", ".join(stage.starting()):
+            self.announce(f"waiting for {names}, still starting")
+            while stage.starting():
+                await self._sleep_until(stage.now() + every_s)
+                self.samples.append(self._sample())
+            self.notes.append(f"ran {stage.now() - planned_s:.0f} s longer, waiting for {names}")
 
     async def _sleep_until(self, seconds: float) -> None:
         """Sleep until a time of the run, refreshing the progress display meanwhile."""

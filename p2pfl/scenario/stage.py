@@ -110,6 +110,10 @@ class Stage(Protocol):
         """
         ...
 
+    def starting(self) -> list[str]:
+        """Names of the nodes that a slow device is still starting; the run waits for them."""
+        return []
+
     def sample(self) -> Sample:
         """Sample the current state of the swarm."""
         ...

@@ -57,6 +57,8 @@ from p2pfl.sim.faults import Link
 
 TIMEOUT_S, STARTING_S = 90.0, 600.0
 """Start-up timeouts without progress: once all nodes reply, and while some are still starting."""
+CATCH_UP_S = 20.0
+"""How long the end of a run waits for a node that has come up to catch up."""
 PULL_VALUES_MAX = 1 << 20
 """Larger models are not pulled, because that would itself load the nodes."""
 SAMPLE_S, PULL_S = 0.25, 1.0
@@ -387,6 +389,17 @@ class ProcessStage(Stage):
                 self._network.conditions.latency_s = 0.0
             self._publish()
         announce(f"all {len(nodes)} nodes train and know each other")
+
+    def starting(self) -> list[str]:
+        """Nodes that an event started, until they have caught up or had the time to."""
+        if self._scenario.churn.mode != "none":
+            return []  # random churn always has some
+        now = time.monotonic()
+        return [
+            node.name
+            for node in (self.nodes[index] for index in self._recovering if self.is_up(index))
+            if now < (node.up_since + CATCH_UP_S if node.up_since else node.began + STARTING_S)
+        ]
 
     async def end(self) -> None:
         """Stop polling and shut all nodes down."""

@@ -377,3 +377,15 @@ def test_every_node_gets_its_share_and_what_is_not_the_default() -> None:
     assert from_mapping({"task": "digits", **found[2]}, DeviceConfig).gossip.codec == "int8"
     rare = scenario(node={"train": {"evaluate_every_s": 7.0}})
     assert node_config(rare, 0, 0.25)["train"] == {"evaluate_every_s": 7.0}
+
+
+async def test_a_restarted_node_is_waited_for_until_it_has_caught_up(tmp_path: Path) -> None:
+    async with running_stage(tmp_path, scenario()) as stage:
+        await begin(stage, [])
+        stage.kill(1)
+        assert stage.starting() == []
+        stage.start(1)
+        await until(lambda: stage.starting() == ["n2"])
+        stage.nodes[1].update_status(time.monotonic(), status_reply(measured_ago_s=0.0))
+        stage.sample()
+        assert stage.starting() == []
