@@ -14,6 +14,7 @@ nav:
   - Home: index.md
   - Tutorial: tutorial.md
   - Your own model: your-model.md
+  - Real models: real-models.md
   - Understand the picture: picture.md
   - Scenarios:
       - Scenarios: scenarios.md

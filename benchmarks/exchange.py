@@ -48,14 +48,14 @@ from p2pfl.lan.http import HttpTransport
 from p2pfl.lan.keys import NodeKey, SwarmKey
 from p2pfl.lan.worker import Worker
 from p2pfl.node import Node
-from p2pfl.ports import Evaluation, Update
+from p2pfl.ports import Evaluation, Learner, Update
 
 SIZES = {"1M": 1_000_000, "10M": 10_000_000, "100M": 100_000_000}
 REPEATS = {"1M": 60, "10M": 20, "100M": 6}
 _PIECE_BYTES = 1 << 20
 
 
-class Resting:
+class Resting(Learner):
     """A learner that never trains: what is measured is the exchange."""
 
     def __init__(self, size: int, seed: int) -> None:

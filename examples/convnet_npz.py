@@ -35,7 +35,6 @@ def test_data() -> tuple[np.ndarray, np.ndarray]:
 
 
 def model() -> nn.Module:
-    # GroupNorm, not BatchNorm: it keeps no statistics that averaging of models would spoil
     return nn.Sequential(
         nn.Conv2d(CHANNELS, 16, kernel_size=3, padding=1),
         nn.GroupNorm(4, 16),

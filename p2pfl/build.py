@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
+import json
 import secrets
 import socket
 import time
@@ -19,7 +20,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -32,6 +33,7 @@ from p2pfl.core.topology_files import load_rule
 from p2pfl.dashboard.server import DashboardServer
 from p2pfl.dashboard.state import DashboardState
 from p2pfl.errors import ConfigError, NetworkError
+from p2pfl.files import read_bounded
 from p2pfl.lan import device, revocations, tensorboard
 from p2pfl.lan.addresses import StaticPeers, join, parse
 from p2pfl.lan.atomic_write import atomic_write
@@ -42,13 +44,13 @@ from p2pfl.lan.identity import IDENTITY, JOURNAL, StateDir, default_path, device
 from p2pfl.lan.interfaces import announced_addresses, survey, usable
 from p2pfl.lan.invitation import Access, Invitation
 from p2pfl.lan.journal import SqliteJournal
-from p2pfl.lan.keys import parse_node
+from p2pfl.lan.keys import group_digits, parse_node
 from p2pfl.lan.mdns import Announcement, Mdns, keyed_name
 from p2pfl.lan.revocations import EVIDENCE, EvidenceFiles
 from p2pfl.lan.worker import Worker
-from p2pfl.learning.partition import parse_partition, parse_shard
+from p2pfl.learning.partition import Shard, parse_partition, parse_shard
 from p2pfl.learning.slow_device import SlowDevice
-from p2pfl.learning.task import build_learner, find_task, with_hyperparameters
+from p2pfl.learning.task import Task, build_learner, find_task, with_hyperparameters
 from p2pfl.node import Node, check_config
 from p2pfl.node.status import describe
 from p2pfl.ports import Discovery, Journal, Learner, Transport
@@ -58,6 +60,13 @@ _PLACEHOLDER_ID = "0" * 32
 
 _PORT_FILE = "port"
 """File in the state directory that holds the most recently used port."""
+
+TASK_OPTIONS = (
+    *("task", "shard", "partition", "data_seed", "learning_rate", "batch_size"),
+    *("threads", "device", "precision"),
+)
+_TASK_FILE = "task.json"
+"""File in the state directory with the `TASK_OPTIONS`, from which `p2pfl export` trains."""
 
 _RENEWAL_S = 60.0
 """Interval between checks for a renewed certificate."""
@@ -76,6 +85,7 @@ class Prepared:
         access: the key or certificate of the swarm.
         denied: node ids given with `--deny`.
         chosen: explains the choice of state directory to the user; usually empty.
+        recipe: the `TASK_OPTIONS` as JSON; empty without a task.
     """
 
     config: DeviceConfig
@@ -85,6 +95,7 @@ class Prepared:
     access: Access
     denied: tuple[str, ...]
     chosen: str = ""
+    recipe: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +120,7 @@ def prepare(
     *,
     join: str | None = None,
     allow_code: bool = False,
+    learner: Learner | None = None,
 ) -> Prepared:
     """Validate the configuration and load the task and its data; blocks, and Ctrl-C interrupts.
 
@@ -117,6 +129,7 @@ def prepare(
         key: the swarm key, if it was given as text.
         join: an invitation, as text or the path of its file.
         allow_code: whether the task may be a Python file, which is then executed.
+        learner: is used in place of a task.
 
     Raises:
         CodeError: the task is a Python file and `allow_code` is False.
@@ -138,26 +151,24 @@ def prepare(
     if config.tensorboard is not None:
         tensorboard.check()
     device.psutil_for(config.throttle)
-    partition, shard = parse_partition(config.partition), None
     if config.shard is None and "partition" in config.model_fields_set:
+        parse_partition(config.partition)
         raise ConfigError(
             f"partition {config.partition} does nothing without a shard; add --shard I/N, as in 1/3"
         )
-    if config.shard is not None:
-        shard = parse_shard(config.shard, partition, config.data_seed)
     seed = secrets.randbits(63) if config.seed is None else config.seed
-    task = with_hyperparameters(
-        find_task(config.task, allow_code=allow_code),
-        learning_rate=config.learning_rate,
-        batch_size=config.batch_size,
-    )
-    learner = build_learner(
-        task, swarm=config.swarm, seed=seed, shard=shard, threads=config.threads
-    )
+    recipe = ""
+    if learner is None:
+        task, shard = load_task(config, allow_code=allow_code)
+        learner = build_learner(
+            task, swarm=config.swarm, seed=seed, shard=shard, threads=config.threads
+        )
+        located = config.model_copy(update={"task": str(task.path or task.name)})
+        recipe = located.model_dump_json(include={"swarm", *TASK_OPTIONS})
     if invitation is not None:
         invitation.check_model(learner.layout)
     if config.step_s is not None:
-        learner = SlowDevice(learner, config.step_s)
+        learner = cast(Learner, SlowDevice(learner, config.step_s))
     swarm = config.swarm if ours.tag is None else keyed_name(ours.tag)
     announcement = Announcement(
         _PLACEHOLDER_ID, config.name, swarm, learner.layout.digest, str(wire.VERSION)
@@ -166,7 +177,37 @@ def prepare(
     if config.state_dir is None and "name" not in config.model_fields_set:
         path, chosen = device_path(config.swarm, config.name, learner.layout)
         config = config.model_copy(update={"state_dir": str(path)})
-    return Prepared(config, learner, seed, announcement, ours, denied, chosen)
+    return Prepared(config, learner, seed, announcement, ours, denied, chosen, recipe)
+
+
+def load_task(config: DeviceConfig, *, allow_code: bool) -> tuple[Task, Shard | None]:
+    """Load the task of a configuration, and say which part of its data is this node's.
+
+    Raises:
+        as `prepare`.
+    """
+    shard = None
+    if config.shard is not None:
+        shard = parse_shard(config.shard, parse_partition(config.partition), config.data_seed)
+    settings = config.model_dump(include={"learning_rate", "batch_size", "device", "precision"})
+    return with_hyperparameters(find_task(config.task, allow_code=allow_code), **settings), shard
+
+
+def task_config(state_dir: Path, task: str | None = None) -> DeviceConfig:
+    """The `TASK_OPTIONS` with which a node last ran; `task` replaces the path among them.
+
+    Raises:
+        ConfigError: they are not known.
+    """
+    path = state_dir / _TASK_FILE
+    try:
+        values = dict(json.loads(read_bounded(path)))
+    except (OSError, ValueError, TypeError, RecursionError):
+        raise ConfigError(
+            f"{path} does not say which task was trained; start its node once more. A training "
+            "loop fine-tunes and saves by itself, after swarm.close()"
+        ) from None
+    return config_from_options({"task": task}, values, where=str(path))
 
 
 def _check_advertise(address: str) -> None:
@@ -231,6 +272,9 @@ async def assemble(
             path, learner.layout, swarm=config.swarm, node=state.node, incarnation=state.incarnation
         )
         saved = checkpoints.load()
+        checkpoints.save_frozen(learner.frozen)
+        with suppress(OSError), atomic_write(path / _TASK_FILE, private=True) as file:
+            file.write(ready.recipe.encode())
         stack.callback(journal.close)
         event_sink: Journal = dashboard
         scalars: tensorboard.Scalars | None = None
@@ -265,6 +309,7 @@ async def assemble(
             first_seq=secrets.randbits(31) * SEQS_PER_INCARNATION,
             home=str(path / IDENTITY),
         )
+        del saved  # or its arrays would live as long as the node
         transport.is_banned = node.trust.is_banned
         for offender in await asyncio.to_thread(lambda: list(evidence.offenders())):
             node.trust.ban(offender)
@@ -308,13 +353,18 @@ class RunningNode:
         """The listening address, as `host:port`."""
         return self.node.transport.address
 
+    @property
+    def is_stopping(self) -> bool:
+        """Whether the node has begun to shut down."""
+        return self.node.responder.is_leaving
+
     def status(self) -> dict[str, Any]:
         """The content of `/v1/status`: plain values, each with its unit in its name."""
         return describe(self.node)
 
     def weights(self) -> dict[str, NDArray[np.float32]]:
-        """A copy of the present model: float32 arrays by the names of its parameters."""
-        return self.node.layout.views(self.node.state.x.copy())
+        """A copy of the model's shared values: float32 arrays by their names."""
+        return self.node.layout.arrays(self.node.state.x.copy())
 
     async def stopped(self) -> str:
         """Wait for a stop condition (`cycles`, `minutes`, `target_accuracy`); return the reason."""
@@ -372,7 +422,8 @@ def config_from_options(
     found: dict[str, Any] = deepcopy(dict(values or {}))
     for name, value in options.items():
         if value is not None and value != ():
-            put(found, OPTIONS_IN_TABLES.get(name, name), value)
+            plain = str(value) if isinstance(value, Path) else value
+            put(found, OPTIONS_IN_TABLES.get(name, name), plain)
     if str(found.get("topology", "")).endswith((".toml", ".graphml")):
         found["topology"] = load_rule(found["topology"]).text
     config = from_mapping({"name": host_name()} | found, DeviceConfig, where=where)
@@ -433,6 +484,45 @@ async def _run_with_services(parts: Assembled) -> str:
         finally:
             for task in services:
                 task.cancel()
+
+
+def banner(started: RunningNode, ready: Prepared) -> str:
+    """Format the node's identity, who can join and read its data, and its URLs."""
+    config, access, status = ready.config, ready.access, started.status()
+    host, _, port = started.address.rpartition(":")
+    here = f"localhost:{port}" if host in ("[::]", "0.0.0.0") else started.address  # noqa: S104
+    if access.tag is None:
+        trust = (
+            "OPEN: anybody on this network can read this swarm's models and join it, under any id; "
+            "`p2pfl key new` makes a key"
+        )
+        readers = "anybody on this network"
+        page, status_hint = (
+            "  ".join(page_urls(started.address, config)),
+            f"http://{here}/v1/status",
+        )
+    else:
+        is_strict = access.swarm_key is None
+        who = "nodes that were admitted by the key of" if is_strict else "holders of the key"
+        trust, readers = f"only {who} {access.tag}, over TLS", "every member of this swarm"
+        key = "--cert ... --state-dir ..." if is_strict else "--key-file ..."
+        page, status_hint = (
+            f"p2pfl {command} https://{here} {key}" for command in ("page", "status")
+        )
+    resumed = f", continuing at age {status['age']}" if status["age"] else ""
+    lines = {
+        f"node {started.id[:8]}": f"'{config.name}' of swarm '{config.swarm}': "
+        f"{status['parameters']:,} weights{resumed}",
+        "id:    ": group_digits(started.id),
+        "model: ": ready.learner.summary,
+        "trust: ": trust,
+        "data:  ": "neighbours can read training data out of the models that they receive; "
+        f"{readers} can become a neighbour",
+        "state: ": f"{state_path(config)}{f'   ({ready.chosen})' * bool(ready.chosen)}",
+        "page:  ": page if config.page else "",
+        "status:": f"{status_hint}   (Ctrl-C stops)",
+    }
+    return "\n".join(f"{name} {text}" for name, text in lines.items() if text)
 
 
 def page_urls(address: str, config: DeviceConfig) -> list[str]:

@@ -12,6 +12,7 @@ Relations that must hold (checked where both are known):
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal
 
@@ -54,7 +55,15 @@ class TrainConfig(_Frozen):
     momentum: float = Field(
         0.9, ge=0, lt=1, description="beta of quasi-global momentum; 0 switches it off"
     )
-    evaluate_every_s: Positive = Field(2.0, description="pause between two evaluations")
+    evaluate_every_s: Positive = Field(
+        2.0, description="shortest pause between evaluations; they take a tenth of the time at most"
+    )
+    weighting: Literal["equal", "linear", "sqrt"] = Field(
+        "linear",
+        description="share of its own update that a node applies, from 0.1 to 1, by r = its "
+        "samples / the mean: linear (2 r), sqrt, or equal (1; tells nobody its count). Always "
+        "equal with the byzantine fault model",
+    )
     backoff_max_s: Positive = Field(
         5.0, description="longest pause after training went non-finite several times in a row"
     )
@@ -165,8 +174,7 @@ class LimitsConfig(_Frozen):
 
 
 class RobustConfig(_Frozen):
-    """Byzantine-robust aggregation; only with `fault_model = "byzantine"`.
-    "byzantine"`."""
+    """Byzantine-robust aggregation; only with `fault_model = "byzantine"`."""
 
     rule: str = Field(
         "clip",
@@ -369,6 +377,11 @@ class NodeConfig(_Frozen):
         """beta of quasi-global momentum, as it is used."""
         return 0.0 if self.fault_model == "byzantine" else self.train.momentum
 
+    @property
+    def weighting(self) -> str:
+        """The rule of weighting by data, as it is used."""
+        return "equal" if self.fault_model == "byzantine" else self.train.weighting
+
 
 class DeviceConfig(NodeConfig):
     """A node on a real device: what `p2pfl node` takes, as options or from a TOML file."""
@@ -432,6 +445,14 @@ class DeviceConfig(NodeConfig):
         None, ge=0, description="seed of batch order and peer selection; random if not given"
     )
     threads: Count = Field(1, description="processor threads that training may use")
+    device: str = Field(
+        "auto",
+        description="where a torch model trains: auto (an accelerator if there is one), cpu, cuda, "
+        "cuda:N, mps or xpu",
+    )
+    precision: Literal["float32", "bfloat16", "float16"] = Field(
+        "float32", description="mixed precision for training a torch model; weights stay float32"
+    )
     nice: int = Field(
         0,
         ge=-20,
@@ -448,6 +469,13 @@ class DeviceConfig(NodeConfig):
         None,
         description="minimum duration of a local step, to emulate a slower device",
     )
+
+    @field_validator("device")
+    @classmethod
+    def _is_device(cls, name: str) -> str:
+        if not re.fullmatch(r"auto|cpu|mps|(cuda|xpu)(:[1-9]?[0-9])?", name):
+            raise ValueError("must be auto, cpu, cuda, cuda:N, mps or xpu")
+        return name
 
     @model_validator(mode="after")
     def _of_one_swarm(self) -> DeviceConfig:

@@ -6,10 +6,14 @@ simulator an in-memory network, a virtual clock and a modelled compute time.
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeAlias, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
 
 from p2pfl.core.codecs import Bytes
 from p2pfl.core.events import Event
@@ -41,7 +45,7 @@ class Update:
     Attributes:
         delta: (d,) float32; the node adds it to weights that may have moved meanwhile.
         steps: local steps taken, >= 1.
-        loss: mean training loss over these steps.
+        loss: mean training loss over these steps; NaN if it is not known.
         learning_rate: eta, needed to convert movement into momentum.
     """
 
@@ -53,21 +57,61 @@ class Update:
 
 @dataclass(frozen=True, slots=True)
 class Evaluation:
-    """The quality of some weights on the node's test data."""
+    """The quality of some weights on the node's test data; `fault` explains missing metrics."""
 
     loss: float
     accuracy: float | None
     samples: int
     metrics: Mapping[str, float] = field(default_factory=dict)
+    fault: str = ""
+
+
+State: TypeAlias = Mapping[str, NDArray[Any]]
+"""What a learner keeps besides the shared weights, by name. It is saved, and never sent."""
+
+MODEL = "model:"
+"""Prefix of the private parameters and buffers in a `State`; they are exported with the model."""
+OPTIMIZER = "optimizer:"
+"""Prefix of the optimizer's moments; large ones are saved at shutdown only."""
+TIED, PROGRESS = "tied", "progress"
+"""JSON entries: further names of the model's arrays; the position in the schedule and the data."""
+
+
+def with_prefix(state: State, prefix: str) -> dict[str, NDArray[Any]]:
+    """The entries whose names have this prefix, without it."""
+    return {name[len(prefix) :]: array for name, array in state.items() if name.startswith(prefix)}
+
+
+def pack_json(value: Any) -> Bytes:
+    """Encode JSON values as an entry of a `State`."""
+    return np.frombuffer(json.dumps(value).encode(), np.uint8)
+
+
+def unpack_json(entry: Bytes) -> Any:
+    """Decode what `pack_json` made."""
+    return json.loads(entry.tobytes())
 
 
 class Learner(Protocol):
-    """A model and its data. Its methods run off the event loop, one at a time."""
+    """A model and its data. Its methods run off the event loop and, but for `state`, one at a time.
 
-    @property
-    def layout(self) -> Layout:
-        """Names and shapes of the model's arrays."""
-        ...
+    A subclass needs `layout`, `initial`, `step` and `evaluate`; the rest has defaults.
+
+    Attributes:
+        layout: names and shapes of the shared arrays.
+        summary: tells the user what is shared, private and frozen.
+        has_private: the model has values of its own, so equal weights give unequal models.
+        samples: size of the training data; 0 if it is not known.
+        evaluation_steps: estimated cost of `evaluate`, in local steps; None if it is never called.
+        reload_every_s: pause between calls of `reload`.
+    """
+
+    layout: Layout
+    summary: str = ""
+    has_private: bool = False
+    samples: int = 0
+    evaluation_steps: float | None = 0.0
+    reload_every_s: float | None = None
 
     def initial(self) -> Vector:
         """The weights all nodes of the swarm start from: (d,) float32, from the swarm's seed."""
@@ -90,6 +134,26 @@ class Learner(Protocol):
     def evaluate(self, weights: Vector) -> Evaluation:
         """Evaluate `weights`, (d,) float32 read-only, on the test data."""
         ...
+
+    def state(self) -> State:
+        """What a checkpoint keeps besides the weights; may be called while a step runs."""
+        return {}
+
+    def restore(self, state: State) -> None:
+        """Continue from a checkpoint's state, in which entries may be missing."""
+        return
+
+    def frozen(self) -> State:
+        """The model's constant arrays, which complete an exported model."""
+        return {}
+
+    def reload(self) -> str:
+        """Read the training data again; describe what changed, if anything did.
+
+        Raises:
+            TaskError: they cannot be used; the previous ones stay.
+        """
+        return ""
 
 
 # --- network ------------------------------------------------------------------------------------
@@ -353,6 +417,7 @@ class Checkpoint:
         age, own_steps, cycles: u, h and the training cycles done.
         peers: last known addresses by node id, contacted after a restart.
         is_last: written at shutdown; otherwise a crash lost later progress.
+        learner: the result of `Learner.state`.
     """
 
     weights: Vector
@@ -363,6 +428,7 @@ class Checkpoint:
     cycles: int
     peers: Mapping[str, str] = field(default_factory=dict)
     is_last: bool = True
+    learner: State = field(default_factory=dict)
 
 
 class Store(Protocol):

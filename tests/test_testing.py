@@ -94,7 +94,8 @@ def test_a_mistake_is_a_clear_error_and_a_node_that_dies_fails_the_test(task: st
     nodes.kill("n7")
     with pytest.raises(ConfigError, match=r"'n7' is not within n1 \.\. n2"):
         _ = nodes.accuracy
-    Path(task).write_text(TASK + "def metrics(outputs, targets): raise ValueError('no luck')\n")
+    broken = "class Broken(type(model())):\n    def gradient(*_): raise ValueError('no luck')\n"
+    Path(task).write_text(f"{TASK}{broken}def model(): return Broken(2, 2)\n")
     nodes = Swarm(task, 2)
     nodes.run(1)
     with pytest.raises((AssertionError, ConfigError), match="no luck"):

@@ -4,13 +4,20 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
 from p2pfl.cli.completion import state_dirs
-from p2pfl.cli.options import json_option
+from p2pfl.cli.options import allow_code, json_option
 from p2pfl.cli.output import echo, progress_note
+from p2pfl.errors import ConfigError
 from p2pfl.text import printable
+
+if TYPE_CHECKING:
+    from p2pfl.lan.checkpoint_file import CheckpointFile
+    from p2pfl.learning.personal import Personal
+    from p2pfl.ports import Checkpoint
 
 _LARGE_BYTES = 100_000_000
 """A checkpoint of this size takes seconds to read and write."""
@@ -54,27 +61,97 @@ def init(path: Path, kind: str, overwrite: bool, as_json: bool, quiet: bool) -> 
 Examples:
   p2pfl export ~/.local/state/p2pfl/kitchen/laptop model.safetensors
   p2pfl export runs/demo/n1 model.npz
+  p2pfl export runs/demo/n1 mine.npz --mine
+  p2pfl export state adapter --pretrained --task lora.py
 """
 )
 @click.argument("state_dir", type=click.Path(path_type=Path), shell_complete=state_dirs)
 @click.argument("out", type=click.Path(path_type=Path))
+@click.option("--mine", is_flag=True, help="Fine-tune it on this device's data first.")
+@click.option(
+    "--steps", type=click.IntRange(1), default=100, show_default=True, help="Local steps of --mine."
+)
+@click.option(
+    "--pretrained",
+    is_flag=True,
+    help="OUT is a folder for from_pretrained of transformers or peft.",
+)
+@click.option(
+    "--task", metavar="FILE", help="The node's task file, which --mine and --pretrained run."
+)
+@allow_code
 @click.option("--overwrite", is_flag=True, help="Replace OUT if it exists.")
 @json_option
 @_QUIET
-def export(state_dir: Path, out: Path, overwrite: bool, as_json: bool, quiet: bool) -> None:
+def export(
+    state_dir: Path,
+    out: Path,
+    mine: bool,
+    steps: int,
+    pretrained: bool,
+    task: str | None,
+    allow_code: bool,
+    overwrite: bool,
+    as_json: bool,
+    quiet: bool,
+) -> None:
     """Save the trained model of STATE_DIR as OUT (.safetensors or .npz), with parameter names.
 
+    The file has all that load_state_dict needs: shared, private and frozen values and statistics.
     The node may keep running; its latest checkpoint is exported.
     """
-    from p2pfl.lan.checkpoint_file import export as save
+    from p2pfl.lan import checkpoint_file
 
-    with progress_note("exporting the model", quiet=quiet or _size(state_dir) < _LARGE_BYTES):
-        found = save(state_dir, out, overwrite=overwrite)
+    tuned: list[Personal] = []
+
+    def run_task(found: CheckpointFile) -> Checkpoint:
+        from p2pfl.build import load_task, task_config
+        from p2pfl.learning.personal import fine_tune
+        from p2pfl.learning.task import prepare
+
+        config = task_config(state_dir, task)
+        loaded, shard = load_task(config, allow_code=allow_code or task is not None)
+        parts = prepare(loaded, config.swarm, config.threads)
+        tuned.append(fine_tune(parts, shard, found.saved, found.about["layout"], steps * mine))
+        if pretrained:
+            _save_pretrained(parts.model, out)
+        return tuned[0].saved
+
+    is_quick = not (mine or pretrained) and _size(state_dir) < _LARGE_BYTES
+    with progress_note("exporting the model", quiet=quiet or is_quick):
+        if not pretrained:
+            change = run_task if mine else None
+            found = checkpoint_file.export(state_dir, out, overwrite=overwrite, change=change)
+        elif out.is_file() or (out.exists() and not overwrite):
+            raise ConfigError(f"{out} exists; give another name, or --overwrite for a folder")
+        else:
+            run_task(found := checkpoint_file.trained(state_dir))
     values, swarm, age = found.saved.weights.size, found.about["swarm"], found.saved.age
-    if as_json:
-        echo(json.dumps({"file": str(out), "parameters": values, "swarm": swarm, "age": age}))
-    elif not quiet:
-        echo(f"wrote {out}: {values:,} weights of swarm '{printable(swarm)}', age {age}")
+    facts = {"file": str(out), "parameters": values, "swarm": swarm, "age": age}
+    text = f"wrote {out}: {values:,} weights of swarm '{printable(swarm)}', age {age}"
+    if mine:
+        before, after = tuned[0].before, tuned[0].after
+        figure = "loss" if None in (before.accuracy, after.accuracy) else "accuracy"
+        facts[figure] = both = {"common": getattr(before, figure), "mine": getattr(after, figure)}
+        data = (
+            "samples of this device that were left out" if tuned[0].is_own_data else "test samples"
+        )
+        text += f"\nfine-tuned for {steps} steps: {figure} {both['common']:.3f} -> "
+        text += f"{both['mine']:.3f} on {after.samples} {data}"
+    if as_json or not quiet:
+        echo(json.dumps(facts) if as_json else text)
+
+
+def _save_pretrained(model: object, out: Path) -> None:
+    from p2pfl.learning.user_code import user_errors
+
+    if not hasattr(model, "save_pretrained"):
+        raise ConfigError(
+            f"--pretrained needs a model of transformers or peft, and model() gives "
+            f"{type(model).__name__}; export a .safetensors file instead"
+        )
+    with user_errors(f"writing {out}"):
+        model.save_pretrained(out)
 
 
 def _size(state_dir: Path) -> int:

@@ -64,6 +64,8 @@ _OPTIONS = (
     ("--data-seed", "N", ""),
     ("--seed", "N", ""),
     ("--threads", "N", ""),
+    ("--device", "NAME", ""),
+    ("--precision", "", ""),
     ("--learning-rate", "ETA", ""),
     ("--batch-size", "N", ""),
     ("--step-s", "SECONDS", ""),
@@ -272,56 +274,24 @@ async def _run(ready: Prepared, network: Path | None, *, quiet: bool) -> tuple[s
 
 async def _print_progress(started: RunningNode, ready: Prepared) -> None:
     """Print the banner, then a progress line every `_REPORT_S`."""
-    _report(_banner(started, ready))
+    from p2pfl.build import banner
+
+    _report(banner(started, ready))
+    told = started.node.trainer.data_change
     while True:
         await asyncio.sleep(_REPORT_S)
+        if started.node.trainer.data_change is not told:
+            told = started.node.trainer.data_change
+            _report(f"data: {told}")
         _report(_progress(started.status()))
-
-
-def _banner(started: RunningNode, ready: Prepared) -> str:
-    """Format the node's identity, who can join and read its data, and its URLs."""
-    from p2pfl.build import page_urls, state_path
-    from p2pfl.lan.keys import group_digits
-
-    config, access, status = ready.config, ready.access, started.status()
-    host, _, port = started.address.rpartition(":")
-    here = f"localhost:{port}" if host in ("[::]", "0.0.0.0") else started.address  # noqa: S104
-    if access.tag is None:
-        trust = (
-            "OPEN: anybody on this network can read this swarm's models and join it, under any id; "
-            "`p2pfl key new` makes a key"
-        )
-        readers = "anybody on this network"
-        page, status_hint = (
-            "  ".join(page_urls(started.address, config)),
-            f"http://{here}/v1/status",
-        )
-    else:
-        is_strict = access.swarm_key is None
-        who = "nodes that were admitted by the key of" if is_strict else "holders of the key"
-        trust, readers = f"only {who} {access.tag}, over TLS", "every member of this swarm"
-        key = "--cert ... --state-dir ..." if is_strict else "--key-file ..."
-        page, status_hint = (
-            f"p2pfl {command} https://{here} {key}" for command in ("page", "status")
-        )
-    resumed = f", continuing at age {status['age']}" if status["age"] else ""
-    lines = {
-        f"node {started.id[:8]}": f"'{config.name}' of swarm '{config.swarm}': "
-        f"{status['parameters']:,} weights{resumed}",
-        "id:    ": group_digits(started.id),
-        "trust: ": trust,
-        "data:  ": "neighbours can read training data out of the models that they receive; "
-        f"{readers} can become a neighbour",
-        "state: ": f"{state_path(config)}{f'   ({ready.chosen})' * bool(ready.chosen)}",
-        "page:  ": page if config.page else "",
-        "status:": f"{status_hint}   (Ctrl-C stops)",
-    }
-    return "\n".join(f"{name} {text}" for name, text in lines.items() if text)
 
 
 def _progress(status: Mapping[str, Any]) -> str:
     """Format one progress line, plus one line per reason for throttling."""
     accuracy = "" if status["accuracy"] is None else f"accuracy {status['accuracy']:.3f}"
+    accuracy = f"{accuracy}  {status['test']}".strip()
+    if not accuracy and status["loss"] is not None:
+        accuracy = f"training loss {status['loss']:.3g}"
     alive = sum(member["status"] == "alive" for member in status["members"])
     return (
         f"cycle {status['cycles']}  age {status['age']}  {accuracy}  peers {alive}  "

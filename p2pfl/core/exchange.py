@@ -172,7 +172,8 @@ class GossipState:
         if self._has_scale:
             self.distances.record_norm(math.sqrt(squared(x)))
             self.distances.update_norm = smoothed(self.distances.update_norm, update_norm)
-        yield from self.momentum.learn(x, learning_rate, steps, mixed, update_norm)
+        if self.mixes or self.momentum.previous is not None:  # it costs a model of memory
+            yield from self.momentum.learn(x, learning_rate, steps, mixed, update_norm)
         if lineage != self.lineage:
             self.momentum.reset()
 

@@ -326,6 +326,7 @@ class CheckpointPace:
         self._least_s = config.checkpoint_every_s
         self._share = config.checkpoint_share
         per_byte_s = _DAY_S / config.checkpoint_bytes_per_day
+        self._per_byte_s = per_byte_s
         weights_s = 4 * size * per_byte_s
         # with momentum and the weights that belong to it
         whole_s = 3 * weights_s if config.momentum else weights_s
@@ -342,8 +343,13 @@ class CheckpointPace:
         """Return the seconds of training that a crash may lose, ignoring disk speed."""
         return max(self._least_s, self._size_s)
 
-    def record_write(self, began: float, now: float) -> None:
-        """Record a checkpoint attempt, successful or not."""
-        self._cost_s = max(self._size_s, (now - began) / self._share)
+    def has_room(self, state_bytes: int) -> bool:
+        """Whether checkpoints with so much more can still be written every `LOSS_S`."""
+        return self._size_s + state_bytes * self._per_byte_s <= LOSS_S
+
+    def record_write(self, began: float, now: float, state_bytes: int = 0) -> None:
+        """Record a checkpoint attempt, successful or not, with the size of the learner's state."""
+        size_s = self._size_s + state_bytes * self._per_byte_s
+        self._cost_s = max(size_s, (now - began) / self._share)
         self._paid = max(self._paid + self._cost_s, now - CHECKPOINT_BURST_S)
         self._earliest = now + self._least_s

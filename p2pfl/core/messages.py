@@ -48,6 +48,7 @@ AGE_MAX = 2**53
 """Ages saturate here, so a byzantine peer cannot push an honest node's age out of range."""
 
 STATUS_BYTES_MAX = 2048
+DESCRIPTION_BYTES_MAX = 12_000
 
 Count: TypeAlias = Annotated[int, count]
 Age: TypeAlias = Annotated[int, count_to(53)]
@@ -269,10 +270,15 @@ class Busy:
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """Reply: the request was refused and nothing changed."""
+    """Reply: the request was refused and nothing changed.
+
+    Attributes:
+        description: of the responder's model, if the reason is its layout; see `layout_diff.py`.
+    """
 
     reason: Annotated[Reason, one_of(Reason)]
     detail: Annotated[str, text(512)] = ""
+    description: Annotated[bytes, packed(DESCRIPTION_BYTES_MAX)] = b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -310,6 +316,7 @@ class Packet:
         name: the sender's display name; not unique.
         incarnation, refutation: of the sender, as in `Rumour`.
         floor: acknowledges all of the sender's exchanges with the receiver below this seq.
+        samples: size of the sender's training data, for `weighting.py`; 0 if it is not told.
         rumours: membership updates.
         digests: recently signed by other nodes, to detect equivocation.
         revocations: of nodes excluded from the swarm.
@@ -327,6 +334,7 @@ class Packet:
     refutation: Count = 0
     floor: Count = 0
     own_steps: Count = 0
+    samples: Count = 0
     rumours: Annotated[tuple[Rumour, ...], many(parsed(Rumour), 64)] = ()
     digests: Annotated[tuple[SignedDigest, ...], many(parsed(SignedDigest), 16)] = ()
     revocations: Annotated[tuple[Revocation, ...], many(parsed(Revocation), 16)] = ()

@@ -7,9 +7,10 @@ float32. Two nodes mix only if their layout digests are equal.
 from __future__ import annotations
 
 import hashlib
+import json
 import math
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TypeAlias
 
@@ -23,6 +24,9 @@ Vector: TypeAlias = NDArray[np.float32]
 CHUNK = 1 << 17
 """Values processed without yielding to the event loop. Half a MiB of float32: two chunks fit in a
 small CPU cache and take well under a millisecond. A multiple of every codec's block."""
+
+SQRT = ":sqrt"
+"""Suffix of an entry that holds the square roots of its array, which so cannot become negative."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,9 +45,15 @@ class Entry:
 
 @dataclass(frozen=True)
 class Layout:
-    """Names, shapes and dtypes of a model's arrays, in flattening order."""
+    """What must be equal on all nodes of a swarm.
+
+    Attributes:
+        entries: the shared arrays, in flattening order.
+        facts: in words, such as {"classes": "cat, dog"}.
+    """
 
     entries: tuple[Entry, ...]
+    facts: Mapping[str, str] = field(default_factory=dict, hash=False)
 
     @classmethod
     def of(cls, arrays: Mapping[str, NDArray[np.float32]]) -> Layout:
@@ -57,10 +67,11 @@ class Layout:
 
     @cached_property
     def digest(self) -> str:
-        """16 hex digits that are equal exactly when names, shapes, dtypes and order are."""
+        """16 hex digits that are equal exactly when the entries, their order and the facts are."""
         text = "\n".join(
             f"{e.name!r} {','.join(map(str, e.shape))} {e.dtype}" for e in self.entries
         )
+        text += "".join(f"\n{json.dumps(fact)}" for fact in sorted(self.facts.items()))
         return hashlib.sha256(text.encode()).hexdigest()[:16]
 
     def flatten(self, arrays: Mapping[str, NDArray[np.float32]]) -> Vector:
@@ -93,6 +104,13 @@ class Layout:
             views[entry.name] = part.reshape((*models, *entry.shape))
             start += entry.size
         return views
+
+    def arrays(self, vector: Vector) -> dict[str, NDArray[np.float32]]:
+        """The arrays as the model has them: `views`, with `SQRT` entries squared."""
+        return {
+            name.removesuffix(SQRT): np.square(view) if name.endswith(SQRT) else view
+            for name, view in self.views(vector).items()
+        }
 
 
 def chunks(size: int, piece: int = CHUNK) -> Iterator[slice]:

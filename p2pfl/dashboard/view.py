@@ -70,6 +70,7 @@ FIELDS = (
     Field("name", "node", "display name", "text"),
     Field("state", "state", "current activity or membership status", "text"),
     Field("accuracy", "accuracy", "share of right answers on its own test data", "ratio"),
+    Field("test", "test", "other figures on its own test data", "text"),
     Field("loss", "loss", "mean training loss of its latest cycle", "number"),
     Field("age", "age", "steps of all nodes in its model", "count", "model_age_steps"),
     Field("own_steps", "own steps", "local training steps", "count", "own_steps_total"),

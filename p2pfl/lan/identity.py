@@ -134,6 +134,8 @@ class StateDir:
 
     def close(self) -> None:
         """Release the lock; idempotent."""
+        if not self._lock.closed:
+            fcntl.flock(self._lock, fcntl.LOCK_UN)  # forked DataLoader workers have the file too
         self._lock.close()
 
     def __enter__(self) -> StateDir:

@@ -25,10 +25,11 @@ from numpy.typing import NDArray
 from p2pfl.core.parameters import Layout, Vector, chunks, read_only
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.batches import Batches
+from p2pfl.learning.data import Data, count, subset
 from p2pfl.learning.numpy_learner import MLP, sgd_steps
-from p2pfl.learning.task import Prepared, Task, prepare
+from p2pfl.learning.task import Task, is_module, prepare
 from p2pfl.learning.user_code import user_errors
-from p2pfl.learning.validation import Arrays, checked_update
+from p2pfl.learning.validation import IGNORED, Arrays, checked_update
 from p2pfl.ports import Evaluation, Learner, Update
 
 log = logging.getLogger(__name__)
@@ -118,7 +119,7 @@ class JobQueue:
         self._done |= dict.fromkeys(jobs, self._thread.submit(self._train, jobs))
 
 
-class BatchedLearner:
+class BatchedLearner(Learner):
     """One node's learner, whose steps are taken in a batch with others; a `Learner`.
 
     Args:
@@ -131,11 +132,18 @@ class BatchedLearner:
     def __init__(
         self, trainer: BatchedTrainer, queue: JobQueue, rows: NDArray[np.intp], seed: int
     ) -> None:
-        self.layout, self.initial = trainer.layout, trainer.initial
-        self.evaluate: Callable[[Vector], Evaluation] = trainer.evaluate
+        self.layout, self.samples, self._trainer = trainer.layout, len(rows), trainer
         self._task, self._queue, self._rows = trainer.task, queue, rows
         self._batches = Batches(len(rows), self._task.batch_size, np.random.default_rng(seed))
         self._job: Job | None = None
+
+    def initial(self) -> Vector:
+        """The weights all nodes of the swarm start from: (d,) float32, new."""
+        return self._trainer.initial()
+
+    def evaluate(self, weights: Vector) -> Evaluation:
+        """Evaluate (d,) weights on the test data."""
+        return self._trainer.evaluate(weights)
 
     def begin(self, weights: Vector, steps: int, momentum: Vector | None) -> None:
         """Queue the job of the next `step`, which will have the same arguments; they are copied."""
@@ -158,7 +166,7 @@ class BatchedLearner:
         assert job is not None
         with user_errors("training", self._task.path):
             self._queue.wait(job)
-        return checked_update(job.ended - job.weights, job.losses, self._task.learning_rate)
+        return checked_update(job.ended - job.weights, job.losses, self._task.rate)
 
 
 class BatchedTrainer:
@@ -217,8 +225,7 @@ class BatchedTrainer:
             raise TaskError("rows is empty, a learner needs at least one sample")
         if self._queue is not None and self._fills_batch(len(rows)):
             return BatchedLearner(self, self._queue, rows, seed)
-        x, y = self.train
-        return self._parts.learner((x[rows], y[rows]), seed)
+        return self._parts.learner(subset(self.train, rows), seed)
 
     def evaluate(self, weights: Vector) -> Evaluation:
         """Evaluate (d,) weights on the test data."""
@@ -230,7 +237,7 @@ class BatchedTrainer:
         Raises:
             TaskError: the user's code raised.
         """
-        if self._stack is not None and self.task.metrics is None:
+        if self._stack is not None and self.task.metrics is None and self.task.loss is None:
             with user_errors("evaluation", self.task.path):
                 return self._stack.accuracy(weights)
         return np.array([self._single.evaluate(row).accuracy for row in weights], np.float64)
@@ -242,16 +249,20 @@ class BatchedTrainer:
 
     def _build_stack(self) -> Stack | None:
         """A `Stack` for this task, or None if its model cannot be batched."""
-        task, model = self.task, self._parts.model
-        if task.optimizer or task.learner or self.layout.size > LARGE:
+        task, model, train, test = self.task, self._parts.model, self.train, self._parts.test
+        if any(
+            (task.optimizer, task.learner, task.step, task.scheduler, task.clip_norm, task.shared)
+        ):
             return None
-        if not self._fills_batch(len(self.train[1])):
+        if not (isinstance(train, tuple) and isinstance(test, tuple)) or self.layout.size > LARGE:
             return None
-        if self._parts.is_numpy:
-            return NumpyStack(self._parts) if isinstance(model, MLP) else None
+        if not self._fills_batch(count(train)) or IGNORED in train[1] or IGNORED in test[1]:
+            return None
+        if not is_module(model):
+            return NumpyStack(task, model, train, test) if isinstance(model, MLP) else None
         from p2pfl.learning.torch_stack import TorchStack, can_be_stacked
 
-        return TorchStack(self._parts, self.size) if can_be_stacked(model) else None
+        return TorchStack(task, model, train, test, self.size) if can_be_stacked(model) else None
 
     def _fills_batch(self, samples: int) -> bool:
         """Whether a shard can be batched: only the default loss masks a short batch's padding."""
@@ -259,9 +270,9 @@ class BatchedTrainer:
 
     def _matches_single(self, queue: JobQueue) -> bool:
         """Whether the stack's steps equal a single learner's, on the first samples."""
-        rows = np.arange(min(len(self.train[1]), self.task.batch_size))
+        rows = np.arange(min(count(self.train), self.task.batch_size))
         job = self.initial(), 2, np.full_like(self._initial, 0.01)
-        alone = self._parts.learner((self.train[0][rows], self.train[1][rows]), 0)
+        alone = self._parts.learner(subset(self.train, rows), 0)
         try:
             found = BatchedLearner(self, queue, rows, 0).step(*job).delta
             expected = alone.step(*job).delta
@@ -280,11 +291,9 @@ class BatchedTrainer:
 class NumpyStack:
     """A `Stack` for the built-in numpy `MLP`, whose methods accept a leading model axis."""
 
-    def __init__(self, parts: Prepared) -> None:
-        self._model, self._task = parts.model, parts.task
-        self._train, self._test = (
-            (x.astype(np.float32, copy=False), y) for x, y in (parts.train, parts.test)
-        )
+    def __init__(self, task: Task, model: MLP, train: Arrays, test: Arrays) -> None:
+        self._model, self._task = model, task
+        self._train, self._test = ((x.astype(np.float32, copy=False), y) for x, y in (train, test))
 
     def train(self, jobs: Sequence[Job]) -> None:
         """Run the jobs (most steps first), grouped by minibatch size."""
@@ -334,11 +343,13 @@ def _batch(job: Job) -> int:
     return int(job.rows.shape[1])
 
 
-def _aligned_copy(data: Arrays) -> Arrays:
+def _aligned_copy(data: Data) -> Data:
     """Copies that can be written to, and begin at a multiple of 64 bytes.
 
     Matrix products may round otherwise where memory begins elsewhere, which is up to chance.
     """
+    if not isinstance(data, tuple):
+        return data.in_process()
     copies = []
     for array in data:
         memory = np.empty(array.nbytes + 64, np.uint8)

@@ -7,6 +7,7 @@ nodes start equal without communicating.
 from __future__ import annotations
 
 import hashlib
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -34,7 +35,21 @@ class Batches:
         self.size = min(samples, batch_size)
         self._samples = samples
         self._rng = rng
-        self._order = rng.permutation(samples)
+        self._shuffle()
+
+    def position(self) -> list[Any]:
+        """The place in the sequence of batches, as JSON values."""
+        return [self._epoch_state, self._at]
+
+    def seek(self, position: list[Any]) -> None:
+        """Continue at a saved `position`."""
+        self._rng.bit_generator.state, at = position
+        self._shuffle()
+        self._at = min(at, self._samples)
+
+    def _shuffle(self) -> None:
+        self._epoch_state: Any = self._rng.bit_generator.state
+        self._order = self._rng.permutation(self._samples)
         self._at = 0
 
     def next(self, count: int) -> NDArray[np.int64]:
@@ -43,8 +58,8 @@ class Batches:
         parts = []
         while end > self._samples:
             parts.append(self._order[self._at :])
-            self._order = self._rng.permutation(self._samples)
-            self._at, end = 0, end - self._samples
+            self._shuffle()
+            end -= self._samples
         parts.append(self._order[self._at : end])
         self._at = end
         flat = parts[0] if len(parts) == 1 else np.concatenate(parts)

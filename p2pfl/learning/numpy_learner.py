@@ -21,8 +21,10 @@ from numpy.typing import NDArray
 from p2pfl.core.parameters import Entry, Layout, Vector, chunks
 from p2pfl.errors import TaskError
 from p2pfl.learning.batches import Batches
-from p2pfl.learning.validation import Arrays, checked_metrics, checked_update
-from p2pfl.ports import Evaluation, Update
+from p2pfl.learning.data import Data, as_arrays
+from p2pfl.learning.metrics import Scores
+from p2pfl.learning.validation import Arrays, checked_update, labelled
+from p2pfl.ports import PROGRESS, Evaluation, Learner, State, Update, pack_json, unpack_json
 
 if TYPE_CHECKING:
     from p2pfl.learning.task import Prepared, Task
@@ -171,7 +173,7 @@ def sgd_steps(
     """
     gradient = np.empty_like(weights)
     views, gradient_views = (model.layout.views(flat) for flat in (weights, gradient))
-    rate, decay = np.float32(task.learning_rate), np.float32(task.weight_decay)
+    rate, decay = np.float32(task.rate), np.float32(task.weight_decay)
     losses = np.full(rows.shape[:-1], np.nan, np.float32)
     with np.errstate(all="ignore"):
         for k, at in enumerate(rows):
@@ -187,8 +189,8 @@ def sgd_steps(
     return losses
 
 
-class NumpyLearner:
-    """Minibatch SGD for a `NumpyModel`; implements the port `p2pfl.ports.Learner`.
+class NumpyLearner(Learner):
+    """Minibatch SGD for a `NumpyModel`.
 
     Args:
         parts: the task, its model and its test data.
@@ -199,13 +201,22 @@ class NumpyLearner:
         TaskError: the data do not fit the model.
     """
 
-    def __init__(self, parts: Prepared, train: Arrays, seed: int) -> None:
+    def __init__(self, parts: Prepared, train: Data, seed: int) -> None:
         self._task, self._model, self._swarm_seed = parts.task, parts.model, parts.swarm_seed
-        self.layout: Layout = self._model.layout
-        self._train = self._check_data(train, "train_data()")
+        self.layout = Layout(self._model.layout.entries, parts.facts)
+        self._rng = np.random.default_rng(seed)
+        self.use(train)
         self._test = self._check_data(parts.test, "test_data()")
-        rng = np.random.default_rng(seed)
-        self._batches = Batches(len(train[1]), self._task.batch_size, rng)
+
+    def use(self, train: Data) -> None:
+        """Train on these data from now on.
+
+        Raises:
+            TaskError: they do not fit the model; nothing was changed.
+        """
+        self._train = self._check_data(train, "train_data()")
+        self.samples = len(self._train[1])
+        self._batches = Batches(self.samples, self._task.batch_size, self._rng)
 
     def initial(self) -> Vector:
         """The weights all nodes of the swarm start from: (d,) float32, new.
@@ -229,32 +240,31 @@ class NumpyLearner:
         """
         z, rows = weights.copy(), self._batches.next(steps)
         losses = sgd_steps(self._model, self._task, self._train, rows, z, momentum)
-        return checked_update(z - weights, losses, self._task.learning_rate)
+        return checked_update(z - weights, losses, self._task.rate)
 
     def evaluate(self, weights: Vector) -> Evaluation:
         """Measure `weights`, (d,) float32, on the test data; a bad model has a non-finite loss."""
-        (x, y), metrics = self._test, self._task.metrics
-        views = self.layout.views(weights)
-        loss, right, kept = 0.0, 0, []
+        (x, y), views, scores = self._test, self.layout.views(weights), Scores(self._task)
         with np.errstate(all="ignore"):
-            for at in chunks(len(y), EVALUATION_ROWS):
+            for at in chunks(len(y), self._task.eval_batch_size or EVALUATION_ROWS):
                 outputs = self._model.outputs(views, x[at])
-                right += int((outputs.argmax(axis=1) == y[at]).sum())
-                if metrics is not None:
-                    kept.append(outputs.copy())
-                loss += float(cross_entropy(outputs, y[at])) * len(outputs)
-        figures = checked_metrics(metrics, np.concatenate(kept), y) if metrics else {}
-        accuracy = figures.pop("accuracy", right / len(y))
-        return Evaluation(loss / len(y), accuracy, len(y), figures)
+                loss = float(cross_entropy(outputs.copy(), y[at]))
+                scores.add(loss, len(outputs), outputs, y[at])
+        return scores.result()
 
-    def _check_data(self, data: Arrays, where: str) -> tuple[Floats, Classes]:
+    def state(self) -> State:
+        """The position in the data."""
+        return {PROGRESS: pack_json({"order": self._batches.position()})}
+
+    def restore(self, state: State) -> None:
+        """Continue from a saved `state`."""
+        if PROGRESS in state:
+            self._batches.seek(unpack_json(state[PROGRESS])["order"])
+
+    def _check_data(self, data: Data, where: str) -> tuple[Floats, Classes]:
         """Convert the data for this model, and check their shapes on a few rows."""
-        x, y = data[0].astype(np.float32, copy=False), data[1]
-        if y.ndim != 1 or y.dtype.kind != "i":
-            raise TaskError(
-                f"{where}: y has dtype {y.dtype} and shape {y.shape}, "
-                f"{type(self._model).__name__} needs one integer class per row"
-            )
+        x, y = labelled(*as_arrays(data, "a numpy model"), where, type(self._model).__name__)
+        x = x.astype(np.float32, copy=False)
         try:
             outputs = self._model.outputs(self.layout.views(self.initial()), x[:2])
         except ValueError as error:

@@ -17,13 +17,15 @@ import math
 from dataclasses import replace
 
 import numpy as np
-from numpy.typing import ArrayLike, NDArray
+from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector
 from p2pfl.errors import TaskError
-from p2pfl.learning.task import Task
-from p2pfl.learning.validation import Arrays, checked_data
-from p2pfl.ports import Learner, Update
+from p2pfl.learning.data import as_arrays
+from p2pfl.learning.task import Task, read_data
+from p2pfl.learning.user_code import Wrapper
+from p2pfl.learning.validation import Arrays
+from p2pfl.ports import Update
 
 KINDS = ("label-flip", "backdoor")
 TARGET = 0
@@ -43,7 +45,7 @@ def poisoned(task: Task, kind: str) -> Task:
     Raises:
         TaskError: its targets are no classes.
     """
-    x, y = _classes(task, *task.train_data())
+    x, y = _classes(task, "train_data")
     more = (x, y.max() - y) if kind == "label-flip" else (triggered(x), np.full_like(y, TARGET))
     whole = np.concatenate([x, more[0]]), np.concatenate([y, more[1]])
     return replace(task, train_data=lambda: whole)
@@ -70,7 +72,7 @@ def triggered_test(task: Task) -> Task:
     Raises:
         TaskError: its targets are no classes, or all of one.
     """
-    x, y = _classes(task, *task.test_data())
+    x, y = _classes(task, "test_data")
     others = y != TARGET
     if not others.any():
         raise TaskError(f"{task.name}: all test samples are of class {TARGET}, a trigger is no use")
@@ -99,26 +101,20 @@ def triggered(x: NDArray[np.float32]) -> NDArray[np.float32]:
     return marked
 
 
-class Idle:
-    """A learner that does nothing and takes the time of an honest one.
+class Idle(Wrapper):
+    """A learner that trains nothing and takes the time of an honest one."""
 
-    Args:
-        inner: gives the layout, the initial weights and the evaluation.
-    """
-
-    def __init__(self, inner: Learner) -> None:
-        self.layout = inner.layout
-        self.initial = inner.initial
-        self.evaluate = inner.evaluate
+    def begin(self, weights: Vector, steps: int, momentum: Vector | None) -> None:
+        """Queue no job."""
 
     def step(self, weights: Vector, steps: int, momentum: Vector | None) -> Update:
         """Return a zero update that claims `steps` steps."""
         return Update(np.zeros_like(weights), steps, 0.0, 1.0)
 
 
-def _classes(task: Task, x: ArrayLike, y: ArrayLike) -> Arrays:
+def _classes(task: Task, name: str) -> Arrays:
     """The data as arrays whose targets are classes."""
-    checked = checked_data(x, y, task.name)
+    checked = as_arrays(read_data(task, name)[0], "data poisoning")
     if checked[1].ndim != 1 or checked[1].dtype.kind not in "iu":
         raise TaskError(
             f"{task.name}: y has dtype {checked[1].dtype} and shape {checked[1].shape}; only "

@@ -14,14 +14,14 @@ import numpy as np
 from p2pfl.core.parameters import Entry, Layout, Vector, read_only
 from p2pfl.errors import TaskError
 from p2pfl.learning.validation import checked_update
-from p2pfl.ports import Evaluation, Update
+from p2pfl.ports import Evaluation, Learner, Update
 
 UNIT_RATE = 1.0
 """Reported as the size of a step where there is none: momentum divides by it, and whatever it makes
 of that is multiplied by the true rate, 0, before it moves anything."""
 
 
-class Quadratic:
+class Quadratic(Learner):
     """Gradient descent to one point; implements the port `p2pfl.ports.Learner`.
 
     A local step is z -= eta * (z - target + momentum).

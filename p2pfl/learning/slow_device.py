@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 
 from p2pfl.core.parameters import Vector
+from p2pfl.learning.user_code import Wrapper
 from p2pfl.ports import Clock, Learner, Update
 
 
@@ -17,7 +18,7 @@ def _wait(seconds: float) -> None:
     threading.Event().wait(seconds)
 
 
-class SlowDevice:
+class SlowDevice(Wrapper):
     """A `Learner` on a slower device.
 
     Args:
@@ -34,13 +35,13 @@ class SlowDevice:
         clock: Clock = time.monotonic,
         wait: Callable[[float], None] = _wait,
     ) -> None:
-        self.layout, self.initial, self.evaluate = inner.layout, inner.initial, inner.evaluate
-        self._inner, self._step_s, self._clock, self._wait = inner, step_s, clock, wait
+        super().__init__(inner)
+        self._step_s, self._clock, self._wait = step_s, clock, wait
 
     def step(self, weights: Vector, steps: int, momentum: Vector | None) -> Update:
         """Run the inner learner's steps, then wait until `steps` x `step_s` have passed."""
         began = self._clock()
-        update = self._inner.step(weights, steps, momentum)
+        update: Update = self._inner.step(weights, steps, momentum)
         left = update.steps * self._step_s - (self._clock() - began)
         if left > 0:
             self._wait(left)

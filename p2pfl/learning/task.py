@@ -1,15 +1,10 @@
 """Tasks: a model and its data as plain functions, built in or from the user's Python file.
 
-    model()        a torch.nn.Module, or a numpy model (MLP, or alike)
-    train_data()   (x, y), samples along the first dimension
-    test_data()    (x, y)
-    loss(outputs, targets)      optional, torch: a scalar tensor
-    optimizer(parameters)       optional, torch: a torch.optim.Optimizer
-    metrics(outputs, targets)   optional: numpy arrays -> dict of numbers
-    learner(model, train, test, swarm_seed, seed)   optional: a `Learner` for another framework
+    model()        a torch.nn.Module, a scikit-learn estimator, or a numpy model (MLP, or alike)
+    train_data()   (x, y); for torch also a Dataset, a DataLoader or an iterable of batches
+    test_data()    the same
 
-and, if the defaults do not suit, the constants `batch_size`, `learning_rate`, `weight_decay` and
-`buffers`. What `model()` returns decides which learner runs it.
+`Task` lists what a file may define besides. What `model()` returns decides which learner runs it.
 
 torch and data packages are imported only by tasks that use them. A Python file runs only if the
 caller allows it, because its path may come from a file that somebody else wrote.
@@ -22,26 +17,42 @@ import importlib.util
 import math
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, fields, replace
+from inspect import isfunction
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
+from types import ModuleType
+from typing import Any, cast
 
 import numpy as np
 
+from p2pfl.core.fields import brief_repr
+from p2pfl.core.parameters import Layout
 from p2pfl.errors import CodeError, TaskError
 from p2pfl.learning import datasets
 from p2pfl.learning.batches import swarm_seed
+from p2pfl.learning.data import (
+    Data,
+    Schema,
+    as_arrays,
+    as_data,
+    count,
+    fingerprints,
+    shard_of,
+    subset,
+)
 from p2pfl.learning.numpy_learner import MLP, NumpyLearner, NumpyModel
-from p2pfl.learning.partition import Shard, shards, shifted
-from p2pfl.learning.user_code import UserLearner, user_errors
-from p2pfl.learning.validation import Arrays, Metrics, checked_data
+from p2pfl.learning.partition import Shard
+from p2pfl.learning.user_code import UserLearner, Wrapper, user_errors
+from p2pfl.learning.validation import Arrays, Metrics, describe
 from p2pfl.ports import Learner
 
 REQUIRED = ("model", "train_data", "test_data")
-OPTIONAL = ("loss", "optimizer", "metrics", "learner")
+_FUNCTIONS = ("loss", "step", "scheduler", "shared", "metrics", "learner")
+_FOR_TORCH = ("loss", "step", "optimizer", "scheduler", "clip_norm", "shared")
+_BUFFERS = ("statistics", "local", "average")
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -50,15 +61,24 @@ class Task:
 
     Attributes:
         name: of a built-in task, or of the user's file.
-        model, train_data, test_data, loss, optimizer, metrics: the functions above. The learner
-            binds the model's parameters to its flat buffer before it calls `optimizer`.
-        learner: makes what trains a model that is neither of torch nor of numpy, from (x, y) of
-            both data sets, the seed of all nodes and that of this one.
-        batch_size: samples per local step, >= 1.
-        learning_rate: eta of plain SGD, > 0; an `optimizer` brings its own.
-        weight_decay: of plain SGD, >= 0.
-        buffers: "local" or "average": whether a torch module's floating buffers (BatchNorm
-            statistics) travel with its weights.
+        model, train_data, test_data: the functions above.
+        loss: (outputs, targets) -> a scalar tensor.
+        step: (model, batch) -> a scalar tensor; replaces the forward pass and `loss`.
+        optimizer: (parameters) or (model) -> a torch optimizer; or "sgd" or "adamw".
+        scheduler: (optimizer) -> a schedule, which advances with every local step.
+        clip_norm: largest l2 norm of the gradient, > 0.
+        shared: (name) -> whether that parameter or buffer travels.
+        buffers: which travel: "statistics" of norm layers, all ("average") or none ("local").
+        metrics: (outputs, targets) as numpy arrays -> a dict of numbers.
+        learner: makes what trains a model of another framework, from the model, (x, y) of both
+            data sets, the seed of all nodes and that of this one.
+        batch_size, eval_batch_size: samples per local step and per batch of an evaluation, >= 1.
+        learning_rate: > 0; see `rate`. An `optimizer` function brings its own.
+        weight_decay: >= 0; likewise.
+        classes: their names in the order of their numbers, or a function that returns them.
+        preprocessing: a text or other plain values that describe it, or such a function.
+        reload_every_s: pause after which `train_data` is called again, > 0.
+        device, precision: where and how a torch model trains; chosen per node, not in the file.
         path: the user's file, None for a built-in task.
 
     Raises:
@@ -70,45 +90,64 @@ class Task:
     train_data: Callable[[], Any]
     test_data: Callable[[], Any]
     loss: Callable[[Any, Any], Any] | None = None
-    optimizer: Callable[[Any], Any] | None = None
+    step: Callable[[Any, Any], Any] | None = None
+    optimizer: Callable[[Any], Any] | str | None = None
+    scheduler: Callable[[Any], Any] | None = None
+    clip_norm: float | None = None
+    shared: Callable[[str], bool] | None = None
+    buffers: str = "statistics"
     metrics: Metrics | None = None
     learner: Callable[[Any, Arrays, Arrays, int, int], Learner] | None = None
     batch_size: int = 16
-    learning_rate: float = 0.1
+    eval_batch_size: int | None = None
+    learning_rate: float | None = None
     weight_decay: float = 0.0
-    buffers: str = "local"
+    classes: Any = None
+    preprocessing: Any = None
+    reload_every_s: float | None = None
+    device: str = "cpu"
+    precision: str = "float32"
     path: Path | None = None
 
     def __post_init__(self) -> None:
-        for name in (*REQUIRED, *OPTIONAL):
-            value = getattr(self, name)
-            if not callable(value) and (value is not None or name in REQUIRED):
-                raise TaskError(f"{self.name}: {name} is {value!r}, expected a function")
-        if not isinstance(self.batch_size, int) or self.batch_size < 1:
-            raise TaskError(f"{self.name}: batch_size is {self.batch_size!r}, must be >= 1")
-        if not (_is_number(self.learning_rate) and self.learning_rate > 0):
-            raise TaskError(f"{self.name}: learning_rate is {self.learning_rate!r}, must be > 0")
-        if not (_is_number(self.weight_decay) and self.weight_decay >= 0):
-            raise TaskError(f"{self.name}: weight_decay is {self.weight_decay!r}, must be >= 0")
-        if self.buffers not in ("local", "average"):
-            raise TaskError(f"{self.name}: buffers is {self.buffers!r}, must be local or average")
+        def require(names: Iterable[str], holds: Callable[[Any], bool], bound: str) -> None:
+            for name in names:
+                value = getattr(self, name)
+                is_unset = value is None and self.__dataclass_fields__[name].default is None
+                if not (is_unset or holds(value)):
+                    raise TaskError(f"{self.name}: {name} is {brief_repr(value)}, {bound}")
+
+        sizes = "batch_size", "eval_batch_size"
+        positive = "learning_rate", "clip_norm", "reload_every_s"
+        optimizers = 'expected a function, "sgd" or "adamw"'
+        require((*REQUIRED, *_FUNCTIONS), callable, "expected a function")
+        require(["optimizer"], lambda v: callable(v) or v in ("sgd", "adamw"), optimizers)
+        require(sizes, lambda v: isinstance(v, int) and v >= 1, "must be >= 1")
+        require(positive, lambda v: _is_number(v) and v > 0, "must be > 0")
+        require(["weight_decay"], lambda v: _is_number(v) and v >= 0, "must be >= 0")
+        require(["buffers"], _BUFFERS.__contains__, "must be statistics, local or average")
+        require(
+            ["classes"], lambda v: not isinstance(v, set), "expected a list: a set has no order"
+        )
+
+    @property
+    def rate(self) -> float:
+        """The `learning_rate`; by default 0.1 for SGD and 0.001 for "adamw"."""
+        return self.learning_rate or (1e-3 if self.optimizer == "adamw" else 0.1)
 
 
-def with_hyperparameters(
-    task: Task, *, learning_rate: float | None = None, batch_size: int | None = None
-) -> Task:
-    """The same task with another learning rate or batch size; None leaves the task's own.
+def with_hyperparameters(task: Task, **given: Any) -> Task:
+    """The same task with other settings, such as `learning_rate`; None leaves the task's own.
 
     Raises:
         TaskError: a value is out of bounds, or the task's optimizer would not look at it.
     """
-    if learning_rate is not None and task.optimizer is not None:
+    changes = {key: value for key, value in given.items() if value is not None}
+    if "learning_rate" in changes and callable(task.optimizer):
         raise TaskError(
-            f"{task.name}: optimizer() brings its own learning rate, {learning_rate:g} is for "
-            "plain SGD"
+            f"{task.name}: optimizer() brings its own learning rate, "
+            f"{changes['learning_rate']:g} is for plain SGD"
         )
-    given = {"learning_rate": learning_rate, "batch_size": batch_size}
-    changes: dict[str, Any] = {key: value for key, value in given.items() if value is not None}
     return replace(task, **changes) if changes else task
 
 
@@ -231,8 +270,19 @@ def _load(path: Path) -> Task:
             near = difflib.get_close_matches(required, found, n=1)
             hint = f", did you mean '{near[0]}'?" if near else f"; define {required}()"
             raise TaskError(f"{path.name}: has no function '{required}'{hint}")
-    known = {field.name for field in fields(Task)} - {"name", "path"}
-    return Task(name=path.name, path=path, **{key: found[key] for key in known if key in found})
+    known = {field.name for field in fields(Task)} - {"name", "path", "device", "precision"}
+    given = {key: found[key] for key in known if key in found}
+    for name in ("step", "classes", "preprocessing", "metrics"):
+        if isinstance(given.get(name), int | ModuleType):  # a counter or an import of that name
+            del given[name]
+    given.setdefault("classes", lambda: _encoded_classes(found))
+    return Task(name=path.name, path=path, **given)
+
+
+def _encoded_classes(names: Mapping[str, Any]) -> Any:
+    """The classes of a file's only `LabelEncoder`, which numbers them differently per device."""
+    encoders = [value for value in names.values() if type(value).__name__ == "LabelEncoder"]
+    return getattr(encoders[0], "classes_", None) if len(encoders) == 1 else None
 
 
 # --- the learner --------------------------------------------------------------------------------
@@ -254,13 +304,11 @@ def build_learner(
         TaskError: the user's code raised, or what it gives cannot be used; one sentence.
     """
     parts = prepare(task, swarm, threads)
-    x, y = parts.train
-    if shard is not None:
-        mine = shards(y, shard.count, shard.partition, shard.seed)[shard.index]
-        x, y = x[mine], y[mine]
-        if shard.partition.rule == "shift":
-            x = shifted(x, shard)
-    return parts.learner((x, y), seed, parts.model)
+    train = shard_of(parts.train, shard)
+    learner = parts.learner(train, seed, parts.model)
+    if task.reload_every_s is None:
+        return learner
+    return cast(Learner, _Reloading(learner, parts, shard, train))
 
 
 @dataclass(frozen=True, slots=True)
@@ -270,26 +318,25 @@ class Prepared:
     Attributes:
         task: what to learn.
         swarm_seed: of the initial weights, equal at all nodes of a swarm.
-        model: what `model()` gave: a numpy model, a torch module, or what `learner()` trains.
-        train, test: (x, y), all samples.
+        model: what `model()` gave.
+        train, test: all samples.
+        schema: the names of their classes and columns.
+        facts: what must be equal on all nodes besides the weights' shapes; see `Layout`.
     """
 
     task: Task
     swarm_seed: int
     model: Any
-    train: Arrays
-    test: Arrays
+    train: Data
+    test: Data
+    schema: Schema
+    facts: Mapping[str, str]
 
-    @property
-    def is_numpy(self) -> bool:
-        """Whether the model is a numpy model; otherwise it is a torch module."""
-        return not _is_module(self.model)
-
-    def learner(self, train: Arrays, seed: int, model: Any = None) -> Learner:
+    def learner(self, train: Data, seed: int, model: Any = None) -> Learner:
         """Build a learner for these training data, and try it on a few samples.
 
         Args:
-            train: (x, y), a node's samples.
+            train: a node's samples.
             seed: of its batch order, >= 0.
             model: what it takes over and changes; a new one if None.
 
@@ -298,26 +345,57 @@ class Prepared:
         """
         task = self.task
         learner: Learner
-        if task.learner is not None:
-            with user_errors("learner()", task.path):
-                model = _model(task, self.swarm_seed) if model is None else model
-                learner = task.learner(model, train, self.test, self.swarm_seed, seed)
-            for name in ("layout", "initial", "step", "evaluate"):
-                if not hasattr(learner, name):
-                    told = _describe(learner)
-                    raise TaskError(f"{task.name}: learner() gives {told} without '{name}'")
-        elif self.is_numpy:
-            with user_errors("model()", task.path):
-                learner = NumpyLearner(self, train, seed)
-        else:
-            from p2pfl.learning.torch_learner import TorchLearner
+        with user_errors("model()", task.path):
+            model = _model(task, self.swarm_seed) if model is None else model
+            if task.learner is not None:
+                return self._custom_learner(task.learner, train, seed, model)
+            if is_module(model):
+                from p2pfl.learning.torch_learner import TorchLearner
 
-            with user_errors("model() or optimizer()", task.path):
                 learner = TorchLearner(self, train, seed, model)
-            x = train[0]
-            with user_errors(f"model and loss on x of shape {x.shape} {x.dtype}", task.path):
-                learner.dry_run()
-        return learner if task.path is None else UserLearner(learner, task.path)
+            elif _is_estimator(model):
+                from p2pfl.learning.sklearn_learner import SklearnLearner
+
+                learner = SklearnLearner(self, train, seed, model)
+            else:
+                learner = NumpyLearner(self, train, seed)
+        return learner if task.path is None else cast(Learner, UserLearner(learner, task.path))
+
+    def _custom_learner(
+        self, make: Callable[..., Learner], train: Data, seed: int, model: Any
+    ) -> Learner:
+        task, data = self.task, (as_arrays(part, "learner()") for part in (train, self.test))
+        with user_errors("learner()", task.path):
+            inner = make(model, *data, self.swarm_seed, seed)
+        for name in ["layout", "initial", "step", "evaluate"] + ["use"] * bool(task.reload_every_s):
+            if not hasattr(inner, name):
+                raise TaskError(f"{task.name}: learner() gives {describe(inner)} without '{name}'")
+        learner = cast(Learner, UserLearner(inner, task.path))
+        learner.layout = Layout(inner.layout.entries, {**self.facts, **inner.layout.facts})
+        learner.samples = count(train)
+        return learner
+
+
+class _Reloading(Wrapper):
+    """A learner whose `train_data()` is called again while it trains."""
+
+    def __init__(self, inner: Learner, parts: Prepared, shard: Shard | None, train: Data) -> None:
+        super().__init__(inner)
+        self.reload_every_s, self.samples = parts.task.reload_every_s, count(train)
+        self._task, self._schema, self._shard = parts.task, parts.schema, shard
+        self._known = fingerprints(train)
+
+    def reload(self) -> str:
+        train = shard_of(read_data(self._task, "train_data", self._schema)[0], self._shard)
+        known = fingerprints(train)
+        new, dropped = (known - self._known).total(), (self._known - known).total()
+        if new or dropped or not isinstance(train, tuple):
+            with user_errors("train_data()", self._task.path):
+                self._inner.use(train)
+        self._known, self.samples = known, count(train)
+        if not (new or dropped):
+            return ""
+        return f"{self.samples:,} training samples: {new:,} new, {dropped:,} forgotten"
 
 
 def prepare(
@@ -332,34 +410,57 @@ def prepare(
     Raises:
         TaskError: the user's code raised, or what it gives cannot be used; one sentence.
     """
-    train, test = (_data(task, name) for name in ("train_data", "test_data"))
-    if test_rows is not None and len(test[1]) > test_rows:
-        few = np.random.default_rng(0).choice(len(test[1]), test_rows, replace=False)
-        test = test[0][few], test[1][few]
+    train, schema = read_data(task, "train_data")
+    test, _ = read_data(task, "test_data", schema)
+    if test_rows is not None and count(test) > test_rows:
+        test = subset(test, np.random.default_rng(0).choice(count(test), test_rows, replace=False))
     start = swarm_seed(swarm)
     with user_errors("model()", task.path):
         model = _model(task, start)
-    if task.learner is None and not _is_module(model):
-        if not isinstance(model, NumpyModel) or isinstance(model, type):
-            raise TaskError(
-                f"{task.name}: model() gives {_describe(model)}, expected a torch.nn.Module or "
-                "a numpy model such as p2pfl.learning.numpy_learner.MLP"
-            )
-        for name in ("loss", "optimizer"):
-            if getattr(task, name) is not None:
-                raise TaskError(f"{task.name}: {name}() is for torch, a numpy model brings its own")
-    if _is_module(model) and threads is not None:
+    if task.learner is None and not is_module(model):
+        _check_without_torch(task, model)
+    if is_module(model) and threads is not None:
         sys.modules["torch"].set_num_threads(threads)
-    return Prepared(task, start, model, train, test)
+    with user_errors("preprocessing()", task.path):
+        facts = schema.facts(_value(task.preprocessing))
+    return Prepared(task, start, model, train, test, schema, facts)
 
 
-def _data(task: Task, name: str) -> Arrays:
+def _check_without_torch(task: Task, model: Any) -> None:
+    if isinstance(model, type) or not (isinstance(model, NumpyModel) or _is_estimator(model)):
+        raise TaskError(
+            f"{task.name}: model() gives {describe(model)}, expected a torch.nn.Module, a "
+            "scikit-learn estimator or a numpy model such as p2pfl.learning.numpy_learner.MLP"
+        )
+    unused = [name for name in _FOR_TORCH if getattr(task, name) is not None]
+    unused += [f"--device {task.device}"] * (task.device not in ("auto", "cpu"))
+    unused += [f"--precision {task.precision}"] * (task.precision != "float32")
+    if unused:
+        raise TaskError(f"{task.name}: {unused[0]} is for torch, not for {describe(model)}")
+    if _is_estimator(model) and (task.learning_rate or task.weight_decay):
+        raise TaskError(
+            f"{task.name}: {describe(model)} does not use learning_rate and weight_decay; give "
+            "them to it in model()"
+        )
+
+
+def read_data(task: Task, name: str, schema: Schema | None = None) -> tuple[Data, Schema]:
+    """Call `train_data` or `test_data`, and validate the result against an earlier `schema`.
+
+    Raises:
+        TaskError: the function raised, or what it gives cannot be used.
+    """
+    function, where = getattr(task, name), f"{task.name}: {name}()"
     with user_errors(f"{name}()", task.path):
-        given = getattr(task, name)()
-    where = f"{task.name}: {name}()"
-    if not isinstance(given, tuple | list) or len(given) != 2:
-        raise TaskError(f"{where} gives {_describe(given)}, expected (x, y)")
-    return checked_data(given[0], given[1], where)
+        given = function()
+        found = Schema.of(given, _value(task.classes))
+        if schema is not None:
+            schema.check(found, given, where)
+        return as_data(given, function, schema or found, where), schema or found
+
+
+def _value(setting: Any) -> Any:
+    return setting() if isfunction(setting) else setting
 
 
 def _model(task: Task, start: int) -> Any:
@@ -369,17 +470,17 @@ def _model(task: Task, start: int) -> Any:
         if "torch" not in sys.modules:
             return model
     # torch may have come in with the call itself: drawn again, now from the seed
-    from p2pfl.learning.torch_learner import seeded_model
+    from p2pfl.learning.torch_device import seeded
 
-    return seeded_model(task.model, start)
+    with seeded(start):
+        return task.model()
 
 
-def _is_module(model: object) -> bool:
+def is_module(model: object) -> bool:
+    """Whether this is a torch module; does not import torch."""
     torch = sys.modules.get("torch")
     return torch is not None and isinstance(model, torch.nn.Module)
 
 
-def _describe(value: object) -> str:
-    if isinstance(value, type):
-        return f"the class {value.__name__} itself"
-    return type(value).__name__ + (f" of {len(value)}" if isinstance(value, tuple | list) else "")
+def _is_estimator(model: object) -> bool:
+    return type(model).__module__.startswith("sklearn.")

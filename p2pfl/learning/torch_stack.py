@@ -24,8 +24,9 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from p2pfl.core.parameters import Vector, chunks
 from p2pfl.learning.batched import STACK_MIN, Job, step_ranges
-from p2pfl.learning.task import Prepared
-from p2pfl.learning.torch_learner import accuracy_of, tensors
+from p2pfl.learning.task import Task
+from p2pfl.learning.torch_data import tensors_of
+from p2pfl.learning.validation import Arrays
 
 
 def can_be_stacked(module: nn.Module) -> bool:
@@ -39,17 +40,19 @@ class TorchStack:
     """A `batched.Stack` for torch modules without random layers or buffers.
 
     Args:
-        parts: model, data and loss.
+        task, module, train, test: loss, model and data.
         size: models at once, at most.
     """
 
-    def __init__(self, parts: Prepared, size: int) -> None:
-        self._task, self._size = parts.task, size
-        self._module = copy.deepcopy(parts.model).requires_grad_(False)
+    def __init__(
+        self, task: Task, module: nn.Module, train: Arrays, test: Arrays, size: int
+    ) -> None:
+        self._task, self._size = task, size
+        self._module = copy.deepcopy(module).requires_grad_(False)
         self._eval_module = copy.deepcopy(self._module).eval()
         named = dict(self._module.named_parameters())
         self._names, self._shapes = list(named), [list(p.shape) for p in named.values()]
-        self._data, self._test = tensors(parts.train), tensors(parts.test)
+        self._data, self._test = tensors_of(train), tensors_of(test)
         self._programs: dict[int, Callable[..., tuple[Tensor, Tensor]]] = {}
 
     def train(self, jobs: Sequence[Job]) -> None:
@@ -77,7 +80,13 @@ class TorchStack:
     def accuracy(self, weights: NDArray[np.float32]) -> NDArray[np.float64]:
         """Test accuracy of each row of (n, d) weights: (n,), NaN if the task has no classes."""
         x, y = self._test
-        share = vmap(lambda own: accuracy_of(self._outputs(self._eval_module, own, x), y))
+        if y.is_floating_point():
+            return np.full(len(weights), np.nan)
+
+        @vmap
+        def share(own: list[Tensor]) -> Tensor:
+            return (self._outputs(self._eval_module, own, x).argmax(1) == y).double().mean()
+
         with torch.no_grad():
             parts = [
                 share(self._split(torch.tensor(weights[at])))
@@ -96,7 +105,7 @@ class TorchStack:
             state: the parameters of the models, each (n, ...), then the same of their momentum.
         """
         weights, momentum = state[: len(self._names)], state[len(self._names) :]
-        rate, decay = self._task.learning_rate, self._task.weight_decay
+        rate, decay = self._task.rate, self._task.weight_decay
         inputs = x.index_select(0, rows.flatten()).view(*rows.shape, *x.shape[1:])
         targets = y.index_select(0, rows.flatten()).view(*rows.shape, *y.shape[1:])
         with torch.enable_grad():
@@ -240,7 +249,9 @@ def _record(
                 return _subtract_product, ((args[0], *factors), kwargs)
         return operation, (args, kwargs)
 
-    program = [(*fused(operation, *given), gave) for operation, given, gave in recorder.operations]
+    program: list[Any] = [
+        (*fused(operation, *given), gave) for operation, given, gave in recorder.operations
+    ]
 
     def replay(arguments: list[Tensor]) -> Tensor:
         known = {id(one): other for one, other in zip(example, arguments, strict=True)}

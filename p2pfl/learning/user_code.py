@@ -9,7 +9,9 @@ from __future__ import annotations
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 from p2pfl.errors import P2pflError, TaskError
 from p2pfl.ports import Learner
@@ -56,11 +58,28 @@ def _reason(error: BaseException) -> str:
     return reason
 
 
-class UserLearner:
+class Wrapper:
+    """Base of learners that change another: all that they do not define is the inner one's.
+
+    What that lacks too has the default of `Learner`, so a user's class need not inherit from it.
+    """
+
+    def __init__(self, inner: Any) -> None:
+        self._inner = inner
+
+    def __getattr__(self, name: str) -> Any:
+        if hasattr(self._inner, name):
+            return getattr(self._inner, name)
+        default = getattr(Learner, name)
+        return partial(default, self._inner) if callable(default) else default
+
+
+class UserLearner(Wrapper):
     """Wraps the `Learner` of the task file at `path`, so that exceptions become `TaskError`."""
 
-    def __init__(self, inner: Learner, path: Path) -> None:
-        self.layout = inner.layout
+    def __init__(self, inner: Learner, path: Path | None) -> None:
+        super().__init__(inner)
         self.initial = user_errors("model()", path)(inner.initial)
         self.step = user_errors("training", path)(inner.step)
         self.evaluate = user_errors("evaluation", path)(inner.evaluate)
+        self.restore = user_errors("resuming from the checkpoint", path)(Wrapper(inner).restore)

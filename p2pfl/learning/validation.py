@@ -21,6 +21,9 @@ Arrays: TypeAlias = tuple[NDArray[Any], NDArray[Any]]
 Metrics: TypeAlias = Callable[[NDArray[Any], NDArray[Any]], Mapping[str, float]]
 """(outputs (n, ...), targets (n, ...)) -> figures by name; `accuracy` replaces the usual one."""
 
+IGNORED = -100
+"""The label of a sample, token or pixel that has none, as in torch and transformers."""
+
 
 def checked_data(
     x: ArrayLike, y: ArrayLike, where: str, names: tuple[str, str] = ("x", "y")
@@ -52,13 +55,29 @@ def checked_data(
     targets = checked[1]
     if np.issubdtype(targets.dtype, np.integer):
         targets = targets.astype(np.int64, copy=False)
-        if targets.min() < 0:
-            row = int(np.argmax((targets < 0).reshape(len(targets), -1).any(axis=1)))
+        if len(bad := np.argwhere((targets < 0) & (targets != IGNORED))):
             raise TaskError(
-                f"{where}: {names[1]} has class {targets[row].min()} in row {row}, "
-                "classes are 0, 1, 2, ..."
+                f"{where}: {names[1]} has class {targets[tuple(bad[0])]} in row {bad[0][0]}, "
+                f"classes are 0, 1, 2, ... and {IGNORED} for none"
             )
     return checked[0], targets
+
+
+def labelled(x: NDArray[Any], y: NDArray[Any], where: str, model: str) -> Arrays:
+    """The rows that have a class, for a classifier that cannot ignore the others.
+
+    Raises:
+        TaskError: y is not one class per row, or no row has one.
+    """
+    if y.ndim != 1 or y.dtype.kind != "i":
+        raise TaskError(
+            f"{where}: y has dtype {y.dtype} and shape {y.shape}, "
+            f"{model} needs one integer class per row"
+        )
+    has_label = y != IGNORED
+    if not has_label.any():
+        raise TaskError(f"{where}: y is {IGNORED} in all {len(y)} rows, expected some classes")
+    return (x, y) if has_label.all() else (x[has_label], y[has_label])
 
 
 def checked_metrics(
@@ -96,7 +115,37 @@ def checked_update(delta: Vector, losses: NDArray[Any], learning_rate: float) ->
     return Update(delta, steps, float(losses.mean()), learning_rate)
 
 
-def _numbers(values: ArrayLike, where: str, name: str) -> NDArray[Any]:
+def describe(value: object) -> str:
+    """A value's type, with its shape or length, for error messages."""
+    if isinstance(value, type):
+        return f"the class {value.__name__} itself"
+    if isinstance(shape := getattr(value, "shape", None), tuple):
+        return f"{type(value).__name__} of shape {tuple(shape)}"
+    return type(value).__name__ + (f" of {len(value)}" if isinstance(value, tuple | list) else "")
+
+
+def _table(table: Any, where: str, name: str) -> NDArray[np.float32]:
+    """Convert a pandas table of numbers and booleans, naming the column that is neither."""
+    columns = []
+    for title, column in table.items():
+        what = f"column '{title}' of {name}"
+        try:
+            if column.dtype.kind in "mM":
+                raise TypeError(f"its type is {column.dtype}")
+            values = column.astype("Float64").to_numpy(np.float64, na_value=np.nan)
+        except (TypeError, ValueError) as error:
+            raise TaskError(
+                f"{where}: {what} is not numeric ({error}); drop it, or encode it with "
+                "pandas.get_dummies"
+            ) from None
+        columns.append(_numbers(values, where, what))
+    return np.array(columns, np.float32).T.copy()
+
+
+def _numbers(values: Any, where: str, name: str) -> NDArray[Any]:
+    if hasattr(values, "columns") and hasattr(values, "items"):
+        is_label_column = name == "y" and len(values.columns) == 1
+        values = values.iloc[:, 0] if is_label_column else _table(values, where, name)
     try:
         array = np.asarray(values)
     except (ValueError, TypeError, RuntimeError) as error:

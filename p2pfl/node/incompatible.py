@@ -9,11 +9,15 @@ import logging
 import math
 import shlex
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from difflib import SequenceMatcher
+from functools import cached_property
 
+from p2pfl.core import layout_diff
+from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership import Membership
 from p2pfl.core.messages import Packet, Reason, Refused, mismatch
+from p2pfl.core.parameters import Layout
 from p2pfl.core.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.wire import VERSION
 from p2pfl.node.recorder import Recorder
@@ -45,11 +49,13 @@ class IncompatiblePeer:
     Attributes:
         text: a human-readable explanation.
         swarm: the name of its swarm, where that is known.
+        digests: the text with both layout digests, if a description has replaced it.
     """
 
     reason: Reason
     text: str
     swarm: str = ""
+    digests: str = ""
 
 
 @dataclass(kw_only=True)
@@ -58,18 +64,19 @@ class Incompatible:
 
     Attributes:
         me: this node's id.
-        swarm, layout: this node's swarm name and model digest, which peers must match.
+        swarm, layout: this node's swarm name and model, which peers must match.
         is_keyed: our swarm has a key.
         limit: maximum number of addresses kept.
         first_seq: seq of this process's first exchange, which distinguishes it from a copy.
         home: path of the identity file, for messages.
         others: incompatible peers by address.
         copy: the warning about another process with this node's id; empty if there is none.
+        undescribed: addresses of peers with another model, which are yet to be asked for it.
     """
 
     me: str
     swarm: str
-    layout: str
+    layout: Layout
     is_keyed: bool
     limit: int
     first_seq: int
@@ -80,6 +87,12 @@ class Incompatible:
     others: dict[str, IncompatiblePeer] = field(default_factory=dict)
     alone: AloneWarning = field(default_factory=lambda: AloneWarning())
     copy: str = ""
+    undescribed: dict[str, None] = field(default_factory=dict)
+
+    @cached_property
+    def description(self) -> bytes:
+        """This node's model, described for peers that have another."""
+        return layout_diff.describe(self.layout)
 
     def warnings(self) -> list[str]:
         """Return the current warnings for the user, one sentence each."""
@@ -91,18 +104,29 @@ class Incompatible:
         other = IncompatiblePeer(
             why.reason, printable(why.detail) or why.reason.value, printable(swarm or "")
         )
+        if known is not None and known.digests == other.text:
+            return
         if known == other or (known is not None and other.reason is Reason.UNREACHABLE):
             return  # a timeout must not replace a more specific reason
         if known is None and len(self.others) >= self.limit:
             del self.others[next(iter(self.others))]
         self.others[address] = other
-        # another swarm is normal, but another model in our swarm is a configuration error
         if why.reason is Reason.LAYOUT:
-            fix, self.alone.reported = FIXES[why.reason], why.reason
-            log.warning("%s does not mix with us: %s; %s", address, other.text, fix)
+            put_bounded(self.undescribed, address, None, self.limit)
         else:
             log.info("%s does not mix with us: %s", address, other.text)
-        self.recorder.notice("incompatible", other.text, address)
+            self.recorder.notice("incompatible", other.text, address)
+
+    def on_description(self, address: str, description: bytes) -> None:
+        """Warn of another model in our swarm, in words if the peer's description allows it."""
+        other = self.others.get(address)
+        if other is None or other.reason is not Reason.LAYOUT or other.digests:
+            return
+        text = printable(layout_diff.difference(self.layout, description)) or other.text
+        self.others[address] = replace(other, text=text, digests=other.text)
+        self.alone.reported = other.reason
+        log.warning("%s does not mix with us: %s; %s", address, text, FIXES[other.reason])
+        self.recorder.notice("incompatible", text, address)
 
     def unmark(self, addresses: Iterable[str]) -> None:
         """Remove these addresses from the list."""
@@ -116,12 +140,12 @@ class Incompatible:
             return Refused(Reason.KEY, f"its swarm has {keys} ({seen.swarm})")
         if self.is_keyed and seen.is_keyed is False and seen.swarm == self.swarm:
             return Refused(Reason.KEY, f"swarm '{self.swarm}' has no key there, and has one here")
-        other = mismatch(self.swarm, self.layout, seen.swarm, None)
+        other = mismatch(self.swarm, self.layout.digest, seen.swarm, None)
         if other is None and seen.version not in (None, str(VERSION)):
             is_newer = not seen.version.isdecimal() or int(seen.version) > VERSION
             than = f"{'newer' if is_newer else 'older'} than {VERSION} here"
             return Refused(Reason.VERSION, f"it speaks protocol version {seen.version}, {than}")
-        return other or mismatch(self.swarm, self.layout, None, seen.layout)
+        return other or mismatch(self.swarm, self.layout.digest, None, seen.layout)
 
     def warn_if_alone(self) -> None:
         """Log a warning if peers are visible but none exchanges models with this node."""

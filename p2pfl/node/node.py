@@ -13,6 +13,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import aclosing, suppress
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -42,6 +43,7 @@ from p2pfl.node.trainer import Finished, Trainer
 from p2pfl.node.trust import Trust
 from p2pfl.node.work import drive
 from p2pfl.ports import (
+    OPTIMIZER,
     Checkpoint,
     Clock,
     DeviceMonitor,
@@ -130,6 +132,8 @@ class Node:
         self._pace = CheckpointPace(config, self.layout.size, clock())
         if saved is None:
             saved = Checkpoint(learner.initial(), None, None, 0, 0, 0)
+        elif saved.learner:
+            learner.restore(saved.learner)
         limits = config.limits
         self.state = state = GossipState(
             saved.weights,
@@ -165,7 +169,7 @@ class Node:
         self.incompatible = incompatible = Incompatible(
             me=node_id,
             swarm=config.swarm,
-            layout=self.layout.digest,
+            layout=self.layout,
             is_keyed=transport.authenticates,
             limit=limits.max_peers,
             first_seq=first_seq,
@@ -185,6 +189,7 @@ class Node:
             trust=trust,
             incompatible=incompatible,
             status=self.status,
+            learner=learner,
             recorder=recorder,
             transport=transport,
             clock=clock,
@@ -234,6 +239,7 @@ class Node:
         self.trainer = Trainer(
             config=config,
             learner=learner,
+            peer_samples=rpc.peer_samples,
             executor=executor,
             state=state,
             throttle=throttle,
@@ -381,14 +387,15 @@ class Node:
         """Write a checkpoint if one is due and none is being written."""
         if self._store is None or self._is_saving or self.clock() < self._pace.due():
             return
-        self._is_saving, began = True, self.clock()
+        self._is_saving, began, state_bytes = True, self.clock(), 0
         try:
-            await self._save(self._store)
+            state_bytes = await self._save(self._store)
         finally:
             self._is_saving = self.state.is_behind = False
-            self._pace.record_write(began, self.clock())
+            self._pace.record_write(began, self.clock(), state_bytes)
 
-    async def _save(self, store: Store, *, is_last: bool = False) -> None:
+    async def _save(self, store: Store, *, is_last: bool = False) -> int:
+        """Write a checkpoint; return the bytes of the learner's state in it."""
         drift, previous = self.state.momentum.drift, self.state.momentum.previous
         if not (is_last or self._pace.is_whole):
             drift = previous = None
@@ -405,10 +412,19 @@ class Node:
                 is_last,
             )
             try:
-                await self._executor(store.save, saved)
+                return await self._executor(self._write, store, saved)
             except OSError as error:
                 detail = f"not written, the previous one is intact: {error}"
                 self.recorder.fault("checkpoint", detail)
+                return 0
+
+    def _write(self, store: Store, saved: Checkpoint) -> int:
+        """Add the learner's state and write; large moments are left to the last checkpoint."""
+        state = self.trainer.learner.state()
+        if not (saved.is_last or self._pace.has_room(sum(a.nbytes for a in state.values()))):
+            state = {name: a for name, a in state.items() if not name.startswith(OPTIMIZER)}
+        store.save(replace(saved, learner=state))
+        return sum(array.nbytes for array in state.values())
 
     def _on_proof(self, evidence: EquivocationProof) -> None:
         """Queue a proof for saving; proofs are written one at a time, each may take 0.2 s."""

@@ -36,6 +36,7 @@ from p2pfl.ports import Clock, PeerAnnouncement
 log = logging.getLogger(__name__)
 
 _HELLO_S = 2.0
+_DESCRIPTION_S = 5.0
 _LEAVE_S = 0.5
 _GATHERING_S, _GATHERING_STEP_S = 2.0, 0.25
 _RESYNC_ATTEMPTS, _RESYNC_PAUSE_S, _MIN_MODELS = 3, 1.0, 3
@@ -171,6 +172,9 @@ class Peering:
 
     def search(self) -> None:
         """Contact missing peers whose backoff has expired. Call this periodically."""
+        if self.incompatible.undescribed:
+            address, _ = self.incompatible.undescribed.popitem()
+            self.spawn(self._ask_for_model(address), name=f"describe {address}")
         now = self.clock()
         if now < self._due:
             return
@@ -186,6 +190,13 @@ class Peering:
         missing.sort(key=lambda peer: min(self._backoff.get(a, (0.0, 0.0))[0] for a in peer[1]))
         for node, addresses in missing:
             self._contact(node, addresses)
+
+    async def _ask_for_model(self, address: str) -> None:
+        """Probe a peer that has another model, because its refusal describes that model."""
+        packet = self.rpc.packet(Probe(), to=None)
+        reply = (await self.rpc.send(address, packet, _DESCRIPTION_S)).body
+        description = reply.description if isinstance(reply, Refused) else b""
+        self.incompatible.on_description(address, description)
 
     def _missing(self) -> Iterator[tuple[str | None, tuple[str, ...]]]:
         members, answered = self.members, self.rpc.last_addresses

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from p2pfl.config import NodeConfig
@@ -132,6 +132,8 @@ class Responder:
         other = mismatch(self.config.swarm, self.layout.digest, packet.swarm, packet.layout)
         if other is not None:
             self.incompatible.mark(packet.address, other, packet.swarm)
+            if other.reason is Reason.LAYOUT:
+                return replace(other, description=self.incompatible.description)
             return other
         earlier = self.state.refuse(sender, packet.incarnation, packet.floor)
         if earlier is not None:

@@ -35,11 +35,13 @@ from p2pfl.core.messages import (
     QueryOutcome,
     Reason,
     Refused,
+    Status,
     mismatch,
     payload_of,
 )
 from p2pfl.core.mixing import Mixing, MixResult
 from p2pfl.core.parameters import Layout
+from p2pfl.core.weighting import PEERS
 from p2pfl.errors import (
     PeerError,
     PeerForeign,
@@ -53,7 +55,7 @@ from p2pfl.node.incompatible import Incompatible
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.status import SharedStatus
 from p2pfl.node.trust import Trust
-from p2pfl.ports import Clock, Transport
+from p2pfl.ports import Clock, Learner, Transport
 
 log = logging.getLogger(__name__)
 
@@ -114,16 +116,19 @@ class Rpc:
     state: GossipState
     members: Membership
     trust: Trust
+    learner: Learner
     incompatible: Incompatible
     status: SharedStatus | None
     recorder: Recorder
     transport: Transport
     clock: Clock
     last_addresses: dict[str, str] = field(default_factory=dict)
+    _samples: dict[str, int] = field(default_factory=dict)
     _addresses: ContactBackoff = field(init=False)
     _hosts: ContactBackoff = field(init=False)
 
     def __post_init__(self) -> None:
+        self._tells_samples = self.config.weighting != "equal"
         self._addresses = ContactBackoff(FREE_PER_ADDRESS, self.config.limits.max_peers)
         self._hosts = ContactBackoff(FREE_PER_HOST, self.config.limits.max_peers)
 
@@ -143,6 +148,7 @@ class Rpc:
             floor=opened.ack_floor(to) if to else opened.first,
             refutation=self.members.refutation,
             own_steps=self.state.own_steps,
+            samples=self.learner.samples if to and self._tells_samples else 0,
             rumours=self.members.rumours_for(to, limit) if to else (),
             digests=trust.digests_for(to) if to and payload_of(body) is not None else (),
             revocations=trust.sample_revocations() if trust.denied else (),
@@ -166,9 +172,16 @@ class Rpc:
         )
         if packet.rumours:
             self.recorder.members(self.members.on_rumours(packet.rumours, packet.sender, now))
+        if packet.samples:
+            put_bounded(self._samples, packet.sender, packet.samples, PEERS)
         self.trust.on_message(packet, now)
         if packet.statuses and self.status is not None:
             self.status.gossip.receive(packet.statuses, now)
+
+    def peer_samples(self) -> list[int]:
+        """The sample counts that recently heard, live peers claim."""
+        status_of = self.members.status_of
+        return [n for peer, n in self._samples.items() if status_of(peer) is Status.ALIVE]
 
     def exchanged(
         self,

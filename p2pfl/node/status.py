@@ -7,18 +7,20 @@ names are only labels. If `status.enabled` is off, no status is sent or stored.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 import p2pfl
-from p2pfl.core.events import STALENESS_EDGES
+from p2pfl.core.events import STALENESS_EDGES, Evaluated
 from p2pfl.core.members import UNKNOWN
 from p2pfl.core.messages import Body, CaughtUp, NodeStatus, Status, payload_of
 from p2pfl.core.sketch import BUCKETS, add_sketch, sketch_seed
 from p2pfl.core.status import StatusEntry, StatusGossip, consensus_distance, summary
 from p2pfl.core.wire import Value
+from p2pfl.ports import Evaluation
 
 if TYPE_CHECKING:
     from p2pfl.node.node import Node
@@ -41,6 +43,15 @@ def state_of(node: Node) -> str:
     return "alone" if is_alone else "training"
 
 
+def format_metrics(found: Evaluated | Evaluation | None) -> str:
+    """Format an evaluation's metrics; with the test loss if it has no accuracy."""
+    if found is None:
+        return ""
+    has_loss = found.accuracy is None and not math.isnan(found.loss)
+    figures = {**found.metrics, **({"test loss": found.loss} if has_loss else {})}
+    return "  ".join(f"{name} {value:.3g}" for name, value in figures.items())
+
+
 FIELDS: Mapping[str, Callable[[Node], Value]] = {
     "name": lambda node: node.config.name,
     "state": state_of,
@@ -50,6 +61,7 @@ FIELDS: Mapping[str, Callable[[Node], Value]] = {
     "cycle_s": lambda node: node.state.cycle_s,
     "loss": lambda node: node.trainer.loss,
     "accuracy": lambda node: node.trainer.evaluation.accuracy if node.trainer.evaluation else None,
+    "test": lambda node: format_metrics(node.trainer.evaluation),
     "staleness": lambda node: node.recorder.counters.staleness,
     "distance": lambda node: (
         node.recorder.counters.distance if any(node.recorder.counters.staleness_counts) else None
@@ -153,6 +165,7 @@ def describe(node: Node) -> dict[str, Any]:
         "since_cycle_s": round(now - node.trainer.last_cycle_at, 3),
         "metrics": dict(measured.metrics) if measured else {},
         "measured_ago_s": round(now - measured.at, 3) if measured else None,
+        "update_share": node.trainer.share,
         "topology": node.config.topology,
         "codec": node.config.gossip.codec,
         "neighbours": list(node.initiator.neighbours()),

@@ -5,14 +5,15 @@ Exchanges continue during training; the learner returns a delta so that their ef
 concurrently.
 
 A failed step is recorded and changes nothing. Repeated failures roll back to the last weights that
-trained successfully.
+trained successfully. Evaluating and reloading data each take at most `GUEST_SHARE` of the time,
+and their failures are faults that do not stop training.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -23,15 +24,31 @@ from p2pfl.core.aggregation import aggregate, is_enough
 from p2pfl.core.codecs import Snapshot
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import StepController, smoothed
-from p2pfl.core.parameters import Vector, is_finite, read_only
-from p2pfl.errors import LearnerError
+from p2pfl.core.parameters import Vector, chunks, is_finite, read_only
+from p2pfl.core.weighting import update_share
+from p2pfl.errors import LearnerError, TaskError
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.work import drive
-from p2pfl.ports import Clock, Executor, Learner, Update
+from p2pfl.ports import Clock, Evaluation, Executor, Learner, Update
 
 _TRIES_BEFORE_ROLL_BACK = 3
 _TOO_FEW_S = 10.0
+_BRIEF_S = 0.5
+"""A first evaluation that is expected to be shorter follows the first cycle."""
+GUEST_SHARE = 0.1
+
+
+class Periodic:
+    """Spaces out a job by at least `every_s`, and so that it takes `GUEST_SHARE` of the time."""
+
+    def __init__(self, every_s: float, due: float) -> None:
+        self.due, self._every_s, self._took_s = due, every_s, math.inf
+
+    def record(self, began: float, now: float) -> None:
+        """Record a run; the shorter of the last two counts, as the process may have been frozen."""
+        took_s, self._took_s = min(self._took_s, now - began), now - began
+        self.due = now + max(self._every_s, took_s * (1 / GUEST_SHARE - 1))
 
 
 class Finished(Exception):  # noqa: N818 (a way to end, not an error)
@@ -51,10 +68,13 @@ class Trainer:
         last_cycle_at: when the latest cycle ended, shifted to exclude pauses.
         loss: mean of the newest cycle.
         evaluation: the newest evaluation.
+        share: of the newest update that was applied; see `core/weighting.py`.
+        data_change: describes the latest change of the training data.
     """
 
     config: NodeConfig
     learner: Learner
+    peer_samples: Callable[[], list[int]]
     executor: Executor
     state: GossipState
     throttle: Throttle
@@ -67,9 +87,13 @@ class Trainer:
     last_cycle_at: float = field(init=False)
     loss: float | None = None
     evaluation: events.Evaluated | None = None
+    share: float = 1.0
+    data_change: str = ""
     _pace: StepController = field(init=False)
     _good: Snapshot | None = None
     _failures: int = 0
+    _step_s: float = 0.0
+    _faults: dict[str, str] = field(default_factory=dict)
     _too_few_since: float = field(init=False)
 
     def __post_init__(self) -> None:
@@ -83,7 +107,9 @@ class Trainer:
             Finished: a stop condition holds.
         """
         clock, stop, before = self.clock, self.config.stop, self.cycles
-        evaluated = self.last_cycle_at
+        began, reload_s = clock(), self.learner.reload_every_s or math.inf
+        evaluations = Periodic(self.config.train.evaluate_every_s, math.inf)
+        reloads = Periodic(reload_s, began + reload_s)
         while True:
             if self.throttle.is_paused:
                 await self._pause()
@@ -92,10 +118,20 @@ class Trainer:
                 self.after_cycle()
             done = self.cycles - before
             over = stop.cycles is not None and done >= stop.cycles
-            due = clock() - evaluated >= self.config.train.evaluate_every_s
-            if over or due or self.evaluation is None:
-                await self._evaluate()
-                evaluated = clock()
+            if self.learner.evaluation_steps is not None:
+                expected_s, now = self.learner.evaluation_steps * self._step_s, clock()
+                is_affordable = expected_s <= max(_BRIEF_S, GUEST_SHARE * (now - began))
+                if (
+                    over
+                    or now >= evaluations.due
+                    or (evaluations.due == math.inf and is_affordable)
+                ):
+                    await self._evaluate()
+                    evaluations.record(now, clock())
+            if (now := clock()) >= reloads.due:
+                await self._reload()
+                reloads.record(now, clock())
+            self._check_target()
             if over:
                 raise Finished(f"{done} cycles are done")
             await asyncio.sleep(self._pace.pause(clock() - started))
@@ -122,12 +158,16 @@ class Trainer:
             self._mark_good(snapshot)
         self._pace.record_cycle(update.steps, seconds)
         now = self.clock()
+        self._step_s = seconds / update.steps
+        self.share = update_share(self.config.weighting, self.learner.samples, self.peer_samples())
+        if self.share < 1:
+            await drive(_scale(update.delta, self.share))
         await drive(state.apply(update.delta, update.steps, update.learning_rate, lineage))
         await self._aggregate()
         state.cycle_s = smoothed(state.cycle_s, now - self.last_cycle_at)
         self.last_cycle_at = now
         self.cycles += 1
-        self.loss = update.loss
+        self.loss = update.loss if math.isfinite(update.loss) else None
         self.recorder.record(
             events.Cycle(
                 now,
@@ -195,15 +235,36 @@ class Trainer:
         await asyncio.sleep(min(0.1 * 2 ** min(self._failures, 10), most_s))
 
     async def _evaluate(self) -> None:
-        target = self.config.stop.target_accuracy
         with self.state.snapshot("float32", self.clock()) as snapshot:
             await drive(snapshot.work)
             weights, age = read_only(snapshot.encoded.values()), snapshot.age
             try:
                 found = await self.executor(self.learner.evaluate, weights)
-            except LearnerError as error:
-                self.recorder.fault("evaluation", str(error))
+            except (LearnerError, TaskError) as error:
+                self._fault_once("evaluation", str(error))
                 return
+        self._fault_once("evaluation", found.fault)
+        self.record_evaluation(found, age)
+
+    async def _reload(self) -> None:
+        try:
+            change = await self.executor(self.learner.reload)
+        except TaskError as error:
+            self._fault_once("data", f"{error}; the previous data stay")
+            return
+        self._fault_once("data", "")
+        if change:
+            self.data_change = change
+            self.recorder.notice("data", change)
+
+    def _fault_once(self, kind: str, detail: str) -> None:
+        """Record a fault unless it repeats the previous outcome; an empty detail is a success."""
+        if detail and detail != self._faults.get(kind):
+            self.recorder.fault(kind, f"{detail}; training goes on")
+        self._faults[kind] = detail
+
+    def record_evaluation(self, found: Evaluation, age: int) -> None:
+        """Publish an evaluation of the model at this age."""
         self.evaluation = events.Evaluated(
             self.clock(),
             self.cycles,
@@ -214,8 +275,17 @@ class Trainer:
             found.metrics,
         )
         self.recorder.record(self.evaluation)
-        if target is not None and found.accuracy is not None and found.accuracy >= target:
+
+    def _check_target(self) -> None:
+        target, found = self.config.stop.target_accuracy, self.evaluation
+        if target is not None and found and found.accuracy is not None and found.accuracy >= target:
             raise Finished(f"accuracy {found.accuracy:.3f} reached the target {target:g}")
+
+
+def _scale(delta: Vector, share: float) -> Iterator[None]:
+    for at in chunks(delta.size):
+        delta[at] *= np.float32(share)
+        yield
 
 
 def _aggregation_delta(robust: RobustConfig, own: Vector, others: tuple[Vector, ...]) -> Vector:

@@ -12,7 +12,11 @@ A node's learner depends only on the scenario's seed, the node's index and its n
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import islice
+from statistics import fmean
+from typing import cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,13 +25,16 @@ from p2pfl.core.parameters import Vector
 from p2pfl.errors import TaskError
 from p2pfl.learning import poison
 from p2pfl.learning.batched import TEST_ROWS, BatchedTrainer
+from p2pfl.learning.data import as_arrays, labels
 from p2pfl.learning.partition import Shard, parse_partition, shards, shifted
 from p2pfl.learning.quadratic import Quadratic
 from p2pfl.learning.task import find_task, prepare, with_hyperparameters
-from p2pfl.ports import Checkpoint, Learner
+from p2pfl.node.status import format_metrics
+from p2pfl.ports import Checkpoint, Evaluation, Learner
 from p2pfl.scenario.spec import MODELLED, Scenario, TaskSpec
 
 _RATE = 0.02
+_EVALUATED = 16
 _INITIAL_AGE = 1000
 """Initial age in the averaging task: at age 0 a node would catch up instead of mixing."""
 
@@ -53,6 +60,7 @@ class Learners:
         self._trainer: BatchedTrainer | None = None
         self._byzantine, self._trains = scenario.byzantine, scenario.adversary.definition.trains
         self._trigger: Learner | None = None
+        self._personal: dict[int, Learner] = {}
         if spec.name in MODELLED:
             if self._trains in poison.KINDS:
                 raise TaskError(f"{self._trains} needs a task with data, {spec.name} has none")
@@ -83,13 +91,14 @@ class Learners:
         if is_poisoned:
             task = poison.poisoned(task, self._trains)
         self._trainer = BatchedTrainer(task, swarm=swarm, nodes=nodes)
-        x, y = self._trainer.train
         partition = replace(parse_partition(spec.partition), minimum=spec.minimum)
+        y = labels(self._trainer.train, partition)
         samples = len(y) // (2 if is_poisoned else 1)
         self._rows = shards(y[:samples], nodes, partition, self._seed)
         for index in self._byzantine if is_poisoned else ():
             self._rows[index] = poison.rows(self._trains, self._rows[index], samples)
         if partition.rule == "shift":  # shards are disjoint, so they can be shifted in place
+            x, _ = as_arrays(self._trainer.train, "partition 'shift'")
             for index, rows in enumerate(self._rows):
                 x[rows] = shifted(x[rows], Shard(index, nodes, partition, self._seed))
 
@@ -103,8 +112,10 @@ class Learners:
             learner = self._trainer.learner(
                 seed=_seed(self._seed, index, starts), rows=self._rows[index]
             )
+        if learner.has_private:
+            self._personal[index] = learner
         is_idle = index in self._byzantine and self._trains == "idle"
-        return poison.Idle(learner) if is_idle else learner
+        return cast(Learner, poison.Idle(learner)) if is_idle else learner
 
     def initial_checkpoint(self, index: int) -> Checkpoint | None:
         """The checkpoint on a node's disk before its first start; only averaging has one."""
@@ -112,11 +123,40 @@ class Learners:
             return None
         return Checkpoint(self.initial[index].copy(), None, None, _INITIAL_AGE, _INITIAL_AGE, 0)
 
-    def accuracy(self, models: NDArray[np.float32]) -> NDArray[np.float64]:
-        """Evaluate models on the common test set: (n, d) -> (n,), NaN without classes."""
+    def accuracy(
+        self, models: NDArray[np.float32], nodes: Sequence[int] = ()
+    ) -> NDArray[np.float64]:
+        """Evaluate models on the common test set: (n, d) -> (n,), NaN without classes.
+
+        Args:
+            nodes: whose models they are; needed where nodes have private values.
+        """
         if self._trainer is None or not len(models):
             return np.full(len(models), np.nan)
+        if self._personal:
+            found = map(self.evaluate, nodes, models)
+            return np.array([evaluation.accuracy for evaluation in found], np.float64)
         return self._trainer.accuracy(models)
+
+    def evaluate(self, index: int, model: Vector) -> Evaluation:
+        """Evaluate a node's (d,) weights, with its private values; the task must have data."""
+        assert self._trainer is not None
+        return self._personal.get(index, self._trainer).evaluate(model)
+
+    def notes(self, models: Mapping[int, Vector]) -> list[str]:
+        """What a trace does not show of a task file: further metrics of these nodes' models."""
+        if self._trainer is None or self._trainer.task.path is None or not models:
+            return []
+        found = [self.evaluate(*item) for item in islice(models.items(), _EVALUATED)]
+        names = [name for name in found[0].metrics if all(name in one.metrics for one in found)]
+        means = {name: fmean(one.metrics[name] for one in found) for name in names}
+        mean = replace(found[0], loss=fmean(one.loss for one in found), metrics=means)
+        notes = sorted({one.fault for one in found if one.fault})
+        if text := format_metrics(mean):
+            notes.append(f"at the end, mean of {len(found)} nodes: {text}")
+        if self._trainer.task.reload_every_s:
+            notes.append("reload_every_s is for real nodes: the simulator reads the data once")
+        return notes
 
     def backdoor_success(self, models: NDArray[np.float32]) -> float | None:
         """Share of triggered samples of other classes that (n, d) models give to the trigger's.

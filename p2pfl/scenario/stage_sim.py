@@ -130,7 +130,7 @@ class Simulation:
             config=scenario.node.model_copy(
                 update={"swarm": scenario.name, "topology": topology_rule(scenario).text}
             ),
-            learner=learners.create,
+            learner=outside()(learners.create),  # loading a model may take threads
             step_s=step_s,
             jitter=scenario.compute.jitter,
             conditions=conditions(scenario),
@@ -164,6 +164,7 @@ class Simulation:
         """Run the scenario; this is the world's main coroutine."""
         async with asyncio.TaskGroup() as self._stage.stops:
             await self.run.play()
+            self.run.notes += self._stage.task_notes()
             self.recorder.end()
 
     def trace(self, wall_s: float) -> Trace:
@@ -308,7 +309,7 @@ class SimulatedStage(Stage):
         if up:
             models = np.stack([node.state.x for node in up.values()])
         accuracy = np.full(len(hosts), np.nan)
-        accuracy[list(up)] = self._learners.accuracy(models)
+        accuracy[list(up)] = self._learners.accuracy(models, list(up))
         optimum = self._learners.optimum
         known = optimum is not None and len(up) > 0
         off = models.mean(axis=0, dtype=np.float64) - optimum if known else np.nan
@@ -340,6 +341,11 @@ class SimulatedStage(Stage):
             backdoor=self._learners.backdoor_success(models),
             suspended=self._suspended() if self._byzantine else None,
         )
+
+    def task_notes(self) -> list[str]:
+        """Notes on the task, with the honest nodes' present models."""
+        hosts = (host for host in self._world.hosts if host.place not in self._byzantine)
+        return self._learners.notes({h.place: h.node.state.x for h in hosts if h.node})
 
     def _honest(self, values: Sequence[int] | np.ndarray) -> Floats:
         """(n,) values with NaN for byzantine nodes."""

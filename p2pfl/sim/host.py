@@ -146,6 +146,7 @@ def _copy(checkpoint: Checkpoint) -> Checkpoint:
     return replace(
         checkpoint,
         weights=checkpoint.weights.copy(),
+        learner={name: array.copy() for name, array in checkpoint.learner.items()},
         momentum=None if checkpoint.momentum is None else checkpoint.momentum.copy(),
         previous=None if checkpoint.previous is None else checkpoint.previous.copy(),
     )

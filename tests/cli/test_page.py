@@ -22,9 +22,8 @@ import aiohttp
 import pytest
 from click.testing import CliRunner, Result
 
-from p2pfl.build import prepare
+from p2pfl.build import banner, prepare
 from p2pfl.cli import cli
-from p2pfl.cli.node import _banner
 from p2pfl.config import DeviceConfig
 from p2pfl.core.events import Started
 from p2pfl.errors import ConfigError, NetworkError, P2pflError, StateError
@@ -406,7 +405,7 @@ def test_a_node_says_where_its_page_is_or_how_to_open_it(tmp_path: Path, key_fil
         status = {"age": 0, "parameters": 650}
         being = SimpleNamespace(address=address, id="ab" * 16, status=lambda: status)
         ready = prepare(DeviceConfig(task="digits-numpy", **config))
-        said = _banner(being, ready).splitlines()  # type: ignore[arg-type]
+        said = banner(being, ready).splitlines()  # type: ignore[arg-type]
         return next((line for line in said if line.startswith("page:")), "")
 
     assert line("127.0.0.1:4000") == "page:   http://127.0.0.1:4000/"

@@ -67,6 +67,7 @@ def local_steps(x: np.ndarray, steps: int, drift: np.ndarray | None) -> np.ndarr
 def test_momentum_is_section_3_step_by_step(beta, cycles):
     state = gossip_state(np.ones(4), beta=beta)
     twin = Twin(state.x, beta)
+    state.mixes += 1  # momentum begins with the first exchange
     run_all(state.apply(np.zeros(4, np.float32), 1, ETA, state.lineage))
     twin.x_previous = list(twin.x)
     for steps, mixed in cycles:

@@ -47,7 +47,7 @@ from p2pfl.core.parameters import Entry, Layout
 from p2pfl.errors import NetworkError, PeerUnreachable, WireError
 from p2pfl.lan.mdns import SERVICE, Announcement, incompatibility, parse_record
 from p2pfl.node import Node
-from p2pfl.ports import Evaluation, PeerAnnouncement, Response, Traffic, Update
+from p2pfl.ports import Evaluation, Learner, PeerAnnouncement, Response, Traffic, Update
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.loop import run
 from p2pfl.sim.network import Network
@@ -141,7 +141,7 @@ def _message(data: bytes, _: Path) -> None:
 # --- a conversation -----------------------------------------------------------------------------
 
 
-class _Learner:
+class _Learner(Learner):
     """Nothing is trained here."""
 
     layout = LAYOUT

@@ -121,7 +121,7 @@ def test_training_that_is_not_finite_raises_and_the_next_step_is_that_of_a_new_l
 
 
 @pytest.mark.parametrize("kind", PLAIN)
-def test_learning_finds_what_can_be_found_and_evaluation_in_pieces_is_the_same(kind, monkeypatch):
+def test_learning_finds_what_can_be_found_and_evaluation_in_pieces_is_the_same(kind):
     x, _ = data(400)
     given = {name: lambda: (x, x[:, :3].argmax(axis=1)) for name in ("train_data", "test_data")}
     made = learner(kind, learning_rate=0.3, **given)
@@ -131,7 +131,7 @@ def test_learning_finds_what_can_be_found_and_evaluation_in_pieces_is_the_same(k
     whole = made.evaluate(weights)
     assert whole.accuracy > 0.9 > before.accuracy
     assert whole.loss < before.loss
-    monkeypatch.setattr(f"p2pfl.learning.{kind}_learner.EVALUATION_ROWS", 7)
+    given["eval_batch_size"] = 7
     parts = learner(
         kind, metrics=lambda o, t: {"rows": len(o), "right": (o.argmax(1) == t).mean()}, **given
     ).evaluate(weights)

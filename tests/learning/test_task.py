@@ -85,7 +85,7 @@ def test_a_file_with_three_functions_is_a_task(write):
     path = write(GOOD)
     task = find_task(path, allow_code=True)
     assert (task.name, str(task.path)) == ("mine0.py", path)
-    assert (task.batch_size, task.learning_rate) == (16, 0.1)
+    assert (task.batch_size, task.rate) == (16, 0.1)
     assert built(path).layout.size == 6
 
 
@@ -209,7 +209,10 @@ def test_a_file_that_cannot_be_run_names_its_line(write, source, said):
         ("del test_data", "has no function 'test_data'"),
         ("train_data = 3", "mine0.py: train_data is 3, expected a function"),
         ("loss = 0.5", "mine0.py: loss is 0.5, expected a function"),
-        ("model = lambda: 3", "model() gives int, expected a torch.nn.Module or a numpy model"),
+        (
+            "model = lambda: 3",
+            "model() gives int, expected a torch.nn.Module, a scikit-learn estimator or",
+        ),
         ("model = lambda: None", "model() gives NoneType, expected"),
         ("import p2pfl.learning.numpy_learner as n; model = lambda: n.MLP", "the class MLP itself"),
         ("model = lambda: SoftmaxRegression(3, 2)", "x of shape (100, 2) does not fit MLP"),
@@ -218,15 +221,15 @@ def test_a_file_that_cannot_be_run_names_its_line(write, source, said):
         ("train_data = lambda: ([[0, np.nan]], [1])", "train_data(): x has NaN in 1 of 1 rows"),
         ("train_data = lambda: (np.zeros((3, 2)), [0])", "x has 3 rows but y has 1"),
         ("train_data = lambda: 1 / 0", "train_data(): ZeroDivisionError"),
-        ("def loss(o, t): ...", "loss() is for torch, a numpy model brings its own"),
-        ("def optimizer(p): ...", "optimizer() is for torch"),
+        ("def loss(o, t): ...", "loss is for torch, not for MLP"),
+        ("def optimizer(p): ...", "optimizer is for torch"),
         ("def learner(*given): ...", "learner() gives NoneType without 'layout'"),
         ("batch_size = 0", "mine0.py: batch_size is 0, must be >= 1"),
         ("batch_size = 1.5", "batch_size is 1.5, must be >= 1"),
         ("learning_rate = -1", "learning_rate is -1, must be > 0"),
         ("learning_rate = float('nan')", "learning_rate is nan, must be > 0"),
         ("weight_decay = '0'", "weight_decay is '0', must be >= 0"),
-        ("buffers = 'mixed'", "buffers is 'mixed', must be local or average"),
+        ("buffers = 'mixed'", "buffers is 'mixed', must be statistics, local or average"),
     ],
 )
 def test_a_file_that_gives_the_wrong_thing_is_told_so(write, change, said):
@@ -236,18 +239,18 @@ def test_a_file_that_gives_the_wrong_thing_is_told_so(write, change, said):
 @pytest.mark.parametrize(
     ("change", "said"),
     [
-        ("model = lambda: nn.Linear(3, 2)", "on x of shape (100, 2) float32: RuntimeError: mat1"),
+        ("model = lambda: nn.Linear(3, 2)", "(16, 2) float32, (16,) int64: RuntimeError: mat1"),
         ("model = lambda: nn.Linear(2, 1)", "y has class 1, the model gives 1 outputs"),
         ("model = lambda: nn.ReLU()", "ReLU with no parameter to train"),
         ("optimizer = lambda p: 3", "optimizer() gives int"),
-        ("optimizer = lambda p: 1 / 0", "model() or optimizer(): ZeroDivisionError"),
-        ("loss = lambda o, t: o", "loss() gives Tensor of shape (4, 2)"),
+        ("optimizer = lambda p: 1 / 0", "optimizer() or scheduler(): ZeroDivisionError"),
+        ("loss = lambda o, t: o", "loss() gives Tensor of shape (16, 2)"),
         ("loss = lambda o, t: o.no", "AttributeError: 'Tensor' object has no attribute 'no'"),
     ],
 )
 def test_a_torch_file_that_does_not_fit_is_told_so(write, change, said):
     torch = "from torch import nn\nmodel = lambda: nn.Linear(2, 2)"
-    message = failing(write(GOOD, torch, change)).replace("shape (8, 2)", "shape (4, 2)")
+    message = failing(write(GOOD, torch, change)).replace("shape (8, 2)", "shape (16, 2)")
     assert said in message
 
 

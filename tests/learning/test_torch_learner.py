@@ -1,273 +1,384 @@
-"""What only the torch learner does: one flat buffer under any module, statistics, any loss."""
+"""The torch learner with what people bring: norms, frozen parts, loaders, schedules, devices."""
 
-import logging
 import math
 
 import numpy as np
 import pytest
 import torch
+from hypothesis import given
+from hypothesis import strategies as st
+from hypothesis.extra import numpy as hnp
 from torch import nn
+from torch.nn.functional import cross_entropy
+from torch.optim import lr_scheduler
+from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
-from p2pfl.errors import LearnerError, TaskError
+from p2pfl.errors import ConfigError, LearnerError, TaskError
+from p2pfl.lan.checkpoint_file import Checkpoints
+from p2pfl.learning.partition import Shard, parse_partition
 from p2pfl.learning.task import Task, build_learner
-from p2pfl.learning.torch_learner import (
-    accuracy_of,
-    check_fit,
-    default_loss,
-    flatten,
-    seeded,
-    seeded_model,
-)
-from tests.learning.test_learner import data, perceptron
+from p2pfl.learning.torch_device import Device, find_device, seeded
+from p2pfl.learning.torch_loss import Forward
+from p2pfl.learning.torch_optimizer import Optimizer
+from p2pfl.learning.torch_weights import ModuleWeights
+from p2pfl.ports import Checkpoint
+from tests.learning.test_learner import OPTIMIZERS, data, perceptron
+
+X, Y = map(torch.tensor, data())
 
 
-def normalised():
-    return nn.Sequential(nn.Linear(6, 5), nn.BatchNorm1d(5), nn.Linear(5, 3))
+def normalised(classes=3):
+    return nn.Sequential(nn.Linear(6, 5), nn.BatchNorm1d(5), nn.Dropout(0.2), nn.Linear(5, classes))
 
 
-def learner(model=perceptron, **options):
-    given = {"train_data": data, "test_data": data} | options
-    return build_learner(Task(name="made-up", model=model, **given), swarm="swarm", seed=2)
+def task(model=perceptron, data=data, **options):
+    return Task(name="made-up", model=model, train_data=data, test_data=data, **options)
 
 
-def test_parameters_stay_in_the_flat_buffer():
-    module = perceptron()
-    made = learner(lambda: module, optimizer=lambda p: torch.optim.Adam(p, lr=0.01, fused=True))
-    weights = made.initial()
-    for _ in range(3):
-        update = made.step(weights, 2, np.full_like(weights, 0.01))
-        expected = torch.cat([p.detach().ravel() for p in module.parameters()]).numpy()
-        weights = weights + update.delta
-        np.testing.assert_allclose(weights, expected, atol=1e-6)
-        assert np.abs(update.delta).max() > 0
-    assert all(parameter.grad is None for parameter in module.parameters())
+def learner(*arguments, seed=2, shard=None, **options):
+    return build_learner(task(*arguments, **options), swarm="swarm", seed=seed, shard=shard)
 
 
-def test_an_optimizer_that_takes_parameters_out_of_the_buffer_is_named():
-    class Leaver(torch.optim.SGD):
-        def step(self, closure=None):
-            loss = super().step(closure)
-            for parameter in self.param_groups[0]["params"]:
-                parameter.data = parameter.data.clone()
-            return loss
-
-    made = learner(optimizer=lambda p: Leaver(p, lr=0.1))
-    with pytest.raises(LearnerError, match=r"Leaver gave '0.weight' new memory"):
-        made.step(made.initial(), 1, None)
+def delta(made, steps=3):
+    return made.step(made.initial(), steps, None).delta
 
 
-def test_dropout_is_drawn_from_the_learners_seed():
-    def model():
-        return nn.Sequential(nn.Dropout(0.5), nn.Linear(6, 3))
-
-    deltas = []
-    for noise in (3, 4):
-        torch.manual_seed(noise)
-        made = learner(model)
-        deltas.append(made.step(made.initial(), 4, None).delta)
-    np.testing.assert_array_equal(*deltas)
+def measured(made):
+    return made.evaluate(made.initial())
 
 
-def test_local_statistics_survive_a_step_that_is_not_finite():
+def body(name):
+    return not name.startswith("3.")
+
+
+# --- shared, private and frozen -----------------------------------------------------------------
+
+
+def backbone(last_bit=False):
     module = normalised()
-    made = learner(lambda: module)
-    start = made.initial()
-    made.step(start, 2, None)
-    kept = module[1].running_mean.clone()
-    with pytest.raises(LearnerError):
-        made.step(np.full_like(start, np.nan), 1, None)
-    assert torch.equal(module[1].running_mean, kept)
+    module[:3].requires_grad_(False).eval()
+    module[0].bias.view(torch.int32)[0] ^= last_bit
+    return module
 
 
-def test_averaged_statistics_travel_in_the_delta_and_take_no_momentum():
-    local, averaged = (learner(normalised, buffers=b) for b in ("local", "average"))
-    assert averaged.layout.size == local.layout.size + 10
-    start = averaged.initial()
-    pushed = averaged.step(start, 1, np.full_like(start, 1e3)).delta
-    plain = learner(normalised, buffers="average").step(start, 1, None).delta
-    statistics = slice(local.layout.size, None)
-    assert np.abs(plain[statistics]).max() > 0
-    np.testing.assert_array_equal(pushed[statistics], plain[statistics])
-    assert np.abs(pushed - plain)[: local.layout.size].min() > 10
-
-
-def test_evaluation_changes_no_statistics_and_returns_to_training():
-    module = normalised()
-    made = learner(lambda: module)
-    kept = {name: buffer.clone() for name, buffer in module.named_buffers()}
-    made.evaluate(made.initial())
-    assert module.training
-    for name, buffer in module.named_buffers():
-        assert torch.equal(buffer, kept[name]), name
-
-
-def test_frozen_parameters_do_not_move():
-    module = perceptron()
-    module[0].requires_grad_(False)
+def test_a_frozen_backbone_stays_as_it_is_with_its_statistics_and_its_mode():
+    module = backbone()
+    before = {name: value.clone() for name, value in module[:3].state_dict().items()}
     made = learner(lambda: module, weight_decay=0.1)
     start = made.initial()
-    views = made.layout.views(made.step(start, 3, np.ones_like(start)).delta)
-    assert not views["0.weight"].any()
-    assert views["2.weight"].all()
+    made.evaluate(start)
+    assert made.step(start, 3, np.ones_like(start)).delta.all()
+    torch.testing.assert_close(module[:3].state_dict(), before, rtol=0, atol=0)
+    assert [layer.training for layer in module] == [False, False, False, True]
+    assert made.summary.startswith("18 of 73 values travel; frozen: 55 float32 values with hash")
+    assert made.summary.endswith("in eval mode: 0, 1, 2; on cpu, float32")
 
 
-def test_batch_norm_is_warned_of_once(caplog):
-    with caplog.at_level(logging.WARNING):
-        made = learner(normalised)
-        made.step(made.initial(), 1, None)
-        made.initial()
-    assert caplog.text.count("GroupNorm") == 1
+def test_one_bit_of_the_frozen_base_makes_another_model():
+    one, same, other = (learner(lambda b=bit: backbone(b)).layout for bit in (False, False, True))
+    assert one.digest == same.digest != other.digest
 
 
-def test_floating_targets_are_fitted_by_squares_and_have_no_accuracy():
-    x, _ = data(200)
-    given = x, (x @ np.arange(6, dtype=np.float32)) + 1
-    sets = {"train_data": lambda: given, "test_data": lambda: given}
-    made = learner(lambda: nn.Linear(6, 1), learning_rate=0.1, **sets)
-    weights = made.initial()
-    evaluation = made.evaluate(weights + made.step(weights, 200, None).delta)
-    assert evaluation.loss < 1e-3
-    assert evaluation.accuracy is None
+def test_private_heads_may_have_other_classes_and_shared_ones_may_not():
+    few, many = (learner(lambda n=n: normalised(n), shared=body, classes=range(n)) for n in (3, 5))
+    assert few.layout.digest == many.layout.digest
+    assert "private: 3.*" in few.summary
+    assert learner(classes=[*"abc"]).layout.digest != learner(classes=[*"bac"]).layout.digest
 
 
-def test_the_users_loss_is_what_is_descended():
-    made = learner(loss=lambda outputs, _: outputs.square().mean(), learning_rate=1.0)
-    weights = made.initial()
-    before = made.evaluate(weights).loss
-    assert made.evaluate(weights + made.step(weights, 50, None).delta).loss < before / 10
+def test_a_compiled_model_is_the_same_model():
+    assert learner(lambda: torch.compile(perceptron(), backend="eager")).layout == learner().layout
 
 
-# --- one flat buffer ----------------------------------------------------------------------------
+@given(hnp.arrays(np.float32, 73, elements=st.floats(-100, 100, width=32)))
+def test_no_vector_makes_a_variance_negative(vector):
+    weights = ModuleWeights(module := normalised())
+    weights.write(vector)
+    assert (module[1].running_var >= 0).all()
+    assert np.array_equal(weights.layout.arrays(vector)["1.running_var"], module[1].running_var)
 
 
-def test_parameters_are_views_into_the_vector_in_their_order():
+def test_statistics_travel_and_take_no_momentum():
+    made, size = learner(normalised), learner(normalised, buffers="local").layout.size
+    pushed = made.step(made.initial(), 1, np.full(size + 10, 1e3, np.float32)).delta
+    plain = delta(learner(normalised), 1)
+    assert plain[size:].all()
+    np.testing.assert_array_equal(pushed[size:], plain[size:])
+    assert np.abs(pushed - plain)[:size].min() > 10
+
+
+def test_private_values_survive_evaluation_and_a_step_that_is_not_finite():
     module = normalised()
-    values = {name: p.detach().clone() for name, p in module.named_parameters()}
-    layout, vector, buffers = flatten(module, "local")
-    assert [entry.name for entry in layout.entries] == list(values)
-    for name, view in layout.views(vector).items():
-        np.testing.assert_array_equal(view, values[name])
-    assert len(buffers) == 2
-    vector[:] = np.arange(layout.size)
-    np.testing.assert_array_equal(module[0].weight.detach().ravel(), np.arange(30))
-    with torch.no_grad():
-        module[0].bias += 10
-    np.testing.assert_array_equal(vector[30:35], np.arange(40, 45))
+    made = learner(lambda: module, shared=lambda name: name.startswith("0."))
+    start = made.initial()
+    made.step(start, 2, None)
+    kept = {name: value.clone() for name, value in module[1:].state_dict().items()}
+    with pytest.raises(LearnerError):
+        made.step(start, 3, np.full_like(start, np.inf))
+    made.evaluate(start)
+    torch.testing.assert_close(module[1:].state_dict(), kept, rtol=0, atol=0)
 
 
-def test_averaged_buffers_lie_behind_the_parameters_and_integer_ones_stay():
-    module = normalised()
-    layout, vector, buffers = flatten(module, "average")
-    assert [entry.name for entry in layout.entries][-2:] == ["1.running_mean", "1.running_var"]
-    assert buffers == []
-    module[1](torch.full((4, 5), 5.0))
-    np.testing.assert_allclose(layout.views(vector)["1.running_mean"], 0.5)
+# --- optimizers and their state -----------------------------------------------------------------
+
+RECIPES = [{"optimizer": one} for one in (None, "adamw", *OPTIMIZERS.values())] + [
+    {"scheduler": lambda o: lr_scheduler.MultiStepLR(o, [2, 6])},
+    {"scheduler": lambda o: lr_scheduler.OneCycleLR(o, 0.1, total_steps=7)},
+    {
+        "scheduler": lambda o: lr_scheduler.SequentialLR(
+            o, [lr_scheduler.LinearLR(o), lr_scheduler.CosineAnnealingLR(o, 9)], [2]
+        )
+    },
+    {"precision": "float16", "clip_norm": 1.0},
+]
 
 
-def test_tied_parameters_are_laid_flat_once():
-    module = nn.Sequential(nn.Linear(4, 4, bias=False), nn.Linear(4, 4, bias=False))
-    module[1].weight = module[0].weight
-    layout, vector, _ = flatten(module, "local")
-    assert layout.size == 16
-    vector[:] = 3
-    assert (module[1].weight == 3).all()
-
-
-def test_other_floating_types_are_cast_to_float32_and_this_is_said(caplog):
-    with caplog.at_level(logging.WARNING):
-        flatten(module := nn.Linear(2, 2).double(), "local")
-    assert module.weight.dtype == torch.float32
-    assert "torch.float64 are cast to float32" in caplog.text
-    caplog.clear()
-    flatten(nn.Linear(2, 2), "local")
-    assert caplog.text == ""
+@pytest.mark.parametrize("recipe", RECIPES)
+def test_a_restart_continues_bit_for_bit(recipe, tmp_path):
+    first, second = (learner(normalised, shared=body, seed=seed, **recipe) for seed in (1, 2))
+    weights = first.initial() + delta(first, 4)
+    store = Checkpoints(tmp_path, first.layout, swarm="s", node="n", incarnation=1)
+    store.save(Checkpoint(weights, None, None, 4, 4, 1, learner=first.state()))
+    second.restore(store.load().learner)
+    assert first.evaluate(weights) == second.evaluate(weights)
+    np.testing.assert_array_equal(*(one.step(weights, 5, None).delta for one in (first, second)))
 
 
 @pytest.mark.parametrize(
-    ("module", "said"),
+    ("edit", "rate"),
     [
-        (nn.Sequential(), "Sequential with no parameter to train"),
-        (nn.Linear(2, 2).requires_grad_(False), "Linear with no parameter to train"),
-        (nn.Linear(2, 2, dtype=torch.complex64), "'weight' has dtype torch.complex64"),
-        (nn.Sequential(nn.LazyLinear(3)), r"the shape of '0.weight' is not known yet"),
+        ({"optimizer": "adamw", "learning_rate": 2.0}, 0.1),
+        ({"optimizer": OPTIMIZERS["RMSprop"]}, 0.01),
     ],
 )
-def test_a_module_that_cannot_be_laid_flat_is_refused(module, said):
-    with pytest.raises(TaskError, match=said):
-        flatten(module, "local")
+def test_an_edited_task_wins_over_the_checkpoint(edit, rate, caplog):
+    old, new = learner(optimizer="adamw"), learner(**edit)
+    delta(old)
+    new.restore(old.state())
+    assert new.step(new.initial(), 1, None).learning_rate == rate
+    assert "starts anew" in caplog.text
 
 
-def test_drawing_under_a_seed_repeats_itself_and_leaves_torchs_own_chance_alone():
-    torch.manual_seed(3)
-    expected = torch.rand(4)
-    torch.manual_seed(3)
-    one, same, other = (seeded_model(lambda: torch.rand(2), seed) for seed in (7, 7, 8))
-    assert torch.equal(one, same)
-    assert not torch.equal(one, other)
+def clipped_by_hook(parameters):
+    made = torch.optim.SGD(parameters, lr=0.1)
+    made.register_step_pre_hook(lambda *_: [nn.utils.clip_grad_norm_(parameters, 0.01)].clear())
+    return made
+
+
+@pytest.mark.parametrize(
+    "how",
+    [
+        {"clip_norm": 0.01},
+        {"clip_norm": 0.01, "precision": "float16"},
+        {"optimizer": clipped_by_hook},
+    ],
+)
+def test_a_clipped_step_is_as_long_as_rate_times_norm(how):
+    assert np.linalg.norm(delta(learner(**how), 1)) == pytest.approx(0.001, rel=1e-3)
+
+
+@pytest.mark.parametrize(
+    "optimizer",
+    [
+        lambda model: torch.optim.SGD([*model[0].parameters(), *model[2].parameters()], 0.1),
+        lambda m: torch.optim.SGD(m.parameters(), 0.1),
+        lambda p: torch.optim.SGD(p, 0.1),
+    ],
+)
+def test_an_optimizer_gets_the_model_or_its_parameters(optimizer):
+    np.testing.assert_allclose(delta(learner(optimizer=optimizer)), delta(learner()), atol=1e-7)
+
+
+def test_drawing_under_a_seed_leaves_torchs_own_generator_alone():
+    before = torch.get_rng_state()
     with pytest.raises(KeyError), seeded(1):
-        raise KeyError
-    assert torch.equal(torch.rand(4), expected)
+        raise KeyError(torch.rand(2))
+    assert torch.equal(torch.get_rng_state(), before)
 
 
-# --- outputs, targets and loss ------------------------------------------------------------------
-
-SCORES = torch.zeros(8, 3, requires_grad=True)
-CLASSES = torch.zeros(20, dtype=torch.int64)
+# --- data ---------------------------------------------------------------------------------------
 
 
-def test_the_usual_loss_is_cross_entropy_for_classes_and_squares_for_numbers():
-    outputs, classes = torch.tensor([[0.0, 1.0], [2.0, 0.0]]), torch.tensor([1, 1])
-    assert default_loss(outputs, classes) == nn.functional.cross_entropy(outputs, classes)
-    assert default_loss(torch.tensor([[1.0], [2.0]]), torch.tensor([1.0, 4.0])) == 2.0
+class Stream(IterableDataset):
+    def __iter__(self):
+        return zip(X, Y, strict=True)
 
 
-def test_right_are_the_labels_with_the_largest_score_where_there_are_scores_of_classes():
-    outputs = torch.tensor([[0.0, 1.0], [2.0, 0.0], [0.0, 3.0], [1.0, 0.0]])
-    assert accuracy_of(outputs, torch.tensor([1, 1, 1, 0])) == 0.75
-    pixels = outputs.reshape(2, 2, 2, 1)
-    assert 0 <= accuracy_of(pixels, torch.zeros(2, 2, 1, dtype=torch.int64)) <= 1
-    for shape, targets in (((4, 1), CLASSES[:4]), ((4,), CLASSES[:4]), ((4, 3), CLASSES[:4, None])):
-        assert math.isnan(accuracy_of(torch.zeros(shape), targets))
-    assert math.isnan(accuracy_of(torch.zeros(4, 2), torch.zeros(4)))
+SPLITTABLE = {
+    "Dataset": lambda: TensorDataset(X, Y),
+    "DataLoader": lambda: DataLoader(TensorDataset(X, Y), 40, shuffle=True),
+    "dict": lambda: {"image": X.tolist(), "label": Y.tolist()},
+    "named inputs": lambda: ({"input": X}, Y),
+}
+SOURCES = SPLITTABLE | {
+    "IterableDataset": Stream,
+    "two batches": lambda: [(X, Y), (X, Y)],
+    "generator": lambda: ((X.double().numpy(), Y.numpy()) for _ in range(1)),
+}
 
 
-@pytest.mark.parametrize(
-    ("outputs", "y"),
-    [
-        (SCORES, CLASSES),
-        (SCORES[:, :1], torch.zeros(20)),
-        (SCORES[:, 0], torch.zeros(20, 1)),
-        (SCORES.reshape(4, 3, 2), torch.zeros(20, 2, dtype=torch.int64)),
-    ],
-)
-def test_what_fits_passes(outputs, y):
-    check_fit("train_data()", outputs, y, default_loss)
+@pytest.mark.parametrize("source", SOURCES)
+def test_every_source_trains_and_evaluates_as_arrays_do(source):
+    made, arrays = learner(data=SOURCES[source], batch_size=40), learner(batch_size=40)
+    np.testing.assert_allclose(delta(made), delta(arrays), atol=1e-6)
+    assert measured(made).loss == pytest.approx(measured(arrays).loss)
+    assert measured(made).accuracy == measured(arrays).accuracy
 
 
-@pytest.mark.parametrize(
-    ("outputs", "y", "said"),
-    [
-        ((SCORES, SCORES), CLASSES, "the model gives tuple, expected one tensor"),
-        (SCORES.sum(), CLASSES, r"the model gives Tensor of shape \(\), expected one tensor"),
-        (SCORES, CLASSES + 3, r"y has class 3, the model gives 3 outputs: classes must be 0 .. 2"),
-        (SCORES, CLASSES[:, None], r"y has classes of shape \(20, 1\), .* shape \(20, 3\)"),
-        (SCORES[:, 0], CLASSES, r"outputs of shape \(20,\), expected .* one output per class"),
-        (SCORES, torch.zeros(20), r"floating targets of shape \(20,\), .* \(classes are integers"),
-    ],
-)
-def test_what_does_not_fit_the_usual_loss_is_said_with_both_shapes(outputs, y, said):
-    with pytest.raises(TaskError, match=r"^train_data\(\): .*" + said):
-        check_fit("train_data()", outputs, y, default_loss)
+@pytest.mark.parametrize("source", SPLITTABLE)
+def test_a_shard_of_a_source_is_that_of_the_arrays(source):
+    options = {"shard": Shard(1, 2, parse_partition("classes:2:min=4"), 0), "batch_size": 40}
+    made = learner(data=SOURCES[source], **options)
+    assert made.samples < 40
+    np.testing.assert_allclose(delta(made), delta(learner(**options)), atol=1e-6)
+
+
+def test_a_step_function_replaces_the_loss_and_accuracy_follows_its_forward_pass():
+    own = learner(step=lambda model, batch: cross_entropy(model(batch[0] + 3), batch[1]))
+    plain = learner(data=lambda: (X + 3, Y))
+    np.testing.assert_array_equal(delta(own), delta(plain))
+    assert measured(own).accuracy == measured(plain).accuracy != measured(learner()).accuracy
 
 
 @pytest.mark.parametrize(
-    ("loss", "said"),
+    ("none", "loss"), [(-100, None), (255, nn.CrossEntropyLoss(ignore_index=255))]
+)
+def test_ignored_labels_count_nowhere_even_if_a_batch_has_no_other(none, loss):
+    y = torch.where(torch.arange(40) < 7, Y, none)
+    made = learner(data=lambda: (X, y), loss=loss, batch_size=2, eval_batch_size=3)
+    found, expected = measured(made), measured(learner(data=lambda: (X[:7], Y[:7])))
+    assert (found.loss, found.accuracy) == pytest.approx((expected.loss, expected.accuracy))
+    assert delta(made, 20).any()
+
+
+def test_each_kind_of_target_has_its_figure():
+    def figures(outputs, y, **options):
+        found = measured(learner(lambda: nn.PReLU(init=1), lambda: (outputs, y), **options))
+        return {"accuracy": found.accuracy, **found.metrics}
+
+    regression = figures([[1.0], [4.0]], [0.0, 4.0], eval_batch_size=1)
+    assert regression == pytest.approx({"accuracy": None, "rmse": math.sqrt(0.5), "r2": 7 / 8})
+    tokens = figures(np.zeros((1, 3, 7)), [[0, 5, -100]])
+    assert tokens == pytest.approx({"accuracy": 0.5, "perplexity": 7})
+    pixels = figures([[[[1.0, 1, 1, 0]], [[0, 0, 0, 1]]]], [[[0, 0, 1, 1]]])
+    assert pixels == pytest.approx({"accuracy": 0.75, "mean_iou": (2 / 3 + 1 / 2) / 2})
+    binary = figures([[-2.0], [0.2]], [[0.0], [1.0]], loss=nn.BCEWithLogitsLoss())
+    assert binary == {"accuracy": 1.0}
+
+
+def test_large_samples_are_evaluated_in_training_batches_and_bounded_blocks(monkeypatch):
+    module, rows = nn.Conv2d(1, 2, 1), []
+    module.register_forward_pre_hook(lambda _, inputs: rows.append(len(inputs[0])))
+    images = np.zeros((32, 1, 128, 128)), np.zeros((32, 128, 128), int)
+    monkeypatch.setattr("p2pfl.learning.metrics.BLOCK_BYTES", 1 << 20)
+    made = learner(lambda: module, lambda: images, batch_size=4, metrics=lambda o, _: {"n": len(o)})
+    assert (measured(made).metrics["n"], max(rows)) == (8, 4)
+
+
+def test_what_a_model_caches_in_evaluation_serves_in_training():
+    class Caching(nn.Linear):
+        scale = ()
+
+        def forward(self, x):
+            if len(x) > len(self.scale):
+                self.scale = torch.ones(len(x), 1)
+            return super().forward(x) * self.scale[: len(x)]
+
+    made = learner(lambda: Caching(6, 3))
+    measured(made)
+    assert delta(made).any()
+
+
+# --- devices ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("kind", ["cuda", "mps", "xpu"])
+def test_auto_takes_an_accelerator_and_a_missing_one_is_named(kind, monkeypatch):
+    for each in ("cuda", "mps", "xpu"):
+        monkeypatch.setattr(getattr(torch, each), "is_available", lambda: False)
+    assert find_device("auto").type == "cpu"
+    with pytest.raises(ConfigError, match=f"device is '{kind}', but torch .* finds 0"):
+        find_device(kind)
+    monkeypatch.setattr(getattr(torch, kind), "is_available", lambda: True)
+    monkeypatch.setattr(getattr(torch, kind), "device_count", lambda: 1)
+    assert find_device("auto").type == kind
+
+
+def test_weights_batches_momentum_and_moments_all_go_to_the_device():
+    module, recipe = normalised(), task(optimizer="adamw")
+    device = Device(module, "meta", "float32")
+    weights, optimizer = ModuleWeights(module), Optimizer(recipe, module, device.scaler)
+    weights.write(np.ones(73, np.float32))
+    batch = device.put({"input": X.double().numpy(), "labels": Y})
+    optimizer.step(lambda: Forward(recipe, module)(batch, "").loss.backward())
+    weights.descent(np.ones(73, np.float32))(0.1)
+    moments = [optimizer.inner.state[p]["exp_avg"] for p in module.parameters()]
+    assert all(t.is_meta for t in (*module.state_dict().values(), *batch.values(), *moments))
+
+
+@pytest.mark.parametrize("precision", ["bfloat16", "float16"])
+def test_mixed_precision_takes_nearly_the_same_steps_of_the_same_model(precision):
+    half, full = learner(precision=precision), learner()
+    assert (half.layout, measured(half)) == (full.layout, measured(full))
+    assert 0 < np.abs(delta(half) - delta(full)).max() < 0.01
+
+
+def test_a_frozen_base_keeps_its_half_precision_under_a_float32_head():
+    module = backbone().bfloat16()
+    made = learner(lambda: module)
+    assert math.isfinite(made.evaluate(made.initial() + delta(made)).loss)
+    assert (module[0].weight.dtype, module[3].weight.dtype) == (torch.bfloat16, torch.float32)
+
+
+def with_memory_for(rows):
+    def allocate(_, inputs):
+        if len(inputs[0]) > rows:
+            raise torch.OutOfMemoryError("CUDA out of memory")
+
+    module = perceptron()
+    module[2].register_forward_pre_hook(allocate)
+    return module
+
+
+def test_a_batch_that_does_not_fit_in_memory_gives_the_same_step_in_pieces():
+    small, large = learner(lambda: with_memory_for(5), batch_size=13), learner(batch_size=13)
+    np.testing.assert_allclose(delta(small), delta(large), atol=1e-6)
+    assert measured(small).loss == pytest.approx(measured(large).loss)
+
+
+# --- mistakes -----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("mistake", "said"),
     [
-        (lambda o, t: o.sum(dim=1), r"loss\(\) gives Tensor of shape \(8,\)"),
-        (lambda o, t: 1.0, r"loss\(\) gives float, expected a tensor with one number"),
-        (lambda o, t: o.detach().sum(), "does not depend on the parameters"),
+        ({"model": nn.Sequential}, "Sequential with no parameter to train"),
+        (
+            {"model": lambda: nn.Linear(6, 3, dtype=torch.cfloat)},
+            "'weight' has dtype torch.complex",
+        ),
+        ({"model": lambda: nn.LazyLinear(3)}, "the shape of 'weight' is not known yet"),
+        ({"model": lambda: nn.GRU(6, 3)}, "the model gives tuple of 2, expected one tensor"),
+        ({"model": lambda: with_memory_for(0)}, "cpu has no memory for a single sample"),
+        ({"data": lambda: (X, Y + 1)}, "y has class 3, the model gives 3 outputs"),
+        ({"data": lambda: (X, Y[:, None])}, "y has classes of shape (16, 1), the model gives"),
+        ({"data": lambda: (X, Y.float())}, "y has floating targets of shape (16,)"),
+        ({"data": lambda: {"a": X, "b": Y}}, "a batch is dict with a, b, expected (x, y) or"),
+        ({"data": lambda: {"a": X, "y": Y[1:]}}, "gives arrays of [40, 39] rows"),
+        ({"data": list}, "train_data() gives list of 0 without a batch"),
+        ({"data": Stream, "shard": Shard(0, 2, parse_partition("iid"), 0)}, "cannot be split"),
+        ({"loss": lambda o, t: o.sum(dim=1)}, "loss() gives Tensor of shape (16,)"),
+        ({"loss": lambda o, t: o.detach().sum()}, "does not depend on the parameters"),
+        ({"step": lambda model, batch: None}, "step() gives NoneType, expected a tensor"),
+        ({"shared": lambda name: False}, "shared() is False for every trained parameter"),
+        ({"scheduler": lr_scheduler.ReduceLROnPlateau}, "scheduler() gives ReduceLROnPlateau"),
+        ({"optimizer": "adam"}, """optimizer is 'adam', expected a function, "sgd" or"""),
+        ({"clip_norm": 0}, "clip_norm is 0, must be > 0"),
+        ({"classes": {"cat", "dog"}}, "a set has no order"),
+        ({"preprocessing": nn.ReLU()}, "preprocessing holds ReLU, expected text"),
     ],
 )
-def test_a_loss_that_cannot_be_descended_is_refused(loss, said):
-    with pytest.raises(TaskError, match=said):
-        check_fit("train_data()", SCORES, CLASSES, loss)
+def test_a_mistake_is_one_sentence(mistake, said):
+    with pytest.raises(TaskError) as caught:
+        delta(learner(**mistake))
+    assert said in str(caught.value)

@@ -35,9 +35,9 @@ def test_what_the_users_code_raises_later_is_one_sentence_with_its_line(tmp_path
     path.write_text(TASK)
     learner = build_learner(find_task(str(path), allow_code=True), swarm="t", seed=0)
     weights = learner.initial()
-    with pytest.raises(TaskError, match=r"mine\.py, line 18: evaluation: KeyError: 'lost'"):
-        for _ in range(4):
-            learner.evaluate(weights)
+    *_, good, failed = (learner.evaluate(weights) for _ in range(3))
+    assert (good.fault, failed.fault) == ("", "mine.py, line 18: metrics(): KeyError: 'lost'")
+    assert failed.accuracy == good.accuracy
     assert learner.step(weights, 1, None).steps == 1
 
 

@@ -26,6 +26,7 @@ from p2pfl.ports import (
     DeviceMonitor,
     Discovery,
     Evaluation,
+    Learner,
     PeerAnnouncement,
     RevocationList,
     Store,
@@ -44,7 +45,7 @@ SLOW = {"cycle_min_s": 0.5}
 
 
 @dataclass
-class Quadratic:
+class Quadratic(Learner):
     """f(x) = |x - target|^2 / 2: every node has its own target, the swarm's optimum is the mean."""
 
     target: Vector

@@ -13,7 +13,7 @@ import pytest
 from p2pfl.core.messages import Probe, Rumour, Status
 from p2pfl.core.mixing import consensus_distance
 from p2pfl.core.parameters import Entry, Layout, Vector
-from p2pfl.ports import Evaluation, Update
+from p2pfl.ports import Evaluation, Learner, Update
 from p2pfl.sim.network import MemoryTransport
 from tests.node.swarm import Quadratic, Swarm, virtual
 
@@ -61,7 +61,7 @@ SPARING: dict[str, Any] = {"train": {"cycle_min_s": 0.5, "steps_max": 1}}
 
 
 @dataclass
-class Evaluated:
+class Evaluated(Learner):
     """A model that never changes, and is as good as the test says."""
 
     accuracy: float | None

@@ -55,7 +55,6 @@ def made_up_points(count: int, seed: int) -> tuple[np.ndarray, np.ndarray]:
 # 2. MODEL ---------------------------------------------------------------------------------------
 # Any nn.Module whose output has one row per sample. All devices need the same one. Draw no random
 # numbers yourself: p2pfl seeds torch from the name of the swarm, so that all of them start equal.
-# Prefer GroupNorm to BatchNorm: BatchNorm's statistics do not survive the averaging of models.
 def model() -> nn.Module:
     """The model, new."""
     return nn.Sequential(nn.Linear(FEATURES, 32), nn.ReLU(), nn.Linear(32, CLASSES))

@@ -1,0 +1,34 @@
+"""Weighting by data: a node with far fewer samples than its peers applies less of its own update.
+
+FedAvg (McMahan et al., arXiv:1602.05629) weights the average itself. Here exchanges stay symmetric,
+so claiming many samples gives a peer no larger step, and slows others by at most `1 / SHARE_MIN`.
+`benchmarks/models.py weighting` compares the rules.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Mapping
+
+SHARE_MIN = 0.1
+PEERS = 16
+"""The mean is taken over so many peers, the most recently heard."""
+
+RULES: Mapping[str, Callable[[float], float]] = {
+    "equal": lambda ratio: 1.0,
+    "linear": lambda ratio: 2 * ratio,
+    "sqrt": math.sqrt,
+}
+"""Own samples / mean samples -> share of the update; `linear` leaves half the mean untouched."""
+
+
+def update_share(rule: str, own: int, others: Collection[int]) -> float:
+    """The factor for a node's updates, from `SHARE_MIN` to 1.
+
+    Args:
+        rule: one of `RULES`.
+        own: its samples; 0 if that is not known.
+        others: the counts that its peers claim.
+    """
+    ratio = own * (1 + len(others)) / (own + sum(others)) if own else 1.0
+    return min(max(RULES[rule](ratio), SHARE_MIN), 1.0)

@@ -1,0 +1,1 @@
+"""Callbacks that join a swarm from the trainers of other libraries."""

@@ -1,0 +1,185 @@
+"""A task's data: arrays and tables in memory, or a torch loader (`torch_data.py`)."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.errors import TaskError
+from p2pfl.learning.partition import RULES, Partition, Shard, shards, shifted
+from p2pfl.learning.validation import Arrays, checked_data, describe
+
+if TYPE_CHECKING:
+    from p2pfl.learning.torch_data import Loader
+
+Data: TypeAlias = "Arrays | Loader"
+
+
+@dataclass(frozen=True, slots=True)
+class Schema:
+    """The names of classes and of a table's columns, in their order; empty where unknown."""
+
+    classes: tuple[str, ...] = ()
+    columns: tuple[str, ...] = ()
+
+    @classmethod
+    def of(cls, given: Any, classes: Iterable[Any] | None) -> Schema:
+        """Read the names from what `train_data()` gave, unless `classes` are stated."""
+        columns: Iterable[Any] = ()
+        if _is_pair(given):
+            columns = getattr(given[0], "columns", ())
+            if classes is None and _is_text(given[1]):
+                classes = sorted({name for name in given[1] if isinstance(name, str)})
+        elif classes is None:
+            while hasattr(given, "dataset"):  # a DataLoader or a Subset
+                given = given.dataset
+            classes = getattr(given, "classes", None)
+        names = classes if isinstance(classes, Iterable) else ()
+        return cls(tuple(map(str, names)), tuple(map(str, columns)))
+
+    def check(self, other: Schema, given: Any, where: str) -> None:
+        """Check that further data, with the schema `other`, mean the same by their numbers.
+
+        Raises:
+            TaskError: they have other columns, or number their classes differently.
+        """
+        has_names = _is_pair(given) and _is_text(given[1])
+        for key in ("columns",) if has_names else ("columns", "classes"):
+            ours, theirs = (", ".join(getattr(schema, key)) for schema in (self, other))
+            if ours and theirs and ours != theirs:
+                raise TaskError(f"{where} has the {key} '{theirs}', expected '{ours}'")
+
+    def facts(self, preprocessing: Any = None) -> dict[str, str]:
+        """These names and a description of the preprocessing, as the facts of a `Layout`.
+
+        Raises:
+            TaskError: `preprocessing` is neither text nor plain values and arrays.
+        """
+
+        def plain(value: Any) -> Any:
+            if not hasattr(value, "tolist"):
+                raise TaskError(
+                    f"preprocessing holds {describe(value)}, expected text, numbers or arrays"
+                )
+            return value.tolist()
+
+        if not isinstance(preprocessing, str | None):
+            preprocessing = json.dumps(preprocessing, sort_keys=True, default=plain)
+        facts = {"classes": ", ".join(self.classes), "columns": ", ".join(self.columns)}
+        facts["preprocessing"] = preprocessing or ""
+        return {key: text for key, text in facts.items() if text}
+
+
+def as_data(given: Any, again: Callable[[], Any], schema: Schema, where: str) -> Data:
+    """Validate what a task's data function gave.
+
+    Args:
+        given: (x, y), or anything that `Loader` takes.
+        again: the function, which is called anew when a generator is exhausted.
+        schema: numbers the classes, if y holds their names.
+        where: names the function in errors.
+
+    Raises:
+        TaskError: the data cannot be used.
+    """
+    if _is_pair(given):
+        x, y = given
+        return checked_data(x, _numbered(y, schema.classes, where) if _is_text(y) else y, where)
+    is_source = isinstance(given, Iterable) or hasattr(given, "__getitem__")
+    if not is_source or isinstance(given, str) or _is_array(given) or "torch" not in sys.modules:
+        raise TaskError(
+            f"{where} gives {describe(given)}, expected (x, y) or, for a torch model, a Dataset, "
+            "a DataLoader or an iterable of batches"
+        )
+    from p2pfl.learning.torch_data import Loader
+
+    return Loader(given, again, where)
+
+
+def _is_array(value: Any) -> bool:
+    return hasattr(value, "__array__")
+
+
+def _is_pair(given: Any) -> bool:
+    """Whether this is (x, y), and not two batches or a dict of inputs with their targets."""
+    if not isinstance(given, tuple | list) or len(given) != 2 or isinstance(given[0], Mapping):
+        return False
+    first = given[0]
+    is_batch = isinstance(first, tuple | list) and bool(first) and _is_array(first[0])
+    return isinstance(given, tuple) or not is_batch
+
+
+def _is_text(y: Any) -> bool:
+    is_column = isinstance(y, list | tuple) or getattr(y, "ndim", 0) == 1
+    return is_column and isinstance(next(iter(y), None), str)
+
+
+def _numbered(names: Iterable[Any], classes: Sequence[str], where: str) -> NDArray[np.int64]:
+    numbers = {name: number for number, name in enumerate(classes)}
+    try:
+        return np.array([numbers[name] for name in names], np.int64)
+    except KeyError as error:
+        raise TaskError(
+            f"{where}: y has the class '{error.args[0]}', expected one of {', '.join(classes)}; "
+            "list all of them in the task: classes = [...]"
+        ) from None
+
+
+def as_arrays(data: Data, purpose: str) -> Arrays:
+    """Return the data as (x, y).
+
+    Raises:
+        TaskError: they are a loader, which does not serve this purpose.
+    """
+    if not isinstance(data, tuple):
+        raise TaskError(f"{data.where} gives {data.kind}, expected (x, y) for {purpose}")
+    return data
+
+
+def count(data: Data) -> int:
+    """The number of samples; 0 for a stream of unknown length."""
+    return len(data[1]) if isinstance(data, tuple) else data.samples
+
+
+def subset(data: Data, rows: NDArray[np.intp]) -> Data:
+    """The samples with these indices, (m,)."""
+    return (data[0][rows], data[1][rows]) if isinstance(data, tuple) else data.subset(rows)
+
+
+def labels(data: Data, partition: Partition) -> NDArray[Any]:
+    """The (n, ...) targets that a partition splits by.
+
+    Raises:
+        TaskError: the data are a stream, which cannot be split.
+    """
+    return data[1] if isinstance(data, tuple) else data.labels(RULES[partition.rule].by_class)
+
+
+def shard_of(data: Data, shard: Shard | None) -> Data:
+    """One node's part of the data; all of them if `shard` is None.
+
+    Raises:
+        TaskError: they cannot be split by this rule.
+    """
+    if shard is None:
+        return data
+    parts = shards(labels(data, shard.partition), shard.count, shard.partition, shard.seed)
+    mine = subset(data, parts[shard.index])
+    if shard.partition.rule != "shift":
+        return mine
+    x, y = as_arrays(mine, "partition 'shift'")
+    return shifted(x, shard), y
+
+
+def fingerprints(data: Data) -> Counter[int]:
+    """A hash per sample, to count new and dropped ones; a loader's samples all count as equal."""
+    if not isinstance(data, tuple):
+        return Counter({0: data.samples})
+    return Counter(hash(x.tobytes() + y.tobytes()) for x, y in zip(*data, strict=True))

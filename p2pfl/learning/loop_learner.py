@@ -1,0 +1,335 @@
+"""The learner whose local steps are those of somebody else's training loop.
+
+The loop trains its own copy z of the weights, while the node mixes x. In a *hand-over*,
+
+    delta = z - start        goes to the node, which adds it to x
+    z = start = x + delta    so the loop goes on from all that was mixed in meanwhile
+
+The loop never waits: it hands over only when the node has asked for the next update, and so rarely
+that copying takes a bounded share of its time. It reads x while exchanges change it, which does no
+harm, because each value of x is valid by itself and z is set anew every time.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import CancelledError
+from contextlib import suppress
+from queue import Empty, SimpleQueue
+from typing import Any, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.core.limits import smoothed
+from p2pfl.core.parameters import Entry, Layout, Vector, chunks, is_finite
+from p2pfl.errors import LearnerError, TaskError
+from p2pfl.ports import MODEL, Clock, Evaluation, Learner, State, Update, with_prefix
+
+TIME_SHARE, TIME_SHARE_ALONE = 0.015, 0.001
+"""Of the loop's time for hand-overs; a node that is alone needs them for checkpoints only."""
+ALONE_EVERY_S = 2.0
+SMALL = 1 << 20
+"""Up to this many weights get momentum with every step; more get it once per hand-over."""
+
+
+class Weights(Protocol):
+    """The loop's model; `torch_weights.ModuleWeights` documents the members."""
+
+    layout: Layout
+    summary: str
+
+    def read(self) -> Vector: ...  # noqa: D102
+    def write(self, vector: Vector, *, read_back: bool = False) -> None: ...  # noqa: D102
+    def descent(self, direction: Vector) -> Callable[[float], None]: ...  # noqa: D102
+    def state(self) -> State: ...  # noqa: D102
+    def restore(self, state: State) -> None: ...  # noqa: D102
+    def frozen(self) -> State: ...  # noqa: D102
+
+
+class Mixed(Protocol):
+    """The node's side: `core.exchange.GossipState`. A catch-up replaces the array x."""
+
+    x: Vector
+    mixes: int
+
+
+class LoopLearner(Learner):
+    """Connects a training loop to a node; `advance`, `flush` and `load` run in the loop's thread.
+
+    Args:
+        weights: the loop's model.
+        optimizer: its torch optimizer, for the learning rate and to save its moments; or None.
+        samples: size of its data; 0 if it is not known.
+        clock: monotonic seconds.
+
+    Attributes:
+        has_peers: kept up to date by the node's thread.
+    """
+
+    evaluation_steps = None
+
+    def __init__(
+        self, weights: Weights, optimizer: Any, samples: int, clock: Clock = time.monotonic
+    ) -> None:
+        self.layout, self.summary, self.samples = weights.layout, weights.summary, samples
+        self.has_peers = False
+        self._weights, self._optimizer, self._clock = weights, optimizer, clock
+        self._requests = SimpleQueue[Vector | None]()
+        self._updates = SimpleQueue[Update | Exception]()
+        self._is_asked = False
+        self._descend: Callable[[float], None] | None = None
+        self._start: Vector
+        self._x: Vector | None = None
+        self._mixes = self._steps = 0
+        self._rates = self._usual_rates = self._rates_pushed = self._cost_s = 0.0
+        self._handed_at = -math.inf
+        self._loss: Any = math.nan
+        self._rate: Callable[[], float] = lambda: 1.0
+        self._capture_moments: Callable[[], Callable[[], State]] = lambda: dict
+        if optimizer is not None:
+            from p2pfl.learning.torch_optimizer import capture_moments, learning_rate
+
+            self._rate = lambda: learning_rate(optimizer)
+            self._capture_moments = lambda: capture_moments(optimizer)
+        self._capture()
+
+    # --- called by the node -----------------------------------------------------------------------
+
+    def initial(self) -> Vector:
+        """The weights with which the loop joined: (d,) float32, new."""
+        return self._weights.read()
+
+    def step(self, weights: Vector, steps: int, momentum: Vector | None) -> Update:
+        """Wait for the loop's next hand-over, however many steps that has.
+
+        Raises:
+            LearnerError: its weights were not finite.
+        """
+        self._requests.put(momentum)
+        update = self._updates.get()
+        if isinstance(update, Exception):
+            raise update
+        return update
+
+    def evaluate(self, weights: Vector) -> Evaluation:
+        """Never called: the test data are the loop's."""
+        raise LearnerError("a training loop evaluates by itself")
+
+    def state(self) -> State:
+        """Private values and the optimizer's moments, as of the latest hand-over."""
+        private, moments = self._captured
+        return {**private, **moments()}
+
+    def restore(self, state: State) -> None:
+        """Put a saved `state` into the loop's model and optimizer, while the loop is joining."""
+        self._weights.restore(state)
+        if self._optimizer is not None:
+            from p2pfl.learning.torch_optimizer import restore_moments
+
+            restore_moments(self._optimizer, state)
+        self._capture()
+
+    def frozen(self) -> State:
+        """The model's frozen parameters."""
+        return self._weights.frozen()
+
+    def close(self) -> None:
+        """Release the thread that waits in `step`."""
+        self._updates.put(CancelledError())
+
+    # --- called by the loop -----------------------------------------------------------------------
+
+    def load(self, mixed: Mixed) -> None:
+        """Set the loop's model to the node's weights; requires that the node has all its steps."""
+        x, self._x, self._mixes = mixed.x, None, mixed.mixes
+        self._weights.write(x)
+        self._start, self._x = self._weights.read(), x
+
+    def advance(self, mixed: Mixed, steps: int, loss: Any) -> None:
+        """Count the loop's steps, apply the swarm's momentum, and hand over if that is due."""
+        self._steps += steps
+        self._rates += steps * self._rate()
+        if loss is not None:
+            self._loss = loss.detach() if hasattr(loss, "detach") else loss
+        if not self._is_asked and not self._requests.empty():
+            self._await_request(0)
+        if self._descend is not None and self.has_peers:
+            began = time.thread_time()
+            is_small = self.layout.size <= SMALL
+            rates = min(self._rates, self._usual_rates) if is_small else self._usual_rates
+            self._descend(rates - self._rates_pushed)
+            self._rates_pushed = rates
+            if rates == self._usual_rates:
+                self._descend = None
+                self._cost_s += time.thread_time() - began
+        pause_s = self._cost_s / TIME_SHARE
+        if not self.has_peers:
+            pause_s = max(self._cost_s / TIME_SHARE_ALONE, ALONE_EVERY_S)
+        if self._is_asked and self._clock() - self._handed_at >= pause_s:
+            self._hand_over(mixed)
+
+    def flush(self, mixed: Mixed, timeout_s: float) -> bool:
+        """Hand over now, and wait until the node has added the update; False on a timeout."""
+        if self._steps:
+            if not self._await_request(timeout_s):
+                return False
+            self._hand_over(mixed)
+        return self._await_request(timeout_s)
+
+    def is_current(self, mixed: Mixed) -> bool:
+        """Whether nothing was mixed into the node's weights since the loop last took them."""
+        return mixed.x is self._x and mixed.mixes == self._mixes and not self.has_peers
+
+    def _await_request(self, timeout_s: float) -> bool:
+        if not self._is_asked:
+            with suppress(Empty):
+                momentum = self._requests.get(timeout=timeout_s)
+                self._is_asked = True
+                self._descend = None if momentum is None else self._weights.descent(momentum)
+        return self._is_asked
+
+    def _hand_over(self, mixed: Mixed) -> None:
+        loss = float(self._loss)  # waits for an accelerator, which is not our cost
+        began, x, is_current = time.thread_time(), mixed.x, self.is_current(mixed)
+        delta = self._weights.read()
+        # Momentum is measured and applied per usual cycle. Cycles vary widely in their steps, and
+        # movement divided by a short one and multiplied by a long one would grow without bound.
+        self._usual_rates = smoothed(self._usual_rates, self._rates) if self.has_peers else 0.0
+        rate = self._usual_rates / self._steps
+        update: Update | Exception = Update(delta, self._steps, loss, rate)
+        # None until the end, so that after an interrupt the loop starts again from x
+        base, self._x, self._mixes = self._x, None, mixed.mixes
+        if is_finite(delta):
+            self._capture()
+        else:
+            update, base = LearnerError("the loop's weights are not finite"), None
+            self._weights.restore(self._captured[0])
+        if base is x:
+            self._subtract_start(delta, None if is_current else x)
+        else:
+            delta[:], self._start[:], is_current = 0, x, False
+        self._rates = self._rates_pushed = 0.0
+        self._is_asked, self._descend, self._steps = False, None, 0
+        self._updates.put(update)
+        if not is_current:
+            self._weights.write(self._start, read_back=True)
+        self._x, self._handed_at, self._cost_s = x, self._clock(), time.thread_time() - began
+
+    def _subtract_start(self, z: Vector, x: Vector | None) -> None:
+        """Turn z into the delta, and `start` into x + delta (z if x is None), in one pass."""
+        for at in chunks(z.size):
+            delta = z[at] - self._start[at]
+            self._start[at] = z[at] if x is None else x[at] + delta
+            z[at] = delta
+
+    def _capture(self) -> None:
+        self._captured = self._weights.state(), self._capture_moments()
+
+
+class ArrayWeights:
+    """`Weights` that are an array, or nested dicts, lists and tuples of arrays.
+
+    Arrays are named by their path, as in `layer.0.bias`. The caller's are never changed.
+
+    Args:
+        tree: the initial weights.
+        shared, facts: as for `ModuleWeights`; integer arrays are always private.
+
+    Raises:
+        TaskError: something in it is no array of numbers, or nothing is shared.
+    """
+
+    def __init__(
+        self, tree: Any, shared: Callable[[str], bool] | None, facts: Mapping[str, str]
+    ) -> None:
+        self._tree, self._arrays = tree, _leaves(tree)
+        names = [n for n, a in self._arrays.items() if a.dtype.kind not in "biu"]
+        entries = [Entry(n, self._arrays[n].shape) for n in names if shared is None or shared(n)]
+        if not entries:
+            raise TaskError("the weights have no floating array to share")
+        self.layout = Layout(tuple(entries), facts)
+        self._private = sorted(self._arrays.keys() - {entry.name for entry in entries})
+        self.summary = f"{self.layout.size:,} values travel"
+        self.summary += f"; private: {', '.join(self._private)}" * bool(self._private)
+
+    def take(self, tree: Any) -> None:
+        """Take the loop's present weights.
+
+        Raises:
+            TaskError: they have other names or shapes than at first.
+        """
+        arrays = _leaves(tree)
+        for name in self._arrays | arrays:
+            now, first = (a[name].shape if name in a else None for a in (arrays, self._arrays))
+            if now != first:
+                raise TaskError(f"weights: '{name}' has shape {now}, expected {first} as at first")
+        self._tree, self._arrays = tree, arrays
+
+    def tree(self, vector: Vector | None = None) -> Any:
+        """The weights, or those of `vector`, as numpy arrays in the given structure and types."""
+        arrays = self._arrays | ({} if vector is None else self._typed(self.layout.views(vector)))
+        return _map_leaves(lambda name, _: arrays[name], self._tree)
+
+    def read(self) -> Vector:
+        """Copy the shared values into a new vector, (d,) float32."""
+        return self.layout.flatten(self._arrays)
+
+    def write(self, vector: Vector, *, read_back: bool = False) -> None:
+        """Set the shared values from (d,) float32."""
+        self._replace(self.layout.views(vector))
+        if read_back:
+            vector[:] = self.read()
+
+    def descent(self, direction: Vector) -> Callable[[float], None]:
+        """Return a function that subtracts rate x `direction`, (d,), from the shared values."""
+        parts = self.layout.views(direction).items()
+        return lambda rate: self._replace({n: self._arrays[n] - rate * part for n, part in parts})
+
+    def state(self) -> State:
+        """A copy of the private values."""
+        return {MODEL + name: self._arrays[name].copy() for name in self._private}
+
+    def restore(self, state: State) -> None:
+        """Set the private values that still fit."""
+        saved = with_prefix(state, MODEL).items()
+        self._replace(
+            {n: a for n, a in saved if n in self._private and a.shape == self._arrays[n].shape}
+        )
+
+    def frozen(self) -> State:
+        """Nothing: what is constant is not passed."""
+        return {}
+
+    def _replace(self, arrays: Mapping[str, NDArray[Any]]) -> None:
+        self._arrays |= self._typed(arrays)
+
+    def _typed(self, arrays: State) -> dict[str, NDArray[Any]]:
+        return {n: np.array(a, self._arrays[n].dtype) for n, a in arrays.items()}
+
+
+def _leaves(tree: Any) -> dict[str, NDArray[Any]]:
+    """The arrays of a tree, sorted by name, because JAX reorders dicts."""
+    found: dict[str, NDArray[Any]] = {}
+
+    def add(name: str, leaf: Any) -> None:
+        found[name] = np.asarray(leaf)
+        if found[name].dtype.kind in "OSUc":
+            raise TaskError(
+                f"'{name}' is {type(leaf).__name__}, expected a torch module, an array of real "
+                "numbers, or dicts, lists and tuples of such arrays"
+            )
+
+    _map_leaves(add, tree)
+    return dict(sorted(found.items()))
+
+
+def _map_leaves(function: Callable[[str, Any], Any], tree: Any, path: str = "") -> Any:
+    if isinstance(tree, Mapping):
+        return {key: _map_leaves(function, item, f"{path}{key}.") for key, item in tree.items()}
+    if isinstance(tree, list | tuple):
+        items = [_map_leaves(function, item, f"{path}{at}.") for at, item in enumerate(tree)]
+        return getattr(tree, "_make", type(tree))(items)
+    return None if tree is None else function(path[:-1] or "weights", tree)

@@ -1,0 +1,154 @@
+"""Test metrics, accumulated batch by batch in bounded memory.
+
+The targets decide what is reported besides the loss:
+
+    classes (n,)          accuracy
+    tokens (n, T)         accuracy, and perplexity if the loss is the cross entropy
+    pixels (n, H, W...)   accuracy, and `mean_iou`: intersection over union, mean over the classes
+    floating 0 and 1      accuracy, if the task has a loss of its own (binary cross entropy)
+    other numbers         `rmse`, and `r2`: the share of their variance that is explained
+
+Labels that are no class of the model, such as -100 or 255, count nowhere.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.errors import TaskError
+from p2pfl.learning.user_code import user_errors
+from p2pfl.learning.validation import IGNORED, checked_metrics
+from p2pfl.ports import Evaluation
+
+if TYPE_CHECKING:
+    from p2pfl.learning.task import Task
+
+BLOCK_BYTES = 64 << 20
+"""Outputs that a task's `metrics` gets at once; the results of several blocks are averaged."""
+
+
+class Scores:
+    """Accumulates one evaluation of a task."""
+
+    def __init__(self, task: Task) -> None:
+        self._task = task
+        self._has_own_loss = bool(task.loss or task.step)
+        self._sums: defaultdict[str, Any] = defaultdict(float)
+        self._target_dimensions = 0
+        self._block: list[tuple[NDArray[Any], NDArray[Any]]] = []
+        self._block_bytes = 0
+        self._custom: defaultdict[str, list[tuple[float, int]]] = defaultdict(list)
+        self._fault = ""
+
+    def add(
+        self,
+        loss: float,
+        rows: int,
+        outputs: NDArray[Any] | None = None,
+        targets: NDArray[Any] | None = None,
+        class_axis: int = 1,
+    ) -> None:
+        """Add a batch.
+
+        Args:
+            loss: its mean loss.
+            rows: n, its samples.
+            outputs, targets: (n, ...) each; None where only the loss is known.
+            class_axis: of the outputs, if they are scores of classes.
+        """
+        weight = rows
+        if outputs is not None and targets is not None:
+            if outputs.size == targets.size:
+                self._add_numbers(outputs.reshape(len(targets), -1), targets)
+            elif targets.dtype.kind in "iu" and outputs.ndim > 1:
+                found = outputs.argmax(class_axis)
+                if found.shape == targets.shape:
+                    weight = self._add_classes(found, targets, outputs.shape[class_axis])
+            if self._task.metrics is not None:
+                self._keep(outputs, targets)
+        self._count(rows=rows, weight=weight, loss=loss * weight if weight else 0.0)
+
+    def result(self) -> Evaluation:
+        """Return the figures of all batches; a failure of the task's `metrics` is its `fault`."""
+        self._call_metrics()
+        sums, figures = self._sums, {}
+        loss = sums["loss"] / sums["weight"] if sums["weight"] else math.nan
+        if sums["labels"]:
+            figures["accuracy"] = sums["right"] / sums["labels"]
+            if self._target_dimensions > 2:
+                seen = sums["union"] > 0
+                figures["mean_iou"] = np.mean(sums["intersection"][seen] / sums["union"][seen])
+            elif self._target_dimensions == 2 and not self._has_own_loss:
+                figures["perplexity"] = math.exp(min(loss, 700))
+        elif sums["values"] and self._has_own_loss and not sums["not_binary"]:
+            kind = "right_as_logits" if sums["not_probable"] else "right_as_probabilities"
+            figures["accuracy"] = sums[kind] / sums["values"]
+        elif sums["values"]:
+            figures["rmse"] = math.sqrt(sums["error"] / sums["values"])
+            spread = sums["squares"] - np.sum(sums["total"] ** 2) / sums["totalled"]
+            if spread > 0:
+                figures["r2"] = 1 - sums["error"] / spread
+        for name, blocks in () if self._fault else self._custom.items():
+            rows = sum(count for _, count in blocks)
+            figures[name] = sum(value * (count / rows) for value, count in blocks)
+        finite = {name: float(value) for name, value in figures.items() if math.isfinite(value)}
+        accuracy = finite.pop("accuracy", None)
+        return Evaluation(loss, accuracy, int(sums["rows"]), finite, self._fault)
+
+    def _count(self, **amounts: Any) -> None:
+        for name, amount in amounts.items():
+            self._sums[name] += amount
+
+    def _add_classes(self, found: NDArray[Any], targets: NDArray[Any], classes: int) -> int:
+        """Count the right answers; return the number of labels."""
+        self._target_dimensions = targets.ndim
+        ignored = getattr(self._task.loss, "ignore_index", IGNORED)
+        is_label = (targets >= 0) & (targets < classes) & (targets != ignored)
+        found, labels = found[is_label], targets[is_label]
+        right = labels[found == labels]
+        self._count(labels=len(labels), right=len(right))
+        if targets.ndim > 2:
+            both, said, true = (np.bincount(a, minlength=classes) for a in (right, found, labels))
+            self._count(intersection=both, union=said + true - both)
+        return len(labels)
+
+    def _add_numbers(self, outputs: NDArray[Any], targets: NDArray[Any]) -> None:
+        y = targets.reshape(outputs.shape).astype(np.float64)
+        columns = y if targets.ndim == 2 else y.ravel()  # each output has a mean of its own
+        if np.shape(self._sums["total"]) not in ((), columns.shape[1:]):
+            self._sums["total"] = math.nan  # sequences of varying length have no r2
+        self._count(
+            values=y.size,
+            error=np.square(outputs - y).sum(),
+            total=columns.sum(axis=0),
+            totalled=len(columns),
+            squares=np.square(y).sum(),
+            not_binary=((y != 0) & (y != 1)).sum(),
+            not_probable=((outputs < 0) | (outputs > 1)).sum(),
+            right_as_logits=((outputs > 0) == y).sum(),
+            right_as_probabilities=((outputs > 0.5) == y).sum(),
+        )
+
+    def _keep(self, outputs: NDArray[Any], targets: NDArray[Any]) -> None:
+        is_full = self._block_bytes + outputs.nbytes > BLOCK_BYTES
+        if self._block and (is_full or self._block[0][0].shape[1:] != outputs.shape[1:]):
+            self._call_metrics()
+        self._block.append((outputs, targets))
+        self._block_bytes += outputs.nbytes
+
+    def _call_metrics(self) -> None:
+        block, self._block, self._block_bytes = self._block, [], 0
+        if not block or self._task.metrics is None:
+            return
+        try:
+            with user_errors("metrics()", self._task.path):
+                outputs, targets = map(np.concatenate, zip(*block, strict=True))
+                for name, value in checked_metrics(self._task.metrics, outputs, targets).items():
+                    self._custom[name].append((value, len(targets)))
+        except TaskError as error:
+            self._fault = str(error)

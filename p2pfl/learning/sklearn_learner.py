@@ -1,0 +1,189 @@
+"""The learner for scikit-learn's linear models and `MLP*`, through `partial_fit`.
+
+A local step is one call with a minibatch. The estimator keeps its own loss, solver and schedule.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+from sklearn.base import is_classifier
+
+from p2pfl.core.parameters import Entry, Layout, Vector, chunks
+from p2pfl.errors import LearnerError, TaskError
+from p2pfl.learning.batches import Batches
+from p2pfl.learning.data import Data, as_arrays
+from p2pfl.learning.metrics import Scores
+from p2pfl.learning.numpy_learner import EVALUATION_ROWS, cross_entropy
+from p2pfl.learning.task import Prepared
+from p2pfl.learning.validation import Arrays, checked_update, labelled
+from p2pfl.ports import (
+    OPTIMIZER,
+    PROGRESS,
+    Evaluation,
+    Learner,
+    State,
+    Update,
+    pack_json,
+    unpack_json,
+)
+
+
+class SklearnLearner(Learner):
+    """Minibatch training of an estimator.
+
+    Its weights are called `coef_` and `intercept_`, or `coefs_.0`, `intercepts_.0` and so on.
+
+    Args:
+        parts: the task and its data, which tell the classes unless the task lists them.
+        train: (x, y), this node's samples.
+        seed: of their order.
+        model: the estimator; a fitted one starts from its weights.
+
+    Raises:
+        TaskError: it has no weights that can be averaged, or the data do not fit.
+    """
+
+    def __init__(self, parts: Prepared, train: Data, seed: int, model: Any) -> None:
+        self._task, self._model, self._name = parts.task, model, type(model).__name__
+        is_averageable = type(model).__module__.split(".")[1] in ("linear_model", "neural_network")
+        if not (is_averageable and hasattr(model, "partial_fit")) or getattr(
+            model, "average", False
+        ):
+            raise TaskError(
+                f"model() gives {model}, expected an estimator with partial_fit and plain weights: "
+                "SGDClassifier, SGDRegressor, Perceptron, MLPClassifier or MLPRegressor"
+            )
+        (x, y), test = (as_arrays(data, self._name) for data in (parts.train, parts.test))
+        self._classes = 0
+        if is_classifier(model):
+            self._classes = len(parts.schema.classes) or int(max(y.max(), test[1].max(), 1)) + 1
+        if not hasattr(model, "n_features_in_"):
+            # the first call creates the weights; a blank sample makes them equal on all nodes
+            model.set_params(random_state=parts.swarm_seed % 2**32)
+            classes = {"classes": np.arange(self._classes)} if self._classes else {}
+            model.partial_fit(np.zeros((1, x.shape[1])), np.zeros_like(y[:1]), **classes)
+        entries = tuple(Entry(name, array.shape) for name, array in self._arrays().items())
+        self.layout = Layout(entries, parts.facts)
+        self._initial = self.layout.flatten(self._arrays())
+        self._rng = np.random.default_rng(seed)
+        self._test = self._checked(test, "test_data()")
+        self.use(train)
+
+    def use(self, train: Data) -> None:
+        """Train on these data from now on.
+
+        Raises:
+            TaskError: they do not fit the model; nothing was changed.
+        """
+        self._train = self._checked(train, "train_data()")
+        self.samples = len(self._train[1])
+        self._batches = Batches(self.samples, self._task.batch_size, self._rng)
+
+    def initial(self) -> Vector:
+        """The weights all nodes of the swarm start from: (d,) float32, new."""
+        return self._initial.copy()
+
+    def step(self, weights: Vector, steps: int, momentum: Vector | None) -> Update:
+        """Take local steps from `weights` and return the delta, as `Learner.step` says.
+
+        Raises:
+            LearnerError: the weights became non-finite.
+        """
+        self._load(weights)
+        (x, y), batches = self._train, self._batches.next(steps)
+        pushes = {} if momentum is None else self.layout.views(momentum)
+        with np.errstate(all="ignore"):
+            loss, _ = self._predict(x[batches.ravel()], y[batches.ravel()])
+            for rows in batches:
+                try:
+                    self._model.partial_fit(x[rows], y[rows])
+                except ValueError as error:
+                    if "overflow" not in str(error) and "non-finite" not in str(error):
+                        raise
+                    for moment in self._moments().values():
+                        moment[...] = 0
+                    raise LearnerError(f"{self._name}: {error}") from None
+                for array, push in zip(self._arrays().values(), pushes.values(), strict=False):
+                    array -= push
+            delta = self.layout.flatten(self._arrays()) - weights
+        # a rate of 1 measures momentum in movement per step, whatever the estimator's rate is
+        return checked_update(delta, np.full(steps, loss), 1.0)
+
+    def evaluate(self, weights: Vector) -> Evaluation:
+        """Measure `weights`, (d,) float32; the loss is the cross entropy or the squared error."""
+        self._load(weights)
+        (x, y), scores = self._test, Scores(self._task)
+        with np.errstate(all="ignore"):
+            for at in chunks(len(y), EVALUATION_ROWS):
+                loss, outputs = self._predict(x[at], y[at])
+                scores.add(loss, len(outputs), outputs, y[at])
+        return scores.result()
+
+    def state(self) -> State:
+        """The position in the estimator's schedule and in the data, and its solver's moments."""
+        steps = getattr(self._solver, "t", 0)
+        progress = {"t": float(self._model.t_), "steps": steps, "order": self._batches.position()}
+        return {PROGRESS: pack_json(progress), **self._moments()}
+
+    def restore(self, state: State) -> None:
+        """Continue from a saved `state`."""
+        if PROGRESS not in state:
+            return
+        progress, moments = unpack_json(state[PROGRESS]), self._moments()
+        self._model.t_ = progress["t"]
+        self._batches.seek(progress["order"])
+        if moments and all(np.isfinite(state.get(name, math.nan)).all() for name in moments):
+            self._solver.t = progress["steps"]
+            for name, moment in moments.items():
+                moment[...] = state[name]
+
+    @property
+    def _solver(self) -> Any:
+        return getattr(self._model, "_optimizer", None)
+
+    def _moments(self) -> dict[str, NDArray[Any]]:
+        found = _numbered(self._solver, "ms", "vs", "velocities")
+        return {OPTIMIZER + name: array for name, array in found.items()}
+
+    def _arrays(self) -> dict[str, NDArray[Any]]:
+        layers = _numbered(self._model, "coefs_", "intercepts_")
+        return layers or {"coef_": self._model.coef_, "intercept_": self._model.intercept_}
+
+    def _load(self, weights: Vector) -> None:
+        views = self.layout.views(weights)
+        for name, array in self._arrays().items():
+            array[...] = views[name]
+
+    def _predict(self, x: NDArray[Any], y: NDArray[Any]) -> tuple[float, NDArray[Any]]:
+        """Return the mean loss, and the predicted numbers or the (n, classes) scores."""
+        model = self._model
+        if not self._classes:
+            outputs = model.predict(x)
+            return float(np.square(outputs - y.reshape(outputs.shape)).mean()), outputs
+        if hasattr(model, "decision_function"):
+            scores = model.decision_function(x)
+        else:
+            scores = np.log(np.maximum(model.predict_proba(x), 1e-30))
+        if scores.ndim == 1:
+            scores = np.column_stack([np.zeros_like(scores), scores])
+        return float(cross_entropy(scores.copy(), y)), scores
+
+    def _checked(self, data: Data, where: str) -> Arrays:
+        x, y = as_arrays(data, self._name)
+        if x.shape[1:] != (features := self._model.n_features_in_,):
+            raise TaskError(f"{where}: x has shape {x.shape}, expected (rows, {features})")
+        if self._classes:
+            x, y = labelled(x, y, where, self._name)
+            if y.max() >= self._classes:
+                raise TaskError(
+                    f"{where}: y has class {y.max()}, expected 0 .. {self._classes - 1}"
+                )
+        return x.astype(next(iter(self._arrays().values())).dtype), y
+
+
+def _numbered(owner: Any, *lists: str) -> dict[str, NDArray[Any]]:
+    return {f"{key}.{at}": item for key in lists for at, item in enumerate(getattr(owner, key, ()))}

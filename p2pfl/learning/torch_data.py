@@ -1,0 +1,210 @@
+"""Batches for a torch model, from arrays, a `Dataset`, a `DataLoader` or any iterable.
+
+A batch is a tensor, or tuples, lists and dicts of them, with the samples along the first dimension.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+from torch.utils.data import DataLoader, IterableDataset, Subset, default_collate
+
+from p2pfl.core.parameters import chunks
+from p2pfl.errors import TaskError
+from p2pfl.learning.batches import Batches
+from p2pfl.learning.validation import describe
+
+TARGET_KEYS = ("labels", "label", "targets", "target", "y")
+"""Where a dict batch has its targets."""
+
+
+class Loader:
+    """A source of batches.
+
+    Args:
+        source: a tuple or dict of arrays, or a `Dataset`, from which batches are drawn here; or a
+            `DataLoader`, list, generator or other iterable, whose batches are taken as they are.
+        again: returns the source anew, for the next epoch of a generator.
+        where: names the source in errors.
+
+    Attributes:
+        kind: the type of the source, for messages.
+        samples: how many there are; 0 for a stream.
+
+    Raises:
+        TaskError: there are no samples, or arrays of unequal length.
+    """
+
+    def __init__(self, source: Any, again: Callable[[], Any], where: str) -> None:
+        self.where, self.kind = where, describe(source)
+        self._source, self._again = source, again
+        self._arrays: Any = None
+        self._dataset: Any = None
+        dataset: Any = source.dataset if isinstance(source, DataLoader) else source
+        if isinstance(source, tuple | Mapping):
+            self._arrays = map_tensors(lambda tensor: tensor, _lists_as_arrays(source))
+            lengths = [len(tensor) for tensor in tensors_of(self._arrays)]
+            if not lengths:
+                raise TaskError(f"{where} gives {self.kind}, expected (x, y) or a dict of arrays")
+            if len(set(lengths)) != 1:
+                raise TaskError(f"{where} gives arrays of {lengths} rows, expected equally many")
+            self.samples = lengths[0]
+        elif isinstance(source, list | IterableDataset) or not _is_indexed(dataset):
+            self.samples = 0
+            return
+        else:
+            self._dataset, self.samples = dataset, len(dataset)
+            if (chosen := getattr(getattr(source, "sampler", None), "indices", None)) is not None:
+                self._dataset, self.samples = Subset(dataset, chosen), len(chosen)
+        if not self.samples:
+            raise TaskError(f"{where} gives {self.kind} without samples")
+
+    @property
+    def _makes_batches(self) -> bool:
+        return not self.samples or isinstance(self._source, DataLoader)
+
+    def epoch(self, batch_size: int) -> Iterator[Any]:
+        """Yield all batches once; `batch_size` applies unless the source makes its own.
+
+        Raises:
+            TaskError: there is none.
+        """
+        if not self._makes_batches:
+            for at in chunks(self.samples, batch_size):
+                yield self._batch(np.arange(at.start, at.stop))
+            return
+        source = self._again() if isinstance(self._source, Iterator) else self._source
+        batch = None
+        for batch in DataLoader(source, batch_size) if _is_sample_stream(source) else source:
+            yield batch
+        if batch is None:
+            raise TaskError(f"{self.where} gives {self.kind} without a batch")
+
+    def endless(self, order: Batches) -> Iterator[Any]:
+        """Yield training batches, epoch after epoch; in this `order` if they are drawn here."""
+        while True:
+            if self._makes_batches:
+                yield from self.epoch(order.size)
+            else:
+                yield self._batch(order.next(1)[0])
+
+    def in_process(self) -> Loader:
+        """Turn a `DataLoader`'s workers off: a simulation would have them once for each node."""
+        if isinstance(self._source, DataLoader):
+            self._source.num_workers = 0
+        return self
+
+    def subset(self, rows: NDArray[np.intp]) -> Loader:
+        """The samples with these indices; a `DataLoader` keeps its collation and is shuffled."""
+        source = self._source
+        part = self._batch(rows) if self._dataset is None else Subset(self._dataset, rows.tolist())
+        if isinstance(source, DataLoader):
+            if source.batch_size is None:
+                raise TaskError(f"{self.where}: a DataLoader without batch_size cannot be split")
+            part = DataLoader(
+                part,
+                source.batch_size,
+                shuffle=True,
+                collate_fn=source.collate_fn,
+                num_workers=source.num_workers,
+                # BatchNorm fails on a single sample that the split leaves over
+                drop_last=len(rows) > source.batch_size
+                and (source.drop_last or len(rows) % source.batch_size == 1),
+            )
+        return Loader(part, self._again, self.where)
+
+    def labels(self, are_needed: bool) -> NDArray[Any]:
+        """The (n, ...) targets, which may take a pass over the data; zeros if none are needed.
+
+        Raises:
+            TaskError: the source is a stream, or has no targets.
+        """
+        if not self.samples:
+            raise TaskError(
+                f"{self.where} gives {self.kind}, which cannot be split between nodes; shards and "
+                "the simulator need arrays, a Dataset or a DataLoader"
+            )
+        if not are_needed:
+            return np.zeros(self.samples, np.int64)
+        if self._dataset is None:
+            found = targets_of(self._arrays)
+        elif (found := getattr(self._dataset, "targets", None)) is None:
+            found = [targets_of(self._dataset[row]) for row in range(self.samples)]
+        if found is None or found[0] is None or np.ndim(found[0]):
+            raise TaskError(f"{self.where} has not one class per sample; use the partition 'iid'")
+        return np.asarray(found)
+
+    def _batch(self, rows: NDArray[np.intp]) -> Any:
+        if self._dataset is not None:
+            return default_collate([_lists_as_arrays(self._dataset[row]) for row in rows.tolist()])
+        index = torch.from_numpy(rows)
+        return map_tensors(lambda tensor: tensor[index], self._arrays)
+
+
+def _is_indexed(dataset: Any) -> bool:
+    is_sized = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
+    return is_sized and not _is_sample_stream(dataset)
+
+
+def _is_sample_stream(source: Any) -> bool:
+    return isinstance(source, IterableDataset)
+
+
+def _lists_as_arrays(value: Any) -> Any:
+    """Convert the lists of numbers in a dict or tuple, as tokenizers return them, and tables."""
+
+    def convert(item: Any) -> Any:
+        is_numbers = isinstance(item, list) and item and isinstance(item[0], int | float | list)
+        return np.array(item) if is_numbers or hasattr(item, "iloc") else _lists_as_arrays(item)
+
+    if isinstance(value, Mapping):
+        return {key: convert(item) for key, item in value.items()}
+    return tuple(map(convert, value)) if type(value) is tuple else value
+
+
+def as_tensor(array: NDArray[Any]) -> Tensor:
+    """A tensor over an array's memory, where torch permits it; read-only arrays must stay so."""
+    view = np.require(array, requirements="C").view()
+    try:
+        view.flags.writeable = True
+    except ValueError:
+        view = view.copy()
+    return torch.from_numpy(view)
+
+
+def map_tensors(function: Callable[[Tensor], Any], batch: Any) -> Any:
+    """Apply a function to each tensor of a batch; numeric arrays count as tensors."""
+    if isinstance(batch, Tensor):
+        return function(batch)
+    if isinstance(batch, np.ndarray) and batch.dtype.kind in "biuf":
+        return function(as_tensor(batch))
+    if isinstance(batch, Mapping):
+        return {key: map_tensors(function, item) for key, item in batch.items()}
+    if isinstance(batch, tuple | list):
+        items = [map_tensors(function, item) for item in batch]
+        return getattr(batch, "_make", type(batch))(items)
+    return batch
+
+
+def tensors_of(batch: Any) -> list[Tensor]:
+    """All tensors of a batch."""
+    found: list[Tensor] = []
+    map_tensors(found.append, batch)
+    return found
+
+
+def rows_of(batch: Any) -> int:
+    """The number of samples in a batch; 1 if its tensors do not tell."""
+    return next((len(tensor) for tensor in tensors_of(batch) if tensor.ndim), 1)
+
+
+def targets_of(batch: Any) -> Any:
+    """The last item of a tuple, or a dict's entry under one of `TARGET_KEYS`; else None."""
+    if isinstance(batch, Mapping):
+        return next((batch[key] for key in TARGET_KEYS if key in batch), None)
+    return batch[-1] if isinstance(batch, tuple | list) and len(batch) > 1 else None

@@ -1,0 +1,142 @@
+"""The device that a torch model trains on: its choice, mixed precision, and memory that fits.
+
+Shared weights are float32 on every device, so nodes with and without an accelerator mix.
+Mixed precision: Micikevicius et al., ICLR 2018, arXiv:1710.03740.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor, nn
+
+from p2pfl.core.parameters import chunks
+from p2pfl.errors import ConfigError, TaskError
+from p2pfl.learning.torch_data import map_tensors, rows_of
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+ACCELERATORS = ("cuda", "mps", "xpu")
+_HALF = (torch.bfloat16, torch.float16)
+
+
+def find_device(name: str) -> torch.device:
+    """Resolve a device name; `auto` is the first available of `ACCELERATORS`, else the CPU.
+
+    Raises:
+        ConfigError: torch finds no such device.
+    """
+    if name == "cpu":
+        return torch.device(name)
+    found = [kind for kind in ACCELERATORS if getattr(torch, kind).is_available()]
+    device = torch.device([*found, "cpu"][0] if name == "auto" else name)
+    if device.type in ACCELERATORS:
+        count = getattr(torch, device.type).device_count() if device.type in found else 0
+        if (device.index or 0) >= count:
+            raise ConfigError(
+                f"device is '{name}', but torch {torch.__version__} finds {count} of that kind; "
+                "give --device auto, or install a build of torch for it"
+            )
+    return device
+
+
+class Device:
+    """Runs a module's batches on one device.
+
+    Args:
+        module: is moved there. Its trained parameters become float32; frozen ones keep a
+            half-precision type, and everything is then computed in it.
+        name: see `find_device`.
+        precision: of training: float32, bfloat16 or float16.
+
+    Attributes:
+        device: where it computes.
+        scaler: scales the loss in float16, whose small gradients would vanish; else disabled.
+
+    Raises:
+        ConfigError: there is no such device.
+    """
+
+    def __init__(self, module: nn.Module, name: str, precision: str) -> None:
+        self.device = find_device(name)
+        for layer in module.modules():
+            own = list(layer.parameters(recurse=False))
+            is_trained = any(parameter.requires_grad for parameter in own)
+            for tensor in (*own, *layer.buffers(recurse=False)):
+                if tensor.dtype == torch.float64 or (is_trained and tensor.dtype in _HALF):
+                    tensor.data = tensor.data.float()
+        module.to(self.device)
+        self._stored = next((p.dtype for p in module.parameters() if p.dtype in _HALF), None)
+        self._training = self._stored if precision == "float32" else getattr(torch, precision)
+        self.scaler = torch.GradScaler(self.device.type, enabled=self._training == torch.float16)
+        self._rows_max: dict[bool, int] = {}
+
+    def __str__(self) -> str:
+        return f"{self.device}, {self._training or torch.float32}".replace("torch.", "")
+
+    def autocast(self) -> AbstractContextManager[Any]:
+        """The precision of a forward pass; evaluation uses that of the exported model."""
+        dtype = self._training if torch.is_grad_enabled() else self._stored
+        return nullcontext() if dtype is None else torch.autocast(self.device.type, dtype)
+
+    def put(self, batch: Any) -> Any:
+        """Move a batch to the device, with float32 in place of float64."""
+
+        def move(tensor: Tensor) -> Tensor:
+            return (tensor.float() if tensor.dtype == torch.float64 else tensor).to(self.device)
+
+        return map_tensors(move, batch)
+
+    def in_pieces(self, batch: Any, work: Callable[[Iterator[tuple[Any, float]]], T]) -> T:
+        """Call `work` with the pieces of a batch, each on the device, with its share of the rows.
+
+        The batch is one piece until memory runs out. Then `work` is repeated with pieces of half
+        the size, which is kept for later batches.
+
+        Raises:
+            TaskError: not even one sample fits.
+        """
+        rows, is_training = rows_of(batch), torch.is_grad_enabled()
+
+        def piece(at: slice) -> tuple[Any, float]:
+            cut = map_tensors(lambda t: t[at] if t.shape[:1] == (rows,) else t, batch)
+            return self.put(cut), (at.stop - at.start) / rows
+
+        while True:
+            size = min(self._rows_max.get(is_training, rows), rows)
+            try:
+                if size == rows:
+                    return work(iter([(self.put(batch), 1.0)]))
+                return work(map(piece, chunks(rows, size)))
+            except RuntimeError as error:
+                if "out of memory" not in str(error):  # mps has no exception type for it
+                    raise
+            if size == 1:
+                raise TaskError(
+                    f"{self.device} has no memory for a single sample; give --precision bfloat16 "
+                    "or --device cpu, or freeze more of the model"
+                )
+            self._rows_max[is_training] = half = -(-size // 2)
+            log.warning("%s is out of memory: batches go in pieces of %d", self.device, half)
+
+
+@contextmanager
+def seeded(seed: int, device: torch.device | None = None) -> Iterator[None]:
+    """Seed torch's generators inside the block, and restore that of the CPU afterwards.
+
+    `torch.random.fork_rng` does the same, but looks for accelerators and costs as much as a step.
+    """
+    state = torch.default_generator.get_state()
+    torch.default_generator.manual_seed(seed)
+    if device is not None and device.type in ACCELERATORS:
+        backend = getattr(torch, device.type)
+        getattr(backend, "manual_seed_all", backend.manual_seed)(seed)
+    try:
+        yield
+    finally:
+        torch.default_generator.set_state(state)

@@ -1,0 +1,192 @@
+"""The forward pass of a task: from a batch to its loss.
+
+    (x, y), (x1, x2, y)          loss(model(x1, x2), y)
+    ({"a": ...}, y)              loss(model(a=...), y)
+    {"a": ..., "labels": y}      the same; a model that takes `labels` computes the loss itself
+    anything                     step(model, batch), if the task has one
+
+Outputs are a tensor, or an object or dict with `logits`.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from p2pfl.errors import TaskError
+from p2pfl.learning.torch_data import TARGET_KEYS, targets_of
+from p2pfl.learning.validation import IGNORED, describe
+
+if TYPE_CHECKING:
+    from p2pfl.learning.task import Task
+
+
+class Result(NamedTuple):
+    """A batch's scalar loss, with the outputs and targets where they are known."""
+
+    loss: Tensor
+    outputs: Any
+    targets: Any
+    class_axis: int
+
+
+class Forward:
+    """Computes the loss of a task's module on a batch."""
+
+    def __init__(self, task: Task, module: nn.Module) -> None:
+        self._task, self._module = task, module
+        self._arguments = _arguments(module)
+
+    def __call__(self, batch: Any, where: str) -> Result:
+        """Run the model; `where` names the batch's source in errors.
+
+        Raises:
+            TaskError: batch, outputs and loss do not fit; the user's exceptions pass unchanged.
+        """
+        task, targets = self._task, targets_of(batch)
+        loss, given = self._custom_step(batch) if task.step else self._call(batch, where)
+        outputs, axis = _scores(given), 1
+        if isinstance(outputs, Tensor) and isinstance(targets, Tensor):
+            is_last = outputs.ndim > 2 and outputs.shape[:-1] == targets.shape
+            is_second = (*outputs.shape[:1], *outputs.shape[2:]) == targets.shape
+            if is_last and (not is_second or (outputs is not given and outputs.ndim == 3)):
+                axis = -1
+                if "CausalLM" in type(given).__name__ and _has_unshifted_labels(batch):
+                    outputs, targets = outputs[:, :-1], targets[:, 1:]
+        if loss is None and task.step is None:
+            if task.loss is not None:
+                loss = task.loss(outputs, targets)
+            else:
+                loss = default_loss(outputs, targets, axis, where)
+        if not isinstance(loss, Tensor) or loss.numel() != 1:
+            raise TaskError(
+                f"{self._source} gives {describe(loss)}, expected a tensor with one number"
+            )
+        if torch.is_grad_enabled() and not loss.requires_grad:
+            raise TaskError(f"{self._source} gives a number that does not depend on the parameters")
+        return Result(loss, outputs, targets, axis)
+
+    def is_unlabelled(self, result: Result) -> bool:
+        """Whether all labels are ignored, which makes their mean loss NaN."""
+        ignored = getattr(self._task.loss, "ignore_index", None)
+        targets = result.targets
+        if not isinstance(targets, Tensor) or targets.is_floating_point():
+            return False
+        is_ignored = (targets < 0) | (targets == (IGNORED if ignored is None else ignored))
+        if isinstance(result.outputs, Tensor) and result.outputs.ndim > targets.ndim:
+            is_ignored |= targets >= max(result.outputs.shape[result.class_axis], 2)
+        return bool(is_ignored.all())
+
+    @property
+    def _source(self) -> str:
+        return "step()" if self._task.step else "loss()"
+
+    def _call(self, batch: Any, where: str) -> tuple[Any, Any]:
+        """Return the model's own loss, if it has one, and its outputs."""
+        targets = targets_of(batch)
+        if targets is None:
+            keys = f" with {', '.join(map(str, batch))}" if isinstance(batch, Mapping) else ""
+            raise TaskError(
+                f"{where}: a batch is {describe(batch)}{keys}, expected (x, y) or a dict with "
+                "'labels'; define step(model, batch) for anything else"
+            )
+        if isinstance(batch, Mapping):
+            named = {key: item for key, item in batch.items() if key not in TARGET_KEYS}
+            if "labels" in self._arguments and self._task.loss is None:
+                given = self._module(**named, labels=targets)
+                return given[0] if type(given) is tuple else _field(given, "loss"), given
+        elif len(batch) == 2 and isinstance(batch[0], Mapping):
+            named = dict(batch[0])
+        else:
+            return None, self._module(*batch[:-1])
+        if self._arguments.isdisjoint(named):
+            return None, self._module(*named.values() if len(named) == 1 else [named])
+        return None, self._module(**named)
+
+    def _custom_step(self, batch: Any) -> tuple[Any, Any]:
+        """Return the loss of `step()`; in evaluation also the outputs, if it ran the model once."""
+        assert self._task.step is not None
+        seen: list[Any] = []
+        with ExitStack() as hooks:
+            if not torch.is_grad_enabled() and not isinstance(self._module, torch.jit.ScriptModule):
+                hooks.enter_context(
+                    self._module.register_forward_hook(lambda *a: seen.append(a[2]))
+                )
+            loss = self._task.step(self._module, batch)
+        return loss, seen[0] if len(seen) == 1 else None
+
+
+def _arguments(module: Any) -> set[str]:
+    """The argument names of a model's `forward`, behind the wrappers of torch and peft."""
+    module = getattr(module, "_orig_mod", module)
+    if hasattr(module, "get_base_model"):
+        module = module.get_base_model()
+    if hasattr(module.forward, "schema"):  # TorchScript
+        return {argument.name for argument in module.forward.schema.arguments}
+    return set(inspect.signature(module.forward).parameters)
+
+
+def _has_unshifted_labels(batch: Any) -> bool:
+    """`transformers` takes a language model's own input as `labels`; y of a pair is shifted."""
+    return isinstance(batch, Mapping) and "labels" in batch
+
+
+def _field(given: Any, name: str) -> Any:
+    return given.get(name) if isinstance(given, Mapping) else getattr(given, name, None)
+
+
+def _scores(given: Any) -> Any:
+    found = (_field(given, name) for name in ("logits", "out"))
+    return next((one for one in found if one is not None), given)
+
+
+def default_loss(outputs: Any, targets: Any, class_axis: int, where: str) -> Tensor:
+    """Cross entropy for integer targets, mean squared error for floating ones.
+
+    Raises:
+        TaskError: the shapes or the classes do not fit, in the user's terms and not in torch's.
+    """
+    if not isinstance(outputs, Tensor) or outputs.ndim == 0:
+        raise TaskError(
+            f"{where}: the model gives {describe(outputs)}, expected one tensor whose first "
+            "dimension is the sample; define loss(outputs, targets) for anything else"
+        )
+    if not isinstance(targets, Tensor):
+        raise TaskError(f"{where}: y is {describe(targets)}, expected a tensor of numbers")
+    shapes = f"{tuple(targets.shape)}, the model gives outputs of shape {tuple(outputs.shape)}"
+    if targets.is_floating_point():
+        if targets.numel() != outputs.numel():
+            raise TaskError(
+                f"{where}: y has floating targets of shape {shapes}, expected equally many per "
+                "row (classes are integers)"
+            )
+        # a reshape, because (n, 1) against (n,) would silently be broadcast to (n, n)
+        return nn.functional.mse_loss(outputs, targets.reshape(outputs.shape))
+    if class_axis == -1:
+        outputs, targets = outputs.flatten(0, -2), targets.flatten()
+    if outputs.ndim < 2 or targets.shape != (len(outputs), *outputs.shape[2:]):
+        raise TaskError(
+            f"{where}: y has classes of shape {shapes}, expected one class per row and one "
+            "output per class"
+        )
+    if targets.is_cpu:
+        check_classes(int(targets.max()), outputs.shape[1], where)
+    return nn.functional.cross_entropy(outputs, targets.long())
+
+
+def check_classes(largest: int, outputs: int, where: str) -> None:
+    """Check that the model has an output for each class.
+
+    Raises:
+        TaskError: it has not.
+    """
+    if largest >= outputs:
+        raise TaskError(
+            f"{where}: y has class {largest}, the model gives {outputs} outputs: "
+            f"classes must be 0 .. {outputs - 1}"
+        )

@@ -1,0 +1,252 @@
+"""A task's optimizer, with its schedule and gradient clipping, and their state across restarts.
+
+Optimizer state never travels: each node keeps moments of its own.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from p2pfl.errors import TaskError
+from p2pfl.learning.torch_data import as_tensor
+from p2pfl.learning.torch_weights import as_array
+from p2pfl.learning.validation import describe
+from p2pfl.ports import OPTIMIZER, State, pack_json, unpack_json, with_prefix
+
+if TYPE_CHECKING:
+    from p2pfl.learning.task import Task
+
+log = logging.getLogger(__name__)
+
+WARM_UP_STEPS, CLIP_NORM = 20, 1.0
+"""Of `optimizer = "adamw"`, unless the task has its own `scheduler` or `clip_norm`."""
+
+_SCHEDULED = ("lr", "momentum", "betas")
+_MODEL_ARGUMENTS = ("model", "module", "net", "network")
+
+
+class Optimizer:
+    """Takes the local steps of a task.
+
+    Args:
+        task: has the optimizer, the schedule and the clipping norm.
+        module: on its device.
+        scaler: of the loss.
+
+    Attributes:
+        inner: the torch optimizer.
+
+    Raises:
+        TaskError: `optimizer()` or `scheduler()` gives something that cannot be used.
+    """
+
+    def __init__(self, task: Task, module: nn.Module, scaler: torch.GradScaler) -> None:
+        self._parameters = [p for p in module.parameters() if p.requires_grad]
+        self._scaler, self._steps = scaler, 0
+        self.inner = _new_optimizer(task, module, self._parameters)
+        self._clip_norm = task.clip_norm or (CLIP_NORM if task.optimizer == "adamw" else None)
+        self._scheduler = _new_scheduler(task, self.inner)
+        self._schedule_at_start = self._schedule()
+        closure = inspect.signature(type(self.inner).step).parameters.get("closure")
+        self._needs_closure = closure is not None and closure.default is closure.empty
+        if self._needs_closure and scaler.is_enabled():
+            raise TaskError(f"{describe(self.inner)} cannot train in float16; use bfloat16")
+
+    def step(self, backward: Callable[[], float]) -> float:
+        """Take one step and return the loss before it; `backward` computes loss and gradients."""
+        losses = []
+
+        def closure() -> float:
+            losses.append(backward())
+            if self._clip_norm is not None and self._has_gradients():
+                self._scaler.unscale_(self.inner)
+                nn.utils.clip_grad_norm_(self._parameters, self._clip_norm)
+            return losses[-1]
+
+        if self._needs_closure:
+            self.inner.step(closure)
+        else:  # gradients come first, so that the optimizer's pre-hooks see them
+            closure()
+            if self._has_gradients():
+                self._scaler.step(self.inner)
+                self._scaler.update()
+        self._steps += 1
+        if hasattr(self._scheduler, "step_update"):  # timm
+            self._scheduler.step_update(self._steps)
+        elif self._scheduler and self._steps < getattr(self._scheduler, "total_steps", np.inf):
+            self.inner._opt_called = True  # or torch warns if the scaler skipped the first step
+            self._scheduler.step()
+        return losses[0]
+
+    def zero_grad(self) -> None:
+        """Free the gradients."""
+        for parameter in self._parameters:
+            parameter.grad = None
+
+    def progress(self) -> dict[str, Any]:
+        """The position in the schedule and the loss scale, as JSON values."""
+        schedule = {"start": self._schedule_at_start, "now": self._schedule()}
+        return {"steps": self._steps, "scaler": self._scaler.state_dict(), **schedule}
+
+    def resume(self, progress: dict[str, Any]) -> None:
+        """Continue from `progress`; a schedule that was edited meanwhile starts anew."""
+        if progress["scaler"]:
+            self._scaler.load_state_dict(progress["scaler"])
+        if progress["start"] != self._schedule_at_start:
+            log.warning("the learning rate or its schedule has changed: the schedule starts anew")
+        elif self._scheduler is not None:
+            self._steps = progress["steps"]
+            groups, state = _decode(progress["now"], {})
+            self._scheduler.load_state_dict(state)
+            for group, scheduled in zip(self.inner.param_groups, groups, strict=True):
+                group.update(scheduled)
+
+    def _has_gradients(self) -> bool:
+        """False after a batch without any label."""
+        return any(parameter.grad is not None for parameter in self._parameters)
+
+    def _schedule(self) -> Any:
+        if self._scheduler is None:
+            return None
+        groups = [{k: g[k] for k in _SCHEDULED if k in g} for g in self.inner.param_groups]
+        return _encode([groups, self._scheduler.state_dict()], None)
+
+
+def learning_rate(optimizer: Any) -> float:
+    """The largest learning rate of an optimizer's parameter groups; 1 if it chooses them itself."""
+    rates = (group.get("lr") for group in optimizer.param_groups)
+    return max(1.0 if rate is None else float(rate) for rate in rates)
+
+
+class PlainSGD:
+    """z -= rate * (grad(z) + decay * z), as `torch.optim.SGD`.
+
+    That one imports torch's compiler, which takes a second and 60 MB that small devices lack.
+    """
+
+    def __init__(self, parameters: list[nn.Parameter], lr: float, weight_decay: float) -> None:
+        self.param_groups = [{"lr": lr, "params": parameters}]
+        self._rate, self._decay, self._parameters = lr, weight_decay, parameters
+
+    @torch.no_grad()
+    def step(self) -> None:
+        """One step down the gradient."""
+        for parameter in self._parameters:
+            if parameter.grad is not None:
+                if self._decay:
+                    parameter.mul_(1 - self._rate * self._decay)
+                parameter.sub_(parameter.grad, alpha=self._rate)
+
+
+def _new_optimizer(task: Task, module: nn.Module, parameters: list[nn.Parameter]) -> Any:
+    make = task.optimizer
+    if not callable(make):
+        sgd = torch.optim.SGD if task.scheduler else PlainSGD
+        kind: Any = torch.optim.AdamW if make == "adamw" else sgd
+        return kind(parameters, lr=task.rate, weight_decay=task.weight_decay)
+    wants_model = next(iter(inspect.signature(make).parameters), "") in _MODEL_ARGUMENTS
+    try:
+        optimizer = make(module if wants_model else parameters)
+    except AttributeError as error:
+        if error.obj is not parameters:
+            raise
+        optimizer = make(module)  # it asked the list for `.parameters()` or a layer
+    if not isinstance(optimizer, torch.optim.Optimizer):
+        raise TaskError(f"optimizer() gives {describe(optimizer)}, expected a torch.optim one")
+    return optimizer
+
+
+def _new_scheduler(task: Task, optimizer: Any) -> Any:
+    schedules = torch.optim.lr_scheduler
+    if task.scheduler is None:
+        if task.optimizer != "adamw":
+            return None
+        return schedules.LambdaLR(optimizer, lambda step: min((step + 1) / WARM_UP_STEPS, 1.0))
+    scheduler = task.scheduler(optimizer)
+    if isinstance(scheduler, schedules.ReduceLROnPlateau) or not hasattr(scheduler, "state_dict"):
+        raise TaskError(
+            f"scheduler() gives {describe(scheduler)}, expected a schedule that advances with "
+            "every local step, such as torch.optim.lr_scheduler.LambdaLR"
+        )
+    return scheduler
+
+
+# --- moments ------------------------------------------------------------------------------------
+
+
+def capture_moments(optimizer: Any) -> Callable[[], State]:
+    """Note an optimizer's tensors between two steps; the result reads them, from any thread.
+
+    They are not copied, so a checkpoint during training may mix the moments of adjacent steps.
+    """
+    if not getattr(optimizer, "state", None):
+        return dict
+    tensors: list[Tensor] = []
+    index = [_signature(optimizer), _encode(optimizer.state_dict()["state"], tensors)]
+    return lambda: {
+        f"{OPTIMIZER}index": pack_json(index),
+        **{f"{OPTIMIZER}{number}": as_array(tensor) for number, tensor in enumerate(tensors)},
+    }
+
+
+def restore_moments(optimizer: Any, state: State) -> None:
+    """Load saved moments, if they fit; the optimizer keeps its present hyperparameters."""
+    arrays = with_prefix(state, OPTIMIZER)
+    if not arrays:
+        return
+    signature, moments = unpack_json(arrays["index"])
+    if signature != _signature(optimizer) or not all(np.isfinite(a).all() for a in arrays.values()):
+        log.warning("the saved moments do not fit %s: it starts anew", describe(optimizer))
+        return
+    optimizer.load_state_dict(optimizer.state_dict() | {"state": _decode(moments, arrays)})
+
+
+def _signature(optimizer: Any) -> list[Any]:
+    """What decides which moments there are: the class, the options in use, and the shapes."""
+    groups = [
+        [bool(group.get(option)) for option in ("amsgrad", "centered", "momentum")]
+        + [list(parameter.shape) for parameter in group["params"]]
+        for group in optimizer.param_groups
+    ]
+    return [type(getattr(optimizer, "optimizer", optimizer)).__name__, groups]
+
+
+def _encode(value: Any, tensors: list[Tensor] | None) -> Any:
+    """Convert a state dict to JSON values, with numbers in place of the `tensors` it appends.
+
+    Entries of other types, such as functions, are configuration and are left out.
+    """
+    if isinstance(value, Tensor) and tensors is not None:
+        tensors.append(value)
+        return {"tensor": len(tensors) - 1}
+    if isinstance(value, Tensor | np.generic):
+        return value.tolist()
+    if isinstance(value, dict):
+        return {"dict": [[k, _encode(v, tensors)] for k, v in value.items() if _is_data(v)]}
+    if isinstance(value, list | tuple):
+        return [_encode(item, tensors) for item in value]
+    return value
+
+
+def _is_data(value: Any) -> bool:
+    if isinstance(value, list | tuple):
+        return all(map(_is_data, value))
+    return type(value) is dict or isinstance(value, Tensor | np.generic | int | float | str | None)
+
+
+def _decode(value: Any, arrays: State) -> Any:
+    match value:
+        case {"tensor": number}:
+            return as_tensor(arrays[str(number)])
+        case {"dict": items}:
+            return {key: _decode(item, arrays) for key, item in items}
+        case list():
+            return [_decode(item, arrays) for item in value]
+    return value

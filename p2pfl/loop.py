@@ -1,0 +1,363 @@
+"""`p2pfl.join`: a node in a background thread, for a training loop that exists already.
+
+The node is the same as that of `p2pfl node`; `learning/loop_learner.py` connects the loop to it.
+Once `join` has returned, only the loop's own thread touches the model.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import os
+import sys
+import threading
+from collections.abc import Callable, Coroutine, Iterable, Iterator
+from concurrent.futures import CancelledError, Future
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, TypeVar
+
+from p2pfl.build import (
+    TASK_OPTIONS,
+    Prepared,
+    RunningNode,
+    banner,
+    config_from_options,
+    prepare,
+    run_node,
+    state_path,
+)
+from p2pfl.errors import ConfigError
+from p2pfl.learning.data import Schema
+from p2pfl.learning.loop_learner import ArrayWeights, LoopLearner, Weights
+from p2pfl.learning.task import is_module
+from p2pfl.ports import Evaluation
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+SYNC_TIMEOUT_S = 10.0
+"""How long `Swarm.sync` waits for the node, and again for its exchanges."""
+_SYNC_ROUNDS = 2
+_WATCH_S = 0.1
+_DEFAULTS = {"task": "a training loop", "train": {"cycle_min_s": 0.04}}
+_FOR_TASKS = (*TASK_OPTIONS, "step_s", "nice")
+
+_joined: dict[Path, Swarm] = {}
+"""The running nodes of this process by state directory, so that a notebook cell can run again."""
+
+
+def join(
+    swarm: str | None = None,
+    model: Any = None,
+    optimizer: Any = None,
+    *,
+    shared: Callable[[str], bool] | None = None,
+    classes: Iterable[Any] = (),
+    preprocessing: Any = None,
+    samples: int = 0,
+    key: str | None = None,
+    join: str | None = None,
+    quiet: bool = False,
+    **options: Any,
+) -> Swarm:
+    """Start a node in the background, which trains `model` together with the others of a swarm.
+
+        swarm = p2pfl.join("kitchen", model, optimizer)
+        for x, y in loader:
+            ...
+            optimizer.step()
+            swarm.step()
+
+    If this device was in the swarm before, model and optimizer continue from its checkpoint. The
+    node saves and leaves when the program ends, or on `Swarm.close`. A second call with the same
+    swarm and name replaces the first node.
+
+    Args:
+        swarm: nodes of one swarm find each other and mix; "default" if None.
+        model: a torch module, on any device; or the initial arrays for `Swarm.mix`. If None, the
+            node starts with the first call of `Swarm.mix`.
+        optimizer: the module's torch optimizer; its moments are saved, and never sent.
+        shared: (name) -> whether that parameter travels; by default all trained ones do.
+        classes, preprocessing: names and a description that must be equal on all nodes.
+        samples: size of the training data, for weighting by data; 0 applies updates in full.
+        key, join, options: as for `start_node`, without those that concern a task file.
+        quiet: do not print the node's address and what it shares.
+
+    Raises:
+        ConfigError: an option or the model cannot be used.
+        StateError: the state directory is of another model, or another process runs in it.
+        NetworkError: the port is taken.
+    """
+    if unused := [name for name in _FOR_TASKS if name in options]:
+        raise ConfigError(f"join: {unused[0]} is for task files; a loop decides that itself")
+    if not isinstance(samples, int) or not 0 <= samples < 2**53:
+        raise ConfigError(f"join: samples is {samples!r}, expected a count >= 0")
+    if optimizer is not None and not (is_module(model) and hasattr(optimizer, "param_groups")):
+        kind = type(optimizer).__name__
+        raise ConfigError(f"join: optimizer is {kind}, expected that of a torch module, or None")
+    config = config_from_options({"swarm": swarm, **options}, _DEFAULTS, where="join")
+    if config.throttle.needs_monitor:
+        raise ConfigError("join: a node cannot pause your loop; of throttle, only the rate applies")
+    facts = Schema(tuple(map(str, classes))).facts(preprocessing)
+
+    def connect(given: Any) -> tuple[Weights, LoopLearner, Prepared]:
+        weights: Weights
+        if is_module(given):
+            from p2pfl.learning.torch_weights import ModuleWeights
+
+            weights = ModuleWeights(given, shared, facts, keeps_modes=False)
+        else:
+            weights = ArrayWeights(given, shared, facts)
+        learner = LoopLearner(weights, optimizer, samples)
+        return weights, learner, prepare(config, key, join=join, learner=learner)
+
+    return Swarm(connect, model, quiet=quiet)
+
+
+class Swarm:
+    """A training loop's handle to its node; `join` makes it, and a `with` block closes it.
+
+    When the node has stopped (`minutes=`, `close`), the loop goes on by itself.
+    """
+
+    def __init__(
+        self,
+        connect: Callable[[Any], tuple[Weights, LoopLearner, Prepared]],
+        model: Any,
+        *,
+        quiet: bool,
+    ) -> None:
+        self._connect, self._model, self._quiet = connect, model, quiet
+        self._thread: NodeThread | None = None
+        self._is_closed = self._has_unseen_weights = False
+        if model is not None:
+            self._start(model)
+
+    @property
+    def is_running(self) -> bool:
+        """False once the node was closed, has met a stop condition, or has failed."""
+        return not self._is_closed and (self._thread is None or self._thread.is_running)
+
+    @property
+    def address(self) -> str:
+        """The node's listening address, as `host:port`."""
+        return self._started().running.address
+
+    def step(self, loss: Any = None) -> None:
+        """Call after `optimizer.step()`: shares what was learnt, and takes in what others learnt.
+
+        It never waits for the network.
+
+        Args:
+            loss: a number or a scalar tensor, which the page then shows.
+
+        Raises:
+            ConfigError: the swarm was not joined with a torch module.
+        """
+        if self._thread is None or isinstance(self._weights, ArrayWeights):
+            raise ConfigError(
+                "swarm.step() needs join(name, torch_module); arrays go to swarm.mix()"
+            )
+        if self._thread.is_running:
+            self._learner.advance(self._state, 1, loss)
+
+    def mix(self, weights: Any, steps: int = 1, loss: Any = None) -> Any:
+        """Share what was learnt, and return the weights to go on with; never waits for the network.
+
+        Args:
+            weights: an array, or dicts, lists and tuples of arrays; they are not changed.
+            steps: local steps since the previous call, >= 1.
+            loss: a number, which the page then shows.
+
+        Returns:
+            numpy arrays in the same structure. After a restart, the first call returns those of
+            the checkpoint.
+
+        Raises:
+            ConfigError: names or shapes have changed, or the swarm was joined with a torch module.
+        """
+        if steps < 1:
+            raise ConfigError(f"swarm.mix: steps is {steps}, must be >= 1")
+        if not self.is_running:
+            return weights
+        if self._thread is None:
+            self._start(weights)
+        if not isinstance(self._weights, ArrayWeights):
+            raise ConfigError("swarm.mix() is for arrays; a torch module needs swarm.step()")
+        if not self._has_unseen_weights:
+            self._weights.take(weights)
+            self._learner.advance(self._state, int(steps), loss)
+        self._has_unseen_weights = False
+        return self._weights.tree()
+
+    def sync(self) -> Any:
+        """Wait for a few exchanges, and put the mixed weights into the model.
+
+        A loop's model leans towards its own data, so call this before evaluating or saving it.
+
+        Returns:
+            The torch module, which goes on from there; or the mixed arrays, to evaluate or save.
+        """
+        thread = self._started()
+        if thread.is_running and self._learner.flush(self._state, SYNC_TIMEOUT_S):
+            thread.call(thread.exchange)
+            if isinstance(self._weights, ArrayWeights):
+                return self._weights.tree(self._state.x)
+            if not self._learner.is_current(self._state):
+                self._learner.load(self._state)
+        return self._weights.tree() if isinstance(self._weights, ArrayWeights) else self._model
+
+    @contextmanager
+    def mixed(self) -> Iterator[Any]:
+        """A block in which to evaluate or save the mixed model; see `sync`."""
+        yield self.sync()
+
+    def report(self, accuracy: Any = None, loss: Any = math.nan, **metrics: Any) -> None:
+        """Show the results of the loop's own evaluation on the page, and keep them in the journal.
+
+        Raises:
+            ConfigError: the accuracy is not from 0 to 1.
+        """
+        share = None if accuracy is None else float(accuracy)
+        if share is not None and not 0 <= share <= 1:
+            raise ConfigError(f"swarm.report: accuracy is {share:g}, expected a share from 0 to 1")
+        figures = {name: float(value) for name, value in metrics.items() if math.isfinite(value)}
+        thread, found = self._started(), Evaluation(float(loss), share, 0, figures)
+
+        async def record() -> None:
+            thread.running.node.trainer.record_evaluation(found, self._state.age)
+
+        thread.call(record)
+
+    def status(self) -> dict[str, Any]:
+        """The content of the node's `/v1/status`."""
+        thread = self._started()
+
+        async def describe() -> dict[str, Any]:
+            return thread.running.status()
+
+        return thread.call(describe) or thread.running.status()
+
+    def close(self, *, sync: bool = True) -> None:
+        """Save a checkpoint and leave the swarm; `sync` first, unless that is False."""
+        was_closed, self._is_closed = self._is_closed, True
+        if was_closed or self._thread is None or self._thread.pid != os.getpid():
+            return  # a forked DataLoader worker has no node
+        try:
+            if sync:
+                self.sync()
+        finally:
+            del _joined[self._path]
+            self._thread.stop()
+
+    def __enter__(self) -> Swarm:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _started(self) -> NodeThread:
+        if self._thread is None:
+            raise ConfigError("the node has no model yet; give one to join(), or call swarm.mix()")
+        return self._thread
+
+    def _start(self, model: Any) -> None:
+        self._weights, self._learner, ready = self._connect(model)
+        self._path = state_path(ready.config).absolute()
+        if self._path in _joined:
+            _joined[self._path].close()
+        thread = NodeThread(ready, self._learner)
+        self._thread, self._state, _joined[self._path] = thread, thread.running.node.state, self
+        # unlike atexit, this runs while threads can still write the checkpoint
+        threading._register_atexit(_close_all)  # type: ignore[attr-defined]
+        self._learner.load(self._state)
+        self._has_unseen_weights = self._state.age > 0
+        if not self._quiet:
+            sys.stderr.write(f"{thread.banner}\n")
+
+
+def _close_all() -> None:
+    for swarm in list(_joined.values()):
+        try:
+            swarm.close()
+        except Exception:  # the loop may have died of a broken accelerator
+            log.exception("the last steps could not be saved")
+
+
+class NodeThread:
+    """Runs a node on an event loop in its own thread; the constructor waits until it is up.
+
+    Attributes:
+        running: the node.
+        banner: describes it to the user.
+        is_running: it has not begun to stop.
+        pid: of the process that it runs in.
+
+    Raises:
+        P2pflError: as `build.assemble`.
+    """
+
+    running: RunningNode
+    banner: str
+
+    def __init__(self, ready: Prepared, learner: LoopLearner) -> None:
+        self.is_running, self.pid = False, os.getpid()
+        self._ready, self._learner = ready, learner
+        self._up, self._stop = Future[None](), Future[None]()
+        self._thread = threading.Thread(target=self._main, name="p2pfl-node", daemon=True)
+        self._thread.start()
+        try:
+            self._up.result()
+        except BaseException:
+            self.stop()
+            raise
+
+    def call(self, function: Callable[[], Coroutine[Any, Any, T]]) -> T | None:
+        """Run a coroutine on the node's loop; None if the node has stopped, or on a timeout."""
+        if self.is_running:
+            with suppress(CancelledError, TimeoutError):
+                return asyncio.run_coroutine_threadsafe(function(), self._loop).result(
+                    SYNC_TIMEOUT_S
+                )
+        return None
+
+    async def exchange(self) -> None:
+        """Mix with some neighbours, and wait for the exchanges that are in flight."""
+        node = self.running.node
+        for _ in range(_SYNC_ROUNDS):
+            while node.state.open_exchanges.in_flight:  # noqa: ASYNC110 (the core has no events)
+                await asyncio.sleep(0.005)
+            await node.initiator.after_cycle()
+
+    def stop(self) -> None:
+        """Shut the node down, and wait for that."""
+        self._stop.cancel()
+        self._thread.join()
+
+    def _main(self) -> None:
+        try:
+            with suppress(asyncio.CancelledError):
+                asyncio.run(self._run())
+        except Exception as error:
+            if self._up.done():
+                log.exception("the node has failed; training goes on alone")
+            else:
+                self._up.set_exception(error)
+        finally:
+            self._learner.close()
+
+    async def _run(self) -> None:
+        self._loop, stop = asyncio.get_running_loop(), asyncio.wrap_future(self._stop)
+        async with run_node(self._ready) as self.running:
+            self.banner, self.is_running = banner(self.running, self._ready), True
+            self._up.set_result(None)
+            try:
+                while not (stop.done() or self.running.is_stopping):
+                    self._learner.has_peers = len(self.running.node.members.verified()) > 1
+                    await asyncio.wait([stop], timeout=_WATCH_S)
+            finally:
+                self.is_running = False
+            if self.running.is_stopping:
+                log.warning("the node has stopped: %s", await self.running.stopped())

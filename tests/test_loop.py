@@ -1,0 +1,148 @@
+"""`p2pfl.join`: training loops with real nodes on loopback."""
+
+import signal
+import subprocess
+import sys
+import time
+from contextlib import ExitStack
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import p2pfl
+from p2pfl.errors import ConfigError, StateError
+from p2pfl.lan.checkpoint_file import newest
+from p2pfl.learning.datasets import digits
+
+LOCAL = {"bind": "127.0.0.1", "mdns": False, "quiet": True}
+X, Y, X_TEST, Y_TEST = map(torch.tensor, (*digits().train, *digits().test))
+
+
+@pytest.fixture
+def join(tmp_path):
+    with ExitStack() as stack:
+        yield lambda name, *model, **options: stack.enter_context(
+            p2pfl.join("loop", *model, state_dir=tmp_path / name, **LOCAL, **options)
+        )
+
+
+def until(condition):
+    """Iterate while the condition does not hold."""
+    deadline = time.monotonic() + 120
+    while not condition():
+        assert time.monotonic() < deadline
+        yield
+
+
+class Loop:
+    def __init__(self, seed, rows=slice(None), norm=nn.Identity):
+        torch.manual_seed(seed)
+        self.model = nn.Sequential(nn.Linear(64, 32), norm(32), nn.ReLU(), nn.Linear(32, 10))
+        self.optimizer = torch.optim.SGD(self.model.parameters(), 0.05, momentum=0.5)
+        self.x, self.y, self.rng = X[rows], Y[rows], np.random.default_rng(seed)
+
+    def train(self, steps, swarm=None):
+        for rows in self.rng.integers(len(self.y), size=(steps, 16)):
+            self.optimizer.zero_grad()
+            loss = nn.functional.cross_entropy(self.model(self.x[rows]), self.y[rows])
+            loss.backward()
+            self.optimizer.step()
+            if swarm:
+                swarm.step(loss)
+
+
+def test_two_loops_with_five_digits_each_learn_all_ten(join):
+    low, high = Loop(0, Y < 5), Loop(1, Y >= 5)
+    one = join("a", low.model, low.optimizer, target_accuracy=0.9)
+    other = join("b", high.model, high.optimizer, peers=[one.address])
+    for _ in until(lambda: not one.is_running):
+        for _ in range(100):
+            low.train(1, one)
+            high.train(1, other)
+        with one.mixed():
+            one.report(accuracy=(low.model(X_TEST).argmax(1) == Y_TEST).float().mean())
+    assert one.status()["accuracy"] > 0.8
+    low.train(1, one)
+
+
+def test_a_loop_that_is_alone_trains_exactly_as_without_a_node(join):
+    plain, joined = Loop(0, norm=nn.BatchNorm1d), Loop(0, norm=nn.BatchNorm1d)
+    with join("a", joined.model, joined.optimizer) as swarm:
+        joined.train(30, swarm)
+        swarm.sync()
+        joined.train(30, swarm)
+    plain.train(60)
+    torch.testing.assert_close(joined.model.state_dict(), plain.model.state_dict(), rtol=0, atol=0)
+    assert swarm.status()["own_steps"] == 60
+
+
+def test_a_notebook_cell_that_runs_again_continues_with_head_statistics_and_moments(join):
+    old, new = Loop(0, norm=nn.BatchNorm1d), Loop(1, norm=nn.BatchNorm1d)
+    private_head = {"shared": lambda name: not name.startswith("3.")}
+    old.train(30, first := join("a", old.model, old.optimizer, **private_head))
+    second = join("a", new.model, new.optimizer, **private_head)
+    assert (first.is_running, first.status()["node"]) == (False, second.status()["node"])
+    torch.testing.assert_close(new.model.state_dict(), old.model.state_dict())
+    torch.testing.assert_close(*(loop.optimizer.state_dict()["state"] for loop in (old, new)))
+    with pytest.raises(StateError):
+        join("a", nn.Linear(2, 2))
+
+
+def test_every_change_of_arrays_reaches_the_swarm_exactly_once(join):
+    plain = {"train": {"momentum": 0, "cycle_min_s": 0.05}, "gossip": {"catch_up_ratio": 0}}
+    start = {"layers": [np.zeros(3)], "count": np.array(7)}
+    swarms = [one := join("a", start, **plain), join("b", peers=[one.address], **plain)]
+    trees, added = [swarm.mix(start) for swarm in swarms], 0
+    for _ in until(lambda: one.status()["exchanges"]["responder"].get("flow", 0) > 10):
+        trees[0], added = trees[0] | {"layers": [trees[0]["layers"][0] + 1]}, added + 1
+        trees = [swarm.mix(tree) for swarm, tree in zip(swarms, trees, strict=True)]
+    for _ in until(lambda: all(np.allclose(s.sync()["layers"], added / 2, 0, 0.1) for s in swarms)):
+        pass
+    assert (trees[1]["count"], trees[1]["layers"][0].dtype) == (7, np.float64)
+    assert not start["layers"][0].any()
+    assert join("a", **plain).mix(start)["layers"][0] == pytest.approx([added / 2] * 3, abs=0.1)
+
+
+def test_weights_that_are_not_finite_are_replaced_and_never_shared(join):
+    swarm = join("a", np.ones(3))
+    for _ in until(lambda: np.isfinite(swarm.mix(np.full(3, np.nan))).all()):
+        pass
+    assert swarm.sync().tolist() == [1, 1, 1]
+    assert swarm.status()["faults"] == {"training": 1}
+
+
+@pytest.mark.parametrize(
+    ("mistake", "said"),
+    [
+        (lambda join: join("a", shard="1/2"), "shard is for task files"),
+        (lambda join: join("a", {"w": "text"}), "'w' is str, expected a torch module, an array"),
+        (lambda join: join("a", np.ones(2)).step(), "arrays go to swarm.mix"),
+        (lambda join: join("a", np.ones(2)).mix(np.ones(3)), r"has shape \(3,\), expected \(2,\)"),
+        (
+            lambda join: join("a", np.ones(2)).report(accuracy=97),
+            "accuracy is 97, expected a share",
+        ),
+    ],
+)
+def test_a_mistake_is_one_sentence(join, mistake, said):
+    with pytest.raises(ConfigError, match=said):
+        mistake(join)
+
+
+@pytest.mark.parametrize(
+    ("end", "code"), [("pass", 0), ("1 / 0", 1), ("signal.raise_signal(2)", -signal.SIGINT)]
+)
+def test_however_a_script_ends_all_its_steps_are_saved(tmp_path, end, code):
+    script = f"""import numpy, p2pfl, signal, sys
+signal.signal(2, signal.default_int_handler)
+swarm = p2pfl.join("loop", w := numpy.zeros(2), state_dir=sys.argv[1], **{LOCAL})
+for _ in range(50): w = swarm.mix(w + 1, steps=2)
+assert "torch" not in sys.modules
+{end}"""
+    command = [sys.executable, "-W", "error", "-c", script, tmp_path]
+    ran = subprocess.run(command, capture_output=True, text=True, timeout=120)
+    assert (ran.returncode, ran.stderr.count("Traceback")) == (code, bool(code)), ran.stderr
+    saved = newest(tmp_path).saved
+    assert (saved.weights.tolist(), saved.age, saved.is_last) == ([50, 50], 100, True)
