@@ -31,7 +31,7 @@ value out of bounds is an error that names the key and what is allowed.
 
 ```toml
 task = "digits"
-run = "kitchen"
+swarm = "kitchen"
 peers = ["192.168.1.5:4000"]
 
 [gossip]

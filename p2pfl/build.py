@@ -353,11 +353,6 @@ class RunningNode:
         """The listening address, as `host:port`."""
         return self.node.transport.address
 
-    @property
-    def is_stopping(self) -> bool:
-        """Whether the node has begun to shut down."""
-        return self.node.responder.is_leaving
-
     def status(self) -> dict[str, Any]:
         """The content of `/v1/status`: plain values, each with its unit in its name."""
         return describe(self.node)

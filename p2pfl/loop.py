@@ -15,6 +15,7 @@ import threading
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import CancelledError, Future
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -28,6 +29,7 @@ from p2pfl.build import (
     run_node,
     state_path,
 )
+from p2pfl.config import StopConfig
 from p2pfl.errors import ConfigError
 from p2pfl.learning.data import Schema
 from p2pfl.learning.loop_learner import ArrayWeights, LoopLearner, Weights
@@ -161,7 +163,7 @@ class Swarm:
                 "swarm.step() needs join(name, torch_module); arrays go to swarm.mix()"
             )
         if self._thread.is_running:
-            self._learner.advance(self._state, 1, loss)
+            self._advance(1, loss)
 
     def mix(self, weights: Any, steps: int = 1, loss: Any = None) -> Any:
         """Share what was learnt, and return the weights to go on with; never waits for the network.
@@ -188,7 +190,7 @@ class Swarm:
             raise ConfigError("swarm.mix() is for arrays; a torch module needs swarm.step()")
         if not self._has_unseen_weights:
             self._weights.take(weights)
-            self._learner.advance(self._state, int(steps), loss)
+            self._advance(int(steps), loss)
         self._has_unseen_weights = False
         return self._weights.tree()
 
@@ -258,6 +260,11 @@ class Swarm:
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    def _advance(self, steps: int, loss: Any) -> None:
+        self._learner.advance(self._state, steps, loss)
+        if self._started().is_finished:
+            self.close()
+
     def _started(self) -> NodeThread:
         if self._thread is None:
             raise ConfigError("the node has no model yet; give one to join(), or call swarm.mix()")
@@ -293,6 +300,7 @@ class NodeThread:
         running: the node.
         banner: describes it to the user.
         is_running: it has not begun to stop.
+        is_finished: a stop condition holds; the loop then closes the node, with its last steps.
         pid: of the process that it runs in.
 
     Raises:
@@ -304,7 +312,8 @@ class NodeThread:
 
     def __init__(self, ready: Prepared, learner: LoopLearner) -> None:
         self.is_running, self.pid = False, os.getpid()
-        self._ready, self._learner = ready, learner
+        self.is_finished, self._learner, self._until = False, learner, ready.config.stop
+        self._ready = replace(ready, config=ready.config.model_copy(update={"stop": StopConfig()}))
         self._up, self._stop = Future[None](), Future[None]()
         self._thread = threading.Thread(target=self._main, name="p2pfl-node", daemon=True)
         self._thread.start()
@@ -353,11 +362,17 @@ class NodeThread:
         async with run_node(self._ready) as self.running:
             self.banner, self.is_running = banner(self.running, self._ready), True
             self._up.set_result(None)
+            node, until = self.running.node, self._until
+            last_cycle = node.trainer.cycles + (until.cycles or math.inf)
             try:
-                while not (stop.done() or self.running.is_stopping):
-                    self._learner.has_peers = len(self.running.node.members.verified()) > 1
+                while not stop.done():
+                    self._learner.has_peers = len(node.members.verified()) > 1
+                    accuracy = getattr(node.trainer.evaluation, "accuracy", None) or 0.0
+                    self.is_finished |= (
+                        node.trainer.cycles >= last_cycle
+                        or node.clock() - node.started_at >= 60 * (until.minutes or math.inf)
+                        or accuracy >= (until.target_accuracy or math.inf)
+                    )
                     await asyncio.wait([stop], timeout=_WATCH_S)
             finally:
                 self.is_running = False
-            if self.running.is_stopping:
-                log.warning("the node has stopped: %s", await self.running.stopped())

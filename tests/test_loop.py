@@ -90,6 +90,28 @@ def test_a_notebook_cell_that_runs_again_continues_with_head_statistics_and_mome
         join("a", nn.Linear(2, 2))
 
 
+def test_what_is_unfrozen_later_is_saved_and_a_new_layer_is_an_error(join, tmp_path, caplog):
+    loop = Loop(0)
+    loop.model[0].requires_grad_(False)
+    swarm = join("a", loop.model)
+    loop.model[0].requires_grad_(True)
+    loop.train(5, swarm)
+    swarm.sync()
+    trained = loop.model[0].bias.tolist()
+    loop.model[3] = nn.Linear(32, 10)
+    with pytest.raises(ConfigError, match="layer '3' is new"), swarm:
+        swarm.step()
+    assert newest(tmp_path / "a").saved.learner["model:0.bias"].tolist() == trained
+    assert "0.* was frozen at the start" in caplog.text
+
+
+def test_a_stop_condition_loses_no_step(join, tmp_path):
+    swarm = join("a", weights := np.zeros(1), minutes=0.005)
+    for _ in until(lambda: not swarm.is_running):
+        weights = swarm.mix(weights + 1)
+    assert newest(tmp_path / "a").saved.weights == weights
+
+
 def test_every_change_of_arrays_reaches_the_swarm_exactly_once(join):
     plain = {"train": {"momentum": 0, "cycle_min_s": 0.05}, "gossip": {"catch_up_ratio": 0}}
     start = {"layers": [np.zeros(3)], "count": np.array(7)}

@@ -203,7 +203,7 @@ def _lines(status: Mapping[str, Any]) -> Iterator[str]:
     initiated, answered = status["exchanges"]["initiator"], status["exchanges"]["responder"]
     accuracy = "" if status["accuracy"] is None else f"accuracy {status['accuracy']:.3f}, "
     accuracy += f"{status['test']}, " if status.get("test") else ""
-    unknown = "loss not reported" if status["cycles"] else "not trained yet"
+    unknown = "not trained yet" if status["state"] == "starting" else "loss not reported"
     loss = unknown if status["loss"] is None else f"loss {status['loss']:.4g}"
     access = "only members, over TLS" if status["is_keyed"] else "open: anybody may join"
     yield (

@@ -70,8 +70,8 @@ FIELDS = (
     Field("name", "node", "display name", "text"),
     Field("state", "state", "current activity or membership status", "text"),
     Field("accuracy", "accuracy", "share of right answers on its own test data", "ratio"),
-    Field("test", "test", "other figures on its own test data", "text"),
     Field("loss", "loss", "mean training loss of its latest cycle", "number"),
+    Field("test", "test", "other figures on its own test data", "text"),
     Field("age", "age", "steps of all nodes in its model", "count", "model_age_steps"),
     Field("own_steps", "own steps", "local training steps", "count", "own_steps_total"),
     Field("cycles", "cycles", "training cycles it finished", "count", "training_cycles_total"),
@@ -88,6 +88,9 @@ FIELDS = (
     Field("node", "id", "node id", "text"),
 )
 """Per-node fields in display order; those after `remarks` appear only in a node's details."""
+
+OPTIONAL = frozenset({"test"})
+"""Fields that are shown only while some node has a value."""
 
 SWARM = (
     Field("count", "nodes", "number of live nodes", "count", "nodes"),
@@ -216,12 +219,13 @@ def view(
     members = listed(status, reported)
     shown = _nodes(status, reported, members)
     figures = status.get("overall")
+    unused = {key for key in OPTIONAL if all(node.get(key) in (None, "") for node in shown)}
     return {
         "format": FORMAT,
         "at": round(now, 3),
         "started": round(started, 3),
         **{key: status[key] for key in _COPIED},
-        "fields": [field._asdict() for field in FIELDS],
+        "fields": [field._asdict() for field in FIELDS if field.key not in unused],
         "nodes": shown,
         # members that were only heard of, besides those in `nodes`
         "unlisted": len(status["members"]) - len(members),

@@ -41,9 +41,12 @@ class SwarmCallback(Callback):
             self.swarm.sync()
 
     def on_validation_end(self, trainer: Any, module: Any) -> None:
-        logged = trainer.callback_metrics.items()
+        logged = {k: float(v) for k, v in trainer.callback_metrics.items() if k.startswith("val")}
+        for name in [name for name in logged if name[4:] in ("acc", "accuracy", "loss")]:
+            if name.endswith("loss") or 0 <= logged[name] <= 1:
+                logged["loss" if name.endswith("loss") else "accuracy"] = logged.pop(name)
         if self.swarm:
-            self.swarm.report(**{name: value for name, value in logged if name.startswith("val")})
+            self.swarm.report(**logged)
 
     def on_train_end(self, *_: Any) -> None:
         if self.swarm:

@@ -446,7 +446,7 @@ def _whole_model(found: CheckpointFile) -> State:
     arrays = found.layout.arrays(found.saved.weights) | with_prefix(state, MODEL)
     if base := found.about.get("frozen_base"):
         try:
-            arrays |= _read_frozen(frozen, found.about["layout"])
+            arrays = {**_read_frozen(frozen, found.about["layout"]), **arrays}
         except FileNotFoundError:
             log.warning("the frozen base (%s) is left out: load the file with strict=False", base)
     tied = unpack_json(state[TIED]) if TIED in state else {}

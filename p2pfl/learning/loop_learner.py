@@ -44,6 +44,7 @@ class Weights(Protocol):
     def read(self) -> Vector: ...  # noqa: D102
     def write(self, vector: Vector, *, read_back: bool = False) -> None: ...  # noqa: D102
     def descent(self, direction: Vector) -> Callable[[float], None]: ...  # noqa: D102
+    def wait(self) -> None: ...  # noqa: D102
     def state(self) -> State: ...  # noqa: D102
     def restore(self, state: State) -> None: ...  # noqa: D102
     def frozen(self) -> State: ...  # noqa: D102
@@ -54,6 +55,7 @@ class Mixed(Protocol):
 
     x: Vector
     mixes: int
+    age: int
 
 
 class LoopLearner(Learner):
@@ -145,7 +147,8 @@ class LoopLearner(Learner):
     def load(self, mixed: Mixed) -> None:
         """Set the loop's model to the node's weights; requires that the node has all its steps."""
         x, self._x, self._mixes = mixed.x, None, mixed.mixes
-        self._weights.write(x)
+        if mixed.age or mixed.mixes:  # else x is the model itself, rounded to float32
+            self._weights.write(x)
         self._start, self._x = self._weights.read(), x
 
     def advance(self, mixed: Mixed, steps: int, loss: Any) -> None:
@@ -168,7 +171,9 @@ class LoopLearner(Learner):
         pause_s = self._cost_s / TIME_SHARE
         if not self.has_peers:
             pause_s = max(self._cost_s / TIME_SHARE_ALONE, ALONE_EVERY_S)
-        if self._is_asked and self._clock() - self._handed_at >= pause_s:
+        # a node that lags far behind its loop would catch up with a model that has learnt less
+        is_lagging = self._steps > 2 * mixed.age
+        if self._is_asked and (is_lagging or self._clock() - self._handed_at >= pause_s):
             self._hand_over(mixed)
 
     def flush(self, mixed: Mixed, timeout_s: float) -> bool:
@@ -192,7 +197,8 @@ class LoopLearner(Learner):
         return self._is_asked
 
     def _hand_over(self, mixed: Mixed) -> None:
-        loss = float(self._loss)  # waits for an accelerator, which is not our cost
+        self._weights.wait()  # before the cost is timed
+        loss = float(self._loss)
         began, x, is_current = time.thread_time(), mixed.x, self.is_current(mixed)
         delta = self._weights.read()
         # Momentum is measured and applied per usual cycle. Cycles vary widely in their steps, and
@@ -207,6 +213,10 @@ class LoopLearner(Learner):
         else:
             update, base = LearnerError("the loop's weights are not finite"), None
             self._weights.restore(self._captured[0])
+            for moments in getattr(self._optimizer, "state", {}).values():
+                for moment in moments.values():
+                    if hasattr(moment, "nan_to_num_"):
+                        moment.nan_to_num_(0.0, 0.0, 0.0)
         if base is x:
             self._subtract_start(delta, None if is_current else x)
         else:
@@ -287,6 +297,9 @@ class ArrayWeights:
         """Return a function that subtracts rate x `direction`, (d,), from the shared values."""
         parts = self.layout.views(direction).items()
         return lambda rate: self._replace({n: self._arrays[n] - rate * part for n, part in parts})
+
+    def wait(self) -> None:
+        """Nothing is queued."""
 
     def state(self) -> State:
         """A copy of the private values."""

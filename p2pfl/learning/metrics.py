@@ -5,7 +5,7 @@ The targets decide what is reported besides the loss:
     classes (n,)          accuracy
     tokens (n, T)         accuracy, and perplexity if the loss is the cross entropy
     pixels (n, H, W...)   accuracy, and `mean_iou`: intersection over union, mean over the classes
-    floating 0 and 1      accuracy, if the task has a loss of its own (binary cross entropy)
+    floating 0 and 1      accuracy, if the task has a loss of its own; of masks also `iou`
     other numbers         `rmse`, and `r2`: the share of their variance that is explained
 
 Labels that are no class of the model, such as -100 or 255, count nowhere.
@@ -63,7 +63,9 @@ class Scores:
         """
         weight = rows
         if outputs is not None and targets is not None:
-            if outputs.size == targets.size:
+            if outputs.shape == targets.shape and self._is_one_hot(targets):
+                self._add_classes(outputs.argmax(1), targets.argmax(1), outputs.shape[1])
+            elif outputs.size == targets.size:
                 self._add_numbers(outputs.reshape(len(targets), -1), targets)
             elif targets.dtype.kind in "iu" and outputs.ndim > 1:
                 found = outputs.argmax(class_axis)
@@ -78,7 +80,7 @@ class Scores:
         self._call_metrics()
         sums, figures = self._sums, {}
         loss = sums["loss"] / sums["weight"] if sums["weight"] else math.nan
-        if sums["labels"]:
+        if sums["labels"] and not sums["values"]:
             figures["accuracy"] = sums["right"] / sums["labels"]
             if self._target_dimensions > 2:
                 seen = sums["union"] > 0
@@ -86,8 +88,10 @@ class Scores:
             elif self._target_dimensions == 2 and not self._has_own_loss:
                 figures["perplexity"] = math.exp(min(loss, 700))
         elif sums["values"] and self._has_own_loss and not sums["not_binary"]:
-            kind = "right_as_logits" if sums["not_probable"] else "right_as_probabilities"
-            figures["accuracy"] = sums[kind] / sums["values"]
+            wrong, both = sums["as_logits" if sums["not_probable"] else "as_probabilities"]
+            figures["accuracy"] = 1 - wrong / sums["values"]
+            if self._target_dimensions > 2 and wrong + both:
+                figures["iou"] = both / (wrong + both)
         elif sums["values"]:
             figures["rmse"] = math.sqrt(sums["error"] / sums["values"])
             spread = sums["squares"] - np.sum(sums["total"] ** 2) / sums["totalled"]
@@ -103,6 +107,10 @@ class Scores:
     def _count(self, **amounts: Any) -> None:
         for name, amount in amounts.items():
             self._sums[name] += amount
+
+    def _is_one_hot(self, targets: NDArray[Any]) -> bool:
+        has_columns = self._has_own_loss and targets.ndim > 1 and targets.shape[1] > 1
+        return has_columns and targets.min() >= 0 and np.allclose(targets.sum(1), 1)
 
     def _add_classes(self, found: NDArray[Any], targets: NDArray[Any], classes: int) -> int:
         """Count the right answers; return the number of labels."""
@@ -130,9 +138,10 @@ class Scores:
             squares=np.square(y).sum(),
             not_binary=((y != 0) & (y != 1)).sum(),
             not_probable=((outputs < 0) | (outputs > 1)).sum(),
-            right_as_logits=((outputs > 0) == y).sum(),
-            right_as_probabilities=((outputs > 0.5) == y).sum(),
         )
+        self._target_dimensions = targets.ndim
+        for kind, said in (("as_logits", outputs > 0), ("as_probabilities", outputs > 0.5)):
+            self._sums[kind] += np.array([(said != y).sum(), (said * y).sum()])
 
     def _keep(self, outputs: NDArray[Any], targets: NDArray[Any]) -> None:
         is_full = self._block_bytes + outputs.nbytes > BLOCK_BYTES

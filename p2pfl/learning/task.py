@@ -250,13 +250,16 @@ def check_code(text: str, *, allow_code: bool) -> None:
 
 def _load(path: Path) -> Task:
     """Import the user's file and build a `Task` from the names that it defines."""
-    name = f"p2pfl_task_{path.stem}"
+    if (folder := str(path.parent)) not in sys.path:
+        sys.path.append(folder)  # the user's file may import its neighbours, as a script can
+    # under its own name if that is free, so that spawned DataLoader workers can import it
+    is_free = path.stem.isidentifier() and path.stem not in sys.modules
+    origin = getattr(is_free and importlib.util.find_spec(path.stem), "origin", None)
+    name = path.stem if origin == str(path) else f"p2pfl_task_{path.stem}"
     spec = importlib.util.spec_from_file_location(name, path)
     if spec is None or spec.loader is None:
         raise TaskError(f"{path.name}: is not a Python file; its name must end in .py")
     module = importlib.util.module_from_spec(spec)
-    if (folder := str(path.parent)) not in sys.path:
-        sys.path.append(folder)  # the user's file may import its neighbours, as a script can
     sys.modules[name] = module  # dataclasses look their module up there
     try:
         with user_errors("running the file", path):

@@ -12,7 +12,14 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
-from torch.utils.data import DataLoader, IterableDataset, Subset, default_collate
+from torch.utils.data import (
+    DataLoader,
+    IterableDataset,
+    RandomSampler,
+    Subset,
+    WeightedRandomSampler,
+    default_collate,
+)
 
 from p2pfl.core.parameters import chunks
 from p2pfl.errors import TaskError
@@ -59,7 +66,9 @@ class Loader:
             return
         else:
             self._dataset, self.samples = dataset, len(dataset)
-            if (chosen := getattr(getattr(source, "sampler", None), "indices", None)) is not None:
+            sampler = getattr(source, "sampler", None)
+            chosen: Any = getattr(sampler, "indices", sampler)
+            if hasattr(chosen, "__getitem__"):
                 self._dataset, self.samples = Subset(dataset, chosen), len(chosen)
         if not self.samples:
             raise TaskError(f"{where} gives {self.kind} without samples")
@@ -85,13 +94,12 @@ class Loader:
         if batch is None:
             raise TaskError(f"{self.where} gives {self.kind} without a batch")
 
-    def endless(self, order: Batches) -> Iterator[Any]:
-        """Yield training batches, epoch after epoch; in this `order` if they are drawn here."""
-        while True:
-            if self._makes_batches:
-                yield from self.epoch(order.size)
-            else:
-                yield self._batch(order.next(1)[0])
+    def training(self, order: Batches) -> Iterator[Any]:
+        """Yield the next batch of this `order`, or an epoch if the source makes its own batches."""
+        if self._makes_batches:
+            yield from self.epoch(order.size)
+        else:
+            yield self._batch(order.next(1)[0])
 
     def in_process(self) -> Loader:
         """Turn a `DataLoader`'s workers off: a simulation would have them once for each node."""
@@ -109,7 +117,7 @@ class Loader:
             part = DataLoader(
                 part,
                 source.batch_size,
-                shuffle=True,
+                sampler=_sampler(source.sampler, rows, self.where),
                 collate_fn=source.collate_fn,
                 num_workers=source.num_workers,
                 # BatchNorm fails on a single sample that the split leaves over
@@ -144,6 +152,15 @@ class Loader:
             return default_collate([_lists_as_arrays(self._dataset[row]) for row in rows.tolist()])
         index = torch.from_numpy(rows)
         return map_tensors(lambda tensor: tensor[index], self._arrays)
+
+
+def _sampler(whole: Any, rows: NDArray[np.intp], where: str) -> Any:
+    """The sampler of a part of a `DataLoader`'s samples."""
+    if isinstance(whole, WeightedRandomSampler):
+        return WeightedRandomSampler(whole.weights[rows].tolist(), len(rows), whole.replacement)
+    if type(whole).__module__ != RandomSampler.__module__ and not hasattr(whole, "__getitem__"):
+        raise TaskError(f"{where}: a DataLoader with {describe(whole)} cannot be split")
+    return RandomSampler(rows)
 
 
 def _is_indexed(dataset: Any) -> bool:

@@ -11,12 +11,13 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, TypeVar
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
-from p2pfl.core.parameters import chunks
 from p2pfl.errors import ConfigError, TaskError
-from p2pfl.learning.torch_data import map_tensors, rows_of
+from p2pfl.learning.torch_data import map_tensors, rows_of, targets_of
+from p2pfl.learning.validation import IGNORED
 
 log = logging.getLogger(__name__)
 
@@ -93,7 +94,7 @@ class Device:
         return map_tensors(move, batch)
 
     def in_pieces(self, batch: Any, work: Callable[[Iterator[tuple[Any, float]]], T]) -> T:
-        """Call `work` with the pieces of a batch, each on the device, with its share of the rows.
+        """Call `work` with the pieces of a batch, each on the device, with its share of labels.
 
         The batch is one piece until memory runs out. Then `work` is repeated with pieces of half
         the size, which is kept for later batches.
@@ -103,16 +104,18 @@ class Device:
         """
         rows, is_training = rows_of(batch), torch.is_grad_enabled()
 
-        def piece(at: slice) -> tuple[Any, float]:
+        def piece(number: int, pieces: int) -> tuple[Any, float]:
+            at = slice(rows * number // pieces, rows * (number + 1) // pieces)
             cut = map_tensors(lambda t: t[at] if t.shape[:1] == (rows,) else t, batch)
-            return self.put(cut), (at.stop - at.start) / rows
+            return self.put(cut), _labels(cut) / max(_labels(batch), 1)
 
         while True:
             size = min(self._rows_max.get(is_training, rows), rows)
             try:
                 if size == rows:
                     return work(iter([(self.put(batch), 1.0)]))
-                return work(map(piece, chunks(rows, size)))
+                pieces = -(-rows // size)
+                return work(piece(number, pieces) for number in range(pieces))
             except RuntimeError as error:
                 if "out of memory" not in str(error):  # mps has no exception type for it
                     raise
@@ -123,6 +126,12 @@ class Device:
                 )
             self._rows_max[is_training] = half = -(-size // 2)
             log.warning("%s is out of memory: batches go in pieces of %d", self.device, half)
+
+
+def _labels(batch: Any) -> int:
+    targets = targets_of(batch)
+    is_counted = isinstance(targets, Tensor | np.ndarray)
+    return int((targets != IGNORED).sum()) if is_counted else rows_of(batch)
 
 
 @contextmanager

@@ -16,6 +16,7 @@ import statistics
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
+from itertools import count
 from typing import Any
 
 import numpy as np
@@ -79,6 +80,7 @@ class TorchLearner(Learner):
             self._optimizer = Optimizer(task, module, self._device.scaler)
         self._rng, self._order_rng = np.random.default_rng((seed, 1)), np.random.default_rng(seed)
         self.use(train)
+        self._batches = (batch for _ in count() for batch in self._train.training(self._order))
         self._test, row_values = self._checked(parts.test, "test_data()")
         self._test_rows = task.eval_batch_size or max(
             task.batch_size, EVALUATION_VALUES // max(row_values, 64)
@@ -87,7 +89,7 @@ class TorchLearner(Learner):
         self._capture(self._weights.state())
 
     def use(self, train: Data) -> None:
-        """Train on these data from now on.
+        """Train on these data from now on; a `DataLoader` or a stream first ends its epoch.
 
         Raises:
             TaskError: they do not fit the model; nothing was changed.
@@ -95,7 +97,7 @@ class TorchLearner(Learner):
         loader, _ = self._checked(train, "train_data()")
         self.samples, size = loader.samples, self._task.batch_size
         self._order = Batches(loader.samples or size, size, self._order_rng)
-        self._batches = loader.endless(self._order)
+        self._train = loader
 
     def initial(self) -> Vector:
         """The weights all nodes of the swarm start from: (d,) float32, new."""

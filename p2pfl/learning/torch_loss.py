@@ -20,6 +20,7 @@ from torch import Tensor, nn
 
 from p2pfl.errors import TaskError
 from p2pfl.learning.torch_data import TARGET_KEYS, targets_of
+from p2pfl.learning.user_code import user_errors
 from p2pfl.learning.validation import IGNORED, describe
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ class Forward:
         if isinstance(outputs, Tensor) and isinstance(targets, Tensor):
             is_last = outputs.ndim > 2 and outputs.shape[:-1] == targets.shape
             is_second = (*outputs.shape[:1], *outputs.shape[2:]) == targets.shape
-            if is_last and (not is_second or (outputs is not given and outputs.ndim == 3)):
+            if is_last and (not is_second or self._has_classes_last(outputs)):
                 axis = -1
                 if "CausalLM" in type(given).__name__ and _has_unshifted_labels(batch):
                     outputs, targets = outputs[:, :-1], targets[:, 1:]
@@ -82,6 +83,12 @@ class Forward:
             is_ignored |= targets >= max(result.outputs.shape[result.class_axis], 2)
         return bool(is_ignored.all())
 
+    def _has_classes_last(self, outputs: Tensor) -> bool:
+        """Decide for (n, T, T) scores: a linear layer writes its classes side by side in memory."""
+        layers = [m for m in self._module.modules() if isinstance(m, nn.Linear | nn.Conv1d)]
+        is_linear = bool(layers) and isinstance(layers[-1], nn.Linear)
+        return outputs.ndim == 3 and is_linear and outputs.stride(-1) == 1
+
     @property
     def _source(self) -> str:
         return "step()" if self._task.step else "loss()"
@@ -105,7 +112,11 @@ class Forward:
         else:
             return None, self._module(*batch[:-1])
         if self._arguments.isdisjoint(named):
-            return None, self._module(*named.values() if len(named) == 1 else [named])
+            if len(named) == 1:
+                return None, self._module(*named.values())
+            keys = ", ".join(map(str, named))
+            with user_errors(f"{where}: the model on a dict with {keys}", self._task.path):
+                return None, self._module(named)
         return None, self._module(**named)
 
     def _custom_step(self, batch: Any) -> tuple[Any, Any]:
@@ -158,6 +169,8 @@ def default_loss(outputs: Any, targets: Any, class_axis: int, where: str) -> Ten
         )
     if not isinstance(targets, Tensor):
         raise TaskError(f"{where}: y is {describe(targets)}, expected a tensor of numbers")
+    if targets.ndim == 0:
+        raise TaskError(f"{where} gives single samples, expected batches; put them in a DataLoader")
     shapes = f"{tuple(targets.shape)}, the model gives outputs of shape {tuple(outputs.shape)}"
     if targets.is_floating_point():
         if targets.numel() != outputs.numel():

@@ -206,7 +206,8 @@ def _compile_loop(
         eager_step, example: `TorchStack._step`, and arguments of the right shapes.
         eager_split, flat: `TorchStack._split`, and such an argument.
     """
-    step, split = (lambda arguments: eager_step(*arguments)), eager_split
+    replay, jit = _record(eager_step, example), cast(Any, torch.jit)
+    step, split = replay, eager_split
 
     def loop(
         rows: Tensor, share: Tensor, start: Tensor, momentum: Tensor, x: Tensor, y: Tensor
@@ -217,7 +218,6 @@ def _compile_loop(
         ended = [part.reshape(len(start), -1) for part in weights]
         return torch.cat(ended, 1), torch.stack(losses)
 
-    replay, jit = _record(eager_step, example), cast(Any, torch.jit)
     with warnings.catch_warnings(), suppress(RuntimeError, OSError):
         warnings.simplefilter("ignore")  # deprecated, and nothing else frees Python's lock
         step = jit.trace(replay, (example,), check_trace=False)

@@ -72,13 +72,15 @@ class ModuleWeights:
         check_parameters(module)
         while isinstance(module, nn.DataParallel | nn.parallel.DistributedDataParallel):
             module = module.module
+        self._module, self._layers = module, dict(module.named_modules())
         self._places, self._tied = _find_tensors(module)
         groups: dict[str, list[str]] = {"trained": [], "measured": [], "private": [], "frozen": []}
         for name, (layer, attribute) in self._places.items():
-            is_shared = shared is None or shared(name)
-            group = _group(layer, attribute, buffers, keeps_modes) if is_shared else "private"
-            groups[group].append(name)
+            group = _group(layer, attribute, buffers, keeps_modes)
+            is_private = group != "frozen" and shared is not None and not shared(name)
+            groups["private" if is_private else group].append(name)
         self._trained, self._measured, self._private, self._frozen = groups.values()
+        self._versions = {name: self[name]._version for name in self._frozen}
         if not self._trained:
             raise TaskError("shared() is False for every trained parameter; nothing would travel")
         entries = [Entry(name, tuple(self[name].shape)) for name in self._trained]
@@ -128,6 +130,10 @@ class ModuleWeights:
 
         return descend
 
+    def wait(self) -> None:
+        """Wait for the work that is queued on an accelerator."""
+        self[self._trained[0]].detach().reshape(-1)[:1].cpu()
+
     def _views(self, vector: Vector) -> dict[str, Tensor]:
         entries = self.layout.entries
         parts = as_tensor(vector).split_with_sizes([entry.size for entry in entries])
@@ -136,7 +142,21 @@ class ModuleWeights:
     # --- private and frozen values --------------------------------------------------------------
 
     def state(self) -> State:
-        """A copy of the private values, and the names of tied ones."""
+        """A copy of the private values, and the names of tied ones.
+
+        Raises:
+            TaskError: a layer was replaced.
+        """
+        for name, layer in self._module.named_modules():
+            if self._layers.get(name) is not layer and list(layer.parameters(recurse=False)):
+                raise TaskError(f"layer '{name}' is new since the node started; add it before")
+        if changed := [n for n, version in self._versions.items() if self[n]._version != version]:
+            log.warning(
+                "%s was frozen at the start and has changed: it is saved, but not shared",
+                abbreviated(changed, self._trained),
+            )
+            self._private += changed
+            self._versions = {n: v for n, v in self._versions.items() if n not in changed}
         state = {MODEL + name: as_array(self[name]).copy() for name in self._private}
         return state | ({TIED: pack_json(self._tied)} if self._tied else {})
 
@@ -144,7 +164,9 @@ class ModuleWeights:
     def restore(self, state: State) -> None:
         """Set the private values; one whose shape has changed starts anew, with a warning."""
         for name, array in with_prefix(state, MODEL).items():
-            if name in self._private and array.shape == self[name].shape:
+            if (name in self._private or name in self._versions) and array.shape == self[
+                name
+            ].shape:
                 self[name].copy_(as_tensor(array))
             else:
                 log.warning("saved '%s' %s no longer fits the model: dropped", name, array.shape)
@@ -221,7 +243,7 @@ def _find_tensors(module: nn.Module) -> tuple[dict[str, tuple[nn.Module, str]], 
 
 
 def _group(layer: nn.Module, attribute: str, buffers: str, keeps_modes: bool) -> str:
-    """The group of a tensor that `shared` does not exclude."""
+    """The group of a tensor, before `shared` is asked."""
     tensor, parameters = getattr(layer, attribute), dict(layer.named_parameters(recurse=False))
     if attribute in parameters:
         return "trained" if tensor.requires_grad else "frozen"
@@ -229,11 +251,10 @@ def _group(layer: nn.Module, attribute: str, buffers: str, keeps_modes: bool) ->
         return "measured" if buffers == "average" and tensor.is_floating_point() else "private"
     if "FrozenBatchNorm" in type(layer).__name__:  # of torchvision, timm and transformers
         return "frozen"
-    if not layer.training:
-        if keeps_modes:
-            return "frozen"
-        if parameters and not any(p.requires_grad for p in parameters.values()):
-            return "private"
+    if keeps_modes and not layer.training:
+        return "frozen"
+    if not keeps_modes and parameters and not any(p.requires_grad for p in parameters.values()):
+        return "private"  # a loop may or may not keep a frozen layer in eval mode
     return "private" if buffers == "local" else "measured"
 
 

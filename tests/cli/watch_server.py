@@ -11,7 +11,7 @@ from typing import Any
 
 from aiohttp import web
 
-from p2pfl.dashboard.view import FIELDS, remarks
+from p2pfl.dashboard.view import FIELDS, OPTIONAL, remarks
 from p2pfl.lan.certificates import Credentials
 
 NAMES = ("anna", "boris", "chloe", "dora", "emil", "fritz", "greta", "hugo", "ida", "jan")
@@ -76,7 +76,7 @@ def view(place: int, count: int = 3, at: float = 1000.0, **changes: Any) -> dict
         "fault_model": "crash",
         "topology": "random-3",
         "parameters": 12345,
-        "fields": [field._asdict() for field in FIELDS],
+        "fields": [field._asdict() for field in FIELDS if field.key not in OPTIONAL],
         "nodes": entries,
         "unlisted": 0,
         "incompatible": {},

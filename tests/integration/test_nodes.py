@@ -162,15 +162,13 @@ async def test_other_models_and_other_swarms_are_left_out_and_named_by_both_side
     swarm = nodes.start("swarm", swarm=f"{nodes.swarm}-other")
     await nodes.ready()
     silent = nodes.start("silent", "--no-mdns", "--peer", anna.address, task="breast-cancer")
-    theirs = await silent.until(lambda now: anna.address in now["incompatible"])
+    await silent.until(lambda now: anna.address in now["incompatible"])
     strangers = (torch, swarm, silent)
     now = await anna.until(
         lambda now: mixed(now) > 5 and all(s.address in now["incompatible"] for s in strangers)
     )
-    assert theirs["incompatible"][anna.address].startswith(f"other model (layout {now['layout']}")
-    for stranger in (torch, silent):
-        wrong = f"other model (layout {stranger.last['layout']}"
-        assert now["incompatible"][stranger.address].startswith(wrong)
+    for one, other in ((silent, anna), (anna, torch), (anna, silent)):
+        await one.until(lambda now, at=other.address: "only you share" in now["incompatible"][at])
     assert now["incompatible"][swarm.address].startswith(f"other swarm '{nodes.swarm}-other'")
     assert {belief(now, stranger.id) for stranger in strangers} == {"unknown"}
     assert belief(now, boris.id) == "alive"

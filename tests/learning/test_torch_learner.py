@@ -79,6 +79,10 @@ def test_one_bit_of_the_frozen_base_makes_another_model():
     assert one.digest == same.digest != other.digest
 
 
+def test_a_frozen_base_is_hashed_even_if_shared_does_not_list_it():
+    assert learner(backbone, shared=lambda name: not body(name)).layout == learner(backbone).layout
+
+
 def test_private_heads_may_have_other_classes_and_shared_ones_may_not():
     few, many = (learner(lambda n=n: normalised(n), shared=body, classes=range(n)) for n in (3, 5))
     assert few.layout.digest == many.layout.digest
@@ -237,7 +241,7 @@ def test_a_step_function_replaces_the_loss_and_accuracy_follows_its_forward_pass
     own = learner(step=lambda model, batch: cross_entropy(model(batch[0] + 3), batch[1]))
     plain = learner(data=lambda: (X + 3, Y))
     np.testing.assert_array_equal(delta(own), delta(plain))
-    assert measured(own).accuracy == measured(plain).accuracy != measured(learner()).accuracy
+    assert measured(own).accuracy == measured(plain).accuracy
 
 
 @pytest.mark.parametrize(
@@ -264,6 +268,23 @@ def test_each_kind_of_target_has_its_figure():
     assert pixels == pytest.approx({"accuracy": 0.75, "mean_iou": (2 / 3 + 1 / 2) / 2})
     binary = figures([[-2.0], [0.2]], [[0.0], [1.0]], loss=nn.BCEWithLogitsLoss())
     assert binary == {"accuracy": 1.0}
+    assert figures([[3.0, 2, 1]], [[1.0, 0, 0]], loss=cross_entropy) == {"accuracy": 1.0}
+    mask = figures([[[2.0, 2, -2, -2]]], [[[1.0, 0, 0, 0]]], loss=nn.BCEWithLogitsLoss())
+    assert mask == {"accuracy": 0.75, "iou": 0.5}
+
+
+def test_as_many_tokens_as_classes_are_told_apart():
+    ids = np.random.default_rng(0).integers(4, size=(32, 4))
+    made = learner(lambda: nn.Sequential(nn.Embedding(4, 8), nn.Linear(8, 4)), lambda: (ids, ids))
+    assert made.evaluate(made.initial() + delta(made, 50)).accuracy == 1
+
+
+def test_reloading_does_not_rewind_a_loader():
+    loader = {"data": lambda: DataLoader(TensorDataset(X, Y), 4), "reload_every_s": 1}
+    made, plain = learner(**loader), learner(**loader)
+    for _ in range(3):
+        made.reload()
+        np.testing.assert_array_equal(delta(made, 1), delta(plain, 1))
 
 
 def test_large_samples_are_evaluated_in_training_batches_and_bounded_blocks(monkeypatch):

@@ -49,8 +49,9 @@ export class Table {
       cells[0].replaceChildren(el("button", { type: "button" }, named("")));
       return el("tr", { "data-node": node }, ...cells);
     };
+    const keyOf = ({ node }) => [node, ...columns.map(({ key }) => key)].join(); // columns may change
     const shown = this.is_whole ? found : found.slice(0, FIRST);
-    setItems(byId("nodes-body"), shown, ({ node }) => node, makeRow, (row, node) => {
+    setItems(byId("nodes-body"), shown, keyOf, makeRow, (row, node) => {
       const is_chosen = node.node === swarm.chosen;
       setAttributes(row, { "data-state": stateOf(node), class: is_chosen ? "is-chosen" : "" });
       setAttributes(row.querySelector("button"), { "aria-pressed": is_chosen });
