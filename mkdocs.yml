@@ -15,6 +15,7 @@ nav:
   - Tutorial: tutorial.md
   - Your own model: your-model.md
   - Real models: real-models.md
+  - Privacy: privacy.md
   - Understand the picture: picture.md
   - Scenarios:
       - Scenarios: scenarios.md

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
 import platform
@@ -44,3 +45,22 @@ def finish(figures: Mapping[str, Any], *, as_json: bool, packages: Sequence[str]
         "versions": {name: version(name) for name in ("p2pfl-node", *packages)},
     }
     print(json.dumps({**figures, **about}))
+
+
+def run_parts(about: str, functions: Sequence[Any], packages: Sequence[str]) -> None:
+    """The command line of a benchmark whose parts are functions that return rows."""
+    parts = {part.__name__: part for part in functions}
+    parser = argparse.ArgumentParser(
+        description=about, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("parts", nargs="*", metavar="PART")
+    parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
+    arguments, figures = parser.parse_args(), {}
+    if unknown := set(arguments.parts) - parts.keys():
+        parser.error(f"no part '{min(unknown)}', there are {', '.join(parts)}")
+    for name in arguments.parts or parts:
+        progress(name)
+        figures[name] = parts[name]()
+        if not arguments.json:
+            print(f"{name}\n{table(figures[name])}\n", flush=True)
+    finish(figures, as_json=arguments.json, packages=packages)

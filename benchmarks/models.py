@@ -13,7 +13,6 @@ export      the accuracy that a node shows, that of its export, and that after a
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import copy
 import multiprocessing
@@ -30,7 +29,7 @@ from typing import Any
 import numpy as np
 import psutil
 import torch
-from _report import finish, progress, table
+from _report import progress, run_parts
 from safetensors.torch import load_file
 from simulator import peak_mb
 from torch import nn
@@ -341,23 +340,6 @@ def memory() -> Rows:
     return rows
 
 
-def main() -> None:
-    parts = {part.__name__: part for part in (loop, memory, lora, norms, weighting, export)}
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("parts", nargs="*", metavar="PART")
-    parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
-    arguments, figures = parser.parse_args(), {}
-    if unknown := set(arguments.parts) - parts.keys():
-        parser.error(f"no part '{min(unknown)}', there are {', '.join(parts)}")
-    for name in arguments.parts or parts:
-        progress(name)
-        figures[name] = parts[name]()
-        if not arguments.json:
-            print(f"{name}\n{table(figures[name])}\n", flush=True)
-    finish(figures, as_json=arguments.json, packages=("numpy", "torch", "transformers", "peft"))
-
-
 if __name__ == "__main__":
-    main()
+    parts = loop, memory, lora, norms, weighting, export
+    run_parts(__doc__, parts, packages=("numpy", "torch", "transformers", "peft"))

@@ -12,13 +12,15 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import json
+import logging
 import secrets
 import socket
 import time
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from copy import deepcopy
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias, cast
 
@@ -37,6 +39,7 @@ from p2pfl.files import read_bounded
 from p2pfl.lan import device, revocations, tensorboard
 from p2pfl.lan.addresses import StaticPeers, join, parse
 from p2pfl.lan.atomic_write import atomic_write
+from p2pfl.lan.budget_file import BudgetFile
 from p2pfl.lan.certificates import Credentials
 from p2pfl.lan.checkpoint_file import Checkpoints
 from p2pfl.lan.http import HttpTransport
@@ -49,11 +52,14 @@ from p2pfl.lan.mdns import Announcement, Mdns, keyed_name
 from p2pfl.lan.revocations import EVIDENCE, EvidenceFiles
 from p2pfl.lan.worker import Worker
 from p2pfl.learning.partition import Shard, parse_partition, parse_shard
+from p2pfl.learning.private import Mechanism
 from p2pfl.learning.slow_device import SlowDevice
 from p2pfl.learning.task import Task, build_learner, find_task, with_hyperparameters
 from p2pfl.node import Node, check_config
 from p2pfl.node.status import describe
 from p2pfl.ports import Discovery, Journal, Learner, Transport
+
+log = logging.getLogger(__name__)
 
 _PLACEHOLDER_ID = "0" * 32
 """Stands in for the node id until the state directory is opened."""
@@ -86,6 +92,7 @@ class Prepared:
         denied: node ids given with `--deny`.
         chosen: explains the choice of state directory to the user; usually empty.
         recipe: the `TASK_OPTIONS` as JSON; empty without a task.
+        budget: of a private node; the one thing that is open, until `assemble` ends.
     """
 
     config: DeviceConfig
@@ -96,6 +103,7 @@ class Prepared:
     denied: tuple[str, ...]
     chosen: str = ""
     recipe: str = ""
+    budget: BudgetFile | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +128,7 @@ def prepare(
     *,
     join: str | None = None,
     allow_code: bool = False,
-    learner: Learner | None = None,
+    make_learner: Callable[[Mechanism | None], Learner] | None = None,
 ) -> Prepared:
     """Validate the configuration and load the task and its data; blocks, and Ctrl-C interrupts.
 
@@ -129,7 +137,7 @@ def prepare(
         key: the swarm key, if it was given as text.
         join: an invitation, as text or the path of its file.
         allow_code: whether the task may be a Python file, which is then executed.
-        learner: is used in place of a task.
+        make_learner: is used in place of a task.
 
     Raises:
         CodeError: the task is a Python file and `allow_code` is False.
@@ -157,16 +165,27 @@ def prepare(
             f"partition {config.partition} does nothing without a shard; add --shard I/N, as in 1/3"
         )
     seed = secrets.randbits(63) if config.seed is None else config.seed
-    recipe = ""
-    if learner is None:
+    recipe, label = "", config.privacy.data
+    if make_learner is None:
         task, shard = load_task(config, allow_code=allow_code)
-        learner = build_learner(
-            task, swarm=config.swarm, seed=seed, shard=shard, threads=config.threads
+        make_learner = partial(
+            build_learner, task, swarm=config.swarm, seed=seed, shard=shard, threads=config.threads
         )
         located = config.model_copy(update={"task": str(task.path or task.name)})
-        recipe = located.model_dump_json(include={"swarm", *TASK_OPTIONS})
-    if invitation is not None:
-        invitation.check_model(learner.layout)
+        recipe = located.model_dump_json(include={"swarm", "privacy", *TASK_OPTIONS})
+        label = label or task.name + (f"-{shard.index + 1}-of-{shard.count}" if shard else "")
+    with ExitStack() as on_error:
+        budget = mechanism = None
+        if config.privacy.is_on:
+            budget = BudgetFile(config.privacy, label or config.task, config.swarm)
+            on_error.callback(budget.close)
+            mechanism = Mechanism(budget.budget)
+        learner = make_learner(mechanism)
+        if invitation is not None:
+            invitation.check_model(learner.layout)
+        on_error.pop_all()
+    for warning in mechanism.warnings() if mechanism else ():
+        log.warning("privacy: %s", warning)
     if config.step_s is not None:
         learner = cast(Learner, SlowDevice(learner, config.step_s))
     swarm = config.swarm if ours.tag is None else keyed_name(ours.tag)
@@ -177,7 +196,7 @@ def prepare(
     if config.state_dir is None and "name" not in config.model_fields_set:
         path, chosen = device_path(config.swarm, config.name, learner.layout)
         config = config.model_copy(update={"state_dir": str(path)})
-    return Prepared(config, learner, seed, announcement, ours, denied, chosen, recipe)
+    return Prepared(config, learner, seed, announcement, ours, denied, chosen, recipe, budget)
 
 
 def load_task(config: DeviceConfig, *, allow_code: bool) -> tuple[Task, Shard | None]:
@@ -190,6 +209,7 @@ def load_task(config: DeviceConfig, *, allow_code: bool) -> tuple[Task, Shard | 
     if config.shard is not None:
         shard = parse_shard(config.shard, parse_partition(config.partition), config.data_seed)
     settings = config.model_dump(include={"learning_rate", "batch_size", "device", "precision"})
+    settings["is_private"] = config.privacy.is_on
     return with_hyperparameters(find_task(config.task, allow_code=allow_code), **settings), shard
 
 
@@ -260,6 +280,8 @@ async def assemble(
     journal = SqliteJournal(path / JOURNAL)
     dashboard = DashboardState(journal)
     async with AsyncExitStack() as stack:
+        if ready.budget is not None:
+            stack.callback(ready.budget.close)
         page = DashboardServer(dashboard, is_shown=config.page, bind=config.bind)
         transport = _open_transport(config, path / _PORT_FILE, credentials, page)
         stack.callback(transport.close)
@@ -415,9 +437,10 @@ def config_from_options(
         ConfigError: a key or value is wrong.
     """
     found: dict[str, Any] = deepcopy(dict(values or {}))
-    for name, value in options.items():
+    # whole tables first, or privacy={...} would replace the epsilon that was given beside it
+    for name, value in sorted(options.items(), key=lambda option: option[0] in OPTIONS_IN_TABLES):
         if value is not None and value != ():
-            plain = str(value) if isinstance(value, Path) else value
+            plain = str(value) if isinstance(value, Path) else deepcopy(value)
             put(found, OPTIONS_IN_TABLES.get(name, name), plain)
     if str(found.get("topology", "")).endswith((".toml", ".graphml")):
         found["topology"] = load_rule(found["topology"]).text
@@ -504,6 +527,10 @@ def banner(started: RunningNode, ready: Prepared) -> str:
         page, status_hint = (
             f"p2pfl {command} https://{here} {key}" for command in ("page", "status")
         )
+    exposed = (
+        "neighbours can read training data out of the models that they receive; "
+        f"{readers} can become a neighbour; `p2pfl peek` shows it, --epsilon 3 protects"
+    )
     resumed = f", continuing at age {status['age']}" if status["age"] else ""
     lines = {
         f"node {started.id[:8]}": f"'{config.name}' of swarm '{config.swarm}': "
@@ -511,8 +538,7 @@ def banner(started: RunningNode, ready: Prepared) -> str:
         "id:    ": group_digits(started.id),
         "model: ": ready.learner.summary,
         "trust: ": trust,
-        "data:  ": "neighbours can read training data out of the models that they receive; "
-        f"{readers} can become a neighbour",
+        "data:  ": "\n        ".join(ready.budget.describe()) if ready.budget else exposed,
         "state: ": f"{state_path(config)}{f'   ({ready.chosen})' * bool(ready.chosen)}",
         "page:  ": page if config.page else "",
         "status:": f"{status_hint}   (Ctrl-C stops)",

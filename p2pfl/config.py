@@ -62,7 +62,7 @@ class TrainConfig(_Frozen):
         "linear",
         description="share of its own update that a node applies, from 0.1 to 1, by r = its "
         "samples / the mean: linear (2 r), sqrt, or equal (1; tells nobody its count). Always "
-        "equal with the byzantine fault model",
+        "equal with privacy or the byzantine fault model",
     )
     backoff_max_s: Positive = Field(
         5.0, description="longest pause after training went non-finite several times in a row"
@@ -295,6 +295,59 @@ class ThrottleConfig(_Frozen):
         return bool(self.quiet_hours) or self.only_on_ac or self.only_when_load_below is not None
 
 
+class PrivacyConfig(_Frozen):
+    """Differential privacy for each training record; `epsilon` switches it on."""
+
+    epsilon: float | None = Field(
+        None,
+        ge=0.1,
+        le=10,
+        description="train with differential privacy, within this budget for each record; 3 is a "
+        "usual choice, and less protects more",
+    )
+    delta: float = Field(
+        1e-5, ge=1e-12, le=0.01, description="slack of the guarantee; far below 1 / records"
+    )
+    steps: int = Field(
+        300, ge=1, le=10**6, description="private steps that the budget is divided into"
+    )
+    clip: float = Field(1.0, ge=1e-6, le=1e6, description="largest norm of one record's gradient")
+    sample_rate: float = Field(
+        1.0,
+        ge=1e-6,
+        le=1,
+        description="chance of each record to take part in a step (Poisson sampling); lower it if "
+        "a step over all records takes too long",
+    )
+    members: Count = Field(
+        3, description="no step is taken with fewer live nodes, this one included"
+    )
+    hours: NonNegative = Field(3.0, description="the steps are spread over this time")
+    data: str | None = Field(
+        None, min_length=1, description="label of the records' budget; by default task and shard"
+    )
+    test: Literal["own", "public"] = Field(
+        "own", description="own: test results appear in this node's terminal only; public: anywhere"
+    )
+    directory: str | None = Field(
+        None,
+        min_length=1,
+        description="of the budgets and their evidence; by default `privacy` in the user's state "
+        "directory, whatever `state_dir` is. It must outlive containers",
+    )
+
+    @property
+    def is_on(self) -> bool:
+        """Whether training is private."""
+        return self.epsilon is not None
+
+    @model_validator(mode="after")
+    def _has_epsilon(self) -> PrivacyConfig:
+        if not self.is_on and self.model_dump(exclude_defaults=True):
+            raise ValueError("nothing is protected without epsilon; add it, as in epsilon = 3")
+        return self
+
+
 class StopConfig(_Frozen):
     """Stop conditions; without any, the node runs until it is interrupted."""
 
@@ -353,6 +406,7 @@ class NodeConfig(_Frozen):
     limits: LimitsConfig = LimitsConfig()
     status: StatusConfig = StatusConfig()
     throttle: ThrottleConfig = ThrottleConfig()
+    privacy: PrivacyConfig = PrivacyConfig()
     stop: StopConfig = StopConfig()
 
     @model_validator(mode="after")
@@ -365,6 +419,13 @@ class NodeConfig(_Frozen):
                 f"train.momentum is {self.train.momentum:g}, must be 0 with fault_model = "
                 '"byzantine": momentum gathers whatever bias the clip lets through'
             )
+        if self.privacy.is_on and has_momentum:
+            raise ValueError(
+                f"train.momentum is {self.train.momentum:g}, must be 0 with privacy: momentum "
+                "gathers the noise"
+            )
+        if self.hides_test_results and self.stop.target_accuracy:
+            raise ValueError('stopping at target_accuracy reveals it; set privacy.test = "public"')
         if self.limits.max_unresolved < self.gossip.max_in_flight:
             raise ValueError(
                 f"limits.max_unresolved is {self.limits.max_unresolved}, "
@@ -373,14 +434,23 @@ class NodeConfig(_Frozen):
         return self
 
     @property
+    def hides_test_results(self) -> bool:
+        """Whether evaluations stay out of the status and the journal."""
+        return self.privacy.is_on and self.privacy.test == "own"
+
+    @property
+    def _is_guarded(self) -> bool:
+        return self.fault_model == "byzantine" or self.privacy.is_on
+
+    @property
     def momentum(self) -> float:
         """beta of quasi-global momentum, as it is used."""
-        return 0.0 if self.fault_model == "byzantine" else self.train.momentum
+        return 0.0 if self._is_guarded else self.train.momentum
 
     @property
     def weighting(self) -> str:
         """The rule of weighting by data, as it is used."""
-        return "equal" if self.fault_model == "byzantine" else self.train.weighting
+        return "equal" if self._is_guarded else self.train.weighting
 
 
 class DeviceConfig(NodeConfig):
@@ -492,6 +562,7 @@ OPTIONS_IN_TABLES: Mapping[str, str] = {
     "cycles": "stop.cycles",
     "minutes": "stop.minutes",
     "target_accuracy": "stop.target_accuracy",
+    "epsilon": "privacy.epsilon",
     "codec": "gossip.codec",
     "rate_bytes_per_s": "throttle.rate_bytes_per_s",
     "quiet_hours": "throttle.quiet_hours",

@@ -12,12 +12,12 @@ import math
 import os
 import sys
 import threading
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator
 from concurrent.futures import CancelledError, Future
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from pathlib import Path
-from typing import Any, TypeVar
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from p2pfl.build import (
     TASK_OPTIONS,
@@ -32,9 +32,13 @@ from p2pfl.build import (
 from p2pfl.config import StopConfig
 from p2pfl.errors import ConfigError
 from p2pfl.learning.data import Schema
-from p2pfl.learning.loop_learner import ArrayWeights, LoopLearner, Weights
+from p2pfl.learning.loop_learner import ArrayWeights, LoopLearner
+from p2pfl.learning.private import Mechanism
 from p2pfl.learning.task import is_module
 from p2pfl.ports import Evaluation
+
+if TYPE_CHECKING:
+    from p2pfl.learning.torch_private import PrivateLoop
 
 log = logging.getLogger(__name__)
 
@@ -46,7 +50,7 @@ _WATCH_S = 0.1
 _DEFAULTS = {"task": "a training loop", "train": {"cycle_min_s": 0.04}}
 _FOR_TASKS = (*TASK_OPTIONS, "step_s", "nice")
 
-_joined: dict[Path, Swarm] = {}
+_joined: dict[Hashable, Swarm] = {}
 """The running nodes of this process by state directory, so that a notebook cell can run again."""
 
 
@@ -59,6 +63,8 @@ def join(
     classes: Iterable[Any] = (),
     preprocessing: Any = None,
     samples: int = 0,
+    data: Any = None,
+    loss: Callable[[Any, Any], Any] | None = None,
     key: str | None = None,
     join: str | None = None,
     quiet: bool = False,
@@ -84,6 +90,8 @@ def join(
         shared: (name) -> whether that parameter travels; by default all trained ones do.
         classes, preprocessing: names and a description that must be equal on all nodes.
         samples: size of the training data, for weighting by data; 0 applies updates in full.
+        data, loss: with `privacy={"epsilon": 3}` only: the records and their loss, as in a task
+            file; see `Swarm.private_backward`.
         key, join, options: as for `start_node`, without those that concern a task file.
         quiet: do not print the node's address and what it shares.
 
@@ -104,18 +112,29 @@ def join(
         raise ConfigError("join: a node cannot pause your loop; of throttle, only the rate applies")
     facts = Schema(tuple(map(str, classes))).facts(preprocessing)
 
-    def connect(given: Any) -> tuple[Weights, LoopLearner, Prepared]:
-        weights: Weights
-        if is_module(given):
-            from p2pfl.learning.torch_weights import ModuleWeights
+    if config.privacy.is_on and (data is None or not is_module(model)):
+        raise ConfigError(
+            "join: nothing can be promised of gradients that a loop computes itself; with privacy "
+            "give a torch module and data=, and call swarm.private_backward() for loss.backward()"
+        )
+    if not config.privacy.is_on and (data is not None or loss is not None or "privacy" in options):
+        raise ConfigError('join: data, loss and privacy need an epsilon: privacy={"epsilon": 3}')
 
-            weights = ModuleWeights(given, shared, facts, keeps_modes=False)
-        else:
-            weights = ArrayWeights(given, shared, facts)
-        learner = LoopLearner(weights, optimizer, samples)
-        return weights, learner, prepare(config, key, join=join, learner=learner)
+    def make_learner(given: Any, mechanism: Mechanism | None) -> LoopLearner:
+        if not is_module(given):
+            return LoopLearner(ArrayWeights(given, shared, facts), optimizer, samples)
+        from p2pfl.learning.torch_private import PrivateLoop
+        from p2pfl.learning.torch_weights import ModuleWeights
 
-    return Swarm(connect, model, quiet=quiet)
+        weights = ModuleWeights(given, shared, facts, keeps_modes=mechanism is not None)
+        if mechanism is None:
+            return LoopLearner(weights, optimizer, samples)
+        return PrivateLoop(weights, optimizer, given, data, loss, mechanism)
+
+    def connect(given: Any) -> Prepared:
+        return prepare(config, key, join=join, make_learner=partial(make_learner, given))
+
+    return Swarm(connect, model, (state_path(config).absolute(), join), quiet=quiet)
 
 
 class Swarm:
@@ -126,12 +145,14 @@ class Swarm:
 
     def __init__(
         self,
-        connect: Callable[[Any], tuple[Weights, LoopLearner, Prepared]],
+        connect: Callable[[Any], Prepared],
         model: Any,
+        identity: Hashable,
         *,
         quiet: bool,
     ) -> None:
         self._connect, self._model, self._quiet = connect, model, quiet
+        self._identity = identity
         self._thread: NodeThread | None = None
         self._is_closed = self._has_unseen_weights = False
         if model is not None:
@@ -164,6 +185,31 @@ class Swarm:
             )
         if self._thread.is_running:
             self._advance(1, loss)
+
+    def private_backward(self) -> bool:
+        """Wait until a private step is due and set the model's gradients; False once all is spent.
+
+            while swarm.private_backward():
+                optimizer.step()
+                swarm.step()
+
+        The guarantee holds if nothing else that depends on the records changes the model, the
+        optimizer or the loop's course. An ordinary `backward()` raises; the rest is not checked.
+
+        Raises:
+            ConfigError: the swarm was joined without privacy.
+            LearnerError: the budget could not be saved.
+        """
+        thread = self._started()
+        spending, told = thread.running.node.trainer.spending, ""
+        if spending is None:
+            raise ConfigError('swarm.private_backward() needs join(..., privacy={"epsilon": 3})')
+        while thread.is_running and not (spending.is_over or thread.is_finished):
+            if cast("PrivateLoop", self._learner).backward(self._state, _WATCH_S):
+                return True
+            if not (self._quiet or spending.is_stepping) and told != spending.activity:
+                sys.stderr.write(f"privacy: {(told := spending.activity)}\n")
+        return False
 
     def mix(self, weights: Any, steps: int = 1, loss: Any = None) -> Any:
         """Share what was learnt, and return the weights to go on with; never waits for the network.
@@ -251,7 +297,7 @@ class Swarm:
             if sync:
                 self.sync()
         finally:
-            del _joined[self._path]
+            del _joined[self._identity]
             self._thread.stop()
 
     def __enter__(self) -> Swarm:
@@ -271,12 +317,13 @@ class Swarm:
         return self._thread
 
     def _start(self, model: Any) -> None:
-        self._weights, self._learner, ready = self._connect(model)
-        self._path = state_path(ready.config).absolute()
-        if self._path in _joined:
-            _joined[self._path].close()
+        if self._identity in _joined:
+            _joined[self._identity].close()
+        ready = self._connect(model)
+        self._learner = cast(LoopLearner, ready.learner)
+        self._weights = self._learner.weights
         thread = NodeThread(ready, self._learner)
-        self._thread, self._state, _joined[self._path] = thread, thread.running.node.state, self
+        self._thread, self._state, _joined[self._identity] = thread, thread.running.node.state, self
         # unlike atexit, this runs while threads can still write the checkpoint
         threading._register_atexit(_close_all)  # type: ignore[attr-defined]
         self._learner.load(self._state)

@@ -15,6 +15,7 @@ from typing import Any, Protocol, TypeAlias, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.core.budget import Budget
 from p2pfl.core.codecs import Bytes
 from p2pfl.core.events import Event
 from p2pfl.core.messages import Packet, Revocation
@@ -100,6 +101,7 @@ class Learner(Protocol):
     Attributes:
         layout: names and shapes of the shared arrays.
         summary: tells the user what is shared, private and frozen.
+        budget: what its steps are charged to, if they are differentially private.
         has_private: the model has values of its own, so equal weights give unequal models.
         samples: size of the training data; 0 if it is not known.
         evaluation_steps: estimated cost of `evaluate`, in local steps; None if it is never called.
@@ -108,6 +110,7 @@ class Learner(Protocol):
 
     layout: Layout
     summary: str = ""
+    budget: Budget | None = None
     has_private: bool = False
     samples: int = 0
     evaluation_steps: float | None = 0.0

@@ -33,6 +33,7 @@ _COMMANDS = {
     "cert": ("p2pfl.cli.trust", "Issue and revoke certificates of a strict swarm."),
     "evidence": ("p2pfl.cli.trust", "List and verify proofs that a node signed two models."),
     "init": ("p2pfl.cli.files", "Write a task file to start from."),
+    "peek": ("p2pfl.cli.peek", "Show what a neighbour could read of your training data."),
     "peers": ("p2pfl.cli.inspect", "List the nodes that mDNS sees on this LAN now."),
     "status": ("p2pfl.cli.inspect", "Show what one node is doing."),
     "page": ("p2pfl.cli.page", "Print or open the URL of a running node's web page."),

@@ -111,6 +111,10 @@ def export(
 
         config = task_config(state_dir, task)
         loaded, shard = load_task(config, allow_code=allow_code or task is not None)
+        if mine and loaded.is_private:
+            echo(
+                "--mine adds no noise: epsilon does not cover this model, so keep it here", err=True
+            )
         parts = prepare(loaded, config.swarm, config.threads)
         tuned.append(fine_tune(parts, shard, found.saved, found.about["layout"], steps * mine))
         if pretrained:

@@ -212,6 +212,8 @@ def _lines(status: Mapping[str, Any]) -> Iterator[str]:
         f"incarnation {status['incarnation']}"
     )
     yield f"id         {group_digits(status['node'])}"
+    if status.get("privacy"):
+        yield f"privacy    {status['privacy']['text']}"
     yield f"trust      {access}; fault model {status['fault_model']}"
     yield (
         f"model      {status['parameters']:,} weights, layout {status['layout']}, "

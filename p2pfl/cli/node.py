@@ -41,6 +41,7 @@ _OPTIONS = (
     ("--mdns/--no-mdns", "", ""),
     ("--interface", "NAME", ""),
     ("--fault-model", "", ""),
+    ("--epsilon", "N", "`p2pfl peek TASK` shows why."),
     ("--key-file", "FILE", ""),
     ("--cert", "FILE", ""),
     ("--swarm-cert", "FILE", ""),
@@ -275,6 +276,7 @@ async def _run(ready: Prepared, network: Path | None, *, quiet: bool) -> tuple[s
 async def _print_progress(started: RunningNode, ready: Prepared) -> None:
     """Print the banner, then a progress line every `_REPORT_S`."""
     from p2pfl.build import banner
+    from p2pfl.node.status import format_metrics
 
     _report(banner(started, ready))
     told = started.node.trainer.data_change
@@ -283,7 +285,12 @@ async def _print_progress(started: RunningNode, ready: Prepared) -> None:
         if started.node.trainer.data_change is not told:
             told = started.node.trainer.data_change
             _report(f"data: {told}")
-        _report(_progress(started.status()))
+        status, found = started.status(), started.node.trainer.own_evaluation
+        if found is not None:  # a private node tells only its terminal
+            status |= {"accuracy": found.accuracy, "test": format_metrics(found)}
+        _report(_progress(status))
+        if status["privacy"]:
+            _report(f"  privacy: {status['privacy']['text']}")
 
 
 def _progress(status: Mapping[str, Any]) -> str:

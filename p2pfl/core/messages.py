@@ -317,6 +317,7 @@ class Packet:
         incarnation, refutation: of the sender, as in `Rumour`.
         floor: acknowledges all of the sender's exchanges with the receiver below this seq.
         samples: size of the sender's training data, for `weighting.py`; 0 if it is not told.
+        budget_left: share of its private steps that the sender has left; None without privacy.
         rumours: membership updates.
         digests: recently signed by other nodes, to detect equivocation.
         revocations: of nodes excluded from the swarm.
@@ -335,6 +336,7 @@ class Packet:
     floor: Count = 0
     own_steps: Count = 0
     samples: Count = 0
+    budget_left: Annotated[float | None, optional(real)] = None
     rumours: Annotated[tuple[Rumour, ...], many(parsed(Rumour), 64)] = ()
     digests: Annotated[tuple[SignedDigest, ...], many(parsed(SignedDigest), 16)] = ()
     revocations: Annotated[tuple[Revocation, ...], many(parsed(Revocation), 16)] = ()

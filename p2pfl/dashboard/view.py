@@ -72,6 +72,8 @@ FIELDS = (
     Field("accuracy", "accuracy", "share of right answers on its own test data", "ratio"),
     Field("loss", "loss", "mean training loss of its latest cycle", "number"),
     Field("test", "test", "other figures on its own test data", "text"),
+    Field("epsilon_spent", "epsilon", "privacy loss so far", "number", "privacy_epsilon_spent"),
+    Field("budget_left", "budget", "share of its private steps that is left", "ratio"),
     Field("age", "age", "steps of all nodes in its model", "count", "model_age_steps"),
     Field("own_steps", "own steps", "local training steps", "count", "own_steps_total"),
     Field("cycles", "cycles", "training cycles it finished", "count", "training_cycles_total"),
@@ -89,7 +91,7 @@ FIELDS = (
 )
 """Per-node fields in display order; those after `remarks` appear only in a node's details."""
 
-OPTIONAL = frozenset({"test"})
+OPTIONAL = frozenset({"test", "epsilon_spent", "budget_left"})
 """Fields that are shown only while some node has a value."""
 
 SWARM = (
@@ -236,6 +238,7 @@ def view(
             "histogram": _histogram(figures.get("histogram"), "share"),
         },
         "staleness": _histogram(status["staleness_histogram"], "counts"),
+        "privacy": status.get("privacy"),
         "warnings": list(status.get("warnings") or ()),
         "throttled": list(status.get("throttled") or ()),
     }

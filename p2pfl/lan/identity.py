@@ -187,7 +187,7 @@ def default_path(swarm: str, name: str) -> Path:
             "this user has no home directory to keep a node's state in; give --state-dir DIR, or "
             "set HOME"
         )
-    return states / _file_name(swarm) / _file_name(name)
+    return states / file_name(swarm) / file_name(name)
 
 
 def device_path(swarm: str, host: str, layout: Layout | None = None) -> tuple[Path, str]:
@@ -227,7 +227,8 @@ def _can_resume(path: Path, swarm: str, layout: Layout | None) -> bool:
     return True
 
 
-def _file_name(text: str) -> str:
+def file_name(text: str) -> str:
+    """Encode any text as one harmless file name."""
     encoded = "".join(
         char
         if char.isalnum() or char in "_- " or (char == "." and at)

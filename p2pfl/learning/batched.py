@@ -27,6 +27,7 @@ from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.batches import Batches
 from p2pfl.learning.data import Data, count, subset
 from p2pfl.learning.numpy_learner import MLP, sgd_steps
+from p2pfl.learning.private import Mechanism
 from p2pfl.learning.task import Task, is_module, prepare
 from p2pfl.learning.user_code import user_errors
 from p2pfl.learning.validation import IGNORED, Arrays, checked_update
@@ -192,7 +193,7 @@ class BatchedTrainer:
         self._parts = replace(
             parts, train=_aligned_copy(parts.train), test=_aligned_copy(parts.test)
         )
-        self.task, self.train = task, self._parts.train
+        self.task, self.train, self.test = task, self._parts.train, self._parts.test
         self._single = self._parts.learner(self.train, 0, parts.model)
         self.layout: Layout = self._single.layout
         self._initial = read_only(self._single.initial())
@@ -211,12 +212,15 @@ class BatchedTrainer:
         """The weights all nodes of the swarm start from: (d,) float32, new."""
         return self._initial.copy()
 
-    def learner(self, *, seed: int, rows: NDArray[np.intp]) -> Learner:
+    def learner(
+        self, *, seed: int, rows: NDArray[np.intp], mechanism: Mechanism | None = None
+    ) -> Learner:
         """One node's learner.
 
         Args:
             seed: of its batch order, >= 0.
             rows: (m,) its training samples.
+            mechanism: of a private task.
 
         Raises:
             TaskError: there are no rows.
@@ -225,7 +229,7 @@ class BatchedTrainer:
             raise TaskError("rows is empty, a learner needs at least one sample")
         if self._queue is not None and self._fills_batch(len(rows)):
             return BatchedLearner(self, self._queue, rows, seed)
-        return self._parts.learner(subset(self.train, rows), seed)
+        return self._parts.learner(subset(self.train, rows), seed, mechanism=mechanism)
 
     def evaluate(self, weights: Vector) -> Evaluation:
         """Evaluate (d,) weights on the test data."""
@@ -250,7 +254,7 @@ class BatchedTrainer:
     def _build_stack(self) -> Stack | None:
         """A `Stack` for this task, or None if its model cannot be batched."""
         task, model, train, test = self.task, self._parts.model, self.train, self._parts.test
-        if any(
+        if task.is_private or any(
             (task.optimizer, task.learner, task.step, task.scheduler, task.clip_norm, task.shared)
         ):
             return None

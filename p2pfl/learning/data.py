@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 import sys
-from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
+from blake3 import blake3
 from numpy.typing import NDArray
 
 from p2pfl.errors import TaskError
@@ -178,8 +178,13 @@ def shard_of(data: Data, shard: Shard | None) -> Data:
     return shifted(x, shard), y
 
 
-def fingerprints(data: Data) -> Counter[int]:
-    """A hash per sample, to count new and dropped ones; a loader's samples all count as equal."""
+def fingerprints(data: Data) -> NDArray[np.uint64]:
+    """(n,) a hash of each sample's input; 0 for all of a loader, whose samples may vary."""
     if not isinstance(data, tuple):
-        return Counter({0: data.samples})
-    return Counter(hash(x.tobytes() + y.tobytes()) for x, y in zip(*data, strict=True))
+        return np.zeros(data.samples, np.uint64)
+    return np.frombuffer(b"".join(blake3(x.tobytes()).digest(8) for x in data[0]), "<u8")
+
+
+def inputs_of(data: Data) -> NDArray[Any]:
+    """The (n, ...) first inputs of all samples."""
+    return data[0] if isinstance(data, tuple) else data.inputs()

@@ -78,7 +78,7 @@ class LoopLearner(Learner):
     ) -> None:
         self.layout, self.summary, self.samples = weights.layout, weights.summary, samples
         self.has_peers = False
-        self._weights, self._optimizer, self._clock = weights, optimizer, clock
+        self.weights, self._optimizer, self._clock = weights, optimizer, clock
         self._requests = SimpleQueue[Vector | None]()
         self._updates = SimpleQueue[Update | Exception]()
         self._is_asked = False
@@ -102,7 +102,7 @@ class LoopLearner(Learner):
 
     def initial(self) -> Vector:
         """The weights with which the loop joined: (d,) float32, new."""
-        return self._weights.read()
+        return self.weights.read()
 
     def step(self, weights: Vector, steps: int, momentum: Vector | None) -> Update:
         """Wait for the loop's next hand-over, however many steps that has.
@@ -127,7 +127,7 @@ class LoopLearner(Learner):
 
     def restore(self, state: State) -> None:
         """Put a saved `state` into the loop's model and optimizer, while the loop is joining."""
-        self._weights.restore(state)
+        self.weights.restore(state)
         if self._optimizer is not None:
             from p2pfl.learning.torch_optimizer import restore_moments
 
@@ -136,7 +136,7 @@ class LoopLearner(Learner):
 
     def frozen(self) -> State:
         """The model's frozen parameters."""
-        return self._weights.frozen()
+        return self.weights.frozen()
 
     def close(self) -> None:
         """Release the thread that waits in `step`."""
@@ -148,8 +148,8 @@ class LoopLearner(Learner):
         """Set the loop's model to the node's weights; requires that the node has all its steps."""
         x, self._x, self._mixes = mixed.x, None, mixed.mixes
         if mixed.age or mixed.mixes:  # else x is the model itself, rounded to float32
-            self._weights.write(x)
-        self._start, self._x = self._weights.read(), x
+            self.weights.write(x)
+        self._start, self._x = self.weights.read(), x
 
     def advance(self, mixed: Mixed, steps: int, loss: Any) -> None:
         """Count the loop's steps, apply the swarm's momentum, and hand over if that is due."""
@@ -193,14 +193,14 @@ class LoopLearner(Learner):
             with suppress(Empty):
                 momentum = self._requests.get(timeout=timeout_s)
                 self._is_asked = True
-                self._descend = None if momentum is None else self._weights.descent(momentum)
+                self._descend = None if momentum is None else self.weights.descent(momentum)
         return self._is_asked
 
     def _hand_over(self, mixed: Mixed) -> None:
-        self._weights.wait()  # before the cost is timed
+        self.weights.wait()  # before the cost is timed
         loss = float(self._loss)
         began, x, is_current = time.thread_time(), mixed.x, self.is_current(mixed)
-        delta = self._weights.read()
+        delta = self.weights.read()
         # Momentum is measured and applied per usual cycle. Cycles vary widely in their steps, and
         # movement divided by a short one and multiplied by a long one would grow without bound.
         self._usual_rates = smoothed(self._usual_rates, self._rates) if self.has_peers else 0.0
@@ -212,7 +212,7 @@ class LoopLearner(Learner):
             self._capture()
         else:
             update, base = LearnerError("the loop's weights are not finite"), None
-            self._weights.restore(self._captured[0])
+            self.weights.restore(self._captured[0])
             for moments in getattr(self._optimizer, "state", {}).values():
                 for moment in moments.values():
                     if hasattr(moment, "nan_to_num_"):
@@ -225,7 +225,7 @@ class LoopLearner(Learner):
         self._is_asked, self._descend, self._steps = False, None, 0
         self._updates.put(update)
         if not is_current:
-            self._weights.write(self._start, read_back=True)
+            self.weights.write(self._start, read_back=True)
         self._x, self._handed_at, self._cost_s = x, self._clock(), time.thread_time() - began
 
     def _subtract_start(self, z: Vector, x: Vector | None) -> None:
@@ -236,7 +236,7 @@ class LoopLearner(Learner):
             z[at] = delta
 
     def _capture(self) -> None:
-        self._captured = self._weights.state(), self._capture_moments()
+        self._captured = self.weights.state(), self._capture_moments()
 
 
 class ArrayWeights:

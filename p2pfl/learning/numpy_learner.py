@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, runtime_checkable
 
@@ -23,6 +24,7 @@ from p2pfl.errors import TaskError
 from p2pfl.learning.batches import Batches
 from p2pfl.learning.data import Data, as_arrays
 from p2pfl.learning.metrics import Scores
+from p2pfl.learning.private import Mechanism, Sum, clip_factors, sum_clipped
 from p2pfl.learning.validation import Arrays, checked_update, labelled
 from p2pfl.ports import PROGRESS, Evaluation, Learner, State, Update, pack_json, unpack_json
 
@@ -112,6 +114,28 @@ class MLP:
                 error *= below > 0
         return loss
 
+    def clipped_sum(self, weights: Views, x: Floats, y: Classes, clip: float) -> Sum:
+        """The (d,) sum of the samples' gradients, each clipped to this norm.
+
+        A layer's gradient is the outer product of its input and its error, so its norm is the
+        product of theirs (Goodfellow, arXiv:1510.01799). Each sample is multiplied by itself:
+        hostile weights could amplify rounding that depends on its neighbours in a batch.
+        """
+        *values, error = self._activations(weights, x[:, None])
+        cross_entropy(error, y[:, None])
+        layers: list[tuple[Sum, Sum]] = []
+        for at in range(len(values), 0, -1):
+            layers.insert(0, (values[at - 1][:, 0].astype(float), error[:, 0].astype(float)))
+            if at > 1:
+                error = (error @ weights[self._name("weight", at)].T) * (values[at - 1] > 0)
+        squares = sum((1 + (below**2).sum(1)) * (above**2).sum(1) for below, above in layers)
+        factors, parts = clip_factors(np.sqrt(squares), clip), []
+        for below, above in layers:
+            below[factors == 0] = above[factors == 0] = 0
+            above *= factors[:, None]
+            parts += [(below.T @ above).ravel(), above.sum(0)]
+        return np.concatenate(parts)
+
     def _name(self, kind: str, layer: int) -> str:
         """The name of a parameter; a model with a single layer has plain `weight` and `bias`."""
         return kind if len(self.widths) == 2 else f"{kind}{layer}"
@@ -196,12 +220,16 @@ class NumpyLearner(Learner):
         parts: the task, its model and its test data.
         train: (x, y), this node's samples: x (n, ...) numbers, y (n,) classes.
         seed: of their order.
+        mechanism: makes the steps differentially private.
 
     Raises:
         TaskError: the data do not fit the model.
     """
 
-    def __init__(self, parts: Prepared, train: Data, seed: int) -> None:
+    def __init__(
+        self, parts: Prepared, train: Data, seed: int, mechanism: Mechanism | None = None
+    ) -> None:
+        self._mechanism, self.budget = mechanism, mechanism.budget if mechanism else None
         self._task, self._model, self._swarm_seed = parts.task, parts.model, parts.swarm_seed
         self.layout = Layout(self._model.layout.entries, parts.facts)
         self._rng = np.random.default_rng(seed)
@@ -214,7 +242,10 @@ class NumpyLearner(Learner):
         Raises:
             TaskError: they do not fit the model; nothing was changed.
         """
-        self._train = self._check_data(train, "train_data()")
+        checked = self._check_data(train, "train_data()")
+        if self._mechanism is not None:
+            self._mechanism.use(checked)
+        self._train = checked
         self.samples = len(self._train[1])
         self._batches = Batches(self.samples, self._task.batch_size, self._rng)
 
@@ -238,6 +269,8 @@ class NumpyLearner(Learner):
         Raises:
             LearnerError: loss or weights became non-finite; the next step starts afresh.
         """
+        if self._mechanism is not None:
+            return self._private_steps(self._mechanism, weights, steps)
         z, rows = weights.copy(), self._batches.next(steps)
         losses = sgd_steps(self._model, self._task, self._train, rows, z, momentum)
         return checked_update(z - weights, losses, self._task.rate)
@@ -260,6 +293,26 @@ class NumpyLearner(Learner):
         """Continue from a saved `state`."""
         if PROGRESS in state:
             self._batches.seek(unpack_json(state[PROGRESS])["order"])
+
+    def _private_steps(self, mechanism: Mechanism, weights: Vector, steps: int) -> Update:
+        z, task = weights.copy(), self._task
+        with np.errstate(all="ignore"):
+            for _ in range(steps):
+                gradient = mechanism.gradient(partial(self._clipped_sum, self.layout.views(z)))
+                z -= task.rate * (gradient + task.weight_decay * z)
+        return checked_update(z - weights, np.zeros(steps), task.rate)
+
+    def _clipped_sum(self, weights: Views, rows: NDArray[np.intp], clip: float) -> Sum:
+        (x, y), total = self._train, np.zeros(self.layout.size)
+        if type(self._model) is MLP:
+            for at in chunks(len(rows), 512):
+                total += self._model.clipped_sum(weights, x[rows[at]], y[rows[at]], clip)
+            return total
+        gradient = np.empty(self.layout.size, np.float32)
+        for row in rows:
+            self._model.gradient(weights, x[[row]], y[[row]], self.layout.views(gradient))
+            total += sum_clipped(gradient[None], clip)
+        return total
 
     def _check_data(self, data: Data, where: str) -> tuple[Floats, Classes]:
         """Convert the data for this model, and check their shapes on a few rows."""

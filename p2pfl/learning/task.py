@@ -17,6 +17,7 @@ import importlib.util
 import math
 import os
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, fields, replace
@@ -45,6 +46,7 @@ from p2pfl.learning.data import (
 )
 from p2pfl.learning.numpy_learner import MLP, NumpyLearner, NumpyModel
 from p2pfl.learning.partition import Shard
+from p2pfl.learning.private import Mechanism
 from p2pfl.learning.user_code import UserLearner, Wrapper, user_errors
 from p2pfl.learning.validation import Arrays, Metrics, describe
 from p2pfl.ports import Learner
@@ -79,6 +81,7 @@ class Task:
         preprocessing: a text or other plain values that describe it, or such a function.
         reload_every_s: pause after which `train_data` is called again, > 0.
         device, precision: where and how a torch model trains; chosen per node, not in the file.
+        is_private: it is trained with differential privacy; likewise.
         path: the user's file, None for a built-in task.
 
     Raises:
@@ -107,6 +110,7 @@ class Task:
     reload_every_s: float | None = None
     device: str = "cpu"
     precision: str = "float32"
+    is_private: bool = False
     path: Path | None = None
 
     def __post_init__(self) -> None:
@@ -132,8 +136,9 @@ class Task:
 
     @property
     def rate(self) -> float:
-        """The `learning_rate`; by default 0.1 for SGD and 0.001 for "adamw"."""
-        return self.learning_rate or (1e-3 if self.optimizer == "adamw" else 0.1)
+        """The `learning_rate`; by default 0.1 for SGD, 0.5 if private, and 0.001 for "adamw"."""
+        of_sgd = 0.5 if self.is_private else 0.1
+        return self.learning_rate or (1e-3 if self.optimizer == "adamw" else of_sgd)
 
 
 def with_hyperparameters(task: Task, **given: Any) -> Task:
@@ -176,7 +181,7 @@ def _built_in(
     name: str,
     data: Callable[[], datasets.DataSet],
     model: Callable[[], Any],
-    learning_rate: float = 0.1,
+    learning_rate: float | None = None,
 ) -> Task:
     return Task(
         name=name,
@@ -193,6 +198,8 @@ BUILT_IN: dict[str, Task] = {
         _built_in("digits", datasets.digits, _perceptron(64, 32, 10)),
         _built_in("digits-numpy", datasets.digits, lambda: MLP(64, 32, 10)),
         _built_in("mnist5k", datasets.mnist5k, _perceptron(784, 128, 10)),
+        _built_in("digits-linear", datasets.digits, lambda: MLP(64, 10)),
+        _built_in("mnist5k-linear", datasets.mnist5k, lambda: MLP(784, 10)),
         _built_in("breast-cancer", datasets.breast_cancer, lambda: MLP(30, 2), 0.02),
     )
 }
@@ -273,7 +280,13 @@ def _load(path: Path) -> Task:
             near = difflib.get_close_matches(required, found, n=1)
             hint = f", did you mean '{near[0]}'?" if near else f"; define {required}()"
             raise TaskError(f"{path.name}: has no function '{required}'{hint}")
-    known = {field.name for field in fields(Task)} - {"name", "path", "device", "precision"}
+    known = {field.name for field in fields(Task)} - {
+        "name",
+        "path",
+        "device",
+        "precision",
+        "is_private",
+    }
     given = {key: found[key] for key in known if key in found}
     for name in ("step", "classes", "preprocessing", "metrics"):
         if isinstance(given.get(name), int | ModuleType):  # a counter or an import of that name
@@ -292,7 +305,13 @@ def _encoded_classes(names: Mapping[str, Any]) -> Any:
 
 
 def build_learner(
-    task: Task, *, swarm: str, seed: int, shard: Shard | None = None, threads: int | None = 1
+    task: Task,
+    mechanism: Mechanism | None = None,
+    *,
+    swarm: str,
+    seed: int,
+    shard: Shard | None = None,
+    threads: int | None = 1,
 ) -> Learner:
     """Build a task's learner, after checking model and data on a few samples.
 
@@ -302,13 +321,14 @@ def build_learner(
         seed: of this node's batch order, >= 0.
         shard: the part of the training data that is this node's; all of it if None.
         threads: of torch, for the whole process; None leaves torch's own choice.
+        mechanism: makes its steps differentially private.
 
     Raises:
         TaskError: the user's code raised, or what it gives cannot be used; one sentence.
     """
-    parts = prepare(task, swarm, threads)
+    parts = prepare(replace(task, is_private=mechanism is not None), swarm, threads)
     train = shard_of(parts.train, shard)
-    learner = parts.learner(train, seed, parts.model)
+    learner = parts.learner(train, seed, parts.model, mechanism)
     if task.reload_every_s is None:
         return learner
     return cast(Learner, _Reloading(learner, parts, shard, train))
@@ -335,13 +355,16 @@ class Prepared:
     schema: Schema
     facts: Mapping[str, str]
 
-    def learner(self, train: Data, seed: int, model: Any = None) -> Learner:
+    def learner(
+        self, train: Data, seed: int, model: Any = None, mechanism: Mechanism | None = None
+    ) -> Learner:
         """Build a learner for these training data, and try it on a few samples.
 
         Args:
             train: a node's samples.
             seed: of its batch order, >= 0.
             model: what it takes over and changes; a new one if None.
+            mechanism: makes its steps differentially private.
 
         Raises:
             TaskError: the user's code raised, or what it gives cannot be used; one sentence.
@@ -350,19 +373,37 @@ class Prepared:
         learner: Learner
         with user_errors("model()", task.path):
             model = _model(task, self.swarm_seed) if model is None else model
+            if mechanism is not None:
+                self._check_private(model)
             if task.learner is not None:
                 return self._custom_learner(task.learner, train, seed, model)
             if is_module(model):
                 from p2pfl.learning.torch_learner import TorchLearner
 
-                learner = TorchLearner(self, train, seed, model)
+                learner = TorchLearner(self, train, seed, model, mechanism)
             elif _is_estimator(model):
                 from p2pfl.learning.sklearn_learner import SklearnLearner
 
                 learner = SklearnLearner(self, train, seed, model)
             else:
-                learner = NumpyLearner(self, train, seed)
+                learner = NumpyLearner(self, train, seed, mechanism)
         return learner if task.path is None else cast(Learner, UserLearner(learner, task.path))
+
+    def _check_private(self, model: Any) -> None:
+        task = self.task
+        problems = {
+            f"{describe(model)} gives no gradients of single records; use a torch or numpy model": (
+                task.learner is not None or _is_estimator(model)
+            ),
+            'buffers = "average" would send values without noise': task.buffers == "average",
+            "float16 cannot scale single records' losses; use bfloat16": task.precision
+            == "float16",
+            "class names that come from the records reveal them; list them: classes = [...]": (
+                self.schema.classes and (task.classes is None or isfunction(task.classes))
+            ),
+        }
+        for problem in (text for text, applies in problems.items() if applies):
+            raise TaskError(f"{task.name} cannot be trained with privacy: {problem}")
 
     def _custom_learner(
         self, make: Callable[..., Learner], train: Data, seed: int, model: Any
@@ -386,15 +427,14 @@ class _Reloading(Wrapper):
         super().__init__(inner)
         self.reload_every_s, self.samples = parts.task.reload_every_s, count(train)
         self._task, self._schema, self._shard = parts.task, parts.schema, shard
-        self._known = fingerprints(train)
+        self._known = Counter(fingerprints(train).tolist())
 
     def reload(self) -> str:
         train = shard_of(read_data(self._task, "train_data", self._schema)[0], self._shard)
-        known = fingerprints(train)
+        known = Counter(fingerprints(train).tolist())
         new, dropped = (known - self._known).total(), (self._known - known).total()
-        if new or dropped or not isinstance(train, tuple):
-            with user_errors("train_data()", self._task.path):
-                self._inner.use(train)
+        with user_errors("train_data()", self._task.path):
+            self._inner.use(train)
         self._known, self.samples = known, count(train)
         if not (new or dropped):
             return ""

@@ -74,7 +74,8 @@ class Loader:
             raise TaskError(f"{where} gives {self.kind} without samples")
 
     @property
-    def _makes_batches(self) -> bool:
+    def makes_batches(self) -> bool:
+        """Whether the source decides which samples form a batch."""
         return not self.samples or isinstance(self._source, DataLoader)
 
     def epoch(self, batch_size: int) -> Iterator[Any]:
@@ -83,7 +84,7 @@ class Loader:
         Raises:
             TaskError: there is none.
         """
-        if not self._makes_batches:
+        if not self.makes_batches:
             for at in chunks(self.samples, batch_size):
                 yield self._batch(np.arange(at.start, at.stop))
             return
@@ -96,7 +97,7 @@ class Loader:
 
     def training(self, order: Batches) -> Iterator[Any]:
         """Yield the next batch of this `order`, or an epoch if the source makes its own batches."""
-        if self._makes_batches:
+        if self.makes_batches:
             yield from self.epoch(order.size)
         else:
             yield self._batch(order.next(1)[0])
@@ -146,6 +147,28 @@ class Loader:
         if found is None or found[0] is None or np.ndim(found[0]):
             raise TaskError(f"{self.where} has not one class per sample; use the partition 'iid'")
         return np.asarray(found)
+
+    def record(self, row: int) -> Any:
+        """One sample as a batch of its own; a `DataLoader` lends only its collation."""
+        if isinstance(self._source, DataLoader):
+            return self._source.collate_fn([self._dataset[int(row)]])
+        return self._batch(np.array([row]))
+
+    def records(self, rows: NDArray[np.intp]) -> Any:
+        """Several of `record`, stacked: tensors of (n, 1, ...)."""
+        if self._dataset is None:
+            return map_tensors(lambda tensor: tensor[:, None], self._batch(rows))
+        return default_collate([map_tensors(torch.clone, self.record(row)) for row in rows])
+
+    def inputs(self) -> NDArray[Any]:
+        """The first tensor of all samples, (n, ...); (n, 0) if their shapes differ.
+
+        Raises:
+            TaskError: the source is a stream.
+        """
+        each = [tensors_of(self.record(row))[0] for row in range(len(self.labels(False)))]
+        is_regular = len({tensor.shape for tensor in each}) == 1
+        return torch.cat(each).numpy() if is_regular else np.empty((len(each), 0))
 
     def _batch(self, rows: NDArray[np.intp]) -> Any:
         if self._dataset is not None:

@@ -6,6 +6,7 @@ Weights come in and deltas go out as numpy vectors. Only the files `torch_*.py` 
     torch_data        batches
     torch_loss        from a batch to its loss
     torch_optimizer   optimizer, schedule, clipping
+    torch_private     gradients with differential privacy
     torch_device      accelerators, mixed precision, memory
 """
 
@@ -13,7 +14,7 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from itertools import count
@@ -28,6 +29,7 @@ from p2pfl.errors import LearnerError
 from p2pfl.learning.batches import Batches
 from p2pfl.learning.data import Data
 from p2pfl.learning.metrics import Scores
+from p2pfl.learning.private import Mechanism
 from p2pfl.learning.task import Prepared
 from p2pfl.learning.torch_data import Loader, rows_of, tensors_of
 from p2pfl.learning.torch_device import Device, seeded
@@ -38,6 +40,7 @@ from p2pfl.learning.torch_optimizer import (
     learning_rate,
     restore_moments,
 )
+from p2pfl.learning.torch_private import PrivateBackward
 from p2pfl.learning.torch_weights import ModuleWeights, abbreviated, as_array, check_parameters
 from p2pfl.learning.user_code import user_errors
 from p2pfl.learning.validation import checked_update
@@ -58,15 +61,28 @@ class TorchLearner(Learner):
         train: this node's samples.
         seed: of their order, and of what the model draws while it trains (dropout).
         module: what `model()` gave under the swarm's seed.
+        mechanism: makes the steps differentially private.
 
     Raises:
         TaskError: model, data, loss or optimizer cannot be used, or do not fit each other.
         ConfigError: there is no such device.
     """
 
-    def __init__(self, parts: Prepared, train: Data, seed: int, module: nn.Module) -> None:
+    def __init__(
+        self,
+        parts: Prepared,
+        train: Data,
+        seed: int,
+        module: nn.Module,
+        mechanism: Mechanism | None = None,
+    ) -> None:
         task = self._task = parts.task
         self._parts, self._module, self._is_initial = parts, module, True
+        self._mechanism, self.budget = mechanism, mechanism.budget if mechanism else None
+        self._private: PrivateBackward | None = None
+        for name, parameter in module.named_parameters():
+            if task.is_private and "lora_A" in name:  # noise then enters linearly: arXiv:2403.12313
+                parameter.requires_grad_(False)
         check_parameters(module)
         self._device = Device(module, task.device, task.precision)
         self._in_eval_mode = [layer for layer in module.modules() if not layer.training]
@@ -94,7 +110,14 @@ class TorchLearner(Learner):
         Raises:
             TaskError: they do not fit the model; nothing was changed.
         """
-        loader, _ = self._checked(train, "train_data()")
+        if self._mechanism is None:
+            loader, _ = self._checked(train, "train_data()")
+        else:
+            loader = Loader(train, tuple, "train_data()") if isinstance(train, tuple) else train
+            parts = self._task, self._module, self._device, self._mechanism
+            self._private = self._private or PrivateBackward(*parts, loader)
+            self._checked(train, "train_data()")
+            self._mechanism.use(train)
         self.samples, size = loader.samples, self._task.batch_size
         self._order = Batches(loader.samples or size, size, self._order_rng)
         self._train = loader
@@ -119,9 +142,7 @@ class TorchLearner(Learner):
             with seeded(int(self._rng.integers(1 << 63)), self._device.device):
                 for done in range(1, steps + 1):
                     rates.append(learning_rate(optimizer.inner))
-                    work = partial(self._backward, f"local step {done} of {steps}")
-                    backward = partial(self._device.in_pieces, next(self._batches), work)
-                    losses.append(optimizer.step(backward))
+                    losses.append(optimizer.step(self._closure(f"local step {done} of {steps}")))
                     if descend is not None:
                         descend(rates[-1])
             optimizer.zero_grad()  # before the delta needs as much memory
@@ -181,6 +202,12 @@ class TorchLearner(Learner):
     def _load(self, weights: Vector) -> None:
         self._is_initial = False
         self._weights.write(weights)
+
+    def _closure(self, when: str) -> Callable[[], float]:
+        """The function that computes the gradients and the loss of the next step."""
+        if self._private is not None:
+            return partial(self._private, self._train)
+        return partial(self._device.in_pieces, next(self._batches), partial(self._backward, when))
 
     def _backward(self, when: str, pieces: Iterator[tuple[Any, float]]) -> float:
         """Compute the gradients of one batch; return its loss."""

@@ -187,7 +187,7 @@ def default_loss(outputs: Any, targets: Any, class_axis: int, where: str) -> Ten
             f"{where}: y has classes of shape {shapes}, expected one class per row and one "
             "output per class"
         )
-    if targets.is_cpu:
+    if not torch.is_grad_enabled():  # in training it would stall an accelerator, and vmap
         check_classes(int(targets.max()), outputs.shape[1], where)
     return nn.functional.cross_entropy(outputs, targets.long())
 

@@ -56,6 +56,10 @@ class Optimizer:
         self._schedule_at_start = self._schedule()
         closure = inspect.signature(type(self.inner).step).parameters.get("closure")
         self._needs_closure = closure is not None and closure.default is closure.empty
+        if self._needs_closure and task.is_private:
+            raise TaskError(
+                f"{describe(self.inner)} reads the loss, which is not private; use Adam"
+            )
         if self._needs_closure and scaler.is_enabled():
             raise TaskError(f"{describe(self.inner)} cannot train in float16; use bfloat16")
 

@@ -119,6 +119,10 @@ class Node:
         home: str = "",
     ) -> None:
         check_config(config)
+        if config.privacy.is_on != (learner.budget is not None):
+            raise ConfigError(
+                "privacy.epsilon needs a learner with a privacy budget, and vice versa"
+            )
         _check_throttle(config, learner.layout, monitor)
         self.id, self.incarnation, self.config = node_id, incarnation, config
         self.layout, self.clock, self.started_at = learner.layout, clock, clock()
@@ -239,7 +243,9 @@ class Node:
         self.trainer = Trainer(
             config=config,
             learner=learner,
-            peer_samples=rpc.peer_samples,
+            claims=rpc.claims,
+            members=members,
+            rng=rng,
             executor=executor,
             state=state,
             throttle=throttle,

@@ -123,7 +123,7 @@ class Rpc:
     transport: Transport
     clock: Clock
     last_addresses: dict[str, str] = field(default_factory=dict)
-    _samples: dict[str, int] = field(default_factory=dict)
+    _claims: dict[str, tuple[int, float | None]] = field(default_factory=dict)
     _addresses: ContactBackoff = field(init=False)
     _hosts: ContactBackoff = field(init=False)
 
@@ -149,6 +149,7 @@ class Rpc:
             refutation=self.members.refutation,
             own_steps=self.state.own_steps,
             samples=self.learner.samples if to and self._tells_samples else 0,
+            budget_left=self.learner.budget.share_left if self.learner.budget else None,
             rumours=self.members.rumours_for(to, limit) if to else (),
             digests=trust.digests_for(to) if to and payload_of(body) is not None else (),
             revocations=trust.sample_revocations() if trust.denied else (),
@@ -172,16 +173,15 @@ class Rpc:
         )
         if packet.rumours:
             self.recorder.members(self.members.on_rumours(packet.rumours, packet.sender, now))
-        if packet.samples:
-            put_bounded(self._samples, packet.sender, packet.samples, PEERS)
+        put_bounded(self._claims, packet.sender, (packet.samples, packet.budget_left), PEERS)
         self.trust.on_message(packet, now)
         if packet.statuses and self.status is not None:
             self.status.gossip.receive(packet.statuses, now)
 
-    def peer_samples(self) -> list[int]:
-        """The sample counts that recently heard, live peers claim."""
+    def claims(self) -> list[tuple[int, float | None]]:
+        """`Packet.samples` and `Packet.budget_left` of recently heard, live peers."""
         status_of = self.members.status_of
-        return [n for peer, n in self._samples.items() if status_of(peer) is Status.ALIVE]
+        return [claim for peer, claim in self._claims.items() if status_of(peer) is Status.ALIVE]
 
     def exchanged(
         self,

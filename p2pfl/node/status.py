@@ -37,6 +37,8 @@ def state_of(node: Node) -> str:
         return "leaving"
     if node.throttle.throttled and not node.throttle.is_only_rate_limited:
         return "throttled"
+    if (spending := node.trainer.spending) and not spending.is_stepping:
+        return "spent" if spending.is_over else "waiting"
     if node.trainer.cycles == 0:
         return "starting"
     is_alone = len(set(node.members.alive()) & set(node.members.verified())) == 1
@@ -52,6 +54,18 @@ def format_metrics(found: Evaluated | Evaluation | None) -> str:
     return "  ".join(f"{name} {value:.3g}" for name, value in figures.items())
 
 
+def _privacy(node: Node) -> dict[str, Any]:
+    if (spending := node.trainer.spending) is None:
+        return {}
+    budget = spending.budget
+    figures = {key: getattr(budget, key) for key in ("spent", "steps_left", "share_left", "sigma")}
+    text = (
+        f"epsilon {budget.spent:.2f} of {budget.config.epsilon:g} spent, {budget.steps_left} steps "
+        f"left; {spending.activity}"
+    )
+    return budget.config.model_dump(include={"epsilon", "delta"}) | figures | {"text": text}
+
+
 FIELDS: Mapping[str, Callable[[Node], Value]] = {
     "name": lambda node: node.config.name,
     "state": state_of,
@@ -62,6 +76,8 @@ FIELDS: Mapping[str, Callable[[Node], Value]] = {
     "loss": lambda node: node.trainer.loss,
     "accuracy": lambda node: node.trainer.evaluation.accuracy if node.trainer.evaluation else None,
     "test": lambda node: format_metrics(node.trainer.evaluation),
+    "epsilon_spent": lambda node: _privacy(node).get("spent"),
+    "budget_left": lambda node: _privacy(node).get("share_left"),
     "staleness": lambda node: node.recorder.counters.staleness,
     "distance": lambda node: (
         node.recorder.counters.distance if any(node.recorder.counters.staleness_counts) else None
@@ -105,7 +121,9 @@ class SharedStatus:
         now = self._node.clock()
         if self.gossip.is_due(now):
             recent = sorted(self._exchanged_at.items(), key=lambda item: -item[1])
-            values = _fields(self._node)
+            values: dict[str, Value] = {
+                k: v for k, v in _fields(self._node).items() if v is not None
+            }
             values["recent"] = [peer for peer, _ in recent]
             values["recent_ago_s"] = [max(now - at, 0.0) for _, at in recent]
             self.gossip.write(values | self._sketch, now)
@@ -166,6 +184,7 @@ def describe(node: Node) -> dict[str, Any]:
         "metrics": dict(measured.metrics) if measured else {},
         "measured_ago_s": round(now - measured.at, 3) if measured else None,
         "update_share": node.trainer.share,
+        "privacy": _privacy(node) or None,
         "topology": node.config.topology,
         "codec": node.config.gossip.codec,
         "neighbours": list(node.initiator.neighbours()),

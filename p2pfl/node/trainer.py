@@ -12,6 +12,7 @@ and their failures are faults that do not stop training.
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
@@ -24,14 +25,19 @@ from p2pfl.core.aggregation import aggregate, is_enough
 from p2pfl.core.codecs import Snapshot
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import StepController, smoothed
+from p2pfl.core.membership import Membership
 from p2pfl.core.parameters import Vector, chunks, is_finite, read_only
 from p2pfl.core.weighting import update_share
-from p2pfl.errors import LearnerError, TaskError
+from p2pfl.errors import ConfigError, LearnerError, TaskError
+from p2pfl.node.privacy import Spending
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.work import drive
 from p2pfl.ports import Clock, Evaluation, Executor, Learner, Update
 
+log = logging.getLogger(__name__)
+
+_IDLE_MIN_S, _IDLE_MAX_S = 0.05, 5.0
 _TRIES_BEFORE_ROLL_BACK = 3
 _TOO_FEW_S = 10.0
 _BRIEF_S = 0.5
@@ -60,6 +66,7 @@ class Trainer:
     """Trains until it is cancelled or a stop condition holds.
 
     Attributes:
+        claims: returns what peers say of their data; see `Rpc.claims`.
         executor: runs the learner off the event loop.
         neighbours: returns the peers that can contribute models to robust aggregation.
         after_cycle: called after every cycle, to start exchanges.
@@ -67,14 +74,18 @@ class Trainer:
         cycles: completed cycles, including those of earlier incarnations.
         last_cycle_at: when the latest cycle ended, shifted to exclude pauses.
         loss: mean of the newest cycle.
-        evaluation: the newest evaluation.
+        evaluation: the newest evaluation that may be published.
+        own_evaluation: the newest of all, for this device's terminal.
+        spending: schedules the steps of a private node.
         share: of the newest update that was applied; see `core/weighting.py`.
         data_change: describes the latest change of the training data.
     """
 
     config: NodeConfig
     learner: Learner
-    peer_samples: Callable[[], list[int]]
+    claims: Callable[[], list[tuple[int, float | None]]]
+    members: Membership
+    rng: np.random.Generator
     executor: Executor
     state: GossipState
     throttle: Throttle
@@ -87,6 +98,8 @@ class Trainer:
     last_cycle_at: float = field(init=False)
     loss: float | None = None
     evaluation: events.Evaluated | None = None
+    own_evaluation: Evaluation | None = None
+    spending: Spending | None = None
     share: float = 1.0
     data_change: str = ""
     _pace: StepController = field(init=False)
@@ -99,6 +112,8 @@ class Trainer:
     def __post_init__(self) -> None:
         self.last_cycle_at = self._too_few_since = self.clock()
         self._pace = StepController(self.config.train)
+        if self.learner.budget is not None:
+            self.spending = Spending(self.learner.budget, self.config.train.cycle_min_s)
 
     async def train(self) -> None:
         """Run training cycles and periodic evaluations.
@@ -114,10 +129,13 @@ class Trainer:
             if self.throttle.is_paused:
                 await self._pause()
             started = clock()
-            if await self._cycle():
+            if wait_s := self._wait_s():
+                await self._idle(wait_s)
+            elif await self._cycle():
                 self.after_cycle()
             done = self.cycles - before
-            over = stop.cycles is not None and done >= stop.cycles
+            is_spent = self.spending is not None and self.spending.is_over
+            over = stop.cycles is not None and (done >= stop.cycles or is_spent)
             if self.learner.evaluation_steps is not None:
                 expected_s, now = self.learner.evaluation_steps * self._step_s, clock()
                 is_affordable = expected_s <= max(_BRIEF_S, GUEST_SHARE * (now - began))
@@ -134,7 +152,25 @@ class Trainer:
             self._check_target()
             if over:
                 raise Finished(f"{done} cycles are done")
-            await asyncio.sleep(self._pace.pause(clock() - started))
+            if self.spending is None:
+                await asyncio.sleep(self._pace.pause(clock() - started))
+
+    def _wait_s(self) -> float:
+        if self.spending is None:
+            return 0.0
+        members = len(set(self.members.alive()).intersection(self.members.verified()))
+        others, state = [left for _, left in self.claims()], self.state
+        return self.spending.wait_s(self.clock(), members, others, state.mixes + state.lineage)
+
+    async def _idle(self, wait_s: float) -> None:
+        """Mix without training, the more rarely the longer that has lasted."""
+        least_s = max(self.config.train.cycle_min_s, _IDLE_MIN_S)
+        pause_s = max(min((self.clock() - self.last_cycle_at) / 2, _IDLE_MAX_S), least_s)
+        pause_s *= self.rng.uniform(0.5, 1.5)  # two nodes in lockstep would only swap models
+        await asyncio.sleep(min(pause_s, wait_s))
+        if pause_s < wait_s:
+            self.after_cycle()
+            await self._aggregate()
 
     async def _pause(self) -> None:
         await self.before_pause()
@@ -144,7 +180,8 @@ class Trainer:
 
     async def _cycle(self) -> bool:
         state = self.state
-        lineage, steps, drift = state.lineage, self._pace.steps, state.drift()
+        lineage, drift = state.lineage, state.drift()
+        steps = 1 if self.spending else self._pace.steps
         with state.snapshot("float32", self.clock()) as snapshot:
             await drive(snapshot.work)
             weights = read_only(snapshot.encoded.values())
@@ -159,7 +196,8 @@ class Trainer:
         self._pace.record_cycle(update.steps, seconds)
         now = self.clock()
         self._step_s = seconds / update.steps
-        self.share = update_share(self.config.weighting, self.learner.samples, self.peer_samples())
+        counts = [samples for samples, _ in self.claims() if samples]
+        self.share = update_share(self.config.weighting, self.learner.samples, counts)
         if self.share < 1:
             await drive(_scale(update.delta, self.share))
         await drive(state.apply(update.delta, update.steps, update.learning_rate, lineage))
@@ -167,7 +205,8 @@ class Trainer:
         state.cycle_s = smoothed(state.cycle_s, now - self.last_cycle_at)
         self.last_cycle_at = now
         self.cycles += 1
-        self.loss = update.loss if math.isfinite(update.loss) else None
+        loss = math.nan if self.spending else update.loss
+        self.loss = loss if math.isfinite(loss) else None
         self.recorder.record(
             events.Cycle(
                 now,
@@ -175,7 +214,7 @@ class Trainer:
                 update.steps,
                 state.age,
                 state.own_steps,
-                update.loss,
+                loss,
                 seconds,
             )
         )
@@ -249,22 +288,29 @@ class Trainer:
     async def _reload(self) -> None:
         try:
             change = await self.executor(self.learner.reload)
-        except TaskError as error:
+        except ConfigError as error:
             self._fault_once("data", f"{error}; the previous data stay")
             return
         self._fault_once("data", "")
         if change:
             self.data_change = change
-            self.recorder.notice("data", change)
+            if self.spending is None:
+                self.recorder.notice("data", change)
 
     def _fault_once(self, kind: str, detail: str) -> None:
         """Record a fault unless it repeats the previous outcome; an empty detail is a success."""
         if detail and detail != self._faults.get(kind):
-            self.recorder.fault(kind, f"{detail}; training goes on")
+            if self.spending is None:
+                self.recorder.fault(kind, f"{detail}; training goes on")
+            else:  # the text may quote records, and faults are on the page
+                log.warning("%s: %s; training goes on", kind, detail)
         self._faults[kind] = detail
 
     def record_evaluation(self, found: Evaluation, age: int) -> None:
-        """Publish an evaluation of the model at this age."""
+        """Publish an evaluation of the model at this age, unless its data are private."""
+        self.own_evaluation = found
+        if self.config.hides_test_results:
+            return
         self.evaluation = events.Evaluated(
             self.clock(),
             self.cycles,

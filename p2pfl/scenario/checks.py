@@ -63,6 +63,8 @@ def figures(trace: Trace) -> dict[str, float | None]:
         "pending": _mean(trace.pending[-1:]),
         "mass_drift": _mean(trace.drift[-1:]),
         "recovery_s": recovery_s(trace),
+        "records_read": trace.records_read,
+        "epsilon": trace.epsilon,
         "deaths": float(len(trace.deaths)),
         "backdoor_success": _mean(trace.backdoor[last]) if len(trace.backdoor) else None,
         "suspended": _mean(trace.suspended[last]) if len(trace.suspended) else None,

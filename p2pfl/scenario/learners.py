@@ -21,17 +21,22 @@ from typing import cast
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.core.budget import Budget
 from p2pfl.core.parameters import Vector
 from p2pfl.errors import TaskError
 from p2pfl.learning import poison
 from p2pfl.learning.batched import TEST_ROWS, BatchedTrainer
-from p2pfl.learning.data import as_arrays, labels
+from p2pfl.learning.data import as_arrays, inputs_of, labels
+from p2pfl.learning.inversion import Target
 from p2pfl.learning.partition import Shard, parse_partition, shards, shifted
+from p2pfl.learning.private import Mechanism
 from p2pfl.learning.quadratic import Quadratic
 from p2pfl.learning.task import find_task, prepare, with_hyperparameters
 from p2pfl.node.status import format_metrics
 from p2pfl.ports import Checkpoint, Evaluation, Learner
+from p2pfl.scenario.curious import Curious
 from p2pfl.scenario.spec import MODELLED, Scenario, TaskSpec
+from p2pfl.sim.world import World
 
 _RATE = 0.02
 _EVALUATED = 16
@@ -47,6 +52,7 @@ class Learners:
 
     Attributes:
         optimum: (d,) the target of the mean model; None if unknown.
+        budgets: of private nodes by index; they outlive crashes and wiped disks.
         initial: (n, d) the models that averaging begins with; None for other tasks.
 
     Raises:
@@ -60,6 +66,7 @@ class Learners:
         self._trainer: BatchedTrainer | None = None
         self._byzantine, self._trains = scenario.byzantine, scenario.adversary.definition.trains
         self._trigger: Learner | None = None
+        self._privacy, self.budgets = scenario.node.privacy, dict[int, Budget]()
         self._personal: dict[int, Learner] = {}
         if spec.name in MODELLED:
             if self._trains in poison.KINDS:
@@ -83,6 +90,7 @@ class Learners:
             find_task(spec.name, allow_code=True),  # `load` has checked the permission
             learning_rate=spec.learning_rate,
             batch_size=spec.batch_size,
+            is_private=self._privacy.is_on,
         )
         if self._trains == "backdoor":
             parts = prepare(poison.triggered_test(task), swarm, test_rows=TEST_ROWS)
@@ -109,13 +117,31 @@ class Learners:
             start = self._points[index] if self.initial is not None else self._zero
             learner = Quadratic(self._points[index], start.copy(), self._rate)
         else:
-            learner = self._trainer.learner(
-                seed=_seed(self._seed, index, starts), rows=self._rows[index]
-            )
+            seed, mechanism = _seed(self._seed, index, starts), None
+            if self._privacy.is_on:
+                budget = self.budgets[index] = self.budgets.get(index) or Budget(self._privacy)
+                mechanism = Mechanism(budget, np.random.default_rng([seed, 2]).bytes)
+            learner = self._trainer.learner(seed=seed, rows=self._rows[index], mechanism=mechanism)
         if learner.has_private:
             self._personal[index] = learner
         is_idle = index in self._byzantine and self._trains == "idle"
         return cast(Learner, poison.Idle(learner)) if is_idle else learner
+
+    def curious(self, world: World, scenario: Scenario) -> Curious:
+        """Set attackers that read records on a world.
+
+        Raises:
+            TaskError: the model has no layer that they can read from.
+        """
+        assert self._trainer is not None
+        x, public = inputs_of(self._trainer.train), inputs_of(self._trainer.test)
+        if (target := Target.find(self._trainer.layout, x.shape[1:])) is None:
+            raise TaskError(
+                f"{scenario.adversary.attack} needs a dense layer that gets the records"
+            )
+        records = {at: x[rows] for at, rows in enumerate(self._rows) if at not in self._byzantine}
+        trap = target.trap(public) if scenario.adversary.definition.reads == "with a trap" else None
+        return Curious(world, self._byzantine, target, records, scenario.node.momentum, trap)
 
     def initial_checkpoint(self, index: int) -> Checkpoint | None:
         """The checkpoint on a node's disk before its first start; only averaging has one."""

@@ -333,6 +333,9 @@ class Run:
         self._seconds = duration.seconds or expected_s(duration.cycles or 1, scenario.node, step_s)
         self._last: Sample | None = None
         self._has_begun = False
+        privacy = scenario.node.privacy
+        if privacy.is_on and 3600 * privacy.hours > self._seconds:
+            self.notes.append(f"node.privacy.hours is {privacy.hours:g}, longer than the run")
 
     async def play(self) -> None:
         """Start the nodes and sample the swarm until the duration is over."""

@@ -459,7 +459,8 @@ class Adversary(Table):
     def _check_keys(self) -> Adversary:
         if self.attack == "none" and "strength" in self.model_fields_set:
             raise ValueError('strength does nothing with attack = "none"')
-        if self.definition.trains != "honest" and (self.begins_s > 0 or self.ends_s is not None):
+        is_lasting = self.definition.trains != "honest" or self.definition.reads
+        if is_lasting and (self.begins_s > 0 or self.ends_s is not None):
             raise ValueError(
                 f"{self.attack} affects training from beginning to end: "
                 "leave begins_s and ends_s out"
@@ -553,6 +554,8 @@ class Expect(Table):
     suspended: Bound | None = _figure(
         "share of the byzantine nodes that an honest node suspends or bans, mean"
     )
+    records_read: Bound | None = _figure("curious, trap: training records that the attackers read")
+    epsilon: Bound | None = _figure("node.privacy: the most that any node has spent")
 
     def bounds(self) -> dict[str, Bound]:
         """The bounds that are set, by name."""
@@ -613,6 +616,10 @@ class Scenario(Table):
                 raise ValueError(f"{who} nodes are selected, there are {self.nodes}")
         if self.measure.alone and self.task.name in MODELLED:
             raise ValueError(f"measure.alone is true: {self.task.name} has no data to learn from")
+        if (
+            self.node.privacy.is_on or self.adversary.definition.reads
+        ) and self.task.name in MODELLED:
+            raise ValueError(f"{self.task.name} has no records to protect or to read")
         if len(self.byzantine) >= self.nodes:
             raise ValueError(f"adversary.who is {self.adversary.who!r}: nobody would be honest")
         end = self.duration.seconds or math.inf

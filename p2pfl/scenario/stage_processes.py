@@ -115,6 +115,7 @@ async def run_processes(scenario: Scenario, folder: Path, show: Show | None = No
         engine="processes",
         wall_s=time.monotonic() - began,
         deaths=stage.deaths,
+        epsilon=max(node.status.get("epsilon_spent") or 0 for node in stage.nodes) or None,
         notes=(*stage.notes, *run.notes, *stage.device_notes(events)),
     )
 
@@ -192,6 +193,8 @@ class ProcessStage(Stage):
         name = self._scenario.names[index]
         values = node_config(self._scenario, index, float(self._step_s[index]))
         values |= {"swarm": self._name, "port": port, "state_dir": str(folder / name)}
+        if "privacy" in values:  # an experiment on this device spends no real budget
+            values["privacy"] |= {"directory": str(folder / f"{name}.privacy"), "test": "public"}
         file = folder / f"{name}.toml"
         file.write_text(tomli_w.dumps(values), encoding="utf-8")
         command = [*program, "node", self._scenario.task.name]
@@ -359,7 +362,8 @@ class ProcessStage(Stage):
             answering = [node for node in nodes if node.status]
             others = [_alive_peers(node.status) for node in answering]
             ready = sum(
-                found == len(nodes) - 1 and node.status["cycles"] > 0
+                found == len(nodes) - 1
+                and (node.status["cycles"] > 0 or node.status["state"] == "waiting")
                 for node, found in zip(answering, others, strict=True)
             )
             if ready == len(nodes):

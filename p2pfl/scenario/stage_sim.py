@@ -145,7 +145,9 @@ class Simulation:
         """Set up the adversary, and the hosts' bandwidths and disks."""
         adversary, network = self.scenario.adversary, self.scenario.network
         self.world.network.is_keyed = adversary.keyed
-        if adversary.attack != "none":
+        self._budgets, reads = learners.budgets, adversary.definition.reads
+        self._curious = learners.curious(self.world, self.scenario) if reads else None
+        if adversary.attack != "none" and not reads:
             Adversary(
                 self.world,
                 adversary.attack,
@@ -177,6 +179,8 @@ class Simulation:
             events=self._log.count,
             event_hash=self._log.digest(),
             wall_s=wall_s,
+            records_read=self._curious and self._curious.records_read,
+            epsilon=max((budget.spent for budget in self._budgets.values()), default=None),
             deaths=dict(self.world.deaths),
             notes=tuple(self.run.notes),
         )

@@ -174,6 +174,7 @@ class Attack:
         traffic: sends extra packets, `strength` times per second.
         equivocates: signs two different models for every seq.
         delays: delays each reply by `strength` times the initiator's timeout.
+        reads: how it reads training records; see `scenario/curious.py`.
     """
 
     strength: float = 1.0
@@ -184,6 +185,7 @@ class Attack:
     traffic: Traffic | None = None
     equivocates: bool = False
     delays: bool = False
+    reads: Literal["", "passively", "with a trap"] = ""
 
     @property
     def needs_transport(self) -> bool:
@@ -399,5 +401,7 @@ ATTACKS: dict[str, Attack] = {
     "slow-drip": Attack(strength=0.9, delays=True),
     "flooding": Attack(strength=300.0, traffic=flood),
     "sybils": Attack(strength=40.0, traffic=sybils),
+    "curious": Attack(reads="passively"),
+    "trap": Attack(reads="with a trap"),
 }
 """All attacks by their name in scenarios. An entry here is all that a new attack needs."""

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl.dashboard.view import HEARD_OF, format_value, number
+from p2pfl.dashboard.view import HEARD_OF, OPTIONAL, format_value, number
 from tests.dashboard.builders import (
     ANNA,
     BORIS,
@@ -36,11 +36,11 @@ def test_the_view_has_every_key_of_its_format() -> None:
         *("format", "at", "node", "name", "swarm", "is_keyed", "version"),
         *("parameters", "uptime_s", "started", "incarnation", "nodes", "unlisted", "incompatible"),
         *("links", "overall", "staleness", "merges", "timeline", "curves", "rates", "throttled"),
-        *("warnings", "fields", "fault_model", "topology"),
+        *("privacy", "warnings", "fields", "fault_model", "topology"),
     }
     assert (found["format"], found["at"], found["uptime_s"]) == (1, 1e9 + 100, 98765.432)
     keys = {field["key"] for field in found["fields"]}
-    assert set(found["nodes"][0]) == keys | {
+    assert set(found["nodes"][0]) == keys | OPTIONAL | {
         *("is_self", "addresses", "throttled", "refusals", "suspended", "denied")
     }
     assert {"key", "title", "meaning", "format"} <= set(found["fields"][0])

@@ -33,6 +33,9 @@ export class Panels {
     this.staleness();
     this.list("timeline", timeline);
     for (const name of ["warnings", "throttled"]) this.list(name, view[name]);
+    byId("privacy").hidden = !view.privacy;
+    byId("privacy-left").value = view.privacy?.share_left ?? 0;
+    setText(byId("privacy-text"), view.privacy?.text ?? "");
     if (run) return;
     this.list("merges", merges.map((one) => {
       const kind = one.is_accepted ? "ok" : one.outcome === "busy" ? "busy" : "failed";

@@ -21,6 +21,8 @@ export const STATES = {
   alone: ["trains, and has nobody to mix with", circle(1) + circle(0.45)],
   starting: ["has not finished its first cycle", "M0-1.25L1.25 0L0 1.25L-1.25 0Z"],
   throttled: ["is paused by its throttle settings", square],
+  waiting: ["keeps its privacy budget until enough nodes are there", square],
+  spent: ["has ended its private training; mixes, does not train", circle(1)],
   leaving: ["is shutting down", "M0 1.2L1.2-1H-1.2Z"],
   suspect: ["does not reply; other nodes are probing it", "M0-1.2L1.2 1H-1.2Z"],
   left: ["shut down gracefully", "M-1.2-.4H1.2V.4H-1.2Z"],

@@ -1,0 +1,222 @@
+"""Per-record gradients of a torch module, for `private.py`.
+
+The model sees every record as a batch of its own, so no layer, loss or collation can mix records.
+`torch.func.vmap` does many at once; a model that it cannot trace takes them one by one.
+"""
+
+from __future__ import annotations
+
+import logging
+import warnings
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+from torch.func import functional_call, grad, vmap
+from torch.nn.modules.batchnorm import _BatchNorm
+
+from p2pfl.core.parameters import chunks
+from p2pfl.errors import TaskError
+from p2pfl.learning.data import Schema, as_data
+from p2pfl.learning.loop_learner import LoopLearner, Mixed, Weights
+from p2pfl.learning.private import Mechanism, Sum, sum_clipped
+from p2pfl.learning.task import Task
+from p2pfl.learning.torch_data import Loader
+from p2pfl.learning.torch_device import Device, seeded
+from p2pfl.learning.torch_loss import Forward
+from p2pfl.learning.user_code import user_errors
+
+log = logging.getLogger(__name__)
+
+_RECORDS_AT_ONCE, _VALUES_AT_ONCE = 32, 1 << 23
+
+
+def check_layers(module: nn.Module) -> None:
+    """Refuse layers through which records change the model without noise.
+
+    Raises:
+        TaskError: it has one.
+    """
+    for name, layer in module.named_modules():
+        is_measuring = isinstance(layer, _BatchNorm) or getattr(layer, "track_running_stats", False)
+        if is_measuring and layer.training:
+            raise TaskError(
+                f"layer '{name}' is {type(layer).__name__}, whose statistics no noise covers; with "
+                "privacy use GroupNorm or LayerNorm, or keep a pretrained one in eval()"
+            )
+        if getattr(layer, "max_norm", None) is not None:
+            raise TaskError(f"layer '{name}' has max_norm, which reveals the rows that records use")
+
+
+class _Loss(nn.Module):
+    """A task's loss as a module, in which `functional_call` can replace tensors."""
+
+    def __init__(self, task: Task, module: nn.Module, device: Device) -> None:
+        super().__init__()
+        self.module, self._forward, self._device = module, Forward(task, module), device
+
+    def forward(self, batch: Any) -> Tensor:
+        with self._device.autocast():
+            return self._forward(batch, "train_data()").loss.float().reshape(())
+
+
+class PrivateBackward:
+    """Sets the `grad` of all trained parameters to a private gradient.
+
+    Args:
+        task, module, device: the loss, the model and where it runs.
+        mechanism: adds the noise.
+        loader: has a record on which all of it is tried.
+
+    Raises:
+        TaskError: the model does not work on a single record, or changes by seeing one.
+    """
+
+    def __init__(
+        self, task: Task, module: nn.Module, device: Device, mechanism: Mechanism, loader: Loader
+    ) -> None:
+        check_layers(module)
+        if not loader.samples:
+            raise TaskError(
+                f"{loader.where} gives {loader.kind}, whose batches are no Poisson samples; with "
+                "privacy give arrays or a Dataset"
+            )
+        if loader.makes_batches:
+            log.warning(
+                "privacy draws the records itself: the DataLoader's order and size are unused"
+            )
+        self._loss, self._device, self._mechanism = _Loss(task, module, device), device, mechanism
+        self._trained = {n: p for n, p in self._loss.named_parameters() if p.requires_grad}
+        self._sizes = [parameter.numel() for parameter in self._trained.values()]
+        self._at_once = min(_RECORDS_AT_ONCE, _VALUES_AT_ONCE // sum(self._sizes))
+        self._has_warned = False
+        state = dict(module.named_buffers()) | self._trained
+        before = {name: tensor.detach().clone() for name, tensor in state.items()}
+        with user_errors("the gradient of a single record", task.path):
+            self._one(loader, 0)
+        for name, tensor in (dict(module.named_buffers()) | self._trained).items():
+            if name in before and not torch.equal(tensor, before[name]):
+                raise TaskError(f"'{name}' changes in the forward pass, which no noise covers")
+        try:
+            self._many(loader, np.zeros(2, np.intp))
+        except Exception:  # any operation of any library may lack a rule for vmap
+            self._at_once = 1
+
+    def __call__(self, loader: Loader) -> float:
+        """Charge one step and set the gradients; return 0, since the loss is not private."""
+        check_layers(self._loss.module)
+        with seeded(self._mechanism.seed(), self._device.device), torch.enable_grad():
+            gradient = self._mechanism.gradient(partial(self.clipped_sum, loader))
+        parts = torch.from_numpy(gradient).split_with_sizes(self._sizes)
+        for parameter, part in zip(self._trained.values(), parts, strict=True):
+            parameter.grad = part.view_as(parameter).to(parameter)
+        return 0.0
+
+    def clipped_sum(self, loader: Loader, rows: NDArray[np.intp], clip: float) -> Sum:
+        """A `private.ClippedSum`; a record on which the user's code raises counts as zero."""
+        total = np.zeros(sum(self._sizes))
+        for at in chunks(len(rows), max(self._at_once, 1)):
+            if self._at_once > 1:
+                with suppress(Exception):
+                    total += sum_clipped(self._many(loader, rows[at]), clip)
+                    continue
+            for row in rows[at]:
+                try:
+                    total += sum_clipped(self._one(loader, row), clip)
+                except Exception as error:  # stopping would tell the neighbours of this record
+                    if not self._has_warned:
+                        log.warning(
+                            "record %d is left out, as are others that fail: %s", row, error
+                        )
+                    self._has_warned = True
+        return total
+
+    def _one(self, loader: Loader, row: int) -> NDArray[np.float32]:
+        """The (1, d) gradient of one record."""
+        loss, trained = self._loss(self._device.put(loader.record(row))), [*self._trained.values()]
+        parts = torch.autograd.grad(loss, trained, materialize_grads=True)
+        return torch.cat([part.to_dense().reshape(1, -1) for part in parts], 1).cpu().numpy()
+
+    def _many(self, loader: Loader, rows: NDArray[np.intp]) -> NDArray[np.float32]:
+        """The (n, d) gradients of n records."""
+        each = grad(lambda weights, record: functional_call(self._loss, weights, (record,)))
+        weights = {name: parameter.detach() for name, parameter in self._trained.items()}
+        records = self._device.put(loader.records(rows))
+        with warnings.catch_warnings(action="ignore"):  # of operations that vmap loops over
+            parts = vmap(each, (None, 0), randomness="different")(weights, records)
+        return torch.cat([part.reshape(len(rows), -1) for part in parts.values()], 1).cpu().numpy()
+
+
+class PrivateLoop(LoopLearner):
+    """A joined loop that gets its gradients from here, one step whenever the node asks for it.
+
+    Args:
+        weights, optimizer: see `LoopLearner`.
+        module, data, loss: as a task file gives them.
+        mechanism: adds the noise.
+
+    Raises:
+        TaskError: they cannot be trained with privacy.
+    """
+
+    def __init__(
+        self,
+        weights: Weights,
+        optimizer: Any,
+        module: nn.Module,
+        data: Any,
+        loss: Any,
+        mechanism: Mechanism,
+    ) -> None:
+        super().__init__(weights, optimizer, 0)
+        task = Task(name="join", model=tuple, train_data=tuple, test_data=tuple, loss=loss)
+        train = as_data(data, tuple, Schema(), "join: data")
+        self._loader = Loader(train, tuple, "join: data") if isinstance(train, tuple) else train
+        device = Device(module, str(next(module.parameters()).device), "float32")
+        self._backward = PrivateBackward(task, module, device, mechanism, self._loader)
+        mechanism.use(train)
+        self.budget, self._has_gradient = mechanism.budget, False
+        self.summary += "; private only while the loop changes it by private_backward() alone"
+        trained: list[Any] = [p for p in module.parameters() if p.requires_grad]
+        self._guards = [p.register_post_accumulate_grad_hook(_refuse_backward) for p in trained]
+
+    def backward(self, mixed: Mixed, timeout_s: float) -> bool:
+        """Set the gradients at the node's weights; False if it asks for no step in this time."""
+        if not self._await_request(timeout_s):
+            return False
+        self.load(mixed)
+        self._backward(self._loader)
+        self._has_gradient = True
+        return True
+
+    def advance(self, mixed: Mixed, steps: int, loss: Any) -> None:
+        """Hand over the step that followed `backward`.
+
+        Raises:
+            TaskError: none did.
+        """
+        if not self._has_gradient:
+            raise TaskError(
+                "with privacy, each swarm.step() must follow a swarm.private_backward()"
+            )
+        self._has_gradient, self._steps = False, 1
+        self._hand_over(mixed)
+
+    def flush(self, mixed: Mixed, timeout_s: float) -> bool:
+        """Nothing is left to hand over."""
+        return True
+
+    def close(self) -> None:
+        """Release the node's thread, and allow ordinary training again."""
+        super().close()
+        for guard in self._guards:
+            guard.remove()
+
+
+def _refuse_backward(parameter: Tensor) -> None:
+    parameter.grad = None
+    raise TaskError("backward() is not private; call swarm.private_backward() in its place")

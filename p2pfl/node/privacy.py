@@ -1,0 +1,64 @@
+"""When a private node spends its budget. The guarantee does not depend on anything here.
+
+Whoever still trains when the others have spent pulls the model to its own data. So nodes tell each
+other how much is left, adjust their pace to finish together, and stop once half have finished.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from statistics import median
+
+from p2pfl.core.budget import Budget
+from p2pfl.units import duration_text
+
+PACE_MAX = 2.0
+"""A node that is behind or ahead of the others steps up to so many times faster or slower."""
+
+
+class Spending:
+    """Schedules the private steps of one node.
+
+    Attributes:
+        activity: what the node does or waits for, in words.
+        is_stepping: it has a budget and enough members.
+        is_over: it takes no more steps, unless new data or members arrive.
+    """
+
+    def __init__(self, budget: Budget, cycle_min_s: float) -> None:
+        self.budget, self.activity, self.is_over = budget, "starting", False
+        self.is_stepping = False
+        self._every_s = max(3600 * budget.config.hours / budget.config.steps, cycle_min_s)
+        self._stepped_at, self._mixes = -math.inf, -1
+
+    def wait_s(
+        self, now: float, members: int, others: Collection[float | None], mixes: int
+    ) -> float:
+        """Seconds until the next step; 0 counts it as taken, infinite waits for something else.
+
+        Args:
+            members: live nodes, this one included.
+            others: the share of its steps that each live peer has left; None if it is not private.
+            mixes: exchanges so far.
+        """
+        config, own = self.budget.config, self.budget.share_left
+        self.is_over = not own or 2 * sum(left == 0 for left in others) >= 1 + len(others)
+        self.is_stepping = not self.is_over and members >= config.members
+        if not own:
+            self.activity = "spent: mixes, does not train"
+        elif self.is_over:
+            self.activity = "half the swarm has spent its budget: mixes, does not train"
+        elif members < config.members:
+            self.activity = f"waits for {config.members} nodes (privacy.members), has {members}"
+        else:
+            usual = median([own, *(min(left, 1.0) for left in others if left is not None)])
+            every_s = self._every_s * min(max(usual / own, 1 / PACE_MAX), PACE_MAX)
+            self.activity = f"a step every {duration_text(every_s)} (privacy.hours)"
+            if (wait_s := self._stepped_at + every_s - now) > 1e-6:
+                return wait_s
+            if members == 1 or mixes > self._mixes:
+                self._stepped_at, self._mixes = now, mixes
+                return 0.0
+            self.activity = "waits for an exchange"
+        return math.inf

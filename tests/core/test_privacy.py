@@ -1,0 +1,91 @@
+"""The accountant against closed forms, dp-accounting's vectors and Opacus; the budget's cohorts."""
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from p2pfl.config import PrivacyConfig
+from p2pfl.core.budget import Budget
+from p2pfl.core.privacy import epsilon, members_found, sigma_for
+from p2pfl.errors import LearnerError
+
+
+@pytest.mark.parametrize(
+    ("q", "sigma", "steps", "reference"),
+    [
+        (1, 10, 100, 4.377),
+        (0.01, 1.1, 10_000, 5.632),
+        (0.1, 1, 1000, 27.16),
+        (0.1, 2, 1000, 8.947),
+        (0.22, 4, 1000, 9.345),
+    ],
+)
+def test_epsilon_is_near_that_of_dp_accounting_and_never_below(q, sigma, steps, reference):
+    assert (
+        reference <= epsilon({(q, sigma): steps}, 1e-5) <= reference * (1.02 if q < 1 else 1.0002)
+    )
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.parametrize(
+    ("q", "sigma", "steps"), [(0.1, 2, 30), (0.004, 0.8, 5000), (0.9, 20, 300)]
+)
+def test_epsilon_is_that_of_opacus_at_the_same_orders(q, sigma, steps):
+    rdp = pytest.importorskip("opacus.accountants.analysis.rdp", reason="opacus is not installed")
+    orders = list(range(2, 64))
+    total = rdp.compute_rdp(q=q, noise_multiplier=sigma, steps=steps, orders=orders)
+    reference, _ = rdp.get_privacy_spent(orders=orders, rdp=total, delta=1e-5)
+    assert epsilon({(q, sigma): steps}, 1e-5) == pytest.approx(reference, rel=1e-8)
+
+
+@pytest.mark.parametrize(
+    ("eps", "sigma", "found"), [(1, 64.62, 0.02), (3, 24.09, 0.054), (8, 10.4, 0.255)]
+)
+def test_the_noise_of_a_plan_and_what_it_means(eps, sigma, found):
+    assert sigma_for(eps, 1e-5, 300) == pytest.approx(sigma, abs=0.01)
+    assert members_found({(1, sigma): 300}, 1e-5) == pytest.approx(found, abs=0.001)
+
+
+def admit(budget, *bounds):
+    budget.admit(np.arange(*bounds, dtype=np.uint64), lambda count, _: count)
+
+
+def spend(budget):
+    return [len(budget.take()[0]) for _ in range(budget.steps_left)]
+
+
+@pytest.mark.parametrize("plan", [{"steps": 1}, {"steps": 700}, {"steps": 20, "sample_rate": 0.1}])
+def test_a_plan_spends_its_epsilon_and_no_more(plan):
+    admit(budget := Budget(PrivacyConfig(epsilon=3, **plan)), 100)
+    assert len(spend(budget)) == plan["steps"]
+    assert 2.999 < budget.spent <= 3
+    with pytest.raises(LearnerError, match="is spent"):
+        budget.take()
+
+
+def test_new_records_have_their_own_budget_and_transformed_ones_have_not():
+    admit(budget := Budget(PrivacyConfig(epsilon=3, steps=4)), 100)
+    budget.take()
+    admit(budget, 101)
+    assert len(budget.take()[0]) == 100, "a single one waits for more"
+    admit(budget, 20, 150)
+    assert spend(budget) == [130, 130, 50, 50]
+    admit(budget, 1000, 1130)
+    assert budget.steps_left == 0
+
+
+@given(
+    st.lists(
+        st.tuples(st.integers(0, 30), st.integers(1, 30), st.integers(2, 6), st.integers(0, 6)),
+        max_size=5,
+    )
+)
+def test_no_record_exceeds_its_epsilon_over_any_runs_and_plans(runs):
+    ledger, mu_squared = None, np.zeros(60)
+    for first, size, plan, steps in runs:
+        admit(budget := Budget(PrivacyConfig(epsilon=3, steps=plan), ledger), first, first + size)
+        for _ in range(min(steps, budget.steps_left)):
+            mu_squared[first + budget.take()[0]] += budget.sigma**-2
+        ledger = budget.ledger
+    assert mu_squared.max() <= sigma_for(3, 1e-5, 1) ** -2

@@ -1,0 +1,185 @@
+"""The private step: one record's influence is bounded, and the noise is really there."""
+
+from statistics import NormalDist
+
+import numpy as np
+import pytest
+import torch
+from scipy import stats
+from sklearn.linear_model import SGDClassifier
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+from p2pfl.config import PrivacyConfig
+from p2pfl.core.budget import Budget
+from p2pfl.errors import TaskError
+from p2pfl.learning.numpy_learner import MLP
+from p2pfl.learning.private import Mechanism
+from p2pfl.learning.task import build_learner
+from tests.learning.test_learner import OPTIMIZERS, perceptron
+from tests.learning.test_torch_learner import X, Y, backbone, delta, normalised, task
+from tests.test_models import tiny_gpt
+
+
+class Weakened(Mechanism):
+    """Adds only a share of the noise that it charges for, and counts 100 records."""
+
+    def __init__(self, share, seed=0, **plan):
+        super().__init__(
+            Budget(PrivacyConfig(epsilon=8, **plan)), np.random.default_rng(seed).bytes
+        )
+        self.share = share
+
+    def _normal(self, size):
+        return self.share * super()._normal(size)
+
+    def _noisy_count(self, records, sigma):
+        return 100
+
+
+def learner(mechanism, *arguments, **options):
+    return build_learner(task(*arguments, **options), mechanism, swarm="s", seed=0)
+
+
+class Branching(nn.Linear):
+    def forward(self, x):  # vmap cannot trace this
+        return super().forward(x if x.sum() > 0 else -x)
+
+
+class OwnModel(MLP):
+    pass
+
+
+def convnet():
+    layers = nn.Conv1d(1, 2, 3), nn.GroupNorm(1, 2), nn.Flatten(), nn.Linear(8, 3)
+    return nn.Sequential(nn.Unflatten(1, (1, 6)), *layers)
+
+
+MODELS = [
+    lambda: MLP(6, 5, 3),
+    lambda: OwnModel(6, 3),
+    perceptron,
+    convnet,
+    backbone,
+    lambda: Branching(6, 3),
+]
+
+
+@pytest.mark.parametrize("model", MODELS)
+def test_a_step_is_the_sum_of_the_records_clipped_gradients(model):
+    def gradient(row):
+        return delta(learner(None, model, lambda: (X[[row]], Y[[row]]), learning_rate=1), 1)
+
+    each = np.array([gradient(row) for row in range(8)])
+    norms = np.linalg.norm(each, axis=1)
+    clip = float(np.median(norms))
+    made = learner(Weakened(0, clip=clip), model, lambda: (X[:8], Y[:8]), learning_rate=100)
+    np.testing.assert_allclose(
+        delta(made, 1), np.minimum(1, 0.999 * clip / norms) @ each, atol=2e-5
+    )
+
+
+@pytest.mark.parametrize("model", MODELS)
+@pytest.mark.parametrize("size", [1e-30, 1e6, 3e38])
+def test_no_record_moves_a_step_by_more_than_the_clip_or_makes_it_fail(model, size):
+    x = torch.cat([X[:9], torch.full((1, 6), size)])
+    with_it, without = (
+        learner(Weakened(0), model, lambda n=n: (x[:n], Y[:n]), learning_rate=100) for n in (10, 9)
+    )
+    weights = 5 * without.initial()
+    assert (
+        np.linalg.norm(with_it.step(weights, 1, None).delta - without.step(weights, 1, None).delta)
+        <= 1
+    )
+
+
+@pytest.mark.parametrize("share", [1, 0.5, 0])
+def test_audit_a_neighbour_who_knows_all_other_records_is_as_good_as_the_closed_form(share):
+    """It holds the weights still and sums 2 steps; with less noise it would do better."""
+    x, y = np.array([[0.0], [1e3]]), np.array([0, 1])
+
+    def scores(records):
+        mechanism = Weakened(share, records, steps=2000)
+        mechanism.budget.sigma = 1.25
+        made = learner(mechanism, lambda: MLP(1, 2), lambda: (x[:records], y[:records]))
+        steps = np.array([made.step(np.zeros(4, np.float32), 1, None).delta for _ in range(2000)])
+        return (steps[:, 1] - steps[:, 0]).reshape(-1, 2).sum(1)
+
+    auc, mu = (scores(2)[:, None] > scores(1)).mean(), 2**0.5 / 1.25
+    assert (auc == pytest.approx(NormalDist().cdf(mu / 2**0.5), abs=0.03)) == (share == 1)
+
+
+def test_a_torch_step_has_the_planned_noise():
+    mechanism = Weakened(1, clip=2.0)
+    made = learner(mechanism, lambda: nn.Linear(6, 2000), learning_rate=100)
+    assert delta(made, 1).std() == pytest.approx(2 * mechanism.budget.sigma, rel=0.03)
+
+
+def test_noise_is_gaussian_and_on_a_grid_whatever_the_sum():
+    noise = Weakened(1).noised(np.full(20_000, 1 / 3), 1.0, 16.0)
+    assert stats.kstest((noise - 1 / 3) / 16, "norm").pvalue > 0.01
+    assert not (noise * 2**20 % 1).any()
+
+
+@pytest.mark.parametrize("model", MODELS[:3])
+def test_the_seed_does_not_reach_the_noise(model):
+    one, other = (learner(Mechanism(Budget(PrivacyConfig(epsilon=3))), model) for _ in range(2))
+    assert (delta(one, 1) != delta(other, 1)).mean() > 0.9
+
+
+def test_records_are_sampled_independently():
+    mechanism, sizes = Weakened(1, sample_rate=0.25), []
+    mechanism.use((X.numpy(), Y.numpy()))
+    for _ in range(300):
+        mechanism.gradient(lambda rows, _: sizes.append(len(rows)) or np.zeros(1))
+    assert np.mean(sizes) == pytest.approx(10, abs=0.5)
+    assert np.var(sizes) == pytest.approx(7.5, abs=2)
+
+
+def test_a_loader_lends_its_records_and_not_its_batches(caplog):
+    made = learner(Weakened(0), data=lambda: DataLoader(TensorDataset(X, Y), 3, shuffle=True))
+    np.testing.assert_allclose(delta(made), delta(learner(Weakened(0))), atol=1e-6)
+    assert "order and size are unused" in caplog.text
+
+
+def test_lora_trains_only_its_second_factor():
+    from peft import LoraConfig, get_peft_model
+
+    made = learner(
+        Weakened(0),
+        lambda: get_peft_model(tiny_gpt(), LoraConfig(r=4, fan_in_fan_out=True)),
+        lambda: dict.fromkeys(("input_ids", "labels"), np.arange(24).reshape(4, 6)),
+        optimizer="adamw",
+        learning_rate=0.1,
+    )
+    start = made.initial()
+    assert ["lora_B" in entry.name for entry in made.layout.entries] == [True]
+    assert made.evaluate(start + delta(made, 10)).loss < made.evaluate(start).loss - 0.002
+
+
+class Remembering(nn.Linear):
+    def __init__(self):
+        super().__init__(6, 3)
+        self.register_buffer("seen", torch.zeros(6))
+
+    def forward(self, x):
+        self.seen += x[0]
+        return super().forward(x)
+
+
+@pytest.mark.parametrize(
+    ("unfit", "said"),
+    [
+        ({"model": normalised}, "layer '1' is BatchNorm1d"),
+        ({"model": Remembering}, "'seen' changes in the forward pass"),
+        ({"model": SGDClassifier}, "gives no gradients of single records"),
+        ({"buffers": "average"}, "would send values without noise"),
+        ({"optimizer": OPTIMIZERS["LBFGS"]}, "LBFGS reads the loss"),
+        ({"data": lambda: [(X, Y)]}, "no Poisson samples"),
+        ({"data": lambda: (X[:2], ["flu", "plague"])}, "class names that come from the records"),
+        ({"data": lambda: (X.repeat(3, 1), Y.repeat(3))}, "must be below 1 / 120 records"),
+    ],
+)
+def test_what_does_not_fit_is_refused_before_the_start(unfit, said):
+    with pytest.raises(TaskError, match=said):
+        learner(Weakened(1, delta=0.01), **unfit)
