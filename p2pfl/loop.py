@@ -120,6 +120,11 @@ def join(
     if not config.privacy.is_on and (data is not None or loss is not None or "privacy" in options):
         raise ConfigError('join: data, loss and privacy need an epsilon: privacy={"epsilon": 3}')
 
+    if config.privacy.is_on and config.privacy.data is None:
+        raise ConfigError(
+            'join: name the records\' budget: privacy={"epsilon": 3, "data": "ward-3"}'
+        )
+
     def make_learner(given: Any, mechanism: Mechanism | None) -> LoopLearner:
         if not is_module(given):
             return LoopLearner(ArrayWeights(given, shared, facts), optimizer, samples)

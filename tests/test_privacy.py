@@ -16,10 +16,10 @@ from p2pfl.config import PrivacyConfig
 from p2pfl.core.budget import Budget
 from p2pfl.core.events import Cycle, Evaluated
 from p2pfl.errors import ConfigError
-from p2pfl.lan.journal import entries
 from p2pfl.learning.private import Mechanism
 from p2pfl.learning.task import BUILT_IN, build_learner
 from p2pfl.scenario.load import load
+from p2pfl.scenario.observe import journal_entries
 from p2pfl.scenario.stage_sim import simulate
 from p2pfl.testing import Swarm
 from tests.node.swarm import virtual
@@ -134,16 +134,18 @@ async def test_a_private_node_tells_no_loss_accuracy_or_count(tmp_path):
 
     for text in (status, view):
         assert json.loads(text, object_hook=check)["privacy"]["steps_left"] == 0
-    names = {line.split("{")[0].split()[0] for line in metrics.splitlines() if not line.startswith("#")}
+    names = {
+        line.split("{")[0].split()[0] for line in metrics.splitlines() if not line.startswith("#")
+    }
     assert "p2pfl_privacy_epsilon_spent" in names
     assert not {"p2pfl_loss", "p2pfl_accuracy_ratio"} & names
     journal = tmp_path / "node" / "journal.sqlite"
-    assert [math.isnan(cycle.loss) for *_, cycle in entries(journal, Cycle)] == [True] * 3
-    assert not list(entries(journal, Evaluated))
+    assert [math.isnan(cycle.loss) for *_, cycle in journal_entries(journal, Cycle)] == [True] * 3
+    assert not list(journal_entries(journal, Evaluated))
 
 
 def test_a_loop_learns_from_private_gradients_and_from_no_others(join, tmp_path):  # noqa: F811
-    loop, plan = Loop(0), {"epsilon": 8, "members": 1, "hours": 0, "steps": 20}
+    loop, plan = Loop(0), {"epsilon": 8, "members": 1, "hours": 0, "steps": 20, "data": "digits"}
     loop.optimizer.param_groups[0]["lr"], plan["directory"] = 2.0, str(tmp_path / "budgets")
     swarm = join("a", loop.model, loop.optimizer, privacy=plan, data=(X[:600], Y[:600]))
     with pytest.raises(ConfigError, match=r"backward\(\) is not private"):

@@ -13,6 +13,7 @@ import math
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TypeAlias
 
 import numpy as np
@@ -129,13 +130,12 @@ class Budget:
         new = prints[is_ours & ~np.isin(prints, known)]
         is_replaced = 2 * np.isin(self.ledger.latest, prints).sum() < len(self.ledger.latest)
         if len(new) and is_replaced:
-            spent = Counter[tuple[float, float]]()
-            for cohort in cohorts:
-                spent |= Counter(cohort.spent)
-            cohorts = (Cohort(np.union1d(known, new), sum(c.size for c in cohorts), spent),)
+            cohorts = (self._merged(np.union1d(known, new), partial(noisy, len(prints))),)
         elif len(new) >= self.fewest_records or not cohorts:
             cohorts += (Cohort(np.unique(new), noisy(len(new), self._size_sigma), self._counting),)
         self._commit(Ledger(cohorts, prints))
+        self._left, self.steps_left = [], 0
+        is_ours &= ~self._foreign(prints)  # again: another label may have claimed them meanwhile
         self._rows = [np.flatnonzero(is_ours & np.isin(prints, c.prints)) for c in cohorts]
         self._left = [
             privacy.steps_left(*self._target, cohort.spent, *self._kind) if len(rows) else 0
@@ -173,6 +173,15 @@ class Budget:
         ]
         found = max(privacy.members_found(steps, delta) for steps in ends)
         return max(self._target[0], self.spent), found
+
+    def _merged(self, prints: Prints, noisy: Callable[[float], float]) -> Cohort:
+        """One cohort that has spent as much as any, counted anew if it can afford that."""
+        spent = Counter[tuple[float, float]]()
+        for cohort in self.ledger.cohorts:
+            spent |= Counter(cohort.spent)
+        if not privacy.steps_left(*self._target, spent, 1.0, self._size_sigma):
+            return Cohort(prints, sum(cohort.size for cohort in self.ledger.cohorts), spent)
+        return Cohort(prints, noisy(self._size_sigma), spent + Counter(self._counting))
 
     def _reserve(self, active: list[int]) -> None:
         block = min(math.ceil(self.config.steps / _WRITES), *(self._left[at] for at in active))

@@ -29,8 +29,9 @@ from p2pfl.lan.atomic_write import atomic_write, sync_directory
 from p2pfl.lan.identity import default_path, file_name
 
 NOT_COVERED = (
-    "test data; preprocessing or initial weights computed from the records; roughly how many "
-    "there are and when they arrive; several records of one person; any other use of them"
+    "test data; whatever chose, scaled or pretrained on the records (--shard too); roughly how "
+    "many there are; which come or go if the data change; further records of the same person, "
+    "edited copies included; any other use of them"
 )
 _CHECKSUM_BYTES = 64
 
@@ -112,6 +113,11 @@ class BudgetFile:
 
     def _foreign(self, prints: Prints) -> NDArray[np.bool_]:
         """Find the records that another label accounts for, as after renaming a task file."""
+        if self._config.data is None and not prints.any():
+            raise StateError(
+                "records that are not (x, y) arrays cannot be recognised; name them with "
+                "privacy.data, and give the same name whenever they are trained on"
+            )
         found = np.zeros(len(prints), bool)
         for path in set(self._path.parent.glob("*.ledger")) - {self._path}:
             ledger, about = _read(path)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
@@ -310,8 +311,9 @@ class NumpyLearner(Learner):
             return total
         gradient = np.empty(self.layout.size, np.float32)
         for row in rows:
-            self._model.gradient(weights, x[[row]], y[[row]], self.layout.views(gradient))
-            total += sum_clipped(gradient[None], clip)
+            with suppress(Exception):  # stopping would tell the neighbours of this record
+                self._model.gradient(weights, x[[row]], y[[row]], self.layout.views(gradient))
+                total += sum_clipped(gradient[None], clip)
         return total
 
     def _check_data(self, data: Data, where: str) -> tuple[Floats, Classes]:

@@ -70,7 +70,9 @@ class Mechanism:
             f"{budget.fewest_records} or more, or raise epsilon"
         )
         weak = f"epsilon {epsilon:g} protects little; 8 or less is usual"
-        return [drowned] * (self._records < budget.fewest_records) + [weak] * (epsilon > 8)
+        spent = "this budget is spent; if these are other records, name them with privacy.data"
+        is_drowned = self._records < budget.fewest_records
+        return [drowned] * is_drowned + [weak] * (epsilon > 8) + [spent] * (not budget.steps_left)
 
     def gradient(self, clipped_sum: ClippedSum) -> Vector:
         """Charge one step and return its gradient, (d,) float32.

@@ -326,6 +326,10 @@ def build_learner(
     Raises:
         TaskError: the user's code raised, or what it gives cannot be used; one sentence.
     """
+    if mechanism is not None and shard is not None and task.reload_every_s:
+        raise TaskError(
+            f"{task.name}: with privacy, reload_every_s cannot be combined with a shard"
+        )
     parts = prepare(replace(task, is_private=mechanism is not None), swarm, threads)
     train = shard_of(parts.train, shard)
     learner = parts.learner(train, seed, parts.model, mechanism)

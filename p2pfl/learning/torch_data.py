@@ -16,6 +16,7 @@ from torch.utils.data import (
     DataLoader,
     IterableDataset,
     RandomSampler,
+    SequentialSampler,
     Subset,
     WeightedRandomSampler,
     default_collate,
@@ -77,6 +78,18 @@ class Loader:
     def makes_batches(self) -> bool:
         """Whether the source decides which samples form a batch."""
         return not self.samples or isinstance(self._source, DataLoader)
+
+    @property
+    def is_arrays(self) -> bool:
+        """Whether all samples are in memory, with equal shapes."""
+        return self._arrays is not None
+
+    @property
+    def has_sampler(self) -> bool:
+        """Whether a `DataLoader` does more than go through its samples, shuffled or not."""
+        source, plain = self._source, (RandomSampler, SequentialSampler)
+        is_loader = isinstance(source, DataLoader)
+        return is_loader and (source.batch_size is None or type(source.sampler) not in plain)
 
     def epoch(self, batch_size: int) -> Iterator[Any]:
         """Yield all batches once; `batch_size` applies unless the source makes its own.
@@ -156,9 +169,7 @@ class Loader:
 
     def records(self, rows: NDArray[np.intp]) -> Any:
         """Several of `record`, stacked: tensors of (n, 1, ...)."""
-        if self._dataset is None:
-            return map_tensors(lambda tensor: tensor[:, None], self._batch(rows))
-        return default_collate([map_tensors(torch.clone, self.record(row)) for row in rows])
+        return map_tensors(lambda tensor: tensor[:, None], self._batch(rows))
 
     def inputs(self) -> NDArray[Any]:
         """The first tensor of all samples, (n, ...); (n, 0) if their shapes differ.

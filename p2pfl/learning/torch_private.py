@@ -1,7 +1,9 @@
 """Per-record gradients of a torch module, for `private.py`.
 
 The model sees every record as a batch of its own, so no layer, loss or collation can mix records.
-`torch.func.vmap` does many at once; a model that it cannot trace takes them one by one.
+`torch.func.vmap` does many at once; a model that it cannot trace, and a `Dataset`, take them one by
+one. Which way a record takes never depends on the others, since hostile weights could amplify the
+difference in rounding.
 """
 
 from __future__ import annotations
@@ -85,6 +87,11 @@ class PrivateBackward:
                 f"{loader.where} gives {loader.kind}, whose batches are no Poisson samples; with "
                 "privacy give arrays or a Dataset"
             )
+        if loader.has_sampler:
+            raise TaskError(
+                f"{loader.where} has a sampler, but privacy draws the records itself; give a "
+                "Dataset that has each of them once"
+            )
         if loader.makes_batches:
             log.warning(
                 "privacy draws the records itself: the DataLoader's order and size are unused"
@@ -94,6 +101,8 @@ class PrivateBackward:
         self._sizes = [parameter.numel() for parameter in self._trained.values()]
         self._at_once = min(_RECORDS_AT_ONCE, _VALUES_AT_ONCE // sum(self._sizes))
         self._has_warned = False
+        if not loader.is_arrays:
+            self._at_once = 1
         state = dict(module.named_buffers()) | self._trained
         before = {name: tensor.detach().clone() for name, tensor in state.items()}
         with user_errors("the gradient of a single record", task.path):
@@ -102,7 +111,7 @@ class PrivateBackward:
             if name in before and not torch.equal(tensor, before[name]):
                 raise TaskError(f"'{name}' changes in the forward pass, which no noise covers")
         try:
-            self._many(loader, np.zeros(2, np.intp))
+            self._gradients(loader, np.zeros(1, np.intp))
         except Exception:  # any operation of any library may lack a rule for vmap
             self._at_once = 1
 
@@ -120,13 +129,12 @@ class PrivateBackward:
         """A `private.ClippedSum`; a record on which the user's code raises counts as zero."""
         total = np.zeros(sum(self._sizes))
         for at in chunks(len(rows), max(self._at_once, 1)):
-            if self._at_once > 1:
-                with suppress(Exception):
-                    total += sum_clipped(self._many(loader, rows[at]), clip)
-                    continue
+            with suppress(Exception):
+                total += sum_clipped(self._gradients(loader, rows[at]), clip)
+                continue
             for row in rows[at]:
                 try:
-                    total += sum_clipped(self._one(loader, row), clip)
+                    total += sum_clipped(self._gradients(loader, np.array([row])), clip)
                 except Exception as error:  # stopping would tell the neighbours of this record
                     if not self._has_warned:
                         log.warning(
@@ -134,6 +142,11 @@ class PrivateBackward:
                         )
                     self._has_warned = True
         return total
+
+    def _gradients(self, loader: Loader, rows: NDArray[np.intp]) -> NDArray[np.float32]:
+        if self._at_once <= 1:
+            return self._one(loader, rows[0])
+        return self._many(loader, np.resize(rows, self._at_once))[: len(rows)]
 
     def _one(self, loader: Loader, row: int) -> NDArray[np.float32]:
         """The (1, d) gradient of one record."""

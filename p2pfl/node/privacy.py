@@ -43,7 +43,8 @@ class Spending:
             mixes: exchanges so far.
         """
         config, own = self.budget.config, self.budget.share_left
-        self.is_over = not own or 2 * sum(left == 0 for left in others) >= 1 + len(others)
+        is_half_spent = 2 * sum(left == 0 for left in others) >= 1 + len(others)
+        self.is_over = not own or (is_half_spent and (members >= config.members or own < 1))
         self.is_stepping = not self.is_over and members >= config.members
         if not own:
             self.activity = "spent: mixes, does not train"

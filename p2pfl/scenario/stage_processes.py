@@ -195,6 +195,7 @@ class ProcessStage(Stage):
         values |= {"swarm": self._name, "port": port, "state_dir": str(folder / name)}
         if "privacy" in values:  # an experiment on this device spends no real budget
             values["privacy"] |= {"directory": str(folder / f"{name}.privacy"), "test": "public"}
+            values["privacy"]["data"] = name
         file = folder / f"{name}.toml"
         file.write_text(tomli_w.dumps(values), encoding="utf-8")
         command = [*program, "node", self._scenario.task.name]

@@ -71,5 +71,7 @@ def test_the_same_records_get_no_second_budget(tmp_path):
         pass
     with pytest.raises(StateError, match=r"already, as 'ward\.3'"), opened(tmp_path, "renamed"):
         pass
+    with pytest.raises(StateError, match="cannot be recognised"), opened(tmp_path, "set", (1,)):
+        pass
     with opened(tmp_path, "overlapping", (114, 214)) as budget:
         assert budget.take()[0].tolist() == list(range(10, 100))

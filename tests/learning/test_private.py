@@ -173,6 +173,7 @@ class Remembering(nn.Linear):
         ({"model": normalised}, "layer '1' is BatchNorm1d"),
         ({"model": Remembering}, "'seen' changes in the forward pass"),
         ({"model": SGDClassifier}, "gives no gradients of single records"),
+        ({"data": lambda: DataLoader(TensorDataset(X, Y), sampler=[0, 0])}, "has a sampler"),
         ({"buffers": "average"}, "would send values without noise"),
         ({"optimizer": OPTIMIZERS["LBFGS"]}, "LBFGS reads the loss"),
         ({"data": lambda: [(X, Y)]}, "no Poisson samples"),
