@@ -72,7 +72,7 @@ fuzz: install  ## random faults over whole swarms, hostile bytes for every reade
 	$(BIN)/python -m tests.fuzz --seconds $(SECONDS)
 
 bench: install  ## every figure of the README, and PROTOCOL's learning figures
-	@for script in exchange hostile footprint straggler simulator learning models privacy; do \
+	@for script in exchange hostile footprint straggler simulator learning models privacy traffic; do \
 		$(BIN)/python benchmarks/$$script.py || exit 1; done
 
 docs: install  ## the documentation as a site: site/index.html; asks nobody on the network

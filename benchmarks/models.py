@@ -57,7 +57,12 @@ def example(name: str) -> Task:
 
 
 def gossip(
-    learners: Sequence[Learner], steps: int, seed: int, step_s: float = 0.02, **train: Any
+    learners: Sequence[Learner],
+    steps: int,
+    seed: int,
+    step_s: float = 0.02,
+    how: Any = None,
+    **train: Any,
 ) -> list[Evaluation]:
     """Simulate whole nodes for about so many local steps each, and evaluate their models."""
     for learner in learners:
@@ -65,23 +70,27 @@ def gossip(
     world = World(
         seed=seed,
         names=[f"n{at}" for at in range(len(learners))],
-        config=NodeConfig(train=train, status={"enabled": False}),
+        config=NodeConfig(
+            train=train, gossip=how or {"codec": "float32"}, status={"enabled": False}
+        ),
         learner=lambda at, _: learners[at],
         step_s=np.full(len(learners), step_s),
         jitter=0.2,
         recorder=Recorder(len(learners), lambda: world.loop.now_ns),
     )
-    models = []
+    models, sent = [], {}
 
     async def script() -> None:
         for host in world.hosts:
             world.start(host)
         while fmean(host.node.state.own_steps for host in world.hosts) < steps:
             await asyncio.sleep(0.03)
+        await asyncio.gather(*(host.node.initiator.mix_whole() for host in world.hosts))
+        sent["bytes"] = fmean(host.node.transport.traffic.bytes_out for host in world.hosts)
         models.extend(host.node.state.x.copy() for host in world.hosts)
 
     world.play(script)
-    return [learner.evaluate(model) for learner, model in zip(learners, models, strict=True)]
+    return [replace(one.evaluate(x), metrics=sent) for one, x in zip(learners, models, strict=True)]
 
 
 def with_data(task: Task, data: Any, seed: int, at: int) -> Learner:
@@ -157,11 +166,9 @@ def norms() -> Rows:
     return rows
 
 
-def lora() -> Rows:
-    """The base learns English; each node then has the source of one standard package."""
-    from peft import LoraConfig, get_peft_model
-
-    english, steps = replace(example("keyboard_gpt"), reload_every_s=None), 300
+def source_code() -> tuple[Task, list[np.ndarray]]:
+    """A GPT that has learnt English, and the source of one standard package for each of 5 nodes."""
+    english = replace(example("keyboard_gpt"), reload_every_s=None)
     torch.manual_seed(0)
     base = english.model()
     learner = build_learner(replace(english, model=lambda: base), swarm="base", seed=0)
@@ -172,16 +179,24 @@ def lora() -> Rows:
         codes = np.frombuffer(b"".join(map(Path.read_bytes, files)), np.uint8) % 128
         return np.random.default_rng(0).permutation(codes[: 2000 * 64].reshape(-1, 64).astype(int))
 
-    def batch(*parts: np.ndarray) -> dict[str, np.ndarray]:
-        return dict.fromkeys(("input_ids", "labels"), np.concatenate(parts))
+    texts = [lines(name) for name in ("email", "asyncio", "logging", "unittest", "multiprocessing")]
+    test, train = batch(*(text[:60] for text in texts)), [text[60:] for text in texts]
+    return replace(english, model=lambda: copy.deepcopy(base), test_data=lambda: test), train
+
+
+def batch(*parts: np.ndarray) -> dict[str, np.ndarray]:
+    return dict.fromkeys(("input_ids", "labels"), np.concatenate(parts))
+
+
+def lora() -> Rows:
+    from peft import LoraConfig, get_peft_model
 
     def adapted() -> nn.Module:
         adapters = LoraConfig(r=4, target_modules="all-linear", fan_in_fan_out=True)
-        return get_peft_model(copy.deepcopy(base), adapters)
+        return get_peft_model(whole.model(), adapters)
 
-    texts = [lines(name) for name in ("email", "asyncio", "logging", "unittest", "multiprocessing")]
-    test, train = batch(*(text[:60] for text in texts)), [text[60:] for text in texts]
-    task = replace(english, model=adapted, test_data=lambda: test, learning_rate=0.01)
+    (whole, train), steps = source_code(), 300
+    task = replace(whole, model=adapted, learning_rate=0.01)
 
     def alone(parts: list[np.ndarray], steps: int, seed: int = 0) -> float:
         one = with_data(replace(task, batch_size=8 * len(parts)), batch(*parts), seed, seed)

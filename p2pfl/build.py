@@ -36,7 +36,7 @@ from p2pfl.dashboard.server import DashboardServer
 from p2pfl.dashboard.state import DashboardState
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.files import read_bounded
-from p2pfl.lan import device, revocations, tensorboard
+from p2pfl.lan import device, revocations, state_files, tensorboard
 from p2pfl.lan.addresses import StaticPeers, join, parse
 from p2pfl.lan.atomic_write import atomic_write
 from p2pfl.lan.budget_file import BudgetFile
@@ -114,12 +114,14 @@ class Assembled:
         journal: stores the node's events.
         scalars: the TensorBoard writer, if enabled.
         credentials: None in an open swarm.
+        path: the state directory.
     """
 
     node: Node
     journal: SqliteJournal
     scalars: tensorboard.Scalars | None
     credentials: Credentials | None
+    path: Path
 
 
 def prepare(
@@ -328,6 +330,7 @@ async def assemble(
             revocations=deny_list,
             evidence=evidence,
             monitor=device.Device(config.throttle),
+            plan=state_files.load_plan(path, text) if (text := config.throttle.data_plan) else None,
             first_seq=secrets.randbits(31) * SEQS_PER_INCARNATION,
             home=str(path / IDENTITY),
         )
@@ -335,7 +338,7 @@ async def assemble(
         transport.is_banned = node.trust.is_banned
         for offender in await asyncio.to_thread(lambda: list(evidence.offenders())):
             node.trust.ban(offender)
-        yield Assembled(node, journal, scalars, credentials)
+        yield Assembled(node, journal, scalars, credentials, path)
 
 
 def _open_transport(
@@ -490,6 +493,10 @@ async def _run_with_services(parts: Assembled) -> str:
     node = parts.node
     async with asyncio.TaskGroup() as tasks:
         services = [tasks.create_task(parts.journal.run(), name="journal")]
+        exports = state_files.serve_exports(parts.path, node.prepare_export)
+        services.append(tasks.create_task(exports, name="exports"))
+        if (plan := node.throttle.plan) is not None:
+            services.append(tasks.create_task(state_files.keep_plan(parts.path, plan), name="plan"))
         if parts.credentials is not None:
             services.append(
                 tasks.create_task(_renew_certificate(parts.credentials), name="certificate")

@@ -28,7 +28,7 @@ from pydantic import (
 from pydantic.fields import FieldInfo
 
 from p2pfl.text import nfc
-from p2pfl.units import bytes_per_s, check_hours
+from p2pfl.units import bytes_per_s, check_hours, parse_plan
 
 Positive = Annotated[float, Field(gt=0)]
 NonNegative = Annotated[float, Field(ge=0)]
@@ -64,6 +64,11 @@ class TrainConfig(_Frozen):
         "samples / the mean: linear (2 r), sqrt, or equal (1; tells nobody its count). Always "
         "equal with privacy or the byzantine fault model",
     )
+    rest_s: NonNegative = Field(
+        120.0,
+        description="longest pause between cycles once no node learns any more; 0 keeps the whole "
+        "swarm awake, and is the default in the simulator",
+    )
     backoff_max_s: Positive = Field(
         5.0, description="longest pause after training went non-finite several times in a row"
     )
@@ -72,7 +77,12 @@ class TrainConfig(_Frozen):
 class GossipConfig(_Frozen):
     """How a node exchanges models (PROTOCOL sections 2, 4 and 5)."""
 
-    codec: str = Field("float32", description="wire encoding, such as float32, float16 or int8")
+    codec: str = Field(
+        "auto",
+        description="wire encoding: float32, float16, int8 or near (under 3 bits a value); auto "
+        "picks one, and a share of the model, for each link",
+    )
+    part: float = Field(1.0, gt=0, le=1, description="largest share of the model in an exchange")
     mixing_weight: float = Field(0.5, gt=0, le=1, description="c0, mixing weight of a fresh model")
     max_in_flight: Count = Field(2, description="exchanges this node may have in flight")
     exchanges_per_cycle: Count = Field(2, description="exchanges started after each cycle")
@@ -261,6 +271,11 @@ class ThrottleConfig(_Frozen):
         "is no limit, else at least 65536. Membership messages count but are never "
         "delayed",
     )
+    data_plan: str | None = Field(
+        None,
+        description="bytes sent and received per day, week or month, as in 2GB/month; the node "
+        "compresses, and spreads its exchanges over that time",
+    )
     quiet_hours: tuple[Annotated[str, AfterValidator(check_hours)], ...] = Field(
         (),
         description="local times at which the node neither trains nor mixes but stays a member, "
@@ -278,6 +293,13 @@ class ThrottleConfig(_Frozen):
         "cores, and resume below three quarters of it; needs psutil. Reacts within 20 "
         "s: three samples of 5 s in a row must agree",
     )
+
+    @field_validator("data_plan")
+    @classmethod
+    def _is_plan(cls, text: str | None) -> str | None:
+        if text is not None:
+            parse_plan(text)
+        return text
 
     @field_validator("rate_bytes_per_s")
     @classmethod
@@ -418,6 +440,12 @@ class NodeConfig(_Frozen):
             raise ValueError(
                 f"train.momentum is {self.train.momentum:g}, must be 0 with fault_model = "
                 '"byzantine": momentum gathers whatever bias the clip lets through'
+            )
+        if self.fault_model == "byzantine" and (
+            self.gossip.codec == "near" or self.gossip.part < 1
+        ):
+            raise ValueError(
+                'fault_model = "byzantine" judges whole models: no near, no gossip.part'
             )
         if self.privacy.is_on and has_momentum:
             raise ValueError(
@@ -563,6 +591,7 @@ OPTIONS_IN_TABLES: Mapping[str, str] = {
     "minutes": "stop.minutes",
     "target_accuracy": "stop.target_accuracy",
     "epsilon": "privacy.epsilon",
+    "data_plan": "throttle.data_plan",
     "codec": "gossip.codec",
     "rate_bytes_per_s": "throttle.rate_bytes_per_s",
     "quiet_hours": "throttle.quiet_hours",

@@ -300,6 +300,8 @@ class Swarm:
             return  # a forked DataLoader worker has no node
         try:
             if sync:
+                self._learner.flush(self._state, SYNC_TIMEOUT_S * self._thread.is_running)
+                self._thread.call(self._thread.running.node.initiator.mix_whole)
                 self.sync()
         finally:
             del _joined[self._identity]

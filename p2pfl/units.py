@@ -65,6 +65,19 @@ def bytes_per_s(text: str | float) -> float:
     )
 
 
+def parse_plan(text: str) -> tuple[float, str]:
+    """Parse a data plan such as `2GB/month` into bytes and period.
+
+    Raises:
+        ConfigError: it is not written so, or is below 1 MB.
+    """
+    size, _, period = text.partition("/")
+    with suppress(ConfigError):
+        if period in ("day", "week", "month") and 1e6 <= bytes_per_s(size) <= 1e18:
+            return bytes_per_s(size), period
+    raise ConfigError("expected 1MB or more per day, week or month, as in 2GB/month")
+
+
 # --- hours of the week --------------------------------------------------------------------------
 
 DAYS = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")

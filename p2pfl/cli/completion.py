@@ -100,7 +100,7 @@ def codecs(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[
     """Complete a codec name."""
     from p2pfl.core.codecs import CODECS
 
-    return _items(CODECS, incomplete)
+    return _items(["auto", *CODECS, "near"], incomplete)
 
 
 def state_dirs(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:

@@ -98,9 +98,9 @@ def export(
     """Save the trained model of STATE_DIR as OUT (.safetensors or .npz), with parameter names.
 
     The file has all that load_state_dict needs: shared, private and frozen values and statistics.
-    The node may keep running; its latest checkpoint is exported.
+    A running node saves first; on slow links it mixes whole models before, which takes a while.
     """
-    from p2pfl.lan import checkpoint_file
+    from p2pfl.lan import checkpoint_file, state_files
 
     tuned: list[Personal] = []
 
@@ -123,6 +123,7 @@ def export(
 
     is_quick = not (mine or pretrained) and _size(state_dir) < _LARGE_BYTES
     with progress_note("exporting the model", quiet=quiet or is_quick):
+        state_files.request_export(state_dir)
         if not pretrained:
             change = run_task if mine else None
             found = checkpoint_file.export(state_dir, out, overwrite=overwrite, change=change)

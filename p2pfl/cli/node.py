@@ -23,6 +23,7 @@ from p2pfl.configuring import parse_override, put
 from p2pfl.errors import ConfigError
 from p2pfl.files import read_bounded
 from p2pfl.toml import parse_toml
+from p2pfl.units import size_text
 
 if TYPE_CHECKING:
     from p2pfl.build import Prepared, RunningNode
@@ -51,6 +52,7 @@ _OPTIONS = (
     ("--tensorboard", "DIR", ""),
     ("--state-dir", "DIR", ""),
     ("--rate", "BYTES/S", "With or without a unit: 500kB, 1MB/s, 2MiB."),
+    ("--data-plan", "BYTES/PERIOD", ""),
     ("--quiet-hours", "HOURS", ""),
     ("--only-on-ac", "", ""),
     ("--only-when-load-below", "SHARE", "0.5 is a good bound."),
@@ -289,6 +291,12 @@ async def _print_progress(started: RunningNode, ready: Prepared) -> None:
         if found is not None:  # a private node tells only its terminal
             status |= {"accuracy": found.accuracy, "test": format_metrics(found)}
         _report(_progress(status))
+        if status["plan_left"] is not None:
+            _report(f"  data plan: {size_text(status['plan_left'])} left")
+        if status["state"] == "downloading":
+            _report(f"  downloading the swarm's model: {status['downloaded'] or 0:.0%}")
+        if status["state"] == "resting":
+            _report("  resting: no node learns anything new (train.rest_s)")
         if status["privacy"]:
             _report(f"  privacy: {status['privacy']['text']}")
 

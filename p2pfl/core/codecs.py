@@ -15,13 +15,16 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import TypeAlias
+from typing import NoReturn, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.core.parameters import Vector, chunks, is_finite
+from p2pfl.core import near
+from p2pfl.core.parameters import CHUNK, Vector, chunks, is_finite
+from p2pfl.core.parts import BLOCK
 from p2pfl.core.registry import Registry
+from p2pfl.errors import ConfigError
 
 Bytes: TypeAlias = NDArray[np.uint8]
 
@@ -42,6 +45,7 @@ class Codec:
         decode: (data (nbytes(n),) uint8, n) -> (n,) float32, a view of `data` where it can be.
         finite: (data) -> whether all decoded values are finite.
         in_place: `decode` returns a view, so changing the values changes the bytes.
+        chunk: values that are processed at once.
     """
 
     block: int
@@ -50,6 +54,7 @@ class Codec:
     decode: Callable[[Bytes, int], Vector]
     finite: Callable[[Bytes], bool]
     in_place: bool = False
+    chunk: int = CHUNK
 
     def nbytes(self, size: int) -> int:
         """Exact number of bytes of `size` values."""
@@ -58,39 +63,40 @@ class Codec:
 
 @dataclass(frozen=True, slots=True)
 class Encoded:
-    """A vector of `size` values, encoded with `codec`."""
+    """A vector of `size` values, encoded with `codec`: a whole model, or this `part` of one."""
 
     codec: str
     size: int
     data: Bytes
+    part: bytes = b""
 
     @property
     def nbytes(self) -> int:
         """The encoded size; valid before `data` has arrived."""
-        return CODECS[self.codec].nbytes(self.size)
+        return codec_of(self.codec).nbytes(self.size)
 
     def chunk(self, at: slice) -> Bytes:
         """The bytes of the values `at`, whose start is a multiple of the codec's block."""
         if at.stop - at.start == self.size:
             return self.data
-        codec = CODECS[self.codec]
+        codec = codec_of(self.codec)
         start = codec.nbytes(at.start)
         return self.data[start : start + codec.nbytes(at.stop - at.start)]
 
     def write(self, at: slice, values: Vector, rng: np.random.Generator) -> None:
         """Encode `values`, (n,) float32, in the place of the values `at`."""
-        CODECS[self.codec].encode(values, rng, self.chunk(at))
+        codec_of(self.codec).encode(values, rng, self.chunk(at))
 
     def values(self, at: slice | None = None) -> Vector:
         """Decode the values `at`, or all of them, to (n,) float32."""
         at = at or slice(0, self.size)
-        return CODECS[self.codec].decode(self.chunk(at), at.stop - at.start)
+        return codec_of(self.codec).decode(self.chunk(at), at.stop - at.start)
 
 
 def encode(codec: str, vector: Vector, rng: np.random.Generator) -> Encoded:
     """Encode a whole vector: (d,) float32."""
-    encoded = Encoded(codec, vector.size, np.empty(CODECS[codec].nbytes(vector.size), np.uint8))
-    CODECS[codec].encode(vector, rng, encoded.data)
+    encoded = Encoded(codec, vector.size, np.empty(codec_of(codec).nbytes(vector.size), np.uint8))
+    codec_of(codec).encode(vector, rng, encoded.data)
     return encoded
 
 
@@ -152,6 +158,51 @@ CODECS: Registry[Codec] = Registry("codec")
 CODECS.add("float32", Codec(1, 4, _encode_float32, _decode_float32, _finite_float32, in_place=True))
 CODECS.add("float16", Codec(1, 2, _encode_float16, _decode_float16, _finite_float16))
 CODECS.add("int8", Codec(INT8_BLOCK, _INT8.itemsize, _encode_int8, _decode_int8, _finite_int8))
+
+
+def _needs_model(*_: object) -> NoReturn:
+    raise TypeError("the near codec works against a model; see near.py")
+
+
+AUTO, NEAR, TERNARY = "auto", "near", "ternary"
+RELATIVE = {
+    NEAR: Codec(
+        BLOCK, near.REQUEST.itemsize, _needs_model, _needs_model, lambda _: True, chunk=1 << 14
+    ),
+    TERNARY: Codec(
+        BLOCK,
+        near.REPLY.itemsize,
+        _needs_model,
+        near.decode_reply,
+        near.is_finite_reply,
+        chunk=1 << 14,
+    ),
+}
+"""The request and the reply of `near.py`, which cannot carry a model by themselves."""
+
+
+def codec_of(name: str) -> Codec:
+    """The codec of a payload."""
+    return RELATIVE.get(name) or CODECS[name]
+
+
+def standalone(configured: str) -> str:
+    """The codec in which a node with this `gossip.codec` sends a model that stands by itself.
+
+    Raises:
+        ConfigError: there is no such codec.
+    """
+    name = {AUTO: "float32", NEAR: "int8"}.get(configured, configured)
+    try:
+        CODECS.find(name)
+    except ConfigError as error:
+        raise ConfigError(f"{error} (or {AUTO}, or {NEAR})") from None
+    return name
+
+
+def round_trip_nbytes(name: str, size: int) -> int:
+    """The payload bytes of a request of `size` values and of its reply."""
+    return codec_of(name).nbytes(size) + codec_of(TERNARY if name == NEAR else name).nbytes(size)
 
 
 def largest_nbytes(size: int) -> int:
@@ -246,6 +297,8 @@ class Snapshots:
         """Return the snapshot of this version of `x`, (d,) float32, creating it if needed."""
         known = self._newest.get(codec)
         if known is None or known.version != version:
+            known = None
+            self._newest.pop(codec, None)  # so that its buffer can be reused
             encoded = self.blank(codec, x.size)
             known = Snapshot(encoded, version, age, own_steps, now, self._encode(x, encoded))
             self._newest[codec] = known
@@ -260,9 +313,9 @@ class Snapshots:
             del self._newest[snapshot.encoded.codec]
         return snapshot.encoded.data
 
-    def blank(self, codec: str, size: int) -> Encoded:
+    def blank(self, codec: str, size: int, part: bytes = b"") -> Encoded:
         """Return an uninitialised payload of `size` values."""
-        return Encoded(codec, size, self.buffers.take(CODECS[codec].nbytes(size)))
+        return Encoded(codec, size, self.buffers.take(codec_of(codec).nbytes(size)), part)
 
     def _encode(self, x: Vector, encoded: Encoded) -> Iterator[None]:
         for at in chunks(x.size):

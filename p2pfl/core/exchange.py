@@ -15,13 +15,15 @@ processes one chunk per step and must be exhausted. Other calls may interleave b
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
+from functools import cached_property
 
 import numpy as np
 
 from p2pfl.config import GossipConfig, LimitsConfig, RobustConfig
+from p2pfl.core import near
 from p2pfl.core.byzantine import ROUNDING, ByzantineFilter, DistanceFilter
-from p2pfl.core.codecs import Encoded, Snapshot, Snapshots, largest_nbytes
+from p2pfl.core.codecs import NEAR, TERNARY, Encoded, Snapshot, Snapshots, codec_of, largest_nbytes
 from p2pfl.core.events import REFUSED, REJECTED
 from p2pfl.core.limits import PeerTimes, smoothed
 from p2pfl.core.messages import (
@@ -46,18 +48,22 @@ from p2pfl.core.mixing import (
     MixingBudget,
     MixResult,
     add_flow_step,
+    add_near_flow_step,
     mixing_weight,
     staleness,
     subtract_flow_step,
 )
 from p2pfl.core.momentum import QuasiGlobalMomentum
 from p2pfl.core.parameters import Vector, chunks, squared
+from p2pfl.core.parts import Part, Values, size_of
 from p2pfl.core.reply_cache import OpenExchange, OpenExchanges, ReplyCache
 
 _BUSY_RETRY_S = 0.05
 _NO_HISTORY_RETRY_S = 0.5
 _EXPIRIES_PER_HORIZON = 100
 """Expiry scans all entries, so it runs only this often per deduplication window."""
+DOWNLOAD_FROM_AGE = 20
+"""A younger model is so near the initial one that parts of it are mixed, and not downloaded."""
 _SCALE_SIZE = 64
 """Smallest model whose norm indicates its scale; fewer values may all be near zero by chance."""
 
@@ -79,6 +85,8 @@ class GossipState:
         robust: the filter of robust mode; None under the crash fault model.
         is_behind: a crash lost much training, so the node initiates no exchanges and catches up
             with any older model.
+        older: a peer, and the age of its model, which this node should download.
+        is_downloading: meanwhile it mixes nothing.
     """
 
     def __init__(
@@ -102,6 +110,8 @@ class GossipState:
         self.mixes = 0
         self.lineage = 0
         self.is_behind = False
+        self.older: tuple[str, int] | None = None
+        self.is_downloading = False
         self.momentum = momentum
         self.snapshots = Snapshots(rng)
         self.times = PeerTimes(limits.max_peers)
@@ -135,6 +145,22 @@ class GossipState:
             self.x, codec, version=self._version, age=self.age, own_steps=self.own_steps, now=now
         )
 
+    def part_snapshot(self, codec: str, part: bytes, now: float) -> Snapshot:
+        """As `snapshot`, for a part of the weights or for the near codec."""
+        if not part and codec != NEAR:
+            return self.snapshot(codec, now)
+        encoded = self.snapshots.blank(codec, size_of(self.x.size, part), part)
+        work = iter(self._encoding(encoded))
+        return Snapshot(encoded, self._version, self.age, self.own_steps, now, work, users=1)
+
+    @cached_property
+    def ranges(self) -> near.Ranges:
+        """Of the near codec."""
+        return near.Ranges(self.x)
+
+    def _values(self, part: bytes) -> Values:
+        return Part(self.x, part) if part else self.x
+
     # --- changes of the model -------------------------------------------------------------------
 
     def drift(self) -> Vector | None:
@@ -162,15 +188,14 @@ class GossipState:
             return
         mixed, self._mixes_at_end = self.mixes > self._mixes_at_end, self.mixes
         x = self.x
-        yield from self._add(delta)
+        norm, update_norm = yield from self._add(delta)
         if lineage != self.lineage:
             return
         self.age = min(self.age + steps, AGE_MAX)
         self.own_steps += steps
         self.cycle_steps = steps
-        update_norm = math.sqrt(squared(delta))
         if self._has_scale:
-            self.distances.record_norm(math.sqrt(squared(x)))
+            self.distances.record_norm(norm)
             self.distances.update_norm = smoothed(self.distances.update_norm, update_norm)
         if self.mixes or self.momentum.previous is not None:  # it costs a model of memory
             yield from self.momentum.learn(x, learning_rate, steps, mixed, update_norm)
@@ -183,17 +208,30 @@ class GossipState:
             self.mixes += 1
             yield from self._add(moved)
 
-    def _add(self, delta: Vector) -> Iterator[None]:
-        x = self.x
+    def _add(self, delta: Vector) -> Generator[None, None, tuple[float, float]]:
+        """Add a delta; return the norms of the new weights and of the delta."""
+        x, of_x, of_delta = self.x, 0.0, 0.0
         self._version += 1
         for at in chunks(x.size):
             x[at] += delta[at]
+            of_x, of_delta = of_x + squared(x[at]), of_delta + squared(delta[at])
             yield
         self._version += 1
+        return math.sqrt(of_x), math.sqrt(of_delta)
 
     def roll_back(self, good: Vector) -> Mixing:
         """Restore earlier weights, (d,) float32, and start a new lineage."""
         return self._replace(Encoded("float32", good.size, good.view(np.uint8)), self.age)
+
+    def take_over(self, weights: Vector, age: int) -> None:
+        """Start a new lineage with these weights, (d,) float32, which are owned from now on."""
+        self.x = weights
+        self.lineage += 1
+        self.is_behind, self.older = False, None
+        self.age = min(age, AGE_MAX)
+        self._mixes_at_start = self._mixes_at_end = self.mixes
+        self.momentum.reset()
+        self._version += 1
 
     def _replace(self, model: Encoded, age: int) -> Mixing:
         """Replace the weights atomically once `model` is fully decoded.
@@ -208,15 +246,8 @@ class GossipState:
             return True
 
         def finalize(is_whole: bool) -> None:
-            if not is_whole or lineage != self.lineage:
-                return
-            self.x = fresh
-            self.lineage += 1
-            self.is_behind = False
-            self.age = min(age, AGE_MAX)
-            self._mixes_at_start = self._mixes_at_end = self.mixes
-            self.momentum.reset()
-            self._version += 1
+            if is_whole and lineage == self.lineage:
+                self.take_over(fresh, age)
 
         return Mixing(model, copy, finalize)
 
@@ -258,7 +289,7 @@ class GossipState:
 
     def can_initiate(self) -> bool:
         """Whether one more exchange may be in flight."""
-        if self.is_behind:
+        if self.is_behind or self.is_downloading:
             return False
         return (
             self._request_weight() > 0
@@ -279,6 +310,8 @@ class GossipState:
 
     def max_reply_weight(self) -> float:
         """Return the largest mixing weight available for a reply; 0 if it is negligible."""
+        if self.is_downloading:
+            return 0.0
         return self._current_budget().max_reply_weight(self.open_exchanges.reserved(self.lineage))
 
     def _request_weight(self) -> float:
@@ -291,6 +324,7 @@ class GossipState:
 
     def build_request(self, exchange: OpenExchange, snapshot: Snapshot, now: float) -> Exchange:
         """Build the request of an open exchange."""
+        exchange.part, exchange.nbytes = snapshot.encoded.part, snapshot.encoded.nbytes
         return Exchange(
             seq=exchange.seq,
             age=snapshot.age,
@@ -316,6 +350,11 @@ class GossipState:
         if (outcome := _inconclusive(reply, exchange.seq)) is not None:
             self.unanswered(exchange, exchange.next_attempt)
             return MixResult(outcome), None
+        if isinstance(reply, Flow) and reply.payload.part != exchange.part:
+            self.open_exchanges.close(exchange)
+            return MixResult(f"{REJECTED}{Reason.SHAPE}"), None
+        if isinstance(reply, Cancelled) and self.should_catch_up(reply.age):
+            self.older = exchange.peer, reply.age
         times = self.times.of(exchange.peer)
         passed = (self.own_steps - exchange.own_steps) / max(self.cycle_steps, 1)
         times.lag_cycles = smoothed(times.lag_cycles, passed)
@@ -360,12 +399,17 @@ class GossipState:
         """
         if exchange.is_settling:
             return None
-        x, subtract = self.x, subtract_flow_step(self.x, flow.payload, norm)
+        x, payload = self._values(exchange.part), flow.payload
+        subtract = subtract_flow_step(x, payload, norm)
+        if payload.codec == TERNARY:
+            x = Part(self.x, exchange.part)
         exchange.is_settling = True
         self._version += 1
 
         def step(at: slice) -> bool:
             flows = subtract(at)
+            if isinstance(x, Part) and payload.codec == TERNARY:
+                self.ranges.update(x.blocks(at), payload.chunk(at).view(near.REPLY))
             exchange.settled = at.stop if flows else x.size
             if exchange.settled == x.size:
                 self.open_exchanges.close(exchange)
@@ -392,6 +436,15 @@ class GossipState:
         if self.reply_cache.acknowledged(peer, incarnation, floor):
             return None
         return Refused(Reason.INCARNATION, f"incarnation {incarnation} is outdated")
+
+    def misfit(self, payload: Encoded) -> Refused | None:
+        """Return a refusal if a request's payload is not this model or a part of it."""
+        expected = size_of(self.x.size, payload.part) if payload.part else self.x.size
+        if payload.size != expected:
+            return Refused(Reason.SHAPE, f"model has {payload.size} values, expected {expected}")
+        if self.robust is not None and (payload.part or payload.codec == NEAR):
+            return Refused(Reason.PARTIAL, "robust mode judges whole models only")
+        return None
 
     def decline(self, peer: str, incarnation: int, seq: int, now: float) -> None:
         """Cancel an unanswered exchange, so that a later duplicate cannot take effect."""
@@ -435,21 +488,27 @@ class GossipState:
                 MixResult("repeated"),
                 None,
             )
-        if request.payload.size != self.x.size:
-            detail = f"model has {request.payload.size} values, expected {self.x.size}"
-            return Refused(Reason.SHAPE, detail), MixResult(f"{REFUSED}{Reason.SHAPE}"), None
+        if misfit := self.misfit(request.payload):
+            return misfit, MixResult(f"{REFUSED}{Reason.SHAPE}"), None
         if not cache.has_place(peer):
             return Busy(_BUSY_RETRY_S), MixResult("busy"), None
         if self.robust is not None:
             return self._on_robust_request(
                 self.robust, peer, incarnation, request, newest_steps, now
             )
-        if request.age < self._config.catch_up_ratio * self.age:
+        is_ahead = request.age < self._config.catch_up_ratio * self.age
+        is_behind = self.should_catch_up(request.age)
+        if request.payload.part or request.payload.codec == NEAR:
+            if (is_ahead or is_behind) and max(self.age, request.age) >= DOWNLOAD_FROM_AGE:
+                self.older = (peer, request.age) if is_behind else self.older
+                cancelled = cache.keep(peer, incarnation, Cancelled(request.seq, self.age), now)
+                return cancelled.reply, MixResult("cancelled"), None
+        elif is_ahead:
             # nothing is mixed, so a retry gets Cancelled; our model overwrites the request
             cache.keep(peer, incarnation, Cancelled(request.seq), now)
             offer = CatchUp(request.seq, self.age, request.payload)
             return offer, MixResult("catch-up"), self._encoding(request.payload)
-        if self.should_catch_up(request.age):
+        elif is_behind:
             caught_up = CaughtUp(request.seq)
             cache.keep(peer, incarnation, caught_up, now)
             return caught_up, MixResult("caught-up"), self._replace(request.payload, request.age)
@@ -497,7 +556,11 @@ class GossipState:
         self._budget.answered(weight)
         self._raise_age(request.age)
         self.mixes += 1
-        flow = Flow(request.seq, self.age, weight, tau, request.payload)
+        payload = received = request.payload
+        if received.codec == NEAR:
+            zeros = np.zeros(codec_of(TERNARY).nbytes(received.size), np.uint8)
+            payload = Encoded(TERNARY, received.size, zeros, received.part)
+        flow = Flow(request.seq, self.age, weight, tau, payload)
         norm = FlowNorm(weight * max_distance)
         cached = self.reply_cache.keep(peer, incarnation, flow, now)
         cached.is_mixing = True
@@ -509,8 +572,12 @@ class GossipState:
             if is_whole and self.robust is None and self._has_scale:
                 self.distances.record_distance(norm.norm / weight)
 
-        step = add_flow_step(self.x, flow.payload, weight, self._rng, norm)
-        mixing = Mixing(flow.payload, step, finalize, is_reply=True)
+        if received.codec == NEAR:
+            x = Part(self.x, received.part)
+            step = add_near_flow_step(x, received, payload, weight, self.ranges, norm)
+        else:
+            step = add_flow_step(self._values(received.part), received, weight, self._rng, norm)
+        mixing = Mixing(received, step, finalize, is_reply=payload is received)
         return flow, MixResult("flow", weight, tau, norm), mixing
 
     def _on_robust_request(
@@ -559,10 +626,14 @@ class GossipState:
 
     def _encoding(self, encoded: Encoded) -> Mixing:
         """Return the work of encoding the current weights into `encoded`."""
-        x, rng = self.x, self._rng
+        x = Part(self.x, encoded.part) if encoded.part or encoded.codec == NEAR else self.x
 
         def step(at: slice) -> bool:
-            encoded.write(at, x[at], rng)
+            if isinstance(x, Part) and encoded.codec == NEAR:
+                ranges = self.ranges.of_blocks[x.blocks(at)]
+                near.encode_request(x[at], ranges, encoded.chunk(at).view(near.REQUEST))
+            else:
+                encoded.write(at, x[at], self._rng)
             return True
 
         return Mixing(encoded, step)
@@ -582,11 +653,11 @@ class GossipState:
             cache.keep(peer, incarnation, cancelled, now)
         return cancelled
 
-    def model(self, codec: str) -> tuple[Model, Mixing | None]:
+    def model(self, codec: str, part: bytes = b"") -> tuple[Model, Mixing | None]:
         """Reply to a `Pull` with the weights, or without a payload while the model is untrained."""
         if self.age == 0:
             return Model(0, None), None
-        encoded = self.snapshots.blank(codec, self.x.size)
+        encoded = self.snapshots.blank(codec, size_of(self.x.size, part), part)
         return Model(self.age, encoded), self._encoding(encoded)
 
     def expire(self, now: float) -> list[OpenExchange]:

@@ -46,6 +46,13 @@ def count(name: str, value: Any) -> int:
     return value
 
 
+def flag(name: str, value: Any) -> bool:
+    """Accept true or false."""
+    if type(value) is not bool:
+        raise WireError(f"{name} is {brief_repr(value)}, expected true or false")
+    return value
+
+
 def count_to(power: int) -> Check:
     """Accept an integer from 0 to 2^`power`."""
 

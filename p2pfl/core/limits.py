@@ -85,11 +85,26 @@ class PeerRtt:
         small: round trips without a payload.
         whole: round trips of exchanges, payload included.
         lag_cycles: own cycles between sending a request and applying its reply.
+        latencies, rates: the latest few, in seconds and payload bytes per second.
+        choice: codec and share of the latest exchange; see `links.py`.
     """
 
     small: RttEstimator = field(default_factory=RttEstimator)
     whole: RttEstimator = field(default_factory=RttEstimator)
     lag_cycles: float = 0.0
+    latencies: tuple[float, ...] = ()
+    rates: tuple[float, ...] = ()
+    choice: tuple[str, float] | None = None
+
+    def on_small(self, seconds: float) -> None:
+        """Record a round trip without a payload."""
+        self.small.on_reply(seconds)
+        self.latencies = (*self.latencies[-3:], seconds)
+
+    def on_transfer(self, nbytes: int, seconds: float) -> None:
+        """Record a round trip, or its timeout; a very short one proves no very high rate."""
+        net_s = seconds - min(self.latencies, default=0.0)
+        self.rates = (*self.rates[-2:], nbytes / max(net_s, seconds / 4, 0.002))
 
 
 class PeerTimes:
@@ -107,6 +122,10 @@ class PeerTimes:
             times = PeerRtt()
             put_bounded(self._peers, peer, times, self._limit)
         return times
+
+    def known(self, peer: str) -> PeerRtt | None:
+        """Return a peer's estimators, if it has some."""
+        return self._peers.get(peer)
 
     def median_s(self) -> float:
         """Return the median exchange time over all peers; 0 without measurements."""

@@ -32,6 +32,7 @@ from p2pfl.core.fields import (
     codec_name,
     count,
     count_to,
+    flag,
     label,
     many,
     matches,
@@ -43,12 +44,14 @@ from p2pfl.core.fields import (
     real,
     text,
 )
+from p2pfl.core.parts import UNITS_MAX
 
 AGE_MAX = 2**53
 """Ages saturate here, so a byzantine peer cannot push an honest node's age out of range."""
 
 STATUS_BYTES_MAX = 2048
 DESCRIPTION_BYTES_MAX = 12_000
+BITMAP = packed(UNITS_MAX // 8)
 
 Count: TypeAlias = Annotated[int, count]
 Age: TypeAlias = Annotated[int, count_to(53)]
@@ -64,9 +67,11 @@ class Reason(StrEnum):
     LAYOUT = "layout"
     MALFORMED = "malformed"
     SHAPE = "shape"
+    PARTIAL = "partial"
     INCARNATION = "incarnation"
     STALE_SEQ = "stale-seq"
     RATE = "rate"
+    METERED = "metered"
     SELF = "self"
     RECIPIENT = "recipient"
     UNREACHABLE = "unreachable"
@@ -212,9 +217,10 @@ class Probe:
 
 @dataclass(frozen=True, slots=True)
 class Pull:
-    """Request for the receiver's model, to bootstrap or resync."""
+    """Request for the receiver's model or a part of it, to bootstrap or resync."""
 
     codec: Annotated[str, codec_name] = "float32"
+    part: Annotated[bytes, BITMAP] = b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -256,9 +262,14 @@ class CaughtUp:
 
 @dataclass(frozen=True, slots=True)
 class Cancelled:
-    """Reply: the exchange did not take effect and never will."""
+    """Reply: the exchange did not take effect and never will.
+
+    Attributes:
+        age: of the responder's model, if the ages are too far apart to mix a part; else 0.
+    """
 
     seq: Count
+    age: Age = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -318,6 +329,8 @@ class Packet:
         floor: acknowledges all of the sender's exchanges with the receiver below this seq.
         samples: size of the sender's training data, for `weighting.py`; 0 if it is not told.
         budget_left: share of its private steps that the sender has left; None without privacy.
+        quiet_s: since any node was last known to be learning; see `rest.py`.
+        is_metered: the sender has a data plan, and wants to be contacted rarely.
         rumours: membership updates.
         digests: recently signed by other nodes, to detect equivocation.
         revocations: of nodes excluded from the swarm.
@@ -337,6 +350,8 @@ class Packet:
     own_steps: Count = 0
     samples: Count = 0
     budget_left: Annotated[float | None, optional(real)] = None
+    quiet_s: Count = 0
+    is_metered: Annotated[bool, flag] = False
     rumours: Annotated[tuple[Rumour, ...], many(parsed(Rumour), 64)] = ()
     digests: Annotated[tuple[SignedDigest, ...], many(parsed(SignedDigest), 16)] = ()
     revocations: Annotated[tuple[Revocation, ...], many(parsed(Revocation), 16)] = ()

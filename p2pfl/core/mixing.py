@@ -23,8 +23,10 @@ from typing import TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.core.codecs import CODECS, Encoded
-from p2pfl.core.parameters import CHUNK, Vector, squared
+from p2pfl.core import near
+from p2pfl.core.codecs import Encoded, codec_of
+from p2pfl.core.parameters import squared
+from p2pfl.core.parts import Part, Values
 
 STALENESS_MAX = 1e6
 """Upper bound on staleness, in cycles."""
@@ -85,10 +87,10 @@ class Mixing:
         Returns:
             How many bytes of the payload are final: they may be sent back.
         """
-        payload, codec = self._payload, CODECS[self._payload.codec]
+        payload, codec = self._payload, codec_of(self._payload.codec)
         try:
             while not self.is_over:
-                at = slice(self.done, min(self.done + CHUNK, payload.size))
+                at = slice(self.done, min(self.done + codec.chunk, payload.size))
                 if codec.nbytes(at.stop) > received:
                     break
                 if self.check_chunk is not None and not self.check_chunk(at):
@@ -120,7 +122,7 @@ class Mixing:
         self.is_over, payload = True, self._payload
         try:
             if self._is_reply and self.done < payload.size:
-                payload.data[CODECS[payload.codec].nbytes(self.done) :] = 0
+                payload.data[codec_of(payload.codec).nbytes(self.done) :] = 0
             if self._finalize is not None:
                 self._finalize(self.done == payload.size and not self._is_stopped)
         finally:
@@ -129,9 +131,9 @@ class Mixing:
 
     def __iter__(self) -> Iterator[None]:
         """Process the rest of a complete payload, one chunk per step."""
-        codec, size = CODECS[self._payload.codec], self._payload.size
+        codec, size = codec_of(self._payload.codec), self._payload.size
         while not self.is_over:
-            self.advance(codec.nbytes(min(self.done + CHUNK, size)))
+            self.advance(codec.nbytes(min(self.done + codec.chunk, size)))
             yield
 
 
@@ -282,7 +284,7 @@ class MixingBudget:
 
 
 def add_flow_step(
-    x: Vector, received: Encoded, weight: float, rng: np.random.Generator, norm: FlowNorm
+    x: Values, received: Encoded, weight: float, rng: np.random.Generator, norm: FlowNorm
 ) -> Step:
     """Return the responder's step, which mixes a received model into `x`.
 
@@ -295,7 +297,7 @@ def add_flow_step(
         rng: for codecs with stochastic rounding.
         norm: adds up the size of the flow, and may stop it.
     """
-    codec = CODECS[received.codec]
+    codec = codec_of(received.codec)
 
     def step(at: slice) -> bool:
         data, size = received.chunk(at), at.stop - at.start
@@ -319,7 +321,28 @@ def add_flow_step(
     return step
 
 
-def subtract_flow_step(x: Vector, flow: Encoded, norm: FlowNorm) -> Step:
+def add_near_flow_step(
+    x: Part, received: Encoded, reply: Encoded, weight: float, ranges: near.Ranges, norm: FlowNorm
+) -> Step:
+    """As `add_flow_step` for a request in the near codec; the flow goes into the zeroed `reply`."""
+
+    def step(at: slice) -> bool:
+        data = np.empty_like(reply.chunk(at))
+        near.encode_reply(
+            received.chunk(at).view(near.REQUEST), x[at], weight, data.view(near.REPLY)
+        )
+        flow = near.decode_reply(data, at.stop - at.start)
+        if not norm.try_add(squared(flow)):
+            return False
+        ranges.update(x.blocks(at), data.view(near.REPLY))
+        reply.chunk(at)[:] = data
+        x[at] += flow
+        return True
+
+    return step
+
+
+def subtract_flow_step(x: Values, flow: Encoded, norm: FlowNorm) -> Step:
     """Return the initiator's step, which subtracts the responder's flow from `x`, (d,) float32.
 
     Chunks beyond the limit of `norm` are not subtracted, even if the responder added them.

@@ -72,7 +72,7 @@ class QuasiGlobalMomentum:
             previous = np.empty_like(x)
             mixed = False
         if mixed and drift is None:
-            drift = np.zeros_like(x)
+            drift = np.zeros(x.size, np.float32)  # unlike zeros_like, it touches no page yet
         # at a learning rate of zero, any movement is noise
         mixed = mixed and learning_rate > 0
         scale = 1.0

@@ -73,6 +73,11 @@ def members_found(steps: Steps, delta: float) -> float:
     return min(math.exp(min(epsilon(steps, delta), 10)) * FALSE_ALARMS + delta, 1.0)
 
 
+def round_up(value: float, digits: int = 2) -> float:
+    """Round a privacy loss for display, never down."""
+    return float(math.ceil(value * 10**digits - 1e-9) / 10**digits)
+
+
 def _mu(steps: Steps) -> float:
     """Sensitivity over deviation of the composed Gaussian mechanism; infinite if it is none."""
     return math.sqrt(sum(n / sigma**2 if q == 1 else math.inf for (q, sigma), n in steps.items()))

@@ -33,6 +33,7 @@ class OpenExchange:
         lineage: of the weights that were sent; a flow for an earlier lineage is dropped.
         weight: share of our model reserved for it.
         clip: the bound on distance that was sent with it, 0 for none.
+        part, nbytes: what was sent; a flow for another part is not applied.
         unresolved: no valid reply arrived in time, so `QueryOutcome` is needed.
         settled: number of values subtracted before the reply was interrupted.
         is_settling: a flow is being subtracted, so a duplicate reply must be ignored.
@@ -45,6 +46,8 @@ class OpenExchange:
     lineage: int
     weight: float
     clip: float = 0.0
+    part: bytes = b""
+    nbytes: int = 0
     unresolved: bool = False
     unresolved_since: float = 0.0
     attempts: int = 0

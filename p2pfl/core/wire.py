@@ -2,9 +2,9 @@
 
     body := u32 header length (little-endian) | header (msgpack) | payload
 
-The header is one msgpack array: version, type, packet fields, body fields, the payload's codec and
-size (or nil), and optionally piggybacked node statuses. The payload is the raw bytes of `Encoded`,
-which transports receive into a buffer and send from views, without copying.
+The header is one msgpack array: version, type, packet fields, body fields, the payload's codec,
+size and part (or nil), and optionally piggybacked node statuses. The payload is the raw bytes of
+`Encoded`, which transports receive into a buffer and send from views, without copying.
 
 Any input yields a `Packet` or a `WireError` that states what was expected. Every length is checked
 before use. Fields and their validators come from the dataclasses in `messages.py`.
@@ -22,9 +22,10 @@ from typing import Any, TypeAlias, get_args
 import msgpack
 import numpy as np
 
-from p2pfl.core.codecs import CODECS, Bytes, Encoded
+from p2pfl.core.codecs import NEAR, TERNARY, Bytes, Encoded, codec_of
 from p2pfl.core.fields import brief_repr, checks_of, codec_name, count, many, parsed, record
 from p2pfl.core.messages import (
+    BITMAP,
     STATUS_BYTES_MAX,
     Body,
     CatchUp,
@@ -125,7 +126,7 @@ def header(packet: Packet) -> bytes:
             [*map(_FIELDS[Revocation], revocations)],
         ),
         _FIELDS[type(packet.body)](packet.body),
-        (payload.codec, payload.size) if payload is not None else None,
+        payload and (payload.codec, payload.size, payload.part)[: 3 if payload.part else 2],
     )
     if packet.statuses:
         head += ([*map(_FIELDS[NodeStatus], packet.statuses)],)
@@ -212,7 +213,7 @@ def check_finite(head: Head, data: Bytes) -> None:
         WireError: a value is not finite.
     """
     payload = payload_of(head.packet.body)
-    if payload is not None and data.size and not CODECS[payload.codec].finite(data):
+    if payload is not None and data.size and not codec_of(payload.codec).finite(data):
         raise WireError("payload has a value that is not finite")
 
 
@@ -221,12 +222,14 @@ def _payload(kind: str, shape: Any) -> Encoded | None:
         if kind == "model":
             return None
         raise WireError(f"{kind} has no payload")
-    if not isinstance(shape, list) or len(shape) != 2:
+    if not isinstance(shape, list) or len(shape) not in (2, 3):
         raise WireError(f"payload is {brief_repr(shape)}, expected [codec, size]")
-    codec, size = codec_name("codec", shape[0]), count("size", shape[1])
+    is_relative = (kind, shape[0]) in (("exchange", NEAR), ("flow", TERNARY))
+    codec = shape[0] if is_relative else codec_name("codec", shape[0])
+    size, part = count("size", shape[1]), BITMAP("part", shape[2]) if shape[2:] else b""
     if not 0 < size <= MAX_PAYLOAD_VALUES:
         raise WireError(f"size is {size}, expected 1 to {MAX_PAYLOAD_VALUES}")
-    return Encoded(codec, size, np.empty(0, np.uint8))
+    return Encoded(codec, size, np.empty(0, np.uint8), part)
 
 
 # --- node status values --------------------------------------------------------------------------

@@ -82,6 +82,9 @@ FIELDS = (
     Field("distance", "distance", "mean l2 distance to mixed models", "number", "model_distance"),
     Field("bytes_in", "received", "bytes received from peers", "bytes", "received_bytes_total"),
     Field("bytes_out", "sent", "bytes sent to peers", "bytes", "sent_bytes_total"),
+    Field("link", "link", "codec and share of the model that this node sends it, and why", "text"),
+    Field("plan_left", "plan left", "what is left of its data plan", "bytes"),
+    Field("downloaded", "downloaded", "share of the swarm's model that it has pulled", "ratio"),
     Field("heard_ago_s", "heard", "when this node last heard of it", "ago", ""),
     Field("told_ago_s", "updated", "age of these figures", "ago", ""),
     Field("remarks", "remarks", "refusals, faults and throttling", "text"),
@@ -91,7 +94,7 @@ FIELDS = (
 )
 """Per-node fields in display order; those after `remarks` appear only in a node's details."""
 
-OPTIONAL = frozenset({"test", "epsilon_spent", "budget_left"})
+OPTIONAL = frozenset({"test", "epsilon_spent", "budget_left", "link", "plan_left", "downloaded"})
 """Fields that are shown only while some node has a value."""
 
 SWARM = (
@@ -286,6 +289,7 @@ def _node(
         "name": member["name"] or values["name"] or None,
         "is_self": node == status["node"],
         "state": state,
+        "link": member.get("link", ""),
         "incarnation": member["incarnation"],
         "addresses": member["addresses"],
         "address": next(iter(member["addresses"]), None),

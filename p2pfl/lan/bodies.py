@@ -18,7 +18,7 @@ from aiohttp import payload
 
 from p2pfl.config import LimitsConfig
 from p2pfl.core import wire
-from p2pfl.core.codecs import CODECS, Bytes
+from p2pfl.core.codecs import Bytes, codec_of
 from p2pfl.core.messages import Packet, payload_of
 from p2pfl.core.parameters import chunks
 from p2pfl.errors import WireError
@@ -181,7 +181,7 @@ class Incoming:
         self._deadline = deadline
         awaited = payload_of(head.packet.body)
         self._ends = iter(
-            [CODECS[awaited.codec].nbytes(at.stop) for at in chunks(awaited.size)]
+            [codec_of(awaited.codec).nbytes(at.stop) for at in chunks(awaited.size)]
             if awaited is not None and buffer.size
             else []
         )

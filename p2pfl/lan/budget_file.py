@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import fcntl
 import json
-import math
 from datetime import UTC, datetime
 from hashlib import blake2b
 from pathlib import Path
@@ -24,6 +23,7 @@ from numpy.typing import NDArray
 from p2pfl import __version__
 from p2pfl.config import PrivacyConfig
 from p2pfl.core.budget import NO_PRINTS, Budget, Cohort, Ledger, Prints
+from p2pfl.core.privacy import round_up
 from p2pfl.errors import StateError
 from p2pfl.lan.atomic_write import atomic_write, sync_directory
 from p2pfl.lan.identity import default_path, file_name
@@ -34,11 +34,6 @@ NOT_COVERED = (
     "edited copies included; any other use of them"
 )
 _CHECKSUM_BYTES = 64
-
-
-def round_up(value: float, digits: int = 2) -> float:
-    """Round a privacy loss for display, never down."""
-    return float(math.ceil(value * 10**digits - 1e-9) / 10**digits)
 
 
 class BudgetFile:

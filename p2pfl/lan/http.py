@@ -33,7 +33,7 @@ from yarl import URL
 
 from p2pfl.config import LimitsConfig
 from p2pfl.core import wire
-from p2pfl.core.codecs import Bytes
+from p2pfl.core.codecs import TERNARY, Bytes
 from p2pfl.core.messages import Ack, Flow, Packet, Probe, Pull, unreachable_reply
 from p2pfl.core.mixing import Mixing
 from p2pfl.errors import (
@@ -405,7 +405,12 @@ class _Handlers:
                 if isinstance(reply, Relay):
                     relayed = await self._forward(reply, packet.sender)
                     return await self._send(request, response, Body(relayed, traffic))
-                if reply.mixing is None or not isinstance(reply.packet.body, Flow):
+                flow = reply.packet.body
+                if (
+                    reply.mixing is None
+                    or not isinstance(flow, Flow)
+                    or flow.payload.codec == TERNARY
+                ):
                     await incoming.all()  # only a flow's buffer is accounted for after this block
             uses_tls = self._transport.authenticates
             body = Body(reply.packet, traffic, deadline, uses_tls=uses_tls)

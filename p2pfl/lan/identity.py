@@ -32,7 +32,7 @@ from pydantic import AliasChoices, BaseModel, ConfigDict, Field, ValidationError
 from p2pfl.configuring import explain
 from p2pfl.core.parameters import Layout
 from p2pfl.errors import StateError
-from p2pfl.files import read_bounded
+from p2pfl.files import open_nonblocking, read_bounded
 from p2pfl.lan.atomic_write import TEMPORARY, atomic_write, sync_directory
 from p2pfl.lan.keys import NODE_KEY, NodeKey
 
@@ -220,11 +220,24 @@ def _can_resume(path: Path, swarm: str, layout: Layout | None) -> bool:
         stored = _read_identity(path)
         if layout is not None:
             _check_owner(stored, path, swarm, layout)
-            with (path / LOCK).open("rb") as file:
-                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            return not is_in_use(path)
     except (OSError, StateError):
         return False
     return True
+
+
+def is_in_use(path: Path) -> bool:
+    """Whether a node runs in a state directory.
+
+    Raises:
+        OSError: its lock file cannot be read.
+    """
+    with open_nonblocking(path / LOCK) as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
 
 
 def file_name(text: str) -> str:

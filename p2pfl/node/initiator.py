@@ -8,6 +8,8 @@ resolved later by `QueryOutcome`. Reply times and refusals feed back into peer s
 
 from __future__ import annotations
 
+import asyncio
+import math
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
@@ -16,8 +18,18 @@ from enum import Enum
 import numpy as np
 
 from p2pfl.config import NodeConfig
-from p2pfl.core.codecs import CODECS, Bytes, Snapshot
+from p2pfl.core import links
+from p2pfl.core.codecs import (
+    AUTO,
+    NEAR,
+    Bytes,
+    Snapshot,
+    round_trip_nbytes,
+    standalone,
+)
 from p2pfl.core.exchange import GossipState
+from p2pfl.core.limits import put_bounded
+from p2pfl.core.links import Choice
 from p2pfl.core.membership import Membership
 from p2pfl.core.messages import (
     Body,
@@ -37,6 +49,7 @@ from p2pfl.core.messages import (
 )
 from p2pfl.core.mixing import Mixing, MixResult
 from p2pfl.core.parameters import chunks
+from p2pfl.core.parts import PART_VALUES, size_of, span, unit_of
 from p2pfl.core.reply_cache import OpenExchange
 from p2pfl.core.topology import Rule
 from p2pfl.core.trust import new_digest, statement_bytes
@@ -56,6 +69,10 @@ its exchanges release their slot and weight. Otherwise a few deliberately slow p
 slots (4 of 20 with slow-drip: accuracy 0.49)."""
 _BLOCKED, _BLOCKED_BACKOFF_S = (Reason.SUSPENDED, Reason.DENIED, Reason.PROOF), 30.0
 _SLOW_MIN_S = 0.2
+_REMEASURE_EVERY = 16
+"""So often a part goes uncompressed, in case the codec's own time makes a link seem slow."""
+_PLAN_EVERY_S = 10.0
+_WHOLE_MIXES, _WHOLE_TRIES, _WHOLE_RETRY_S = 4, 30, 0.05
 _PROMPT_ACK_BYTES = 1 << 20
 """Larger replies are acknowledged immediately, to free the responder's cache."""
 
@@ -85,6 +102,10 @@ class Initiator:
     clock: Clock
     rng: np.random.Generator
     spawn: Spawn
+    _cursor: int = 0
+    _exchanges: int = 0
+    _latest_budget: float = links.FIRST_BYTES
+    _wants_whole: dict[str, None] = field(default_factory=dict)
     _backoff_until: dict[str, float] = field(default_factory=dict)
     _resolving: set[int] = field(default_factory=set)
     _shared_names: set[str] = field(default_factory=set)
@@ -116,6 +137,36 @@ class Initiator:
             tries -= outcome is not Outcome.UNREACHABLE
             wanted -= outcome is Outcome.MIXED
 
+    @property
+    def is_compressing(self) -> bool:
+        """Whether some link carries less than whole models, which leaves them farther apart."""
+        known = filter(None, map(self.state.times.known, self.neighbours()))
+        return any(link.choice and (link.choice[0] == NEAR or link.choice[1] < 1) for link in known)
+
+    async def mix_whole(self) -> None:
+        """Mix the whole model with some neighbours before it is taken away, if `is_compressing`."""
+        size = self.state.x.size
+        for peer in self.sample_neighbours(_WHOLE_MIXES) if self.is_compressing else ():
+            first, tries = 0, _WHOLE_TRIES
+            codec = "float32" if self._choose(peer).codec == "float32" else "int8"
+            if peer in self.rpc.metered or not self.throttle.can_afford(
+                round_trip_nbytes(codec, size)
+            ):
+                continue
+            while tries:
+                share = 10 * self._budget_bytes(peer) / round_trip_nbytes(codec, size)
+                part, following = span(size, first, min(share * size, PART_VALUES))
+                outcome = Outcome.NOTHING
+                if self.state.can_initiate():
+                    outcome = await self._exchange_part(peer, codec, part)
+                if outcome is Outcome.UNREACHABLE or peer not in self._unsuspected():
+                    break
+                if outcome:
+                    first, tries = following, _WHOLE_TRIES if following else 0
+                else:
+                    tries -= 1
+                    await asyncio.sleep(_WHOLE_RETRY_S * self.rng.random())
+
     # --- peer selection --------------------------------------------------------------------------
 
     def neighbours(self) -> tuple[str, ...]:
@@ -145,6 +196,8 @@ class Initiator:
             del self._backoff_until[peer]
         free = self._unsuspected()
         avoided = self._backoff_until.keys() | self.state.open_exchanges.busy_peers()
+        if self.throttle.plan is None:
+            avoided |= self.rpc.metered.keys()
         if avoided:
             free = tuple([peer for peer in free if peer not in avoided])
         if self.trust.reputation:
@@ -180,10 +233,69 @@ class Initiator:
     # --- one exchange ---------------------------------------------------------------------------
 
     async def exchange(self, peer: str) -> Outcome:
-        """Run one exchange with `peer`; requires `GossipState.can_initiate`."""
+        """Exchange with `peer`, a large model part after part; requires `can_initiate`."""
+        state, size = self.state, self.state.x.size
+        codec, share = state.times.of(peer).choice = self._choose(peer)
+        if self._needs_whole(peer) or (share == 1 and size <= PART_VALUES):
+            return await self._exchange_part(peer, codec, b"")
+        self._exchanges += 1
+        is_measuring = self.config.gossip.codec == AUTO and self.throttle.plan is None
+        if is_measuring and self._exchanges % _REMEASURE_EVERY == 0:
+            share *= round_trip_nbytes(codec, size) / round_trip_nbytes("float32", size)
+            codec = "float32"
+        left, best = share * size, Outcome.NOTHING
+        while True:
+            values = min(left, PART_VALUES)
+            if codec == NEAR:
+                part, left = state.ranges.draw(values, self.rng), left - values
+            else:
+                first = self._cursor
+                part, self._cursor = span(
+                    size, first, values + unit_of(size) * (values < PART_VALUES)
+                )
+                left -= size_of(size, part)
+            if not (outcome := await self._exchange_part(peer, codec, part)):
+                return best or outcome
+            if left <= 0 or not state.can_initiate() or self.throttle.defers_exchange():
+                return outcome
+            best = outcome
+
+    def _needs_whole(self, peer: str) -> bool:
+        return self.state.robust is not None or peer in self._wants_whole
+
+    def _choose(self, peer: str) -> Choice:
+        gossip, plan = self.config.gossip, self.throttle.plan
+        codec, share = gossip.codec, 1.0
+        if codec == AUTO:
+            rate = max(self.state.times.of(peer).rates, default=math.inf)
+            budget = self._budget_bytes(peer)
+            if plan is not None:
+                rate, budget = 0.0, min(budget, _PLAN_EVERY_S * plan.rate_bytes_per_s)
+            codec, share = links.choose(self.state.x.size, budget, rate)
+        if self._needs_whole(peer):
+            return Choice(standalone(codec), 1.0)
+        return Choice(codec, min(share, gossip.part))
+
+    def _budget_bytes(self, peer: str) -> float:
+        """The payload bytes that a link moves in an exchange's share of a cycle."""
+        link = self.state.times.of(peer)
+        if not link.rates:
+            return min(self._latest_budget, links.NEW_PEER_BYTES)
+        seconds = self.state.cycle_s / self.config.gossip.exchanges_per_cycle
+        # an exchange cannot be much shorter than the latency, however small it is
+        seconds = max(seconds, links.SHORTEST_S, min(link.latencies, default=0.0))
+        rate = min(max(link.rates), self.config.throttle.rate_bytes_per_s or math.inf)
+        budget = rate * min(seconds, links.LONGEST_S)
+        self._latest_budget = max(budget, links.FIRST_BYTES)
+        return budget
+
+    async def _exchange_part(self, peer: str, codec: str, part: bytes) -> Outcome:
+        size = size_of(self.state.x.size, part) if part else self.state.x.size
+        if self.throttle.plan and not self.throttle.can_afford(round_trip_nbytes(codec, size)):
+            return Outcome.NOTHING
         exchange = self.state.open(peer, self.clock())
         try:
-            return await self._send(exchange)
+            return await self._send(exchange, codec, part)
         except BaseException:
             self._on_interrupted(exchange)
             raise
@@ -195,10 +307,10 @@ class Initiator:
         if self.state.open_exchanges.is_open(exchange):
             self.state.unanswered(exchange, now)
 
-    async def _send(self, exchange: OpenExchange) -> Outcome:
+    async def _send(self, exchange: OpenExchange, codec: str, part: bytes) -> Outcome:
         state, peer, throttle = self.state, exchange.peer, self.throttle
         settled: list[MixResult] = []
-        with state.snapshot(self.config.gossip.codec, self.clock()) as snapshot:
+        with state.part_snapshot(codec, part, self.clock()) as snapshot:
             await drive(snapshot.work)
             request = state.build_request(exchange, snapshot, self.clock())
             if self.trust.signer is not None:
@@ -209,7 +321,7 @@ class Initiator:
                 return state.snapshots.buffers.take(nbytes) if reused is None else reused
 
             def begin(packet: Packet) -> Mixing | None:
-                if not isinstance(packet.body, Flow) or state.robust is not None:
+                if not isinstance(packet.body, Flow) or state.robust is not None or codec == NEAR:
                     return None  # settled once the whole reply is there
                 mixed, mixing = state.settle(exchange, packet.body)
                 settled.append(mixed)
@@ -221,6 +333,9 @@ class Initiator:
             result = await self.rpc.call(peer, request, timeout_s, room, begin)
             reply = result.body
             is_refused = isinstance(reply, Busy | Refused)
+            if payload_of(reply) is not None or result.outcome == "timeout":
+                both = round_trip_nbytes(codec, request.payload.size)
+                state.times.of(peer).on_transfer(both, result.seconds)
             if throttle.is_bounded and (is_refused or result.outcome == "unreachable"):
                 jitter = float(self.rng.random()) if isinstance(reply, Busy) else 0.0
                 throttle.refund(nbytes, jitter)
@@ -230,13 +345,15 @@ class Initiator:
                 self._backoff_until[peer] = self.clock() + min(reply.retry_after_s, _BACKOFF_MAX_S)
             elif isinstance(reply, Refused) and reply.reason in _BLOCKED:
                 self._backoff_until[peer] = self.clock() + _BLOCKED_BACKOFF_S
+            elif isinstance(reply, Refused) and reply.reason is Reason.PARTIAL:
+                put_bounded(self._wants_whole, peer, None, self.config.limits.max_peers)
             if payload_of(reply) is not None:
                 state.times.of(peer).whole.on_reply(result.seconds)
             if settled:
                 self._record(exchange, settled[0], request, result)
             else:
                 await self._settle(exchange, request, result)
-            return Outcome.NOTHING if is_refused else Outcome.MIXED
+            return Outcome.NOTHING if is_refused or isinstance(reply, Cancelled) else Outcome.MIXED
 
     def _on_no_reply(
         self, exchange: OpenExchange, request: Exchange, result: RpcResult, *, has_begun: bool
@@ -290,8 +407,8 @@ class Initiator:
 
     async def _resolve(self, exchange: OpenExchange) -> None:
         request, peer = QueryOutcome(exchange.seq), exchange.peer
-        nbytes = CODECS[self.config.gossip.codec].nbytes(self.state.x.size)
-        timeout_s = self.rpc.timeout_s(peer, request) + self.throttle.transfer_s(nbytes)
+        nbytes = exchange.nbytes  # the reply may be the lost flow
+        timeout_s = self.rpc.timeout_s(peer, request, nbytes) + self.throttle.transfer_s(nbytes)
         result = await self.rpc.call(peer, request, timeout_s)
         if payload_of(result.body) is not None:
             # lets the timeout adapt to a link that has become slow

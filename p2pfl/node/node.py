@@ -20,14 +20,17 @@ import numpy as np
 
 from p2pfl.config import NodeConfig
 from p2pfl.core import aggregation, events
-from p2pfl.core.codecs import CODECS
+from p2pfl.core.codecs import AUTO, round_trip_nbytes, standalone
+from p2pfl.core.data_plan import DataPlan
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import LOSS_S, CheckpointPace
 from p2pfl.core.membership import Membership
 from p2pfl.core.messages import AGE_MAX
 from p2pfl.core.momentum import QuasiGlobalMomentum
 from p2pfl.core.parameters import Layout
+from p2pfl.core.parts import PART_VALUES
 from p2pfl.core.reply_cache import SEQS_PER_INCARNATION
+from p2pfl.core.rest import Rest
 from p2pfl.core.topology import parse_rule
 from p2pfl.core.trust import EquivocationProof, Reputation
 from p2pfl.errors import ConfigError
@@ -41,7 +44,6 @@ from p2pfl.node.status import SharedStatus, describe
 from p2pfl.node.throttle import SAMPLE_EVERY_S, Throttle
 from p2pfl.node.trainer import Finished, Trainer
 from p2pfl.node.trust import Trust
-from p2pfl.node.work import drive
 from p2pfl.ports import (
     OPTIMIZER,
     Checkpoint,
@@ -81,6 +83,7 @@ class Node:
         revocations: revoked and locally denied nodes.
         evidence: stores the proof when a peer is banned; may block on the disk.
         monitor: samples the device for the throttle; None without a real device.
+        plan: the saved account of the data plan.
         first_seq: number of the first exchange; see `core.reply_cache.OpenExchanges`.
         home: path of the node's identity file, for messages.
 
@@ -95,6 +98,7 @@ class Node:
     recorder: Recorder
     throttle: Throttle
     trainer: Trainer
+    peering: Peering
 
     def __init__(
         self,
@@ -115,6 +119,7 @@ class Node:
         revocations: RevocationList | None = None,
         evidence: Callable[[EquivocationProof], None] | None = None,
         monitor: DeviceMonitor | None = None,
+        plan: DataPlan | None = None,
         first_seq: int = 0,
         home: str = "",
     ) -> None:
@@ -155,7 +160,12 @@ class Node:
             node_id, incarnation, config.membership, rng, max_peers=limits.max_peers
         )
         self.recorder = recorder = Recorder(journal, clock, limits.max_peers)
-        self.throttle = throttle = Throttle(config.throttle, transport.traffic, recorder, clock)
+        self.throttle = throttle = Throttle(
+            config.throttle, transport.traffic, recorder, clock, plan
+        )
+        # a run of so many cycles, and a loop that this node cannot pause, go on at full speed
+        may_rest = config.stop.cycles is None and learner.evaluation_steps is not None
+        self.rest = rest = Rest(config.train.rest_s * may_rest, clock())
         self.trust = trust = Trust(
             me=node_id,
             swarm=config.swarm,
@@ -194,6 +204,8 @@ class Node:
             incompatible=incompatible,
             status=self.status,
             learner=learner,
+            throttle=throttle,
+            rest=rest,
             recorder=recorder,
             transport=transport,
             clock=clock,
@@ -244,6 +256,8 @@ class Node:
             config=config,
             learner=learner,
             claims=rpc.claims,
+            rest=rest,
+            before_end=self.initiator.mix_whole,
             members=members,
             rng=rng,
             executor=executor,
@@ -296,6 +310,12 @@ class Node:
                 self._tasks = None
                 await self._shut_down(reason)
         return reason
+
+    async def prepare_export(self) -> None:
+        """Mix whole models if exchanges are compressed, and write a checkpoint."""
+        await self._guarded(self.initiator.mix_whole(), "export")
+        if self._store is not None and not self.responder.is_leaving:
+            await self._save(self._store)
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
         """Start a per-peer task in the node's TaskGroup; does nothing during shutdown."""
@@ -374,6 +394,7 @@ class Node:
         minutes = self.config.stop.minutes
         if minutes is not None:
             await asyncio.sleep(60 * minutes)
+            await self.initiator.mix_whole()
             raise Finished(f"{minutes:g} minutes are over")
 
     # --- persistence and shutdown ----------------------------------------------------------------
@@ -387,6 +408,9 @@ class Node:
             )
         while self._store is not None:
             await asyncio.sleep(max(self._pace.due() - self.clock(), 0.0))
+            since = self.clock()
+            while self.rest.pause_s(self.clock()) and self.clock() - since < LOSS_S:  # noqa: ASYNC110
+                await asyncio.sleep(self.config.checkpoint_every_s)
             await self._checkpoint()
 
     async def _checkpoint(self) -> None:
@@ -405,24 +429,16 @@ class Node:
         drift, previous = self.state.momentum.drift, self.state.momentum.previous
         if not (is_last or self._pace.is_whole):
             drift = previous = None
-        with self.state.snapshot("float32", self.clock()) as snapshot:
-            await drive(snapshot.work)
-            saved = Checkpoint(
-                snapshot.encoded.values(),
-                None if drift is None else await self._executor(np.copy, drift),
-                None if previous is None else await self._executor(np.copy, previous),
-                snapshot.age,
-                snapshot.own_steps,
-                self.trainer.cycles,
-                self.peering.remembered_peers(),
-                is_last,
-            )
-            try:
-                return await self._executor(self._write, store, saved)
-            except OSError as error:
-                detail = f"not written, the previous one is intact: {error}"
-                self.recorder.fault("checkpoint", detail)
-                return 0
+        state, peers = self.state, self.peering.remembered_peers()
+        # a large model is written as it changes: each of its values is valid by itself
+        x = state.x if state.x.size > PART_VALUES else state.x.copy()
+        counts = state.age, state.own_steps, self.trainer.cycles
+        try:
+            saved = Checkpoint(x, drift, previous, *counts, peers, is_last)
+            return await self._executor(self._write, store, saved)
+        except OSError as error:
+            self.recorder.fault("checkpoint", f"not written, the previous one is intact: {error}")
+            return 0
 
     def _write(self, store: Store, saved: Checkpoint) -> int:
         """Add the learner's state and write; large moments are left to the last checkpoint."""
@@ -478,7 +494,7 @@ def check_config(config: NodeConfig) -> None:
         ConfigError: the codec, topology rule or aggregation rule is unknown, or `robust.window` is
             too small for the rule.
     """
-    CODECS.find(config.gossip.codec)
+    standalone(config.gossip.codec)
     parse_rule(config.topology)
     aggregation.check(config)
 
@@ -490,7 +506,10 @@ def _check_throttle(config: NodeConfig, layout: Layout, monitor: DeviceMonitor |
             "this node has none: remove them"
         )
     rate, most = config.throttle.rate_bytes_per_s, config.gossip.dedup_window_s / 2
-    takes_s = 2 * CODECS[config.gossip.codec].nbytes(layout.size) / rate if rate else 0.0
+    codec, size = config.gossip.codec, layout.size
+    if config.fault_model == "crash":
+        size = 0 if codec == AUTO else int(min(config.gossip.part * size, PART_VALUES))
+    takes_s = round_trip_nbytes("float32" if codec == AUTO else codec, size) / rate if rate else 0.0
     if takes_s > most:
         raise ConfigError(
             f"throttle.rate_bytes_per_s is {rate:g}; one exchange of this model takes "

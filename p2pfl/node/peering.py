@@ -21,11 +21,13 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from p2pfl.config import NodeConfig
-from p2pfl.core.exchange import GossipState
+from p2pfl.core.codecs import standalone
+from p2pfl.core.exchange import DOWNLOAD_FROM_AGE, GossipState
 from p2pfl.core.failure_detector import ProbeRequest
 from p2pfl.core.limits import RateLimiter
 from p2pfl.core.membership import Membership
 from p2pfl.core.messages import Ack, Model, Probe, Pull, Reason, Refused, Status
+from p2pfl.node.download import FIRST_VALUES, Download
 from p2pfl.node.incompatible import Incompatible
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.rpc import Rpc
@@ -37,6 +39,7 @@ log = logging.getLogger(__name__)
 
 _HELLO_S = 2.0
 _DESCRIPTION_S = 5.0
+_RESTING_PROBE_S, _METERED_PROBE_S, _PROBE_OF_METERED_S = 5.0, 60.0, 600.0
 _LEAVE_S = 0.5
 _GATHERING_S, _GATHERING_STEP_S = 2.0, 0.25
 _RESYNC_ATTEMPTS, _RESYNC_PAUSE_S, _MIN_MODELS = 3, 1.0, 3
@@ -74,10 +77,14 @@ class Peering:
     _due: float = -math.inf
     _rate: RateLimiter = field(init=False)
     _host_rate: RateLimiter = field(init=False)
+    download: Download = field(init=False)
+    _probed_at: float = -math.inf
+    _mixes_at_download: int = 0
     _pulling: bool = False
     _copy_checks: int = 0
 
     def __post_init__(self) -> None:
+        self.download = Download(self.state, self.rpc, self._pull_candidates)
         self._rate = RateLimiter(_HELLOS_PER_S, 1)
         self._host_rate = RateLimiter(_HELLOS_PER_HOST_PER_S, self.config.limits.max_peers)
 
@@ -92,6 +99,10 @@ class Peering:
                 indirect = self._probe_through(relay, address, request)
                 self.spawn(indirect, name=f"probe {request.target[:8]} through {relay[:8]}")
             return
+        if self._skips_probe(request.target):
+            members.on_ack(request.target)
+            return
+        self._probed_at = clock()
         usual = self.state.times.timeout_s(request.target, whole=False)
         packet = self.rpc.packet(Probe(), to=request.target)
         result = await self.rpc.send(request.addresses[0], packet, max(request.timeout_s, usual))
@@ -100,6 +111,17 @@ class Peering:
         else:
             changes = members.on_timeout(request.target, clock(), is_gone=result.is_gone)
             self.recorder.members(changes)
+
+    def _skips_probe(self, target: str) -> bool:
+        """Whether to save a probe's bytes: at rest, or if either end has a data plan."""
+        now, rpc = self.clock(), self.rpc
+        if rpc.throttle.plan is not None:
+            return now - self._probed_at < _METERED_PROBE_S or not rpc.throttle.can_afford(0)
+        if self.members.status_of(target) is not Status.ALIVE:
+            return False
+        if now - rpc.metered.get(target, -math.inf) < _PROBE_OF_METERED_S:
+            return True
+        return rpc.rest.pause_s(now) > 0 and now - self._probed_at < _RESTING_PROBE_S
 
     async def _probe_through(self, relay: str, address: str, request: ProbeRequest) -> None:
         members, target = self.members, request.target
@@ -172,6 +194,12 @@ class Peering:
 
     def search(self) -> None:
         """Contact missing peers whose backoff has expired. Call this periodically."""
+        if not self._pulling:
+            if self.state.mixes > self._mixes_at_download:
+                self.download.drop()  # a node that mixes is no longer behind
+            older, self.state.older = self.state.older, None
+            if older and (addresses := self.members.addresses(older[0])):
+                self.spawn(self._catch_up(addresses[0], *older), name="catch up")
         if self.incompatible.undescribed:
             address, _ = self.incompatible.undescribed.popitem()
             self.spawn(self._ask_for_model(address), name=f"describe {address}")
@@ -266,15 +294,16 @@ class Peering:
             self._static[address] = None if sender == self.me else sender
         if isinstance(result.body, Ack):
             self.incompatible.unmark((address, *self._discovered.get(sender, ())))
-            await self._catch_up(address, sender, result.body)
+            await self._catch_up(address, sender, result.body.age)
 
-    async def _catch_up(self, address: str, node: str, ack: Ack) -> None:
+    async def _catch_up(self, address: str, node: str, age: int) -> None:
         """Pull a peer's model if ours is far behind, as after joining or a crash."""
         if self.trust.revocation_wait_s:
             await asyncio.sleep(self.trust.revocation_wait_s)
         if self._pulling:
             return
-        if not self.state.should_catch_up(ack.age):
+        is_large = self.state.x.size > FIRST_VALUES and self.state.robust is None
+        if not self.state.should_catch_up(age) or (is_large and age < DOWNLOAD_FROM_AGE):
             self.state.is_behind = False
             return
         if self.trust.is_blocked(node):
@@ -285,12 +314,17 @@ class Peering:
             return
         self._pulling = True
         try:
+            if is_large:
+                self.state.is_downloading = True
+                await self.download.run(node, age)
+                return
             model = await self._pull(address, node)
             if model is not None and not self.trust.is_blocked(node):
                 await drive(self.state.catch_up(model))
                 log.info("pulled the model of %s, age %d", node[:8], model.age)
         finally:
-            self._pulling = self.state.is_behind = False
+            self._pulling = self.state.is_behind = self.state.is_downloading = False
+            self._mixes_at_download = self.state.mixes
 
     async def resync(self, gathering_s: float = 0.0) -> None:
         """Replace the model with the median of several members' models (Byzantine fault model).
@@ -353,7 +387,7 @@ class Peering:
     async def _pull(self, address: str, node: str) -> Model | None:
         """Pull a member's model; return None if it has none or the reply is invalid."""
         limits = self.config.limits
-        request = Pull(self.config.gossip.codec)
+        request = Pull(standalone(self.config.gossip.codec))
         timeout = 10.0 + 4 * self.state.x.size / limits.body_min_bytes_per_s
         result = await self.rpc.send(address, self.rpc.packet(request, to=node), timeout)
         model = result.body

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from p2pfl.config import NodeConfig
-from p2pfl.core.codecs import Bytes
+from p2pfl.core.codecs import Bytes, codec_of
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import RateLimiter
 from p2pfl.core.membership import Membership
@@ -37,6 +37,7 @@ from p2pfl.core.messages import (
 )
 from p2pfl.core.mixing import Mixing, MixResult
 from p2pfl.core.parameters import Layout
+from p2pfl.core.parts import size_of
 from p2pfl.core.trust import new_digest
 from p2pfl.node.incompatible import Incompatible
 from p2pfl.node.recorder import Recorder
@@ -46,7 +47,7 @@ from p2pfl.node.trust import Trust
 from p2pfl.ports import Clock, HandlerResult, Relay, Response
 
 _BUSY_RETRY_S = 0.5
-_CROSSED_RETRY_S = 0.05
+_CROSSED_RETRY_S, _DOWNLOADING_RETRY_S = 0.05, 3.0
 _ARRIVING_SHARE = 0.5
 """Share of the reply cache that one peer's incoming payloads may reserve."""
 
@@ -141,12 +142,16 @@ class Responder:
         blocked = self._refuse_blocked(packet)
         if blocked is not None:
             return blocked
+        if isinstance(body, Pull):
+            if not (size := size_of(self.layout.size, body.part)):
+                return Refused(Reason.SHAPE, "the bitmap is no part of this model")
+            if not self.throttle.can_afford(codec_of(body.codec).nbytes(size)):
+                return Refused(Reason.METERED, "this node's data plan is used up")
         payload = payload_of(body)
         if payload is None:
             return None
-        if payload.size != self.layout.size:
-            detail = f"model has {payload.size} values, expected {self.layout.size}"
-            return Refused(Reason.SHAPE, detail)
+        if misfit := self.state.misfit(payload):
+            return misfit
         if not isinstance(body, Exchange):
             return None
         if self.trust.equivocations.has_forgotten(sender, packet.incarnation, body.seq):
@@ -192,7 +197,7 @@ class Responder:
             return None  # a duplicate gets the cached reply
         arriving = self._arriving[peer]
         if self.state.max_reply_weight() == 0:
-            pause_s = _CROSSED_RETRY_S
+            pause_s = _DOWNLOADING_RETRY_S if self.state.is_downloading else _CROSSED_RETRY_S
         elif (
             self.is_leaving
             or self.trust.revocation_wait_s
@@ -264,7 +269,7 @@ class Responder:
             case Probe():
                 reply = Refused(Reason.UNREACHABLE, "the target is not a verified member")
             case Pull():
-                reply, mixing = state.model(body.codec)
+                reply, mixing = state.model(body.codec, body.part)
                 if mixing is not None:
                     mixing.on_done = lambda error: self._record_bug("the reply to", sender, error)
             case _:

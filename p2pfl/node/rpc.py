@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from p2pfl.config import NodeConfig
-from p2pfl.core.codecs import CODECS, Bytes, largest_nbytes
+from p2pfl.core.codecs import Bytes, largest_nbytes
 from p2pfl.core.events import REJECTED
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import FREE_PER_ADDRESS, FREE_PER_HOST, ContactBackoff, put_bounded
@@ -41,6 +41,8 @@ from p2pfl.core.messages import (
 )
 from p2pfl.core.mixing import Mixing, MixResult
 from p2pfl.core.parameters import Layout
+from p2pfl.core.parts import size_of
+from p2pfl.core.rest import Rest
 from p2pfl.core.weighting import PEERS
 from p2pfl.errors import (
     PeerError,
@@ -54,6 +56,7 @@ from p2pfl.errors import (
 from p2pfl.node.incompatible import Incompatible
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.status import SharedStatus
+from p2pfl.node.throttle import Throttle
 from p2pfl.node.trust import Trust
 from p2pfl.ports import Clock, Learner, Transport
 
@@ -62,6 +65,7 @@ log = logging.getLogger(__name__)
 _TIMEOUT_MIN_S = 0.2
 _FIRST_TIMEOUT_S = 2.0
 _FIRST_RATE_BYTES_PER_S = 1e6
+_LARGE_BYTES = 1 << 15
 _BANNED = "the peer is banned from this swarm"
 _INCOMPATIBLE = (Reason.SWARM, Reason.LAYOUT, Reason.SELF, Reason.VERSION)
 _REASON_OF_ERROR = {PeerForeign: Reason.KEY, PeerUntimely: Reason.CLOCK}
@@ -106,6 +110,7 @@ class Rpc:
     Attributes:
         me, incarnation: of this node.
         status: the status gossip; None if it is disabled.
+        metered: when each peer that has a data plan was last heard.
         last_addresses: where each member last replied from, most recent last; at most `max_peers`.
     """
 
@@ -117,12 +122,15 @@ class Rpc:
     members: Membership
     trust: Trust
     learner: Learner
+    throttle: Throttle
+    rest: Rest
     incompatible: Incompatible
     status: SharedStatus | None
     recorder: Recorder
     transport: Transport
     clock: Clock
     last_addresses: dict[str, str] = field(default_factory=dict)
+    metered: dict[str, float] = field(default_factory=dict)
     _claims: dict[str, tuple[int, float | None]] = field(default_factory=dict)
     _addresses: ContactBackoff = field(init=False)
     _hosts: ContactBackoff = field(init=False)
@@ -136,6 +144,8 @@ class Rpc:
         """Wrap `body` in a packet for member `to`, or for an unknown node if None."""
         opened, trust = self.state.open_exchanges, self.trust
         limit = self.config.membership.rumours_per_message
+        if is_metered := self.throttle.plan is not None:
+            self.throttle.on_round_trip(has_handshake=self.transport.authenticates)
         return Packet(
             swarm=self.config.swarm,
             layout=self.layout.digest,
@@ -150,6 +160,8 @@ class Rpc:
             own_steps=self.state.own_steps,
             samples=self.learner.samples if to and self._tells_samples else 0,
             budget_left=self.learner.budget.share_left if self.learner.budget else None,
+            quiet_s=int(self.rest.quiet_s(self.clock())),
+            is_metered=is_metered,
             rumours=self.members.rumours_for(to, limit) if to else (),
             digests=trust.digests_for(to) if to and payload_of(body) is not None else (),
             revocations=trust.sample_revocations() if trust.denied else (),
@@ -174,6 +186,11 @@ class Rpc:
         if packet.rumours:
             self.recorder.members(self.members.on_rumours(packet.rumours, packet.sender, now))
         put_bounded(self._claims, packet.sender, (packet.samples, packet.budget_left), PEERS)
+        self.rest.on_news(packet.quiet_s, now)
+        if packet.is_metered:
+            put_bounded(self.metered, packet.sender, now, self.config.limits.max_peers)
+        else:
+            self.metered.pop(packet.sender, None)
         self.trust.on_message(packet, now)
         if packet.statuses and self.status is not None:
             self.status.gossip.receive(packet.statuses, now)
@@ -350,15 +367,19 @@ class Rpc:
                     None, "malformed", seconds, f"{request} is answered with {answered}"
                 )
         if payload_of(packet.body) is None and payload_of(reply.body) is None:
-            self.state.times.of(reply.sender).small.on_reply(seconds)
+            self.state.times.of(reply.sender).on_small(seconds)
         return RpcResult(reply, "ok", seconds)
 
     def _fault_of(self, request: Body, reply: Body) -> Reason | None:
         """Return the fault if the reply has the wrong type or payload size."""
         if not isinstance(reply, _VALID_REPLIES[type(request)]):
             return Reason.MALFORMED
-        payload = payload_of(reply)
-        fits = payload is None or payload.size == self.layout.size
+        if (payload := payload_of(reply)) is None:
+            return None
+        size, part = self.layout.size, payload.part
+        # a flow's part is compared with its open exchange
+        is_asked = isinstance(reply, Flow) or part == getattr(request, "part", b"")
+        fits = is_asked and payload.size == (size_of(size, part) if part else size)
         return None if fits else Reason.SHAPE
 
     def _may_contact(self, address: str, host: str, peer: str, now: float) -> bool:
@@ -374,17 +395,17 @@ class Rpc:
             is_met and self._hosts.allows(f"{host} met", now, spoke)
         )
 
-    def timeout_s(self, peer: str, body: Body) -> float:
+    def timeout_s(self, peer: str, body: Body, reply_bytes: int = 0) -> float:
         """Return a request's timeout, based on round-trip times and payload size."""
         gossip, payload = self.config.gossip, payload_of(body)
-        size = payload.nbytes if payload is not None else 0
-        if isinstance(body, QueryOutcome):
-            # the reply may be the lost flow, which is as large as the model
-            size = CODECS[gossip.codec].nbytes(self.layout.size)
+        size = payload.nbytes if payload is not None else reply_bytes
         longest = gossip.exchange_timeout_s + 2 * size / self.config.limits.body_min_bytes_per_s
         longest = min(longest, gossip.dedup_window_s)
         usual = self.state.times.timeout_s(peer, whole=size > 0)
         if usual == 0:
             first = _FIRST_TIMEOUT_S + 2 * size / _FIRST_RATE_BYTES_PER_S
             return min(first * 2.0 ** self.state.times.of(peer).whole.misses, longest)
+        if size > _LARGE_BYTES:  # parts vary in size, and giving one up wastes it
+            rate = min(self.state.times.of(peer).rates, default=_FIRST_RATE_BYTES_PER_S)
+            usual = max(usual, _FIRST_TIMEOUT_S + 8 * size / rate)
         return min(max(usual, _TIMEOUT_MIN_S), longest)

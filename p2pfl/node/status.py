@@ -14,13 +14,16 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 import p2pfl
+from p2pfl.core.codecs import AUTO
 from p2pfl.core.events import STALENESS_EDGES, Evaluated
 from p2pfl.core.members import UNKNOWN
 from p2pfl.core.messages import Body, CaughtUp, NodeStatus, Status, payload_of
+from p2pfl.core.privacy import round_up
 from p2pfl.core.sketch import BUCKETS, add_sketch, sketch_seed
 from p2pfl.core.status import StatusEntry, StatusGossip, consensus_distance, summary
 from p2pfl.core.wire import Value
 from p2pfl.ports import Evaluation
+from p2pfl.units import size_text
 
 if TYPE_CHECKING:
     from p2pfl.node.node import Node
@@ -39,6 +42,10 @@ def state_of(node: Node) -> str:
         return "throttled"
     if (spending := node.trainer.spending) and not spending.is_stepping:
         return "spent" if spending.is_over else "waiting"
+    if node.state.is_downloading:
+        return "downloading"
+    if node.rest.pause_s(node.clock()):
+        return "resting"
     if node.trainer.cycles == 0:
         return "starting"
     is_alone = len(set(node.members.alive()) & set(node.members.verified())) == 1
@@ -60,8 +67,8 @@ def _privacy(node: Node) -> dict[str, Any]:
     budget = spending.budget
     figures = {key: getattr(budget, key) for key in ("spent", "steps_left", "share_left", "sigma")}
     text = (
-        f"epsilon {budget.spent:.2f} of {budget.config.epsilon:g} spent, {budget.steps_left} steps "
-        f"left; {spending.activity}"
+        f"epsilon {round_up(budget.spent):g} of {budget.config.epsilon:g} spent, "
+        f"{budget.steps_left} steps left; {spending.activity}"
     )
     return budget.config.model_dump(include={"epsilon", "delta"}) | figures | {"text": text}
 
@@ -78,6 +85,8 @@ FIELDS: Mapping[str, Callable[[Node], Value]] = {
     "test": lambda node: format_metrics(node.trainer.evaluation),
     "epsilon_spent": lambda node: _privacy(node).get("spent"),
     "budget_left": lambda node: _privacy(node).get("share_left"),
+    "plan_left": lambda node: round(node.throttle.plan.left) if node.throttle.plan else None,
+    "downloaded": lambda node: node.peering.download.share,
     "staleness": lambda node: node.recorder.counters.staleness,
     "distance": lambda node: (
         node.recorder.counters.distance if any(node.recorder.counters.staleness_counts) else None
@@ -200,6 +209,7 @@ def describe(node: Node) -> dict[str, Any]:
                 "is_met": member.direct_version != UNKNOWN,
                 "incarnation": member.incarnation,
                 "own_steps": member.own_steps,
+                "link": _link(node, member.node),
                 "heard_ago_s": round(now - member.last_heard, 3),
             }
             for member in node.members.members()
@@ -230,6 +240,23 @@ def describe(node: Node) -> dict[str, Any]:
         "reports": [_report(known, now) for known in shared.gossip.others()] if shared else [],
         "overall": shared.overall() if shared else None,
     }
+
+
+def _link(node: Node, peer: str) -> str:
+    """How this node exchanges with a peer, and why; empty for whole models in float32."""
+    link = node.state.times.known(peer)
+    if link is None or link.choice is None or link.choice == ("float32", 1):
+        return ""
+    codec, share = link.choice
+    why = f"the link moves {size_text(max(link.rates))}/s" if link.rates else "not measured yet"
+    why = (
+        "as configured"
+        if node.config.gossip.codec != AUTO
+        else "data plan"
+        if node.throttle.plan
+        else why
+    )
+    return f"{codec}, {100 * share:.3g} %: {why}"
 
 
 def _report(known: StatusEntry, now: float) -> dict[str, Any]:

@@ -5,6 +5,8 @@
   peer sends before it receives `Busy` are neither read nor counted (one socket buffer per turn).
 - Quiet hours: no training, and exchanges get `Busy` until they end. Probes, pulls and
   `QueryOutcome` are served as usual.
+- Data plan: own cycles and exchanges wait for their share of it. Peers are asked to leave the
+  exchanges to this node, and to probe it rarely.
 - Battery or CPU load: no training, hence no own exchanges. Incoming ones are served, which takes
   milliseconds and keeps the model fresh.
 
@@ -18,6 +20,7 @@ import logging
 from collections.abc import Mapping
 
 from p2pfl.config import ThrottleConfig
+from p2pfl.core.data_plan import HEAD_START, DataPlan
 from p2pfl.core.limits import TokenBucket
 from p2pfl.node.recorder import Recorder
 from p2pfl.ports import Clock, DeviceState, Traffic
@@ -40,6 +43,9 @@ _BUSY_MIN_S = 0.05
 _MODELS_PER_TURN = 3
 """The request, the reply, and the earlier request that got `Busy`."""
 _NO_SAMPLE_RETRY_S = 1.0
+_PLAN_RETRY_S = 60.0
+_FRAMING, _ROUND_TRIP_BYTES, _HANDSHAKE_BYTES = 1.1, 1000, 4000
+"""What a carrier counts besides message bodies: TCP/IP, HTTP, and TLS on a new connection."""
 
 
 class Throttle:
@@ -50,6 +56,7 @@ class Throttle:
         traffic: the transport's counters; a rate limit installs its pacing hook there.
         recorder: gets a notice when a reason starts or ends.
         clock: monotonic seconds.
+        plan: the saved account of `config.data_plan`; a new one if None.
 
     Attributes:
         energy_j: used by the whole machine since the node started; None if unavailable.
@@ -57,8 +64,15 @@ class Throttle:
     """
 
     def __init__(
-        self, config: ThrottleConfig, traffic: Traffic, recorder: Recorder, clock: Clock
+        self,
+        config: ThrottleConfig,
+        traffic: Traffic,
+        recorder: Recorder,
+        clock: Clock,
+        plan: DataPlan | None = None,
     ) -> None:
+        self.plan = plan or (DataPlan(config.data_plan, clock) if config.data_plan else None)
+        self._plan_charged = 0
         self.energy_j: float | None = None
         self.throttled: list[str] = []
         self._recorder = recorder
@@ -96,10 +110,29 @@ class Throttle:
         bucket.charge(self._traffic.bytes_in + self._traffic.bytes_out, self._clock())
         return bucket
 
+    def on_round_trip(self, *, has_handshake: bool) -> None:
+        """Charge the overhead of a request and its reply to the data plan."""
+        if self.plan is not None:
+            self.plan.charge(_ROUND_TRIP_BYTES + _HANDSHAKE_BYTES * has_handshake)
+
+    def can_afford(self, nbytes: float, ahead: float = 1.0) -> bool:
+        """Whether the data plan has so many bytes, at most the share `ahead` before their time."""
+        if self.plan is None:
+            return True
+        total = self._traffic.bytes_in + self._traffic.bytes_out
+        self.plan.charge(_FRAMING * (total - self._plan_charged))
+        self._plan_charged = total
+        return self.plan.allows(_FRAMING * nbytes, ahead)
+
+    @property
+    def waits_for_plan(self) -> bool:
+        """Whether the data plan is ahead of its even pace."""
+        return not self.can_afford(0, HEAD_START)
+
     def defers_exchange(self) -> bool:
         """Whether an own exchange has to wait; a delay is remembered for `report`."""
         now = self._clock()
-        if self._quiet_s(now) > 0 or self._rate_wait_s(now) > 0:
+        if self._quiet_s(now) > 0 or self._rate_wait_s(now) > 0 or self.waits_for_plan:
             return True
         return now < max(self._turns_until, self._backed_off_until)
 
@@ -110,6 +143,8 @@ class Throttle:
         our own exchanges would always go first.
         """
         now = self._clock()
+        if not self.can_afford(nbytes, 2 * HEAD_START):
+            return _PLAN_RETRY_S
         quiet_s = self._quiet_s(now)
         if quiet_s > 0 or self._bucket is None:
             return quiet_s

@@ -15,18 +15,20 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
 from p2pfl.config import NodeConfig, RobustConfig
 from p2pfl.core import events
 from p2pfl.core.aggregation import aggregate, is_enough
-from p2pfl.core.codecs import Snapshot
+from p2pfl.core.codecs import Encoded, Snapshot
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import StepController, smoothed
 from p2pfl.core.membership import Membership
 from p2pfl.core.parameters import Vector, chunks, is_finite, read_only
+from p2pfl.core.parts import PART_VALUES
+from p2pfl.core.rest import Rest
 from p2pfl.core.weighting import update_share
 from p2pfl.errors import ConfigError, LearnerError, TaskError
 from p2pfl.node.privacy import Spending
@@ -38,6 +40,8 @@ from p2pfl.ports import Clock, Evaluation, Executor, Learner, Update
 log = logging.getLogger(__name__)
 
 _IDLE_MIN_S, _IDLE_MAX_S = 0.05, 5.0
+_WAKE_S = 0.25
+_LARGE_GOOD_EVERY = 100
 _TRIES_BEFORE_ROLL_BACK = 3
 _TOO_FEW_S = 10.0
 _BRIEF_S = 0.5
@@ -70,6 +74,7 @@ class Trainer:
         executor: runs the learner off the event loop.
         neighbours: returns the peers that can contribute models to robust aggregation.
         after_cycle: called after every cycle, to start exchanges.
+        before_end: awaited before a stop condition ends the run.
         before_pause: awaited before training pauses, to write a checkpoint.
         cycles: completed cycles, including those of earlier incarnations.
         last_cycle_at: when the latest cycle ended, shifted to exclude pauses.
@@ -85,6 +90,8 @@ class Trainer:
     learner: Learner
     claims: Callable[[], list[tuple[int, float | None]]]
     members: Membership
+    rest: Rest
+    before_end: Callable[[], Awaitable[None]]
     rng: np.random.Generator
     executor: Executor
     state: GossipState
@@ -136,6 +143,8 @@ class Trainer:
             done = self.cycles - before
             is_spent = self.spending is not None and self.spending.is_over
             over = stop.cycles is not None and (done >= stop.cycles or is_spent)
+            if over:
+                await self.before_end()
             if self.learner.evaluation_steps is not None:
                 expected_s, now = self.learner.evaluation_steps * self._step_s, clock()
                 is_affordable = expected_s <= max(_BRIEF_S, GUEST_SHARE * (now - began))
@@ -146,21 +155,32 @@ class Trainer:
                 ):
                     await self._evaluate()
                     evaluations.record(now, clock())
-            if (now := clock()) >= reloads.due:
-                await self._reload()
-                reloads.record(now, clock())
-            self._check_target()
+            await self._reload(reloads)
+            await self._check_target()
             if over:
                 raise Finished(f"{done} cycles are done")
             if self.spending is None:
                 await asyncio.sleep(self._pace.pause(clock() - started))
+            await self._rest(reloads)
+
+    async def _rest(self, reloads: Periodic) -> None:
+        """Pause while the swarm learns nothing, the data plan is ahead, or a download runs."""
+        since, is_loop = self.clock(), self.learner.evaluation_steps is None
+        while self.clock() - since < self.rest.pause_s(self.clock()) or (
+            not is_loop and (self.throttle.waits_for_plan or self.state.is_downloading)
+        ):
+            await asyncio.sleep(_WAKE_S)
+            await self._reload(reloads)
+        self.last_cycle_at += self.clock() - since
 
     def _wait_s(self) -> float:
         if self.spending is None:
             return 0.0
         members = len(set(self.members.alive()).intersection(self.members.verified()))
         others, state = [left for _, left in self.claims()], self.state
-        return self.spending.wait_s(self.clock(), members, others, state.mixes + state.lineage)
+        wait_s = self.spending.wait_s(self.clock(), members, others, state.mixes + state.lineage)
+        self.rest.is_learning = not self.spending.is_over  # it has no loss to judge by
+        return wait_s
 
     async def _idle(self, wait_s: float) -> None:
         """Mix without training, the more rarely the longer that has lasted."""
@@ -192,7 +212,7 @@ class Trainer:
                 await self._recover(error)
                 return False
             seconds = self.clock() - started
-            self._mark_good(snapshot)
+            await self._mark_good(snapshot)
         self._pace.record_cycle(update.steps, seconds)
         now = self.clock()
         self._step_s = seconds / update.steps
@@ -206,6 +226,7 @@ class Trainer:
         self.last_cycle_at = now
         self.cycles += 1
         loss = math.nan if self.spending else update.loss
+        self.rest.on_cycle(loss, self.evaluation.accuracy if self.evaluation else None, now)
         self.loss = loss if math.isfinite(loss) else None
         self.recorder.record(
             events.Cycle(
@@ -254,9 +275,15 @@ class Trainer:
                 'byzantine: nothing is mixed until more join (robust.rule = "clip" needs none)',
             )
 
-    def _mark_good(self, snapshot: Snapshot) -> None:
+    async def _mark_good(self, snapshot: Snapshot) -> None:
         """Keep weights that trained successfully as the target of a rollback."""
         self._failures = 0
+        if self.state.x.size > PART_VALUES:  # rarely, and in a quarter of the memory
+            if self._good is not None and self.cycles % _LARGE_GOOD_EVERY:
+                return
+            small = self.state.snapshots.blank("int8", self.state.x.size)
+            await self.executor(_encode, snapshot.encoded, small)
+            snapshot = replace(snapshot, encoded=small)
         if self._good is not None:
             self._good.release()
         snapshot.users += 1
@@ -285,15 +312,20 @@ class Trainer:
         self._fault_once("evaluation", found.fault)
         self.record_evaluation(found, age)
 
-    async def _reload(self) -> None:
+    async def _reload(self, reloads: Periodic) -> None:
+        if (began := self.clock()) < reloads.due:
+            return
         try:
             change = await self.executor(self.learner.reload)
         except ConfigError as error:
             self._fault_once("data", f"{error}; the previous data stay")
             return
+        finally:
+            reloads.record(began, self.clock())
         self._fault_once("data", "")
         if change:
             self.data_change = change
+            self.rest.wake(self.clock())
             if self.spending is None:
                 self.recorder.notice("data", change)
 
@@ -322,10 +354,17 @@ class Trainer:
         )
         self.recorder.record(self.evaluation)
 
-    def _check_target(self) -> None:
+    async def _check_target(self) -> None:
         target, found = self.config.stop.target_accuracy, self.evaluation
         if target is not None and found and found.accuracy is not None and found.accuracy >= target:
+            await self.before_end()
             raise Finished(f"accuracy {found.accuracy:.3f} reached the target {target:g}")
+
+
+def _encode(weights: Encoded, out: Encoded) -> None:
+    rng = np.random.default_rng(0)
+    for at in chunks(out.size):
+        out.write(at, weights.values(at), rng)
 
 
 def _scale(delta: Vector, share: float) -> Iterator[None]:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Coroutine, Iterable
 from typing import Any, Protocol
 
-_STEPS_AT_ONCE = 8
+_STEPS_AT_ONCE = 4
 """Chunks between yields to the event loop: one to two milliseconds on a laptop."""
 
 

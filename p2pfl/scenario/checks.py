@@ -53,6 +53,7 @@ def figures(trace: Trace) -> dict[str, float | None]:
     return {
         "mean_accuracy": _mean(nodewise(np.nanmean, accuracy)),
         "worst_tenth_accuracy": _mean(worst_tenth(accuracy)),
+        "final_accuracy": trace.final_accuracy,
         "alone_accuracy": None if math.isnan(trace.alone) else trace.alone,
         "std_accuracy": _mean(nodewise(np.nanstd, accuracy)),
         "consensus_distance": _mean(trace.distance[last]),

@@ -68,6 +68,7 @@ class Learners:
         self._trigger: Learner | None = None
         self._privacy, self.budgets = scenario.node.privacy, dict[int, Budget]()
         self._personal: dict[int, Learner] = {}
+        self.has_data = spec.name not in MODELLED
         if spec.name in MODELLED:
             if self._trains in poison.KINDS:
                 raise TaskError(f"{self._trains} needs a task with data, {spec.name} has none")

@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.config import NodeConfig, PrivacyConfig
+from p2pfl.config import GossipConfig, NodeConfig, PrivacyConfig
 from p2pfl.core.budget import Budget
 from p2pfl.errors import TaskError
 from p2pfl.lan.atomic_write import atomic_write
@@ -68,7 +68,7 @@ class Peek:
         """
         assert self.target is not None
         privacy = PrivacyConfig(epsilon=epsilon, hours=0, members=2) if epsilon else PrivacyConfig()
-        config = NodeConfig(privacy=privacy)
+        config = NodeConfig(privacy=privacy, gossip=GossipConfig(codec="float32"))
         learners = list(self._learners(privacy))
         world = World(
             seed=0,

@@ -40,7 +40,7 @@ from pydantic import (
 )
 
 from p2pfl.config import Count, NodeConfig, NonNegative, Positive
-from p2pfl.core.codecs import CODECS
+from p2pfl.core.codecs import NEAR, standalone
 from p2pfl.errors import ConfigError
 from p2pfl.sim.attacks import ATTACKS, Attack
 
@@ -529,6 +529,7 @@ class Expect(Table):
 
     mean_accuracy: Bound | None = _figure("mean over the nodes that are up")
     worst_tenth_accuracy: Bound | None = _figure("mean over the worst tenth")
+    final_accuracy: Bound | None = _figure("compressed exchanges: mean after mixing whole models")
     alone_accuracy: Bound | None = _figure(
         "measure.alone: mean over the nodes if each learnt from its own data"
     )
@@ -599,7 +600,7 @@ class Scenario(Table):
             where = "is a key of the scenario itself" if key == "topology" else "is set by the run"
             raise ValueError(f"'{key}' cannot be set for nodes: it {where}")
         try:
-            CODECS.find(node.gossip.codec)
+            standalone(node.gossip.codec)
         except ConfigError as error:
             raise ValueError(str(error)) from None
         return node
@@ -620,6 +621,9 @@ class Scenario(Table):
             self.node.privacy.is_on or self.adversary.definition.reads
         ) and self.task.name in MODELLED:
             raise ValueError(f"{self.task.name} has no records to protect or to read")
+        attack, gossip = self.adversary.definition, self.node.gossip
+        if (attack.needs_transport or attack.reads) and (gossip.codec == NEAR or gossip.part < 1):
+            raise ValueError(f"{self.adversary.attack} is simulated with whole models only")
         if len(self.byzantine) >= self.nodes:
             raise ValueError(f"adversary.who is {self.adversary.who!r}: nobody would be honest")
         end = self.duration.seconds or math.inf

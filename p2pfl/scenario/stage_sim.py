@@ -15,12 +15,16 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
+from p2pfl.config import NodeConfig
+from p2pfl.core.codecs import AUTO
 from p2pfl.core.messages import Flow
 from p2pfl.core.mixing import consensus_distance
 from p2pfl.core.parameters import Vector
+from p2pfl.core.parts import Part
 from p2pfl.learning.threads import one_thread
 from p2pfl.node import Node
 from p2pfl.scenario.churn import scenario_step_times
@@ -122,14 +126,13 @@ class Simulation:
         self, scenario: Scenario, learners: Learners, log: EventLog, show: Show | None = None
     ) -> None:
         self.scenario, self._log = scenario, log
+        self._final_accuracy: float | None = None
         step_s = scenario_step_times(scenario)
         self.recorder = Recorder(scenario.nodes, lambda: self.world.loop.now_ns, log)
         self.world = World(
             seed=scenario.seed,
             names=scenario.names,
-            config=scenario.node.model_copy(
-                update={"swarm": scenario.name, "topology": topology_rule(scenario).text}
-            ),
+            config=_node_config(scenario),
             learner=outside()(learners.create),  # loading a model may take threads
             step_s=step_s,
             jitter=scenario.compute.jitter,
@@ -167,6 +170,7 @@ class Simulation:
         async with asyncio.TaskGroup() as self._stage.stops:
             await self.run.play()
             self.run.notes += self._stage.task_notes()
+            self._final_accuracy = await self._stage.final_accuracy()
             self.recorder.end()
 
     def trace(self, wall_s: float) -> Trace:
@@ -179,11 +183,22 @@ class Simulation:
             events=self._log.count,
             event_hash=self._log.digest(),
             wall_s=wall_s,
+            final_accuracy=self._final_accuracy,
             records_read=self._curious and self._curious.records_read,
             epsilon=max((budget.spent for budget in self._budgets.values()), default=None),
             deaths=dict(self.world.deaths),
             notes=tuple(self.run.notes),
         )
+
+
+def _node_config(scenario: Scenario) -> NodeConfig:
+    node = scenario.node
+    changes: dict[str, Any] = {"swarm": scenario.name, "topology": topology_rule(scenario).text}
+    if "rest_s" not in node.train.model_fields_set:
+        changes["train"] = node.train.model_copy(update={"rest_s": 0.0})
+    if scenario.byzantine and node.gossip.codec == AUTO:  # attacks forge and read whole models
+        changes["gossip"] = node.gossip.model_copy(update={"codec": "float32"})
+    return node.model_copy(update=changes)
 
 
 def conditions(scenario: Scenario) -> Conditions:
@@ -346,6 +361,20 @@ class SimulatedStage(Stage):
             suspended=self._suspended() if self._byzantine else None,
         )
 
+    async def final_accuracy(self) -> float | None:
+        """Mean accuracy of the models as an export would have them; None if no node compresses."""
+        up = {h.place: h.node for h in self._world.hosts if h.node and self.is_up(h.place)}
+        if not self._learners.has_data or not any(n.initiator.is_compressing for n in up.values()):
+            return None
+
+        async def exported(node: Node) -> Vector:
+            await node.initiator.mix_whole()
+            return node.state.x.copy()
+
+        models = await asyncio.gather(*map(exported, up.values()))
+        found = float(self._learners.accuracy(np.stack(models), list(up)).mean())
+        return found if np.isfinite(found) else None
+
     def task_notes(self) -> list[str]:
         """Notes on the task, with the honest nodes' present models."""
         hosts = (host for host in self._world.hosts if host.place not in self._byzantine)
@@ -404,6 +433,7 @@ def _flows_in_flight(host: Host, by_id: dict[str, Node]) -> Iterator[Floats]:
             continue
         cached = responder.state.reply_cache.find(host.disk.node, pending.seq)
         if cached is not None and isinstance(cached.reply, Flow):
-            values = cached.reply.payload.values().astype(np.float64)
-            values[: pending.settled] = 0
-            yield values
+            payload, whole = cached.reply.payload, np.zeros_like(node.state.x)
+            rest = slice(pending.settled, payload.size)
+            Part(whole, payload.part)[rest] = payload.values(rest)
+            yield whole.astype(np.float64)

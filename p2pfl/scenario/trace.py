@@ -77,7 +77,7 @@ class Trace:
         events, event_hash: how many events the run had and their hash; None with processes.
         byzantine: indices of the byzantine nodes, which count in no figure but `deaths`.
         alone: mean accuracy of the local-only baseline; NaN unless `measure.alone` is set.
-        records_read, epsilon: as in `spec.Expect`; None where they do not apply.
+        final_accuracy, records_read, epsilon: as in `spec.Expect`; None where they do not apply.
         wall_s: real seconds that the run took.
         notes: deviations from the scenario.
     """
@@ -112,6 +112,7 @@ class Trace:
     backdoor: Floats = field(default_factory=lambda: np.zeros(0))
     suspended: Floats = field(default_factory=lambda: np.zeros(0))
     alone: float = math.nan
+    final_accuracy: float | None = None
     records_read: int | None = None
     epsilon: float | None = None
 

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Literal, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.core.codecs import Encoded, encode
+from p2pfl.core.codecs import Encoded, encode, standalone
 from p2pfl.core.messages import Exchange, Packet
 from p2pfl.core.parameters import Vector
 from p2pfl.node import Node
@@ -370,7 +370,9 @@ def _exchange(node: Node, attacker: ByzantineTransport, model: Vector, sender: s
         residence_s=0.0,
         lag_cycles=0.0,
         weight=node.config.gossip.mixing_weight,
-        payload=encode(node.config.gossip.codec, np.ascontiguousarray(model), attacker.rng),
+        payload=encode(
+            standalone(node.config.gossip.codec), np.ascontiguousarray(model), attacker.rng
+        ),
     )
     return Packet(
         swarm=node.config.swarm,

@@ -420,7 +420,7 @@ class Network:
         if type(body) is not Exchange:
             return packet
         sent = body.payload
-        mine = Encoded(sent.codec, sent.size, sent.data.copy())
+        mine = Encoded(sent.codec, sent.size, sent.data.copy(), sent.part)
         return replaced(packet, "body", replaced(body, "payload", mine))
 
 

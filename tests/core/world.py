@@ -86,11 +86,11 @@ def respond(
 
 
 def initiate(
-    state: GossipState, peer: str, now: float, codec: str = "float32"
+    state: GossipState, peer: str, now: float, codec: str = "float32", part: bytes = b""
 ) -> tuple[OpenExchange, Exchange]:
     """A question on its way: its payload is in memory of its own."""
     pending = state.open(peer, now)
-    snapshot = state.snapshot(codec, now)
+    snapshot = state.part_snapshot(codec, part, now)
     run_all(snapshot.work)
     ask = copied(state.build_request(pending, snapshot, now))
     snapshot.release()

@@ -17,7 +17,7 @@ from zeroconf.asyncio import AsyncServiceInfo
 from p2pfl.cli.inspect import format_status
 from p2pfl.config import NodeConfig
 from p2pfl.core import wire
-from p2pfl.core.codecs import CODECS, encode
+from p2pfl.core.codecs import CODECS, Encoded, encode
 from p2pfl.core.messages import (
     Ack,
     Body,
@@ -96,6 +96,9 @@ def conversation() -> list[Packet]:
         packet(ask),
         packet(replace(ask, seq=2, payload=model["int8"], clip=2.5), **news),
         packet(Exchange(3, 200, 190, 5, 0.0, 0.0, 0.5, model["float16"], 0.5, *signed)),
+        packet(replace(ask, seq=4, payload=Encoded("near", 44, np.ones(131, np.uint8), b"\x40"))),
+        packet(Flow(1, 100, 0.5, 1.5, Encoded("ternary", 300, np.ones(110, np.uint8)))),
+        packet(Pull("int8", b"\x80")),
         packet(QueryOutcome(1)),
         packet(Probe(), **news),
         packet(Probe(THIRD)),

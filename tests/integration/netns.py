@@ -173,6 +173,17 @@ class Lan:
                 bucket = ["tbf", "rate", rate, "burst", BURST, "latency", "400ms"]
                 _run([*tc, "replace", "dev", device, "root", *bucket])
 
+    def lose(self, host: int, percent: int) -> None:
+        """Drop so many of the packets that arrive at the host; needs `nft`."""
+        rule = f"type filter hook input priority 0; iif eth0 numgen random mod 100 < {percent} drop"
+        self.run(host, ["nft", f"table inet lossy {{ chain input {{ {rule}; }}; }}"])
+
+    def traffic_bytes(self, host: int) -> tuple[int, int]:
+        """What the host's interface has sent and received, all headers included."""
+        files = [f"/sys/class/net/eth0/statistics/{way}_bytes" for way in ("tx", "rx")]
+        sent, received = map(int, self.run(host, ["cat", *files]).split())
+        return sent, received
+
     # --- making it -------------------------------------------------------------------------------
 
     @property

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+import re
+import shutil
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
+from statistics import median
 
 import pytest
 
+from p2pfl.core.events import Exchanged
 from tests.integration.netns import Lan, needs_netns
 from tests.integration.nodes import (
     TASK,
@@ -19,6 +24,7 @@ from tests.integration.nodes import (
     alive,
     belief,
     mixed,
+    p2pfl,
     until_all,
     until_together,
 )
@@ -185,3 +191,35 @@ async def test_two_networks_become_one_swarm_by_one_address(
     # those that nobody was told of talk too
     before = mixed(await dora.status())
     await dora.until(lambda now: mixed(now) > before + 20)
+
+
+@needs_netns
+@pytest.mark.skipif(shutil.which("nft") is None, reason="no nft: install nftables")
+async def test_lossy_links_of_1_10_and_100_mbit_get_their_codecs_over_tls(
+    nodes: Nodes, tmp_path: Path
+) -> None:
+    (task := tmp_path / "wide.py").write_text(
+        "from p2pfl.learning.datasets import digits\n"
+        "from p2pfl.learning.numpy_learner import MLP\n"
+        "model, learning_rate = lambda: MLP(64, 1024, 10), 0.02\n"
+        "train_data, test_data = lambda: digits().train, lambda: digits().test\n"
+    )
+    await p2pfl("key", "new", "--out", key := str(tmp_path / "key"))
+    with Lan(hosts=3, rate={0: "100mbit", 1: "10mbit", 2: "1mbit"}) as lan:
+        swarm = []
+        for host in range(3):
+            lan.lose(host, 1)
+            own = "--shard", f"{host + 1}/3", "--partition", "classes:4", "--key-file", key
+            swarm.append(nodes.start(f"h{host}", *own, task=str(task), lan=lan, host=host))
+
+        def has_learnt(node: NodeProcess) -> bool:
+            return any(float(one) > 0.85 for one in re.findall(r"accuracy ([\d.]+)", node.said))
+
+        async with asyncio.timeout(HEALING_S):
+            while not all(map(has_learnt, swarm)):  # noqa: ASYNC110
+                await asyncio.sleep(0.5)
+        assert [await node.stop() for node in swarm] == [0, 0, 0]
+        flows = [[e for e in node.events(Exchanged) if e.outcome == "flow"] for node in swarm]
+        whole_bytes = 4 * 76_810
+        assert median(flow.bytes_in for flow in flows[2]) < whole_bytes / 10
+        assert max(flow.bytes_in for flow in flows[0]) > whole_bytes / 10

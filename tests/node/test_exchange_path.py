@@ -28,6 +28,7 @@ CONSULTED = {
     *("core/membership", "core/members", "core/status", "node/status"),  # piggybacked gossip
     *("core/trust", "node/trust", "core/byzantine"),  # bans and corrupt models
     *("core/limits", "node/throttle", "node/recorder"),  # timeouts, rates, the journal
+    *("core/links", "core/rest"),  # the choice of codec, and whether anybody still learns
 }
 SIMULATOR = {"sim/network", "sim/faults", "sim/loop"}
 HTTP = {

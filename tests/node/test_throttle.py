@@ -130,6 +130,7 @@ async def test_a_bound_that_no_exchange_could_keep_is_an_error(swarm: Swarm) -> 
         swarm.start(
             "a",
             Quadratic(np.zeros(1_000_000, np.float32)),
+            gossip={"codec": "float32"},
             throttle={"rate_bytes_per_s": 65_536},
         )
 

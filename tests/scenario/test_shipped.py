@@ -67,6 +67,13 @@ def test_a_shipped_scenario_holds(name: str) -> None:
     holds(name, *OTHERS[name])
 
 
+@pytest.mark.slow
+def test_a_quarter_of_the_model_in_near_keeps_the_bars_of_churn_30() -> None:
+    holds(
+        "churn-30", NUMPY, "gossip.codec=near", "gossip.part=0.25", "expect.final_accuracy=>=0.955"
+    )
+
+
 @pytest.mark.parametrize("name", SHIPPED)
 def test_every_shipped_scenario_loads_and_expects_something(name: str) -> None:
     scenario = load(name)

@@ -88,7 +88,7 @@ def test_the_fuzzer_generates_every_kind_of_fault() -> None:
         some(key, [bool(getattr(s.network, key)) for s in scenarios])
     for task in ("averaging", "quadratic", "digits-numpy"):
         some(task, [s.task.name == task for s in scenarios])
-    for codec in ("float32", "float16", "int8"):
+    for codec in ("auto", "float16", "int8"):
         some(codec, [s.node.gossip.codec == codec for s in scenarios])
     some("mean", [keeps_state(s) for s in scenarios])
     assert {s.nodes for s in scenarios} == set(range(3, 13))

@@ -243,7 +243,10 @@ def test_models_that_take_seconds_to_send_are_mixed_all_the_same() -> None:
         120.0,
         nodes=4,
         task={"name": "averaging", "size": 100_000},
-        node={"train": {"cycle_min_s": 2.0}, "gossip": {"exchanges_per_cycle": 1}},
+        node={
+            "train": {"cycle_min_s": 2.0},
+            "gossip": {"codec": "float32", "exchanges_per_cycle": 1},
+        },
         network={"up_bytes_per_s": 125e3, "latency_s": 0.02},
         measure={"samples": 10},
     )

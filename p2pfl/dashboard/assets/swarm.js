@@ -23,6 +23,8 @@ export const STATES = {
   throttled: ["is paused by its throttle settings", square],
   waiting: ["keeps its privacy budget until enough nodes are there", square],
   spent: ["has ended its private training; mixes, does not train", circle(1)],
+  resting: ["trains rarely, because no node learns anything new", circle(1)],
+  downloading: ["pulls the swarm's model", square],
   leaving: ["is shutting down", "M0 1.2L1.2-1H-1.2Z"],
   suspect: ["does not reply; other nodes are probing it", "M0-1.2L1.2 1H-1.2Z"],
   left: ["shut down gracefully", "M-1.2-.4H1.2V.4H-1.2Z"],

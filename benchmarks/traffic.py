@@ -1,0 +1,158 @@
+"""Bytes, time and memory of exchanges, each against its reference in the same run.
+
+near     a quarter of the model in the near codec against float32, on digits and MNIST-5k
+gpt      a small GPT on 5 nodes against all data in one place
+slow     time to an accuracy of 0.90 with and without a node at 1 Mbit/s
+rest     a swarm that may rest against one that may not; a new class arrives late
+large    two processes that train and exchange 100M weights
+"""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+import time
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import replace
+from statistics import fmean
+from typing import Any
+
+import numpy as np
+import psutil
+from _report import progress, run_parts
+from models import LOCAL, SPAWN, Rows, batch, gossip, source_code, wide, with_data
+from simulator import peak_mb
+
+from p2pfl import start_node
+from p2pfl.core.codecs import round_trip_nbytes
+from p2pfl.learning.task import BUILT_IN
+from p2pfl.scenario.checks import figures, mean_accuracy
+from p2pfl.scenario.faulty_transport import free_ports
+from p2pfl.scenario.load import load
+from p2pfl.scenario.stage_sim import simulate
+from p2pfl.scenario.trace import Trace
+
+DIGITS = ["task.name=digits-numpy"]
+MNIST = ["task.name=mnist5k", "nodes=30", "duration.cycles=60", "measure.samples=30"]
+
+
+def both(name: str, common: list[str], *variants: list[str]) -> list[Trace]:
+    progress(" ".join([name, *common]))
+    with ProcessPoolExecutor(2, SPAWN) as pool:
+        return list(pool.map(simulate, [load(name, common + one) for one in variants]))
+
+
+def when(trace: Trace, accuracy: float, of: np.ndarray) -> float:
+    """The value of a series when the mean accuracy first reached a level."""
+    return float(np.append(of[mean_accuracy(trace) >= accuracy], np.nan)[0])
+
+
+def near() -> Rows:
+    rows = []
+    for name, changes, size, level in (
+        ("clean-20", DIGITS, 2410, 0.95),
+        ("churn-30", DIGITS, 2410, 0.95),
+        ("clean-20", MNIST, 101_770, 0.85),
+    ):
+        whole, few = both(
+            name, changes, ["gossip.codec=float32"], ["gossip.codec=near", "gossip.part=0.25"]
+        )
+        payload = 4 * round_trip_nbytes("float32", size) / round_trip_nbytes("near", size)
+        sent, cycles = (
+            np.divide(*(when(t, level, getattr(t, series).sum(1)) for t in (whole, few)))
+            for series in ("sent", "cycles")
+        )
+        rows.append(
+            {
+                "run": f"{name} {changes[0][10:]}",
+                "float32": figures(whole)["mean_accuracy"],
+                "near, final": few.final_accuracy,
+                "x fewer: payload": payload,
+                "with headers": whole.sent[-1].sum() / few.sent[-1].sum(),
+                "level": level,
+                "to it: payload": payload * cycles,
+                "to it: with headers": sent,
+            }
+        )
+    return rows
+
+
+def gpt() -> Rows:
+    (task, train), steps = source_code(), 150
+    one = with_data(replace(task, batch_size=40), batch(*train), 0, 0)
+    start, rows = one.initial(), []
+    central = one.evaluate(start + one.step(start, steps, None).delta).loss
+    for codec, part in (("float32", 1.0), ("near", 1.0), ("near", 0.25)):
+        nodes = [with_data(task, batch(text), 0, at) for at, text in enumerate(train)]
+        found = gossip(nodes, steps, 0, how={"codec": codec, "part": part})
+        row = {"codec": codec, "part": part, "MiB a node": found[0].metrics["bytes"] / 2**20}
+        rows.append(row | {"loss above one place": fmean(one.loss for one in found) - central})
+    return rows
+
+
+def slow() -> Rows:
+    """Accuracy is that of the seven fast nodes."""
+    line = 'network.nodes=[{who=["n8"], up_bytes_per_s=125e3, down_bytes_per_s=125e3}]'
+    common = [
+        "task.name=mnist5k",
+        "task.partition=dirichlet:0.5",
+        "nodes=8",
+        "duration={seconds=4}",
+    ]
+    rows = []
+    for seed in range(3):
+        traces = both("clean-20", [*common, f"seed={seed}"], ['churn.absent=["n8"]'], [line])
+        without, with_it = (
+            when(replace(t, accuracy=t.accuracy[:, :7]), 0.9, t.times) for t in traces
+        )
+        row = {"seed": seed, "s without it": without, "s with it": with_it}
+        rows.append(row | {"its own accuracy after 4 s": traces[1].accuracy[-1, 7]})
+    return rows
+
+
+def rest() -> Rows:
+    common = [*DIGITS, "nodes=5", "task.partition=classes:2", "duration={seconds=1000}"]
+    common += ['churn={absent=["n5"], events=[{at=801, start=["n5"]}]}', "status.enabled=true"]
+    return [
+        {
+            "rest_s": trace.scenario.node.train.rest_s,
+            "MB sent an hour, 560-800 s": 15e-6 * (trace.sent[80, :4] - trace.sent[56, :4]).mean(),
+            "accuracy at 800 s": mean_accuracy(trace)[80],
+            "at the end": figures(trace)["mean_accuracy"],
+        }
+        for trace in both(
+            "clean-20", [*common, "measure.samples=100"], ["train.rest_s=0"], ["train.rest_s=120"]
+        )
+    ]
+
+
+def large_node(options: dict[str, Any]) -> dict[str, float]:
+    before_mb, seconds = psutil.Process().memory_info().rss / 2**20, 60
+    BUILT_IN["large"] = replace(BUILT_IN["digits"], model=lambda: wide(3160), learning_rate=1e-3)
+
+    async def run(folder: str) -> dict[str, float]:
+        async with start_node(task="large", state_dir=folder, **LOCAL, **options) as node:
+            end, pauses, model_bytes = time.monotonic() + seconds, [], 4 * node.node.layout.size
+            while (began := time.monotonic()) < end:
+                await asyncio.sleep(0.002)
+                pauses.append(1000 * (time.monotonic() - began - 0.002))
+            mixed = node.status()["bytes_in"] / model_bytes
+        return {
+            "memory in models": (peak_mb() - before_mb) * 2**20 / model_bytes,
+            "s for 60 whole exchanges": 60 * seconds / mixed,
+            "loop late, ms: 99 %": np.percentile(pauses, 99),
+            "at worst": max(pauses),
+        }
+
+    with tempfile.TemporaryDirectory() as folder:
+        return asyncio.run(run(folder))
+
+
+def large() -> Rows:
+    (port,) = free_ports(1)
+    with ProcessPoolExecutor(2, SPAWN) as pool:
+        return list(pool.map(large_node, [{"port": port}, {"peers": [f"127.0.0.1:{port}"]}]))
+
+
+if __name__ == "__main__":
+    run_parts(__doc__, (near, gpt, slow, rest, large), packages=("numpy", "torch"))

@@ -1,0 +1,82 @@
+"""Catching up with a large model: it is pulled part by part, from whichever neighbour answers.
+
+A broken connection costs the part in flight. Parts may be of different ages and neighbours, as the
+values of any model are after an exchange. They are kept in memory, so a restart begins anew.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+
+import numpy as np
+
+from p2pfl.core.codecs import CODECS
+from p2pfl.core.exchange import GossipState
+from p2pfl.core.links import MEDIUM_BYTES_PER_S
+from p2pfl.core.messages import Model, Pull
+from p2pfl.core.parameters import Vector, chunks
+from p2pfl.core.parts import PART_VALUES, span, unit_of
+from p2pfl.node.rpc import Rpc
+
+FIRST_VALUES = 1 << 16
+"""The first part; a model of this size is pulled whole."""
+_PART_S, _TIMEOUT_S, _RETRY_S, _FAILURES_MAX = 1.0, 10.0, 0.5, 6
+
+
+class Download:
+    """The parts that have arrived so far.
+
+    Args:
+        sources: returns the peers that may be asked.
+    """
+
+    def __init__(self, state: GossipState, rpc: Rpc, sources: Callable[[], Sequence[str]]) -> None:
+        self._state, self._rpc, self._sources = state, rpc, sources
+        self._weights: Vector | None = None
+        self._next = 0
+
+    @property
+    def share(self) -> float | None:
+        """How much has arrived; None if nothing is being downloaded."""
+        size = self._state.x.size
+        return None if self._weights is None else self._next * unit_of(size) / size
+
+    def drop(self) -> None:
+        """Forget what has arrived."""
+        self._weights, self._next = None, 0
+
+    async def run(self, peer: str, age: int) -> None:
+        """Go on with a model of about this age, until it is whole or nobody answers."""
+        state, configured, size = self._state, self._rpc.config.gossip.codec, self._state.x.size
+        weights = self._weights = np.empty_like(state.x) if self._weights is None else self._weights
+        values, failures, is_fast = FIRST_VALUES, 0, not self._rpc.throttle.plan
+        while failures < _FAILURES_MAX and (sources := self._sources()):
+            if failures or peer not in sources:
+                peer = sources[(sources.index(peer) + 1) % len(sources) if peer in sources else 0]
+            part, following = span(size, self._next, values)
+            codec = configured if configured in CODECS else "float32" if is_fast else "int8"
+            nbytes = CODECS[codec].nbytes(values)
+            if not self._rpc.throttle.can_afford(nbytes):
+                return
+            result = await self._rpc.call(peer, Pull(codec, part), _TIMEOUT_S * (1 + failures))
+            model = result.body if result.outcome == "ok" else None
+            if not isinstance(model, Model) or model.payload is None or 2 * model.age < age:
+                values, failures, is_fast = max(values // 4, FIRST_VALUES // 4), failures + 1, False
+                await asyncio.sleep(_RETRY_S)
+                continue
+            rest = weights[self._next * unit_of(size) :]
+            for at in chunks(model.payload.size):
+                rest[at] = model.payload.values(at)
+                await asyncio.sleep(0)
+            self._next, failures = following, 0
+            if not following:
+                state.take_over(weights, model.age)
+                self.drop()
+                return
+            is_fast = (
+                result.seconds < max(nbytes / MEDIUM_BYTES_PER_S, 0.1)
+                and not self._rpc.throttle.plan
+            )
+            values = int(min(values * _PART_S / max(result.seconds, _PART_S / 4), PART_VALUES))
+            values = max(values, FIRST_VALUES // 4)

@@ -1,0 +1,138 @@
+"""Parts and the near codec: closed forms, the conserved sum, and hostile bytes."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from p2pfl.core import near, wire
+from p2pfl.core.codecs import Encoded, round_trip_nbytes
+from p2pfl.core.messages import Flow, Model, Packet, Reason
+from p2pfl.core.mixing import consensus_distance
+from p2pfl.core.parts import Part, bitmap_of, unit_of, units_in
+from p2pfl.errors import WireError
+from tests.core.test_exchange import normal, wide
+from tests.core.world import gossip_state, initiate, respond, run_all
+
+
+def request_of(x, range_):
+    blocks = np.empty(x.size // 256, near.REQUEST)
+    near.encode_request(x, np.full(len(blocks), range_, np.float32), blocks)
+    return blocks
+
+
+def exchange(i, j, part=b"", name="i"):
+    opened, request = initiate(i, "j", 0.0, "near", part)
+    j.refuse(name, 1, request.seq)
+    run_all(i.settle(opened, respond(j, request, peer=name)[0])[1])
+
+
+def test_a_block_in_range_is_decoded_to_half_a_step_and_any_other_does_not_flow():
+    theirs, step = 100 * normal(256 * 400), 4 / near.STEPS_PER_RANGE
+    ours = theirs + normal(theirs.size, 1) * np.repeat(np.float32([1, 10] * 200), 256)
+    found, is_near = near.differences(request_of(theirs, 4), ours)
+    error = (found - near.rotated(theirs - ours))[is_near]
+    assert is_near.tolist() == [True, False] * 200
+    assert not found[~is_near].any()
+    assert np.abs(error).max() <= 0.501 * step
+    assert (error.mean(), error.var()) == pytest.approx((0, step**2 / 12), abs=0.004)
+
+
+def test_a_flow_is_a_projection_that_carries_81_percent_of_what_the_request_tells():
+    theirs, reply = normal(256 * 400), np.empty(400, near.REPLY)
+    request, ours = request_of(theirs, 2**1.5), np.zeros_like(theirs)
+    near.encode_reply(request, ours, 1.0, reply)
+    flow = near.decode_reply(reply.view(np.uint8), theirs.size)
+    carried, told = flow @ flow / (theirs @ theirs), 1 / (1 + 0.5 / 12)
+    assert np.square(theirs - flow).sum() / (theirs @ theirs) == pytest.approx(
+        1 - carried, abs=0.01
+    )
+    assert carried / told == pytest.approx(0.81, abs=0.03)
+
+
+@given(st.sampled_from([300, 2410, 70_001, 1_200_003]), st.integers(0, 99))
+def test_a_part_is_the_values_of_its_units(size, seed):
+    units = np.random.default_rng(seed).integers(units_in(size), size=3)
+    units[0] = units_in(size) - 1 if seed % 2 else units[0]
+    x = np.arange(size, dtype=np.float32)
+    part, unit = Part(x, bitmap_of(size, units)), unit_of(size)
+    expected = np.concatenate([x[at * unit :][:unit] for at in np.unique(units)])
+    np.testing.assert_array_equal(part[0 : part.size], expected)
+
+
+@given(
+    st.sampled_from(["near", "int8", "float32"]),
+    st.floats(0.01, 1),
+    st.floats(1e-3, 1e3),
+    st.floats(0.05, 0.5),
+    st.integers(0, 200_000),
+)
+def test_the_sum_stays_for_any_part_range_weight_and_broken_request(
+    codec, share, range_, weight, cut
+):
+    i, j = (gossip_state(normal(40_001, seed), mixing_weight=weight) for seed in (0, 1))
+    i.ranges.of_blocks[:], before = range_, wide(i.x, j.x)
+    opened, request = initiate(
+        i, "j", 0.0, codec, i.ranges.draw(share * 40_001, np.random.default_rng(cut))
+    )
+    reply, _, mixing = j.on_request("i", 1, request, newest_steps=0, now=0.0)
+    mixing.advance(cut)
+    mixing.abort()
+    for _ in range(2):
+        run_all(i.settle(opened, reply)[1])
+    np.testing.assert_allclose(wide(i.x, j.x), before, atol=1e-5)
+
+
+@pytest.mark.parametrize("share", [1, 0.25])
+def test_one_exchange_contracts_as_the_closed_form_says(share):
+    i, j = (gossip_state(normal(256 * 400, seed)) for seed in (0, 1))
+    i.ranges.of_blocks[:], before = 4, consensus_distance(np.stack([i.x, j.x]))
+    exchange(i, j, i.ranges.draw(share * i.x.size, np.random.default_rng(0)))
+    ratio = (consensus_distance(np.stack([i.x, j.x])) / before) ** 2
+    assert ratio == pytest.approx(1 - share * (1 - 0.19 - 1 / 24), abs=0.015)
+
+
+@pytest.mark.parametrize("growth", [near.GROWTH, 1.0])
+def test_ranges_recover_by_doubling_and_without_it_models_never_agree(growth, monkeypatch):
+    monkeypatch.setattr(near, "GROWTH", growth)
+    i, j = (gossip_state(normal(2560, seed)) for seed in (0, 1))
+    i.ranges.of_blocks[:] = 4 / 2**10
+    for _ in range(10 + 2):
+        exchange(i, j)
+    assert (np.std(i.x - j.x) < 0.5) == (growth > 1)
+
+
+def test_a_quarter_in_near_is_forty_times_fewer_bytes():
+    assert round_trip_nbytes("float32", 2410) / (round_trip_nbytes("near", 2410) / 4) > 40
+
+
+@given(st.binary(min_size=262, max_size=262), st.binary(min_size=110, max_size=110))
+def test_hostile_blocks_leave_models_finite_and_ranges_bounded(asked, replied):
+    state = gossip_state(normal(300))
+    before = state.ranges.of_blocks.copy()
+    opened, request = initiate(state, "j", 0.0, "near")
+    request.payload.data[:] = bytearray(asked)
+    respond(state, request)
+    data = np.frombuffer(replied, np.uint8)
+    if near.is_finite_reply(data):
+        run_all(state.settle(opened, Flow(0, 1000, 0.5, 0.0, Encoded("ternary", 300, data)))[1])
+    assert np.linalg.norm(state.x) < 1000
+    assert (np.abs(np.log2(state.ranges.of_blocks / before)) <= 4).all()
+
+
+@pytest.mark.parametrize("bitmap", [b"\x00", b"\x20", b"\x40", b"\x80\x00"])
+def test_a_false_bitmap_is_refused_at_both_ends(bitmap):
+    state = gossip_state(normal(300))
+    opened, request = initiate(state, "j", 0.0, "int8", b"\x80")
+    false = replace(request.payload, part=bitmap)
+    assert respond(state, replace(request, payload=false))[0].reason is Reason.SHAPE
+    assert state.settle(opened, Flow(0, 1000, 0.5, 0.0, false))[0].outcome == "rejected: shape"
+    np.testing.assert_array_equal(state.x, normal(300))
+
+
+def test_a_relative_codec_is_no_model():
+    body = Model(1, Encoded("near", 256, np.zeros(131, np.uint8)))
+    with pytest.raises(WireError, match="codec is 'near'"):
+        wire.decode(wire.encode(Packet("s", "0" * 16, "0" * 8, "10.0.0.1:1", 1, body)))

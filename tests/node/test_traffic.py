@@ -1,0 +1,161 @@
+"""Whole nodes that save bytes: the choice of codec, downloads, data plans, rest."""
+
+import asyncio
+from datetime import UTC, datetime
+
+import numpy as np
+import pytest
+
+from p2pfl.core.data_plan import DataPlan
+from p2pfl.core.events import Exchanged
+from p2pfl.core.links import choose
+from p2pfl.node.status import describe
+from p2pfl.testing import Swarm
+from tests.core.test_exchange import normal
+from tests.node.swarm import FAST, NAMES, Quadratic, virtual
+
+
+def limit(node, rate):
+    node.transport.up_bytes_per_s = node.transport.down_bytes_per_s = rate
+
+
+@pytest.mark.parametrize(
+    ("budget", "rate", "codec", "share"),
+    [
+        (8e6, 1e6, "float32", 1),
+        (3e6, 1e6, "int8", 1),
+        (1e6, 1e6, "near", 1),
+        (1e5, 1e6, "near", 0.14),
+        (4e6, 1e9, "float32", 0.5),
+    ],
+)
+def test_the_most_precise_codec_that_fits_is_chosen(budget, rate, codec, share):
+    assert choose(10**6, budget, rate) == (codec, pytest.approx(share, abs=0.01))
+
+
+@virtual(latency_s=0.002)
+async def test_a_link_that_slows_tenfold_gets_a_tenth_within_ten_exchanges_and_recovers(swarm):
+    node = swarm.start_averaging("a1", normal(200_000), train={"cycle_min_s": 0.2})
+    other = swarm.start_averaging("b2", normal(200_000, 1), train={"cycle_min_s": 1000})
+
+    async def share_after_ten(rate):
+        limit(other, rate)
+        goal = node.recorder.counters.initiator.total() + 10
+        while node.recorder.counters.initiator.total() < goal:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        return node.state.times.of(other.id).choice.share
+
+    await share_after_ten(1e6)
+    fast, slow = await share_after_ten(1e6), await share_after_ten(1e5)
+    assert slow == pytest.approx(fast / 10, rel=0.3)
+    assert swarm.memories["a1"].of(Exchanged)[-1].seconds < 0.2
+    assert describe(node)["members"][0]["link"].startswith("near, ")
+    await share_after_ten(1e9)
+    assert node.state.times.of(other.id).choice == ("float32", 1)
+
+
+@virtual(latency_s=0.15, latency_sigma=0.5, loss_probability=0.1, duplicate_probability=0.1)
+async def test_signing_nodes_of_different_codecs_agree_on_the_mean_under_delay_and_loss(swarm):
+    ways = [{"codec": "near"}, {"codec": "near", "part": 0.25}, {"codec": "int8", "part": 0.5}, {}]
+    for seed, (name, gossip) in enumerate(zip(NAMES, ways, strict=False)):
+        swarm.start_averaging(name, normal(2000, seed), gossip=gossip, train=FAST, signer=True)
+    mean = swarm.vectors().mean(0)
+    await asyncio.sleep(40)
+    assert np.abs(swarm.vectors() - mean).max() < 0.1
+    assert not any(node.trust.reputation for node in swarm.nodes.values())
+
+
+@virtual
+async def test_a_robust_node_gets_whole_models_from_one_that_prefers_near(swarm):
+    node = swarm.start_averaging("a1", normal(2000), gossip={"codec": "near", "part": 0.25})
+    swarm.start_averaging("b2", 1.01 * normal(2000), fault_model="byzantine")
+    await asyncio.sleep(5)
+    outcomes = node.recorder.counters.initiator
+    assert outcomes["refused: partial"] == 1 < outcomes["flow"]
+
+
+def test_private_nodes_learn_through_near():
+    node = {"privacy": {"epsilon": 8, "steps": 100, "hours": 0}, "gossip": {"codec": "near"}}
+    nodes = Swarm("digits-linear", 3, partition="dirichlet:0.5", node=node)
+    nodes.run(12)
+    assert nodes.trace.final_accuracy > 0.8
+
+
+@virtual
+async def test_a_download_goes_on_from_another_neighbour_and_repeats_one_part_at_most(swarm):
+    model, still = (
+        normal(2_000_000),
+        {"train": {"cycle_min_s": 1000}, "gossip": {"codec": "float32"}},
+    )
+    sources = [swarm.start_averaging(name, model, **still) for name in NAMES[:2]]
+    await asyncio.sleep(1)
+    limit(new := swarm.start("c3", Quadratic(model, 0.0), **still), 4e5)
+    await asyncio.sleep(10)
+    assert describe(new)["state"] == "downloading"
+    assert 0.3 < describe(new)["downloaded"] < 0.6
+    max(sources, key=lambda node: node.transport.traffic.bytes_out).transport.is_unplugged = True
+    await asyncio.sleep(30)
+    np.testing.assert_array_equal(new.state.x, model)
+    assert new.transport.traffic.bytes_in < 1.1 * model.nbytes
+
+
+@virtual
+async def test_a_large_model_is_exchanged_in_parts_of_16_mib(swarm):
+    still = {"train": {"cycle_min_s": 1000}, "gossip": {"codec": "float32"}}
+    node = swarm.start_averaging("a1", np.full(9_000_000, 1, np.float32), **still)
+    await asyncio.sleep(1)
+    swarm.start_averaging("b2", np.full(9_000_000, 3, np.float32), **still)
+    await asyncio.sleep(1)
+    await node.initiator.exchange("000000b2")
+    assert np.abs(swarm.vectors() - 2).max() < 0.5
+    assert max(event.bytes_in for event in swarm.memories["a1"].of(Exchanged)) <= 16 << 20
+
+
+@virtual
+async def test_a_swarm_rests_when_nothing_is_left_and_a_newcomer_wakes_all(swarm):
+    nodes = []
+    for name in NAMES[:4]:
+        nodes.append(swarm.start(name, Quadratic(np.ones(4, np.float32), 0.002), topology="ring"))
+        await asyncio.sleep(0.13)
+    await asyncio.sleep(900)
+    before = nodes[0].trainer.cycles, len(swarm.memories["a1"].saved), nodes[0].transport.messages
+    await asyncio.sleep(600)
+    assert {describe(node)["state"] for node in nodes} == {"resting"}
+    assert nodes[0].trainer.cycles - before[0] <= 5
+    assert len(swarm.memories["a1"].saved) - before[1] <= 1
+    assert nodes[0].transport.messages - before[2] < 300
+    swarm.start("e5", Quadratic(np.full(4, 6, np.float32), 0.002), topology="ring")
+    await asyncio.sleep(1)
+    assert {describe(node)["state"] for node in nodes} == {"training"}
+    await asyncio.sleep(100)
+    assert swarm.vectors().mean() == pytest.approx(2, abs=0.1)
+
+
+@virtual
+async def test_a_node_whose_loss_still_falls_does_not_rest(swarm):
+    node = swarm.start("a1", Quadratic(np.full(4, 100, np.float32), 1e-5))
+    await asyncio.sleep(600)
+    assert node.trainer.cycles >= 1199
+
+
+@virtual
+async def test_a_data_plan_is_kept_though_peers_have_none(swarm):
+    options = {"train": {"cycle_min_s": 5, "rest_s": 0}}
+    node = swarm.start_averaging("a1", normal(2000), throttle={"data_plan": "10MB/day"}, **options)
+    peers = [swarm.start_averaging(name, normal(2000, 1), **options) for name in NAMES[1:3]]
+    await asyncio.sleep(1728)
+    traffic, used = node.transport.traffic, 1e7 - describe(node)["plan_left"]
+    assert traffic.bytes_in + traffic.bytes_out < used
+    assert 0.04 < used / 1e7 <= 0.05, "a fiftieth of the day, and the head start"
+    assert np.ptp(swarm.vectors(), axis=0).max() < 0.01
+    assert [len(peer.members.alive()) for peer in peers] == [3, 3]
+
+
+def test_a_plan_is_renewed_with_the_calendar():
+    now = datetime(2028, 2, 29, 23, tzinfo=UTC).timestamp()
+    plan = DataPlan("2GB/month", lambda: now)
+    plan.charge(1.9e9)
+    assert not DataPlan("2GB/month", lambda: now, plan.used, plan.ends).allows(1)
+    now += 3600
+    plan.charge(0)
+    assert (plan.left, plan.allows(5e7), plan.allows(1e8)) == (2e9, True, False)
