@@ -97,7 +97,7 @@ def slow() -> Rows:
         "task.name=mnist5k",
         "task.partition=dirichlet:0.5",
         "nodes=8",
-        "duration={seconds=4}",
+        "duration={seconds=8}",
     ]
     rows = []
     for seed in range(3):
@@ -106,7 +106,7 @@ def slow() -> Rows:
             when(replace(t, accuracy=t.accuracy[:, :7]), 0.9, t.times) for t in traces
         )
         row = {"seed": seed, "s without it": without, "s with it": with_it}
-        rows.append(row | {"its own accuracy after 4 s": traces[1].accuracy[-1, 7]})
+        rows.append(row | {"its own accuracy after 8 s": traces[1].accuracy[-1, 7]})
     return rows
 
 

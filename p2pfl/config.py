@@ -83,6 +83,11 @@ class GossipConfig(_Frozen):
         "picks one, and a share of the model, for each link",
     )
     part: float = Field(1.0, gt=0, le=1, description="largest share of the model in an exchange")
+    last_mix_s: NonNegative = Field(
+        60.0,
+        description="where exchanges are compressed, whole models are mixed for up to this long "
+        "before an export and when a stop condition holds",
+    )
     mixing_weight: float = Field(0.5, gt=0, le=1, description="c0, mixing weight of a fresh model")
     max_in_flight: Count = Field(2, description="exchanges this node may have in flight")
     exchanges_per_cycle: Count = Field(2, description="exchanges started after each cycle")

@@ -301,7 +301,8 @@ class Swarm:
         try:
             if sync:
                 self._learner.flush(self._state, SYNC_TIMEOUT_S * self._thread.is_running)
-                self._thread.call(self._thread.running.node.initiator.mix_whole)
+                node = self._thread.running.node
+                self._thread.call(node.initiator.mix_whole, node.config.gossip.last_mix_s)
                 self.sync()
         finally:
             del _joined[self._identity]
@@ -377,12 +378,12 @@ class NodeThread:
             self.stop()
             raise
 
-    def call(self, function: Callable[[], Coroutine[Any, Any, T]]) -> T | None:
+    def call(self, function: Callable[[], Coroutine[Any, Any, T]], more_s: float = 0) -> T | None:
         """Run a coroutine on the node's loop; None if the node has stopped, or on a timeout."""
         if self.is_running:
             with suppress(CancelledError, TimeoutError):
                 return asyncio.run_coroutine_threadsafe(function(), self._loop).result(
-                    SYNC_TIMEOUT_S
+                    SYNC_TIMEOUT_S + more_s
                 )
         return None
 

@@ -5,6 +5,7 @@ Text that cannot be parsed raises a `ConfigError` with examples of the expected 
 
 from __future__ import annotations
 
+import math
 import re
 from contextlib import suppress
 from dataclasses import dataclass
@@ -69,13 +70,13 @@ def parse_plan(text: str) -> tuple[float, str]:
     """Parse a data plan such as `2GB/month` into bytes and period.
 
     Raises:
-        ConfigError: it is not written so, or is below 1 MB.
+        ConfigError: it is not written so, or is too small to stay a member.
     """
     size, _, period = text.partition("/")
     with suppress(ConfigError):
-        if period in ("day", "week", "month") and 1e6 <= bytes_per_s(size) <= 1e18:
-            return bytes_per_s(size), period
-    raise ConfigError("expected 1MB or more per day, week or month, as in 2GB/month")
+        if bytes_per_s(size) >= 3e6 * {"day": 1, "week": 7, "month": 30}.get(period, math.nan):
+            return min(bytes_per_s(size), 1e18), period
+    raise ConfigError("expected bytes per day, week or month, as in 2GB/month; 3MB/day at least")
 
 
 # --- hours of the week --------------------------------------------------------------------------

@@ -7,8 +7,8 @@ from datetime import UTC, datetime, timedelta
 
 from p2pfl.units import parse_plan
 
-HEAD_START, RESERVE = 0.03, 0.05
-"""Shares of the plan: what may be used ahead of time, and what is kept for others' probes."""
+BURST, RESERVE = 0.03, 0.05
+"""Shares of the plan: what may be used at once, and what is kept for answering others."""
 
 
 class DataPlan:
@@ -27,6 +27,7 @@ class DataPlan:
     ) -> None:
         self.nbytes, self._period = parse_plan(text)
         self.used, self.ends, self._wall = used, ends, wall
+        self._credit, self._at = BURST * self.nbytes, wall()
         self._renew()
 
     @property
@@ -36,19 +37,26 @@ class DataPlan:
 
     @property
     def rate_bytes_per_s(self) -> float:
-        """The even pace."""
-        return self.nbytes / (self.ends - self._began)
+        """The pace at which the rest lasts until the end."""
+        return max(self.left - RESERVE * self.nbytes, 1.0) / max(self.ends - self._at, 1.0)
 
     def charge(self, nbytes: float) -> None:
         """Count bytes that were sent or received."""
-        if self._wall() >= self.ends:
+        if (now := self._wall()) >= self.ends:
             self._renew()
-        self.used += nbytes
+            self._credit = BURST * self.nbytes
+        earned = max(now - self._at, 0.0) * self.rate_bytes_per_s
+        self._credit = min(self._credit + earned, BURST * self.nbytes) - nbytes
+        self.used, self._at = self.used + nbytes, now
 
-    def allows(self, nbytes: float, ahead: float = HEAD_START) -> bool:
-        """Whether so many more bytes are at most the share `ahead` of the even pace."""
-        passed = (self._wall() - self._began) / (self.ends - self._began)
-        return self.used + nbytes <= self.nbytes * min(passed + ahead, 1.0) * (1 - RESERVE)
+    def spread(self) -> None:
+        """Pay for a download by a slower pace from now on, and not by a long pause."""
+        self._credit = max(self._credit, 0.0)
+
+    def allows(self, nbytes: float, debt: float = 1.0) -> bool:
+        """Whether so many bytes are left, and at most the share `debt` is used before its time."""
+        is_left = self.used + nbytes <= self.nbytes * (1 - RESERVE)
+        return is_left and self._credit >= -debt * self.nbytes
 
     def _renew(self) -> None:
         now = self._wall()
@@ -60,5 +68,4 @@ class DataPlan:
         ]
         began = day - timedelta(back)
         end = began + timedelta(days)
-        self._began = began.timestamp()
         self.ends = (end.replace(day=1) if self._period == "month" else end).timestamp()

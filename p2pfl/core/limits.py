@@ -85,26 +85,34 @@ class PeerRtt:
         small: round trips without a payload.
         whole: round trips of exchanges, payload included.
         lag_cycles: own cycles between sending a request and applying its reply.
-        latencies, rates: the latest few, in seconds and payload bytes per second.
+        latency_s: the shortest recent round trip.
+        rates: of the latest few exchanges, in payload bytes per second.
         choice: codec and share of the latest exchange; see `links.py`.
     """
 
     small: RttEstimator = field(default_factory=RttEstimator)
     whole: RttEstimator = field(default_factory=RttEstimator)
     lag_cycles: float = 0.0
-    latencies: tuple[float, ...] = ()
+    latency_s: float = 0.0
     rates: tuple[float, ...] = ()
     choice: tuple[str, float] | None = None
+
+    @property
+    def rate(self) -> float:
+        """The median of `rates`; infinite before the first."""
+        return sorted(self.rates)[len(self.rates) // 2] if self.rates else math.inf
 
     def on_small(self, seconds: float) -> None:
         """Record a round trip without a payload."""
         self.small.on_reply(seconds)
-        self.latencies = (*self.latencies[-3:], seconds)
+        # it rises slowly, because our own payloads fill the queues that delay small messages
+        self.latency_s = min(seconds, 1.02 * self.latency_s + 0.001) if self.latency_s else seconds
 
     def on_transfer(self, nbytes: int, seconds: float) -> None:
         """Record a round trip, or its timeout; a very short one proves no very high rate."""
-        net_s = seconds - min(self.latencies, default=0.0)
-        self.rates = (*self.rates[-2:], nbytes / max(net_s, seconds / 4, 0.002))
+        self.latency_s = min(self.latency_s, seconds)
+        net_s = seconds - self.latency_s
+        self.rates = (*self.rates[-2:], nbytes / max(net_s, seconds / 4, 0.005))
 
 
 class PeerTimes:

@@ -1,7 +1,7 @@
 """`codec = "auto"`: measures each link, and picks the codec and the share of the model that fit.
 
-A link's rate is the best of its last few exchanges, less its latency, so that one busy moment or
-lost message changes nothing (as in BBR: Cardwell et al., ACM Queue 14(5), 2016).
+A link's rate is the median of its last three exchanges, less its latency, so that one busy moment,
+burst or lost message changes nothing.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ FAST_BYTES_PER_S, MEDIUM_BYTES_PER_S = 40e6, 8e6
 """Above these, encoding as int8, or as near, would take about as long as it saves."""
 FIRST_BYTES, NEW_PEER_BYTES, LEAST_BYTES = 1 << 18, 1 << 20, 1 << 11
 """For the first exchange of all, at most for the first with a peer, and at least for any."""
-SHORTEST_S, LONGEST_S = 0.1, 10.0
+SHORTEST_S, FAST_S, LONGEST_S = 0.1, 2.0, 10.0
+"""The time that an exchange gets: at least, at least on a fast link, and at most."""
 
 
 class Choice(NamedTuple):

@@ -111,7 +111,7 @@ class Ranges:
     def update(self, blocks: NDArray[np.intp], reply: Blocks) -> None:
         """Learn from a reply about these blocks; no peer changes a range more than fourfold."""
         old, seen = self.of_blocks[blocks], _RANGES[reply["range"]]
-        least = old * np.where(seen < old / 5, _FAST_DECAY, _DECAY)
+        least = old * np.where(seen < old / 3, _FAST_DECAY, _DECAY)
         self.of_blocks[blocks] = np.where(reply["range"], seen.clip(least, 4 * old), old)
 
     def draw(self, values: float, rng: np.random.Generator) -> bytes:

@@ -13,6 +13,7 @@ WINDOW_S, WINDOW_CYCLES = 30.0, 100
 """The shortest window over which loss and accuracy are averaged."""
 QUIET_S, HOP_S = 20.0, 1.0
 """News is over after `QUIET_S`; each hop adds to its age, or latency would keep it young."""
+_JUMP = 3.0
 _LOSS_SHARE, _LOSS_OF_CLASSES, _ACCURACY = 0.01, 0.005, 0.002
 
 
@@ -25,21 +26,26 @@ class Rest:
 
     Attributes:
         is_learning: this node has not reached a plateau.
+        is_held_back: it cannot train now, so it keeps nobody awake.
     """
 
     def __init__(self, longest_s: float, now: float) -> None:
         self._longest_s, self._news_at = longest_s, now
+        self.is_held_back = False
         self.wake(now)
 
     def wake(self, now: float) -> None:
         """Start over: there is something new to learn."""
-        self.is_learning, self._began = True, now
+        self.is_learning, self._began, self._news_at = True, now, now
         self._window_ends = now + WINDOW_S
         self._cycles, self._losses, self._accuracies = 0, 0.0, 0.0
         self._before = math.inf, 0.0
 
     def on_cycle(self, loss: float, accuracy: float | None, now: float) -> None:
         """Record a training cycle's loss, and the latest accuracy."""
+        usual = self._before[0]
+        if self.pause_s(now) and loss - usual > _JUMP * abs(usual) + 10 * _LOSS_OF_CLASSES:
+            self.wake(now)
         if not (self.is_learning and self._longest_s):
             return
         self._news_at, self._cycles = now, self._cycles + 1
@@ -56,7 +62,7 @@ class Rest:
 
     def quiet_s(self, now: float) -> float:
         """How long ago any node was last known to be learning."""
-        return 0.0 if self.is_learning else max(now - self._news_at, 0.0)
+        return 0.0 if self.is_learning and not self.is_held_back else max(now - self._news_at, 0.0)
 
     def on_news(self, quiet_s: float, now: float) -> None:
         """Take a peer's `quiet_s`."""
@@ -66,4 +72,6 @@ class Rest:
 
     def pause_s(self, now: float) -> float:
         """The pause between two cycles, which grows as the quiet lasts; 0 while awake."""
+        if self.is_learning:
+            return 0.0
         return min(max(self.quiet_s(now) - QUIET_S, 0.0) / 2, self._longest_s)

@@ -50,18 +50,21 @@ class Download:
         """Go on with a model of about this age, until it is whole or nobody answers."""
         state, configured, size = self._state, self._rpc.config.gossip.codec, self._state.x.size
         weights = self._weights = np.empty_like(state.x) if self._weights is None else self._weights
-        values, failures, is_fast = FIRST_VALUES, 0, not self._rpc.throttle.plan
+        values, failures, is_fast = FIRST_VALUES, 0, True
+        is_slow, least_age = False, max(age // 2, state.age)
         while failures < _FAILURES_MAX and (sources := self._sources()):
-            if failures or peer not in sources:
+            sources = [one for one in sources if one not in self._rpc.metered] or sources
+            if failures or is_slow or peer not in sources:
                 peer = sources[(sources.index(peer) + 1) % len(sources) if peer in sources else 0]
             part, following = span(size, self._next, values)
-            codec = configured if configured in CODECS else "float32" if is_fast else "int8"
+            is_free = is_fast and not self._rpc.throttle.plan and peer not in self._rpc.metered
+            codec = configured if configured in CODECS else "float32" if is_free else "int8"
             nbytes = CODECS[codec].nbytes(values)
             if not self._rpc.throttle.can_afford(nbytes):
                 return
             result = await self._rpc.call(peer, Pull(codec, part), _TIMEOUT_S * (1 + failures))
             model = result.body if result.outcome == "ok" else None
-            if not isinstance(model, Model) or model.payload is None or 2 * model.age < age:
+            if not isinstance(model, Model) or model.payload is None or model.age < least_age:
                 values, failures, is_fast = max(values // 4, FIRST_VALUES // 4), failures + 1, False
                 await asyncio.sleep(_RETRY_S)
                 continue
@@ -70,13 +73,12 @@ class Download:
                 rest[at] = model.payload.values(at)
                 await asyncio.sleep(0)
             self._next, failures = following, 0
+            is_slow = result.seconds > 3 * _PART_S
+            self._rpc.throttle.on_download()
             if not following:
                 state.take_over(weights, model.age)
                 self.drop()
                 return
-            is_fast = (
-                result.seconds < max(nbytes / MEDIUM_BYTES_PER_S, 0.1)
-                and not self._rpc.throttle.plan
-            )
+            is_fast = result.seconds < max(nbytes / MEDIUM_BYTES_PER_S, 0.1)
             values = int(min(values * _PART_S / max(result.seconds, _PART_S / 4), PART_VALUES))
             values = max(values, FIRST_VALUES // 4)

@@ -9,6 +9,7 @@ resolved later by `QueryOutcome`. Reply times and refusals feed back into peer s
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 from collections import Counter
 from collections.abc import Iterator
@@ -54,11 +55,13 @@ from p2pfl.core.reply_cache import OpenExchange
 from p2pfl.core.topology import Rule
 from p2pfl.core.trust import new_digest, statement_bytes
 from p2pfl.node.recorder import Recorder
-from p2pfl.node.rpc import Rpc, RpcResult
+from p2pfl.node.rpc import LARGE_BYTES, Rpc, RpcResult
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.trust import Trust
 from p2pfl.node.work import Spawn, drive
 from p2pfl.ports import Clock, Signer
+
+log = logging.getLogger(__name__)
 
 _BACKOFF_MAX_S = 60.0
 _UNREACHABLE_BACKOFF_S, _NEVER_REPLIED_BACKOFF_S = 1.0, 60.0
@@ -72,7 +75,7 @@ _SLOW_MIN_S = 0.2
 _REMEASURE_EVERY = 16
 """So often a part goes uncompressed, in case the codec's own time makes a link seem slow."""
 _PLAN_EVERY_S = 10.0
-_WHOLE_MIXES, _WHOLE_TRIES, _WHOLE_RETRY_S = 4, 30, 0.05
+_WHOLE_MIXES, _WHOLE_TRIES, _PART_TRIES, _RETRY_S = 4, 30, 4, 0.05
 _PROMPT_ACK_BYTES = 1 << 20
 """Larger replies are acknowledged immediately, to free the responder's cache."""
 
@@ -144,28 +147,44 @@ class Initiator:
         return any(link.choice and (link.choice[0] == NEAR or link.choice[1] < 1) for link in known)
 
     async def mix_whole(self) -> None:
-        """Mix the whole model with some neighbours before it is taken away, if `is_compressing`."""
-        size = self.state.x.size
-        for peer in self.sample_neighbours(_WHOLE_MIXES) if self.is_compressing else ():
-            first, tries = 0, _WHOLE_TRIES
-            codec = "float32" if self._choose(peer).codec == "float32" else "int8"
-            if peer in self.rpc.metered or not self.throttle.can_afford(
-                round_trip_nbytes(codec, size)
-            ):
-                continue
-            while tries:
-                share = 10 * self._budget_bytes(peer) / round_trip_nbytes(codec, size)
-                part, following = span(size, first, min(share * size, PART_VALUES))
-                outcome = Outcome.NOTHING
-                if self.state.can_initiate():
-                    outcome = await self._exchange_part(peer, codec, part)
-                if outcome is Outcome.UNREACHABLE or peer not in self._unsuspected():
+        """Mix the whole model with some neighbours before it is taken away, if `is_compressing`.
+
+        It ends after `gossip.last_mix_s`; what was mixed until then stays.
+        """
+        limit_s = self.config.gossip.last_mix_s
+        if not (limit_s and self.is_compressing) or self.throttle.is_paused:
+            return
+        try:
+            async with asyncio.timeout(limit_s):
+                for peer in self.sample_neighbours(_WHOLE_MIXES):
+                    if peer not in self.rpc.metered and not self._needs_whole(peer):
+                        await self._mix_all_parts(peer)
+        except TimeoutError:
+            log.warning("the last mixing was cut short after %g s (gossip.last_mix_s)", limit_s)
+
+    async def _mix_all_parts(self, peer: str) -> None:
+        size, first = self.state.x.size, 0
+        codec = "float32" if self._choose(peer).codec == "float32" else "int8"
+        while True:
+            share = 10 * self._budget_bytes(peer) / round_trip_nbytes(codec, size)
+            part, first = span(size, first, min(share * size, PART_VALUES))
+            if not await self._insist(peer, codec, part, _WHOLE_TRIES) or not first:
+                return
+
+    async def _insist(self, peer: str, codec: str, part: bytes, tries: int) -> Outcome:
+        """Exchange a part; try again while either end is busy with other exchanges."""
+        outcome = Outcome.NOTHING
+        for attempt in range(tries):
+            if attempt:
+                await asyncio.sleep(_RETRY_S * self.rng.random())
+                is_put_off = self._backoff_until.get(peer, 0) > self.clock() + 10 * _RETRY_S
+                if is_put_off or peer not in self._unsuspected():
                     break
-                if outcome:
-                    first, tries = following, _WHOLE_TRIES if following else 0
-                else:
-                    tries -= 1
-                    await asyncio.sleep(_WHOLE_RETRY_S * self.rng.random())
+            if self.state.can_initiate():
+                outcome = await self._exchange_part(peer, codec, part)
+            if outcome is not Outcome.NOTHING:
+                break
+        return outcome
 
     # --- peer selection --------------------------------------------------------------------------
 
@@ -254,7 +273,8 @@ class Initiator:
                     size, first, values + unit_of(size) * (values < PART_VALUES)
                 )
                 left -= size_of(size, part)
-            if not (outcome := await self._exchange_part(peer, codec, part)):
+            tries = _PART_TRIES if share * size > PART_VALUES else 1
+            if not (outcome := await self._insist(peer, codec, part, tries)):
                 return best or outcome
             if left <= 0 or not state.can_initiate() or self.throttle.defers_exchange():
                 return outcome
@@ -267,7 +287,7 @@ class Initiator:
         gossip, plan = self.config.gossip, self.throttle.plan
         codec, share = gossip.codec, 1.0
         if codec == AUTO:
-            rate = max(self.state.times.of(peer).rates, default=math.inf)
+            rate = self.state.times.of(peer).rate
             budget = self._budget_bytes(peer)
             if plan is not None:
                 rate, budget = 0.0, min(budget, _PLAN_EVERY_S * plan.rate_bytes_per_s)
@@ -283,8 +303,10 @@ class Initiator:
             return min(self._latest_budget, links.NEW_PEER_BYTES)
         seconds = self.state.cycle_s / self.config.gossip.exchanges_per_cycle
         # an exchange cannot be much shorter than the latency, however small it is
-        seconds = max(seconds, links.SHORTEST_S, min(link.latencies, default=0.0))
-        rate = min(max(link.rates), self.config.throttle.rate_bytes_per_s or math.inf)
+        seconds = max(seconds, links.SHORTEST_S, link.latency_s / 2)
+        rate = min(link.rate, self.config.throttle.rate_bytes_per_s or math.inf)
+        if rate >= links.FAST_BYTES_PER_S:
+            seconds = max(seconds, links.FAST_S)
         budget = rate * min(seconds, links.LONGEST_S)
         self._latest_budget = max(budget, links.FIRST_BYTES)
         return budget
@@ -333,7 +355,8 @@ class Initiator:
             result = await self.rpc.call(peer, request, timeout_s, room, begin)
             reply = result.body
             is_refused = isinstance(reply, Busy | Refused)
-            if payload_of(reply) is not None or result.outcome == "timeout":
+            # a small message that timed out is more likely lost than slow
+            if payload_of(reply) or (result.outcome == "timeout" and nbytes > LARGE_BYTES):
                 both = round_trip_nbytes(codec, request.payload.size)
                 state.times.of(peer).on_transfer(both, result.seconds)
             if throttle.is_bounded and (is_refused or result.outcome == "unreachable"):

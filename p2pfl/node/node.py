@@ -358,7 +358,7 @@ class Node:
 
     async def _upkeep(self) -> None:
         """Periodically send probes, resolve exchanges and expire old state."""
-        state, members = self.state, self.members
+        state, members, present = self.state, self.members, 1
         while True:
             now = self.clock()
             for revocation in self._revocations.fresh() if self._revocations is not None else ():
@@ -369,6 +369,10 @@ class Node:
             self.peering.search()
             self.recorder.members(members.changes())
             live = members.live()
+            if len(live) > present and self.rest.pause_s(now):
+                self.rest.wake(now)  # whoever comes back may have learnt something else
+            present = len(live)
+            self.rest.is_held_back = self.throttle.is_paused or self.throttle.waits_for_plan
             for exchange in state.open_exchanges.overdue(now):
                 if exchange.peer in live and not self.trust.is_blocked(exchange.peer):
                     self._spawn(self.initiator.resolve(exchange), name=f"resolve {exchange.seq}")

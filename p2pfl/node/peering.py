@@ -39,7 +39,7 @@ log = logging.getLogger(__name__)
 
 _HELLO_S = 2.0
 _DESCRIPTION_S = 5.0
-_RESTING_PROBE_S, _METERED_PROBE_S, _PROBE_OF_METERED_S = 5.0, 60.0, 600.0
+_RESTING_PROBE_S, _PROBE_OF_METERED_S = 5.0, 1800.0
 _LEAVE_S = 0.5
 _GATHERING_S, _GATHERING_STEP_S = 2.0, 0.25
 _RESYNC_ATTEMPTS, _RESYNC_PAUSE_S, _MIN_MODELS = 3, 1.0, 3
@@ -109,6 +109,7 @@ class Peering:
         if isinstance(result.body, Ack):
             members.on_ack(request.target)
         else:
+            self._probed_at = -math.inf  # the next attempt is not skipped
             changes = members.on_timeout(request.target, clock(), is_gone=result.is_gone)
             self.recorder.members(changes)
 
@@ -116,7 +117,7 @@ class Peering:
         """Whether to save a probe's bytes: at rest, or if either end has a data plan."""
         now, rpc = self.clock(), self.rpc
         if rpc.throttle.plan is not None:
-            return now - self._probed_at < _METERED_PROBE_S or not rpc.throttle.can_afford(0)
+            return not rpc.throttle.may_contact("probe")
         if self.members.status_of(target) is not Status.ALIVE:
             return False
         if now - rpc.metered.get(target, -math.inf) < _PROBE_OF_METERED_S:
@@ -261,6 +262,8 @@ class Peering:
             return  # all addresses are backing off, or an attempt is in flight
         pause, address = min(due, key=lambda one: one[0])
         host = address.rpartition(":")[0]
+        if pause > 4 * _FIRST_PAUSE_S and not self.rpc.throttle.may_contact("search"):
+            return
         if self._host_rate.allows(host, now) and self._rate.allows("", now):
             self._backoff[address] = pause, math.inf
             # the address may have been reassigned, so a retry accepts any node

@@ -145,6 +145,7 @@ class Responder:
         if isinstance(body, Pull):
             if not (size := size_of(self.layout.size, body.part)):
                 return Refused(Reason.SHAPE, "the bitmap is no part of this model")
+            self.throttle.on_download()
             if not self.throttle.can_afford(codec_of(body.codec).nbytes(size)):
                 return Refused(Reason.METERED, "this node's data plan is used up")
         payload = payload_of(body)

@@ -65,7 +65,7 @@ log = logging.getLogger(__name__)
 _TIMEOUT_MIN_S = 0.2
 _FIRST_TIMEOUT_S = 2.0
 _FIRST_RATE_BYTES_PER_S = 1e6
-_LARGE_BYTES = 1 << 15
+LARGE_BYTES = 1 << 15
 _BANNED = "the peer is banned from this swarm"
 _INCOMPATIBLE = (Reason.SWARM, Reason.LAYOUT, Reason.SELF, Reason.VERSION)
 _REASON_OF_ERROR = {PeerForeign: Reason.KEY, PeerUntimely: Reason.CLOCK}
@@ -405,7 +405,7 @@ class Rpc:
         if usual == 0:
             first = _FIRST_TIMEOUT_S + 2 * size / _FIRST_RATE_BYTES_PER_S
             return min(first * 2.0 ** self.state.times.of(peer).whole.misses, longest)
-        if size > _LARGE_BYTES:  # parts vary in size, and giving one up wastes it
+        if size > LARGE_BYTES:  # parts vary in size, and giving one up wastes it
             rate = min(self.state.times.of(peer).rates, default=_FIRST_RATE_BYTES_PER_S)
             usual = max(usual, _FIRST_TIMEOUT_S + 8 * size / rate)
         return min(max(usual, _TIMEOUT_MIN_S), longest)

@@ -248,7 +248,7 @@ def _link(node: Node, peer: str) -> str:
     if link is None or link.choice is None or link.choice == ("float32", 1):
         return ""
     codec, share = link.choice
-    why = f"the link moves {size_text(max(link.rates))}/s" if link.rates else "not measured yet"
+    why = f"the link moves {size_text(link.rate)}/s" if link.rates else "not measured yet"
     why = (
         "as configured"
         if node.config.gossip.codec != AUTO

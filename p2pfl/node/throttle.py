@@ -17,10 +17,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Mapping
 
 from p2pfl.config import ThrottleConfig
-from p2pfl.core.data_plan import HEAD_START, DataPlan
+from p2pfl.core.data_plan import DataPlan
 from p2pfl.core.limits import TokenBucket
 from p2pfl.node.recorder import Recorder
 from p2pfl.ports import Clock, DeviceState, Traffic
@@ -73,6 +74,7 @@ class Throttle:
     ) -> None:
         self.plan = plan or (DataPlan(config.data_plan, clock) if config.data_plan else None)
         self._plan_charged = 0
+        self._contacted_at: dict[str, float] = {}
         self.energy_j: float | None = None
         self.throttled: list[str] = []
         self._recorder = recorder
@@ -115,19 +117,34 @@ class Throttle:
         if self.plan is not None:
             self.plan.charge(_ROUND_TRIP_BYTES + _HANDSHAKE_BYTES * has_handshake)
 
-    def can_afford(self, nbytes: float, ahead: float = 1.0) -> bool:
-        """Whether the data plan has so many bytes, at most the share `ahead` before their time."""
+    def can_afford(self, nbytes: float, debt: float = 1.0) -> bool:
+        """Whether the data plan has so many bytes; see `DataPlan.allows`."""
         if self.plan is None:
             return True
         total = self._traffic.bytes_in + self._traffic.bytes_out
         self.plan.charge(_FRAMING * (total - self._plan_charged))
         self._plan_charged = total
-        return self.plan.allows(_FRAMING * nbytes, ahead)
+        return self.plan.allows(_FRAMING * nbytes, debt)
+
+    def on_download(self) -> None:
+        """Spread what a download has cost so far over the rest of the data plan."""
+        if self.plan is not None and self.can_afford(0):
+            self.plan.spread()
+
+    def may_contact(self, purpose: str) -> bool:
+        """Whether a probe or a search is due; with a data plan each gets a tenth of the pace."""
+        if self.plan is None:
+            return True
+        every_s = 10 * (_ROUND_TRIP_BYTES + _HANDSHAKE_BYTES) / self.plan.rate_bytes_per_s
+        if self._clock() - self._contacted_at.get(purpose, -math.inf) < every_s:
+            return False
+        self._contacted_at[purpose] = self._clock()
+        return self.can_afford(0)
 
     @property
     def waits_for_plan(self) -> bool:
         """Whether the data plan is ahead of its even pace."""
-        return not self.can_afford(0, HEAD_START)
+        return not self.can_afford(0, debt=0)
 
     def defers_exchange(self) -> bool:
         """Whether an own exchange has to wait; a delay is remembered for `report`."""
@@ -143,7 +160,7 @@ class Throttle:
         our own exchanges would always go first.
         """
         now = self._clock()
-        if not self.can_afford(nbytes, 2 * HEAD_START):
+        if not self.can_afford(nbytes, debt=0.001):
             return _PLAN_RETRY_S
         quiet_s = self._quiet_s(now)
         if quiet_s > 0 or self._bucket is None:

@@ -195,6 +195,9 @@ class Trainer:
     async def _pause(self) -> None:
         await self.before_pause()
         since = self.clock()
+        while self.throttle.is_paused and self.throttle.plan is not None:
+            self.after_cycle()  # peers leave the exchanges to a node with a data plan
+            await asyncio.sleep(_IDLE_MAX_S)
         await self.throttle.may_train()
         self.last_cycle_at += self.clock() - since
 

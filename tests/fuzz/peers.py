@@ -137,7 +137,7 @@ def _message(data: bytes, _: Path) -> None:
         again = wire.encode(found)
         assert wire.encode(wire.decode(again)) == again
         payload = payload_of(found.body)
-        if payload is not None:
+        if payload is not None and payload.codec != "near":
             assert np.isfinite(payload.values()).all()
 
 

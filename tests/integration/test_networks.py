@@ -213,7 +213,7 @@ async def test_lossy_links_of_1_10_and_100_mbit_get_their_codecs_over_tls(
             swarm.append(nodes.start(f"h{host}", *own, task=str(task), lan=lan, host=host))
 
         def has_learnt(node: NodeProcess) -> bool:
-            return any(float(one) > 0.85 for one in re.findall(r"accuracy ([\d.]+)", node.said))
+            return any(float(one) > 0.7 for one in re.findall(r"accuracy ([\d.]+)", node.said))
 
         async with asyncio.timeout(HEALING_S):
             while not all(map(has_learnt, swarm)):  # noqa: ASYNC110

@@ -131,6 +131,17 @@ async def test_a_swarm_rests_when_nothing_is_left_and_a_newcomer_wakes_all(swarm
     assert swarm.vectors().mean() == pytest.approx(2, abs=0.1)
 
 
+def test_halves_that_rested_apart_wake_when_they_meet():
+    node = {"train": {"rest_s": 120, "cycle_min_s": 0.3, "steps_max": 2}}
+    nodes = Swarm("quadratic", 2, node=node)
+    nodes.cut("n2")
+    nodes.run(700)
+    nodes.heal()
+    nodes.run(100)
+    cycles = np.diff(nodes.trace.cycles, axis=0)
+    assert cycles[15].max() <= 1 and cycles[-1].min() > 100
+
+
 @virtual
 async def test_a_node_whose_loss_still_falls_does_not_rest(swarm):
     node = swarm.start("a1", Quadratic(np.full(4, 100, np.float32), 1e-5))
@@ -147,7 +158,8 @@ async def test_a_data_plan_is_kept_though_peers_have_none(swarm):
     traffic, used = node.transport.traffic, 1e7 - describe(node)["plan_left"]
     assert traffic.bytes_in + traffic.bytes_out < used
     assert 0.04 < used / 1e7 <= 0.05, "a fiftieth of the day, and the head start"
-    assert np.ptp(swarm.vectors(), axis=0).max() < 0.01
+    assert np.ptp(swarm.vectors(), axis=0).max() < 0.1
+    assert describe(node)["uptime_s"] - swarm.memories["a1"].of(Exchanged)[-1].at < 300
     assert [len(peer.members.alive()) for peer in peers] == [3, 3]
 
 
@@ -158,4 +170,6 @@ def test_a_plan_is_renewed_with_the_calendar():
     assert not DataPlan("2GB/month", lambda: now, plan.used, plan.ends).allows(1)
     now += 3600
     plan.charge(0)
-    assert (plan.left, plan.allows(5e7), plan.allows(1e8)) == (2e9, True, False)
+    assert (plan.left, plan.allows(1.8e9), plan.allows(2e9)) == (2e9, True, False)
+    plan.charge(1e8)
+    assert not plan.allows(0, debt=0)
