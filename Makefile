@@ -18,6 +18,8 @@ ifneq ($(shell $(IS_WHOLE) && echo whole),whole)
 .PHONY: $(STAMP) $(DEMO_STAMP)  # installed once, and broken since
 endif
 endif
+# only what is imported gets compiled, once: a tenth of what is installed
+unexport PYTHONDONTWRITEBYTECODE
 SEEDS ?= 1000
 SECONDS ?= 600
 
@@ -34,10 +36,11 @@ endef
 $(STAMP): pyproject.toml constraints.txt
 	$(ENVIRONMENT)
 	@# torch first: its pinned version is a CPU build where the index has one
-	@$(PIP_INSTALL) -c constraints.txt "$$(grep '^torch==' constraints.txt)"
-	@$(PIP_INSTALL) -c constraints.txt -e '.[all,dev,docs,ray]'
+	@$(PIP_INSTALL) --no-compile -c constraints.txt "$$(grep '^torch==' constraints.txt)"
+	@$(PIP_INSTALL) --no-compile -c constraints.txt -e '.[all,dev,docs,ray]'
 	@# an independent implementation that the tests compare with; what it asks for besides is not needed
 	@$(PIP_INSTALL) --no-deps byzfl==0.0.11
+	@$(BIN)/python -c 'import p2pfl.build, torch._dynamo, sklearn.linear_model, matplotlib.figure'
 	@touch $(DEMO_STAMP) $@
 
 $(DEMO_STAMP): pyproject.toml constraints.txt
@@ -50,11 +53,11 @@ $(DEMO_STAMP): pyproject.toml constraints.txt
 demo: $(DEMO_STAMP)  ## six real nodes on this machine, with faults, in a minute; installs little
 	@$(BIN)/p2pfl demo $(ARGS)
 
-test: install  ## all tests on two cores; of those with real processes, each file by itself
+test: install  ## all tests, three at a time as many wait; of those with real processes, each file by itself
 	@if [ -n '$(ARGS)' ]; then $(BIN)/pytest $(ARGS); else \
-		echo "$(BIN)/pytest -n 2 --ignore=tests/integration && $(BIN)/pytest -n 2 tests/integration"; \
-		$(BIN)/pytest -n 2 --dist worksteal --ignore=tests/integration && \
-			$(BIN)/pytest -n 2 --dist loadfile tests/integration; fi
+		echo "$(BIN)/pytest -n 3 --ignore=tests/integration && $(BIN)/pytest -n 3 tests/integration"; \
+		$(BIN)/pytest -n 3 --dist worksteal --ignore=tests/integration && \
+			$(BIN)/pytest -n 3 --dist loadfile tests/integration; fi
 
 check: install  ## format, lint, import rules, security, types
 	$(BIN)/ruff format --check .

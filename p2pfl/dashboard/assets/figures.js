@@ -16,7 +16,7 @@ const CHARTS = {
     lines: { mean: 1, "worst tenth": 2 },
     format: write.ratio,
     scale: "ratio",
-    empty: "No accuracy yet: nodes measure it after a cycle, if their task has test data.",
+    empty: "No accuracy yet: tasks without classes have none, and private nodes keep theirs.",
   },
   distance: {
     title: "Consensus distance",
