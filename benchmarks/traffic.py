@@ -79,14 +79,18 @@ def near() -> Rows:
 
 def gpt() -> Rows:
     (task, train), steps = source_code(), 150
-    one = with_data(replace(task, batch_size=40), batch(*train), 0, 0)
-    start, rows = one.initial(), []
-    central = one.evaluate(start + one.step(start, steps, None).delta).loss
+    rows, central = [], {}
+    for size in (8, 40):
+        one = with_data(replace(task, batch_size=size), batch(*train), 0, 0)
+        start = one.initial()
+        trained = start + one.step(start, steps, None).delta
+        central[f"loss above one place, batch {size}"] = one.evaluate(trained).loss
     for codec, part in (("float32", 1.0), ("near", 1.0), ("near", 0.25)):
         nodes = [with_data(task, batch(text), 0, at) for at, text in enumerate(train)]
         found = gossip(nodes, steps, 0, how={"codec": codec, "part": part})
         row = {"codec": codec, "part": part, "MiB a node": found[0].metrics["bytes"] / 2**20}
-        rows.append(row | {"loss above one place": fmean(one.loss for one in found) - central})
+        loss = fmean(one.loss for one in found)
+        rows.append(row | {name: loss - reference for name, reference in central.items()})
     return rows
 
 

@@ -69,7 +69,7 @@ CASES = {
     "p2pfl node digits --codec fl": plain("float16", "float32"),
     "p2pfl node digits --partition i": plain("iid"),
     "p2pfl peers --swarm k": plain("kitchen"),
-    "p2pfl doctor --task mn": plain("mnist5k"),
+    "p2pfl doctor --task mn": plain("mnist5k", "mnist5k-linear"),
     "p2pfl id --swarm kitchen --name ": plain("laptop", "phone"),
     "p2pfl run hel": plain("hello", "hello-8"),
     "p2pfl run scenarios/": ["file,scenarios/"],

@@ -47,6 +47,7 @@ FLAGS = {
     "page": {JSON},
     "watch": {JSON},
     "doctor": {JSON},
+    "peek": {JSON},
     # a script for a shell
     "completion": set(),
 }

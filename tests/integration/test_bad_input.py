@@ -146,8 +146,8 @@ def test_a_wrong_option_is_one_sentence(refused: Refused, options: str, said: st
         ("rows.py", "rows.py: train_data(): x has 4 rows but y has 3, expected equally many"),
         ("width.py", "x of shape (4, 5) does not fit MLP(widths=(2, 3, 2))"),
         ("text.py", "text.py: train_data(): x has dtype <U1, expected numbers"),
-        ("no-pair.py", "no-pair.py: train_data() gives ndarray, expected (x, y)"),
-        ("not-a-model.py", "model() gives list of 3, expected a torch.nn.Module or a numpy model"),
+        ("no-pair.py", "no-pair.py: train_data() gives ndarray of shape (4,), expected (x, y)"),
+        ("not-a-model.py", "model() gives list of 3, expected a torch.nn.Module, a scikit-learn"),
     ],
 )
 def test_a_task_that_cannot_be_used_is_one_sentence(refused: Refused, task: str, said: str) -> None:

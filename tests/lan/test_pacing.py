@@ -20,6 +20,7 @@ from tests.node.swarm import Quadratic
 
 SIZE, RATE, MOVED = 1_000_000, 1e6, 6e6
 QUICK = {
+    "gossip": {"codec": "float32"},
     "train": {"cycle_min_s": 0.1, "evaluate_every_s": 60},
     "membership": {"probe_interval_s": 0.5, "probe_timeout_s": 0.4},
 }

@@ -157,7 +157,7 @@ def test_a_shard_takes_its_part_of_the_training_data_only(write):
     ("text", "said"),
     [
         ("digts", "no task 'digts': did you mean 'digits'?; or give the path of a Python file"),
-        ("cats", "built in are digits, digits-numpy, mnist5k, breast-cancer; or give the path"),
+        ("cats", "built in are digits, digits-numpy, mnist5k, digits-linear"),
         ("~no-user/such.py", "~no-user/such.py: no such file; 'p2pfl init ~no-user/such.py'"),
         ("no/such.py", "no/such.py: no such file; 'p2pfl init no/such.py' writes a template"),
     ],
