@@ -179,7 +179,9 @@ async def test_what_is_no_message_is_refused_and_counted(nodes: Nodes) -> None:
         ]
         for answer in await asyncio.gather(*(stranger.say(words) for words, _ in attacks)):
             assert answer.startswith((b"HTTP/1.1 400 ", b"HTTP/1.0 400 "))
-        now = await stranger.victim.status()
+        now = await stranger.victim.until(  # status is cached
+            lambda now: sum(refusals(now, c) for c in {c for _, c in attacks}) >= len(attacks)
+        )
         found = {complaint: refusals(now, complaint) for _, complaint in attacks}
         assert found == {complaint: [c for _, c in attacks].count(complaint) for complaint in found}
         assert sum(counted(stranger.victim, HOST).values()) == len(attacks)
@@ -225,7 +227,9 @@ async def test_a_replayed_packet_takes_effect_once(nodes: Nodes) -> None:
         for _ in range(20):
             again = await stranger.send(asked)
             assert payload_bytes(again) == payload_bytes(first)
-        now = await stranger.victim.status()
+        now = await stranger.victim.until(  # status is cached
+            lambda now: now["exchanges"]["responder"].get("repeated", 0) >= 20
+        )
         assert now["exchanges"]["responder"]["repeated"] == 20
         assert isinstance(await stranger.ask(stranger.packet(Probe(), floor=1)), Ack)
         late = await stranger.ask(asked)
