@@ -212,11 +212,15 @@ class NodeProcess:
         return now
 
     async def status(self) -> Status:
-        """What it tells of itself now.
+        """A status that was computed after this call began: the node caches it for a moment.
 
         Raises:
             OSError: it does not answer.
         """
+        cached = await self._read_status()
+        return await self.until(lambda now: now["uptime_s"] != cached["uptime_s"])
+
+    async def _read_status(self) -> Status:
         assert self._window is not None
         loop = asyncio.get_running_loop()
         self.last = await loop.run_in_executor(self._window, _asked, self.address)
@@ -231,7 +235,7 @@ class NodeProcess:
             await self.ready(patience_s)
         while True:
             with suppress(OSError):
-                now = await self.status()
+                now = await self._read_status()
                 if claim(now):
                     return now
             if self._running.poll() is not None or time.monotonic() > until:

@@ -94,6 +94,14 @@ class Stranger:
     async def ask(self, packet: Packet) -> Body:
         return wire.decode(await self.send(packet)).body
 
+    async def insist(self, exchange: Exchange) -> tuple[Exchange, Body]:
+        """Send an exchange under new numbers until the victim is not busy; it, and the reply."""
+        async with asyncio.timeout(PATIENCE_S):
+            while isinstance(reply := await self.ask(self.packet(exchange)), Busy):
+                await asyncio.sleep(reply.retry_after_s)
+                exchange = replace(exchange, seq=exchange.seq + 1)
+        return exchange, reply
+
     async def say(self, words: bytes) -> bytes:
         """Write these bytes on a connection of their own, and read until it is closed."""
         async with asyncio.timeout(PATIENCE_S), self.connection() as (reader, writer):
@@ -177,11 +185,18 @@ async def test_what_is_no_message_is_refused_and_counted(nodes: Nodes) -> None:
             (b"\x16\x03\x01\x02\0\x01\0\x01\xfc\x03\x03" + secrets.token_bytes(99), "not HTTP: "),
             (b"GET / HTTP/9.9\r\n\r\n", "not HTTP: "),
         ]
-        for answer in await asyncio.gather(*(stranger.say(words) for words, _ in attacks)):
+
+        async def attack(words: bytes) -> bytes:
+            answer = await stranger.say(words)
+            if answer.startswith(b"HTTP/1.1 200 "):
+                # a node amid its own exchange reads no payload, but it does read a duplicate's
+                assert isinstance(wire.decode(answer.partition(b"\r\n\r\n")[2]).body, Busy)
+                return await stranger.say(words)
+            return answer
+
+        for answer in await asyncio.gather(*(attack(words) for words, _ in attacks)):
             assert answer.startswith((b"HTTP/1.1 400 ", b"HTTP/1.0 400 "))
-        now = await stranger.victim.until(  # status is cached
-            lambda now: sum(refusals(now, c) for c in {c for _, c in attacks}) >= len(attacks)
-        )
+        now = await stranger.victim.status()
         found = {complaint: refusals(now, complaint) for _, complaint in attacks}
         assert found == {complaint: [c for _, c in attacks].count(complaint) for complaint in found}
         assert sum(counted(stranger.victim, HOST).values()) == len(attacks)
@@ -210,7 +225,7 @@ async def test_a_packet_that_does_not_fit_is_refused_with_the_reason(nodes: Node
         late = await stranger.ask(stranger.packet(exchange, incarnation=4))
         assert isinstance(late, Refused)
         assert late.reason is Reason.INCARNATION
-        now = await victim.until(lambda now: refusals(now, "incarnation"))  # status is cached
+        now = await victim.status()
         # the victim may have asked the stranger meanwhile, which is not there
         counts = {why: n for why, n in counted(victim, stranger.id).items() if why != "unreachable"}
         assert counts == dict.fromkeys(("swarm", "layout", "recipient", "shape", "incarnation"), 1)
@@ -222,23 +237,18 @@ async def test_a_packet_that_does_not_fit_is_refused_with_the_reason(nodes: Node
 
 async def test_a_replayed_packet_takes_effect_once(nodes: Nodes) -> None:
     async with besieged(nodes) as (stranger, _):
-        asked = stranger.packet(stranger.exchange())
-        first = await stranger.send(asked)
+        asked, first = await stranger.insist(stranger.exchange())
         for _ in range(20):
-            again = await stranger.send(asked)
-            assert payload_bytes(again) == payload_bytes(first)
-        now = await stranger.victim.until(  # status is cached
-            lambda now: now["exchanges"]["responder"].get("repeated", 0) >= 20
-        )
+            assert payload_bytes(await stranger.ask(stranger.packet(asked))) == payload_bytes(first)
+        now = await stranger.victim.status()
         assert now["exchanges"]["responder"]["repeated"] == 20
-        assert isinstance(await stranger.ask(stranger.packet(Probe(), floor=1)), Ack)
-        late = await stranger.ask(asked)
+        assert isinstance(await stranger.ask(stranger.packet(Probe(), floor=asked.seq + 1)), Ack)
+        late = await stranger.ask(stranger.packet(asked))
         assert isinstance(late, Refused)
         assert late.reason is Reason.STALE_SEQ
 
 
-def payload_bytes(answer: bytes) -> bytes:
-    body = wire.decode(answer).body
+def payload_bytes(body: Body) -> bytes:
     assert isinstance(body, Flow)
     return body.payload.data.tobytes()
 
@@ -260,7 +270,7 @@ async def test_exchanges_without_end_are_kept_inside_their_bounds(nodes: Nodes) 
 async def test_an_absurd_age_does_not_silence_a_node(nodes: Nodes) -> None:
     # its model is adopted, whatever it is worth: a swarm is open to whoever knows its name
     async with besieged(nodes, least_accuracy=0.0) as (stranger, boris):
-        await stranger.ask(stranger.packet(stranger.exchange(age=2**53)))
+        await stranger.insist(stranger.exchange(age=2**53))
         before = mixed(await boris.status())
         await boris.until(lambda now: mixed(now) > before + 20, 10.0)
 
