@@ -39,12 +39,12 @@ def model():
 
 
 def train_data():
-    """(x, y): 1,437 images of 64 pixels, and their digits."""
+    """(x, y): 1,438 images of 64 pixels, and their digits."""
     return digits().train
 
 
 def test_data():
-    """(x, y): 360 images that nobody trains on."""
+    """(x, y): 359 held-out images."""
     return digits().test
 
 

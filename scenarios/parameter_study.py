@@ -3,8 +3,8 @@
     python scenarios/parameter_study.py          the study, a table at the end
     p2pfl run scenarios/parameter_study.py       only the scenario that it varies
 
-Every run is a `Scenario`, every result a `Trace`; what a sweep on the command line cannot say can
-be said here: a figure of one's own, or a grid that depends on earlier results.
+Every run is a `Scenario` and every result a `Trace`. This allows what `p2pfl sweep` does not:
+a custom metric, or a grid that depends on earlier results.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def scenario(offline: float = 0.3, codec: str = "float32", seed: int = 0) -> Sce
 
 
 def seconds_until_good(trace: Trace) -> float:
-    """A figure of one's own: when the mean accuracy first reached `GOOD`; infinite if never."""
+    """Return when the mean accuracy first reached `GOOD`; infinite if it never did."""
     good = np.flatnonzero(mean_accuracy(trace) >= GOOD)
     return float(trace.times[good[0]]) if len(good) else np.inf
 

@@ -1,12 +1,12 @@
-"""The table of docs/robustness.md: every rule against every attack, at rest and under churn.
+"""The table of docs/robustness.md: every rule against every attack, with and without churn.
 
-    python scenarios/robust_table.py                 three seeds of four rows, one of the others
-    python scenarios/robust_table.py --seeds 3       as many of all; what is done stays done
+    python scenarios/robust_table.py                 three seeds for four rows, one for the others
+    python scenarios/robust_table.py --seeds 3       three for every row; finished runs are kept
     python scenarios/robust_table.py --only clip --only median
 
-Two `p2pfl sweep` of the scenario adversary-none, which go on where they were broken off, and a
-table that is written between two marks of the page. Every cell is the mean over the honest nodes
-and the seeds; of the backdoor the share of triggered samples that go where it wants stands beside.
+Runs one resumable `p2pfl sweep` of the scenario adversary-none per rule, and writes the table
+between two markers in the page. Every cell is the mean over the honest nodes and the seeds; the
+backdoor's cells also give its success rate.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ BEGIN, END = "<!-- table: scenarios/robust_table.py -->", "<!-- end of table -->
 
 COOPERATIVE = "crash"
 SEEDS: Mapping[str, int] = {COOPERATIVE: 3, "clip": 3, "median": 3, "trimmed-mean": 3}
-"""Of the rows that promises are made of, and of the best known rules; one of every other."""
+"""Seeds for the rows behind documented claims and for the best-known rules; others get one."""
 RULES: Mapping[str, str] = {
     "clip": '{rule="clip"}',
     "median": '{rule="median"}',
@@ -77,7 +77,7 @@ def main(words: Sequence[str] | None = None) -> int:
 
 
 def swept(rule: str, seeds: int, jobs: int | None) -> Mapping[str, Any] | None:
-    """One rule's sweep, as `p2pfl sweep --json` tells it; None if it was broken off."""
+    """Return the output of `p2pfl sweep --json` for one rule; None if it was interrupted."""
     out = FOLDER / rule.replace(", ", "-").replace(" ", "-")
     asked = [sys.executable, "-m", "p2pfl", "sweep", str(BASE), "--json", "--out", str(out)]
     asked += ["--seeds", str(seeds)] + (["--jobs", str(jobs)] if jobs else [])
