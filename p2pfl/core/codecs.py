@@ -15,12 +15,14 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import NoReturn, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core import near
+from p2pfl.core.frozen import frozen
 from p2pfl.core.parameters import CHUNK, Vector, chunks, is_finite
 from p2pfl.core.parts import BLOCK
 from p2pfl.core.registry import Registry
@@ -34,7 +36,7 @@ _INT8_MAX_SCALE = np.finfo(np.float32).max / np.float32(128)
 """Largest scale whose 127-fold is surely finite; the top 1/128 of float32's range is clipped."""
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Codec:
     """A block encoding of float32 values.
 
@@ -61,7 +63,7 @@ class Codec:
         return -(-size // self.block) * self.block_bytes
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Encoded:
     """A vector of `size` values, encoded with `codec`: a whole model, or this `part` of one."""
 
@@ -73,7 +75,7 @@ class Encoded:
     @property
     def nbytes(self) -> int:
         """The encoded size; valid before `data` has arrived."""
-        return codec_of(self.codec).nbytes(self.size)
+        return self.data.nbytes or codec_of(self.codec).nbytes(self.size)
 
     def chunk(self, at: slice) -> Bytes:
         """The bytes of the values `at`, whose start is a multiple of the codec's block."""
@@ -200,6 +202,7 @@ def standalone(configured: str) -> str:
     return name
 
 
+@lru_cache(64)
 def round_trip_nbytes(name: str, size: int) -> int:
     """The payload bytes of a request of `size` values and of its reply."""
     return codec_of(name).nbytes(size) + codec_of(TERNARY if name == NEAR else name).nbytes(size)

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import TypeAlias
+
+from p2pfl.core.frozen import frozen
 
 REFUSED = "refused: "
 """Outcome prefix, followed by the reason: a request was refused."""
@@ -24,7 +26,7 @@ STALENESS_EDGES = (0.0, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, math.inf)
 """Cycles: an exchange is counted where edge <= staleness < next edge."""
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Started:
     """The node began to run; `resumed` when it continues from a checkpoint."""
 
@@ -39,7 +41,7 @@ class Started:
     resumed: bool
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Stopped:
     """The node shut down cleanly."""
 
@@ -47,7 +49,7 @@ class Stopped:
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Cycle:
     """One training cycle: `steps` local steps that took `seconds` of training."""
 
@@ -60,7 +62,7 @@ class Cycle:
     seconds: float
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Exchanged:
     """One exchange at one end.
 
@@ -90,7 +92,7 @@ class Exchanged:
     reach: float = 0.0
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class MemberChanged:
     """A member's state changed in this node's view."""
 
@@ -101,7 +103,7 @@ class MemberChanged:
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Fault:
     """A non-fatal error of this node, such as a checkpoint that could not be written."""
 
@@ -110,7 +112,7 @@ class Fault:
     detail: str
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Notice:
     """A noteworthy change that is not an error, such as throttling or an incompatible `peer`."""
 
@@ -120,7 +122,7 @@ class Notice:
     peer: str | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Evaluated:
     """An evaluation of the model; `accuracy` is None if the task has none."""
 

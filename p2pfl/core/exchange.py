@@ -312,15 +312,17 @@ class GossipState:
         """Return the largest mixing weight available for a reply; 0 if it is negligible."""
         if self.is_downloading:
             return 0.0
-        return self._current_budget().max_reply_weight(self.open_exchanges.reserved(self.lineage))
+        return self._budget.max_reply_weight(self._reserved())
 
     def _request_weight(self) -> float:
-        return self._current_budget().request_weight(self.open_exchanges.reserved(self.lineage))
+        return self._budget.request_weight(self._reserved())
 
-    def _current_budget(self) -> MixingBudget:
-        if not self.open_exchanges.in_flight:
-            self._budget.renew()
-        return self._budget
+    def _reserved(self) -> float:
+        """Return the weight that exchanges in flight reserve; without any, renew the budget."""
+        if self.open_exchanges.in_flight:
+            return self.open_exchanges.reserved(self.lineage)
+        self._budget.renew()
+        return 0.0
 
     def build_request(self, exchange: OpenExchange, snapshot: Snapshot, now: float) -> Exchange:
         """Build the request of an open exchange."""

@@ -22,7 +22,7 @@ are serialised in declaration order, and their annotations validate them (`field
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from enum import StrEnum
 from typing import Annotated, TypeAlias
 
@@ -44,6 +44,7 @@ from p2pfl.core.fields import (
     real,
     text,
 )
+from p2pfl.core.frozen import frozen
 from p2pfl.core.parts import UNITS_MAX
 
 AGE_MAX = 2**53
@@ -95,7 +96,7 @@ class Status(StrEnum):
     DEAD = "dead"
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Rumour:
     """A membership update; a higher (incarnation, refutation) overrides a lower one.
 
@@ -115,7 +116,7 @@ class Rumour:
     own_steps: Count = 0
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class SignedDigest:
     """A node's signature on a snapshot; two different ones for one seq prove equivocation.
 
@@ -134,7 +135,7 @@ class SignedDigest:
     proof: Annotated[bytes, raw(96)]
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Revocation:
     """The exclusion of a node from the swarm, signed with the admission key.
 
@@ -149,7 +150,7 @@ class Revocation:
     proof: Annotated[bytes, raw(64)]
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class NodeStatus:
     """A node's self-reported status, gossiped for display (`core.status`).
 
@@ -171,7 +172,7 @@ class NodeStatus:
     values: Annotated[bytes, packed(STATUS_BYTES_MAX)]
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Exchange:
     """Request to average models; the payload is the initiator's model.
 
@@ -201,21 +202,21 @@ class Exchange:
     proof: Annotated[bytes, raw(0, 96)] = b""
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class QueryOutcome:
     """Request for the outcome of the sender's exchange `seq`."""
 
     seq: Count
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Probe:
     """Liveness request; with `target`, the receiver probes that member on the sender's behalf."""
 
     target: Annotated[str | None, optional(matches("[0-9a-f]{8,64}"))] = None
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Pull:
     """Request for the receiver's model or a part of it, to bootstrap or resync."""
 
@@ -223,7 +224,7 @@ class Pull:
     part: Annotated[bytes, BITMAP] = b""
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Flow:
     """Reply: the responder added `payload` to its weights, and the initiator must subtract it."""
 
@@ -234,7 +235,7 @@ class Flow:
     payload: Encoded
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class ModelReply:
     """Reply: the responder buffered the model for robust aggregation and returns its own."""
 
@@ -244,7 +245,7 @@ class ModelReply:
     payload: Encoded
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class CatchUp:
     """Reply: nothing was mixed; the initiator is far behind and should take these weights."""
 
@@ -253,14 +254,14 @@ class CatchUp:
     payload: Encoded
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class CaughtUp:
     """Reply: the responder was far behind and took the initiator's weights."""
 
     seq: Count
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Cancelled:
     """Reply: the exchange did not take effect and never will.
 
@@ -272,14 +273,14 @@ class Cancelled:
     age: Age = 0
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Busy:
     """Reply: nothing changed; retry later."""
 
     retry_after_s: Real
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Refused:
     """Reply: the request was refused and nothing changed.
 
@@ -292,7 +293,7 @@ class Refused:
     description: Annotated[bytes, packed(DESCRIPTION_BYTES_MAX)] = b""
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Ack:
     """Reply to a `Probe`."""
 
@@ -300,7 +301,7 @@ class Ack:
     own_steps: Count
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Model:
     """Reply to a `Pull`; `payload` is None while the responder's model is untrained."""
 
@@ -313,7 +314,7 @@ Reply: TypeAlias = Flow | ModelReply | CatchUp | CaughtUp | Cancelled | Busy | R
 Body: TypeAlias = Request | Reply
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Packet:
     """The envelope of a request or reply.
 

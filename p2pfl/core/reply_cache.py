@@ -141,7 +141,7 @@ class OpenExchanges:
 
     def ack_floor(self, peer: str) -> int:
         """Return the seq below which all our exchanges with `peer` are finished."""
-        return min(self._open.get(peer, ()), default=self._next_seq)
+        return min(self._open[peer]) if peer in self._open else self._next_seq
 
     def overdue(self, now: float) -> list[OpenExchange]:
         """Unresolved exchanges whose next QueryOutcome is due."""

@@ -50,6 +50,7 @@ LENGTH = struct.Struct("<I")
 MAX_PAYLOAD_VALUES = 1 << 34
 """A bound on what a header may claim; the receiver's own layout is the real one."""
 
+_USUAL_HEADER_BYTES = 512
 _MAX_STATUS_ITEMS = 64
 _MAX_KEY_CHARS, _MAX_TEXT_CHARS = 32, 160
 _MAX_LIST = 256
@@ -122,15 +123,15 @@ def header(packet: Packet) -> bytes:
         (
             *fields,
             [*map(_FIELDS[Rumour], rumours)],
-            [*map(_FIELDS[SignedDigest], digests)],
-            [*map(_FIELDS[Revocation], revocations)],
+            digests and [*map(_FIELDS[SignedDigest], digests)],
+            revocations and [*map(_FIELDS[Revocation], revocations)],
         ),
         _FIELDS[type(packet.body)](packet.body),
         payload and (payload.codec, payload.size, payload.part)[: 3 if payload.part else 2],
     )
     if packet.statuses:
         head += ([*map(_FIELDS[NodeStatus], packet.statuses)],)
-    packed: bytes = msgpack.packb(head, use_bin_type=True)
+    packed: bytes = msgpack.Packer(buf_size=_USUAL_HEADER_BYTES).pack(head)
     return LENGTH.pack(len(packed)) + packed
 
 

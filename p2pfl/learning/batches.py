@@ -12,6 +12,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+_SHUFFLED_AT_ONCE = 1024
+"""Several epochs of a small shard are shuffled in one call, which gives the same orders."""
+
 
 def swarm_seed(swarm: str) -> int:
     """A seed from the swarm's name: the same on every device, 0 .. 2**63 - 1."""
@@ -45,21 +48,23 @@ class Batches:
         """Continue at a saved `position`."""
         self._rng.bit_generator.state, at = position
         self._shuffle()
-        self._at = min(at, self._samples)
+        self._at = min(at, len(self._order))
 
     def _shuffle(self) -> None:
         self._epoch_state: Any = self._rng.bit_generator.state
-        self._order = self._rng.permutation(self._samples)
+        epochs = max(_SHUFFLED_AT_ONCE // self._samples, 1)
+        orders = np.arange(self._samples)[None].repeat(epochs, axis=0)
+        self._order = self._rng.permuted(orders, axis=1, out=orders).ravel()
         self._at = 0
 
     def next(self, count: int) -> NDArray[np.int64]:
         """Indices of the next `count` batches: (count, size)."""
         end = self._at + count * self.size
         parts = []
-        while end > self._samples:
+        while end > len(self._order):
             parts.append(self._order[self._at :])
             self._shuffle()
-            end -= self._samples
+            end -= len(self._order)
         parts.append(self._order[self._at : end])
         self._at = end
         flat = parts[0] if len(parts) == 1 else np.concatenate(parts)

@@ -5,6 +5,7 @@ Each error is one sentence with the value and the bound.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from typing import Any, TypeAlias
 
@@ -106,13 +107,13 @@ def checked_update(delta: Vector, losses: NDArray[Any], learning_rate: float) ->
     Raises:
         LearnerError: loss or weights became non-finite.
     """
-    steps, broken = len(losses), np.flatnonzero(~np.isfinite(losses))
-    if broken.size:
-        at = broken[0]
+    steps, total = len(losses), sum(losses.tolist())
+    if not math.isfinite(total):
+        at = np.isfinite(losses).argmin()
         raise LearnerError(f"loss is {losses[at]} in local step {at + 1} of {steps}")
     if not is_finite(delta):
         raise LearnerError(f"weights are not finite after {steps} local steps")
-    return Update(delta, steps, float(losses.mean()), learning_rate)
+    return Update(delta, steps, total / steps, learning_rate)
 
 
 def describe(value: object) -> str:

@@ -120,7 +120,8 @@ class Recorder:
     def _end_pause(self, index: int, now: int) -> None:
         since = self._since[index]
         if since >= 0:
-            self.stalls[index] = np.fmax(self.stalls[index], (now - since) / 1e9)
+            # `max` keeps its first argument if the second is NaN
+            self.stalls[index] = max((now - since) / 1e9, self.stalls.item(index))
             self._since[index] = now
 
 

@@ -252,9 +252,7 @@ class Network:
             return
         reply = self._check_identity(packet, call) or service.admit(packet)
         if reply is None:
-            payload = payload_of(packet.body)
-            with service.room(payload.nbytes if payload is not None else 0):
-                response = service.handle(packet)
+            response = service.handle(packet)  # the payload is there, so it needs no `room`
             if isinstance(response, Relay):
                 self._forward(call, response, packet.sender)
                 return
