@@ -9,6 +9,7 @@ The log holds nothing that differs between runs of one seed: no wall clock, memo
 
 from __future__ import annotations
 
+import asyncio
 import gzip
 import hashlib
 import json
@@ -92,11 +93,7 @@ class EventLog:
             self._file = gzip.GzipFile(path, "wb", compresslevel=1, mtime=0)  # type: ignore[assignment]
 
     def add(self, ns: int, place: int, event: Event) -> None:
-        """Append one event.
-
-        Raises:
-            Diverged: it differs from the recorded event.
-        """
+        """Append one event; a difference from the recorded run ends the simulation."""
         kind = type(event)
         values = _FIELDS[kind](event)
         if kind is Evaluated and event.metrics:  # type: ignore[union-attr]
@@ -106,8 +103,12 @@ class EventLog:
         self._buffer.append(packed)
         if len(self._buffer) >= _FLUSH_EVENTS:
             self._flush()
-        if self._recorded is not None:
-            self._compare(LoggedEvent(*msgpack.unpackb(packed, use_list=False)), self._recorded)
+        if self._recorded is not None and self.diverged is None:
+            self.diverged = self._difference(packed, self._recorded)
+            if self.diverged is not None:
+                # raise it from the loop, if there is one: a node would log it as its own bug
+                with suppress(RuntimeError):
+                    asyncio.get_running_loop().call_soon(self.close)
 
     def digest(self) -> str:
         """The hash of all events so far: 32 hex digits."""
@@ -141,19 +142,19 @@ class EventLog:
         if self._file is not None:
             self._file.write(data)
 
-    def _compare(self, actual: LoggedEvent, recorded: Iterator[LoggedEvent]) -> None:
+    def _difference(
+        self, packed: bytes, recorded: Iterator[LoggedEvent]
+    ) -> Diverged | ConfigError | None:
         try:
             expected = next(recorded, None)
         except ConfigError as error:
-            self.diverged = error  # the record itself is damaged
-            raise
-        if actual != expected and self.diverged is None:
-            was = (
-                f"recorded was {expected}" if expected is not None else "the record ends before it"
-            )
-            self.diverged = Diverged(f"event {self.count} differs: {actual}; {was}")
-        if self.diverged is not None:
-            raise self.diverged
+            return error  # the record itself is damaged
+        actual = LoggedEvent(*msgpack.unpackb(packed, use_list=False))
+        # the loss of a private node is NaN, which is not equal to itself
+        if actual == expected or repr(actual) == repr(expected):
+            return None
+        was = "the record ends before it" if expected is None else f"recorded was {expected}"
+        return Diverged(f"event {self.count} differs: {actual}; {was}")
 
 
 def read(path: Path) -> Iterator[LoggedEvent]:

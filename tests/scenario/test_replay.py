@@ -14,6 +14,8 @@ import pytest
 from p2pfl.core.events import Cycle, Evaluated, Event, Exchanged, Fault, MemberChanged
 from p2pfl.errors import ConfigError
 from p2pfl.scenario.replay import LOG, Diverged, EventLog, read
+from p2pfl.scenario.spec import Scenario
+from p2pfl.scenario.stage_sim import simulate
 
 CYCLE = Cycle(at=1.0, cycle=1, steps=5, age=5, own_steps=5, loss=0.5, seconds=0.1)
 STORY: list[tuple[int, int, Event]] = [
@@ -96,6 +98,23 @@ def test_a_replay_with_more_and_one_with_less_diverge(tmp_path: Path) -> None:
         replayed(path, [*STORY, (4_000_000_000, 0, CYCLE)])
     with pytest.raises(Diverged, match=r"event 5 is missing; recorded was 3.000000000 s, node 2"):
         replayed(path, STORY[:-1])
+
+
+def test_the_hidden_loss_of_a_private_node_is_no_difference(tmp_path: Path) -> None:
+    story = changed(0, loss=np.nan)
+    replayed(_written(tmp_path, story), story)
+
+
+def test_a_difference_ends_the_simulation_and_is_not_logged_as_a_bug(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    values, shown = {"nodes": 3, "task": "averaging", "duration": {"seconds": 2}}, []
+    simulate(Scenario(**values), events=tmp_path / LOG)
+    faster = Scenario(**values, network={"latency_s": 0.001})
+    with pytest.raises(Diverged, match="member-changed"):
+        simulate(faster, shown.append, recorded=read(tmp_path / LOG))
+    assert shown[-1].seconds < 1
+    assert caplog.messages == []
 
 
 def _items(*items: Any) -> bytes:
