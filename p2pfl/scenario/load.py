@@ -11,6 +11,7 @@ import importlib.util
 import logging
 import sys
 from collections.abc import Iterable
+from os.path import isfile
 from pathlib import Path
 from typing import Any
 
@@ -85,11 +86,14 @@ def put(values: dict[str, Any], key: str, value: Any) -> None:
 
 
 def dump(scenario: Scenario) -> dict[str, Any]:
-    """Plain values that `from_mapping` reads back into an equal scenario; defaults left out."""
-    plain_values: dict[str, Any] = scenario.model_dump(
-        mode="json", by_alias=True, exclude_defaults=True
-    )
-    return plain_values
+    """Plain values that `from_mapping` reads back into an equal scenario; defaults left out.
+
+    `[node]` keeps every key that was given, because the engines have other defaults for some.
+    """
+    values = scenario.model_dump(mode="json", by_alias=True, exclude_defaults=True)
+    if node := scenario.node.model_dump(mode="json", exclude_unset=True, exclude_none=True):
+        values["node"] = node
+    return values
 
 
 def topology_rule(scenario: Scenario) -> Rule:
@@ -123,11 +127,11 @@ def topology_rule(scenario: Scenario) -> Rule:
 def _find_file(text: str) -> Path:
     path, known = Path(text), files_by_name("scenarios", ".toml")
     is_path = path.suffix in (".toml", ".py")
-    if is_path and _is_file(path):
+    if is_path and isfile(path):
         return path
     if text in known and not is_path:
         return known[text]
-    if text and not is_path and _is_file(path):
+    if text and not is_path and isfile(path):
         raise ConfigError(f"'{text}' is not a scenario: its name must end in .toml or .py")
     near = difflib.get_close_matches(path.stem if is_path else text, known, n=1)
     others = f"there are {', '.join(sorted(known))}; or give the path of a .toml file"
@@ -173,11 +177,4 @@ def _resolve_paths(values: dict[str, Any], folder: Path) -> None:
     for table, key in tables:
         name = table.get(key) if isinstance(table, dict) else None
         if isinstance(table, dict) and isinstance(name, str) and name.endswith(_FILES):
-            table[key] = str(folder / name) if _is_file(folder / name) else name
-
-
-def _is_file(path: Path) -> bool:
-    try:
-        return path.is_file()
-    except OSError:  # a name that is too long for a file, for one
-        return False
+            table[key] = str(folder / name) if isfile(folder / name) else name

@@ -28,6 +28,7 @@ from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
+from os.path import isfile
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -36,7 +37,7 @@ from p2pfl.configuring import parse_value
 from p2pfl.errors import CodeError, ConfigError
 from p2pfl.files import read_bounded
 from p2pfl.lan.atomic_write import atomic_write
-from p2pfl.scenario.load import load
+from p2pfl.scenario.load import dump, load
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.workers import Summary, Workers, failure_reason
 
@@ -252,9 +253,9 @@ def _scenario_digest(scenario: Scenario) -> str:
     """Hash what affects a scenario's results: its keys, its files, and p2pfl's version."""
     values = scenario.model_dump(mode="json", by_alias=True, exclude={"seed", "description"})
     named = (scenario.task.name, scenario.topology, scenario.compute.trace, scenario.churn.trace)
-    paths = [Path(name) for name in named if name is not None and Path(name).is_file()]
+    paths = [Path(name) for name in named if name is not None and isfile(name)]
     files = [hashlib.sha256(path.read_bytes()).hexdigest() for path in paths]
-    return _digest([values, files, p2pfl.__version__])
+    return _digest([values, dump(scenario).get("node"), files, p2pfl.__version__])
 
 
 def _digest(value: Any) -> str:

@@ -229,3 +229,8 @@ def test_a_scenario_comes_back_as_it_was(name: str) -> None:
 def test_defaults_are_left_out() -> None:
     scenario = Scenario.model_validate({"nodes": 3, "duration": {"cycles": 5}})
     assert dump(scenario) == {"nodes": 3, "duration": {"cycles": 5}}
+
+
+def test_a_default_of_real_nodes_that_overrides_the_simulators_is_kept(tmp_path: Path) -> None:
+    scenario = load(written(tmp_path), ["train.rest_s=120", "status.enabled=true"])
+    assert dump(scenario)["node"] == {"train": {"rest_s": 120}, "status": {"enabled": True}}

@@ -286,3 +286,12 @@ def test_whatever_the_axes_there_is_a_picture(file: Path, over: list[str]) -> No
     assert imread(path).std() > 0.01
     draw(sweep, rows(sweep, {}), path)
     assert imread(path).std() > 0
+
+
+def test_results_of_a_swarm_that_never_rests_are_not_reused_for_one_that_does(file: Path) -> None:
+    assert grid(file, changes=["train.rest_s=120"]).digest != grid(file).digest
+
+
+def test_an_edge_list_may_be_longer_than_a_file_name(file: Path) -> None:
+    links = ",".join(f"n01--n{other:02}" for other in range(2, 41))
+    assert grid(file, changes=["nodes=40", f"topology=edges:{links}"]).runs
