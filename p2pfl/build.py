@@ -185,19 +185,19 @@ def prepare(
         learner = make_learner(mechanism)
         if invitation is not None:
             invitation.check_model(learner.layout)
+        swarm = config.swarm if ours.tag is None else keyed_name(ours.tag)
+        announcement = Announcement(
+            _PLACEHOLDER_ID, config.name, swarm, learner.layout.digest, str(wire.VERSION)
+        )
+        chosen = ""
+        if config.state_dir is None and "name" not in config.model_fields_set:
+            path, chosen = device_path(config.swarm, config.name, learner.layout)
+            config = config.model_copy(update={"state_dir": str(path)})
         on_error.pop_all()
     for warning in mechanism.warnings() if mechanism else ():
         log.warning("privacy: %s", warning)
     if config.step_s is not None:
         learner = cast(Learner, SlowDevice(learner, config.step_s))
-    swarm = config.swarm if ours.tag is None else keyed_name(ours.tag)
-    announcement = Announcement(
-        _PLACEHOLDER_ID, config.name, swarm, learner.layout.digest, str(wire.VERSION)
-    )
-    chosen = ""
-    if config.state_dir is None and "name" not in config.model_fields_set:
-        path, chosen = device_path(config.swarm, config.name, learner.layout)
-        config = config.model_copy(update={"state_dir": str(path)})
     return Prepared(config, learner, seed, announcement, ours, denied, chosen, recipe, budget)
 
 
@@ -270,20 +270,20 @@ async def assemble(
     """
     config, learner, seed = ready.config, ready.learner, ready.seed
     path = state_path(config)
-    credentials: Credentials | None = None
-    if ready.access.tag is not None:
-        credentials = ready.access.credentials(node_key(path, swarm=config.swarm))
-    deny_list = revocations.RevocationFiles(
-        path / revocations.DENIALS,
-        _no_admission_key if credentials is None else credentials.is_signed_by_admission_key,
-        own=ready.denied,
-        shared=None if config.deny_list is None else Path(config.deny_list),
-    )
-    journal = SqliteJournal(path / JOURNAL)
-    dashboard = DashboardState(journal)
     async with AsyncExitStack() as stack:
         if ready.budget is not None:
             stack.callback(ready.budget.close)
+        credentials: Credentials | None = None
+        if ready.access.tag is not None:
+            credentials = ready.access.credentials(node_key(path, swarm=config.swarm))
+        deny_list = revocations.RevocationFiles(
+            path / revocations.DENIALS,
+            _no_admission_key if credentials is None else credentials.is_signed_by_admission_key,
+            own=ready.denied,
+            shared=None if config.deny_list is None else Path(config.deny_list),
+        )
+        journal = SqliteJournal(path / JOURNAL)
+        dashboard = DashboardState(journal)
         page = DashboardServer(dashboard, is_shown=config.page, bind=config.bind)
         transport = _open_transport(config, path / _PORT_FILE, credentials, page)
         stack.callback(transport.close)

@@ -53,6 +53,18 @@ async def test_what_goes_wrong_in_the_block_of_a_script_ends_the_node_and_comes_
         assert again.id == node.id
 
 
+@pytest.mark.parametrize("wrong", [{"name": "two\nlines"}, {}], ids=["prepare", "assemble"])
+async def test_a_failed_start_releases_the_privacy_budget(
+    tmp_path: Path, wrong: dict[str, str]
+) -> None:
+    (tmp_path / "denials.jsonl").write_text("damaged")
+    private = HERE | {"privacy": {"epsilon": 3, "directory": str(tmp_path)}}
+    with pytest.raises(ConfigError, match=r"name is|deny list"):
+        async with p2pfl.start_node(**private, **wrong, state_dir=tmp_path):
+            pass
+    assert await port_of(DeviceConfig(**private, state_dir=str(tmp_path / "other")))
+
+
 async def test_a_wrong_keyword_of_a_script_is_a_wrong_option() -> None:
     with pytest.raises(p2pfl.P2pflError, match="unknown key 'cod_ec'"):
         async with p2pfl.start_node(task="digits-numpy", cod_ec="int8"):
