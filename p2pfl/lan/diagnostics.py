@@ -229,7 +229,8 @@ async def diagnose(
         is_local = bool(here) and swarm in (None, peer.swarm)
         (local if is_local else others).append(replace(peer, addresses=here) if is_local else peer)
     if port is not None:
-        local = [PeerAnnouncement(tuple(join(host, port) for host in hosts))]
+        ips = hosts or [scoped(a) for interface in used for a in interface.addresses]
+        local = [PeerAnnouncement(tuple(join(ip, port) for ip in ips))]
     replies = await request_statuses([a for peer in local for a in peer.addresses], credentials)
     ours = next((reply for reply in replies if reply.outcome == "node"), None)
     if port is not None and ours is not None:
@@ -343,7 +344,7 @@ async def listener_finding(host: str) -> Finding:
             writer.close()
             await writer.wait_closed()
     except (OSError, TimeoutError) as error:
-        return _finding("cannot connect", host=host, why=error or "no answer")
+        return _finding("cannot connect", host=host, why=str(error) or "no answer")
     return _finding("connects", host=host)
 
 

@@ -148,6 +148,22 @@ async def test_the_node_at_the_given_port_is_asked_and_its_swarm_compared_with()
     assert "--bind 0.0.0.0" in wrong.fix
 
 
+async def test_a_port_is_checked_on_a_device_with_only_a_link_local_address(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cable = made("eth7", Verdict.USED, "fe80::5%1/64")
+    monkeypatch.setattr("p2pfl.lan.diagnostics.survey", lambda _: [cable])
+    monkeypatch.setattr("p2pfl.lan.diagnostics.multicast_addresses", lambda _: [])
+    findings = await diagnose(interfaces=["eth7"], port=9, seconds=0.1)
+    assert "no node answers at that port: [fe80::5%1]:9" in render(findings)
+
+
+async def test_a_connection_that_times_out_has_a_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(status_request, "STATUS_S", 0.01)
+    monkeypatch.setattr(asyncio, "open_connection", lambda *_: asyncio.Event().wait())
+    assert (await listener_finding("127.0.0.1")).text.endswith("connections: no answer")
+
+
 def status(address: str, **says: object) -> StatusReply:
     return StatusReply(address, "node", {"node": NODE, "uptime_s": 60.0, **says})
 
