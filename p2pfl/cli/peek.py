@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pfl.cli.completion import tasks
-from p2pfl.cli.options import json_option
+from p2pfl.cli.options import FloatRange, json_option
 from p2pfl.cli.output import echo, progress_note
 from p2pfl.errors import ConfigError, TaskError
 
@@ -34,7 +34,7 @@ Examples:
 @click.argument("task", shell_complete=tasks)
 @click.option(
     "--epsilon",
-    type=click.FloatRange(0.1, 10),
+    type=FloatRange(0.1, 10),
     default=3.0,
     show_default=True,
     help="The differential privacy to compare with.",

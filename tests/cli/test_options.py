@@ -30,6 +30,7 @@ def test_a_closed_terminal_stops_a_command_unless_nohup_started_it(is_ignored: b
     "arguments",
     [
         ("demo", "--seconds", "nan"),
+        ("peek", "digits-numpy", "--epsilon", "nan"),
         ("peers", "--seconds", "nan"),
         ("doctor", "--seconds", "NaN"),
         ("cert", "issue", "p2pfl-request-", "--key-file", "none", "--days", "nan"),
