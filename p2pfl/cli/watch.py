@@ -289,10 +289,10 @@ async def _print_lines(snapshots: AsyncGenerator[Snapshot, None], every_s: float
         if view is None or not is_live:
             continue
         printed_until = view.at if printed_until is None else printed_until
-        for at, text in reversed(view.events):
-            if at > printed_until:
-                echo(f"{clock(at)}  {text}")
-                printed_until = at
+        new = [(at, text) for at, text in reversed(view.events) if at > printed_until]
+        for at, text in new:
+            echo(f"{clock(at)}  {text}")
+            printed_until = max(printed_until, at)
         if is_due:
             echo(f"{clock(time.time())}  {view.line()}")
             due = time.monotonic() + every_s

@@ -242,13 +242,15 @@ async def test_into_a_pipe_it_is_a_line_now_and_then_until_interrupted() -> None
         while sum("3 nodes: 3 training" in line for line in lines) < 3:
             lines.append((await process.stdout.readline()).decode())
         death = {"at": time.time(), "kind": "dead", "node": id_of(2), "detail": "no answer for 5 s"}
-        node.make_view = lambda: view(0, 3, time.time(), timeline=[death])
+        at_once = [death, death | {"node": id_of(1)}]
+        node.make_view = lambda: view(0, 3, time.time(), timeline=at_once)
         while "chloe dead: no answer for 5 s" not in lines[-1]:
             lines.append((await process.stdout.readline()).decode())
         process.send_signal(signal.SIGINT)
         _, errors = await process.communicate()
     assert (process.returncode, errors) == (0, b"")
     assert all(re.match(r"\d\d:\d\d:\d\d  ", line) for line in lines)
+    assert "boris dead" in lines[-2]
     assert all(line[:-1].isprintable() for line in lines)
 
 
