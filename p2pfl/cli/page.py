@@ -8,10 +8,12 @@ import time
 import webbrowser
 from collections.abc import Sequence
 from contextlib import suppress
+from os.path import expanduser, isdir
 from pathlib import Path
 from threading import Thread
 from typing import TYPE_CHECKING
 
+import aiohttp
 import click
 
 from p2pfl.cli.options import interruptible
@@ -168,24 +170,28 @@ async def _find_nodes(
     else:
         addresses = [address]
     nodes, errors = [], []
-    scheme = "http" if credentials is None else "https"
-    async with session(credentials, _TIMEOUT_S) as client:
-        for answer in await request_statuses(addresses, credentials, _TIMEOUT_S):
-            if answer.outcome != "node":
-                fix = "start a node there, or give the address that it prints"
-                is_keyed = answer.outcome == "keyed"
-                errors.append(f"{answer}; {f'give its key: {KEY_FIX}' if is_keyed else fix}")
-                continue
-            async with client.get(
-                f"{scheme}://{answer.address}/", allow_redirects=False
-            ) as response:
-                if response.ok or not is_page_needed:
-                    nodes.append(answer)
-                else:
-                    errors.append(
-                        f"{answer.address} has no page: start that node without --no-page"
-                    )
+    for answer in await request_statuses(addresses, credentials, _TIMEOUT_S):
+        if answer.outcome == "keyed":
+            errors.append(f"{answer}; give its key: {KEY_FIX}")
+        elif answer.outcome != "node":
+            errors.append(f"{answer}; start a node there, or give the address that it prints")
+        elif is_page_needed and await _refuses_page(answer.address, credentials):
+            errors.append(f"{answer.address} has no page: start that node without --no-page")
+        else:
+            nodes.append(answer)
     return nodes, errors
+
+
+async def _refuses_page(address: str, credentials: Credentials | None) -> bool:
+    """Whether a node answers the request for its page with an error; silence is no refusal."""
+    url = f"{'http' if credentials is None else 'https'}://{address}/"
+    with suppress(aiohttp.ClientError, OSError):
+        async with (
+            session(credentials, _TIMEOUT_S) as client,
+            client.get(url, allow_redirects=False) as response,
+        ):
+            return not response.ok
+    return False
 
 
 def _address(which: str, credentials: Credentials | None) -> str | None:
@@ -195,13 +201,8 @@ def _address(which: str, credentials: Credentials | None) -> str | None:
         ConfigError: it is none of the three.
         StateError: no node was ever started in that directory.
     """
-    try:
-        is_directory = Path(which).expanduser().is_dir()
-    except (OSError, RuntimeError, ValueError):
-        # the name is too long, or `~user` does not exist
-        is_directory = False
-    if is_directory:
-        return _address_in(Path(which).expanduser())
+    if isdir(folder := expanduser(which)):  # noqa: PTH111 (pathlib raises for an unknown user)
+        return _address_in(Path(folder))
     try:
         return address_of(which, credentials)
     except ConfigError:

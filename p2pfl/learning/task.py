@@ -238,7 +238,7 @@ def task_file(text: str) -> Path | None:
     path = Path(text).absolute()
     with suppress(RuntimeError):  # a user who has no home directory
         path = Path(text).expanduser().absolute()
-    return path if text not in BUILT_IN and os.path.isfile(path) else None  # noqa: PTH113 (no error)
+    return path if text not in BUILT_IN and os.path.isfile(path) else None
 
 
 def check_code(text: str, *, allow_code: bool) -> None:

@@ -20,6 +20,8 @@ from typing import Any
 
 import aiohttp
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 from click.testing import CliRunner, Result
 
 from p2pfl.build import banner, prepare
@@ -384,17 +386,19 @@ async def test_where_nothing_runs_the_error_names_the_fix(tmp_path: Path) -> Non
     assert "`p2pfl node` prints its own" in str(wrong)
 
 
-async def test_a_server_that_is_not_a_node_is_reported() -> None:
-    async def hello(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        writer.write(
-            b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 2\r\n\r\n{}"
-        )
-        writer.close()
+async def test_a_stranger_is_reported_and_a_node_that_hangs_up_is_no_crash() -> None:
+    status = {}
 
-    server = await asyncio.start_server(hello, "127.0.0.1", 0)
-    async with server:
-        address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+    async def answer(request: web.BaseRequest) -> web.Response:
+        if request.path == "/":
+            request.transport.abort()
+        return web.json_response(status)
+
+    async with RawTestServer(answer) as server:
+        address = f"127.0.0.1:{server.port}"
         assert str(await refused(address)).startswith(f"{address} answers, but is not a node")
+        status["node"] = "a" * 32
+        assert (await invoke(address)).stdout == f"http://{address}/\n"
 
 
 # --- what a node says of it ----------------------------------------------------------------------
