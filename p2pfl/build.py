@@ -16,7 +16,7 @@ import logging
 import secrets
 import socket
 import time
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from copy import deepcopy
 from dataclasses import dataclass, replace
@@ -50,7 +50,7 @@ from p2pfl.lan.journal import SqliteJournal
 from p2pfl.lan.keys import group_digits, parse_node
 from p2pfl.lan.mdns import Announcement, Mdns, keyed_name
 from p2pfl.lan.revocations import EVIDENCE, EvidenceFiles
-from p2pfl.lan.worker import Worker
+from p2pfl.lan.worker import Worker, background
 from p2pfl.learning.partition import Shard, parse_partition, parse_shard
 from p2pfl.learning.private import Mechanism
 from p2pfl.learning.slow_device import SlowDevice
@@ -79,6 +79,7 @@ _RENEWAL_S = 60.0
 
 
 TransportWrapper: TypeAlias = Callable[[HttpTransport], Transport]
+Job: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,20 +109,19 @@ class Prepared:
 
 @dataclass(frozen=True, slots=True)
 class Assembled:
-    """A node that is ready to run, and the parts that need background tasks.
+    """A node that is ready to run.
 
     Attributes:
-        journal: stores the node's events.
-        scalars: the TensorBoard writer, if enabled.
-        credentials: None in an open swarm.
-        path: the state directory.
+        services: its background tasks by name, such as the journal and the certificate renewal.
     """
 
     node: Node
-    journal: SqliteJournal
-    scalars: tensorboard.Scalars | None
-    credentials: Credentials | None
-    path: Path
+    services: Mapping[str, Job]
+
+    async def run(self) -> str:
+        """Run the node with its services; return the reason why it stopped."""
+        async with background(**{name: start() for name, start in self.services.items()}):
+            return await self.node.run()
 
 
 def prepare(
@@ -270,12 +270,14 @@ async def assemble(
     """
     config, learner, seed = ready.config, ready.learner, ready.seed
     path = state_path(config)
+    services: dict[str, Job] = {}
     async with AsyncExitStack() as stack:
         if ready.budget is not None:
             stack.callback(ready.budget.close)
         credentials: Credentials | None = None
         if ready.access.tag is not None:
             credentials = ready.access.credentials(node_key(path, swarm=config.swarm))
+            services["certificate"] = partial(_renew_certificate, credentials)
         deny_list = revocations.RevocationFiles(
             path / revocations.DENIALS,
             _no_admission_key if credentials is None else credentials.is_signed_by_admission_key,
@@ -290,7 +292,7 @@ async def assemble(
         state = stack.enter_context(StateDir.open(path, swarm=config.swarm, layout=learner.layout))
         with suppress(OSError), atomic_write(path / _PORT_FILE, private=True) as file:
             file.write(f"{transport.port}\n".encode())
-        addresses = _reachable_addresses(*parse(transport.address), config)
+        addresses = _reachable_addresses(transport.address, config)
         Invitation.to(config.swarm, learner.layout, ready.access, addresses).keep(path)
         checkpoints = Checkpoints(
             path, learner.layout, swarm=config.swarm, node=state.node, incarnation=state.incarnation
@@ -300,12 +302,13 @@ async def assemble(
         with suppress(OSError), atomic_write(path / _TASK_FILE, private=True) as file:
             file.write(ready.recipe.encode())
         stack.callback(journal.close)
+        services["journal"] = journal.run
         event_sink: Journal = dashboard
-        scalars: tensorboard.Scalars | None = None
         if config.tensorboard is not None:
             folder = tensorboard.folder_of(Path(config.tensorboard), config.name, state.node)
             event_sink = scalars = tensorboard.Scalars(dashboard, folder)
             stack.callback(scalars.close)
+            services["scalars"] = partial(scalars.run, lambda: describe(node))
         mdns: Discovery | None = None
         if config.mdns:
             ours = replace(ready.announcement, node=state.node)
@@ -313,7 +316,7 @@ async def assemble(
         evidence = EvidenceFiles(path / EVIDENCE, config.swarm)
         worker = Worker()
         stack.callback(worker.close)
-        node = Node(
+        node: Node = Node(
             node_id=state.node,
             incarnation=state.incarnation,
             config=config,
@@ -338,7 +341,10 @@ async def assemble(
         transport.is_banned = node.trust.is_banned
         for offender in await asyncio.to_thread(lambda: list(evidence.offenders())):
             node.trust.ban(offender)
-        yield Assembled(node, journal, scalars, credentials, path)
+        services["exports"] = partial(state_files.serve_exports, path, node.prepare_export)
+        if node.throttle.plan is not None:
+            services["plan"] = partial(state_files.keep_plan, path, node.throttle.plan)
+        yield Assembled(node, services)
 
 
 def _open_transport(
@@ -473,42 +479,12 @@ async def run_node(
     """
     async with assemble(ready, wrap_transport) as parts:
         try:
-            async with asyncio.TaskGroup() as tasks:
-                task = tasks.create_task(_run_with_services(parts), name="node")
-                try:
-                    yield RunningNode(parts.node, task)
-                finally:
-                    task.cancel()
+            async with background(node=parts.run()) as (task,):
+                yield RunningNode(parts.node, task)
         except BaseExceptionGroup as group:
             if len(group.exceptions) > 1:
                 raise
             raise group.exceptions[0] from None
-
-
-async def _run_with_services(parts: Assembled) -> str:
-    """Run a node with its journal, certificate renewal and TensorBoard writer.
-
-    Returns the reason why the node stopped.
-    """
-    node = parts.node
-    async with asyncio.TaskGroup() as tasks:
-        services = [tasks.create_task(parts.journal.run(), name="journal")]
-        exports = state_files.serve_exports(parts.path, node.prepare_export)
-        services.append(tasks.create_task(exports, name="exports"))
-        if (plan := node.throttle.plan) is not None:
-            services.append(tasks.create_task(state_files.keep_plan(parts.path, plan), name="plan"))
-        if parts.credentials is not None:
-            services.append(
-                tasks.create_task(_renew_certificate(parts.credentials), name="certificate")
-            )
-        if parts.scalars is not None:
-            writing = parts.scalars.run(lambda: describe(node))
-            services.append(tasks.create_task(writing, name="scalars"))
-        try:
-            return await node.run()
-        finally:
-            for task in services:
-                task.cancel()
 
 
 def banner(started: RunningNode, ready: Prepared) -> str:
@@ -522,10 +498,8 @@ def banner(started: RunningNode, ready: Prepared) -> str:
             "`p2pfl key new` makes a key"
         )
         readers = "anybody on this network"
-        page, status_hint = (
-            "  ".join(page_urls(started.address, config)),
-            f"http://{here}/v1/status",
-        )
+        page = "  ".join(f"http://{at}/" for at in _reachable_addresses(started.address, config))
+        status_hint = f"http://{here}/v1/status"
     else:
         is_strict = access.swarm_key is None
         who = "nodes that were admitted by the key of" if is_strict else "holders of the key"
@@ -553,13 +527,9 @@ def banner(started: RunningNode, ready: Prepared) -> str:
     return "\n".join(f"{name} {text}" for name, text in lines.items() if text)
 
 
-def page_urls(address: str, config: DeviceConfig) -> list[str]:
-    """The dashboard URLs of a node that serves at `address`, best first."""
-    return [f"http://{seen}/" for seen in _reachable_addresses(*parse(address), config)]
-
-
-def _reachable_addresses(host: str, port: int, config: DeviceConfig) -> list[str]:
-    """The addresses, as `host:port`, at which a listener on `host` can be reached."""
+def _reachable_addresses(address: str, config: DeviceConfig) -> list[str]:
+    """The addresses, as `host:port`, at which a listener on `address` is reached, best first."""
+    host, port = parse(address)
     if not ipaddress.ip_address(host.partition("%")[0]).is_unspecified:
         return [join(host, port)]
     try:

@@ -37,6 +37,7 @@ from p2pfl.errors import NetworkError, PeerError, WireError
 from p2pfl.lan.addresses import join
 from p2pfl.lan.bodies import CHUNK_BYTES, transfer_timeout_s
 from p2pfl.lan.outgoing import IS_BANNED, handshake_failure
+from p2pfl.lan.worker import background
 from p2pfl.ports import Service
 
 if TYPE_CHECKING:
@@ -159,11 +160,9 @@ class Connection:
 
     def is_stalled(self, now: float, timeout_s: float) -> bool:
         """Whether the peer has read nothing for `timeout_s`; must be polled regularly."""
-        has_no_buffer = self.transport is None or (
-            self.peer is not None and self.transport.is_closing()
-        )
         before, self.unread_bytes = self.unread_bytes, 0
-        if self.transport is not None and not has_no_buffer:
+        # a closing TLS transport has no buffer
+        if self.transport is not None and (self.peer is None or not self.transport.is_closing()):
             self.unread_bytes = self.transport.get_write_buffer_size()
         if self.unread_bytes == 0 or self.unread_bytes < before or before == 0:
             self.unread_since = now
@@ -194,9 +193,9 @@ class Listener:
         self,
         service: Service,
         limits: LimitsConfig,
-        credentials: Credentials | None = None,
-        wall: Wall = time.time,
-        is_banned: Ban = lambda _: False,
+        credentials: Credentials | None,
+        wall: Wall,
+        is_banned: Ban,
     ) -> None:
         self._service = service
         self._wall = wall
@@ -239,16 +238,9 @@ class Listener:
         await runner.setup()
         assert runner.server is not None
         try:
-            async with asyncio.TaskGroup() as tasks:
-                guards = [
-                    tasks.create_task(self._accept(listening, runner.server), name="accept"),
-                    tasks.create_task(self._watch(), name="connections"),
-                ]
-                try:
-                    yield
-                finally:
-                    for guard in guards:
-                        guard.cancel()
+            accept = self._accept(listening, runner.server)
+            async with background(accept=accept, connections=self._watch()):
+                yield
         finally:
             listening.close()
             await runner.cleanup()
@@ -334,12 +326,9 @@ class Listener:
         counts = Counter(map(self._owner, connections))
 
         def excess(owner: str) -> tuple[int, float]:
-            since = self._known.get(owner)
-            return (
-                (counts[owner], 0.0)
-                if since is None
-                else (max(counts[owner] - RESERVED_CONNECTIONS, 0), since)
-            )
+            if owner not in self._known:
+                return counts[owner], 0.0
+            return max(counts[owner] - RESERVED_CONNECTIONS, 0), self._known[owner]
 
         largest = max(counts, key=excess)
         return [connection for connection in connections if self._owner(connection) == largest]

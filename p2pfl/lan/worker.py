@@ -1,17 +1,30 @@
-"""The thread pool for work that would block the event loop.
+"""Background work: tasks beside a block, and a thread pool for what would block the event loop.
 
-It has two threads, so that a checkpoint can be written during a training step. The node never calls
-its learner concurrently.
+The pool has two threads, so that a checkpoint can be written during a training step. The node never
+calls its learner concurrently.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
 T = TypeVar("T")
+
+
+@asynccontextmanager
+async def background(**jobs: Coroutine[Any, Any, T]) -> AsyncIterator[list[asyncio.Task[T]]]:
+    """Run named tasks in a `TaskGroup` for the duration of the block, and cancel them on exit."""
+    async with asyncio.TaskGroup() as group:
+        tasks = [group.create_task(job, name=name) for name, job in jobs.items()]
+        try:
+            yield tasks
+        finally:
+            for task in tasks:
+                task.cancel()
 
 
 class Worker:
