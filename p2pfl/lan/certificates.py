@@ -454,10 +454,8 @@ class Credentials:
             log.warning(
                 "this node's certificate %s %s: have it issued again (`p2pfl id`, `p2pfl cert "
                 "issue`) and replace %s",
-                *(
-                    "is refused by peers, it expired" if is_expired else "expires",
-                    format_utc(until),
-                ),
+                "is refused by peers, it expired" if is_expired else "expires",
+                format_utc(until),
                 self.file.path,
             )
         return False

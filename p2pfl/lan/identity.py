@@ -21,7 +21,7 @@ import json
 import os
 import stat
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Annotated, Literal
@@ -107,8 +107,8 @@ class StateDir:
         with _as_state_error(path):
             # check before locking too, so that another node's lock file stays untouched
             _check_owner(_read_identity(path), path, swarm, layout)
-            lock = _acquire_lock(path)
-            try:
+            with ExitStack() as on_error:
+                lock = on_error.enter_context(_acquire_lock(path))
                 stored = _read_identity(path)
                 _check_owner(stored, path, swarm, layout)
                 _clean_up(path)
@@ -122,9 +122,7 @@ class StateDir:
                     values=layout.size,
                 )
                 _write(path, identity)
-            except BaseException:
-                lock.close()
-                raise
+                on_error.pop_all()
         return cls(path, key, incarnation, lock)
 
     @property

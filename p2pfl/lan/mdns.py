@@ -271,19 +271,14 @@ class Mdns:
         except RuntimeError as error:
             # zeroconf raises this if an address disappeared after it was listed.
             raise OSError(str(error)) from error
-        try:
-            async with self._browser(responder):
-                await responder.zeroconf.async_wait_for_start()
-                if not responder.zeroconf.engine.senders:
-                    raise OSError(f"multicast is refused on {', '.join(sources)}")
-                service = self._service()
-                if service is not None:
-                    await (
-                        await responder.async_register_service(service, cooperating_responders=True)
-                    )
-                yield responder
-        finally:
-            await responder.async_close()
+        async with responder, self._browser(responder):
+            await responder.zeroconf.async_wait_for_start()
+            if not responder.zeroconf.engine.senders:
+                raise OSError(f"multicast is refused on {', '.join(sources)}")
+            service = self._service()
+            if service is not None:
+                await (await responder.async_register_service(service, cooperating_responders=True))
+            yield responder
 
     def _browser(self, responder: AsyncZeroconf) -> AsyncServiceBrowser:
         """Create a browser, which queries immediately and reports changes while it is open."""

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import ssl
-import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
@@ -45,8 +44,8 @@ class Outgoing(aiohttp.TCPConnector):
     def __init__(
         self,
         credentials: Credentials | None,
-        wall: Callable[[], float] = time.time,
-        is_banned: Callable[[str], bool] = lambda _: False,
+        wall: Callable[[], float],
+        is_banned: Callable[[str], bool],
     ) -> None:
         super().__init__(
             limit=0,
