@@ -13,13 +13,13 @@ import shutil
 import sys
 from contextlib import suppress
 from importlib.util import find_spec
-from typing import Any, NoReturn
+from typing import NoReturn
 
 import click
 from click.shell_completion import CompletionItem
 
 import p2pfl
-from p2pfl.cli.options import gc_paused
+from p2pfl.cli.options import INTERRUPTED, gc_paused
 from p2pfl.cli.output import echo, prepare_streams
 from p2pfl.errors import CodeError, P2pflError
 from p2pfl.text import one_line, printable
@@ -131,7 +131,7 @@ def main(args: list[str] | None = None) -> NoReturn:
     try:
         sys.exit(cli.main(args=args, prog_name="p2pfl", standalone_mode=False))
     except click.exceptions.Abort:
-        sys.exit(130)
+        sys.exit(INTERRUPTED)
     except click.ClickException as error:
         if isinstance(error, click.NoSuchOption) and error.ctx is not None:
             renamed = _RENAMED.get(error.option_name, "")
@@ -146,14 +146,10 @@ def main(args: list[str] | None = None) -> NoReturn:
         ours, others = group.split(P2pflError)
         if ours is None or others is not None:
             raise
-        _fail(_first_leaf(ours), args)
-
-
-def _first_leaf(group: BaseExceptionGroup[Any]) -> BaseException:
-    leaf: BaseException = group
-    while isinstance(leaf, BaseExceptionGroup):
-        leaf = leaf.exceptions[0]
-    return leaf
+        first: Exception = ours
+        while isinstance(first, ExceptionGroup):
+            first = first.exceptions[0]
+        _fail(first, args)
 
 
 def _fail(error: BaseException | str, args: list[str] | None = None) -> NoReturn:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from p2pfl.cli.completion import state_dirs
-from p2pfl.cli.options import allow_code, json_option
+from p2pfl.cli.options import allow_code, json_option, quiet_option
 from p2pfl.cli.output import echo, progress_note
 from p2pfl.errors import ConfigError
 from p2pfl.text import printable
@@ -21,8 +21,6 @@ if TYPE_CHECKING:
 
 _LARGE_BYTES = 100_000_000
 """A checkpoint of this size takes seconds to read and write."""
-
-_QUIET = click.option("--quiet", is_flag=True, help="Print nothing but errors.")
 
 
 @click.command(
@@ -38,7 +36,7 @@ Example:
 @click.option("--torch", "kind", flag_value="torch", default=True, help="A torch module (default).")
 @click.option("--overwrite", is_flag=True, help="Replace the file if it exists.")
 @json_option
-@_QUIET
+@quiet_option
 def init(path: Path, kind: str, overwrite: bool, as_json: bool, quiet: bool) -> None:
     """Write a task file to start from: a model and its data.
 
@@ -82,7 +80,7 @@ Examples:
 @allow_code
 @click.option("--overwrite", is_flag=True, help="Replace OUT if it exists.")
 @json_option
-@_QUIET
+@quiet_option
 def export(
     state_dir: Path,
     out: Path,

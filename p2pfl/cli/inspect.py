@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 import click
 
 import p2pfl
+from p2pfl.cli.access import observer, observer_options
 from p2pfl.cli.completion import swarms, tasks
-from p2pfl.cli.options import F, FloatRange, combine
-from p2pfl.cli.output import echo
-from p2pfl.cli.trust import observer, observer_options
+from p2pfl.cli.options import F, FloatRange, combine, json_list_option, layout_of
+from p2pfl.cli.output import echo, table_lines
 from p2pfl.errors import NetworkError
 from p2pfl.text import json_text, nfc, one_line
 from p2pfl.units import size_text
@@ -57,21 +57,12 @@ def _browse_options(min_s: float, default_s: float) -> Callable[[F], F]:
     )
 
 
-def _layout(task: str | None, swarm: str | None) -> str | None:
-    if task is None:
-        return None
-    from p2pfl.learning.task import build_learner, find_task
-
-    learner = build_learner(find_task(task, allow_code=True), swarm=swarm or "default", seed=0)
-    return learner.layout.digest
-
-
 @click.command(
     epilog="\b\nExamples:\n  p2pfl peers --swarm kitchen --task digits\n"
     "  p2pfl peers --key-file swarm.key"
 )
 @_browse_options(0.2, 2.0)
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON list.")
+@json_list_option
 def peers(
     swarm: str | None,
     task: str | None,
@@ -87,14 +78,14 @@ def peers(
     """
     from p2pfl.lan.mdns import browse, keyed_name
 
-    layout = _layout(task, swarm)
+    layout = None if task is None else layout_of(task, swarm)
     credentials = observer(**keys)
     swarm = swarm if credentials is None else keyed_name(credentials.tag)
     rows = [_peer(seen, swarm, layout) for seen in asyncio.run(browse(seconds, interfaces))]
     if as_json:
         echo(json.dumps(rows))
     elif rows:
-        echo("\n".join(_table(rows)))
+        echo("\n".join(table_lines(rows)))
     else:
         echo(
             f"no node was seen within {seconds:g} s; is one running on this network? "
@@ -142,7 +133,8 @@ def doctor(task: str | None, as_json: bool, **options: Any) -> None:
     from p2pfl.lan.diagnostics import diagnose, exit_code, render
 
     keys = {name: options.pop(name) for name in ("key", "key_file", "cert", "state_dir")}
-    layout, version = _layout(task, options["swarm"]), str(wire.VERSION)
+    layout = None if task is None else layout_of(task, options["swarm"])
+    version = str(wire.VERSION)
     diagnosis = diagnose(**options, layout=layout, version=version, credentials=observer(**keys))
     findings = asyncio.run(diagnosis)
     echo(json.dumps([asdict(finding) for finding in findings]) if as_json else render(findings))
@@ -234,7 +226,9 @@ def _lines(status: Mapping[str, Any]) -> Iterator[str]:
         yield f"energy     {status['energy_j']:,.0f} J by this whole machine"
     if status["members"]:
         yield ""
-        yield from _table([_member(member, status["neighbours"]) for member in status["members"]])
+        yield from table_lines(
+            [_member(member, status["neighbours"]) for member in status["members"]]
+        )
     others = list(status["incompatible"].items())
     yield from (f"left out   {address}: {why}" for address, why in others[-_MAX_INCOMPATIBLE:])
     if len(others) > _MAX_INCOMPATIBLE:
@@ -260,11 +254,3 @@ def _member(member: Mapping[str, Any], neighbours: Sequence[str]) -> dict[str, s
 
 def _counts(counts: Mapping[str, int]) -> str:
     return ", ".join(f"{count} {name}" for name, count in counts.items()) or "none"
-
-
-def _table(rows: Sequence[Mapping[str, str]]) -> Iterator[str]:
-    """Yield a header line and aligned rows."""
-    cells = [list(rows[0]), *([one_line(cell) for cell in row.values()] for row in rows)]
-    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-    for line in cells:
-        yield "  ".join(map(str.ljust, line, widths)).rstrip()

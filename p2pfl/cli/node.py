@@ -14,15 +14,20 @@ from typing import TYPE_CHECKING, Any, get_args
 
 import click
 
+from p2pfl.cli.access import KEY_HELP
 from p2pfl.cli.completion import codecs, partitions, rules, swarms, tasks
-from p2pfl.cli.options import allow_code, gc_paused, stop_signals
+from p2pfl.cli.options import (
+    INTERRUPTED,
+    allow_code,
+    gc_paused,
+    quiet_option,
+    read_config,
+    stop_signals,
+)
 from p2pfl.cli.output import OutputError, echo
-from p2pfl.cli.trust import KEY_HELP
 from p2pfl.config import DeviceConfig, field_of
 from p2pfl.configuring import parse_override, put
 from p2pfl.errors import ConfigError
-from p2pfl.files import read_bounded
-from p2pfl.toml import parse_toml
 from p2pfl.units import size_text
 
 if TYPE_CHECKING:
@@ -139,7 +144,7 @@ Examples:
     help="Set any key of the TOML file. Repeatable.",
 )
 @allow_code
-@click.option("--quiet", is_flag=True, help="Print nothing but errors.")
+@quiet_option
 @click.option("--network", type=click.Path(path_type=Path), hidden=True, help="For experiments.")
 def node(
     config_file: str | None,
@@ -170,7 +175,7 @@ def node(
         ready = prepare(config, key, join=join, allow_code=allow_code or is_task_explicit)
     except KeyboardInterrupt:
         echo("stopped while the task was being loaded; nothing was written", err=True)
-        sys.exit(130)
+        sys.exit(INTERRUPTED)
     reason, code = asyncio.run(_run(ready, network, quiet=quiet))
     if not quiet:
         _report(f"stopped: {reason}")
@@ -189,17 +194,8 @@ def load_config(
     Raises:
         ConfigError: the file cannot be read, or a key or value is wrong.
     """
-    values: dict[str, Any] = {}
-    where = "options"
-    if config_file is not None:
-        where = f"{config_file} and options"
-        try:
-            values |= parse_toml(read_bounded(Path(config_file)))
-        except OSError as error:
-            fix = "give the path of a TOML file"
-            raise ConfigError(f"--config {config_file}: {error.strerror}; {fix}") from None
-        except ConfigError as error:
-            raise ConfigError(f"--config {config_file}: {error}") from None
+    values = read_config(config_file)
+    where = "options" if config_file is None else f"{config_file} and options"
     for setting in settings:
         put(values, *parse_override(setting))
     if "task" not in values and options.get("task") is None:
@@ -240,6 +236,7 @@ async def _run(ready: Prepared, network: Path | None, *, quiet: bool) -> tuple[s
         network: file with the simulated network conditions of an experiment.
     """
     from p2pfl.build import run_node
+    from p2pfl.lan.worker import background
 
     task = asyncio.current_task()
     assert task is not None
@@ -250,7 +247,7 @@ async def _run(ready: Prepared, network: Path | None, *, quiet: bool) -> tuple[s
         nonlocal code
         code = _SIGHUP_EXIT_CODE if first == signal.SIGHUP else 0
         for number in signals:
-            loop.add_signal_handler(number, os._exit, 130)
+            loop.add_signal_handler(number, os._exit, INTERRUPTED)
         task.cancel()
 
     for number in signals:
@@ -261,17 +258,10 @@ async def _run(ready: Prepared, network: Path | None, *, quiet: bool) -> tuple[s
             from p2pfl.scenario.faulty_transport import on_faulty_network
 
             wrap_transport = on_faulty_network(network, ready.seed)
-        async with run_node(ready, wrap_transport) as started, asyncio.TaskGroup() as tasks:
-            printer = (
-                None
-                if quiet
-                else tasks.create_task(_print_progress(started, ready), name="progress")
-            )
-            try:
+        async with run_node(ready, wrap_transport) as started:
+            jobs = {} if quiet else {"progress": _print_progress(started, ready)}
+            async with background(**jobs):
                 return await started.stopped(), 0
-            finally:
-                if printer is not None:
-                    printer.cancel()
     return "by a signal", code
 
 

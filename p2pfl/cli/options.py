@@ -14,10 +14,20 @@ from typing import Any, TypeVar
 import click
 
 from p2pfl.errors import ConfigError
+from p2pfl.files import read_bounded
+from p2pfl.toml import parse_toml
 
 F = TypeVar("F", bound=Callable[..., Any])
 
+INTERRUPTED = 130
+"""Exit code after Ctrl-C."""
+
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
+json_list_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON list.")
+json_result_option = click.option(
+    "--json", "as_json", is_flag=True, help="Print one JSON object; all else to stderr."
+)
+quiet_option = click.option("--quiet", is_flag=True, help="Print nothing but errors.")
 allow_code = click.option(
     "--allow-code",
     is_flag=True,
@@ -104,6 +114,29 @@ def require_empty(folder: Path) -> Path:
     if not is_empty:
         raise ConfigError(f"--out {folder} is not empty; give a new folder")
     return folder
+
+
+def read_config(path: str | Path | None) -> dict[str, Any]:
+    """Read the TOML file given with `--config`; empty without one.
+
+    Raises:
+        ConfigError: it cannot be read, or is not TOML.
+    """
+    try:
+        return {} if path is None else parse_toml(read_bounded(Path(path)))
+    except OSError as error:
+        fix = "give the path of a TOML file"
+        raise ConfigError(f"--config {path}: {error.strerror}; {fix}") from None
+    except ConfigError as error:
+        raise ConfigError(f"--config {path}: {error}") from None
+
+
+def layout_of(task: str, swarm: str | None) -> str:
+    """The digest of a task's model in a swarm; a task file is executed."""
+    from p2pfl.learning.task import build_learner, find_task
+
+    learner = build_learner(find_task(task, allow_code=True), swarm=swarm or "default", seed=0)
+    return learner.layout.digest
 
 
 class FloatRange(click.FloatRange):

@@ -10,14 +10,14 @@ from __future__ import annotations
 import io
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
 import click
 
 from p2pfl.errors import P2pflError
-from p2pfl.text import printable
+from p2pfl.text import one_line, printable
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -125,3 +125,19 @@ def progress_note(text: str, *, quiet: bool = False) -> Iterator[None]:
     finally:
         if is_terminal:
             click.echo("\r\x1b[K", err=True, nl=False)  # noqa: TID251 (our own)
+
+
+def table_lines(rows: Sequence[Mapping[str, str]]) -> Iterator[str]:
+    """Yield a header line and aligned rows."""
+    cells = [list(rows[0]), *([one_line(cell) for cell in row.values()] for row in rows)]
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    for line in cells:
+        yield "  ".join(map(str.ljust, line, widths)).rstrip()
+
+
+def open_in_browser(url: str) -> None:
+    """Open a page, or say that this failed; blocks until some browsers exit."""
+    import webbrowser
+
+    if not webbrowser.open(url):
+        echo("p2pfl: no browser could be started here; open the address yourself", err=True)

@@ -5,30 +5,28 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-import webbrowser
 from collections.abc import Sequence
 from contextlib import suppress
 from os.path import expanduser, isdir
 from pathlib import Path
 from threading import Thread
-from typing import TYPE_CHECKING
 
 import aiohttp
 import click
 
-from p2pfl.cli.options import interruptible
-from p2pfl.cli.output import echo
+from p2pfl.cli.access import KEY_FIX, observer, observer_options
+from p2pfl.cli.options import interruptible, json_list_option
+from p2pfl.cli.output import echo, open_in_browser
 from p2pfl.cli.resolve import address_of, discover
-from p2pfl.cli.trust import KEY_FIX, observer, observer_options, write_secret
+from p2pfl.cli.trust import write_secret
 from p2pfl.errors import ConfigError, NetworkError, StateError
 from p2pfl.lan.addresses import join, parse
+from p2pfl.lan.certificates import SERVER_NAME, Credentials, format_utc
 from p2pfl.lan.identity import JOURNAL
 from p2pfl.lan.journal import read
+from p2pfl.lan.keys import NODE_KEY
 from p2pfl.lan.status_request import StatusReply, request_statuses, session
 from p2pfl.text import printable
-
-if TYPE_CHECKING:
-    from p2pfl.lan.certificates import Credentials
 
 _TIMEOUT_S = 5.0
 _OUT_MISSING = (
@@ -61,10 +59,8 @@ Examples:
     help="In a swarm with a key: port of the local proxy. Default: any free port.",
 )
 @click.option("--open", "open_browser", is_flag=True, help="Open the first page in a browser.")
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON list.")
-@click.option(
-    "--prometheus", "prometheus", is_flag=True, help="Print scrape_configs for Prometheus instead."
-)
+@json_list_option
+@click.option("--prometheus", is_flag=True, help="Print scrape_configs for Prometheus instead.")
 @click.option(
     "--out",
     metavar="FILE",
@@ -110,7 +106,7 @@ def page(
         pages = [f"http://{answer.address}/" for answer in nodes]
         _print_pages(nodes, pages, is_one=which is not None, as_json=as_json)
         if open_browser:
-            _open(pages[0])
+            open_in_browser(pages[0])
     else:
         from p2pfl.dashboard.proxy import Proxy
 
@@ -121,8 +117,7 @@ def page(
             if not as_json:
                 echo("(Ctrl-C stops)")
             if open_browser:
-                # webbrowser.open blocks until some browsers exit
-                Thread(target=_open, args=(proxy.once(pages[0]),), daemon=True).start()
+                Thread(target=open_in_browser, args=(proxy.once(pages[0]),), daemon=True).start()
             asyncio.run(proxy.serve())
 
 
@@ -142,11 +137,6 @@ def _print_pages(
     for row in rows:
         about = "" if is_one else f"   {row['name']} ({row['node'][:8]}), swarm '{row['swarm']}'"
         echo(f"{row['page']}{about}")
-
-
-def _open(url: str) -> None:
-    if not webbrowser.open(url):
-        echo("p2pfl: no browser could be started here; open the address yourself", err=True)
 
 
 async def _find_nodes(
@@ -245,9 +235,6 @@ def _tls_config(credentials: Credentials, state_dir: str | None, out: Path | Non
     Raises:
         ConfigError: `out` exists, or cannot be written.
     """
-    from p2pfl.lan.certificates import SERVER_NAME, Credentials, format_utc
-    from p2pfl.lan.keys import NODE_KEY
-
     if credentials.swarm_key is not None and out is not None:
         credentials, cert, key = Credentials.reader(credentials.swarm_key, time.time()), out, out
         write_secret(out, (credentials.key.pem() + credentials.chain.pem).decode())

@@ -15,16 +15,13 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pfl.cli.completion import partitions, state_dirs, tasks
-from p2pfl.cli.options import allow_code
-from p2pfl.cli.output import echo, progress_note
+from p2pfl.cli.options import allow_code, json_option, layout_of, read_config
+from p2pfl.cli.output import echo, progress_note, table_lines
 from p2pfl.errors import ConfigError, TaskError
-from p2pfl.files import read_bounded
 from p2pfl.text import json_text, printable
-from p2pfl.toml import parse_toml
 from p2pfl.units import count_text
 
 if TYPE_CHECKING:
-    from p2pfl.config import DeviceConfig
     from p2pfl.scenario.record import Journal, Recording
 
 _NAME_MAX = 40
@@ -104,7 +101,7 @@ Files in FOLDER:
 @click.option("--name", metavar="NAME", help="Name of the scenario; default: the swarm's name.")
 @click.option("--overwrite", is_flag=True, help="Replace a file of that name.")
 @allow_code
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
+@json_option
 @click.option("--quiet", is_flag=True, help="Print only where the scenario is.")
 def record(
     state_dirs: tuple[Path, ...],
@@ -132,7 +129,8 @@ def record(
     includes transfer and processing. Loss counts exchanges that timed out while the peer was up;
     an overloaded peer looks like a lossy network. Bandwidth is not estimated.
     """
-    from p2pfl.config import NodeConfig
+    from p2pfl.config import DeviceConfig, NodeConfig
+    from p2pfl.configuring import from_mapping
     from p2pfl.learning.partition import parse_partition
     from p2pfl.learning.task import check_code, task_file
     from p2pfl.scenario.record import estimate, read_journals, write_scenario
@@ -145,7 +143,8 @@ def record(
         )
     if since is not None and until is not None and until <= since:
         raise ConfigError(f"--until must be after --from: {until:.0f} is not after {since:.0f}")
-    device = _read_config(config_file)
+    values = {"task": _UNKNOWN, **read_config(config_file)}
+    device = from_mapping(values, DeviceConfig, where=f"--config {config_file}")
     known = set(NodeConfig.model_fields)
     config = NodeConfig.model_validate(device.model_dump(include=known, exclude_unset=True))
     with progress_note("reading the journals", quiet=quiet or not sys.stderr.isatty()):
@@ -157,7 +156,7 @@ def record(
         check_code(task, allow_code=allow_code)
     if task == _UNKNOWN:
         task = _built_in(recording.layout)
-    elif task not in MODELLED and (ours := _layout(task)) != recording.layout:
+    elif task not in MODELLED and (ours := layout_of(task, recording.swarm)) != recording.layout:
         caveats.append(
             f"the nodes learned another model than {task}: {recording.layout}, not {ours}"
         )
@@ -182,21 +181,6 @@ def record(
         echo(str(path) if quiet else _as_text(recording, path, command))
 
 
-def _read_config(path: Path | None) -> DeviceConfig:
-    """A node's TOML file, which need not name the task; without one, only defaults."""
-    from p2pfl.config import DeviceConfig
-    from p2pfl.configuring import from_mapping
-
-    try:
-        values = {} if path is None else parse_toml(read_bounded(path))
-    except OSError as error:
-        fix = "give the path of a TOML file"
-        raise ConfigError(f"--config {path}: {error.strerror}; {fix}") from None
-    except ConfigError as error:
-        raise ConfigError(f"--config {path}: {error}") from None
-    return from_mapping({"task": _UNKNOWN, **values}, DeviceConfig, where=f"--config {path}")
-
-
 def _built_in(layout: str) -> str:
     """The built-in task whose model has this digest.
 
@@ -208,19 +192,12 @@ def _built_in(layout: str) -> str:
     # those that need no torch first
     for name in sorted(BUILT_IN, key=lambda name: name not in ("digits-numpy", "breast-cancer")):
         with suppress(TaskError):
-            if _layout(name) == layout:
+            if layout_of(name, None) == layout:
                 return name
     raise ConfigError(
         f"the nodes learned model {layout}, which no built-in task has; say what it was: "
         "--task my_task.py (or another task that takes its place: --task digits)"
     )
-
-
-def _layout(task: str) -> str:
-    """The digest of a task's model."""
-    from p2pfl.learning.task import build_learner, find_task
-
-    return build_learner(find_task(task, allow_code=True), swarm="default", seed=0).layout.digest
 
 
 def _name(swarm: str) -> str:
@@ -232,12 +209,10 @@ def _name(swarm: str) -> str:
 def _as_text(recording: Recording, path: Path, command: str) -> str:
     """Format the recording: a table of nodes, the notes, and the command that runs it."""
     rows = [_row(node, recording.seconds) for node in recording.nodes]
-    cells = [list(rows[0]), *(list(row.values()) for row in rows)]
-    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     text = [
         f"swarm '{recording.swarm}': {count_text(len(rows), 'node')} for {recording.seconds:.1f} s",
         "",
-        *("  ".join(map(str.ljust, line, widths)).rstrip() for line in cells),
+        *table_lines(rows),
         "",
         *(f"note: {note}" for note in recording.notes),
         f"wrote {path}; replay it with: {command}",

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from p2pfl.cli.trust import KEY_FIX
+from p2pfl.cli.access import KEY_FIX
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.lan.addresses import join, parse
 from p2pfl.lan.mdns import browse, is_keyed, keyed_name

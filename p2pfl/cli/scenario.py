@@ -7,7 +7,6 @@ import secrets
 import shlex
 import sys
 import threading
-import webbrowser
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
@@ -18,14 +17,16 @@ import click
 
 from p2pfl.cli.completion import scenarios, tasks
 from p2pfl.cli.options import (
+    INTERRUPTED,
     FloatRange,
     allow_code,
     interruptible,
+    json_result_option,
     missing_packages,
     require_empty,
     require_packages,
 )
-from p2pfl.cli.output import echo, make_console
+from p2pfl.cli.output import echo, make_console, open_in_browser
 from p2pfl.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -34,15 +35,11 @@ if TYPE_CHECKING:
     from p2pfl.scenario.spec import Scenario
     from p2pfl.scenario.trace import Progress, Trace
 
-_INTERRUPTED = 130
 _out = click.option(
     "--out",
     metavar="DIR",
     type=click.Path(file_okay=False, path_type=Path),
     help="New folder for all files. Default: runs/NAME-TIME.",
-)
-_json = click.option(
-    "--json", "as_json", is_flag=True, help="Print one JSON object; all else to stderr."
 )
 _quiet = click.option("--quiet", is_flag=True, help="Show no progress and no table.")
 
@@ -75,7 +72,7 @@ Examples:
 @allow_code
 @click.option("--no-events", is_flag=True, help="Keep the hash of the events, not the events.")
 @click.option("--no-report", is_flag=True, help="Write no report and no picture.")
-@_json
+@json_result_option
 @_quiet
 def run(
     scenario: str,
@@ -149,7 +146,7 @@ Examples:
 @click.option("--no-faults", is_flag=True, help="Inject no faults, and let no node join late.")
 @_out
 @click.option("--open", "opens", is_flag=True, help="Open the page of the swarm in a browser.")
-@_json
+@json_result_option
 @_quiet
 def demo(
     nodes: int, seconds: float, task: str, seed: int, no_faults: bool, opens: bool, **options: Any
@@ -291,7 +288,7 @@ def _run_and_exit(
         raise
     except KeyboardInterrupt:
         echo(f"interrupted; nothing is left running, partial results are in {folder}", err=True)
-        sys.exit(_INTERRUPTED)
+        sys.exit(INTERRUPTED)
     except OSError as error:
         raise ConfigError(f"{folder} cannot be written: {error}; give another --out") from None
     sys.exit(0 if passed else 1)
@@ -301,15 +298,11 @@ def _with_browser(show: Callable[[Progress], None]) -> Callable[[Progress], None
     """Wrap a progress callback to open the dashboard once, without waiting for the browser."""
     opened = set[str]()
 
-    def browse(page: str) -> None:
-        if not webbrowser.open(page):
-            echo("p2pfl: no browser could be started here; open the address", err=True)
-
     def shown(progress: Progress) -> None:
         show(progress)
         if progress.page and not opened:
             opened.add(progress.page)
-            threading.Thread(target=browse, args=(progress.page,), daemon=True).start()
+            threading.Thread(target=open_in_browser, args=(progress.page,), daemon=True).start()
 
     return shown
 
@@ -361,7 +354,7 @@ Example:
 )
 @click.argument("folder", type=click.Path(exists=True, file_okay=False, path_type=Path))
 @allow_code
-@_json
+@json_result_option
 @click.option("--quiet", is_flag=True, help="Show no progress.")
 def replay(folder: Path, allow_code: bool, as_json: bool, quiet: bool) -> None:
     """Repeat a simulated run and check that every event is the same.
@@ -387,7 +380,7 @@ def replay(folder: Path, allow_code: bool, as_json: bool, quiet: bool) -> None:
         difference = str(error)
     except KeyboardInterrupt:
         echo("interrupted", err=True)
-        sys.exit(_INTERRUPTED)
+        sys.exit(INTERRUPTED)
     ours, theirs = versions(), manifest.get("versions", {})
     others = ", ".join(f"{name} {v}" for name, v in theirs.items() if ours.get(name) != v)
     if difference and others:

@@ -11,7 +11,13 @@ from typing import TYPE_CHECKING, Literal
 import click
 
 from p2pfl.cli.completion import scenarios
-from p2pfl.cli.options import allow_code, interruptible, require_packages
+from p2pfl.cli.options import (
+    INTERRUPTED,
+    allow_code,
+    interruptible,
+    json_result_option,
+    require_packages,
+)
 from p2pfl.cli.output import echo, make_console
 from p2pfl.errors import ConfigError
 from p2pfl.units import count_text
@@ -23,7 +29,6 @@ if TYPE_CHECKING:
     from p2pfl.scenario.sweep_table import Row
     from p2pfl.scenario.workers import Summary
 
-_INTERRUPTED = 130
 _FAILURES = 5
 _A_WEEK_S = 7 * 24 * 3600.0
 """Window of the time estimate: long enough to cover all runs, not only the latest."""
@@ -87,7 +92,7 @@ Files in DIR:
 )
 @allow_code
 @click.option("--strict", is_flag=True, help="Exit code 1 also if an expectation did not hold.")
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object; all else to stderr.")
+@json_result_option
 @click.option("--quiet", is_flag=True, help="Print neither progress nor table.")
 def sweep(
     scenario: str,
@@ -132,7 +137,7 @@ def sweep(
                     f"interrupted; {len(done)} of {len(plan.runs)} runs are kept in {path}, "
                     "the same command goes on from there",
                 )
-                sys.exit(_INTERRUPTED)
+                sys.exit(INTERRUPTED)
             found = sweep_table.write(plan, done, failed, path)
     except OSError as error:
         raise ConfigError(f"{path} cannot be written: {error}; give another --out") from None

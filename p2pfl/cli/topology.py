@@ -107,7 +107,13 @@ def show(
         measured = shape(rule, members)
     if path is not None:
         with progress_note(f"drawing {len(members):,} nodes", quiet=quiet):
-            _draw(rule, members, path, measured, name)
+            from p2pfl.scenario.plots import plot_topology
+
+            try:
+                plot_topology(rule, members, measured, name).savefig(path, facecolor="white")
+            except OSError as error:
+                fix = "give another --out, or --no-picture"
+                raise ConfigError(f"{path}: cannot be written: {error.strerror}; {fix}") from None
     facts = {"rule": rule.text, "name": name, **_facts(rule, measured)}
     facts["picture"] = None if path is None else str(path)
     if as_json:
@@ -165,17 +171,6 @@ def _picture_path(out: Path | None, name: str, count: int) -> Path:
     if out.suffix != ".png":
         raise ConfigError(f"--out {out}: pictures are PNG, expected a name that ends in .png")
     return out
-
-
-def _draw(rule: Rule, members: Sequence[str], path: Path, measured: Shape, name: str) -> None:
-    from p2pfl.scenario.plots import plot_topology
-
-    try:
-        plot_topology(rule, members, measured, name).savefig(path, facecolor="white")
-    except OSError as error:
-        raise ConfigError(
-            f"{path}: cannot be written: {error.strerror}; give another --out, or --no-picture"
-        ) from None
 
 
 def _facts(rule: Rule, measured: Shape) -> dict[str, Any]:

@@ -11,26 +11,20 @@ import json
 import sys
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
+from p2pfl.cli.access import KEY_HELP
 from p2pfl.cli.completion import node_names, state_dirs, swarms
-from p2pfl.cli.options import FloatRange, combine, json_option, require_empty
+from p2pfl.cli.options import FloatRange, combine, json_list_option, json_option, require_empty
 from p2pfl.cli.output import echo
-from p2pfl.errors import ConfigError, StateError
+from p2pfl.errors import ConfigError
+from p2pfl.files import read_bounded
+from p2pfl.lan import certificates, keys
+from p2pfl.lan.atomic_write import atomic_write
+from p2pfl.lan.keys import ADMISSION, SWARM, SwarmKey, group_digits
 from p2pfl.text import nfc, one_line, printable
-
-if TYPE_CHECKING:
-    from p2pfl.lan.certificates import Credentials
-
-
-KEY_HELP = (
-    "The swarm's key, as `p2pfl key new` prints it; others on this device can read it with `ps`, "
-    "which --key-file avoids."
-)
-KEY_FIX = "--key-file FILE, or in a strict swarm --cert FILE --state-dir DIR"
-"""Hint for reading a swarm with a key; an outsider cannot tell whether it is strict."""
 
 _PATH = click.Path(path_type=Path)
 _OUT = click.Path(dir_okay=False, path_type=Path)
@@ -41,50 +35,6 @@ _ADMISSION_KEY = click.option(
 
 
 # --- shared options ------------------------------------------------------------------------------
-
-
-observer_options = combine(
-    click.option(
-        "--interface",
-        "interfaces",
-        multiple=True,
-        metavar="NAME",
-        help="Interface or address to search on (repeatable); all real ones if not given.",
-    ),
-    click.option("--key", metavar="TEXT", help=KEY_HELP),
-    click.option("--key-file", metavar="FILE", help="File with the swarm's key."),
-    click.option("--cert", metavar="FILE", help="Strict swarm: certificate of a node here."),
-    click.option("--state-dir", metavar="DIR", help="State directory of that node, for --cert."),
-)
-"""Options of read-only commands: the interfaces, and the arguments of `observer`."""
-
-
-def observer(
-    *, key: str | None, key_file: str | None, cert: str | None, state_dir: str | None
-) -> Credentials | None:
-    """Return credentials for reading a swarm; None for an open swarm.
-
-    Raises:
-        ConfigError: the options are invalid or incomplete.
-        StateError: the node's key cannot be read.
-    """
-    from p2pfl.lan.invitation import Access
-    from p2pfl.lan.keys import NODE_KEY, NodeKey
-
-    if cert is None and key is None and key_file is None and state_dir is not None:
-        raise ConfigError("--state-dir alone grants no access; add --cert FILE")
-    access = Access.of(key=key, key_file=key_file, cert=cert)
-    if access.tag is None:
-        return None
-    if access.cert is None:
-        return access.credentials(NodeKey.new())
-    if state_dir is None:
-        raise ConfigError("--cert needs the node's private key; add --state-dir of that node")
-    file = Path(state_dir, NODE_KEY)
-    try:
-        return access.credentials(NodeKey.load(file), allow_read_only=True)
-    except OSError as error:
-        raise StateError(f"{file}: {error.strerror}; give the --state-dir of a node") from None
 
 
 _node_options = combine(
@@ -160,8 +110,6 @@ def _print_qr(text: str) -> None:
 
 
 def _write(path: Path, data: bytes, *, private: bool = False) -> None:
-    from p2pfl.lan.atomic_write import atomic_write
-
     try:
         with atomic_write(path, private=private) as file:
             file.write(data)
@@ -209,8 +157,6 @@ Examples:
 @json_option
 def new(strict: bool, out: Path | None, qr: bool | None, as_json: bool) -> None:
     """Generate a new key and print how to use it."""
-    from p2pfl.lan.keys import SwarmKey
-
     if strict:
         _new_strict(out, as_json)
         return
@@ -238,9 +184,6 @@ def _new_strict(out: Path | None, as_json: bool) -> None:
     Raises:
         ConfigError: `out` is missing, not empty, or cannot be written.
     """
-    from p2pfl.lan.certificates import authority_certificate, pem
-    from p2pfl.lan.keys import ADMISSION, SwarmKey
-
     if out is None:
         raise ConfigError("--strict needs --out FOLDER: admission.key and swarm.crt go there")
     new_key = SwarmKey.new(ADMISSION)
@@ -249,7 +192,7 @@ def _new_strict(out: Path | None, as_json: bool) -> None:
         out.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:
         raise ConfigError(f"--out {out}: {error.strerror}; give another folder") from None
-    _write(public, pem(authority_certificate(new_key)))
+    _write(public, certificates.pem(certificates.authority_certificate(new_key)))
     write_secret(
         secret, f"# admits nodes to swarm {new_key.tag}; keep it offline\n{new_key.text}\n"
     )
@@ -275,12 +218,10 @@ def _new_strict(out: Path | None, as_json: bool) -> None:
 @json_option
 def show(text: str | None, key_file: str | None, qr: bool, as_json: bool) -> None:
     """Show a key's public tag for comparison, without the key itself."""
-    from p2pfl.lan.keys import ADMISSION, SWARM, SwarmKey, kind_of, read_key_file
-
     if (text is None) == (key_file is None):
         raise ConfigError("give either --key TEXT or --key-file FILE")
-    text = text if text is not None else read_key_file(Path(str(key_file)))
-    found = SwarmKey.parse(text, ADMISSION if kind_of(text) is ADMISSION else SWARM)
+    text = text if text is not None else keys.read_key_file(Path(str(key_file)))
+    found = SwarmKey.parse(text, ADMISSION if keys.kind_of(text) is ADMISSION else SWARM)
     _print_result(
         as_json, f"{found.kind.what}, tag {found.tag}", kind=found.kind.what, tag=found.tag
     )
@@ -357,7 +298,6 @@ def identify(swarm: str, name: str | None, state_dir: Path | None, as_json: bool
     Give the same options as to `p2pfl node`. If the node has no key yet, one is created.
     """
     from p2pfl.lan.identity import node_key
-    from p2pfl.lan.keys import group_digits
 
     path = _state_path(swarm, name, state_dir)
     own = node_key(path, swarm=swarm)
@@ -401,11 +341,8 @@ def issue(
     Compare the id that is shown with the one on that device. An earlier certificate of the same
     node is replaced; a running node picks the new one up.
     """
-    from p2pfl.lan import certificates
-    from p2pfl.lan.keys import ADMISSION, SwarmKey, fingerprint, group_digits, parse_request
-
-    public = parse_request(request)
-    admission, node = SwarmKey.load(Path(key_file), ADMISSION), fingerprint(public)
+    public = keys.parse_request(request)
+    admission, node = SwarmKey.load(Path(key_file), ADMISSION), keys.fingerprint(public)
     out = out or Path(f"{node[:8]}.crt")
     _check_replaceable(out, node)
     now = time.time()
@@ -431,12 +368,10 @@ def _check_replaceable(path: Path, node: str) -> None:
     Raises:
         ConfigError: it is anything else.
     """
-    from p2pfl.lan.certificates import Chain
-
     if not path.exists():
         return
     try:
-        owner = Chain.read(path).owner.node
+        owner = certificates.Chain.read(path).owner.node
     except ConfigError:
         owner = "no certificate"
     if owner != node:
@@ -462,11 +397,9 @@ def revoke(node_id: str, key_file: str, out: Path, as_json: bool) -> None:
     One running node with that list suffices: it gossips the revocation, and the others verify the
     signature. A revoked node needs a new key to be admitted again.
     """
-    from p2pfl.files import read_bounded
     from p2pfl.lan import revocations
-    from p2pfl.lan.keys import ADMISSION, SwarmKey, group_digits, parse_node
 
-    node, admission = parse_node(node_id), SwarmKey.load(Path(key_file), ADMISSION)
+    node, admission = keys.parse_node(node_id), SwarmKey.load(Path(key_file), ADMISSION)
     known, before = (revocations.read(out), read_bounded(out)) if out.exists() else ({}, b"")
     if before and not before.endswith(b"\n"):
         before += b"\n"
@@ -497,7 +430,7 @@ Examples:
 )
 @click.argument("path", required=False, type=_PATH, shell_complete=state_dirs)
 @_node_options
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON list.")
+@json_list_option
 @click.pass_context
 def evidence(
     ctx: click.Context,
@@ -528,7 +461,6 @@ def evidence(
 
 
 def _verify(file: Path) -> dict[str, Any]:
-    from p2pfl.lan.keys import group_digits
     from p2pfl.lan.revocations import verify_evidence
 
     try:

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 import aiohttp
 import click
 
+from p2pfl.cli.access import KEY_FIX, observer, observer_options
 from p2pfl.cli.options import FloatRange, require_packages, stop_signals
 from p2pfl.cli.output import echo
 from p2pfl.cli.resolve import address_of, discover
-from p2pfl.cli.trust import KEY_FIX, observer, observer_options
 from p2pfl.cli.watch_view import View, clock
 from p2pfl.errors import NetworkError
 from p2pfl.lan.outgoing import connection_error

@@ -5,15 +5,13 @@ from __future__ import annotations
 import signal
 
 import pytest
-from click.testing import CliRunner
 
-from p2pfl.cli import cli
+from p2pfl.cli.access import observer
 from p2pfl.cli.inspect import _peer
 from p2pfl.cli.options import stop_signals
-from p2pfl.cli.resolve import address_of
-from p2pfl.cli.trust import observer
 from p2pfl.errors import ConfigError
 from p2pfl.ports import PeerAnnouncement
+from tests.cli.commands import failure, refusal
 
 
 @pytest.mark.parametrize("is_ignored", [False, True])
@@ -37,17 +35,15 @@ def test_a_closed_terminal_stops_a_command_unless_nohup_started_it(is_ignored: b
     ],
 )
 def test_nan_is_rejected(arguments: tuple[str, ...]) -> None:
-    done = CliRunner().invoke(cli, arguments)
-    assert done.exit_code == 2
-    assert f"Invalid value for '{arguments[-2]}': '{arguments[-1]}' is not a number." in done.output
+    error = failure(*arguments)
+    assert f"Invalid value for '{arguments[-2]}': '{arguments[-1]}' is not a number." in error
 
 
 @pytest.mark.parametrize("option", ["--swarm", "--name"])
 @pytest.mark.parametrize("command", ["id", "evidence"])
 def test_an_empty_name_is_rejected(command: str, option: str) -> None:
-    done = CliRunner().invoke(cli, [command, option, ""])
-    assert isinstance(done.exception, ConfigError)
-    assert str(done.exception) == f"{option} is empty; give the one that `p2pfl node` gets"
+    error = refusal(command, option, "")
+    assert error == f"{option} is empty; give the one that `p2pfl node` gets"
 
 
 # --- what lets somebody into a swarm with a key ---------------------------------------------------
@@ -65,5 +61,3 @@ def test_hints_cover_strict_swarms_too() -> None:
     assert _peer(seen, None, None)["compatible"] == (
         "no: its swarm has a key; give it with --key-file, in a strict swarm with --cert"
     )
-    with pytest.raises(ConfigError, match="--key-file FILE, or in a strict swarm --cert FILE"):
-        address_of("https://127.0.0.1:4000", None)

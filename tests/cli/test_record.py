@@ -4,36 +4,28 @@ from __future__ import annotations
 
 import json
 import tomllib
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
-from click.testing import CliRunner, Result
 
-from p2pfl.cli.record import record
-from p2pfl.errors import ConfigError
 from p2pfl.learning.task import build_learner, find_task
 from p2pfl.scenario.load import load
+from tests.cli.commands import p2pfl, refusal
 from tests.scenario.journals import WALL, Made
 
 LAYOUT = build_learner(find_task("digits-numpy"), swarm="r", seed=0).layout.digest
 
 
-def said(*arguments: str | Path) -> Result:
-    return CliRunner().invoke(record, [str(argument) for argument in arguments])
-
-
 def well(*arguments: str | Path) -> str:
-    result = said(*arguments)
+    result = p2pfl("record", *arguments)
     if result.exception is not None:
         raise result.exception
     return result.output
 
 
-def refused(*arguments: str | Path) -> str:
-    error = said(*arguments).exception
-    assert isinstance(error, ConfigError)
-    return str(error)
+refused = partial(refusal, "record")
 
 
 @pytest.fixture
@@ -86,6 +78,19 @@ def test_another_task_may_take_its_place_and_that_is_said(run: Path, tmp_path: P
     assert (scenario.task.name, scenario.task.partition) == ("breast-cancer", "classes:2")
     well(run, "--out", tmp_path, "--task", "averaging", "--name", "x")
     assert load(str(tmp_path / "x.toml")).task.name == "averaging"
+
+
+def test_frozen_values_that_follow_from_the_swarms_name_are_no_other_model(tmp_path: Path) -> None:
+    task = tmp_path / "frozen.py"
+    task.write_text(
+        "import numpy as np\nfrom torch.nn import Linear, Sequential\n"
+        "def model(): return Sequential(Linear(2, 2).requires_grad_(False), Linear(2, 2))\n"
+        "def train_data(): return np.ones((40, 2), np.float32), np.arange(40) % 2\n"
+        "test_data = train_data\n"
+    )
+    learner = build_learner(find_task(str(task), allow_code=True), swarm="kitchen", seed=0)
+    state = Made("anna", layout=learner.layout.digest).lives(0, 10).keep(tmp_path)
+    assert "another model" not in well(state, "--out", tmp_path, "--task", task)
 
 
 def test_missing_information_is_asked_for(tmp_path: Path) -> None:

@@ -41,7 +41,8 @@ def test_an_invalid_address_is_rejected(text: str) -> None:
 
 def test_https_is_for_whoever_has_the_key(credentials: Credentials) -> None:
     assert address_of("https://10.0.0.1:4000/", credentials) == "10.0.0.1:4000"
-    with pytest.raises(ConfigError, match=r"in a swarm with a key; give its key: --key-file FILE"):
+    hint = "in a swarm with a key; give its key: --key-file FILE, or in a strict swarm --cert FILE"
+    with pytest.raises(ConfigError, match=hint):
         address_of("https://10.0.0.1:4000/", None)
 
 

@@ -1,0 +1,65 @@
+"""Options and credentials with which read-only commands reach a swarm that has a key."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from p2pfl.cli.options import combine
+from p2pfl.errors import ConfigError, StateError
+
+if TYPE_CHECKING:
+    from p2pfl.lan.certificates import Credentials
+
+KEY_HELP = (
+    "The swarm's key, as `p2pfl key new` prints it; others on this device can read it with `ps`, "
+    "which --key-file avoids."
+)
+KEY_FIX = "--key-file FILE, or in a strict swarm --cert FILE --state-dir DIR"
+"""Hint for reading a swarm with a key; an outsider cannot tell whether it is strict."""
+
+observer_options = combine(
+    click.option(
+        "--interface",
+        "interfaces",
+        multiple=True,
+        metavar="NAME",
+        help="Interface or address to search on (repeatable); all real ones if not given.",
+    ),
+    click.option("--key", metavar="TEXT", help=KEY_HELP),
+    click.option("--key-file", metavar="FILE", help="File with the swarm's key."),
+    click.option("--cert", metavar="FILE", help="Strict swarm: certificate of a node here."),
+    click.option("--state-dir", metavar="DIR", help="State directory of that node, for --cert."),
+)
+"""Options of read-only commands: the interfaces, and the arguments of `observer`."""
+
+
+def observer(
+    *, key: str | None, key_file: str | None, cert: str | None, state_dir: str | None
+) -> Credentials | None:
+    """Return credentials for reading a swarm; None for an open swarm.
+
+    Raises:
+        ConfigError: the options are invalid or incomplete.
+        StateError: the node's key cannot be read.
+    """
+    from p2pfl.lan.certificates import Credentials
+    from p2pfl.lan.invitation import Access
+    from p2pfl.lan.keys import NODE_KEY, NodeKey
+
+    if cert is None and key is None and key_file is None and state_dir is not None:
+        raise ConfigError("--state-dir alone grants no access; add --cert FILE")
+    access = Access.of(key=key, key_file=key_file, cert=cert)
+    if access.tag is None:
+        return None
+    if access.swarm_key is not None:
+        return Credentials.observer(access.swarm_key)
+    if state_dir is None:
+        raise ConfigError("--cert needs the node's private key; add --state-dir of that node")
+    file = Path(state_dir, NODE_KEY)
+    try:
+        return access.credentials(NodeKey.load(file), allow_read_only=True)
+    except OSError as error:
+        raise StateError(f"{file}: {error.strerror}; give the --state-dir of a node") from None
