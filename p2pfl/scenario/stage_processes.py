@@ -89,8 +89,8 @@ async def run_processes(scenario: Scenario, folder: Path, show: Show | None = No
         NetworkError: the nodes did not find each other.
     """
     check_supported(scenario)
-    began, guard = time.monotonic(), Guard()
     step_s = scenario_step_times(scenario)
+    began, guard = time.monotonic(), Guard()
     try:
         timeout = aiohttp.ClientTimeout(total=10)
         async with (
@@ -520,11 +520,8 @@ class ProcessStage(Stage):
 
     def _announce_recovery(self, index: int, status: Mapping[str, Any]) -> None:
         """Announce a node's return once a new evaluation is close to the others'."""
-        (since, how), ago, accuracy = (
-            self._recovering[index],
-            status["measured_ago_s"],
-            status["accuracy"],
-        )
+        since, how = self._recovering[index]
+        ago, accuracy = status["measured_ago_s"], status["accuracy"]
         others = (self._fresh_status(node).get("accuracy") for node in self.nodes)
         known = [other for other in others if other is not None]
         is_behind = accuracy is not None and accuracy < median(known) - BEHIND

@@ -7,7 +7,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -30,6 +30,7 @@ from p2pfl.scenario.process_config import check_supported, needs_network, node_c
 from p2pfl.scenario.processes import UNFLUSHED_S, NodeProcess
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.stage_processes import ProcessStage, run_processes
+from tests.lan.test_http import come_true
 
 LIVE = (
     "import pathlib, signal, sys, time; signal.signal(signal.SIGTERM, lambda *_: sys.exit(0)); "
@@ -69,12 +70,6 @@ def status_reply(**changes: Any) -> dict[str, Any]:
     } | changes
 
 
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(TIMEOUT_S):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
-
-
 @asynccontextmanager
 async def running_stage(
     folder: Path, asked: Scenario, code: str = LIVE
@@ -98,7 +93,7 @@ async def running_stage(
 async def begin(stage: ProcessStage, messages: list[str]) -> None:
     """Time begins: all nodes are up."""
     for node in stage.nodes:
-        await until(lambda node=node: (node.state_dir / "up").exists())
+        await come_true(lambda node=node: (node.state_dir / "up").exists())
         node.update_status(time.monotonic(), status_reply(alive=len(stage.nodes) - 1))
     await stage.begin(range(len(stage.nodes)), lambda text: messages.append(text) if text else None)
 
@@ -125,7 +120,7 @@ async def test_nodes_are_killed_stopped_and_started_again_with_or_without_their_
             (stage.nodes[place].state_dir / "up").unlink()
             assert stage.start(place, wiped=place == 2)
             assert not stage.start(place), "it is being started"
-        await until(lambda: all((node.state_dir / "up").exists() for node in stage.nodes))
+        await come_true(lambda: all((node.state_dir / "up").exists() for node in stage.nodes))
         assert conditions(stage) == "RRR"
         assert (tmp_path / "n3.lost-1").is_dir()
         assert [node.starts for node in stage.nodes] == [1, 2, 2]
@@ -144,7 +139,7 @@ async def test_a_node_resumes_when_its_last_pause_ends(tmp_path: Path) -> None:
         assert network.links.is_cut(one, two)
         assert network.links.is_cut(three, one)
         process = psutil.Process(stage.nodes[0]._process.pid)  # type: ignore[union-attr]
-        await until(lambda: process.status() == psutil.STATUS_STOPPED)
+        await come_true(lambda: process.status() == psutil.STATUS_STOPPED)
         first()
         assert conditions(stage) == "FRR"
         second()
@@ -153,7 +148,7 @@ async def test_a_node_resumes_when_its_last_pause_ends(tmp_path: Path) -> None:
         old = stage.pause(1)
         stage.kill(1)
         stage.start(1)
-        await until(lambda: conditions(stage) == "RRR")
+        await come_true(lambda: conditions(stage) == "RRR")
         stage.pause(1)
         old()
         assert conditions(stage) == "RFR", "a pause of an earlier life is no pause of this one"
@@ -169,7 +164,7 @@ async def test_an_exit_is_a_death_unless_a_stop_condition_is_set(
         stage.nodes[1].log.write_text("that was it\n")
         for node in stage.nodes:
             (node.state_dir / "end").touch()
-        await until(lambda: all(node.exit_code == 0 for node in stage.nodes))
+        await come_true(lambda: all(node.exit_code == 0 for node in stage.nodes))
         stage.sample()
         assert ("n2 exited unexpectedly" in messages) is dies
         assert ("that was it" in stage.deaths.get("n2", "")) is dies
@@ -181,7 +176,7 @@ async def test_a_node_that_does_not_exit_in_time_is_killed_and_named(
 ) -> None:
     monkeypatch.setattr("p2pfl.scenario.processes.STOPPING_S", 0.3)
     async with running_stage(tmp_path, scenario(1), DEAF) as stage:
-        await until(lambda: (stage.nodes[0].state_dir / "up").exists())
+        await come_true(lambda: (stage.nodes[0].state_dir / "up").exists())
     assert stage.notes == ["killed, because they did not end when asked to: n1"]
     assert stage.nodes[0].exit_code == -signal.SIGKILL
 
@@ -282,10 +277,10 @@ async def test_models_are_pulled_for_their_distance_which_is_not_counted(tmp_pat
             await web.TCPSite(runner, "127.0.0.1", 0).start()
             stage._ports[name] = runner.addresses[place][1]
             ports[stage._ports[name]] = name
-        await until(lambda: np.isfinite(stage.sample().distance))
+        await come_true(lambda: np.isfinite(stage.sample().distance))
         assert stage.sample().distance == 1.0
         status = [node.status_at for node in stage.nodes]
-        await until(
+        await come_true(
             lambda: all(n.status_at > at for n, at in zip(stage.nodes, status, strict=True))
         )
         assert [node.sent for node in stage.nodes] == [2000, 2000]
@@ -385,7 +380,14 @@ async def test_a_restarted_node_is_waited_for_until_it_has_caught_up(tmp_path: P
         stage.kill(1)
         assert stage.starting() == []
         stage.start(1)
-        await until(lambda: stage.starting() == ["n2"])
+        await come_true(lambda: stage.starting() == ["n2"])
         stage.nodes[1].update_status(time.monotonic(), status_reply(measured_ago_s=0.0))
         stage.sample()
         assert stage.starting() == []
+
+
+async def test_a_missing_trace_leaves_no_guard_process(tmp_path: Path) -> None:
+    before = set(psutil.Process().children())
+    with pytest.raises(ConfigError, match="cannot be read"):
+        await run_processes(scenario(compute={"distribution": "trace", "trace": "no"}), tmp_path)
+    assert set(psutil.Process().children()) <= before
