@@ -147,15 +147,13 @@ def _actions(
 # --- node selection -------------------------------------------------------------------------------
 
 
-def select_nodes(
-    who: Who, names: Sequence[str], up: Sequence[int], rng: np.random.Generator
-) -> list[int]:
+def select_nodes(who: Who, nodes: int, up: Sequence[int], rng: np.random.Generator) -> list[int]:
     """Resolve a node selector to sorted indices.
 
     Args:
         who: names and ranges select exactly those nodes, up or not; a share (of `up`, at least one)
             or a number (at most all of `up`) is drawn at random.
-        names: of all nodes.
+        nodes: the number of all nodes.
         up: indices of the candidates for a random draw.
         rng: used for a share or a number only.
 
@@ -163,7 +161,7 @@ def select_nodes(
         ConfigError: a name is unknown.
     """
     if isinstance(who, tuple):
-        return sorted(resolve_names(who, len(names)))
+        return sorted(resolve_names(who, nodes))
     drawn = rng.choice(np.array(up, np.intp), min(count_of(who, len(up)), len(up)), replace=False)
     return sorted(int(index) for index in drawn)
 

@@ -89,17 +89,16 @@ class FaultyNetwork:
         shared["lines"]["bytes_per_s"][:, 1] = lines["down_bytes_per_s"]
         for a, source in enumerate(self._addresses):
             for b, target in enumerate(self._addresses):
-                found: dict[str, Any] = {"is_held": False}
+                links = list(self.links.between(source, target))
+                found: dict[str, Any] = {"is_held": any(link.held is not None for link in links)}
                 for key in ("latency_s", "loss_probability"):
                     worse = float(np.fmax(lines[key][a], lines[key][b]))  # of both ends
                     found[key] = getattr(defaults, key) if np.isnan(worse) else worse
-                    for link in self.links.between(source, target):
+                    for link in links:
                         own = getattr(link, key)
                         found[key] = found[key] if own is None else own
-                for link in self.links.between(source, target):
-                    found["is_held"] |= link.held is not None
-                    if link.is_cut:
-                        found["loss_probability"] = 1.0
+                if any(link.is_cut for link in links):
+                    found["loss_probability"] = 1.0
                 for key, value in found.items():
                     shared["links"][key][a, b] = value
 

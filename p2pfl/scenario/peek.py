@@ -55,10 +55,8 @@ class Peek:
         self._train: Data = subset(parts.train, rows) if len(rows) else parts.train
         self._records, self._public = inputs_of(self._train), inputs_of(parts.test)
         layout = parts.learner(self._train, 0, parts.model).layout
-        self.target, self.columns = (
-            Target.find(layout, self._records.shape[1:]),
-            parts.schema.columns,
-        )
+        self.target = Target.find(layout, self._records.shape[1:])
+        self.columns = parts.schema.columns
 
     def attack(self, name: str, epsilon: float | None) -> tuple[Reading, int]:
         """Run one of `STEPS`; return what it read, and how many of the victim's steps it saw.

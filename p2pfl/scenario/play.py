@@ -290,7 +290,7 @@ class Director:
         return [island for island in (*islands, rest) if island]
 
     def _select(self, who: Who, among: Sequence[int]) -> list[int]:
-        return select_nodes(who, self._scenario.names, among, self._rng)
+        return select_nodes(who, self._scenario.nodes, among, self._rng)
 
     def _names_text(self, indices: Sequence[int]) -> str:
         if len(indices) > _LISTED:

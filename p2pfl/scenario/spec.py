@@ -599,20 +599,14 @@ class Scenario(Table):
         for key in {"swarm", "name", "topology"} & node.model_fields_set:
             where = "is a key of the scenario itself" if key == "topology" else "is set by the run"
             raise ValueError(f"'{key}' cannot be set for nodes: it {where}")
-        try:
-            standalone(node.gossip.codec)
-        except ConfigError as error:
-            raise ValueError(str(error)) from None
+        standalone(node.gossip.codec)
         return node
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Scenario:
         for who in self._selectors():
             if isinstance(who, tuple):
-                try:
-                    resolve_names(who, self.nodes)
-                except ConfigError as error:
-                    raise ValueError(str(error)) from None
+                resolve_names(who, self.nodes)
             elif isinstance(who, int) and who > self.nodes:
                 raise ValueError(f"{who} nodes are selected, there are {self.nodes}")
         if self.measure.alone and self.task.name in MODELLED:

@@ -161,7 +161,7 @@ def test_a_trace_that_is_not_there_is_a_clear_error() -> None:
 
 
 def meant(who: Any, up: list[int], seed: int = 0, nodes: int = 10) -> list[int]:
-    return select_nodes(who, names(nodes), up, np.random.default_rng(seed))
+    return select_nodes(who, nodes, up, np.random.default_rng(seed))
 
 
 def test_names_mean_exactly_these_and_numbers_are_drawn_among_those_who_are_up() -> None:
