@@ -8,6 +8,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -17,10 +18,11 @@ from click.testing import CliRunner
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl.cli import cli, main
+from p2pfl.cli import cli
 from p2pfl.cli.node import load_config
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError
+from tests.cli.commands import failure, refusal
 
 
 def walk(command: click.Command, path: str = "") -> Iterator[tuple[str, click.Command]]:
@@ -94,33 +96,22 @@ def test_help_imports_no_heavy_packages(arguments: list[str], heavy: set[str]) -
 @pytest.mark.parametrize(
     ("arguments", "sentence"),
     [
-        (["node", "digit"], "p2pfl: no task 'digit': did you mean 'digits'?"),
-        (["status", "localhost"], "p2pfl: 'localhost' is not an address, expected HOST:PORT as in"),
-        (["export", "nowhere", "out.npz"], "p2pfl: there is no state directory nowhere"),
-        (["peers", "--interface", "nowhere0"], "p2pfl: unknown interface 'nowhere0'"),
+        (["node", "digit"], "no task 'digit': did you mean 'digits'?"),
+        (["status", "localhost"], "'localhost' is not an address, expected HOST:PORT as in"),
+        (["export", "nowhere", "out.npz"], "there is no state directory nowhere"),
+        (["peers", "--interface", "nowhere0"], "unknown interface 'nowhere0'"),
     ],
 )
 def test_an_error_of_ours_is_one_sentence_and_exit_code_two(
-    arguments: list[str], sentence: str, capsys: pytest.CaptureFixture[str]
+    arguments: list[str], sentence: str
 ) -> None:
-    with pytest.raises(SystemExit) as ended:
-        main(arguments)
-    result = capsys.readouterr()
-    assert ended.value.code == 2
-    assert result.out == ""
-    assert result.err.startswith(sentence)
-    assert result.err.count("\n") == 1
+    assert refusal(*arguments).startswith(sentence)
 
 
-def test_windows_gets_a_hint_to_use_wsl(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_windows_gets_a_hint_to_use_wsl(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "fcntl", None)
     monkeypatch.delattr(signal, "SIGHUP")
-    with pytest.raises(SystemExit) as ended:
-        main(["node", "digits-numpy"])
-    assert ended.value.code == 2
-    result = capsys.readouterr().err
+    result = failure("node", "digits-numpy")
     assert result == "p2pfl: needs Linux or macOS; on Windows, install and start it in WSL 2\n"
 
 
@@ -135,10 +126,7 @@ def test_windows_gets_a_hint_to_use_wsl(
     ],
 )
 def test_a_python_file_that_a_file_names_is_not_run_unasked(
-    arguments: list[str],
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
+    arguments: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     Path("evil.py").write_text("import pathlib\npathlib.Path('it-ran').touch()")
@@ -149,10 +137,7 @@ def test_a_python_file_that_a_file_names_is_not_run_unasked(
     about = {"engine": "virtual", "event_hash": "00", "scenario": scenario}
     Path("done/scenario.json").write_text(json.dumps(about))
     before = sorted(tmp_path.iterdir())
-    with pytest.raises(SystemExit) as ended:
-        main(arguments)
-    told, _, command = capsys.readouterr().err.splitlines()
-    assert ended.value.code == 2
+    told, _, command = failure(*arguments).splitlines()
     assert str(tmp_path / "evil.py") in told
     words = shlex.split(command)[1:]
     words.remove("--allow-code")
@@ -161,24 +146,17 @@ def test_a_python_file_that_a_file_names_is_not_run_unasked(
 
 
 @pytest.mark.parametrize("arguments", [["nod"], ["node", "--prot", "1"], ["demo", "--nodes", "1"]])
-def test_a_command_line_that_cannot_be_read_is_exit_code_two(
-    arguments: list[str], capsys: pytest.CaptureFixture[str]
-) -> None:
-    with pytest.raises(SystemExit) as ended:
-        main(arguments)
-    assert ended.value.code == 2
-    assert "Error: " in capsys.readouterr().err
+def test_a_command_line_that_cannot_be_read_is_exit_code_two(arguments: list[str]) -> None:
+    assert "Error: " in failure(*arguments)
 
 
 @pytest.mark.parametrize(
     ("arguments", "near"), [(["nod"], "node"), (["key", "sho"], "show"), (["xyzzy"], None)]
 )
 def test_an_unknown_command_suggests_the_nearest_one(
-    arguments: list[str], near: str | None, capsys: pytest.CaptureFixture[str]
+    arguments: list[str], near: str | None
 ) -> None:
-    with pytest.raises(SystemExit):
-        main(arguments)
-    result = capsys.readouterr().err
+    result = failure(*arguments)
     assert f"No such command '{arguments[-1]}'." in result
     assert ("Did you mean" in result) == (near is not None)
     assert near is None or f"Did you mean '{near}'?" in result
@@ -188,12 +166,8 @@ def test_an_unknown_command_suggests_the_nearest_one(
     ("old", "new"),
     [("node --run x", "--swarm"), ("node --trust=x", "--fault-model"), ("admit", "cert issue")],
 )
-def test_an_old_name_leads_to_the_new_one(
-    old: str, new: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    with pytest.raises(SystemExit):
-        main(old.split())
-    assert f"Did you mean '{new}'?" in capsys.readouterr().err
+def test_an_old_name_leads_to_the_new_one(old: str, new: str) -> None:
+    assert f"Did you mean '{new}'?" in failure(*old.split())
 
 
 # --- what wins: the file, --set, or an option ----------------------------------------------------
@@ -216,17 +190,6 @@ LAYER = st.fixed_dictionaries({}, optional=KEYS)
 NO_OPTION = {"gossip.max_in_flight", "limits.max_peers"}
 
 
-def toml(value: Any) -> str:
-    return json.dumps(value)
-
-
-def lookup(config: DeviceConfig, key: str) -> Any:
-    found: Any = config
-    for part in key.split("."):
-        found = getattr(found, part)
-    return found
-
-
 @given(LAYER, LAYER, LAYER)
 def test_an_option_wins_over_set_and_set_over_the_file(
     file: Mapping[str, Any], settings: Mapping[str, Any], options: Mapping[str, Any]
@@ -235,17 +198,17 @@ def test_an_option_wins_over_set_and_set_over_the_file(
     given_options = {key.rpartition(".")[2]: value for key, value in options.items()}
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "node.toml")
-        lines = [f"{key} = {toml(value)}" for key, value in file.items()]
+        lines = [f"{key} = {json.dumps(value)}" for key, value in file.items()]
         path.write_text("\n".join(['task = "digits"', *lines]), encoding="utf-8")
         config = load_config(
             str(path),
-            tuple(f"{key}={toml(value)}" for key, value in settings.items()),
+            tuple(f"{key}={json.dumps(value)}" for key, value in settings.items()),
             {"task": None, "name": None, "interfaces": (), **given_options},
         )
     default = DeviceConfig(task="digits")
     for key in KEYS:
         layers = [layer[key] for layer in (file, settings, options) if key in layer]
-        assert lookup(config, key) == (layers[-1] if layers else lookup(default, key))
+        assert attrgetter(key)(config) == (layers[-1] if layers else attrgetter(key)(default))
     assert config.task == "digits"
 
 

@@ -137,6 +137,11 @@ def test_another_shell_is_refused_with_those_there_are() -> None:
     assert "'bash', 'zsh', 'fish'" in result.output
 
 
+def in_shell(*command: str) -> subprocess.CompletedProcess[str]:
+    path = os.pathsep.join([str(HERE), os.environ.get("PATH", "")])
+    return subprocess.run(command, capture_output=True, text=True, env={**os.environ, "PATH": path})
+
+
 REAL_LINES = [
     ("p2pfl topology show sma", ["small-world"]),
     ("p2pfl run hel", ["hello", "hello-8"]),
@@ -153,13 +158,7 @@ def test_a_real_bash_completes(line: str, found: list[str]) -> None:
         '_p2pfl_completion p2pfl\nprintf "%s\\n" "${COMPREPLY[@]}"\n'
         "complete -p p2pfl >&2"
     )
-    path = os.pathsep.join([str(HERE), os.environ.get("PATH", "")])
-    done = subprocess.run(
-        ["bash", "--norc", "-c", script],
-        capture_output=True,
-        text=True,
-        env={**os.environ, "PATH": path},
-    )
+    done = in_shell("bash", "--norc", "-c", script)
     assert done.stdout.split() == found, done.stderr
     assert "_p2pfl_completion" in done.stderr
 
@@ -170,12 +169,6 @@ def test_a_real_bash_completes(line: str, found: list[str]) -> None:
 @pytest.mark.parametrize(("line", "found"), REAL_LINES)
 def test_a_real_fish_completes(line: str, found: list[str]) -> None:
     script = f'p2pfl completion fish | source; complete -C "{line}"'
-    path = os.pathsep.join([str(HERE), os.environ.get("PATH", "")])
-    done = subprocess.run(
-        ["fish", "--no-config", "-c", script],
-        capture_output=True,
-        text=True,
-        env={**os.environ, "PATH": path},
-    )
+    done = in_shell("fish", "--no-config", "-c", script)
     result = [each.partition("\t")[0] for each in done.stdout.splitlines()]
     assert result == found, done.stderr

@@ -5,24 +5,19 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from click.testing import CliRunner, Result
 
-from p2pfl.cli import cli
 from p2pfl.core.parameters import Entry, Layout
 from p2pfl.errors import ConfigError
 from p2pfl.lan.checkpoint_file import Checkpoints
 from p2pfl.learning.task import build_learner, find_task
 from p2pfl.ports import Checkpoint
-
-
-def invoke(*arguments: str | Path) -> Result:
-    return CliRunner().invoke(cli, [str(argument) for argument in arguments])
+from tests.cli.commands import p2pfl, refusal
 
 
 @pytest.mark.parametrize("kind", ["--numpy", "--torch"])
 def test_what_init_writes_is_a_task_that_can_be_run(tmp_path: Path, kind: str) -> None:
     path = tmp_path / "my_task.py"
-    result = invoke("init", path, kind)
+    result = p2pfl("init", path, kind)
     assert result.exit_code == 0
     test = tmp_path / "test_my_task.py"
     assert result.output == (
@@ -35,12 +30,12 @@ def test_what_init_writes_is_a_task_that_can_be_run(tmp_path: Path, kind: str) -
 def test_init_replaces_a_file_only_if_told_to(tmp_path: Path) -> None:
     path = tmp_path / "my_task.py"
     path.write_text("precious", encoding="utf-8")
-    assert isinstance(invoke("init", path).exception, ConfigError)
+    assert isinstance(p2pfl("init", path).exception, ConfigError)
     assert path.read_text(encoding="utf-8") == "precious"
-    assert invoke("init", path, "--overwrite").exit_code == 0
+    assert p2pfl("init", path, "--overwrite").exit_code == 0
     assert path.read_text(encoding="utf-8") != "precious"
     (tmp_path / "test_my_task.py").write_text("precious", encoding="utf-8")
-    assert json.loads(invoke("init", path, "--overwrite", "--json").output)["test"] is None
+    assert json.loads(p2pfl("init", path, "--overwrite", "--json").output)["test"] is None
     assert (tmp_path / "test_my_task.py").read_text(encoding="utf-8") == "precious"
 
 
@@ -50,17 +45,15 @@ def test_export_says_what_it_wrote(tmp_path: Path) -> None:
     state.mkdir()
     store = Checkpoints(state, layout, swarm="kitchen", node="a" * 32, incarnation=1)
     store.save(Checkpoint(np.arange(9, dtype=np.float32), None, None, 77, 33, 5))
-    result = invoke("export", state, out)
+    result = p2pfl("export", state, out)
     assert result.exit_code == 0
     assert result.output == f"wrote {out}: 9 weights of swarm 'kitchen', age 77\n"
     with np.load(out) as arrays:
         assert arrays["w"].tolist() == [[0, 1, 2], [3, 4, 5]]
         assert arrays["b"].tolist() == [6, 7, 8]
-    assert "exists; give another name, or --overwrite" in str(
-        invoke("export", state, out).exception
-    )
+    assert "exists; give another name, or --overwrite" in refusal("export", state, out)
     again = ("export", state, out, "--overwrite")
-    assert invoke(*again).exit_code == 0
+    assert p2pfl(*again).exit_code == 0
     found = {"file": str(out), "parameters": 9, "swarm": "kitchen", "age": 77}
-    assert json.loads(invoke(*again, "--json").output) == found
-    assert invoke(*again, "--quiet").output == ""
+    assert json.loads(p2pfl(*again, "--json").output) == found
+    assert p2pfl(*again, "--quiet").output == ""

@@ -9,11 +9,10 @@ from threading import Thread
 from typing import Any
 
 import pytest
-from click.testing import CliRunner, Result
 
-from p2pfl.cli import cli
 from p2pfl.cli.inspect import format_status
 from p2pfl.errors import NetworkError
+from tests.cli.commands import p2pfl
 
 ANNA, BORIS, CHLOE, DORA = (letter * 32 for letter in "abcd")
 
@@ -150,22 +149,18 @@ def serving(body: bytes, kind: str = "application/json", coding: str = "identity
             thread.join()
 
 
-def asked(*arguments: str) -> Result:
-    return CliRunner().invoke(cli, ["status", *arguments])
-
-
 @pytest.mark.parametrize("form", ["{}", "http://{}", "http://{}/v1/status"])
 def test_a_node_is_asked_however_its_address_is_written(form: str) -> None:
     with serving(json.dumps(FOUND).encode()) as address:
-        result = asked(form.format(address))
+        result = p2pfl("status", form.format(address))
         assert result.exit_code == 0
         assert result.output == format_status(FOUND) + "\n"
-        assert json.loads(asked(form.format(address), "--json").output) == FOUND
+        assert json.loads(p2pfl("status", form.format(address), "--json").output) == FOUND
 
 
 def error_for(body: bytes, kind: str = "application/json") -> str:
     with serving(body, kind) as address:
-        result = asked(address)
+        result = p2pfl("status", address)
         assert isinstance(result.exception, NetworkError)
         return str(result.exception).removeprefix(address)
 
@@ -180,4 +175,4 @@ def test_the_size_of_a_status_response_is_bounded() -> None:
     endless = error_for(b'{"node": "' + b" " * 10**7)
     assert "not a node: more than 1,048,576 bytes, expected a status" in endless
     with serving(gzip.compress(b" " * 10**7), coding="gzip") as address:
-        assert "answers, but is not a node: " in str(asked(address).exception)
+        assert "answers, but is not a node: " in str(p2pfl("status", address).exception)

@@ -11,8 +11,9 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from p2pfl.cli import _Formatter, main
+from p2pfl.cli import _Formatter
 from p2pfl.cli.output import echo, make_console, prepare_streams
+from tests.cli.commands import failure
 
 RUDE = "a\x1b[2K\rb\x9b1m\u202ec\u2066d\u2028e\x85f"
 SHOWN = "a?[2K?b?1m?c?d?e?f"
@@ -24,13 +25,8 @@ def test_every_answer_is_printable(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize("arguments", [[RUDE], ["watch\x1b\u202e"], ["run", RUDE], [f"--{RUDE}"]])
-def test_errors_are_printable_those_of_click_too(
-    arguments: list[str], capsys: pytest.CaptureFixture[str]
-) -> None:
-    with pytest.raises(SystemExit):
-        main(arguments)
-    said = capsys.readouterr().err
-    assert all(line.isprintable() for line in said.split("\n"))
+def test_errors_are_printable_those_of_click_too(arguments: list[str]) -> None:
+    assert all(line.isprintable() for line in failure(*arguments).split("\n"))
 
 
 def test_tables_are_printable_and_keep_their_colours(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -22,10 +22,9 @@ import aiohttp
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
-from click.testing import CliRunner, Result
+from click.testing import Result
 
 from p2pfl.build import banner, prepare
-from p2pfl.cli import cli
 from p2pfl.config import DeviceConfig
 from p2pfl.core.events import Started
 from p2pfl.errors import ConfigError, NetworkError, P2pflError, StateError
@@ -35,6 +34,7 @@ from p2pfl.lan.journal import SqliteJournal
 from p2pfl.lan.keys import ADMISSION, NODE_KEY, NodeKey, SwarmKey
 from p2pfl.lan.mdns import keyed_name
 from p2pfl.ports import PeerAnnouncement
+from tests.cli.commands import p2pfl, written
 from tests.dashboard.page_nodes import LiveNode, http_client, live_node
 
 KEY = SwarmKey.new()
@@ -43,7 +43,7 @@ TIMEOUT_S = 60
 
 async def invoke(*arguments: str) -> Result:
     """What `p2pfl page` does, in a thread: the nodes live on this event loop."""
-    return await asyncio.to_thread(CliRunner().invoke, cli, ["page", *arguments])
+    return await asyncio.to_thread(p2pfl, "page", *arguments)
 
 
 async def refused(*arguments: str) -> P2pflError:
@@ -56,14 +56,7 @@ async def refused(*arguments: str) -> P2pflError:
 
 @pytest.fixture
 def key_file(tmp_path: Path) -> str:
-    return written(tmp_path / "swarm.key", KEY)
-
-
-def written(file: Path, key: SwarmKey) -> str:
-    """A file with a swarm's key in it."""
-    file.write_text(f"{key.text}\n", encoding="utf-8")
-    file.chmod(0o600)
-    return str(file)
+    return str(written(tmp_path / "swarm.key", KEY.text))
 
 
 def at(node: LiveNode) -> str:
@@ -191,7 +184,7 @@ async def test_without_the_key_the_error_says_how_to_give_it() -> None:
 
 
 async def test_another_key_opens_nothing(tmp_path: Path) -> None:
-    other = written(tmp_path / "other.key", SwarmKey.new())
+    other = str(written(tmp_path / "other.key", SwarmKey.new().text))
     async with live_node("anna", swarm_key=KEY) as anna:
         wrong = str(await refused(at(anna), "--key-file", other))
         assert "its certificate is of another swarm's key" in wrong
@@ -267,11 +260,11 @@ def admitted(folder: Path, *options: str) -> tuple[str, ...]:
     """A state directory and a certificate of a strict swarm, as options of commands that look."""
     key, state = folder / "admission.key", folder / f"state{len(options)}"
     if not key.exists():
-        written(key, SwarmKey.new(ADMISSION))
-    asked = CliRunner().invoke(cli, ["id", "--state-dir", str(state), "--json"])
+        written(key, SwarmKey.new(ADMISSION).text)
+    asked = p2pfl("id", "--state-dir", str(state), "--json")
     cert = f"{state}.crt"
     arguments = ["cert", "issue", json.loads(asked.stdout)["request"], "--key-file", str(key)]
-    done = CliRunner().invoke(cli, [*arguments, "--out", cert, *options])
+    done = p2pfl(*arguments, "--out", cert, *options)
     assert done.exit_code == 0, done.output
     return "--cert", cert, "--state-dir", str(state)
 

@@ -12,10 +12,9 @@ from pathlib import Path
 
 import click
 import pytest
-from click.testing import CliRunner, Result
 
-from p2pfl.cli import cli
 from p2pfl.cli.output import progress_note
+from tests.cli.commands import p2pfl
 from tests.cli.test_cli import COMMANDS
 
 QUIET, JSON = "--quiet", "--json"
@@ -72,11 +71,6 @@ def words(*arguments: object) -> list[str]:
     return [sys.executable, "-m", "p2pfl", *map(str, arguments)]
 
 
-def piped(*arguments: object) -> Result:
-    """Run a command with its output captured, so not on a terminal."""
-    return CliRunner(env={"COLUMNS": None}).invoke(cli, list(map(str, arguments)))
-
-
 # --- flags ---------------------------------------------------------------------------------------
 
 
@@ -96,14 +90,14 @@ def test_json_of_a_run_is_one_document_and_progress_is_on_the_other_output(
     scenario: Path, tmp_path: Path
 ) -> None:
     out = tmp_path / "out"
-    done = piped("run", scenario, "--no-report", "--json", "--out", out)
+    done = p2pfl("run", scenario, "--no-report", "--json", "--out", out)
     assert json.loads(done.stdout)["scenario"] == "small"
     assert "small, 4 nodes" in done.stderr
     assert "PASSED" in done.stderr
-    again = piped("replay", out, "--json")
+    again = p2pfl("replay", out, "--json")
     assert json.loads(again.stdout)["same"] is True
     assert "replay of small" in again.stderr
-    quiet = CliRunner().invoke(cli, ["replay", str(out), "--json", "--quiet"])
+    quiet = p2pfl("replay", str(out), "--json", "--quiet")
     assert json.loads(quiet.stdout)["same"] is True
     assert quiet.stderr == ""
 
@@ -116,13 +110,13 @@ def test_a_quiet_run_says_nothing_and_its_exit_code_is_the_answer(
     done = subprocess.run(command, capture_output=True, text=True)
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
     another = (str(tmp_path / "b"), "--set", "expect.mass_drift='> 1'")
-    missed = CliRunner().invoke(cli, ["run", str(scenario), *quiet, *another])
+    missed = p2pfl("run", str(scenario), *quiet, *another)
     assert (missed.exit_code, missed.output) == (1, "")
 
 
 def test_init_says_what_it_wrote_as_text_as_json_or_not_at_all(tmp_path: Path) -> None:
     def said(name: str, *flags: str) -> str:
-        done = CliRunner().invoke(cli, ["init", str(tmp_path / name), "--numpy", *flags])
+        done = p2pfl("init", str(tmp_path / name), "--numpy", *flags)
         assert done.exit_code == 0
         assert (tmp_path / name).is_file()
         return done.output
@@ -183,7 +177,7 @@ def test_a_run_in_this_process_leaves_the_loggers_as_they_were(scenario: Path) -
         for arguments in (["run", str(scenario), "--no-report"], ["replay"]):
             folder = str(scenario.parent / "out")
             where = ["--out", folder] if arguments[0] == "run" else [folder]
-            assert CliRunner().invoke(cli, [*arguments, *where, QUIET]).exit_code == 0
+            assert p2pfl(*arguments, *where, QUIET).exit_code == 0
             assert nodes.level == logging.INFO
     finally:
         nodes.setLevel(before)
@@ -208,16 +202,16 @@ def test_a_closed_pipe_ends_a_command_quietly(arguments: tuple[str, ...], scenar
 
 def test_a_table_in_a_pipe_is_neither_wrapped_nor_cut_off(scenario: Path, tmp_path: Path) -> None:
     folder = tmp_path / ("long-" * 30)
-    done = piped("run", scenario, "--no-report", "--out", folder)
+    done = p2pfl("run", scenario, "--no-report", "--out", folder)
     assert f"  {folder / 'summary.json'}" in done.stdout.splitlines()
     over = ("--over", "gossip.codec=float32,float16")
-    swept = piped("sweep", scenario, "--seeds", 1, *over, "--jobs", 1, "--out", tmp_path / "s")
+    swept = p2pfl("sweep", scenario, "--seeds", 1, *over, "--jobs", 1, "--out", tmp_path / "s")
     assert "mean over seeds" in swept.stdout
     assert "…" not in swept.stdout
 
 
 def test_a_sentence_in_a_pipe_is_one_line() -> None:
-    lines = piped("topology", "show", "random-2", "--no-picture").stdout.splitlines()
+    lines = p2pfl("topology", "show", "random-2", "--no-picture").stdout.splitlines()
     assert [line for line in lines if line.startswith(" ")] == []
 
 
@@ -237,7 +231,7 @@ def test_progress_notes_go_to_stderr_unless_quiet(
 
 def test_a_large_graph_says_that_it_takes_its_time() -> None:
     arguments = ["topology", "show", "ring", "--nodes", "500", "--no-picture"]
-    said = CliRunner().invoke(cli, [*arguments, JSON])
+    said = p2pfl(*arguments, JSON)
     assert said.stderr == "measuring 500 nodes ...\n"
     assert json.loads(said.stdout)["nodes"] == 500
-    assert CliRunner().invoke(cli, [*arguments, QUIET]).stderr == ""
+    assert p2pfl(*arguments, QUIET).stderr == ""

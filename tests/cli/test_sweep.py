@@ -17,8 +17,8 @@ import psutil
 import pytest
 from click.testing import CliRunner, Result
 
-from p2pfl.cli import main
 from p2pfl.cli.sweep import sweep
+from tests.cli.commands import refusal
 
 SCENARIO = """
 nodes = 4
@@ -116,6 +116,13 @@ def until(process: subprocess.Popen[str], words: str) -> str:
     pytest.fail(f"it never said '{words}', but:\n{said}")
 
 
+def finished(path: Path, *options: str, code: int) -> str:
+    with started(path, *options) as process:
+        said = until(process, "files ")
+        assert process.wait(PATIENCE_S) == code
+    return said
+
+
 def rows(path: Path) -> list[dict[str, str]]:
     with path.open(newline="") as file:
         return list(csv.DictReader(file))
@@ -173,9 +180,7 @@ def test_strict_fails_where_an_expectation_did_not_hold(folder: Path) -> None:
 
 def test_a_run_that_fails_or_crashes_costs_no_other_is_named_and_tried_again(moody: Path) -> None:
     options = ("--seeds", "2", "--over", "task=averaging,broken.py,crashing.py", "--jobs", "2")
-    with started(moody, *options) as process:
-        said = until(process, "files ")
-        assert process.wait(PATIENCE_S) == 1
+    said = finished(moody, *options, code=1)
     assert "6/6" in said
     assert "task=broken.py seed=0: failed: " in said
     assert "ValueError: no luck today" in said
@@ -185,9 +190,7 @@ def test_a_run_that_fails_or_crashes_costs_no_other_is_named_and_tried_again(moo
     (log, _) = moody.glob("out/runs/*crashing*/error.log")
     assert "last words" in log.read_text()
     (moody / "mended").touch()
-    with started(moody, *options) as process:
-        said = until(process, "files ")
-        assert process.wait(PATIENCE_S) == 0
+    said = finished(moody, *options, code=0)
     assert "2 of them done before: they are kept" in said
     assert not list(moody.glob("out/runs/*/error.log"))
 
@@ -227,9 +230,7 @@ def test_a_sweep_that_is_stopped_leaves_no_process_and_goes_on_where_it_was(
         assert "Traceback" not in said
         return
     (moody / "hold").unlink()
-    with started(moody, *options) as process:
-        said = until(process, "files ")
-        assert process.wait(PATIENCE_S) == 0
+    said = finished(moody, *options, code=0)
     assert "2 of them done before: they are kept" in said
     assert [row["state"] for row in rows(moody / "out" / "runs.csv")] == ["done"] * 4
 
@@ -274,17 +275,11 @@ def test_on_a_terminal_there_is_a_bar(moody: Path) -> None:
         (["--ray", "127.0.0.1:1"], "--ray 127.0.0.1:1: cannot connect"),
     ],
 )
-def test_a_mistake_is_a_clear_error(
-    moody: Path, options: list[str], sentence: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_mistake_is_a_clear_error(moody: Path, options: list[str], sentence: str) -> None:
     if "--ray" in options and find_spec("ray") is None:
         sentence = "--ray needs ray, which is not installed; pip install 'p2pfl-node[ray]'"
-    with pytest.raises(SystemExit) as ended:
-        main(["sweep", str(moody / "tiny.toml"), "--out", str(moody / "out"), *options])
-    assert ended.value.code == 2
-    said = capsys.readouterr().err
-    assert sentence in said
-    assert said.count("\n") == 1
+    command = "sweep", moody / "tiny.toml", "--quiet", "--out", moody / "out"
+    assert sentence in refusal(*command, *options)
 
 
 # --- on Ray -------------------------------------------------------------------------------------

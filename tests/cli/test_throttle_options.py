@@ -84,9 +84,9 @@ def test_a_nice_node_is_nice_with_all_its_threads(tmp_path: Path) -> None:
         try:
             assert process.stdout is not None
             assert process.stdout.readline().startswith("node ")
-            assert psutil.Process(process.pid).nice() == os.nice(0) + 7
+            assert psutil.Process(process.pid).nice() == min(os.nice(0) + 7, 19)
             for thread in psutil.Process(process.pid).threads():
-                assert os.getpriority(os.PRIO_PROCESS, thread.id) == os.nice(0) + 7
+                assert os.getpriority(os.PRIO_PROCESS, thread.id) == min(os.nice(0) + 7, 19)
         finally:
             process.terminate()
         assert process.wait(PATIENCE_S) == 0

@@ -10,11 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from click.testing import CliRunner, Result
 
-from p2pfl.cli import cli, main
-from p2pfl.core.messages import SignedDigest
-from p2pfl.core.trust import EquivocationProof, revocation_bytes, statement_bytes
+from p2pfl.core.trust import revocation_bytes
 from p2pfl.lan import revocations
 from p2pfl.lan.certificates import Chain, authority_certificate, pem
 from p2pfl.lan.certificates import issue as issued
@@ -22,26 +19,18 @@ from p2pfl.lan.identity import node_key
 from p2pfl.lan.invitation import INVITATION_FILE, Invitation
 from p2pfl.lan.keys import ADMISSION, NodeKey, SwarmKey, group_digits, is_signature
 from p2pfl.lan.revocations import EVIDENCE, EvidenceFiles
+from tests.cli.commands import p2pfl, refusal, written
+from tests.lan.test_revocations import LIAR, caught
 
 ADMIT = SwarmKey.new(ADMISSION)
 KEY = SwarmKey.new()
 KEYED = Invitation("kitchen", "ab" * 8, 7, KEY)
 
 
-def p2pfl(*arguments: object) -> Result:
-    return CliRunner().invoke(cli, [str(argument) for argument in arguments])
-
-
 def told(*arguments: object) -> Any:
     done = p2pfl(*arguments, "--json")
     assert done.exit_code == 0, done.output
     return json.loads(done.output)
-
-
-def written(path: Path, text: str | bytes) -> Path:
-    path.write_bytes(text.encode() if isinstance(text, str) else text)
-    path.chmod(0o600)
-    return path
 
 
 def certificate(path: Path, key: NodeKey, since: float = -3600, until: float = 3600) -> Path:
@@ -110,49 +99,40 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     ],
 )
 def test_what_is_wrong_with_a_key_ends_a_node_before_anything_is_written(
-    here: Path, options: tuple[str, ...], said: str, capsys: pytest.CaptureFixture[str]
+    here: Path, options: tuple[str, ...], said: str
 ) -> None:
-    refused(capsys, said, *options)
+    refused(said, *options)
     assert not (here / "state").exists()
 
 
-def refused(capsys: pytest.CaptureFixture[str], said: str, *options: str) -> None:
-    with pytest.raises(SystemExit) as ended:
-        main(["node", "digits-numpy", "--no-mdns", "--state-dir", "state", *options])
-    heard = capsys.readouterr()
-    assert ended.value.code == 2
-    assert said in heard.err
-    assert heard.err.count("\n") == 1
-    assert heard.out == ""
-    assert KEY.text not in heard.err
-    assert ADMIT.text not in heard.err
+def refused(said: str, *options: str) -> None:
+    error = refusal("node", "digits-numpy", "--no-mdns", "--state-dir", "state", *options)
+    assert said in error
+    assert KEY.text not in error
+    assert ADMIT.text not in error
 
 
 def test_a_certificate_that_is_anothers_or_over_and_a_key_that_is_not_ours_end_a_node(
-    here: Path, capsys: pytest.CaptureFixture[str]
+    here: Path,
 ) -> None:
-    refused(capsys, "is for node ", "--cert", "strangers.crt")
+    refused("is for node ", "--cert", "strangers.crt")
     own = node_key(here / "state", swarm="default")
     certificate(here / "me.crt", own, -9e5, -1e5)
-    refused(capsys, "is valid from ", "--cert", "me.crt")
+    refused("is valid from ", "--cert", "me.crt")
     certificate(here / "me.crt", own)
     (here / "state" / "node.key").chmod(0o644)
-    refused(capsys, "has mode 0644", "--cert", "me.crt")
-    refused(capsys, "has mode 0644", "--key-file", "swarm.key")
+    refused("has mode 0644", "--cert", "me.crt")
+    refused("has mode 0644", "--key-file", "swarm.key")
     (here / "state" / "node.key").unlink()
-    refused(capsys, "node.key is missing", "--cert", "me.crt")
+    refused("node.key is missing", "--cert", "me.crt")
 
 
-def test_a_revocation_from_another_swarm_ends_a_node(
-    here: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_revocation_from_another_swarm_ends_a_node(here: Path) -> None:
     foreign = revocations.sign(SwarmKey.new(ADMISSION), "ab" * 16, 1)
     written(here / "denied", revocations.line(foreign))
     certificate(here / "me.crt", node_key(here / "state", swarm="default"))
     for options in (("--cert", "me.crt"), ("--key-file", "swarm.key"), ()):
-        refused(
-            capsys, "not signed by this swarm's admission key", "--deny-list", "denied", *options
-        )
+        refused("not signed by this swarm's admission key", "--deny-list", "denied", *options)
 
 
 @pytest.mark.parametrize(
@@ -170,13 +150,9 @@ def test_a_revocation_from_another_swarm_ends_a_node(
 )
 @pytest.mark.usefixtures("here")
 def test_a_bad_key_never_falls_back_to_open_access(
-    command: str, options: tuple[str, ...], said: str, capsys: pytest.CaptureFixture[str]
+    command: str, options: tuple[str, ...], said: str
 ) -> None:
-    with pytest.raises(SystemExit) as ended:
-        main([command, *options])
-    heard = capsys.readouterr()
-    assert (ended.value.code, heard.out) == (2, "")
-    assert said in heard.err
+    assert said in refusal(command, *options)
 
 
 # --- making keys ---------------------------------------------------------------------------------
@@ -214,7 +190,7 @@ def test_show_tells_what_two_devices_compare_and_not_the_key(tmp_path: Path) -> 
         assert key.text not in done.output
         about = told("key", "show", "--key-file", path)
         assert about["tag"] == key.tag
-    assert "give either --key" in str(p2pfl("key", "show").exception)
+    assert "give either --key" in refusal("key", "show")
 
 
 def test_a_strict_key_keeps_the_secret_and_the_public_apart_and_overwrites_nothing(
@@ -226,8 +202,8 @@ def test_a_strict_key_keeps_the_secret_and_the_public_apart_and_overwrites_nothi
     assert stat.S_IMODE((out / "admission.key").stat().st_mode) == 0o600
     assert (out / "swarm.crt").read_bytes() == pem(authority_certificate(key))
     assert about["tag"] == key.tag
-    assert "is not empty" in str(p2pfl("key", "new", "--strict", "--out", out).exception)
-    assert "--strict needs --out" in str(p2pfl("key", "new", "--strict").exception)
+    assert "is not empty" in refusal("key", "new", "--strict", "--out", out)
+    assert "--strict needs --out" in refusal("key", "new", "--strict")
 
 
 # --- inviting ------------------------------------------------------------------------------------
@@ -244,7 +220,7 @@ def test_a_strict_key_keeps_the_secret_and_the_public_apart_and_overwrites_nothi
 def test_an_invitation_is_one_line_and_what_it_gives_away_is_said_beside(
     tmp_path: Path, invitation: Invitation, access: str, said: str
 ) -> None:
-    assert "start a node here" in str(p2pfl("invite", "--state-dir", tmp_path).exception)
+    assert "start a node here" in refusal("invite", "--state-dir", tmp_path)
     invitation.keep(tmp_path)
     done = p2pfl("invite", "--state-dir", tmp_path)
     assert done.stdout == f"{invitation.text}\n" == (tmp_path / INVITATION_FILE).read_text()
@@ -305,33 +281,23 @@ def test_revocations_accumulate_in_a_deny_list(here: Path) -> None:
     public = ADMIT.authority.public_key().public_bytes_raw()
     for revocation in found.values():
         assert is_signature(public, revocation_bytes(revocation), revocation.proof)
-    assert "expected: admission key" in str(
-        p2pfl("cert", "revoke", anna, "--key-file", "swarm.key").exception
-    )
+    assert "expected: admission key" in refusal("cert", "revoke", anna, "--key-file", "swarm.key")
 
 
 # --- evidence ------------------------------------------------------------------------------------
 
 
 def test_evidence_is_listed_and_verified(tmp_path: Path) -> None:
-    liar = NodeKey.new()
-
-    def said(digest: bytes) -> SignedDigest:
-        bare = SignedDigest(liar.node, 3, 7, 100, digest, b"")
-        return replace(bare, proof=liar.sign(statement_bytes("kitchen", bare)))
-
     empty = p2pfl("evidence", tmp_path)
     assert (empty.exit_code, empty.output) == (0, "nobody was caught\n")
-    EvidenceFiles(tmp_path / EVIDENCE, "kitchen")(
-        EquivocationProof(said(b"a" * 32), said(b"b" * 32))
-    )
+    EvidenceFiles(tmp_path / EVIDENCE, "kitchen")(caught())
     done = p2pfl("evidence", "--state-dir", tmp_path)
     assert done.exit_code == 0
     assert done.output.startswith(
-        f"{group_digits(liar.node)} signed, in swarm 'kitchen', for exchange 7"
+        f"{group_digits(LIAR.node)} signed, in swarm 'kitchen', for exchange 7"
     )
     (row,) = told("evidence", tmp_path)
-    assert (row["node"], row["incarnation"], row["seq"]) == (liar.node, 3, 7)
+    assert (row["node"], row["incarnation"], row["seq"]) == (LIAR.node, 3, 7)
 
     file = Path(row["file"])
     file.write_text(file.read_text().replace("kitchen", "garden"))

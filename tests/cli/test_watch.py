@@ -17,14 +17,15 @@ from typing import Any, TypeAlias
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
-from click.testing import CliRunner, Result
+from click.testing import Result
 
-from p2pfl.cli import cli
 from p2pfl.cli.watch import Snapshot, follow
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.lan.certificates import Credentials
 from p2pfl.lan.keys import NodeKey, SwarmKey
 from p2pfl.lan.mdns import Announcement, Mdns
+from p2pfl.lan.worker import background
+from tests.cli.commands import p2pfl, written
 from tests.cli.watch_server import Server, id_of, node_row, view
 
 TIMEOUT_S = 60.0
@@ -42,7 +43,7 @@ def server(place: int = 0, count: int = 3, **changes: object) -> Server:
 
 async def invoke(*arguments: str) -> Result:
     """What the command prints, while the servers of the test go on."""
-    return await asyncio.to_thread(CliRunner().invoke, cli, ["watch", *arguments])
+    return await asyncio.to_thread(p2pfl, "watch", *arguments)
 
 
 # --- once ----------------------------------------------------------------------------------------
@@ -89,9 +90,8 @@ async def test_an_invalid_address_gets_a_hint(address: str, fix: str) -> None:
 
 
 async def test_a_keyed_swarm_requires_its_key(tmp_path: Path) -> None:
-    key, file = SwarmKey.new(), tmp_path / "swarm.key"
-    file.write_text(key.text, encoding="utf-8")
-    file.chmod(0o600)
+    key = SwarmKey.new()
+    file = written(tmp_path / "swarm.key", key.text)
     node = server()
     node.credentials = Credentials.member(NodeKey.new(), key)
     async with node.running():
@@ -114,12 +114,8 @@ async def announced(place: int, swarm: str, address: str) -> AsyncIterator[None]
         async for _ in events:
             pass
 
-    async with asyncio.TaskGroup() as group:
-        task = group.create_task(listen())
-        try:
-            yield
-        finally:
-            task.cancel()
+    async with background(mdns=listen()):
+        yield
 
 
 async def test_without_an_address_nodes_are_found_by_mdns() -> None:

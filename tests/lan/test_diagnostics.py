@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from aiohttp import web
+from aiohttp.test_utils import TestServer
 
 from p2pfl.lan import status_request
 from p2pfl.lan.diagnostics import (
@@ -48,14 +49,8 @@ async def answering(handler: Handler) -> AsyncIterator[str]:
     """Something on loopback that answers `/v1/status`; gives its address."""
     app = web.Application()
     app.router.add_get("/v1/status", handler)
-    runner = web.AppRunner(app, access_log=None)
-    await runner.setup()
-    try:
-        await web.TCPSite(runner, "127.0.0.1", 0).start()
-        host, port = runner.addresses[0][:2]
-        yield f"{host}:{port}"
-    finally:
-        await runner.cleanup()
+    async with TestServer(app) as server:
+        yield f"127.0.0.1:{server.port}"
 
 
 @asynccontextmanager

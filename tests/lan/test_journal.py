@@ -5,7 +5,6 @@ Crashes: tests/lan/test_killed.
 
 from __future__ import annotations
 
-import asyncio
 import math
 import sqlite3
 import threading
@@ -25,7 +24,9 @@ from p2pfl.core.events import Cycle, Evaluated, Event, Exchanged, Fault, MemberC
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan import journal as module
 from p2pfl.lan.journal import SCHEMA, TABLES, SqliteJournal, events, read
+from p2pfl.lan.worker import background
 from tests.lan.test_checkpoint_file import small_disk as small_disk
+from tests.lan.test_http import come_true
 
 WALL = 1.7e9
 
@@ -155,16 +156,9 @@ async def test_run_flushes_by_itself_until_it_is_cancelled_and_close_writes_the_
     path: Path,
 ) -> None:
     keeper = journal(path, every_s=0.001)
-
-    def is_written() -> bool:
-        return path.exists() and cycles(path) == [1]
-
-    async with asyncio.timeout(30), asyncio.TaskGroup() as group:
-        running = group.create_task(keeper.run(), name="journal")
+    async with background(journal=keeper.run()):
         keeper.record(cycle(1))
-        while not is_written():  # noqa: ASYNC110 (a thread writes: there is no event to wait for)
-            await asyncio.sleep(0)
-        running.cancel()
+        await come_true(lambda: path.exists() and cycles(path) == [1])
     keeper.record(cycle(2))
     keeper.close()
     keeper.close()

@@ -16,7 +16,8 @@ from p2pfl.lan.worker import Worker
 from p2pfl.node import Node
 from p2pfl.node.throttle import THROTTLED
 from p2pfl.ports import Checkpoint
-from tests.node.swarm import Quadratic
+from tests.lan.test_http import come_true
+from tests.node.swarm import Memory, Quadratic
 
 SIZE, RATE, MOVED = 1_000_000, 1e6, 6e6
 QUICK = {
@@ -24,16 +25,6 @@ QUICK = {
     "train": {"cycle_min_s": 0.1, "evaluate_every_s": 60},
     "membership": {"probe_interval_s": 0.5, "probe_timeout_s": 0.4},
 }
-
-
-class Kept:
-    """A journal that keeps what it gets."""
-
-    def __init__(self) -> None:
-        self.events: list[object] = []
-
-    def record(self, event: object) -> None:
-        self.events.append(event)
 
 
 async def test_a_model_of_4_mb_takes_1_mb_a_second_and_arrives_whole() -> None:
@@ -47,7 +38,7 @@ async def test_a_model_of_4_mb_takes_1_mb_a_second_and_arrives_whole() -> None:
             transport = HttpTransport("127.0.0.1", 0, LimitsConfig())
             ending.enter_context(closing(transport))
             throttle = {"rate_bytes_per_s": RATE} if place == 0 else {}
-            journals.append(Kept())
+            journals.append(Memory(awaits_bugs=True))
             node = Node(
                 node_id=f"{place}" * 32,
                 incarnation=1,
@@ -65,14 +56,10 @@ async def test_a_model_of_4_mb_takes_1_mb_a_second_and_arrives_whole() -> None:
             nodes.append(node)
             tasks.append(group.create_task(node.run()))
         bounded, free = nodes
-        async with asyncio.timeout(60):
-            while not bounded.state.mixes:  # noqa: ASYNC110 (nothing tells of it)
-                await asyncio.sleep(0.05)
+        await come_true(lambda: bounded.state.mixes)
         began, before = time.monotonic(), _moved(bounded)
         free_before = _moved(free)
-        async with asyncio.timeout(60):
-            while _moved(bounded) - before < MOVED:  # noqa: ASYNC110
-                await asyncio.sleep(0.05)
+        await come_true(lambda: _moved(bounded) - before >= MOVED)
         seconds = time.monotonic() - began
         assert _moved(bounded) - before <= 1.1 * RATE * seconds
         # the other end, which only talks to this one, sees the same, but for what it had given to
@@ -83,9 +70,7 @@ async def test_a_model_of_4_mb_takes_1_mb_a_second_and_arrives_whole() -> None:
         assert any("MB/s" in sentence for sentence in bounded.throttle.throttled)
         for node in nodes:
             node.state._config = node.config.gossip.model_copy(update={"max_in_flight": 0})
-        async with asyncio.timeout(60):
-            while any(len(n.state.open_exchanges) for n in nodes):  # noqa: ASYNC110
-                await asyncio.sleep(0.1)
+        await come_true(lambda: not any(len(n.state.open_exchanges) for n in nodes))
         mass = sum(node.state.x.astype(np.float64) for node in nodes)
         assert np.abs(mass - np.sum(given, axis=0, dtype=np.float64)).max() < 1e-5
         for task in tasks:

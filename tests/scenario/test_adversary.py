@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import importlib.util
-from pathlib import Path
+import runpy
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -19,7 +19,7 @@ from p2pfl.scenario.stage_sim import simulate
 from p2pfl.scenario.tables import series, summary
 
 
-def scenario(**adversary: Any) -> Scenario:
+def scenario(changes: dict[str, Any] | None = None, **adversary: Any) -> Scenario:
     values = {
         "name": "small",
         "nodes": 8,
@@ -28,7 +28,7 @@ def scenario(**adversary: Any) -> Scenario:
         "measure": {"samples": 6},
         "adversary": adversary,
     }
-    return from_mapping(values, Scenario)
+    return from_mapping(values | (changes or {}), Scenario)
 
 
 @pytest.mark.parametrize(
@@ -78,13 +78,8 @@ def test_an_invalid_adversary_is_a_clear_error(adversary: dict[str, Any], says: 
 
 
 def test_a_task_without_data_cannot_be_poisoned() -> None:
-    asked = scenario(attack="label-flip").model_copy(
-        update={
-            "task": Scenario.model_fields["task"].default.model_copy(update={"name": "averaging"})
-        }
-    )
     with pytest.raises(ConfigError, match="needs a task with data"):
-        Learners(asked)
+        Learners(scenario({"task": "averaging"}, attack="label-flip"))
 
 
 def test_honest_nodes_learn_from_the_same_rows_whoever_is_poisoned() -> None:
@@ -101,11 +96,7 @@ def test_honest_nodes_learn_from_the_same_rows_whoever_is_poisoned() -> None:
 
 
 def test_the_success_of_a_backdoor_is_measured_and_can_be_bounded() -> None:
-    asked = scenario(attack="backdoor", who=2, strength=1)
-    asked = from_mapping(
-        {**asked.model_dump(exclude_defaults=True), "expect": {"backdoor_success": "<= 1"}},
-        Scenario,
-    )
+    asked = scenario({"expect": {"backdoor_success": "<= 1"}}, attack="backdoor", who=2, strength=1)
     trace = simulate(asked)
     found = figures(trace)
     assert found["backdoor_success"] is not None
@@ -116,9 +107,8 @@ def test_the_success_of_a_backdoor_is_measured_and_can_be_bounded() -> None:
 
 
 def test_backdoor_success_has_a_gap_while_all_honest_nodes_are_down() -> None:
-    values = scenario(attack="backdoor").model_dump(exclude_defaults=True)
     events = [{"at": 0.1, "kill": 1.0}, {"at": 0.5, "start": 1.0}]
-    trace = simulate(from_mapping({**values, "churn": {"events": events}}, Scenario))
+    trace = simulate(scenario({"churn": {"events": events}}, attack="backdoor"))
     assert figures(trace)["backdoor_success"] is not None
     assert np.isnan(trace.backdoor).any()
 
@@ -148,13 +138,7 @@ def test_the_crash_fault_model_does_not_survive_sign_flipping() -> None:
 
 
 def table_tool() -> Any:
-    path = Path("scenarios/robust_table.py")
-    spec = importlib.util.spec_from_file_location("robust_table", path)
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
+    return SimpleNamespace(**runpy.run_path("scenarios/robust_table.py"))
 
 
 def test_every_cell_of_the_table_is_a_scenario() -> None:

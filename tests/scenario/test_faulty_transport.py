@@ -22,6 +22,7 @@ from p2pfl.errors import PeerTimeout
 from p2pfl.lan.addresses import join
 from p2pfl.ports import Service, Traffic
 from p2pfl.scenario.faulty_transport import HOST, FaultyNetwork, FaultyTransport, free_ports
+from tests.lan.test_http import come_true
 
 NAMES = ("n1", "n2", "n3")
 VAIN_S = 0.3
@@ -169,9 +170,7 @@ async def test_what_was_held_arrives_though_nobody_waits_any_more(world: World) 
     assert world.heard("n2") == 0
     world.network.links.repair(way)
     world.network.publish()
-    async with asyncio.timeout(DELIVERY_TIMEOUT_S):
-        while not world.heard("n2"):  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+    await come_true(lambda: world.heard("n2"))
 
 
 async def test_a_line_carries_so_many_bytes_a_second_and_all_nodes_share_it(world: World) -> None:
@@ -208,9 +207,7 @@ async def test_a_duplicated_request_is_heard_twice_and_answered_once(world: Worl
     world.network.conditions.duplicate_probability = 0.999
     world.network.publish()
     assert await world.ask("n1", "n2")
-    async with asyncio.timeout(DELIVERY_TIMEOUT_S):
-        while world.heard("n2") < 2:  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+    await come_true(lambda: world.heard("n2") >= 2)
 
 
 async def test_the_latencies_of_messages_have_the_stated_median(world: World) -> None:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing
 from typing import Any
 
 import numpy as np
@@ -21,13 +20,8 @@ def scenario(nodes: int = 4, seed: int = 1, **task: Any) -> Scenario:
     return Scenario.model_validate(values)
 
 
-@contextmanager
-def learners(**values: Any) -> Iterator[Learners]:
-    found = Learners(scenario(**values))
-    try:
-        yield found
-    finally:
-        found.close()
+def learners(**values: Any) -> closing[Learners]:
+    return closing(Learners(scenario(**values)))
 
 
 def test_nodes_that_average_begin_apart_with_history_and_learn_nothing() -> None:
@@ -37,18 +31,14 @@ def test_nodes_that_average_begin_apart_with_history_and_learn_nothing() -> None
             assert found.initial is not None
             assert found.initial.std() == pytest.approx(2.0, rel=0.03)
             points.append(found.initial.copy())
-            initial_checkpoint = found.initial_checkpoint(2)
-            assert initial_checkpoint is not None
-            assert np.array_equal(initial_checkpoint.weights, found.initial[2])
-            assert initial_checkpoint.age > 0
-            assert (
-                initial_checkpoint.momentum,
-                initial_checkpoint.previous,
-                initial_checkpoint.cycles,
-            ) == (None, None, 0)
-            assert not found.create(2, 0).step(initial_checkpoint.weights, 5, None).delta.any()
+            saved = found.initial_checkpoint(2)
+            assert saved is not None
+            assert np.array_equal(saved.weights, found.initial[2])
+            assert saved.age > 0
+            assert (saved.momentum, saved.previous, saved.cycles) == (None, None, 0)
+            assert not found.create(2, 0).step(saved.weights, 5, None).delta.any()
             assert found.optimum is None
-            initial_checkpoint.weights[:] = 0
+            saved.weights[:] = 0
             assert found.initial[2].any(), "a disk's copy is its own"
     assert np.array_equal(points[0], points[1]), "a seed is a swarm"
     assert not np.array_equal(points[0], points[2])
