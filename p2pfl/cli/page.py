@@ -5,28 +5,28 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-import webbrowser
 from collections.abc import Sequence
 from contextlib import suppress
+from os.path import expanduser, isdir
 from pathlib import Path
 from threading import Thread
-from typing import TYPE_CHECKING
 
+import aiohttp
 import click
 
-from p2pfl.cli.options import interruptible
-from p2pfl.cli.output import echo
+from p2pfl.cli.access import KEY_FIX, observer, observer_options
+from p2pfl.cli.options import interruptible, json_list_option
+from p2pfl.cli.output import echo, open_in_browser
 from p2pfl.cli.resolve import address_of, discover
-from p2pfl.cli.trust import KEY_FIX, observer, observer_options, write_secret
+from p2pfl.cli.trust import write_secret
 from p2pfl.errors import ConfigError, NetworkError, StateError
 from p2pfl.lan.addresses import join, parse
+from p2pfl.lan.certificates import SERVER_NAME, Credentials, format_utc
 from p2pfl.lan.identity import JOURNAL
 from p2pfl.lan.journal import read
+from p2pfl.lan.keys import NODE_KEY
 from p2pfl.lan.status_request import StatusReply, request_statuses, session
 from p2pfl.text import printable
-
-if TYPE_CHECKING:
-    from p2pfl.lan.certificates import Credentials
 
 _TIMEOUT_S = 5.0
 _OUT_MISSING = (
@@ -59,10 +59,8 @@ Examples:
     help="In a swarm with a key: port of the local proxy. Default: any free port.",
 )
 @click.option("--open", "open_browser", is_flag=True, help="Open the first page in a browser.")
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON list.")
-@click.option(
-    "--prometheus", "prometheus", is_flag=True, help="Print scrape_configs for Prometheus instead."
-)
+@json_list_option
+@click.option("--prometheus", is_flag=True, help="Print scrape_configs for Prometheus instead.")
 @click.option(
     "--out",
     metavar="FILE",
@@ -108,7 +106,7 @@ def page(
         pages = [f"http://{answer.address}/" for answer in nodes]
         _print_pages(nodes, pages, is_one=which is not None, as_json=as_json)
         if open_browser:
-            _open(pages[0])
+            open_in_browser(pages[0])
     else:
         from p2pfl.dashboard.proxy import Proxy
 
@@ -119,8 +117,7 @@ def page(
             if not as_json:
                 echo("(Ctrl-C stops)")
             if open_browser:
-                # webbrowser.open blocks until some browsers exit
-                Thread(target=_open, args=(proxy.once(pages[0]),), daemon=True).start()
+                Thread(target=open_in_browser, args=(proxy.once(pages[0]),), daemon=True).start()
             asyncio.run(proxy.serve())
 
 
@@ -140,11 +137,6 @@ def _print_pages(
     for row in rows:
         about = "" if is_one else f"   {row['name']} ({row['node'][:8]}), swarm '{row['swarm']}'"
         echo(f"{row['page']}{about}")
-
-
-def _open(url: str) -> None:
-    if not webbrowser.open(url):
-        echo("p2pfl: no browser could be started here; open the address yourself", err=True)
 
 
 async def _find_nodes(
@@ -168,24 +160,28 @@ async def _find_nodes(
     else:
         addresses = [address]
     nodes, errors = [], []
-    scheme = "http" if credentials is None else "https"
-    async with session(credentials, _TIMEOUT_S) as client:
-        for answer in await request_statuses(addresses, credentials, _TIMEOUT_S):
-            if answer.outcome != "node":
-                fix = "start a node there, or give the address that it prints"
-                is_keyed = answer.outcome == "keyed"
-                errors.append(f"{answer}; {f'give its key: {KEY_FIX}' if is_keyed else fix}")
-                continue
-            async with client.get(
-                f"{scheme}://{answer.address}/", allow_redirects=False
-            ) as response:
-                if response.ok or not is_page_needed:
-                    nodes.append(answer)
-                else:
-                    errors.append(
-                        f"{answer.address} has no page: start that node without --no-page"
-                    )
+    for answer in await request_statuses(addresses, credentials, _TIMEOUT_S):
+        if answer.outcome == "keyed":
+            errors.append(f"{answer}; give its key: {KEY_FIX}")
+        elif answer.outcome != "node":
+            errors.append(f"{answer}; start a node there, or give the address that it prints")
+        elif is_page_needed and await _refuses_page(answer.address, credentials):
+            errors.append(f"{answer.address} has no page: start that node without --no-page")
+        else:
+            nodes.append(answer)
     return nodes, errors
+
+
+async def _refuses_page(address: str, credentials: Credentials | None) -> bool:
+    """Whether a node answers the request for its page with an error; silence is no refusal."""
+    url = f"{'http' if credentials is None else 'https'}://{address}/"
+    with suppress(aiohttp.ClientError, OSError):
+        async with (
+            session(credentials, _TIMEOUT_S) as client,
+            client.get(url, allow_redirects=False) as response,
+        ):
+            return not response.ok
+    return False
 
 
 def _address(which: str, credentials: Credentials | None) -> str | None:
@@ -195,13 +191,8 @@ def _address(which: str, credentials: Credentials | None) -> str | None:
         ConfigError: it is none of the three.
         StateError: no node was ever started in that directory.
     """
-    try:
-        is_directory = Path(which).expanduser().is_dir()
-    except (OSError, RuntimeError, ValueError):
-        # the name is too long, or `~user` does not exist
-        is_directory = False
-    if is_directory:
-        return _address_in(Path(which).expanduser())
+    if isdir(folder := expanduser(which)):  # noqa: PTH111 (pathlib raises for an unknown user)
+        return _address_in(Path(folder))
     try:
         return address_of(which, credentials)
     except ConfigError:
@@ -244,9 +235,6 @@ def _tls_config(credentials: Credentials, state_dir: str | None, out: Path | Non
     Raises:
         ConfigError: `out` exists, or cannot be written.
     """
-    from p2pfl.lan.certificates import SERVER_NAME, Credentials, format_utc
-    from p2pfl.lan.keys import NODE_KEY
-
     if credentials.swarm_key is not None and out is not None:
         credentials, cert, key = Credentials.reader(credentials.swarm_key, time.time()), out, out
         write_secret(out, (credentials.key.pem() + credentials.chain.pem).decode())

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from aiohttp import web
+from aiohttp.test_utils import TestServer
 
 from p2pfl.lan import status_request
 from p2pfl.lan.diagnostics import (
@@ -48,14 +49,8 @@ async def answering(handler: Handler) -> AsyncIterator[str]:
     """Something on loopback that answers `/v1/status`; gives its address."""
     app = web.Application()
     app.router.add_get("/v1/status", handler)
-    runner = web.AppRunner(app, access_log=None)
-    await runner.setup()
-    try:
-        await web.TCPSite(runner, "127.0.0.1", 0).start()
-        host, port = runner.addresses[0][:2]
-        yield f"{host}:{port}"
-    finally:
-        await runner.cleanup()
+    async with TestServer(app) as server:
+        yield f"127.0.0.1:{server.port}"
 
 
 @asynccontextmanager
@@ -146,6 +141,22 @@ async def test_the_node_at_the_given_port_is_asked_and_its_swarm_compared_with()
     (wrong,) = [finding for finding in findings if finding.verdict == "wrong"]
     assert wrong.text.startswith(f"no node answers at that port: {address} refuses the connection")
     assert "--bind 0.0.0.0" in wrong.fix
+
+
+async def test_a_port_is_checked_on_a_device_with_only_a_link_local_address(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cable = made("eth7", Verdict.USED, "fe80::5%1/64")
+    monkeypatch.setattr("p2pfl.lan.diagnostics.survey", lambda _: [cable])
+    monkeypatch.setattr("p2pfl.lan.diagnostics.multicast_addresses", lambda _: [])
+    findings = await diagnose(interfaces=["eth7"], port=9, seconds=0.1)
+    assert "no node answers at that port: [fe80::5%1]:9" in render(findings)
+
+
+async def test_a_connection_that_times_out_has_a_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(status_request, "STATUS_S", 0.01)
+    monkeypatch.setattr(asyncio, "open_connection", lambda *_: asyncio.Event().wait())
+    assert (await listener_finding("127.0.0.1")).text.endswith("connections: no answer")
 
 
 def status(address: str, **says: object) -> StatusReply:
