@@ -91,6 +91,11 @@ class Loader:
         is_loader = isinstance(source, DataLoader)
         return is_loader and (source.batch_size is None or type(source.sampler) not in plain)
 
+    def batch_size(self, default: int) -> int:
+        """The samples in a batch: as many as a `DataLoader` says, else the default."""
+        own = self._source.batch_size if isinstance(self._source, DataLoader) else None
+        return own or default
+
     def epoch(self, batch_size: int) -> Iterator[Any]:
         """Yield all batches once; `batch_size` applies unless the source makes its own.
 

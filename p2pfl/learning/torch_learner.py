@@ -101,7 +101,7 @@ class TorchLearner(Learner):
         self._test_rows = task.eval_batch_size or max(
             task.batch_size, EVALUATION_VALUES // max(row_values, 64)
         )
-        self.evaluation_steps = self._test.samples / task.batch_size / 3
+        self.evaluation_steps = self._test.samples / self._train.batch_size(task.batch_size) / 3
         self._capture(self._weights.state())
 
     def use(self, train: Data) -> None:

@@ -296,6 +296,11 @@ def test_large_samples_are_evaluated_in_training_batches_and_bounded_blocks(monk
     assert (measured(made).metrics["n"], max(rows)) == (8, 4)
 
 
+def test_the_cost_of_an_evaluation_is_estimated_in_a_loaders_own_batches():
+    made = learner(data=SOURCES["DataLoader"])
+    assert made.evaluation_steps == learner(batch_size=40).evaluation_steps
+
+
 def test_what_a_model_caches_in_evaluation_serves_in_training():
     class Caching(nn.Linear):
         scale = ()
