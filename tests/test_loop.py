@@ -86,8 +86,20 @@ def test_a_notebook_cell_that_runs_again_continues_with_head_statistics_and_mome
     assert (first.is_running, first.status()["node"]) == (False, second.status()["node"])
     torch.testing.assert_close(new.model.state_dict(), old.model.state_dict())
     torch.testing.assert_close(*(loop.optimizer.state_dict()["state"] for loop in (old, new)))
-    with pytest.raises(StateError):
-        join("a", nn.Linear(2, 2))
+
+
+@pytest.mark.parametrize(
+    ("size", "classes", "said"),
+    [
+        (2, "ba", "other classes: yours 'b, a', theirs 'a, b'"),
+        (2, "", "other classes: yours none, theirs 'a, b'"),
+        (3, "ab", "other shape of 'weights': yours '3', theirs '2'"),
+    ],
+)
+def test_a_checkpoint_of_another_model_is_refused_in_words(join, size, classes, said):
+    join("a", classes="ab").mix(np.ones(2))
+    with pytest.raises(StateError, match=f"{said}.*undo that change"):
+        join("a", np.ones(size), classes=classes)
 
 
 def test_what_is_unfrozen_later_is_saved_and_a_new_layer_is_an_error(join, tmp_path, caplog):

@@ -37,6 +37,7 @@ from numpy.typing import NDArray
 from pydantic_core import from_json
 
 from p2pfl import __version__
+from p2pfl.core import layout_diff
 from p2pfl.core.parameters import Entry, Layout, chunks, is_finite
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.files import open_nonblocking
@@ -58,6 +59,8 @@ _HEADER_PREFIX = b'{"__metadata__":{"blake2b":"'
 _ZERO_CHECKSUM = b"0" * 32
 _CHECKSUM_SLICE = slice(8 + len(_HEADER_PREFIX), 8 + len(_HEADER_PREFIX) + len(_ZERO_CHECKSUM))
 _COUNTS = ("age", "own_steps", "cycles")
+_REQUIRED = {"blake2b", "format", "swarm", "layout", *_COUNTS}
+_NO_FACTS = {*_REQUIRED, "node", "incarnation", "p2pfl", "is_last", "saved_at", "peers"}
 _LEARNER = f"{RESERVED}learner:"
 _DTYPES = {
     **{
@@ -89,6 +92,26 @@ class CheckpointFile:
     layout: Layout
     saved: Checkpoint
     about: Mapping[str, str]
+
+    def check_model(self, layout: Layout) -> None:
+        """Check that a node with this layout can continue from the checkpoint.
+
+        Raises:
+            StateError: it cannot; the message names the first difference.
+        """
+        if (self.about["layout"], self.layout.size) == (layout.digest, layout.size):
+            return
+        facts = {
+            key if key in layout.facts else key.replace("_", " "): text
+            for key, text in self.about.items()
+            if key not in _NO_FACTS
+        }
+        theirs = layout_diff.describe(Layout(self.layout.entries, facts))
+        raise StateError(
+            f"the checkpoints in {self.path.parent} do not fit this node "
+            f"({layout_diff.difference(layout, theirs) or 'other model'}); undo that change to "
+            "continue from them, or start anew with another --state-dir"
+        )
 
 
 class Checkpoints:
@@ -139,13 +162,12 @@ class Checkpoints:
         self._is_newest_good = found is not None and found.path == self._newest
         if found is None:
             return None
-        theirs, ours = ((who["swarm"], who["layout"]) for who in (found.about, self._about))
-        if theirs != ours or found.layout.size != self._layout.size:
+        if found.about["swarm"] != self._about["swarm"]:
             raise StateError(
-                f"{found.path} belongs to swarm '{theirs[0]}', model {theirs[1]}, but this node "
-                f"has swarm '{ours[0]}', model {ours[1]}; give another --state-dir, or delete that "
-                "file"
+                f"{found.path} belongs to swarm '{found.about['swarm']}', but this node has swarm "
+                f"'{self._about['swarm']}'; give another --state-dir, or delete that file"
             )
+        found.check_model(self._layout)
         return found.saved
 
     def save_frozen(self, frozen: Callable[[], State]) -> None:
@@ -310,7 +332,7 @@ def _read(path: Path, file: BinaryIO, total: int, *, training: bool) -> Checkpoi
         raise ValueError("its header is not as p2pfl writes it")
     if "run" in about:  # the key in p2pfl 0.1
         about["swarm"] = about.pop("run")
-    if missing := {"blake2b", "format", "swarm", "layout", *_COUNTS} - about.keys():
+    if missing := _REQUIRED - about.keys():
         raise ValueError(f"its header lacks {min(missing)}")
     if 8 + length + sum(_nbytes(*kind) for kind in kinds.values()) != total:
         raise ValueError(f"it has {total} bytes, which is not the sum of its tensors")

@@ -34,6 +34,7 @@ from p2pfl.core.parameters import Layout
 from p2pfl.errors import StateError
 from p2pfl.files import open_nonblocking, read_bounded
 from p2pfl.lan.atomic_write import TEMPORARY, atomic_write, sync_directory
+from p2pfl.lan.checkpoint_file import newest
 from p2pfl.lan.keys import NODE_KEY, NodeKey
 
 IDENTITY = "identity.json"
@@ -334,11 +335,15 @@ def _check_owner(stored: Identity | None, path: Path, swarm: str, layout: Layout
     """
     if stored is None or (stored.swarm, stored.layout or layout.digest) == (swarm, layout.digest):
         return
-    model = f", model {stored.layout} ({stored.values:,} values)" if stored.layout else ""
+    if stored.swarm != swarm:
+        owner = f"swarm '{stored.swarm}', but this node has swarm '{swarm}'"
+    else:
+        if found := newest(path, training=False):  # it can name the difference
+            found.check_model(layout)
+        owner = f"another model ({stored.values:,} values) than this node's ({layout.size:,})"
     raise StateError(
-        f"state directory {path} belongs to swarm '{stored.swarm}'{model}, but this node has swarm "
-        f"'{swarm}', model {layout.digest} ({layout.size:,} values); give this node another "
-        "--state-dir, or delete that one"
+        f"state directory {path} belongs to {owner}; give this node another --state-dir, or "
+        "delete that one"
     )
 
 

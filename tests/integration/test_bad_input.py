@@ -177,8 +177,8 @@ def test_a_state_directory_of_another_model_or_swarm_is_left_alone(
     mine = [*PROGRAM, "node", TASK, "--no-mdns", *LOOPBACK, "--state-dir", "state"]
     subprocess.run([*mine, "--cycles", "1", "--quiet"], cwd=folder, check=True, timeout=PATIENCE_S)
     said = refused("breast-cancer", *LOOPBACK)
-    assert "state directory state belongs to swarm 'default', model " in said
-    assert "give this node another --state-dir, or delete that one" in said
+    assert "the checkpoints in state do not fit this node (other model: only you share" in said
+    assert "start anew with another --state-dir" in said
     assert "but this node has swarm 'other'" in refused(TASK, *LOOPBACK, "--swarm", "other")
 
 

@@ -156,7 +156,8 @@ def test_a_checkpoint_of_another_swarm_or_model_is_refused_and_names_both(
     store(tmp_path).save(state(1))
     with pytest.raises(StateError) as caught:
         store(tmp_path, layout, swarm).load()
-    for part in ("'digits'", f"'{swarm}'", LAYOUT.digest, layout.digest, NEWEST, "--state-dir"):
+    said = ("do not fit this node (other ",) if swarm == "digits" else ("'digits'", f"'{swarm}'")
+    for part in (str(tmp_path), *said, "--state-dir"):
         assert part in str(caught.value)
 
 

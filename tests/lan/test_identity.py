@@ -199,7 +199,8 @@ def test_a_directory_of_another_swarm_or_model_is_refused_names_both_and_nothing
     before = contents(tmp_path)
     with pytest.raises(StateError) as caught:
         opened(tmp_path, swarm, layout)
-    for part in (str(tmp_path), "'digits'", f"'{swarm}'", layout.digest, "8 values", "--state-dir"):
+    both = ("8 values", f"({layout.size})") if swarm == "digits" else ("'digits'", f"'{swarm}'")
+    for part in (str(tmp_path), *both, "--state-dir"):
         assert part in str(caught.value)
     assert contents(tmp_path) == before
     assert opened(tmp_path)[1] == 2
