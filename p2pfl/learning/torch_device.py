@@ -60,7 +60,7 @@ class Device:
         scaler: scales the loss in float16, whose small gradients would vanish; else disabled.
 
     Raises:
-        ConfigError: there is no such device.
+        ConfigError: there is no such device, or the module does not fit in its memory.
     """
 
     def __init__(self, module: nn.Module, name: str, precision: str) -> None:
@@ -71,7 +71,8 @@ class Device:
             for tensor in (*own, *layer.buffers(recurse=False)):
                 if tensor.dtype == torch.float64 or (is_trained and tensor.dtype in _HALF):
                     tensor.data = tensor.data.float()
-        module.to(self.device)
+        with self.allocating("the model", "load its frozen part in bfloat16, or a smaller one"):
+            module.to(self.device)
         self._stored = next((p.dtype for p in module.parameters() if p.dtype in _HALF), None)
         self._training = self._stored if precision == "float32" else getattr(torch, precision)
         self.scaler = torch.GradScaler(self.device.type, enabled=self._training == torch.float16)
@@ -84,6 +85,21 @@ class Device:
         """The precision of a forward pass; evaluation uses that of the exported model."""
         dtype = self._training if torch.is_grad_enabled() else self._stored
         return nullcontext() if dtype is None else torch.autocast(self.device.type, dtype)
+
+    @contextmanager
+    def allocating(self, what: str, fix: str) -> Iterator[None]:
+        """Explain a lack of memory inside the block.
+
+        Raises:
+            TaskError: memory ran out.
+        """
+        try:
+            yield
+        except RuntimeError as error:
+            if not _is_out_of_memory(error):
+                raise
+            fix += ", or give --device cpu" * (self.device.type != "cpu")
+            raise TaskError(f"{self.device} has no memory for {what}; {fix}") from None
 
     def put(self, batch: Any) -> Any:
         """Move a batch to the device, with float32 in place of float64."""
@@ -109,23 +125,24 @@ class Device:
             cut = map_tensors(lambda t: t[at] if t.shape[:1] == (rows,) else t, batch)
             return self.put(cut), _labels(cut) / max(_labels(batch), 1)
 
-        while True:
-            size = min(self._rows_max.get(is_training, rows), rows)
-            try:
-                if size == rows:
-                    return work(iter([(self.put(batch), 1.0)]))
-                pieces = -(-rows // size)
-                return work(piece(number, pieces) for number in range(pieces))
-            except RuntimeError as error:
-                if "out of memory" not in str(error):  # mps has no exception type for it
-                    raise
-            if size == 1:
-                raise TaskError(
-                    f"{self.device} has no memory for a single sample; give --precision bfloat16 "
-                    "or --device cpu, or freeze more of the model"
-                )
-            self._rows_max[is_training] = half = -(-size // 2)
-            log.warning("%s is out of memory: batches go in pieces of %d", self.device, half)
+        with self.allocating("a single sample", "give --precision bfloat16, or freeze more layers"):
+            while True:
+                size = min(self._rows_max.get(is_training, rows), rows)
+                try:
+                    if size == rows:
+                        return work(iter([(self.put(batch), 1.0)]))
+                    pieces = -(-rows // size)
+                    return work(piece(number, pieces) for number in range(pieces))
+                except RuntimeError as error:
+                    if size <= 1 or not _is_out_of_memory(error):
+                        raise
+                self._rows_max[is_training] = half = -(-size // 2)
+                log.warning("%s is out of memory: batches go in pieces of %d", self.device, half)
+
+
+def _is_out_of_memory(error: RuntimeError) -> bool:
+    """Read from the text, since mps and the CPU have no exception type for it."""
+    return "out of memory" in str(error) or "DefaultCPUAllocator" in str(error)
 
 
 def _labels(batch: Any) -> int:

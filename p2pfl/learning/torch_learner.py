@@ -48,6 +48,7 @@ from p2pfl.ports import PROGRESS, Evaluation, Learner, State, Update, pack_json,
 
 EVALUATION_VALUES = 1 << 15
 """Evaluation batches exceed those of training only while inputs and outputs are this small."""
+_MOMENTS = "the optimizer's state", 'use optimizer = "sgd", which has none, or freeze more layers'
 
 
 class TorchLearner(Learner):
@@ -92,7 +93,10 @@ class TorchLearner(Learner):
         self.layout, self.has_private = self._weights.layout, self._weights.has_private
         self.summary = f"{self._weights.summary}{self._describe_modes()}; on {self._device}"
         self._forward = Forward(task, module)
-        with user_errors("optimizer() or scheduler()", task.path):
+        with (
+            user_errors("optimizer() or scheduler()", task.path),
+            self._device.allocating(*_MOMENTS),
+        ):
             self._optimizer = Optimizer(task, module, self._device.scaler)
         self._rng, self._order_rng = np.random.default_rng((seed, 1)), np.random.default_rng(seed)
         self.use(train)
@@ -134,6 +138,7 @@ class TorchLearner(Learner):
         Raises:
             LearnerError: loss or weights became non-finite. Private values and the schedule are as
                 before the call, and the optimizer's moments start anew.
+            TaskError: the device has too little memory.
         """
         self._load(weights)
         descend = None if momentum is None else self._weights.descent(momentum)
@@ -142,7 +147,9 @@ class TorchLearner(Learner):
             with seeded(int(self._rng.integers(1 << 63)), self._device.device):
                 for done in range(1, steps + 1):
                     rates.append(learning_rate(optimizer.inner))
-                    losses.append(optimizer.step(self._closure(f"local step {done} of {steps}")))
+                    backward = self._closure(f"local step {done} of {steps}")
+                    with self._device.allocating(*_MOMENTS):
+                        losses.append(optimizer.step(backward))
                     if descend is not None:
                         descend(rates[-1])
             optimizer.zero_grad()  # before the delta needs as much memory
@@ -178,7 +185,8 @@ class TorchLearner(Learner):
     def restore(self, state: State) -> None:
         """Continue from a saved `state`; a `DataLoader` or a stream begins a new epoch."""
         self._weights.restore(state)
-        restore_moments(self._optimizer.inner, state)
+        with self._device.allocating(*_MOMENTS):
+            restore_moments(self._optimizer.inner, state)
         if PROGRESS in state:
             progress = unpack_json(state[PROGRESS])
             self._optimizer.resume(progress["optimizer"])

@@ -372,6 +372,15 @@ def test_a_batch_that_does_not_fit_in_memory_gives_the_same_step_in_pieces():
     assert measured(small).loss == pytest.approx(measured(large).loss)
 
 
+def test_an_optimizer_whose_state_does_not_fit_in_memory_is_named():
+    class Greedy(torch.optim.SGD):
+        def step(self):
+            torch.empty(1 << 60)
+
+    with pytest.raises(TaskError, match="cpu has no memory for the optimizer's state; use opt"):
+        delta(learner(optimizer=Greedy))
+
+
 # --- mistakes -----------------------------------------------------------------------------------
 
 
