@@ -4,12 +4,14 @@ import signal
 import subprocess
 import sys
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
 
 import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.utils.data import DataLoader
 
 import p2pfl
 from p2pfl.errors import ConfigError, StateError
@@ -100,6 +102,18 @@ def test_a_checkpoint_of_another_model_is_refused_in_words(join, size, classes, 
     join("a", classes="ab").mix(np.ones(2))
     with pytest.raises(StateError, match=f"{said}.*undo that change"):
         join("a", np.ones(size), classes=classes)
+
+
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+def test_forked_workers_keep_neither_the_port_nor_a_connection(join):
+    first = join("a", np.ones(2))
+    loader = DataLoader([0], num_workers=1, persistent_workers=True, multiprocessing_context="fork")
+    with closing(HTTPConnection(first.address, timeout=30)) as peer:
+        peer.request("GET", "/v1/status")
+        peer.getresponse().read()
+        list(loader)
+        assert join("a", np.ones(2), port=peer.port).address == first.address
+        assert peer.sock.recv(1) == b""
 
 
 def test_what_is_unfrozen_later_is_saved_and_a_new_layer_is_an_error(join, tmp_path, caplog):
