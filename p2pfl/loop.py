@@ -220,7 +220,7 @@ class Swarm:
         """Share what was learnt, and return the weights to go on with; never waits for the network.
 
         Args:
-            weights: an array, or dicts, lists and tuples of arrays; they are not changed.
+            weights: an array, dicts, lists and tuples of arrays, or a pytree; they are not changed.
             steps: local steps since the previous call, >= 1.
             loss: a number, which the page then shows.
 

@@ -6,6 +6,7 @@ import sys
 import time
 from contextlib import ExitStack, closing
 from http.client import HTTPConnection
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -17,6 +18,7 @@ import p2pfl
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.checkpoint_file import newest
 from p2pfl.learning.datasets import digits
+from p2pfl.learning.loop_learner import ArrayWeights
 
 LOCAL = {"bind": "127.0.0.1", "mdns": False, "quiet": True}
 X, Y, X_TEST, Y_TEST = map(torch.tensor, (*digits().train, *digits().test))
@@ -153,6 +155,25 @@ def test_every_change_of_arrays_reaches_the_swarm_exactly_once(join):
     assert join("a", **plain).mix(start)["layers"][0] == pytest.approx([added / 2] * 3, abs=0.1)
 
 
+def test_a_container_that_jax_knows_keeps_its_type(monkeypatch):
+    tree_util = SimpleNamespace(
+        all_leaves=lambda items: not isinstance(items[0], SimpleNamespace),
+        tree_map_with_path=lambda f, tree, is_leaf: SimpleNamespace(w=f([".w"], tree.w)),
+    )
+    monkeypatch.setitem(sys.modules, "jax.tree_util", tree_util)
+    weights = ArrayWeights({"layer": SimpleNamespace(w=[np.zeros(1)])}, None, {})
+    assert weights.layout.entries[0].name == "layer.w.0"
+    assert weights.tree(np.ones(1, np.float32)) == {"layer": SimpleNamespace(w=[1])}
+
+
+def test_a_variable_that_keras_does_not_train_is_private():
+    class Variance(np.ndarray):
+        trainable = False
+
+    weights = ArrayWeights([np.ones(2), np.ones(3).view(Variance)], None, {})
+    assert weights.summary == "2 values travel; private: 1"
+
+
 def test_weights_that_are_not_finite_are_replaced_and_never_shared(join):
     swarm = join("a", np.ones(3))
     for _ in until(lambda: np.isfinite(swarm.mix(np.full(3, np.nan))).all()):
@@ -166,6 +187,8 @@ def test_weights_that_are_not_finite_are_replaced_and_never_shared(join):
     [
         (lambda join: join("a", shard="1/2"), "shard is for task files"),
         (lambda join: join("a", {"w": "text"}), "'w' is str, expected a torch module, an array"),
+        (lambda join: join("a", {"w": nn.PReLU().weight}), "weights: 'w': .*requires grad"),
+        (lambda join: join("a", {"w.0": 1.0, "w": [2.0]}), "two arrays are called 'w.0'"),
         (lambda join: join("a", np.ones(2)).step(), "arrays go to swarm.mix"),
         (lambda join: join("a", np.ones(2)).mix(np.ones(3)), r"has shape \(3,\), expected \(2,\)"),
         (

@@ -13,6 +13,7 @@ harm, because each value of x is valid by itself and z is set anew every time.
 from __future__ import annotations
 
 import math
+import sys
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import CancelledError
@@ -26,6 +27,7 @@ from numpy.typing import NDArray
 from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import Entry, Layout, Vector, chunks, is_finite
 from p2pfl.errors import LearnerError, TaskError
+from p2pfl.learning.user_code import user_errors
 from p2pfl.ports import MODEL, Clock, Evaluation, Learner, State, Update, with_prefix
 
 TIME_SHARE, TIME_SHARE_ALONE = 0.015, 0.001
@@ -240,13 +242,14 @@ class LoopLearner(Learner):
 
 
 class ArrayWeights:
-    """`Weights` that are an array, or nested dicts, lists and tuples of arrays.
+    """`Weights` that are an array, nested dicts, lists and tuples of arrays, or a pytree of JAX.
 
     Arrays are named by their path, as in `layer.0.bias`. The caller's are never changed.
 
     Args:
         tree: the initial weights.
-        shared, facts: as for `ModuleWeights`; integer arrays are always private.
+        shared, facts: as for `ModuleWeights`; integer arrays are always private, and so are
+            variables of Keras that are not trainable.
 
     Raises:
         TaskError: something in it is no array of numbers, or nothing is shared.
@@ -255,8 +258,9 @@ class ArrayWeights:
     def __init__(
         self, tree: Any, shared: Callable[[str], bool] | None, facts: Mapping[str, str]
     ) -> None:
-        self._tree, self._arrays = tree, _leaves(tree)
-        names = [n for n, a in self._arrays.items() if a.dtype.kind not in "biu"]
+        self._tree, self._arrays = tree, _arrays(tree)
+        trained = [n for n, leaf in _leaves(tree).items() if getattr(leaf, "trainable", True)]
+        names = [n for n in trained if self._arrays[n].dtype.kind not in "biu"]
         entries = [Entry(n, self._arrays[n].shape) for n in names if shared is None or shared(n)]
         if not entries:
             raise TaskError("the weights have no floating array to share")
@@ -271,7 +275,7 @@ class ArrayWeights:
         Raises:
             TaskError: they have other names or shapes than at first.
         """
-        arrays = _leaves(tree)
+        arrays = _arrays(tree)
         for name in self._arrays | arrays:
             now, first = (a[name].shape if name in a else None for a in (arrays, self._arrays))
             if now != first:
@@ -323,23 +327,40 @@ class ArrayWeights:
         return {n: np.array(a, self._arrays[n].dtype) for n, a in arrays.items()}
 
 
-def _leaves(tree: Any) -> dict[str, NDArray[Any]]:
-    """The arrays of a tree, sorted by name, because JAX reorders dicts."""
-    found: dict[str, NDArray[Any]] = {}
-
-    def add(name: str, leaf: Any) -> None:
-        found[name] = np.asarray(leaf)
-        if found[name].dtype.kind in "OSUc":
+def _arrays(tree: Any) -> dict[str, NDArray[Any]]:
+    arrays = {}
+    for name, leaf in _leaves(tree).items():
+        with user_errors(f"weights: '{name}'"):
+            arrays[name] = np.asarray(leaf)
+        if arrays[name].dtype.kind in "OSUc":
             raise TaskError(
                 f"'{name}' is {type(leaf).__name__}, expected a torch module, an array of real "
-                "numbers, or dicts, lists and tuples of such arrays"
+                "numbers, or dicts, lists and tuples of such arrays, like model.weights in Keras"
             )
+    return arrays
+
+
+def _leaves(tree: Any) -> dict[str, Any]:
+    """The leaves of a tree, sorted by name, because JAX reorders dicts."""
+    found: dict[str, Any] = {}
+
+    def add(name: str, leaf: Any) -> None:
+        if found.setdefault(name, leaf) is not leaf:
+            raise TaskError(f"weights: two arrays are called '{name}'; rename one")
 
     _map_leaves(add, tree)
     return dict(sorted(found.items()))
 
 
 def _map_leaves(function: Callable[[str, Any], Any], tree: Any, path: str = "") -> Any:
+    jax = sys.modules.get("jax.tree_util")
+    is_plain = type(tree) is dict or isinstance(tree, list | tuple)
+    if jax and not is_plain and not jax.all_leaves([tree]):  # only JAX can rebuild this container
+
+        def child(keys: Any, item: Any) -> Any:
+            return _map_leaves(function, item, path + str(keys[0]).strip(".[]'") + ".")
+
+        return jax.tree_map_with_path(child, tree, is_leaf=lambda item: item is not tree)
     if isinstance(tree, Mapping):
         return {key: _map_leaves(function, item, f"{path}{key}.") for key, item in tree.items()}
     if isinstance(tree, list | tuple):
