@@ -251,7 +251,8 @@ class Swarm:
         A loop's model leans towards its own data, so call this before evaluating or saving it.
 
         Returns:
-            The torch module, which goes on from there; or the mixed arrays, to evaluate or save.
+            The torch module, which goes on from there; or the mixed arrays, to evaluate or save,
+            while training goes on from what `mix` returned.
         """
         thread = self._started()
         if thread.is_running and self._learner.flush(self._state, SYNC_TIMEOUT_S):

@@ -18,7 +18,7 @@ import p2pfl
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.checkpoint_file import newest
 from p2pfl.learning.datasets import digits
-from p2pfl.learning.loop_learner import ArrayWeights
+from p2pfl.learning.loop_learner import ArrayWeights, LoopLearner
 
 LOCAL = {"bind": "127.0.0.1", "mdns": False, "quiet": True}
 X, Y, X_TEST, Y_TEST = map(torch.tensor, (*digits().train, *digits().test))
@@ -153,6 +153,22 @@ def test_every_change_of_arrays_reaches_the_swarm_exactly_once(join):
     assert (trees[1]["count"], trees[1]["layers"][0].dtype) == (7, np.float64)
     assert not start["layers"][0].any()
     assert join("a", **plain).mix(start)["layers"][0] == pytest.approx([added / 2] * 3, abs=0.1)
+
+
+@pytest.mark.parametrize("is_catch_up", [False, True])
+def test_a_look_at_the_mixed_arrays_does_not_undo_the_mixing(is_catch_up):
+    learner = LoopLearner(weights := ArrayWeights(np.zeros(1), None, {}), None, 0)
+    learner.load(node := SimpleNamespace(x=np.zeros(1, np.float32), mixes=0, age=0))
+    learner.advance(node, 1, None)
+    node.x, node.mixes = np.add(node.x, 100, out=None if is_catch_up else node.x), 1
+    own = weights.tree()
+    learner._requests.put(None)
+    learner.flush(node, 0)
+    node.x += learner.step(node.x, 1, None).delta
+    weights.take(own)
+    learner.advance(node, 1, None)
+    node.x += learner.step(node.x, 1, None).delta
+    assert node.x == weights.tree() == 100
 
 
 def test_a_container_that_jax_knows_keeps_its_type(monkeypatch):

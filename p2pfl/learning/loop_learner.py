@@ -183,7 +183,8 @@ class LoopLearner(Learner):
         if self._steps:
             if not self._await_request(timeout_s):
                 return False
-            self._hand_over(mixed)
+            # a loop with arrays gets new ones only from `Swarm.mix`, so it goes on from its own
+            self._hand_over(mixed, keeps_own=isinstance(self.weights, ArrayWeights))
         return self._await_request(timeout_s)
 
     def is_current(self, mixed: Mixed) -> bool:
@@ -198,7 +199,7 @@ class LoopLearner(Learner):
                 self._descend = None if momentum is None else self.weights.descent(momentum)
         return self._is_asked
 
-    def _hand_over(self, mixed: Mixed) -> None:
+    def _hand_over(self, mixed: Mixed, *, keeps_own: bool = False) -> None:
         self.weights.wait()  # before the cost is timed
         loss = float(self._loss)
         began, x, is_current = time.thread_time(), mixed.x, self.is_current(mixed)
@@ -209,7 +210,7 @@ class LoopLearner(Learner):
         rate = self._usual_rates / self._steps
         update: Update | Exception = Update(delta, self._steps, loss, rate)
         # None until the end, so that after an interrupt the loop starts again from x
-        base, self._x, self._mixes = self._x, None, mixed.mixes
+        base, self._x, mixes = self._x, None, mixed.mixes
         if is_finite(delta):
             self._capture()
         else:
@@ -220,15 +221,19 @@ class LoopLearner(Learner):
                     if hasattr(moment, "nan_to_num_"):
                         moment.nan_to_num_(0.0, 0.0, 0.0)
         if base is x:
-            self._subtract_start(delta, None if is_current else x)
+            self._subtract_start(delta, None if is_current or keeps_own else x)
         else:
             delta[:], self._start[:], is_current = 0, x, False
         self._rates = self._rates_pushed = 0.0
         self._is_asked, self._descend, self._steps = False, None, 0
         self._updates.put(update)
-        if not is_current:
-            self.weights.write(self._start, read_back=True)
-        self._x, self._handed_at, self._cost_s = x, self._clock(), time.thread_time() - began
+        if keeps_own:
+            self._x = base
+        else:
+            if not is_current:
+                self.weights.write(self._start, read_back=True)
+            self._x, self._mixes = x, mixes
+        self._handed_at, self._cost_s = self._clock(), time.thread_time() - began
 
     def _subtract_start(self, z: Vector, x: Vector | None) -> None:
         """Turn z into the delta, and `start` into x + delta (z if x is None), in one pass."""
