@@ -233,13 +233,15 @@ class Swarm:
         """
         if steps < 1:
             raise ConfigError(f"swarm.mix: steps is {steps}, must be >= 1")
-        if not self.is_running:
-            return weights
         if self._thread is None:
+            if self._is_closed:
+                return weights
             self._start(weights)
         if not isinstance(self._weights, ArrayWeights):
             raise ConfigError("swarm.mix() is for arrays; a torch module needs swarm.step()")
-        if not self._has_unseen_weights:
+        if not self.is_running:
+            self._weights.take(weights)
+        elif not self._has_unseen_weights:
             self._weights.take(weights)
             self._advance(int(steps), loss)
         self._has_unseen_weights = False
@@ -257,7 +259,7 @@ class Swarm:
         thread = self._started()
         if thread.is_running and self._learner.flush(self._state, SYNC_TIMEOUT_S):
             thread.call(thread.exchange)
-            if isinstance(self._weights, ArrayWeights):
+            if isinstance(self._weights, ArrayWeights) and not self._is_closed:
                 return self._weights.tree(self._state.x)
             if not self._learner.is_current(self._state):
                 self._learner.load(self._state)

@@ -140,6 +140,14 @@ def test_a_stop_condition_loses_no_step(join, tmp_path):
     assert newest(tmp_path / "a").saved.weights == weights
 
 
+def test_arrays_are_mixed_at_the_end_and_then_follow_the_loop(join):
+    with join("a", np.zeros(1)) as swarm:
+        swarm._state.x[:], swarm._state.mixes = 5, 1
+    assert swarm.sync() == 5
+    swarm.mix(np.full(1, 7.0))
+    assert swarm.sync() == 7
+
+
 def test_every_change_of_arrays_reaches_the_swarm_exactly_once(join):
     plain = {"train": {"momentum": 0, "cycle_min_s": 0.05}, "gossip": {"catch_up_ratio": 0}}
     start = {"layers": [np.zeros(3)], "count": np.array(7)}
