@@ -139,6 +139,8 @@ class Loader:
                 sampler=_sampler(source.sampler, rows, self.where),
                 collate_fn=source.collate_fn,
                 num_workers=source.num_workers,
+                worker_init_fn=source.worker_init_fn,
+                persistent_workers=source.persistent_workers and source.num_workers > 0,
                 # BatchNorm fails on a single sample that the split leaves over
                 drop_last=len(rows) > source.batch_size
                 and (source.drop_last or len(rows) % source.batch_size == 1),

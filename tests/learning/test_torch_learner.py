@@ -17,6 +17,7 @@ from p2pfl.errors import ConfigError, LearnerError, TaskError
 from p2pfl.lan.checkpoint_file import Checkpoints
 from p2pfl.learning.partition import Shard, parse_partition
 from p2pfl.learning.task import Task, build_learner
+from p2pfl.learning.torch_data import Loader
 from p2pfl.learning.torch_device import Device, find_device, seeded
 from p2pfl.learning.torch_loss import Forward
 from p2pfl.learning.torch_optimizer import Optimizer
@@ -235,6 +236,12 @@ def test_a_shard_of_a_source_is_that_of_the_arrays(source):
     made = learner(data=SOURCES[source], **options)
     assert made.samples < 40
     np.testing.assert_allclose(delta(made), delta(learner(**options)), atol=1e-6)
+
+
+def test_a_shard_of_a_loader_starts_its_workers_as_the_whole_does():
+    whole = DataLoader(range(4), num_workers=1, worker_init_fn=print, persistent_workers=True)
+    part = Loader(whole, tuple, "").subset(np.arange(2))._source
+    assert (part.worker_init_fn, part.persistent_workers) == (print, True)
 
 
 def test_a_step_function_replaces_the_loss_and_accuracy_follows_its_forward_pass():
