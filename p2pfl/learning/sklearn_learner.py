@@ -118,7 +118,7 @@ class SklearnLearner(Learner):
         self._load(weights)
         (x, y), scores = self._test, Scores(self._task)
         with np.errstate(all="ignore"):
-            for at in chunks(len(y), EVALUATION_ROWS):
+            for at in chunks(len(y), self._task.eval_batch_size or EVALUATION_ROWS):
                 loss, outputs = self._predict(x[at], y[at])
                 scores.add(loss, len(outputs), outputs, y[at])
         return scores.result()
