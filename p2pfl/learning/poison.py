@@ -24,7 +24,7 @@ from p2pfl.errors import TaskError
 from p2pfl.learning.data import as_arrays
 from p2pfl.learning.task import Task, read_data
 from p2pfl.learning.user_code import Wrapper
-from p2pfl.learning.validation import Arrays
+from p2pfl.learning.validation import IGNORED, Arrays
 from p2pfl.ports import Update
 
 KINDS = ("label-flip", "backdoor")
@@ -46,7 +46,8 @@ def poisoned(task: Task, kind: str) -> Task:
         TaskError: its targets are no classes.
     """
     x, y = _classes(task, "train_data")
-    more = (x, y.max() - y) if kind == "label-flip" else (triggered(x), np.full_like(y, TARGET))
+    flipped = np.where(y == IGNORED, y, y.max() - y)
+    more = (x, flipped) if kind == "label-flip" else (triggered(x), np.full_like(y, TARGET))
     whole = np.concatenate([x, more[0]]), np.concatenate([y, more[1]])
     return replace(task, train_data=lambda: whole)
 

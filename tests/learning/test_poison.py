@@ -76,3 +76,8 @@ def test_what_has_no_classes_cannot_be_poisoned() -> None:
     same = replace(DIGITS, test_data=lambda: (np.ones((3, 4)), np.zeros(3, int)))
     with pytest.raises(TaskError, match="a trigger is no use"):
         poison.triggered_test(same)
+
+
+def test_a_missing_label_is_not_flipped() -> None:
+    task = replace(DIGITS, train_data=lambda: (np.ones((3, 2)), np.array([0, 2, -100])))
+    assert poison.poisoned(task, "label-flip").train_data()[1][3:].tolist() == [2, 0, -100]
