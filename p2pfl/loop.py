@@ -31,7 +31,7 @@ from p2pfl.build import (
 )
 from p2pfl.config import StopConfig
 from p2pfl.errors import ConfigError
-from p2pfl.learning.data import Schema
+from p2pfl.learning.data import Schema, as_data
 from p2pfl.learning.loop_learner import ArrayWeights, LoopLearner
 from p2pfl.learning.private import Mechanism
 from p2pfl.learning.task import is_module
@@ -110,7 +110,8 @@ def join(
     config = config_from_options({"swarm": swarm, **options}, _DEFAULTS, where="join")
     if config.throttle.needs_monitor:
         raise ConfigError("join: a node cannot pause your loop; of throttle, only the rate applies")
-    facts = Schema(tuple(map(str, classes))).facts(preprocessing)
+    schema = Schema(tuple(map(str, classes)))
+    facts = schema.facts(preprocessing)
 
     if config.privacy.is_on and (data is None or not is_module(model)):
         raise ConfigError(
@@ -134,7 +135,8 @@ def join(
         weights = ModuleWeights(given, shared, facts, keeps_modes=mechanism is not None)
         if mechanism is None:
             return LoopLearner(weights, optimizer, samples)
-        return PrivateLoop(weights, optimizer, given, data, loss, mechanism)
+        train = as_data(data, tuple, schema, "join: data")
+        return PrivateLoop(weights, optimizer, given, train, loss, mechanism)
 
     def connect(given: Any) -> Prepared:
         return prepare(config, key, join=join, make_learner=partial(make_learner, given))

@@ -173,3 +173,10 @@ def test_a_loop_learns_from_private_gradients_and_from_no_others(join, tmp_path)
 def test_what_would_not_be_private_is_refused(options, said):
     with pytest.raises(ConfigError, match=said):
         p2pfl.join("s", np.ones(2), **options)
+
+
+def test_a_loops_records_may_name_their_classes(join, tmp_path):  # noqa: F811
+    plan = {"epsilon": 8, "members": 1, "data": "pets", "directory": str(tmp_path / "budgets")}
+    data = X[:2], ["dog", "cat"]
+    swarm = join("a", Loop(0).model, privacy=plan, data=data, classes=["cat", "dog"])
+    assert swarm.private_backward()

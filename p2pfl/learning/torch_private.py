@@ -23,7 +23,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from p2pfl.core.parameters import chunks
 from p2pfl.errors import TaskError
-from p2pfl.learning.data import Schema, as_data
+from p2pfl.learning.data import Data
 from p2pfl.learning.loop_learner import LoopLearner, Mixed, Weights
 from p2pfl.learning.private import Mechanism, Sum, sum_clipped
 from p2pfl.learning.task import Task
@@ -169,7 +169,7 @@ class PrivateLoop(LoopLearner):
 
     Args:
         weights, optimizer: see `LoopLearner`.
-        module, data, loss: as a task file gives them.
+        module, train, loss: the model, its records and their loss.
         mechanism: adds the noise.
 
     Raises:
@@ -181,13 +181,12 @@ class PrivateLoop(LoopLearner):
         weights: Weights,
         optimizer: Any,
         module: nn.Module,
-        data: Any,
+        train: Data,
         loss: Any,
         mechanism: Mechanism,
     ) -> None:
         super().__init__(weights, optimizer, 0)
         task = Task(name="join", model=tuple, train_data=tuple, test_data=tuple, loss=loss)
-        train = as_data(data, tuple, Schema(), "join: data")
         self._loader = Loader(train, tuple, "join: data") if isinstance(train, tuple) else train
         device = Device(module, str(next(module.parameters()).device), "float32")
         self._backward = PrivateBackward(task, module, device, mechanism, self._loader)
