@@ -19,16 +19,20 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import CancelledError
 from contextlib import suppress
 from queue import Empty, SimpleQueue
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import Entry, Layout, Vector, chunks, is_finite
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.user_code import user_errors
 from p2pfl.ports import MODEL, Clock, Evaluation, Learner, State, Update, with_prefix
+
+if TYPE_CHECKING:
+    from p2pfl.learning.torch_weights import ModuleWeights
 
 TIME_SHARE, TIME_SHARE_ALONE = 0.015, 0.001
 """Of the loop's time for hand-overs; a node that is alone needs them for checkpoints only."""
@@ -36,28 +40,7 @@ ALONE_EVERY_S = 2.0
 SMALL = 1 << 20
 """Up to this many weights get momentum with every step; more get it once per hand-over."""
 
-
-class Weights(Protocol):
-    """The loop's model; `torch_weights.ModuleWeights` documents the members."""
-
-    layout: Layout
-    summary: str
-
-    def read(self) -> Vector: ...  # noqa: D102
-    def write(self, vector: Vector, *, read_back: bool = False) -> None: ...  # noqa: D102
-    def descent(self, direction: Vector) -> Callable[[float], None]: ...  # noqa: D102
-    def wait(self) -> None: ...  # noqa: D102
-    def state(self) -> State: ...  # noqa: D102
-    def restore(self, state: State) -> None: ...  # noqa: D102
-    def frozen(self) -> State: ...  # noqa: D102
-
-
-class Mixed(Protocol):
-    """The node's side: `core.exchange.GossipState`. A catch-up replaces the array x."""
-
-    x: Vector
-    mixes: int
-    age: int
+Weights: TypeAlias = "ModuleWeights | ArrayWeights"
 
 
 class LoopLearner(Learner):
@@ -146,14 +129,14 @@ class LoopLearner(Learner):
 
     # --- called by the loop -----------------------------------------------------------------------
 
-    def load(self, mixed: Mixed) -> None:
+    def load(self, mixed: GossipState) -> None:
         """Set the loop's model to the node's weights; requires that the node has all its steps."""
         x, self._x, self._mixes = mixed.x, None, mixed.mixes
         if mixed.age or mixed.mixes:  # else x is the model itself, rounded to float32
             self.weights.write(x)
         self._start, self._x = self.weights.read(), x
 
-    def advance(self, mixed: Mixed, steps: int, loss: Any) -> None:
+    def advance(self, mixed: GossipState, steps: int, loss: Any) -> None:
         """Count the loop's steps, apply the swarm's momentum, and hand over if that is due."""
         self._steps += steps
         self._rates += steps * self._rate()
@@ -178,7 +161,7 @@ class LoopLearner(Learner):
         if self._is_asked and (is_lagging or self._clock() - self._handed_at >= pause_s):
             self._hand_over(mixed)
 
-    def flush(self, mixed: Mixed, timeout_s: float) -> bool:
+    def flush(self, mixed: GossipState, timeout_s: float) -> bool:
         """Hand over now, and wait until the node has added the update; False on a timeout."""
         if self._steps:
             if not self._await_request(timeout_s):
@@ -187,7 +170,7 @@ class LoopLearner(Learner):
             self._hand_over(mixed, keeps_own=isinstance(self.weights, ArrayWeights))
         return self._await_request(timeout_s)
 
-    def is_current(self, mixed: Mixed) -> bool:
+    def is_current(self, mixed: GossipState) -> bool:
         """Whether nothing was mixed into the node's weights since the loop last took them."""
         return mixed.x is self._x and mixed.mixes == self._mixes and not self.has_peers
 
@@ -199,7 +182,7 @@ class LoopLearner(Learner):
                 self._descend = None if momentum is None else self.weights.descent(momentum)
         return self._is_asked
 
-    def _hand_over(self, mixed: Mixed, *, keeps_own: bool = False) -> None:
+    def _hand_over(self, mixed: GossipState, *, keeps_own: bool = False) -> None:
         self.weights.wait()  # before the cost is timed
         loss = float(self._loss)
         began, x, is_current = time.thread_time(), mixed.x, self.is_current(mixed)
@@ -220,7 +203,7 @@ class LoopLearner(Learner):
                 for moment in moments.values():
                     if hasattr(moment, "nan_to_num_"):
                         moment.nan_to_num_(0.0, 0.0, 0.0)
-        if base is x:
+        if base is x:  # a catch-up replaces the array
             self._subtract_start(delta, None if is_current or keeps_own else x)
         else:
             delta[:], self._start[:], is_current = 0, x, False
@@ -325,7 +308,7 @@ class ArrayWeights:
         """Nothing: what is constant is not passed."""
         return {}
 
-    def _replace(self, arrays: Mapping[str, NDArray[Any]]) -> None:
+    def _replace(self, arrays: State) -> None:
         self._arrays |= self._typed(arrays)
 
     def _typed(self, arrays: State) -> dict[str, NDArray[Any]]:

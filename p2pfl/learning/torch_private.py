@@ -21,10 +21,11 @@ from torch import Tensor, nn
 from torch.func import functional_call, grad, vmap
 from torch.nn.modules.batchnorm import _BatchNorm
 
+from p2pfl.core.exchange import GossipState
 from p2pfl.core.parameters import chunks
 from p2pfl.errors import TaskError
 from p2pfl.learning.data import Data
-from p2pfl.learning.loop_learner import LoopLearner, Mixed, Weights
+from p2pfl.learning.loop_learner import LoopLearner, Weights
 from p2pfl.learning.private import Mechanism, Sum, sum_clipped
 from p2pfl.learning.task import Task
 from p2pfl.learning.torch_data import Loader
@@ -196,7 +197,7 @@ class PrivateLoop(LoopLearner):
         trained: list[Any] = [p for p in module.parameters() if p.requires_grad]
         self._guards = [p.register_post_accumulate_grad_hook(_refuse_backward) for p in trained]
 
-    def backward(self, mixed: Mixed, timeout_s: float) -> bool:
+    def backward(self, mixed: GossipState, timeout_s: float) -> bool:
         """Set the gradients at the node's weights; False if it asks for no step in this time."""
         if not self._await_request(timeout_s):
             return False
@@ -205,7 +206,7 @@ class PrivateLoop(LoopLearner):
         self._has_gradient = True
         return True
 
-    def advance(self, mixed: Mixed, steps: int, loss: Any) -> None:
+    def advance(self, mixed: GossipState, steps: int, loss: Any) -> None:
         """Hand over the step that followed `backward`.
 
         Raises:
@@ -218,7 +219,7 @@ class PrivateLoop(LoopLearner):
         self._has_gradient, self._steps = False, 1
         self._hand_over(mixed)
 
-    def flush(self, mixed: Mixed, timeout_s: float) -> bool:
+    def flush(self, mixed: GossipState, timeout_s: float) -> bool:
         """Nothing is left to hand over."""
         return True
 
