@@ -50,9 +50,8 @@ class SklearnLearner(Learner):
     def __init__(self, parts: Prepared, train: Data, seed: int, model: Any) -> None:
         self._task, self._model, self._name = parts.task, model, type(model).__name__
         is_averageable = type(model).__module__.split(".")[1] in ("linear_model", "neural_network")
-        if not (is_averageable and hasattr(model, "partial_fit")) or getattr(
-            model, "average", False
-        ):
+        has_plain_weights = is_averageable and not getattr(model, "average", False)
+        if not (has_plain_weights and hasattr(model, "partial_fit")):
             raise TaskError(
                 f"model() gives {model}, expected an estimator with partial_fit and plain weights: "
                 "SGDClassifier, SGDRegressor, Perceptron, MLPClassifier or MLPRegressor"

@@ -13,9 +13,7 @@ from p2pfl.core.parameters import Vector
 from p2pfl.learning.user_code import Wrapper
 from p2pfl.ports import Clock, Learner, Update
 
-
-def _wait(seconds: float) -> None:
-    threading.Event().wait(seconds)
+_NEVER = threading.Event()
 
 
 class SlowDevice(Wrapper):
@@ -33,7 +31,7 @@ class SlowDevice(Wrapper):
         inner: Learner,
         step_s: float,
         clock: Clock = time.monotonic,
-        wait: Callable[[float], None] = _wait,
+        wait: Callable[[float], object] = _NEVER.wait,
     ) -> None:
         super().__init__(inner)
         self._step_s, self._clock, self._wait = step_s, clock, wait

@@ -54,6 +54,7 @@ from p2pfl.ports import Learner
 REQUIRED = ("model", "train_data", "test_data")
 _FUNCTIONS = ("loss", "step", "scheduler", "shared", "metrics", "learner")
 _FOR_TORCH = ("loss", "step", "optimizer", "scheduler", "clip_norm", "shared")
+_NOT_IN_FILES = {"name", "path", "device", "precision", "is_private"}
 _BUFFERS = ("statistics", "local", "average")
 
 
@@ -280,13 +281,7 @@ def _load(path: Path) -> Task:
             near = difflib.get_close_matches(required, found, n=1)
             hint = f", did you mean '{near[0]}'?" if near else f"; define {required}()"
             raise TaskError(f"{path.name}: has no function '{required}'{hint}")
-    known = {field.name for field in fields(Task)} - {
-        "name",
-        "path",
-        "device",
-        "precision",
-        "is_private",
-    }
+    known = {field.name for field in fields(Task)} - _NOT_IN_FILES
     given = {key: found[key] for key in known if key in found}
     for name in ("step", "classes", "preprocessing", "metrics"):
         if isinstance(given.get(name), int | ModuleType):  # a counter or an import of that name
@@ -395,19 +390,17 @@ class Prepared:
 
     def _check_private(self, model: Any) -> None:
         task = self.task
-        problems = {
-            f"{describe(model)} gives no gradients of single records; use a torch or numpy model": (
-                task.learner is not None or _is_estimator(model)
-            ),
-            'buffers = "average" would send values without noise': task.buffers == "average",
-            "float16 cannot scale single records' losses; use bfloat16": task.precision
-            == "float16",
-            "class names that come from the records reveal them; list them: classes = [...]": (
-                self.schema.classes and (task.classes is None or isfunction(task.classes))
-            ),
-        }
-        for problem in (text for text, applies in problems.items() if applies):
-            raise TaskError(f"{task.name} cannot be trained with privacy: {problem}")
+        if task.learner is not None or _is_estimator(model):
+            why = f"{describe(model)} gives no gradients of single records; use torch or numpy"
+        elif task.buffers == "average":
+            why = 'buffers = "average" would send values without noise'
+        elif task.precision == "float16":
+            why = "float16 cannot scale single records' losses; use bfloat16"
+        elif self.schema.classes and (task.classes is None or isfunction(task.classes)):
+            why = "class names that come from the records reveal them; list them: classes = [...]"
+        else:
+            return
+        raise TaskError(f"{task.name} cannot be trained with privacy: {why}")
 
     def _custom_learner(
         self, make: Callable[..., Learner], train: Data, seed: int, model: Any

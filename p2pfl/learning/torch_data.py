@@ -62,7 +62,7 @@ class Loader:
             if len(set(lengths)) != 1:
                 raise TaskError(f"{where} gives arrays of {lengths} rows, expected equally many")
             self.samples = lengths[0]
-        elif isinstance(source, list | IterableDataset) or not _is_indexed(dataset):
+        elif isinstance(source, list) or not _is_indexed(dataset):
             self.samples = 0
             return
         else:
@@ -107,8 +107,10 @@ class Loader:
                 yield self._batch(np.arange(at.start, at.stop))
             return
         source = self._again() if isinstance(self._source, Iterator) else self._source
+        if isinstance(source, IterableDataset):
+            source = DataLoader(source, batch_size)
         batch = None
-        for batch in DataLoader(source, batch_size) if _is_sample_stream(source) else source:
+        for batch in source:
             yield batch
         if batch is None:
             raise TaskError(f"{self.where} gives {self.kind} without a batch")
@@ -206,11 +208,7 @@ def _sampler(whole: Any, rows: NDArray[np.intp], where: str) -> Any:
 
 def _is_indexed(dataset: Any) -> bool:
     is_sized = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
-    return is_sized and not _is_sample_stream(dataset)
-
-
-def _is_sample_stream(source: Any) -> bool:
-    return isinstance(source, IterableDataset)
+    return is_sized and not isinstance(dataset, IterableDataset)
 
 
 def _lists_as_arrays(value: Any) -> Any:

@@ -42,6 +42,7 @@ class Forward:
     def __init__(self, task: Task, module: nn.Module) -> None:
         self._task, self._module = task, module
         self._arguments = _arguments(module)
+        self._source = "step()" if task.step else "loss()"
 
     def __call__(self, batch: Any, where: str) -> Result:
         """Run the model; `where` names the batch's source in errors.
@@ -88,10 +89,6 @@ class Forward:
         layers = [m for m in self._module.modules() if isinstance(m, nn.Linear | nn.Conv1d)]
         is_linear = bool(layers) and isinstance(layers[-1], nn.Linear)
         return outputs.ndim == 3 and is_linear and outputs.stride(-1) == 1
-
-    @property
-    def _source(self) -> str:
-        return "step()" if self._task.step else "loss()"
 
     def _call(self, batch: Any, where: str) -> tuple[Any, Any]:
         """Return the model's own loss, if it has one, and its outputs."""

@@ -31,9 +31,7 @@ from p2pfl.learning.validation import Arrays
 
 def can_be_stacked(module: nn.Module) -> bool:
     """Whether a module has neither state besides its weights nor frozen ones."""
-    return not any(True for _ in module.buffers()) and all(
-        parameter.requires_grad for parameter in module.parameters()
-    )
+    return not list(module.buffers()) and all(p.requires_grad for p in module.parameters())
 
 
 class TorchStack:

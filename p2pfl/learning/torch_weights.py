@@ -164,9 +164,8 @@ class ModuleWeights:
     def restore(self, state: State) -> None:
         """Set the private values; one whose shape has changed starts anew, with a warning."""
         for name, array in with_prefix(state, MODEL).items():
-            if (name in self._private or name in self._versions) and array.shape == self[
-                name
-            ].shape:
+            is_own = name in self._private or name in self._versions
+            if is_own and array.shape == self[name].shape:
                 self[name].copy_(as_tensor(array))
             else:
                 log.warning("saved '%s' %s no longer fits the model: dropped", name, array.shape)
