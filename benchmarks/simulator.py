@@ -27,7 +27,7 @@ import torch
 from _report import finish, progress, table
 from torch import nn
 
-from p2pfl.learning.datasets import DATASETS
+from p2pfl.learning.task import BUILT_IN
 from p2pfl.scenario.load import load
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.stage_sim import simulate
@@ -44,7 +44,7 @@ def plain_loop(task: str, nodes: int, steps: int) -> float:
     wide, hidden, classes = MODELS[task]
     threads = torch.get_num_threads()
     torch.set_num_threads(1)  # faster here: the matrices are small
-    x, y = (torch.from_numpy(np.array(part)) for part in DATASETS[task]().train)
+    x, y = (torch.from_numpy(np.array(part)) for part in BUILT_IN[task].train_data())
     modules = [
         nn.Sequential(nn.Linear(wide, hidden), nn.ReLU(), nn.Linear(hidden, classes))
         for _ in range(nodes)

@@ -8,7 +8,6 @@ import pytest
 from p2pfl.errors import TaskError
 from p2pfl.learning.datasets import (
     _DATA,
-    DATASETS,
     _table,
     breast_cancer,
     digits,
@@ -16,6 +15,7 @@ from p2pfl.learning.datasets import (
     mnist5k,
 )
 
+DATASETS = {"digits": digits, "mnist5k": mnist5k, "breast-cancer": breast_cancer}
 SIZES = {"digits": (1797, 64, 10), "mnist5k": (5000, 784, 10), "breast-cancer": (569, 30, 2)}
 
 
