@@ -209,7 +209,7 @@ def load_task(config: DeviceConfig, *, allow_code: bool) -> tuple[Task, Shard | 
     """
     shard = None
     if config.shard is not None:
-        shard = parse_shard(config.shard, parse_partition(config.partition), config.data_seed)
+        shard = parse_shard(config.shard, config.partition, config.data_seed)
     settings = config.model_dump(include={"learning_rate", "batch_size", "device", "precision"})
     settings["is_private"] = config.privacy.is_on
     return with_hyperparameters(find_task(config.task, allow_code=allow_code), **settings), shard

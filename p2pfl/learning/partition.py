@@ -201,12 +201,12 @@ class Shard:
 _SHARD = re.compile(r"([0-9]{1,9})/([0-9]{1,9})")
 
 
-def parse_shard(text: str, partition: Partition | str = "iid", seed: int = 0) -> Shard:
+def parse_shard(text: str, partition: str = "iid", seed: int = 0) -> Shard:
     """Read the `3/20` of the command line: part 3 of 20, counted from 1.
 
     Args:
         text: what was written.
-        partition: the rule, or its text as `parse_partition` reads it.
+        partition: the rule, as `parse_partition` reads it.
         seed: of the split, the same at every node.
 
     Raises:
@@ -215,8 +215,7 @@ def parse_shard(text: str, partition: Partition | str = "iid", seed: int = 0) ->
     found = _SHARD.fullmatch(text.strip())
     if found is None:
         raise ConfigError(f"shard '{text}' is not of the form 3/20")
-    rule = parse_partition(partition) if isinstance(partition, str) else partition
-    return Shard(int(found[1]) - 1, int(found[2]), rule, seed)
+    return Shard(int(found[1]) - 1, int(found[2]), parse_partition(partition), seed)
 
 
 def shards(y: Labels, count: int, partition: Partition, seed: int) -> list[Indices]:

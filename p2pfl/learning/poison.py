@@ -24,7 +24,7 @@ from p2pfl.errors import TaskError
 from p2pfl.learning.data import as_arrays
 from p2pfl.learning.task import Task, read_data
 from p2pfl.learning.user_code import Wrapper
-from p2pfl.learning.validation import IGNORED, Arrays
+from p2pfl.learning.validation import IGNORED, Arrays, labelled
 from p2pfl.ports import Update
 
 KINDS = ("label-flip", "backdoor")
@@ -116,9 +116,5 @@ class Idle(Wrapper):
 def _classes(task: Task, name: str) -> Arrays:
     """The data as arrays whose targets are classes."""
     checked = as_arrays(read_data(task, name)[0], "data poisoning")
-    if checked[1].ndim != 1 or checked[1].dtype.kind not in "iu":
-        raise TaskError(
-            f"{task.name}: y has dtype {checked[1].dtype} and shape {checked[1].shape}; only "
-            "integer classes, one per sample, can be poisoned"
-        )
+    labelled(*checked, task.name, "data poisoning")  # only its checks: no row may move
     return checked

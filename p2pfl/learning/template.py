@@ -51,15 +51,8 @@ def write_template(path: str | Path, kind: str = "torch", overwrite: bool = Fals
     if path.suffix != ".py":
         raise TaskError(f"{path}: a task is a Python file, its name must end in .py")
     text = files("p2pfl.learning").joinpath("templates", TEMPLATES[kind]).read_text("utf-8")
-    try:
-        with path.open("w" if overwrite else "x", encoding="utf-8") as file:
-            file.write(text)
-    except FileExistsError:
-        raise TaskError(
-            f"{path} exists already; choose another name, or give --overwrite"
-        ) from None
-    except OSError as error:
-        raise TaskError(f"{path}: cannot be written: {error.strerror or error}") from None
+    if not _write(path, text, "w" if overwrite else "x"):
+        raise TaskError(f"{path} exists already; choose another name, or give --overwrite")
 
 
 def write_test(task: Path) -> Path | None:
@@ -69,9 +62,13 @@ def write_test(task: Path) -> Path | None:
         TaskError: it cannot be written.
     """
     path = task.with_name(f"test_{task.name}")
+    return _write(path, TEST.format(task=task.name), "x")
+
+
+def _write(path: Path, text: str, mode: str) -> Path | None:
     try:
-        with path.open("x", encoding="utf-8") as file:
-            file.write(TEST.format(task=task.name))
+        with path.open(mode, encoding="utf-8") as file:
+            file.write(text)
     except FileExistsError:
         return None
     except OSError as error:

@@ -71,7 +71,7 @@ def test_a_learner_that_does_nothing_says_it_did() -> None:
 
 def test_what_has_no_classes_cannot_be_poisoned() -> None:
     numbers = replace(DIGITS, train_data=lambda: (np.ones((3, 2)), np.array([0.1, 0.2, 0.3])))
-    with pytest.raises(TaskError, match="only integer classes"):
+    with pytest.raises(TaskError, match="data poisoning needs one integer class per row"):
         poison.poisoned(numbers, "label-flip")
     same = replace(DIGITS, test_data=lambda: (np.ones((3, 4)), np.zeros(3, int)))
     with pytest.raises(TaskError, match="a trigger is no use"):
