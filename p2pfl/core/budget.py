@@ -54,6 +54,10 @@ class Ledger:
     cohorts: tuple[Cohort, ...] = ()
     latest: Prints = field(default_factory=lambda: NO_PRINTS)
 
+    def prints(self) -> Prints:
+        """The fingerprints of all records that have an account."""
+        return np.concatenate([NO_PRINTS, *(cohort.prints for cohort in self.cohorts)])
+
     def epsilon(self, delta: float) -> float:
         """The most that was spent of any record."""
         return max((privacy.epsilon(cohort.spent, delta) for cohort in self.cohorts), default=0.0)
@@ -82,12 +86,8 @@ class Budget:
         foreign: Callable[[Prints], NDArray[np.bool_]] = lambda prints: np.zeros(len(prints), bool),
     ) -> None:
         assert config.epsilon is not None
-        self.config, self.ledger, self._save, self._foreign = (
-            config,
-            ledger or Ledger(),
-            save,
-            foreign,
-        )
+        self.config, self.ledger = config, ledger or Ledger()
+        self._save, self._foreign = save, foreign
         self._target = config.epsilon, config.delta
         self._size_sigma = privacy.sigma_for(*self._target, max(config.steps, _WRITES))
         self._counting: privacy.Steps = {(1.0, self._size_sigma): 1}
@@ -126,7 +126,7 @@ class Budget:
         if self._left and np.array_equal(prints, self.ledger.latest):
             return
         cohorts, is_ours = self.ledger.cohorts, ~self._foreign(prints)
-        known = np.concatenate([NO_PRINTS, *(cohort.prints for cohort in cohorts)])
+        known = self.ledger.prints()
         new = prints[is_ours & ~np.isin(prints, known)]
         is_replaced = 2 * np.isin(self.ledger.latest, prints).sum() < len(self.ledger.latest)
         if len(new) and is_replaced:
@@ -163,15 +163,12 @@ class Budget:
 
     def guarantee(self) -> tuple[float, float]:
         """Epsilon and `privacy.members_found` once all is spent, earlier runs included."""
-        delta, accounts = (
-            self.config.delta,
-            [self._counting, *(c.spent for c in self.ledger.cohorts)],
-        )
+        accounts = [self._counting, *(cohort.spent for cohort in self.ledger.cohorts)]
         ends = [
             privacy.plus(spent, *self._kind, privacy.steps_left(*self._target, spent, *self._kind))
             for spent in accounts
         ]
-        found = max(privacy.members_found(steps, delta) for steps in ends)
+        found = max(privacy.members_found(steps, self.config.delta) for steps in ends)
         return max(self._target[0], self.spent), found
 
     def _merged(self, prints: Prints, noisy: Callable[[float], float]) -> Cohort:

@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 
 from p2pfl import __version__
 from p2pfl.config import PrivacyConfig
-from p2pfl.core.budget import NO_PRINTS, Budget, Cohort, Ledger, Prints
+from p2pfl.core.budget import Budget, Cohort, Ledger, Prints
 from p2pfl.core.privacy import round_up
 from p2pfl.errors import StateError
 from p2pfl.lan.atomic_write import atomic_write, sync_directory
@@ -116,7 +116,7 @@ class BudgetFile:
         found = np.zeros(len(prints), bool)
         for path in set(self._path.parent.glob("*.ledger")) - {self._path}:
             ledger, about = _read(path)
-            theirs = np.concatenate([NO_PRINTS, *(cohort.prints for cohort in ledger.cohorts)])
+            theirs = ledger.prints()
             found |= np.isin(prints, theirs[theirs != 0])
             if found.mean() > 0.5:
                 raise StateError(
