@@ -31,7 +31,7 @@ from p2pfl.build import (
 )
 from p2pfl.config import StopConfig
 from p2pfl.errors import ConfigError
-from p2pfl.learning.data import Schema
+from p2pfl.learning.data import Schema, as_data
 from p2pfl.learning.loop_learner import ArrayWeights, LoopLearner
 from p2pfl.learning.private import Mechanism
 from p2pfl.learning.task import is_module
@@ -110,7 +110,8 @@ def join(
     config = config_from_options({"swarm": swarm, **options}, _DEFAULTS, where="join")
     if config.throttle.needs_monitor:
         raise ConfigError("join: a node cannot pause your loop; of throttle, only the rate applies")
-    facts = Schema(tuple(map(str, classes))).facts(preprocessing)
+    schema = Schema(tuple(map(str, classes)))
+    facts = schema.facts(preprocessing)
 
     if config.privacy.is_on and (data is None or not is_module(model)):
         raise ConfigError(
@@ -134,7 +135,8 @@ def join(
         weights = ModuleWeights(given, shared, facts, keeps_modes=mechanism is not None)
         if mechanism is None:
             return LoopLearner(weights, optimizer, samples)
-        return PrivateLoop(weights, optimizer, given, data, loss, mechanism)
+        train = as_data(data, tuple, schema, "join: data")
+        return PrivateLoop(weights, optimizer, given, train, loss, mechanism)
 
     def connect(given: Any) -> Prepared:
         return prepare(config, key, join=join, make_learner=partial(make_learner, given))
@@ -220,7 +222,7 @@ class Swarm:
         """Share what was learnt, and return the weights to go on with; never waits for the network.
 
         Args:
-            weights: an array, or dicts, lists and tuples of arrays; they are not changed.
+            weights: an array, dicts, lists and tuples of arrays, or a pytree; they are not changed.
             steps: local steps since the previous call, >= 1.
             loss: a number, which the page then shows.
 
@@ -233,13 +235,15 @@ class Swarm:
         """
         if steps < 1:
             raise ConfigError(f"swarm.mix: steps is {steps}, must be >= 1")
-        if not self.is_running:
-            return weights
         if self._thread is None:
+            if self._is_closed:
+                return weights
             self._start(weights)
         if not isinstance(self._weights, ArrayWeights):
             raise ConfigError("swarm.mix() is for arrays; a torch module needs swarm.step()")
-        if not self._has_unseen_weights:
+        if not self.is_running:
+            self._weights.take(weights)
+        elif not self._has_unseen_weights:
             self._weights.take(weights)
             self._advance(int(steps), loss)
         self._has_unseen_weights = False
@@ -251,12 +255,13 @@ class Swarm:
         A loop's model leans towards its own data, so call this before evaluating or saving it.
 
         Returns:
-            The torch module, which goes on from there; or the mixed arrays, to evaluate or save.
+            The torch module, which goes on from there; or the mixed arrays, to evaluate or save,
+            while training goes on from what `mix` returned.
         """
         thread = self._started()
         if thread.is_running and self._learner.flush(self._state, SYNC_TIMEOUT_S):
             thread.call(thread.exchange)
-            if isinstance(self._weights, ArrayWeights):
+            if isinstance(self._weights, ArrayWeights) and not self._is_closed:
                 return self._weights.tree(self._state.x)
             if not self._learner.is_current(self._state):
                 self._learner.load(self._state)

@@ -4,17 +4,21 @@ import signal
 import subprocess
 import sys
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.utils.data import DataLoader
 
 import p2pfl
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.checkpoint_file import newest
 from p2pfl.learning.datasets import digits
+from p2pfl.learning.loop_learner import ArrayWeights, LoopLearner
 
 LOCAL = {"bind": "127.0.0.1", "mdns": False, "quiet": True}
 X, Y, X_TEST, Y_TEST = map(torch.tensor, (*digits().train, *digits().test))
@@ -86,8 +90,32 @@ def test_a_notebook_cell_that_runs_again_continues_with_head_statistics_and_mome
     assert (first.is_running, first.status()["node"]) == (False, second.status()["node"])
     torch.testing.assert_close(new.model.state_dict(), old.model.state_dict())
     torch.testing.assert_close(*(loop.optimizer.state_dict()["state"] for loop in (old, new)))
-    with pytest.raises(StateError):
-        join("a", nn.Linear(2, 2))
+
+
+@pytest.mark.parametrize(
+    ("size", "classes", "said"),
+    [
+        (2, "ba", "other classes: yours 'b, a', theirs 'a, b'"),
+        (2, "", "other classes: yours none, theirs 'a, b'"),
+        (3, "ab", "other shape of 'weights': yours '3', theirs '2'"),
+    ],
+)
+def test_a_checkpoint_of_another_model_is_refused_in_words(join, size, classes, said):
+    join("a", classes="ab").mix(np.ones(2))
+    with pytest.raises(StateError, match=f"{said}.*undo that change"):
+        join("a", np.ones(size), classes=classes)
+
+
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+def test_forked_workers_keep_neither_the_port_nor_a_connection(join):
+    first = join("a", np.ones(2))
+    loader = DataLoader([0], num_workers=1, persistent_workers=True, multiprocessing_context="fork")
+    with closing(HTTPConnection(first.address, timeout=30)) as peer:
+        peer.request("GET", "/v1/status")
+        peer.getresponse().read()
+        list(loader)
+        assert join("a", np.ones(2), port=peer.port).address == first.address
+        assert peer.sock.recv(1) == b""
 
 
 def test_what_is_unfrozen_later_is_saved_and_a_new_layer_is_an_error(join, tmp_path, caplog):
@@ -112,6 +140,14 @@ def test_a_stop_condition_loses_no_step(join, tmp_path):
     assert newest(tmp_path / "a").saved.weights == weights
 
 
+def test_arrays_are_mixed_at_the_end_and_then_follow_the_loop(join):
+    with join("a", np.zeros(1)) as swarm:
+        swarm._state.x[:], swarm._state.mixes = 5, 1
+    assert swarm.sync() == 5
+    swarm.mix(np.full(1, 7.0))
+    assert swarm.sync() == 7
+
+
 def test_every_change_of_arrays_reaches_the_swarm_exactly_once(join):
     plain = {"train": {"momentum": 0, "cycle_min_s": 0.05}, "gossip": {"catch_up_ratio": 0}}
     start = {"layers": [np.zeros(3)], "count": np.array(7)}
@@ -127,6 +163,41 @@ def test_every_change_of_arrays_reaches_the_swarm_exactly_once(join):
     assert join("a", **plain).mix(start)["layers"][0] == pytest.approx([added / 2] * 3, abs=0.1)
 
 
+@pytest.mark.parametrize("is_catch_up", [False, True])
+def test_a_look_at_the_mixed_arrays_does_not_undo_the_mixing(is_catch_up):
+    learner = LoopLearner(weights := ArrayWeights(np.zeros(1), None, {}), None, 0)
+    learner.load(node := SimpleNamespace(x=np.zeros(1, np.float32), mixes=0, age=0))
+    learner.advance(node, 1, None)
+    node.x, node.mixes = np.add(node.x, 100, out=None if is_catch_up else node.x), 1
+    own = weights.tree()
+    learner._requests.put(None)
+    learner.flush(node, 0)
+    node.x += learner.step(node.x, 1, None).delta
+    weights.take(own)
+    learner.advance(node, 1, None)
+    node.x += learner.step(node.x, 1, None).delta
+    assert node.x == weights.tree() == 100
+
+
+def test_a_container_that_jax_knows_keeps_its_type(monkeypatch):
+    tree_util = SimpleNamespace(
+        all_leaves=lambda items: not isinstance(items[0], SimpleNamespace),
+        tree_map_with_path=lambda f, tree, is_leaf: SimpleNamespace(w=f([".w"], tree.w)),
+    )
+    monkeypatch.setitem(sys.modules, "jax.tree_util", tree_util)
+    weights = ArrayWeights({"layer": SimpleNamespace(w=[np.zeros(1)])}, None, {})
+    assert weights.layout.entries[0].name == "layer.w.0"
+    assert weights.tree(np.ones(1, np.float32)) == {"layer": SimpleNamespace(w=[1])}
+
+
+def test_a_variable_that_keras_does_not_train_is_private():
+    class Variance(np.ndarray):
+        trainable = False
+
+    weights = ArrayWeights([np.ones(2), np.ones(3).view(Variance)], None, {})
+    assert weights.summary == "2 values travel; private: 1"
+
+
 def test_weights_that_are_not_finite_are_replaced_and_never_shared(join):
     swarm = join("a", np.ones(3))
     for _ in until(lambda: np.isfinite(swarm.mix(np.full(3, np.nan))).all()):
@@ -140,6 +211,8 @@ def test_weights_that_are_not_finite_are_replaced_and_never_shared(join):
     [
         (lambda join: join("a", shard="1/2"), "shard is for task files"),
         (lambda join: join("a", {"w": "text"}), "'w' is str, expected a torch module, an array"),
+        (lambda join: join("a", {"w": nn.PReLU().weight}), "weights: 'w': .*requires grad"),
+        (lambda join: join("a", {"w.0": 1.0, "w": [2.0]}), "two arrays are called 'w.0'"),
         (lambda join: join("a", np.ones(2)).step(), "arrays go to swarm.mix"),
         (lambda join: join("a", np.ones(2)).mix(np.ones(3)), r"has shape \(3,\), expected \(2,\)"),
         (

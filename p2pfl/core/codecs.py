@@ -75,7 +75,7 @@ class Encoded:
     @property
     def nbytes(self) -> int:
         """The encoded size; valid before `data` has arrived."""
-        return self.data.nbytes or codec_of(self.codec).nbytes(self.size)
+        return codec_of(self.codec).nbytes(self.size)
 
     def chunk(self, at: slice) -> Bytes:
         """The bytes of the values `at`, whose start is a multiple of the codec's block."""

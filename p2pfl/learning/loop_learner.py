@@ -13,20 +13,26 @@ harm, because each value of x is valid by itself and z is set anew every time.
 from __future__ import annotations
 
 import math
+import sys
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import CancelledError
 from contextlib import suppress
 from queue import Empty, SimpleQueue
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import Entry, Layout, Vector, chunks, is_finite
 from p2pfl.errors import LearnerError, TaskError
+from p2pfl.learning.user_code import user_errors
 from p2pfl.ports import MODEL, Clock, Evaluation, Learner, State, Update, with_prefix
+
+if TYPE_CHECKING:
+    from p2pfl.learning.torch_weights import ModuleWeights
 
 TIME_SHARE, TIME_SHARE_ALONE = 0.015, 0.001
 """Of the loop's time for hand-overs; a node that is alone needs them for checkpoints only."""
@@ -34,28 +40,7 @@ ALONE_EVERY_S = 2.0
 SMALL = 1 << 20
 """Up to this many weights get momentum with every step; more get it once per hand-over."""
 
-
-class Weights(Protocol):
-    """The loop's model; `torch_weights.ModuleWeights` documents the members."""
-
-    layout: Layout
-    summary: str
-
-    def read(self) -> Vector: ...  # noqa: D102
-    def write(self, vector: Vector, *, read_back: bool = False) -> None: ...  # noqa: D102
-    def descent(self, direction: Vector) -> Callable[[float], None]: ...  # noqa: D102
-    def wait(self) -> None: ...  # noqa: D102
-    def state(self) -> State: ...  # noqa: D102
-    def restore(self, state: State) -> None: ...  # noqa: D102
-    def frozen(self) -> State: ...  # noqa: D102
-
-
-class Mixed(Protocol):
-    """The node's side: `core.exchange.GossipState`. A catch-up replaces the array x."""
-
-    x: Vector
-    mixes: int
-    age: int
+Weights: TypeAlias = "ModuleWeights | ArrayWeights"
 
 
 class LoopLearner(Learner):
@@ -144,14 +129,14 @@ class LoopLearner(Learner):
 
     # --- called by the loop -----------------------------------------------------------------------
 
-    def load(self, mixed: Mixed) -> None:
+    def load(self, mixed: GossipState) -> None:
         """Set the loop's model to the node's weights; requires that the node has all its steps."""
         x, self._x, self._mixes = mixed.x, None, mixed.mixes
         if mixed.age or mixed.mixes:  # else x is the model itself, rounded to float32
             self.weights.write(x)
         self._start, self._x = self.weights.read(), x
 
-    def advance(self, mixed: Mixed, steps: int, loss: Any) -> None:
+    def advance(self, mixed: GossipState, steps: int, loss: Any) -> None:
         """Count the loop's steps, apply the swarm's momentum, and hand over if that is due."""
         self._steps += steps
         self._rates += steps * self._rate()
@@ -176,15 +161,16 @@ class LoopLearner(Learner):
         if self._is_asked and (is_lagging or self._clock() - self._handed_at >= pause_s):
             self._hand_over(mixed)
 
-    def flush(self, mixed: Mixed, timeout_s: float) -> bool:
+    def flush(self, mixed: GossipState, timeout_s: float) -> bool:
         """Hand over now, and wait until the node has added the update; False on a timeout."""
         if self._steps:
             if not self._await_request(timeout_s):
                 return False
-            self._hand_over(mixed)
+            # a loop with arrays gets new ones only from `Swarm.mix`, so it goes on from its own
+            self._hand_over(mixed, keeps_own=isinstance(self.weights, ArrayWeights))
         return self._await_request(timeout_s)
 
-    def is_current(self, mixed: Mixed) -> bool:
+    def is_current(self, mixed: GossipState) -> bool:
         """Whether nothing was mixed into the node's weights since the loop last took them."""
         return mixed.x is self._x and mixed.mixes == self._mixes and not self.has_peers
 
@@ -196,7 +182,7 @@ class LoopLearner(Learner):
                 self._descend = None if momentum is None else self.weights.descent(momentum)
         return self._is_asked
 
-    def _hand_over(self, mixed: Mixed) -> None:
+    def _hand_over(self, mixed: GossipState, *, keeps_own: bool = False) -> None:
         self.weights.wait()  # before the cost is timed
         loss = float(self._loss)
         began, x, is_current = time.thread_time(), mixed.x, self.is_current(mixed)
@@ -207,7 +193,7 @@ class LoopLearner(Learner):
         rate = self._usual_rates / self._steps
         update: Update | Exception = Update(delta, self._steps, loss, rate)
         # None until the end, so that after an interrupt the loop starts again from x
-        base, self._x, self._mixes = self._x, None, mixed.mixes
+        base, self._x, mixes = self._x, None, mixed.mixes
         if is_finite(delta):
             self._capture()
         else:
@@ -217,16 +203,20 @@ class LoopLearner(Learner):
                 for moment in moments.values():
                     if hasattr(moment, "nan_to_num_"):
                         moment.nan_to_num_(0.0, 0.0, 0.0)
-        if base is x:
-            self._subtract_start(delta, None if is_current else x)
+        if base is x:  # a catch-up replaces the array
+            self._subtract_start(delta, None if is_current or keeps_own else x)
         else:
             delta[:], self._start[:], is_current = 0, x, False
         self._rates = self._rates_pushed = 0.0
         self._is_asked, self._descend, self._steps = False, None, 0
         self._updates.put(update)
-        if not is_current:
-            self.weights.write(self._start, read_back=True)
-        self._x, self._handed_at, self._cost_s = x, self._clock(), time.thread_time() - began
+        if keeps_own:
+            self._x = base
+        else:
+            if not is_current:
+                self.weights.write(self._start, read_back=True)
+            self._x, self._mixes = x, mixes
+        self._handed_at, self._cost_s = self._clock(), time.thread_time() - began
 
     def _subtract_start(self, z: Vector, x: Vector | None) -> None:
         """Turn z into the delta, and `start` into x + delta (z if x is None), in one pass."""
@@ -240,13 +230,14 @@ class LoopLearner(Learner):
 
 
 class ArrayWeights:
-    """`Weights` that are an array, or nested dicts, lists and tuples of arrays.
+    """`Weights` that are an array, nested dicts, lists and tuples of arrays, or a pytree of JAX.
 
     Arrays are named by their path, as in `layer.0.bias`. The caller's are never changed.
 
     Args:
         tree: the initial weights.
-        shared, facts: as for `ModuleWeights`; integer arrays are always private.
+        shared, facts: as for `ModuleWeights`; integer arrays are always private, and so are
+            variables of Keras that are not trainable.
 
     Raises:
         TaskError: something in it is no array of numbers, or nothing is shared.
@@ -255,8 +246,9 @@ class ArrayWeights:
     def __init__(
         self, tree: Any, shared: Callable[[str], bool] | None, facts: Mapping[str, str]
     ) -> None:
-        self._tree, self._arrays = tree, _leaves(tree)
-        names = [n for n, a in self._arrays.items() if a.dtype.kind not in "biu"]
+        self._tree, self._arrays = tree, _arrays(tree)
+        trained = [n for n, leaf in _leaves(tree).items() if getattr(leaf, "trainable", True)]
+        names = [n for n in trained if self._arrays[n].dtype.kind not in "biu"]
         entries = [Entry(n, self._arrays[n].shape) for n in names if shared is None or shared(n)]
         if not entries:
             raise TaskError("the weights have no floating array to share")
@@ -271,7 +263,7 @@ class ArrayWeights:
         Raises:
             TaskError: they have other names or shapes than at first.
         """
-        arrays = _leaves(tree)
+        arrays = _arrays(tree)
         for name in self._arrays | arrays:
             now, first = (a[name].shape if name in a else None for a in (arrays, self._arrays))
             if now != first:
@@ -316,30 +308,47 @@ class ArrayWeights:
         """Nothing: what is constant is not passed."""
         return {}
 
-    def _replace(self, arrays: Mapping[str, NDArray[Any]]) -> None:
+    def _replace(self, arrays: State) -> None:
         self._arrays |= self._typed(arrays)
 
     def _typed(self, arrays: State) -> dict[str, NDArray[Any]]:
         return {n: np.array(a, self._arrays[n].dtype) for n, a in arrays.items()}
 
 
-def _leaves(tree: Any) -> dict[str, NDArray[Any]]:
-    """The arrays of a tree, sorted by name, because JAX reorders dicts."""
-    found: dict[str, NDArray[Any]] = {}
-
-    def add(name: str, leaf: Any) -> None:
-        found[name] = np.asarray(leaf)
-        if found[name].dtype.kind in "OSUc":
+def _arrays(tree: Any) -> dict[str, NDArray[Any]]:
+    arrays = {}
+    for name, leaf in _leaves(tree).items():
+        with user_errors(f"weights: '{name}'"):
+            arrays[name] = np.asarray(leaf)
+        if arrays[name].dtype.kind in "OSUc":
             raise TaskError(
                 f"'{name}' is {type(leaf).__name__}, expected a torch module, an array of real "
-                "numbers, or dicts, lists and tuples of such arrays"
+                "numbers, or dicts, lists and tuples of such arrays, like model.weights in Keras"
             )
+    return arrays
+
+
+def _leaves(tree: Any) -> dict[str, Any]:
+    """The leaves of a tree, sorted by name, because JAX reorders dicts."""
+    found: dict[str, Any] = {}
+
+    def add(name: str, leaf: Any) -> None:
+        if found.setdefault(name, leaf) is not leaf:
+            raise TaskError(f"weights: two arrays are called '{name}'; rename one")
 
     _map_leaves(add, tree)
     return dict(sorted(found.items()))
 
 
 def _map_leaves(function: Callable[[str, Any], Any], tree: Any, path: str = "") -> Any:
+    jax = sys.modules.get("jax.tree_util")
+    is_plain = type(tree) is dict or isinstance(tree, list | tuple)
+    if jax and not is_plain and not jax.all_leaves([tree]):  # only JAX can rebuild this container
+
+        def child(keys: Any, item: Any) -> Any:
+            return _map_leaves(function, item, path + str(keys[0]).strip(".[]'") + ".")
+
+        return jax.tree_map_with_path(child, tree, is_leaf=lambda item: item is not tree)
     if isinstance(tree, Mapping):
         return {key: _map_leaves(function, item, f"{path}{key}.") for key, item in tree.items()}
     if isinstance(tree, list | tuple):

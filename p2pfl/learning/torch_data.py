@@ -62,7 +62,7 @@ class Loader:
             if len(set(lengths)) != 1:
                 raise TaskError(f"{where} gives arrays of {lengths} rows, expected equally many")
             self.samples = lengths[0]
-        elif isinstance(source, list | IterableDataset) or not _is_indexed(dataset):
+        elif isinstance(source, list) or not _is_indexed(dataset):
             self.samples = 0
             return
         else:
@@ -91,6 +91,11 @@ class Loader:
         is_loader = isinstance(source, DataLoader)
         return is_loader and (source.batch_size is None or type(source.sampler) not in plain)
 
+    def batch_size(self, default: int) -> int:
+        """The samples in a batch: as many as a `DataLoader` says, else the default."""
+        own = self._source.batch_size if isinstance(self._source, DataLoader) else None
+        return own or default
+
     def epoch(self, batch_size: int) -> Iterator[Any]:
         """Yield all batches once; `batch_size` applies unless the source makes its own.
 
@@ -102,8 +107,10 @@ class Loader:
                 yield self._batch(np.arange(at.start, at.stop))
             return
         source = self._again() if isinstance(self._source, Iterator) else self._source
+        if isinstance(source, IterableDataset):
+            source = DataLoader(source, batch_size)
         batch = None
-        for batch in DataLoader(source, batch_size) if _is_sample_stream(source) else source:
+        for batch in source:
             yield batch
         if batch is None:
             raise TaskError(f"{self.where} gives {self.kind} without a batch")
@@ -134,6 +141,8 @@ class Loader:
                 sampler=_sampler(source.sampler, rows, self.where),
                 collate_fn=source.collate_fn,
                 num_workers=source.num_workers,
+                worker_init_fn=source.worker_init_fn,
+                persistent_workers=source.persistent_workers and source.num_workers > 0,
                 # BatchNorm fails on a single sample that the split leaves over
                 drop_last=len(rows) > source.batch_size
                 and (source.drop_last or len(rows) % source.batch_size == 1),
@@ -199,11 +208,7 @@ def _sampler(whole: Any, rows: NDArray[np.intp], where: str) -> Any:
 
 def _is_indexed(dataset: Any) -> bool:
     is_sized = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
-    return is_sized and not _is_sample_stream(dataset)
-
-
-def _is_sample_stream(source: Any) -> bool:
-    return isinstance(source, IterableDataset)
+    return is_sized and not isinstance(dataset, IterableDataset)
 
 
 def _lists_as_arrays(value: Any) -> Any:

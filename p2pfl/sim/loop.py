@@ -109,7 +109,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
     """An event loop whose clock starts at 0 and advances without waiting.
 
     Attributes:
-        now_ns: the current virtual time.
+        now_ns, now_s: the current virtual time.
         cancelled: number of cancelled timers still in the heap.
         failure: an `Escape` or unhandled exception. The loop raises it on its next iteration, so it
             cannot be swallowed.
@@ -121,7 +121,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def __init__(self) -> None:
         super().__init__()
-        self.now_ns = 0
+        self.now_ns, self.now_s = 0, 0.0
         self._due: deque[_Handle] = deque()
         self._timers: list[tuple[int, int, _Handle]] = []
         self._serial = 0
@@ -135,7 +135,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def time(self) -> float:
         """Virtual seconds."""
-        return self.now_ns / NS
+        return self.now_s
 
     def call_soon(  # type: ignore[override]
         self, callback: Callable[..., Any], *args: Any, context: Context | None = None
@@ -195,6 +195,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
                 self.cancelled -= 1
             if timers:
                 self.now_ns = max(self.now_ns, timers[0][0])
+                self.now_s = self.now_ns / NS
             elif not self._stopping:  # type: ignore[attr-defined]
                 raise Deadlock(self._describe_waiters())
         if self.failure is not None and not self._has_failed:

@@ -37,7 +37,7 @@ from p2pfl.ports import Learner, PeerAnnouncement, Transport
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.host import Device, Host, Presence, Process, SimSigner
 from p2pfl.sim.isolation import isolated
-from p2pfl.sim.loop import NS, HostContext, VirtualLoop
+from p2pfl.sim.loop import HostContext, VirtualLoop
 from p2pfl.sim.network import MemoryDiscovery, MemoryTransport, Network
 
 log = logging.getLogger(__name__)
@@ -208,7 +208,7 @@ class World:
 
     def _clock(self, host: Host) -> Callable[[], float]:
         loop = self.loop
-        return lambda: loop.now_ns / NS + host.clock_ahead_s
+        return lambda: loop.now_s + host.clock_ahead_s
 
     def kill(self, host: Host, *, silently: bool = False) -> None:
         """Crash a host's process, without a checkpoint or a leave message.

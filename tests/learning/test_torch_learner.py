@@ -17,6 +17,7 @@ from p2pfl.errors import ConfigError, LearnerError, TaskError
 from p2pfl.lan.checkpoint_file import Checkpoints
 from p2pfl.learning.partition import Shard, parse_partition
 from p2pfl.learning.task import Task, build_learner
+from p2pfl.learning.torch_data import Loader
 from p2pfl.learning.torch_device import Device, find_device, seeded
 from p2pfl.learning.torch_loss import Forward
 from p2pfl.learning.torch_optimizer import Optimizer
@@ -237,6 +238,12 @@ def test_a_shard_of_a_source_is_that_of_the_arrays(source):
     np.testing.assert_allclose(delta(made), delta(learner(**options)), atol=1e-6)
 
 
+def test_a_shard_of_a_loader_starts_its_workers_as_the_whole_does():
+    whole = DataLoader(range(4), num_workers=1, worker_init_fn=print, persistent_workers=True)
+    part = Loader(whole, tuple, "").subset(np.arange(2))._source
+    assert (part.worker_init_fn, part.persistent_workers) == (print, True)
+
+
 def test_a_step_function_replaces_the_loss_and_accuracy_follows_its_forward_pass():
     own = learner(step=lambda model, batch: cross_entropy(model(batch[0] + 3), batch[1]))
     plain = learner(data=lambda: (X + 3, Y))
@@ -294,6 +301,11 @@ def test_large_samples_are_evaluated_in_training_batches_and_bounded_blocks(monk
     monkeypatch.setattr("p2pfl.learning.metrics.BLOCK_BYTES", 1 << 20)
     made = learner(lambda: module, lambda: images, batch_size=4, metrics=lambda o, _: {"n": len(o)})
     assert (measured(made).metrics["n"], max(rows)) == (8, 4)
+
+
+def test_the_cost_of_an_evaluation_is_estimated_in_a_loaders_own_batches():
+    made = learner(data=SOURCES["DataLoader"])
+    assert made.evaluation_steps == learner(batch_size=40).evaluation_steps
 
 
 def test_what_a_model_caches_in_evaluation_serves_in_training():
@@ -365,6 +377,15 @@ def test_a_batch_that_does_not_fit_in_memory_gives_the_same_step_in_pieces():
     small, large = learner(lambda: with_memory_for(5), batch_size=13), learner(batch_size=13)
     np.testing.assert_allclose(delta(small), delta(large), atol=1e-6)
     assert measured(small).loss == pytest.approx(measured(large).loss)
+
+
+def test_an_optimizer_whose_state_does_not_fit_in_memory_is_named():
+    class Greedy(torch.optim.SGD):
+        def step(self):
+            torch.empty(1 << 60)
+
+    with pytest.raises(TaskError, match="cpu has no memory for the optimizer's state; use opt"):
+        delta(learner(optimizer=Greedy))
 
 
 # --- mistakes -----------------------------------------------------------------------------------
