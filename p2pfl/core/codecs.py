@@ -47,7 +47,7 @@ class Codec:
         decode: (data (nbytes(n),) uint8, n) -> (n,) float32, a view of `data` where it can be.
         finite: (data) -> whether all decoded values are finite.
         in_place: `decode` returns a view, so changing the values changes the bytes.
-        chunk: values that are processed at once.
+        chunk: values that are processed at once, in well under a millisecond.
     """
 
     block: int
@@ -158,8 +158,11 @@ def _finite_int8(data: Bytes) -> bool:
 
 CODECS: Registry[Codec] = Registry("codec")
 CODECS.add("float32", Codec(1, 4, _encode_float32, _decode_float32, _finite_float32, in_place=True))
-CODECS.add("float16", Codec(1, 2, _encode_float16, _decode_float16, _finite_float16))
-CODECS.add("int8", Codec(INT8_BLOCK, _INT8.itemsize, _encode_int8, _decode_int8, _finite_int8))
+CODECS.add("float16", Codec(1, 2, _encode_float16, _decode_float16, _finite_float16, chunk=1 << 15))
+CODECS.add(
+    "int8",
+    Codec(INT8_BLOCK, _INT8.itemsize, _encode_int8, _decode_int8, _finite_int8, chunk=1 << 15),
+)
 
 
 def _needs_model(*_: object) -> NoReturn:
@@ -321,6 +324,6 @@ class Snapshots:
         return Encoded(codec, size, self.buffers.take(codec_of(codec).nbytes(size)), part)
 
     def _encode(self, x: Vector, encoded: Encoded) -> Iterator[None]:
-        for at in chunks(x.size):
+        for at in chunks(x.size, codec_of(encoded.codec).chunk):
             encoded.write(at, x[at], self._rng)
             yield

@@ -144,6 +144,8 @@ class Body(payload.Payload):
                 self._deadline.extend(self._sent - start)
             self._traffic.bytes_out += self._sent - start
             await writer.write(self._data[start : self._sent])
+            if self._sent < end:
+                await asyncio.sleep(0)  # a write does not yield while the peer keeps up
 
     async def _pause(self) -> None:
         """Wait until the bandwidth limit allows more data."""
@@ -196,6 +198,8 @@ class Incoming:
         view, total = self._buffer.data, self._buffer.nbytes
         if self._deadline is not None and end > self._filled:
             self._deadline.extend(end - self._filled)
+        if end and self._checked:
+            await asyncio.sleep(0)  # a read does not yield while data is buffered
         while self._filled < end:
             with _closed_is_reset():
                 chunk = await self._content.readany()

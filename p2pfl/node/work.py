@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Coroutine, Iterable
 from typing import Any, Protocol
 
-_STEPS_AT_ONCE = 4
-"""Chunks between yields to the event loop: one to two milliseconds on a laptop."""
+_FIRST_STEPS = 4
+"""Chunks before the first yield, so that work on a small model never yields."""
 
 
 class Spawn(Protocol):
@@ -19,14 +19,14 @@ class Spawn(Protocol):
 
 
 async def drive(work: Iterable[None] | None) -> None:
-    """Exhaust chunked work, yielding to the event loop periodically.
+    """Exhaust chunked work, yielding to the event loop between chunks.
 
     On cancellation the remaining chunks are processed first, so a flow is never half applied.
     """
     steps = iter(work or ())
     try:
         for step, _ in enumerate(steps, start=1):
-            if step % _STEPS_AT_ONCE == 0:
+            if step >= _FIRST_STEPS:
                 await asyncio.sleep(0)
     finally:
         for _ in steps:

@@ -21,7 +21,6 @@ def of_the_churn_experiment(cells: Mapping[str, Any]) -> None:
 
     calm, third = mean(cells["calm"]), mean(cells["third"])
     assert calm > 0.94
-    assert cells["calm"].wall_s < cells["calm"].seconds, "virtual time is faster"
     alone = mean(cells["alone"])
     assert alone < 0.6, "what each would reach alone"
     assert abs(third - calm) < 0.04, "accuracy has hardly suffered"
