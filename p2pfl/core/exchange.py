@@ -549,12 +549,17 @@ class GossipState:
             fresh_cycles=self._config.fresh_cycles,
             exponent=self._config.staleness_exponent,
         )
+        if self.open_exchanges.is_asking(peer, request.payload.part):
+            weight /= 2  # both flows take effect; at full weight they would swap the models
         weight = min(weight, request.weight, self.max_reply_weight())
         if weight == 0:
             # cached, so that a later duplicate of the request cannot take effect
             self.reply_cache.keep(peer, incarnation, Cancelled(request.seq), now)
             return Busy(_BUSY_RETRY_S), MixResult("busy"), None
         weight *= scale
+        norm = FlowNorm(weight * max_distance)
+        if self._may_over_relax(request):
+            weight *= near.OVER_RELAXATION
         self._budget.answered(weight)
         self._raise_age(request.age)
         self.mixes += 1
@@ -563,7 +568,6 @@ class GossipState:
             zeros = np.zeros(codec_of(TERNARY).nbytes(received.size), np.uint8)
             payload = Encoded(TERNARY, received.size, zeros, received.part)
         flow = Flow(request.seq, self.age, weight, tau, payload)
-        norm = FlowNorm(weight * max_distance)
         cached = self.reply_cache.keep(peer, incarnation, flow, now)
         cached.is_mixing = True
         self._version += 1
@@ -581,6 +585,18 @@ class GossipState:
             step = add_flow_step(self._values(received.part), received, weight, self._rng, norm)
         mixing = Mixing(received, step, finalize, is_reply=payload is received)
         return flow, MixResult("flow", weight, tau, norm), mixing
+
+    def _may_over_relax(self, request: Exchange) -> bool:
+        """Whether this is a small part in the near codec, and neither end has other requests out.
+
+        The excess weight is not reserved in `MixingBudget`, so crossing exchanges could diverge.
+        """
+        return (
+            request.payload.codec == NEAR
+            and 2 * request.payload.size <= self.x.size
+            and self._config.mixing_weight <= request.weight <= 0.5
+            and not self.open_exchanges.in_flight
+        )
 
     def _on_robust_request(
         self,

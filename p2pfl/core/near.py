@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector
-from p2pfl.core.parts import BLOCK, bitmap_of, unit_of
+from p2pfl.core.parts import BLOCK, bitmap_of, unit_of, units_in
 
 Blocks: TypeAlias = NDArray[Any]
 
@@ -27,9 +27,13 @@ REPLY = np.dtype([("range", "u1"), ("z", "<u2"), ("trits", "u1", (52,))])
 """`range` is a code of `_RANGES`: the one that was assumed, and the largest difference that was
 found, 0 for none. `z` is a bfloat16; five trits share a byte."""
 
-STEPS_PER_RANGE = 4
-"""So differences of up to 7.5 steps, nearly twice the range, are decoded."""
+STEPS_PER_RANGE = 6
+"""So differences of up to 7.5 steps, 1.25 times the range, are decoded."""
+OVER_RELAXATION = 1.5
+"""Multiplies the mixing weight of a small part, whose values get their turn rarely."""
 GROWTH, _DECAY, _FAST_DECAY = 2.0, 0.97, 0.7
+_WAIT_KEPT = 0.6
+"""Share of a unit's waiting time that is left when it is drawn, and again when it is mixed."""
 _THRESHOLD = 0.6
 """In rms; it lets a ternary flow carry most of a normal block, 81 % of its squares."""
 
@@ -107,21 +111,25 @@ class Ranges:
     def __init__(self, x: Vector) -> None:
         guess = float(np.abs(x[:: 1 + x.size // 4096]).mean(dtype=float)) / 2 or 0.01
         self._size, self.of_blocks = x.size, np.full(-(-x.size // BLOCK), guess, np.float32)
+        self._waited = np.ones(units_in(x.size))
 
     def update(self, blocks: NDArray[np.intp], reply: Blocks) -> None:
         """Learn from a reply about these blocks; no peer changes a range more than fourfold."""
         old, seen = self.of_blocks[blocks], _RANGES[reply["range"]]
         least = old * np.where(seen < old / 3, _FAST_DECAY, _DECAY)
         self.of_blocks[blocks] = np.where(reply["range"], seen.clip(least, 4 * old), old)
+        self._waited[blocks[reply["z"] > 0] * BLOCK // unit_of(self._size)] *= _WAIT_KEPT
 
     def draw(self, values: float, rng: np.random.Generator) -> bytes:
-        """Draw a part of about so many values, preferring the units that differ most."""
-        unit = unit_of(self._size)
-        starts = np.arange(0, len(self.of_blocks), unit // BLOCK)
-        weights = np.add.reduceat(self.of_blocks, starts).astype(float)
-        order = np.argsort(rng.exponential(size=len(starts)) / (weights + weights.mean() / 10))
+        """Draw a part of about so many values: the units that differ most and waited longest."""
+        starts = np.arange(0, len(self.of_blocks), unit_of(self._size) // BLOCK)
+        squares = np.square(np.add.reduceat(self.of_blocks, starts), dtype=float)
+        self._waited += 1
+        priority = (squares + squares.mean() / 20) * self._waited * rng.uniform(1, 1.1, len(starts))
         count = max(int(values / self._size * len(starts) + rng.random()), 1)
-        return bitmap_of(self._size, order[:count])
+        units = np.argsort(-priority)[:count]
+        self._waited[units] *= _WAIT_KEPT
+        return bitmap_of(self._size, units)
 
 
 def _hadamard(blocks: Blocks) -> Blocks:

@@ -95,6 +95,12 @@ class OpenExchanges:
                 busy.add(peer)
         return busy
 
+    def is_asking(self, peer: str, part: bytes) -> bool:
+        """Whether a request about this part of the model is in flight to `peer`."""
+        return peer in self._open and any(
+            (one.peer, one.part) == (peer, part) for one in self._in_flight.values()
+        )
+
     def reserved(self, lineage: int) -> float:
         """Return Q, the total weight reserved by exchanges in flight."""
         return sum([e.weight for e in self._in_flight.values() if e.lineage == lineage])

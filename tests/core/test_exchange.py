@@ -500,3 +500,13 @@ def test_resolving_is_tried_again_at_growing_pauses_of_at_most_eight_seconds_for
     assert pauses[:4] == pytest.approx([0.2, 0.4, 0.8, 1.6])
     assert pauses == sorted(pauses)
     assert pauses[-1] == 8.0
+
+
+def test_two_nodes_whose_requests_cross_average_their_models():
+    i, j = (gossip_state(normal(100, seed)) for seed in (0, 1))
+    mean = (i.x + j.x) / 2
+    (at_i, to_j), (at_j, to_i) = initiate(i, "j", 0.0), initiate(j, "i", 0.0)
+    from_j, from_i = respond(j, to_j, peer="i")[0], respond(i, to_i, peer="j")[0]
+    run_all(i.settle(at_i, from_j)[1])
+    run_all(j.settle(at_j, from_i)[1])
+    np.testing.assert_allclose([i.x, j.x], [mean, mean], atol=1e-6)

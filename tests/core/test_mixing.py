@@ -156,8 +156,8 @@ def test_a_model_is_mixed_while_it_arrives_and_what_is_final_can_be_sent_back(co
     for received in [0, 1, nbytes(CHUNK) - 1, nbytes(CHUNK) + 5, nbytes(size)]:
         question.data[sent:received] = model.data[sent:received]
         final = adding.advance(received)
-        assert final == sum(nbytes(at.stop) - nbytes(at.start) for at in chunks(size)
-                            if nbytes(at.stop) <= received)  # fmt: skip
+        ends = [0, *(nbytes(at.stop) for at in chunks(size, CODECS[codec].chunk))]
+        assert final == max(end for end in ends if end <= received)
         answer.data[:final] = question.data[:final]
         assert subtracting.advance(final) == final
         sent = final

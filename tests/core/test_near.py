@@ -42,10 +42,10 @@ def test_a_block_in_range_is_decoded_to_half_a_step_and_any_other_does_not_flow(
 
 def test_a_flow_is_a_projection_that_carries_81_percent_of_what_the_request_tells():
     theirs, reply = normal(256 * 400), np.empty(400, near.REPLY)
-    request, ours = request_of(theirs, 2**1.5), np.zeros_like(theirs)
+    request, ours = request_of(theirs, 4), np.zeros_like(theirs)
     near.encode_reply(request, ours, 1.0, reply)
     flow = near.decode_reply(reply.view(np.uint8), theirs.size)
-    carried, told = flow @ flow / (theirs @ theirs), 1 / (1 + 0.5 / 12)
+    carried, told = flow @ flow / (theirs @ theirs), 1 / (1 + (4 / near.STEPS_PER_RANGE) ** 2 / 12)
     assert np.square(theirs - flow).sum() / (theirs @ theirs) == pytest.approx(
         1 - carried, abs=0.01
     )
@@ -85,13 +85,32 @@ def test_the_sum_stays_for_any_part_range_weight_and_broken_request(
     np.testing.assert_allclose(wide(i.x, j.x), before, atol=1e-5)
 
 
-@pytest.mark.parametrize("share", [1, 0.25])
-def test_one_exchange_contracts_as_the_closed_form_says(share):
+@pytest.mark.parametrize(("share", "c"), [(1, 0.5), (0.6, 0.5), (0.25, 0.75)])
+def test_one_exchange_contracts_as_the_closed_form_says(share, c):
     i, j = (gossip_state(normal(256 * 400, seed)) for seed in (0, 1))
-    i.ranges.of_blocks[:], before = 4, consensus_distance(np.stack([i.x, j.x]))
+    i.ranges.of_blocks[:], before = 2**2.5, consensus_distance(np.stack([i.x, j.x]))
     exchange(i, j, i.ranges.draw(share * i.x.size, np.random.default_rng(0)))
     ratio = (consensus_distance(np.stack([i.x, j.x])) / before) ** 2
-    assert ratio == pytest.approx(1 - share * (1 - 0.19 - 1 / 24), abs=0.015)
+    lost = 0.19 + (2**2.5 / near.STEPS_PER_RANGE) ** 2 / 24
+    assert ratio == pytest.approx(1 - share * 4 * c * (1 - c) * (1 - lost), abs=0.015)
+
+
+@pytest.mark.parametrize(("busy", "weight"), [(None, 0.75), (0, 0.25), (1, 0.5)])
+def test_a_part_is_over_relaxed_only_between_nodes_without_other_requests(busy, weight):
+    ends = [gossip_state(normal(1024, seed)) for seed in (0, 1)]
+    if busy is not None:
+        initiate(ends[busy], "k", 0.0)
+    _, request = initiate(ends[0], "j", 0.0, "near", b"\x80")
+    assert respond(ends[1], request)[0].weight == weight
+
+
+def test_units_take_turns_and_one_that_differs_more_comes_more_often():
+    ranges, rng = near.Ranges(normal(256 * 8)), np.random.default_rng(0)
+    assert len({ranges.draw(256, rng) for _ in range(8)}) == 8
+    ranges.of_blocks[0] *= 10
+    drawn = [ranges.draw(256, rng) for _ in range(400)]
+    assert len(set(drawn)) == 8
+    assert drawn.count(b"\x80") > 200
 
 
 @pytest.mark.parametrize("growth", [near.GROWTH, 1.0])

@@ -27,7 +27,7 @@ def reputation(limit: int = 100, **max_bans: int) -> Reputation:
     return Reputation(config, limit, **max_bans)
 
 
-def test_points_fade_to_half_in_a_half_incarnation():
+def test_points_fade_to_half_in_a_half_life():
     made = reputation()
     made.fault("a", Reason.SHAPE, 0.0)
     assert made.points("a", 60.0) == pytest.approx(POINTS[Reason.SHAPE] / 2)

@@ -65,6 +65,19 @@ async def test_signing_nodes_of_different_codecs_agree_on_the_mean_under_delay_a
     assert not any(node.trust.reputation for node in swarm.nodes.values())
 
 
+@virtual(latency_s=0.02, latency_sigma=0.5)
+async def test_over_relaxed_parts_converge_while_exchanges_overlap(swarm):
+    gossip = {"codec": "near", "part": 0.5, "staleness_exponent": 0}
+    for seed, (name, cycle_s) in enumerate(zip(NAMES, (0.1, 5, 0.1, 5, 0.1), strict=False)):
+        swarm.start_averaging(
+            name, normal(1024, seed), gossip=gossip, train={"cycle_min_s": cycle_s}
+        )
+    mean = swarm.vectors().mean(0)
+    await asyncio.sleep(10)
+    assert max(event.weight for event in swarm.memories["a1"].of(Exchanged)) == 0.75
+    assert np.abs(swarm.vectors() - mean).max() < 0.01
+
+
 @virtual
 async def test_a_robust_node_gets_whole_models_from_one_that_prefers_near(swarm):
     node = swarm.start_averaging("a1", normal(2000), gossip={"codec": "near", "part": 0.25})

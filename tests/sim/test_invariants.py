@@ -20,7 +20,7 @@ from p2pfl.core.mixing import (
     add_flow_step,
     subtract_flow_step,
 )
-from p2pfl.core.reply_cache import OpenExchange
+from p2pfl.core.reply_cache import OpenExchange, OpenExchanges
 from p2pfl.node.initiator import Initiator
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.stage_sim import simulate
@@ -139,6 +139,7 @@ def without_shares(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody keeps account of what it has promised."""
     monkeypatch.setattr(MixingBudget, "request_weight", lambda *_: 0.5)
     monkeypatch.setattr(MixingBudget, "max_reply_weight", lambda *_: 1.0)
+    monkeypatch.setattr(OpenExchanges, "is_asking", lambda *_: False)
 
 
 @pytest.mark.parametrize("max_in_flight", [2, 16])
