@@ -43,7 +43,7 @@ _IDLE_MIN_S, _IDLE_MAX_S = 0.05, 5.0
 _WAKE_S = 0.25
 _LARGE_GOOD_EVERY = 100
 _TRIES_BEFORE_ROLL_BACK = 3
-_TOO_FEW_S = 10.0
+_TOO_FEW_S, _LATE_S = 10.0, 30.0
 _BRIEF_S = 0.5
 """A first evaluation that is expected to be shorter follows the first cycle."""
 GUEST_SHARE = 0.1
@@ -112,6 +112,7 @@ class Trainer:
     _pace: StepController = field(init=False)
     _good: Snapshot | None = None
     _failures: int = 0
+    _has_announced: bool = False
     _step_s: float = 0.0
     _faults: dict[str, str] = field(default_factory=dict)
     _too_few_since: float = field(init=False)
@@ -155,6 +156,8 @@ class Trainer:
                 ):
                     await self._evaluate()
                     evaluations.record(now, clock())
+                elif evaluations.due == math.inf and now - began > _LATE_S:
+                    self._announce_evaluation(expected_s, now - began)
             await self._reload(reloads)
             await self._check_target()
             if over:
@@ -162,6 +165,17 @@ class Trainer:
             if self.spending is None:
                 await asyncio.sleep(self._pace.pause(clock() - started))
             await self._rest(reloads)
+
+    def _announce_evaluation(self, expected_s: float, waited_s: float) -> None:
+        """Say once why there is no accuracy yet."""
+        if not self._has_announced:
+            self._has_announced = True
+            log.warning(
+                "the first evaluation comes in about %.0f s: it may take %.0f s, and gets a tenth "
+                "of the time; a smaller test set is evaluated sooner",
+                expected_s / GUEST_SHARE - waited_s,
+                expected_s,
+            )
 
     async def _rest(self, reloads: Periodic) -> None:
         """Pause while the swarm learns nothing, the data plan is ahead, or a download runs."""
@@ -186,7 +200,7 @@ class Trainer:
         """Mix without training, the more rarely the longer that has lasted."""
         least_s = max(self.config.train.cycle_min_s, _IDLE_MIN_S)
         pause_s = max(min((self.clock() - self.last_cycle_at) / 2, _IDLE_MAX_S), least_s)
-        pause_s *= self.rng.uniform(0.5, 1.5)  # two nodes in lockstep would only swap models
+        pause_s *= self.rng.uniform(0.5, 1.5)  # nodes in lockstep would find each other busy
         await asyncio.sleep(min(pause_s, wait_s))
         if pause_s < wait_s:
             self.after_cycle()

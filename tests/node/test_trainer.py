@@ -33,6 +33,14 @@ async def test_a_long_evaluation_takes_a_tenth_of_the_time_from_the_start(swarm)
 
 
 @virtual
+async def test_a_late_first_evaluation_is_announced_once(swarm, caplog):
+    swarm.start("a1", learner(evaluation_steps=3), step_s=3.0)
+    await asyncio.sleep(120)
+    assert caplog.text.count("the first evaluation comes in about") == 1
+    assert swarm.memories["a1"].of(Evaluated)
+
+
+@virtual
 async def test_failures_of_evaluation_and_of_new_data_are_told_once_and_stop_nothing(swarm):
     def fail(*_):
         raise TaskError("no luck")
@@ -52,7 +60,6 @@ async def test_failures_of_evaluation_and_of_new_data_are_told_once_and_stop_not
 async def test_a_node_with_little_data_pulls_less_while_the_other_is_there(swarm, rule, mean):
     train = {"weighting": rule, "steps_max": 5, "cycle_min_s": 0.1, "momentum": 0.0}
     swarm.start("a1", learner(0.0, samples=700), train=train)
-    await asyncio.sleep(0.05)  # two nodes in lockstep would swap their models
     small = swarm.start("b2", learner(1.0, samples=8), train=train)
     await asyncio.sleep(100)
     assert swarm.vectors().mean() == pytest.approx(mean, abs=0.02)
