@@ -5,6 +5,7 @@ gpt      a small GPT on 5 nodes against all data in one place
 slow     time to an accuracy of 0.90 with and without a node at 1 Mbit/s
 rest     a swarm that may rest against one that may not; a new class arrives late
 large    two processes that train and exchange 100M weights
+disk     what two such processes with 10M weights write, extrapolated from a minute to a day
 """
 
 from __future__ import annotations
@@ -12,19 +13,23 @@ from __future__ import annotations
 import asyncio
 import tempfile
 import time
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
+from itertools import product
 from statistics import fmean
 from typing import Any
 
 import numpy as np
 import psutil
-from _report import progress, run_parts
+from _report import progress, run_parts, time_loop_steps
 from models import LOCAL, SPAWN, Rows, batch, gossip, source_code, wide, with_data
 from simulator import peak_mb
 
 from p2pfl import start_node
 from p2pfl.core.codecs import round_trip_nbytes
+from p2pfl.core.limits import CheckpointPace
+from p2pfl.lan import journal
 from p2pfl.learning.task import BUILT_IN
 from p2pfl.scenario.checks import figures, mean_accuracy
 from p2pfl.scenario.faulty_transport import free_ports
@@ -49,13 +54,17 @@ def when(trace: Trace, accuracy: float, of: np.ndarray) -> float:
 
 def near() -> Rows:
     rows = []
-    for name, changes, size, level in (
+    runs = (
         ("clean-20", DIGITS, 2410, 0.95),
         ("churn-30", DIGITS, 2410, 0.95),
         ("clean-20", MNIST, 101_770, 0.85),
-    ):
+    )
+    for (name, changes, size, level), seed in product(runs, range(3)):
         whole, few = both(
-            name, changes, ["gossip.codec=float32"], ["gossip.codec=near", "gossip.part=0.25"]
+            name,
+            [*changes, f"seed={seed}"],
+            ["gossip.codec=float32"],
+            ["gossip.codec=near", "gossip.part=0.25"],
         )
         payload = 4 * round_trip_nbytes("float32", size) / round_trip_nbytes("near", size)
         sent, cycles = (
@@ -65,6 +74,7 @@ def near() -> Rows:
         rows.append(
             {
                 "run": f"{name} {changes[0][10:]}",
+                "seed": seed,
                 "float32": figures(whole)["mean_accuracy"],
                 "near, final": few.final_accuracy,
                 "x fewer: payload": payload,
@@ -137,14 +147,18 @@ def large_node(options: dict[str, Any]) -> dict[str, float]:
     async def run(folder: str) -> dict[str, float]:
         async with start_node(task="large", state_dir=folder, **LOCAL, **options) as node:
             end, pauses, model_bytes = time.monotonic() + seconds, [], 4 * node.node.layout.size
+            steps_ms = time_loop_steps()
             while (began := time.monotonic()) < end:
                 await asyncio.sleep(0.002)
                 pauses.append(1000 * (time.monotonic() - began - 0.002))
             mixed = node.status()["bytes_in"] / model_bytes
+            usual_ms, longest_ms = np.percentile(steps_ms, [99.9, 100])
         return {
             "memory in models": (peak_mb() - before_mb) * 2**20 / model_bytes,
             "s for 60 whole exchanges": 60 * seconds / mixed,
-            "loop late, ms: 99 %": np.percentile(pauses, 99),
+            "loop step, CPU ms: 99.9 %": usual_ms,
+            "longest": longest_ms,
+            "timer late, ms: 99 %": np.percentile(pauses, 99),
             "at worst": max(pauses),
         }
 
@@ -152,11 +166,42 @@ def large_node(options: dict[str, Any]) -> dict[str, float]:
         return asyncio.run(run(folder))
 
 
-def large() -> Rows:
+def disk_node(options: dict[str, Any]) -> dict[str, float]:
+    BUILT_IN["large"] = replace(BUILT_IN["digits"], model=lambda: wide(1000), learning_rate=1e-3)
+    journal.EAGER_S = 0.0  # as after the first ten minutes
+
+    async def written_gb(work: Awaitable[None]) -> float:
+        before = psutil.Process().io_counters().write_bytes
+        await work
+        return (psutil.Process().io_counters().write_bytes - before) / 1e9
+
+    async def run(folder: str) -> dict[str, float]:
+        async with start_node(task="large", state_dir=folder, **LOCAL, **options) as running:
+            node = running.node
+            minute, one = (
+                await written_gb(asyncio.sleep(60)),
+                await written_gb(node.prepare_export()),
+            )
+        count = 86_400 / CheckpointPace(node.config, node.layout.size, 0).loss_s()
+        return {"checkpoints a day": count, "their GB": count * one, "journal GB": 1440 * minute}
+
+    with tempfile.TemporaryDirectory() as folder:
+        return asyncio.run(run(folder))
+
+
+def two(node: Callable[[dict[str, Any]], dict[str, float]]) -> Rows:
     (port,) = free_ports(1)
     with ProcessPoolExecutor(2, SPAWN) as pool:
-        return list(pool.map(large_node, [{"port": port}, {"peers": [f"127.0.0.1:{port}"]}]))
+        return list(pool.map(node, [{"port": port}, {"peers": [f"127.0.0.1:{port}"]}]))
+
+
+def large() -> Rows:
+    return two(large_node)
+
+
+def disk() -> Rows:
+    return two(disk_node)
 
 
 if __name__ == "__main__":
-    run_parts(__doc__, (near, gpt, slow, rest, large), packages=("numpy", "torch"))
+    run_parts(__doc__, (near, gpt, slow, rest, large, disk), packages=("numpy", "torch"))
