@@ -69,7 +69,7 @@ TABLES: tuple[tuple[str, type[BaseModel], str], ...] = (
 NODE = """## `[node]`
 
 Of every node: the tables `[node.train]`, `[node.gossip]`, `[node.membership]`, `[node.limits]` and
-`[node.stop]`, and `checkpoint_every_s`, all as in [configuration.md](configuration.md). `run`,
+`[node.stop]`, and `checkpoint_every_s`, all as in [configuration.md](configuration.md). `swarm`,
 `name` and `topology` are accepted and replaced: by the scenario's name, the node's (n1 ..) and the
 scenario's own `topology`.
 """
@@ -85,7 +85,7 @@ UNITS = {
     "minimum": "samples",
     "batch_size": "samples",
     "size": "values",
-    "samples": "looks",
+    "samples": "samples",
     "offline": "share",
     "amnesia": "share",
     "last_share": "share",
