@@ -53,11 +53,11 @@ $(DEMO_STAMP): pyproject.toml constraints.txt
 demo: $(DEMO_STAMP)  ## six real nodes on this machine, with faults, in a minute; installs little
 	@$(BIN)/p2pfl demo $(ARGS)
 
-test: install  ## all tests, three at a time as many wait; of those with real processes, each file by itself
+test: install  ## all tests, three at a time as many wait; those with real processes come last
 	@if [ -n '$(ARGS)' ]; then $(BIN)/pytest $(ARGS); else \
 		echo "$(BIN)/pytest -n 3 --ignore=tests/integration && $(BIN)/pytest -n 3 tests/integration"; \
 		$(BIN)/pytest -n 3 --dist worksteal --ignore=tests/integration && \
-			$(BIN)/pytest -n 3 --dist loadfile tests/integration; fi
+			$(BIN)/pytest -n 3 --dist worksteal tests/integration; fi
 
 check: install  ## format, lint, import rules, security, types
 	$(BIN)/ruff format --check .

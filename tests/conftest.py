@@ -17,8 +17,11 @@ settings.load_profile("p2pfl")
 # tests start many nodes: each would compile p2pfl anew where Python is told to keep no bytecode
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
+gc.disable()  # importing torch and collecting make a million objects, and hardly any garbage
+
 
 def pytest_collection_finish() -> None:
     """Exempt imported modules from the full garbage collection that each simulation starts with."""
     gc.collect()
     gc.freeze()
+    gc.enable()

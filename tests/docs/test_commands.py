@@ -36,12 +36,14 @@ SPOKEN = [document for document in DOCUMENTS if steps(document)]
 def test_what_a_document_shows_can_be_done_and_prints_what_it_says(
     document: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    needing = [step.text for step in steps(document) if isinstance(step, Command) and needs(step)]
+    needing = [step for step in steps(document) if isinstance(step, Command) and needs(step)]
     if needing and missing() is not None:
-        pytest.skip(f"{missing()}; not run: {'; '.join(needing)}")
+        pytest.skip(f"{missing()}; not run: {'; '.join(step.text for step in needing)}")
     with Session(document, tmp_path, monkeypatch) as session:
         for step in steps(document):
             session.play(step)
+            if [step] == needing[-1:]:
+                session.end()  # the nodes would only slow down what follows
         session.end()
         if document in CLAIMS:
             CLAIMS[document](session.cells)
