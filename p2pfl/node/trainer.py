@@ -237,7 +237,9 @@ class Trainer:
         self.share = update_share(self.config.weighting, self.learner.samples, counts)
         if self.share < 1:
             await drive(_scale(update.delta, self.share))
-        await drive(state.apply(update.delta, update.steps, update.learning_rate, lineage))
+        await drive(
+            state.apply(update.delta, update.steps, update.learning_rate, lineage), passes=3
+        )
         await self._aggregate()
         state.cycle_s = smoothed(state.cycle_s, now - self.last_cycle_at)
         self.last_cycle_at = now

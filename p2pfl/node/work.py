@@ -6,9 +6,6 @@ import asyncio
 from collections.abc import Coroutine, Iterable
 from typing import Any, Protocol
 
-_FIRST_STEPS = 4
-"""Chunks before the first yield, so that work on a small model never yields."""
-
 
 class Spawn(Protocol):
     """Runs a coroutine in the node's TaskGroup."""
@@ -18,15 +15,18 @@ class Spawn(Protocol):
         ...
 
 
-async def drive(work: Iterable[None] | None) -> None:
+async def drive(work: Iterable[None] | None, passes: int = 1) -> None:
     """Exhaust chunked work, yielding to the event loop between chunks.
 
     On cancellation the remaining chunks are processed first, so a flow is never half applied.
+
+    Args:
+        passes: how often the work goes over the model; one of a single chunk never yields.
     """
     steps = iter(work or ())
     try:
         for step, _ in enumerate(steps, start=1):
-            if step >= _FIRST_STEPS:
+            if step > passes:
                 await asyncio.sleep(0)
     finally:
         for _ in steps:
