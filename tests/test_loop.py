@@ -9,6 +9,7 @@ from http.client import HTTPConnection
 from types import SimpleNamespace
 
 import numpy as np
+import psutil
 import pytest
 import torch
 from torch import nn
@@ -17,6 +18,7 @@ from torch.utils.data import DataLoader
 import p2pfl
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.checkpoint_file import newest
+from p2pfl.lan.identity import LOCK
 from p2pfl.learning.datasets import digits
 from p2pfl.learning.loop_learner import ArrayWeights, LoopLearner
 
@@ -107,13 +109,15 @@ def test_a_checkpoint_of_another_model_is_refused_in_words(join, size, classes, 
 
 
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
-def test_forked_workers_keep_neither_the_port_nor_a_connection(join):
+def test_forked_workers_keep_neither_the_port_nor_a_connection_nor_the_lock(join):
     first = join("a", np.ones(2))
     loader = DataLoader([0], num_workers=1, persistent_workers=True, multiprocessing_context="fork")
     with closing(HTTPConnection(first.address, timeout=30)) as peer:
         peer.request("GET", "/v1/status")
         peer.getresponse().read()
         list(loader)
+        inherited = psutil.Process(loader._iterator._workers[0].pid).open_files()
+        assert not [file.path for file in inherited if file.path.endswith(f"/{LOCK}")]
         assert join("a", np.ones(2), port=peer.port).address == first.address
         assert peer.sock.recv(1) == b""
 

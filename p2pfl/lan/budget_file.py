@@ -26,6 +26,7 @@ from p2pfl.core.budget import Budget, Cohort, Ledger, Prints
 from p2pfl.core.privacy import round_up
 from p2pfl.errors import StateError
 from p2pfl.lan.atomic_write import atomic_write, sync_directory
+from p2pfl.lan.forks import close_on_fork
 from p2pfl.lan.identity import default_path, file_name
 
 NOT_COVERED = (
@@ -101,6 +102,7 @@ class BudgetFile:
                 f"another node of this device trains on '{self._about['data']}'; stop it, or if "
                 "these are other records, name them with privacy.data"
             ) from None
+        close_on_fork(self._lock)
         if not (self._path.exists() or self.evidence.exists()):
             return Ledger()
         ledger, self._about = _read(self._path)

@@ -35,6 +35,7 @@ from p2pfl.errors import StateError
 from p2pfl.files import open_nonblocking, read_bounded
 from p2pfl.lan.atomic_write import TEMPORARY, atomic_write, sync_directory
 from p2pfl.lan.checkpoint_file import newest
+from p2pfl.lan.forks import close_on_fork
 from p2pfl.lan.keys import NODE_KEY, NodeKey
 
 IDENTITY = "identity.json"
@@ -386,4 +387,5 @@ def _acquire_lock(path: Path) -> IO[str]:
     file.truncate(0)
     file.write(f"{os.getpid()}\n")
     file.flush()
+    close_on_fork(file)
     return file

@@ -18,7 +18,6 @@ import asyncio
 import errno
 import ipaddress
 import logging
-import os
 import socket
 import time
 import traceback
@@ -28,7 +27,6 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, TypeAlias
-from weakref import WeakSet
 
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
@@ -38,6 +36,7 @@ from p2pfl.core.limits import RateLimiter
 from p2pfl.errors import NetworkError, PeerError, WireError
 from p2pfl.lan.addresses import join
 from p2pfl.lan.bodies import CHUNK_BYTES, transfer_timeout_s
+from p2pfl.lan.forks import close_on_fork
 from p2pfl.lan.outgoing import IS_BANNED, handshake_failure
 from p2pfl.lan.worker import background
 from p2pfl.ports import Service
@@ -99,18 +98,6 @@ _NOT_HTTPS = (
     f"Content-Type: text/plain\r\n\r\n{_KEYED}\n"
 ).encode()
 
-_sockets = WeakSet[socket.socket]()
-"""The listening and accepted sockets of this process."""
-
-
-def _close_inherited() -> None:
-    """A forked DataLoader worker must not keep a port or a connection open after its node."""
-    for inherited in _sockets:
-        inherited.close()
-
-
-os.register_at_fork(after_in_child=_close_inherited)
-
 
 def listen(bind: str, port: int) -> socket.socket:
     """Open a listening socket; an empty `bind` gives a dual-stack socket if IPv6 is available.
@@ -135,7 +122,7 @@ def listen(bind: str, port: int) -> socket.socket:
             f"cannot listen on {join(host, port)}: {reason}; give another --bind or --port "
             "(without them: every address, any free port)"
         ) from None
-    _sockets.add(listening)
+    close_on_fork(listening)
     listening.setblocking(False)
     return listening
 
@@ -284,7 +271,7 @@ class Listener:
                             log.warning("cannot accept connections for now: %s", error.strerror)
                             await asyncio.sleep(_PAUSE_S)
                         break
-                    _sockets.add(accepted)
+                    close_on_fork(accepted)
                     accepted.setblocking(False)
                     host, now = plain_host(address[0]), time.monotonic()
                     connection = Connection(accepted, host, now, serve())

@@ -1,0 +1,26 @@
+"""Closes a node's sockets and lock files in forked children, such as DataLoader workers.
+
+A child that outlived its node would otherwise keep the port in use and the state directory locked.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from typing import IO, Any
+from weakref import WeakSet
+
+_resources = WeakSet[socket.socket | IO[Any]]()
+
+
+def close_on_fork(resource: socket.socket | IO[Any]) -> None:
+    """Close the copy that any later child inherits; a file must have nothing left to flush."""
+    _resources.add(resource)
+
+
+def _close_inherited() -> None:
+    for resource in _resources:
+        resource.close()
+
+
+os.register_at_fork(after_in_child=_close_inherited)
