@@ -287,7 +287,7 @@ class Initiator:
         gossip, plan = self.config.gossip, self.throttle.plan
         codec, share = gossip.codec, 1.0
         if codec == AUTO:
-            rate = self.state.times.of(peer).rate
+            rate = min(self.state.times.of(peer).rate, self._rate_limit)
             budget = self._budget_bytes(peer)
             if plan is not None:
                 rate, budget = 0.0, min(budget, _PLAN_EVERY_S * plan.rate_bytes_per_s)
@@ -295,6 +295,10 @@ class Initiator:
         if self._needs_whole(peer):
             return Choice(standalone(codec), 1.0)
         return Choice(codec, min(share, gossip.part))
+
+    @property
+    def _rate_limit(self) -> float:
+        return self.config.throttle.rate_bytes_per_s or math.inf
 
     def _budget_bytes(self, peer: str) -> float:
         """The payload bytes that a link moves in an exchange's share of a cycle."""
@@ -304,7 +308,7 @@ class Initiator:
         seconds = self.state.cycle_s / self.config.gossip.exchanges_per_cycle
         # an exchange cannot be much shorter than the latency, however small it is
         seconds = max(seconds, links.SHORTEST_S, link.latency_s / 2)
-        rate = min(link.rate, self.config.throttle.rate_bytes_per_s or math.inf)
+        rate = min(link.rate, self._rate_limit)
         if rate >= links.FAST_BYTES_PER_S:
             seconds = max(seconds, links.FAST_S)
         budget = rate * min(seconds, links.LONGEST_S)
