@@ -594,7 +594,7 @@ class GossipState:
         return (
             request.payload.codec == NEAR
             and 2 * request.payload.size <= self.x.size
-            and self._config.mixing_weight <= request.weight <= 0.5
+            and request.weight == 0.5  # only a node's sole request can reserve so much
             and not self.open_exchanges.in_flight
         )
 
@@ -649,7 +649,7 @@ class GossipState:
         def step(at: slice) -> bool:
             if isinstance(x, Part) and encoded.codec == NEAR:
                 ranges = self.ranges.of_blocks[x.blocks(at)]
-                near.encode_request(x[at], ranges, encoded.chunk(at).view(near.REQUEST))
+                near.encode_request(x[at], ranges, self._rng, encoded.chunk(at).view(near.REQUEST))
             else:
                 encoded.write(at, x[at], self._rng)
             return True

@@ -328,13 +328,13 @@ def add_near_flow_step(
 
     def step(at: slice) -> bool:
         data = np.empty_like(reply.chunk(at))
-        near.encode_reply(
+        is_near = near.encode_reply(
             received.chunk(at).view(near.REQUEST), x[at], weight, data.view(near.REPLY)
         )
         flow = near.decode_reply(data, at.stop - at.start)
         if not norm.try_add(squared(flow)):
             return False
-        ranges.update(x.blocks(at), data.view(near.REPLY))
+        ranges.update(x.blocks(at), data.view(near.REPLY), is_near)
         reply.chunk(at)[:] = data
         x[at] += flow
         return True

@@ -52,6 +52,14 @@ def size_of(size: int, bitmap: bytes) -> int:
     return int(bits.sum()) * unit_of(size) - int(bits[units - 1]) * (-size % unit_of(size))
 
 
+def covers_most(bitmap: bytes, other: bytes) -> bool:
+    """Whether a part has more than half of the units of another."""
+    if not bitmap:
+        return True
+    theirs = int.from_bytes(other or b"\xff" * len(bitmap))
+    return 2 * (int.from_bytes(bitmap) & theirs).bit_count() > theirs.bit_count()
+
+
 class Part:
     """The values of a valid part of x, (d,) float32, read and written by slices of whole blocks."""
 

@@ -15,6 +15,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
 from p2pfl.core.messages import Cancelled, CaughtUp, Flow, payload_of
+from p2pfl.core.parts import covers_most
 
 SEQS_PER_INCARNATION = 2**32
 """Size of the range of sequence numbers that one incarnation uses."""
@@ -96,9 +97,10 @@ class OpenExchanges:
         return busy
 
     def is_asking(self, peer: str, part: bytes) -> bool:
-        """Whether a request about this part of the model is in flight to `peer`."""
+        """Whether a request about most of this part of the model has been sent to `peer`."""
         return peer in self._open and any(
-            (one.peer, one.part) == (peer, part) for one in self._in_flight.values()
+            one.peer == peer and one.nbytes and covers_most(one.part, part)
+            for one in self._in_flight.values()
         )
 
     def reserved(self, lineage: int) -> float:

@@ -502,11 +502,13 @@ def test_resolving_is_tried_again_at_growing_pauses_of_at_most_eight_seconds_for
     assert pauses[-1] == 8.0
 
 
-def test_two_nodes_whose_requests_cross_average_their_models():
-    i, j = (gossip_state(normal(100, seed)) for seed in (0, 1))
+@pytest.mark.parametrize("parts", [(b"", b""), (b"\xf0", b"\xf8"), (b"", b"\xfc")])
+def test_two_nodes_whose_requests_cross_average_their_models(parts):
+    i, j = (gossip_state(normal(2048, seed)) for seed in (0, 1))
     mean = (i.x + j.x) / 2
-    (at_i, to_j), (at_j, to_i) = initiate(i, "j", 0.0), initiate(j, "i", 0.0)
+    at_i, to_j = initiate(i, "j", 0.0, "float32", parts[0])
+    at_j, to_i = initiate(j, "i", 0.0, "float32", parts[1])
     from_j, from_i = respond(j, to_j, peer="i")[0], respond(i, to_i, peer="j")[0]
     run_all(i.settle(at_i, from_j)[1])
     run_all(j.settle(at_j, from_i)[1])
-    np.testing.assert_allclose([i.x, j.x], [mean, mean], atol=1e-6)
+    np.testing.assert_allclose(np.stack([i.x - mean, j.x - mean])[:, :1024], 0, atol=1e-6)

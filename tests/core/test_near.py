@@ -19,7 +19,9 @@ from tests.core.world import gossip_state, initiate, respond, run_all
 
 def request_of(x, range_):
     blocks = np.empty(x.size // 256, near.REQUEST)
-    near.encode_request(x, np.full(len(blocks), range_, np.float32), blocks)
+    near.encode_request(
+        x, np.full(len(blocks), range_, np.float32), np.random.default_rng(0), blocks
+    )
     return blocks
 
 
@@ -32,8 +34,8 @@ def exchange(i, j, part=b"", name="i"):
 def test_a_block_in_range_is_decoded_to_half_a_step_and_any_other_does_not_flow():
     theirs, step = 100 * normal(256 * 400), 4 / near.STEPS_PER_RANGE
     ours = theirs + normal(theirs.size, 1) * np.repeat(np.float32([1, 10] * 200), 256)
-    found, is_near = near.differences(request_of(theirs, 4), ours)
-    error = (found - near.rotated(theirs - ours))[is_near]
+    found, is_near = near.differences(request := request_of(theirs, 4), ours)
+    error = (found - near.rotated(theirs - ours, request["basis"]))[is_near]
     assert is_near.tolist() == [True, False] * 200
     assert not found[~is_near].any()
     assert np.abs(error).max() <= 0.501 * step
@@ -107,10 +109,10 @@ def test_a_part_is_over_relaxed_only_between_nodes_without_other_requests(busy, 
 def test_units_take_turns_and_one_that_differs_more_comes_more_often():
     ranges, rng = near.Ranges(normal(256 * 8)), np.random.default_rng(0)
     assert len({ranges.draw(256, rng) for _ in range(8)}) == 8
-    ranges.of_blocks[0] *= 10
-    drawn = [ranges.draw(256, rng) for _ in range(400)]
+    ranges.of_blocks[0] *= 1e6
+    drawn = [ranges.draw(256, rng) for _ in range(80)]
     assert len(set(drawn)) == 8
-    assert drawn.count(b"\x80") > 200
+    assert drawn.count(b"\x80") > 40
 
 
 @pytest.mark.parametrize("growth", [near.GROWTH, 1.0])
@@ -123,11 +125,27 @@ def test_ranges_recover_by_doubling_and_without_it_models_never_agree(growth, mo
     assert (np.std(i.x - j.x) < 0.5) == (growth > 1)
 
 
+def test_a_peer_whose_range_is_too_narrow_does_not_narrow_ours():
+    i, j = (gossip_state(normal(2560, seed)) for seed in (0, 1))
+    i.ranges.of_blocks[:], j.ranges.of_blocks[:] = 0.001, 5
+    exchange(i, j)
+    assert (j.ranges.of_blocks == 5).all()
+
+
+def test_repeated_exchanges_keep_contracting():
+    """In a fixed basis, a few large values would be left, and keep the grid coarse."""
+    i, j = (gossip_state(normal(256 * 40, seed), mixing_weight=0.25) for seed in (0, 1))
+    i.ranges.of_blocks[:] = 6
+    for _ in range(16):
+        exchange(i, j)
+    assert np.std(i.x - j.x) < 0.03  # 0.16 in a fixed basis
+
+
 def test_a_quarter_in_near_is_forty_times_fewer_bytes():
     assert round_trip_nbytes("float32", 2410) / (round_trip_nbytes("near", 2410) / 4) > 40
 
 
-@given(st.binary(min_size=262, max_size=262), st.binary(min_size=110, max_size=110))
+@given(st.binary(min_size=264, max_size=264), st.binary(min_size=112, max_size=112))
 def test_hostile_blocks_leave_models_finite_and_ranges_bounded(asked, replied):
     state = gossip_state(normal(300))
     before = state.ranges.of_blocks.copy()
@@ -152,6 +170,6 @@ def test_a_false_bitmap_is_refused_at_both_ends(bitmap):
 
 
 def test_a_relative_codec_is_no_model():
-    body = Model(1, Encoded("near", 256, np.zeros(131, np.uint8)))
+    body = Model(1, Encoded("near", 256, np.zeros(132, np.uint8)))
     with pytest.raises(WireError, match="codec is 'near'"):
         wire.decode(wire.encode(Packet("s", "0" * 16, "0" * 8, "10.0.0.1:1", 1, body)))

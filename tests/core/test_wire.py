@@ -306,7 +306,7 @@ def test_the_length_of_a_header_is_bounded_before_it_is_read():
             wire.header_length(prefix, 65_536)
 
 
-@pytest.mark.parametrize("version", [0, 4, 7, -1, True, 5.0, "5", None, [5], {}])
+@pytest.mark.parametrize("version", [0, 4, 99, -1, True, 5.0, "5", None, [5], {}])
 def test_another_version_is_told_what_was_expected(version):
     parts = head()
     parts[0] = version

@@ -171,7 +171,7 @@ async def test_what_is_no_message_is_refused_and_counted(nodes: Nodes) -> None:
             (post(b"\xff\xff\xff\x7f" + bytes(64)), "header has 2147483647 bytes"),
             (post(asked[:20]), "message ended after 16 bytes of a header"),
             (post(secrets.token_bytes(2) + b"\0\0" + bytes(2**17)), "header is not msgpack"),
-            (post(asked[:4] + b"\x95\x07" + asked[6:]), f"version is 7, expected {wire.VERSION}"),
+            (post(asked[:4] + b"\x95\x01" + asked[6:]), f"version is 1, expected {wire.VERSION}"),
             (post(probe), "probe at /v1/exchange"),
             (post(flow), "flow at /v1/exchange"),
             (post(asked[:-4]), f"body has {len(asked) - 4} bytes, expected {len(asked)}"),
@@ -304,8 +304,8 @@ async def test_connections_that_are_silent_or_drip_are_closed_and_counted(nodes:
         # those that have asked something first: the silent would take their seats, and are as many
         # as one address may send in a burst
         crowds = (
+            [drip(post(asked)) for _ in range(5)],
             (
-                *(drip(post(asked)) for _ in range(5)),
                 *(stranger.say(post(asked[:40], length=len(asked))) for _ in range(5)),
                 *(stranger.say(post(asked[:40], length=2**40)) for _ in range(5)),
             ),

@@ -1,6 +1,7 @@
 """Whole nodes that save bytes: the choice of codec, downloads, data plans, rest."""
 
 import asyncio
+import re
 from datetime import UTC, datetime
 
 import numpy as np
@@ -52,6 +53,14 @@ async def test_a_link_that_slows_tenfold_gets_a_tenth_within_ten_exchanges_and_r
     assert describe(node)["members"][0]["link"].startswith("near, ")
     await share_after_ten(1e9)
     assert node.state.times.of(other.id).choice == ("float32", 1)
+
+
+@virtual
+async def test_a_rate_limit_on_a_fast_link_is_spent_on_the_smallest_codec(swarm):
+    node = swarm.start_averaging("a1", normal(400_000), throttle={"rate_bytes_per_s": 1e6})
+    swarm.start_averaging("b2", normal(400_000, 1), train={"cycle_min_s": 1000})
+    await asyncio.sleep(10)
+    assert re.fullmatch(r"near, .* %: limited to 1 MB/s", describe(node)["members"][0]["link"])
 
 
 @virtual(latency_s=0.15, latency_sigma=0.5, loss_probability=0.1, duplicate_probability=0.1)

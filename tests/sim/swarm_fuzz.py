@@ -66,6 +66,8 @@ def scenario_of(seed: int) -> Scenario:
     task = _task(rng)
     n = min(n, 5) if task["name"] == "digits-numpy" else n
     network, node = _network(rng, n), _node(rng, task["name"], n)
+    if seed % 10 == 3:  # not drawn, so that regression seeds keep their scenarios
+        node["gossip"] |= {"codec": "near", "part": 0.5}
     topology = _topology(rng, n)
     if "nodes" in network or "up_bytes_per_s" in network:
         # links that can carry what is asked of them: overload is another matter
