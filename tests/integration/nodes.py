@@ -216,6 +216,7 @@ class NodeProcess:
 
         Raises:
             OSError: it does not answer.
+            AssertionError: it stops answering.
         """
         cached = await self._read_status()
         return await self.until(lambda now: now["uptime_s"] != cached["uptime_s"])
@@ -422,7 +423,7 @@ async def until_together(
     until = time.monotonic() + patience_s
     while True:
         with suppress(OSError):
-            if claim([await node.status() for node in nodes]):
+            if claim([await node._read_status() for node in nodes]):
                 return
         if time.monotonic() > until:
             raise AssertionError("\n".join(node.report() for node in nodes))

@@ -132,7 +132,7 @@ async def test_who_has_the_key_meets_and_mixes_and_a_stranger_gets_nothing(
         assert f"can read training data out of the models that they receive; {whose}" in node.said
     await eye.until(anna, lambda now: len(now["refusals"]) > 0)
     cycles = (await eye.status(anna))["cycles"]
-    now = await eye.until(anna, lambda now: now["cycles"] > cycles + 20)
+    now = await eye.until(anna, lambda now: now["cycles"] > cycles + 20 and alive(now))
     assert alive(now) == {boris.last["node"]}
     assert not alive(await stranger.status())
     await located(other)
@@ -320,7 +320,7 @@ async def test_a_strict_swarm_takes_whom_it_admitted_and_cuts_off_whom_it_denies
         assert now["denied"] == [ids["carla"]]
         assert belief(now, ids["carla"]) != "alive"
     before = (await eye.status(anna))["cycles"]
-    now = await eye.until(anna, lambda now: now["cycles"] > before + 20)
+    now = await eye.until(anna, lambda now: now["cycles"] > before + 20 and alive(now))
     assert alive(now) == {ids["boris"]}
 
     # he remembers, though nobody is there who could tell him again

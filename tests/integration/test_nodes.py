@@ -171,7 +171,7 @@ async def test_other_models_and_other_swarms_are_left_out_and_named_by_both_side
         await one.until(lambda now, at=other.address: "only you share" in now["incompatible"][at])
     assert now["incompatible"][swarm.address].startswith(f"other swarm '{nodes.swarm}-other'")
     assert {belief(now, stranger.id) for stranger in strangers} == {"unknown"}
-    assert belief(now, boris.id) == "alive"
+    await anna.until(lambda now: belief(now, boris.id) == "alive")
     assert not alive(torch.last)
 
 

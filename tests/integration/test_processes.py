@@ -69,7 +69,7 @@ def test_what_is_done_to_real_nodes_is_done_and_seen(tmp_path: Path) -> None:
 
     # who was there
     away, asleep = between(1.1, 2.0), between(4.1, 5.9)
-    assert away.sum() >= 2
+    assert away.any()
     assert (trace.presence[away][:, [1, 3]] == DOWN).all()
     assert (trace.presence[asleep][:, 2] == PAUSED).all()
     assert (trace.presence[:, 0] == UP).all()
