@@ -68,6 +68,8 @@ class Part:
         self._units = np.arange(units_in(x.size))
         if bitmap:
             self._units = np.flatnonzero(np.unpackbits(np.frombuffer(bitmap, np.uint8)))
+        first, last = int(self._units[0]), int(self._units[-1])
+        self._start = first * unit_of(x.size) if last - first < len(self._units) else None
 
     def blocks(self, at: slice) -> NDArray[np.intp]:
         """Which blocks of x a slice of the part consists of."""
@@ -82,10 +84,9 @@ class Part:
         self._x[self._index(at)] = values
 
     def _index(self, at: slice) -> slice | NDArray[np.intp]:
-        blocks, size = self.blocks(at), at.stop - at.start
-        if blocks[-1] - blocks[0] == len(blocks) - 1:
-            return slice(blocks[0] * BLOCK, blocks[0] * BLOCK + size)
-        return (blocks[:, None] * BLOCK + np.arange(BLOCK)).ravel()[:size]
+        if self._start is not None:  # the units are adjacent
+            return slice(self._start + at.start, self._start + at.stop)
+        return (self.blocks(at)[:, None] * BLOCK + np.arange(BLOCK)).ravel()[: at.stop - at.start]
 
 
 Values: TypeAlias = Vector | Part
