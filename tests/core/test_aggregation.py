@@ -5,7 +5,6 @@ from __future__ import annotations
 import importlib
 import importlib.util
 import sys
-import tracemalloc
 import types
 from collections.abc import Iterator
 
@@ -29,6 +28,7 @@ from p2pfl.core.aggregation import (
     nearest_neighbour_mixing,
 )
 from p2pfl.errors import ConfigError
+from tests.core.world import allocates_less_than
 
 NAMES = tuple(RULES)
 CLIPPING = tuple(name for name in NAMES if RULES[name].from_own)
@@ -420,13 +420,8 @@ def test_check_rejects_an_unknown_rule_and_too_small_a_window():
 @pytest.mark.parametrize("name", NAMES)
 def test_a_rule_takes_its_answer_and_a_few_megabytes(name, nnm):
     stack = np.ones((9, 400_000), dtype=np.float32)
-    tracemalloc.start()
-    try:
+    with allocates_less_than(stack[0].nbytes + 6 * 2**20):
         rule(name, stack, 2, nnm=nnm)
-        peak = tracemalloc.get_traced_memory()[1]
-    finally:
-        tracemalloc.stop()
-    assert peak <= stack[0].nbytes + 6 * 2**20
 
 
 # --- other implementations -----------------------------------------------------------------------

@@ -17,7 +17,16 @@ from p2pfl.config import GossipConfig, LimitsConfig
 from p2pfl.core.codecs import CODECS
 from p2pfl.core.messages import Busy, Cancelled, Flow, QueryOutcome, Reason, Refused
 from p2pfl.core.parameters import CHUNK
-from tests.core.world import World, copied, gossip_state, initiate, make_request, respond, run_all
+from tests.core.world import (
+    World,
+    copied,
+    gossip_state,
+    initiate,
+    make_request,
+    respond,
+    run_all,
+    settle,
+)
 
 LARGE = CHUNK + 257
 INDEX = st.integers(0, 63)
@@ -37,14 +46,10 @@ def assert_whole(world: World) -> None:
 class Adversary(RuleBasedStateMachine):
     """Anything may happen in any order; then peace, and then the account must be exact."""
 
-    resolving = True
-
     @initialize(n=st.integers(2, 3), codec=st.sampled_from(list(CODECS)), many=st.booleans())
     def begin(self, n: int, codec: str, many: bool) -> None:
         options = {"mixing_weight": 0.1, "max_in_flight": 8} if many else {}
-        self.world = World.of(
-            start(n, 5), codec=codec, resolving=self.resolving, config=GossipConfig(**options)
-        )
+        self.world = World.of(start(n, 5), codec=codec, config=GossipConfig(**options))
 
     @rule(i=INDEX, j=INDEX)
     def ask(self, i: int, j: int) -> None:
@@ -203,13 +208,23 @@ def test_without_resolve_the_same_network_loses_the_mean():
 # --- one case at a time -------------------------------------------------------------------------
 
 
-def pair(**options: object) -> World:
-    return World.of(start(2), **options)
+def requested(size: int = 5) -> World:
+    """Two members, and a request from the first in transit."""
+    world = World.of(start(2, size))
+    world.ask(0, 1)
+    return world
+
+
+def replied(size: int = 5) -> World:
+    """Two members, and the reply to the first in transit."""
+    world = requested(size)
+    world.deliver(0)
+    world.work_all()
+    return world
 
 
 def test_a_lost_request_is_cancelled_permanently_and_may_come_late():
-    world = pair()
-    world.ask(0, 1)
+    world = requested()
     late = world.letters.pop()
     world.now += 2
     world.come_to_rest()
@@ -221,10 +236,7 @@ def test_a_lost_request_is_cancelled_permanently_and_may_come_late():
 
 
 def test_a_lost_reply_is_given_again_and_applied_once():
-    world = pair()
-    world.ask(0, 1)
-    world.deliver(0)
-    world.work_all()
+    world = replied()
     world.drop(0)
     world.now += 2
     world.come_to_rest()
@@ -233,10 +245,7 @@ def test_a_lost_reply_is_given_again_and_applied_once():
 
 
 def test_a_reply_that_comes_twice_while_the_first_is_subtracted_is_applied_once():
-    world = pair()
-    world.ask(0, 1)
-    world.deliver(0)
-    world.work_all()
+    world = replied()
     world.repeat(0)
     world.repeat(0)
     world.deliver(0)
@@ -246,8 +255,7 @@ def test_a_reply_that_comes_twice_while_the_first_is_subtracted_is_applied_once(
 
 
 def test_a_request_repeated_while_it_is_answered_is_answered_once():
-    world = World.of(start(2, LARGE))
-    world.ask(0, 1)
+    world = requested(LARGE)
     world.repeat(0)
     world.repeat(0)
     world.work(0)
@@ -260,9 +268,8 @@ def test_a_request_repeated_while_it_is_answered_is_answered_once():
 
 @pytest.mark.parametrize("steps", [0, 1])
 def test_what_was_not_reached_when_the_request_broke_off_does_not_flow_at_either_end(steps):
-    world = World.of(start(2, LARGE))
+    world = requested(LARGE)
     models = [m.state.x.copy() for m in world.members]
-    world.ask(0, 1)
     world.deliver(0)
     for _ in range(steps):
         world.work(0)
@@ -277,10 +284,7 @@ def test_what_was_not_reached_when_the_request_broke_off_does_not_flow_at_either
 
 
 def test_a_reply_that_broke_off_is_finished_from_where_it_stopped():
-    world = World.of(start(2, LARGE))
-    world.ask(0, 1)
-    world.deliver(0)
-    world.work_all()
+    world = replied(LARGE)
     world.deliver(0)
     world.work(0)
     world.break_off(0)
@@ -305,7 +309,7 @@ def test_resolve_is_told_busy_while_the_arithmetic_runs_and_the_flow_afterwards(
     run_all(work)
     told = answerer.on_query_outcome("i", 1, QueryOutcome(pending.seq), 2.0)
     assert told is flow
-    run_all(asker.settle(pending, copied(told))[1])
+    settle(asker, pending, copied(told))
     assert np.array_equal(asker.x, answerer.x)
     assert len(asker.open_exchanges) == 0
 
@@ -328,8 +332,7 @@ def test_replays_of_old_packets_after_the_floor_passed_change_nothing():
 
 
 def test_an_initiator_that_was_restarted_counts_anew_and_its_earlier_incarnation_changes_nothing():
-    world = pair()
-    world.ask(0, 1)
+    world = requested()
     world.repeat(0)
     world.work_all()
     old = world.letters[0]

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from dataclasses import replace
 from itertools import zip_longest
 
 import numpy as np
 import pytest
 
 from p2pfl.config import GossipConfig
-from p2pfl.core.codecs import CODECS
+from p2pfl.core.codecs import CODECS, Encoded
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import RttEstimator
 from p2pfl.core.messages import (
@@ -30,32 +32,36 @@ from tests.core.world import (
     gossip_state,
     initiate,
     make_request,
+    normal,
     respond,
     run_all,
+    settle,
     ulp,
+    wide,
 )
 
 LARGE = 2 * CHUNK + 257
-
-
-def normal(size: int, seed: int = 0) -> np.ndarray:
-    return np.random.default_rng(seed).normal(size=size).astype(np.float32)
 
 
 def constant(value: float, size: int = 3) -> np.ndarray:
     return np.full(size, value, np.float32)
 
 
-def wide(*vectors: np.ndarray) -> np.ndarray:
-    """Their sum in float64: (d,)."""
-    return np.sum(vectors, axis=0, dtype=np.float64)
+def payload(value: float, size: int = 3) -> Encoded:
+    return make_request(constant(value, size)).payload
+
+
+def begin_reply(state: GossipState) -> Iterator[None]:
+    """The mixing steps of a large request from a third peer."""
+    request = make_request(constant(2, LARGE))
+    return iter(state.on_request("k", 1, request, newest_steps=0, now=0)[2])
 
 
 def exchanged(i: GossipState, j: GossipState, codec: str) -> float:
     """One whole exchange; the weight it had."""
     exchange, request = initiate(i, "j", 0.0, codec)
     reply, mixed = respond(j, request, peer="i")
-    run_all(i.settle(exchange, reply)[1])
+    settle(i, exchange, reply)
     return mixed.weight
 
 
@@ -94,8 +100,8 @@ def test_a_model_of_several_chunks_keeps_the_sum_while_others_change_it_between_
 
     (first, request), (second, other) = (initiate(state, "j", 0.0, codec) for state in (i, k))
     answers = [
-        j.on_request(who, 1, make_request, newest_steps=0, now=0.0)
-        for who, make_request in (("i", request), ("k", other))
+        j.on_request(who, 1, sent, newest_steps=0, now=0.0)
+        for who, sent in (("i", request), ("k", other))
     ]
     works = [work for _, _, work in answers]
     works += [state.apply(delta, 1, 0.1, state.lineage) for state in states]
@@ -117,18 +123,13 @@ def test_a_model_of_several_chunks_keeps_the_sum_while_others_change_it_between_
 
 
 def test_each_way_of_being_stale_lowers_the_weight():
-    def weight(cycle_s: float = 1.0, trip_s: float = 0.0, whole_s: float = 0.0, **told) -> float:
+    def weight(cycle_s=1.0, trip_s=0.0, whole_s=0.0, newest_steps=0, **fields) -> float:
         state = gossip_state(constant(0))
         state.cycle_s = cycle_s
         state.times.of("i").small = RttEstimator(mean_s=trip_s)
         state.times.of("i").whole = RttEstimator(mean_s=whole_s)
-        request = make_request(constant(1))
-        for name, value in told.items():
-            if name != "newest_steps":
-                object.__setattr__(request, name, value)
-        _, mixed, _ = state.on_request(
-            "i", 1, request, newest_steps=told.get("newest_steps", 0), now=0.0
-        )
+        request = replace(make_request(constant(1)), **fields)
+        _, mixed, _ = state.on_request("i", 1, request, newest_steps=newest_steps, now=0.0)
         return mixed.weight
 
     assert weight() == 0.5
@@ -166,7 +167,7 @@ def test_a_model_of_another_size_is_refused_with_both_sizes_and_nothing_changes(
     [
         ("rejected: malformed", Ack(1, 1)),
         ("rejected: malformed", Model(1, None)),
-        ("mismatched", Flow(9, 0, 0.5, 0.0, make_request(constant(5)).payload)),
+        ("mismatched", Flow(9, 0, 0.5, 0.0, payload(5))),
     ],
 )
 def test_what_is_no_reply_to_the_exchange_changes_nothing_and_leaves_it_to_resolve(outcome, reply):
@@ -183,12 +184,11 @@ def test_whatever_is_not_a_reply_ends_the_exchange_without_a_change():
     for outcome, reply in {
         "refused: shape": Refused(Reason.SHAPE),
         "cancelled": Cancelled(1),
-        "catch-up": CatchUp(2, 0, make_request(constant(5)).payload),
+        "catch-up": CatchUp(2, 0, payload(5)),
         "caught-up": CaughtUp(3),
     }.items():
         exchange, _ = initiate(state, "j", 0.0)
-        mixed, work = state.settle(exchange, reply)
-        run_all(work)
+        mixed = settle(state, exchange, reply)
         assert mixed.outcome == outcome
         assert not state.open_exchanges.is_open(exchange)
     assert np.array_equal(state.x, constant(1))
@@ -204,7 +204,7 @@ def test_an_initiator_without_history_is_given_the_model_and_mixes_nothing(codec
     reply, mixed = respond(old, request)
     assert mixed.outcome == "catch-up"
     assert isinstance(reply, CatchUp)
-    run_all(newcomer.settle(exchange, reply)[1])
+    settle(newcomer, exchange, reply)
     assert np.allclose(newcomer.x, 7, rtol=1e-2)
     assert newcomer.age == 1000
     assert np.array_equal(old.x, constant(7))
@@ -227,10 +227,8 @@ def test_a_newcomer_that_found_history_meanwhile_no_longer_catches_up():
     state = gossip_state(constant(0), age=0)
     exchange, _ = initiate(state, "j", 0.0)
     run_all(state.apply(constant(1), 500, 0.1, state.lineage))
-    run_all(
-        state.settle(exchange, CatchUp(exchange.seq, 1000, make_request(constant(9)).payload))[1]
-    )
-    run_all(state.catch_up(Model(1000, make_request(constant(9)).payload)))
+    settle(state, exchange, CatchUp(exchange.seq, 1000, payload(9)))
+    run_all(state.catch_up(Model(1000, payload(9))))
     assert np.array_equal(state.x, constant(1))
 
 
@@ -247,8 +245,8 @@ def test_a_pulled_model_is_taken_over_and_a_node_without_history_gives_none():
 
 def test_of_two_catch_ups_at_the_same_time_one_counts_and_is_whole():
     state = gossip_state(constant(1, LARGE), age=0)
-    first = state.catch_up(Model(1000, make_request(constant(8, LARGE)).payload))
-    second = state.catch_up(Model(2000, make_request(constant(9, LARGE)).payload))
+    first = state.catch_up(Model(1000, payload(8, LARGE)))
+    second = state.catch_up(Model(2000, payload(9, LARGE)))
     for _ in range(5):
         next(first, None)
         next(second, None)
@@ -262,7 +260,7 @@ def test_of_two_catch_ups_at_the_same_time_one_counts_and_is_whole():
 
 def catch_up(state: GossipState, value: float = 9.0) -> None:
     state.age = 0
-    run_all(state.catch_up(Model(1000, make_request(constant(value, state.x.size)).payload)))
+    run_all(state.catch_up(Model(1000, payload(value, state.x.size))))
 
 
 def test_flows_and_deltas_of_replaced_weights_are_dropped():
@@ -271,8 +269,7 @@ def test_flows_and_deltas_of_replaced_weights_are_dropped():
     reply, _ = respond(j, request)
     lineage = i.lineage
     catch_up(i)
-    mixed, work = i.settle(exchange, reply)
-    run_all(work)
+    mixed = settle(i, exchange, reply)
     run_all(i.apply(constant(5), 3, 0.1, lineage))
     assert mixed.outcome == "replaced"
     assert np.array_equal(i.x, constant(9))
@@ -287,10 +284,7 @@ def test_work_on_weights_that_are_replaced_between_two_chunks_ends_on_the_old_on
     works = [
         state.apply(constant(5, LARGE), 3, 0.1, state.lineage),
         iter(state.settle(exchange, flow)[1] or ()),
-        iter(
-            state.on_request("k", 1, make_request(constant(2, LARGE)), newest_steps=0, now=0)[2]
-            or ()
-        ),
+        begin_reply(state),
     ]
     for work in works:
         for _ in range(begun):
@@ -445,13 +439,10 @@ def test_every_change_of_the_weights_makes_a_new_snapshot_also_between_its_chunk
     if change == "catch-up":
         state.age = 0
     work = {
-        "reply": lambda: iter(
-            state.on_request("k", 1, make_request(constant(2, LARGE)), newest_steps=0, now=0)[2]
-            or ()
-        ),
+        "reply": lambda: begin_reply(state),
         "settle": lambda: iter(state.settle(exchange, flow)[1] or ()),
         "apply": lambda: state.apply(constant(3, LARGE), 1, 0.1, state.lineage),
-        "catch-up": lambda: state.catch_up(Model(1000, make_request(constant(4, LARGE)).payload)),
+        "catch-up": lambda: state.catch_up(Model(1000, payload(4, LARGE))),
     }[change]()
     next(work)
     during = state.snapshot("float32", 0.0)
@@ -509,6 +500,6 @@ def test_two_nodes_whose_requests_cross_average_their_models(parts):
     at_i, to_j = initiate(i, "j", 0.0, "float32", parts[0])
     at_j, to_i = initiate(j, "i", 0.0, "float32", parts[1])
     from_j, from_i = respond(j, to_j, peer="i")[0], respond(i, to_i, peer="j")[0]
-    run_all(i.settle(at_i, from_j)[1])
-    run_all(j.settle(at_j, from_i)[1])
+    settle(i, at_i, from_j)
+    settle(j, at_j, from_i)
     np.testing.assert_allclose(np.stack([i.x - mean, j.x - mean])[:, :1024], 0, atol=1e-6)

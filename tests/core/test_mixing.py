@@ -24,7 +24,7 @@ from p2pfl.core.mixing import (
     subtract_flow_step,
 )
 from p2pfl.core.parameters import CHUNK, chunks
-from tests.core.world import gossip_state, initiate, respond, run_all
+from tests.core.world import gossip_state, initiate, respond, run_all, settle
 
 LARGEST = np.finfo(np.float32).max
 FRESH = {
@@ -295,7 +295,7 @@ def test_one_random_exchange_contracts_as_in_section_7_invariant_2(c):
         pending, ask = initiate(asker, "j", now=0.0)
         answer, mixed = respond(answerer, ask)
         assert mixed.weight == c
-        run_all(asker.settle(pending, answer)[1])
+        settle(asker, pending, answer)
         mixed_models = models.copy()
         mixed_models[i], mixed_models[j] = asker.x, answerer.x
         after.append(consensus_distance(mixed_models) ** 2)

@@ -98,10 +98,13 @@ def test_momentum_carries_on_in_the_direction_the_swarm_moved():
     assert np.allclose(drift, 0.5)
 
 
+def with_drift(beta: float, values: list[float]) -> QuasiGlobalMomentum:
+    drift = np.array(values, np.float32)
+    return QuasiGlobalMomentum(beta, drift=drift, previous=np.zeros_like(drift))
+
+
 def test_the_gate_is_closed_without_an_exchange_and_what_was_learnt_is_kept():
-    momentum = QuasiGlobalMomentum(
-        0.5, drift=np.ones(2, np.float32), previous=np.zeros(2, np.float32)
-    )
+    momentum = with_drift(0.5, [1, 1])
     assert momentum.gated(False) is None
     run_all(momentum.learn(np.full(2, 7, np.float32), 0.1, 1, mixed=False))
     assert np.array_equal(momentum.drift, np.ones(2)), "local movement alone teaches nothing"
@@ -122,18 +125,14 @@ def test_an_exchange_during_a_cycle_opens_the_gate_of_the_next_one_only():
 
 
 def test_a_learning_rate_that_ran_down_to_zero_teaches_nothing_and_breaks_nothing():
-    momentum = QuasiGlobalMomentum(
-        0.9, drift=np.ones(2, np.float32), previous=np.zeros(2, np.float32)
-    )
+    momentum = with_drift(0.9, [1, 1])
     run_all(momentum.learn(np.ones(2, np.float32), 0.0, 5, mixed=True))
     assert np.array_equal(momentum.drift, np.ones(2))
     assert np.array_equal(momentum.previous, np.ones(2))
 
 
 def test_what_a_worker_was_given_cannot_be_written_and_outlives_a_reset():
-    momentum = QuasiGlobalMomentum(
-        0.9, drift=np.arange(3, dtype=np.float32), previous=np.zeros(3, np.float32)
-    )
+    momentum = with_drift(0.9, [0, 1, 2])
     given_away = momentum.gated(True)
     assert given_away is not None
     with pytest.raises(ValueError, match="read-only"):

@@ -13,8 +13,7 @@ from p2pfl.core.messages import Flow, Model, Packet, Reason
 from p2pfl.core.mixing import consensus_distance
 from p2pfl.core.parts import Part, bitmap_of, unit_of, units_in
 from p2pfl.errors import WireError
-from tests.core.test_exchange import normal, wide
-from tests.core.world import gossip_state, initiate, respond, run_all
+from tests.core.world import gossip_state, initiate, normal, respond, settle, wide
 
 
 def request_of(x, range_):
@@ -28,7 +27,7 @@ def request_of(x, range_):
 def exchange(i, j, part=b"", name="i"):
     opened, request = initiate(i, "j", 0.0, "near", part)
     j.refuse(name, 1, request.seq)
-    run_all(i.settle(opened, respond(j, request, peer=name)[0])[1])
+    settle(i, opened, respond(j, request, peer=name)[0])
 
 
 def test_a_block_in_range_is_decoded_to_half_a_step_and_any_other_does_not_flow():
@@ -83,7 +82,7 @@ def test_the_sum_stays_for_any_part_range_weight_and_broken_request(
     mixing.advance(cut)
     mixing.abort()
     for _ in range(2):
-        run_all(i.settle(opened, reply)[1])
+        settle(i, opened, reply)
     np.testing.assert_allclose(wide(i.x, j.x), before, atol=1e-5)
 
 
@@ -154,7 +153,7 @@ def test_hostile_blocks_leave_models_finite_and_ranges_bounded(asked, replied):
     respond(state, request)
     data = np.frombuffer(replied, np.uint8)
     if near.is_finite_reply(data):
-        run_all(state.settle(opened, Flow(0, 1000, 0.5, 0.0, Encoded("ternary", 300, data)))[1])
+        settle(state, opened, Flow(0, 1000, 0.5, 0.0, Encoded("ternary", 300, data)))
     assert np.linalg.norm(state.x) < 1000
     assert (np.abs(np.log2(state.ranges.of_blocks / before)) <= 4).all()
 

@@ -13,7 +13,8 @@ from p2pfl.config import RobustConfig
 from p2pfl.core.codecs import CODECS, encode
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.messages import Busy, CatchUp, CaughtUp, Flow, Model, ModelReply, Reason, Refused
-from tests.core.world import gossip_state, initiate, make_request, respond, run_all
+from p2pfl.core.parameters import read_only
+from tests.core.world import gossip_state, initiate, make_request, respond, run_all, settle
 
 CLIP = RobustConfig()
 MEDIAN = RobustConfig(rule="median", window=4)
@@ -22,6 +23,9 @@ RNG = np.random.default_rng(0)
 
 def model(scale: float = 1.0, seed: int = 0, size: int = 300) -> np.ndarray:
     return (scale * np.random.default_rng(seed).normal(size=size)).astype(np.float32)
+
+
+X = read_only(model())
 
 
 def near(x: np.ndarray, distance: float, seed: int = 1) -> np.ndarray:
@@ -38,44 +42,41 @@ def sound(payload: np.ndarray):
 
 
 def test_a_model_out_of_reach_is_refused_and_changes_nothing():
-    x = model()
-    state = robust(x)
-    reply, mixed = respond(state, make_request(near(x, 0.31 * np.linalg.norm(x))))
+    state = robust(X)
+    reply, mixed = respond(state, make_request(near(X, 0.31 * np.linalg.norm(X))))
     assert isinstance(reply, Refused)
     assert reply.reason is Reason.DISTANCE
     assert mixed.outcome == "rejected: distance"
-    size = np.linalg.norm(x)
+    size = np.linalg.norm(X)
     assert (mixed.distance, mixed.reach) == pytest.approx((0.31 * size, 0.3 * size), rel=1e-3)
-    assert (state.x == x).all()
+    assert (state.x == X).all()
 
 
 def test_a_refused_exchange_never_takes_effect_later():
-    x = model()
-    state = robust(x)
-    request = make_request(-x)
+    state = robust(X)
+    request = make_request(-X)
     respond(state, request)
-    state.x = -x
+    state.x = -X
     again, _ = respond(state, request)
     assert type(again).__name__ == "Cancelled"
-    assert (state.x == -x).all()
+    assert (state.x == -X).all()
 
 
 @pytest.mark.parametrize("codec", CODECS)
 def test_what_flows_is_at_most_the_weight_times_the_agreed_clip_and_keeps_the_sum(codec):
-    x = model()
-    state = robust(x)
-    v = near(x, 0.2 * np.linalg.norm(x))
+    state = robust(X)
+    v = near(X, 0.2 * np.linalg.norm(X))
     request = replace(make_request(v, codec=codec, weight=0.5), clip=0.05)
     sent = request.payload.values().copy()
     reply, mixed = respond(state, request)
     assert isinstance(reply, Flow)
     flow = reply.payload.values()
     assert np.linalg.norm(flow) <= 1.06 * 0.5 * 0.05
-    assert np.allclose(state.x - x, flow, atol=1e-6)
-    assert reply.weight == pytest.approx(0.5 * 0.05 / np.linalg.norm(sent - x), rel=1e-3)
+    assert np.allclose(state.x - X, flow, atol=1e-6)
+    assert reply.weight == pytest.approx(0.5 * 0.05 / np.linalg.norm(sent - X), rel=1e-3)
     assert mixed.norm is not None
     distance = mixed.norm.norm / mixed.weight
-    assert distance == pytest.approx(np.linalg.norm(sent - x), rel=0.01)
+    assert distance == pytest.approx(np.linalg.norm(sent - X), rel=0.01)
 
 
 @settings(max_examples=60)
@@ -89,29 +90,25 @@ def test_two_honest_members_keep_their_sum_whatever_clips_they_have(seed, share)
     before = i.x.astype(np.float64) + j.x
     exchange, request = initiate(i, "j", 0.0)
     reply, _ = respond(j, request, peer="i")
-    mixed, work = i.settle(exchange, reply)
-    run_all(work)
+    mixed = settle(i, exchange, reply)
     assert mixed.outcome == "flow"
     assert np.allclose(i.x.astype(np.float64) + j.x, before, atol=1e-5)
 
 
 def test_a_flow_larger_than_what_was_agreed_is_rejected():
-    x = model()
-    i = robust(x)
+    i = robust(X)
     exchange, request = initiate(i, "j", 0.0)
-    assert request.clip == pytest.approx(0.03 * np.linalg.norm(x), rel=1e-4)
-    honest = near(np.zeros_like(x), 0.99 * exchange.weight * request.clip)
-    lie = near(np.zeros_like(x), 1.2 * exchange.weight * request.clip)
-    mixed, work = i.settle(exchange, Flow(exchange.seq, 1000, 0.5, 0.0, sound(lie)))
-    run_all(work)
+    assert request.clip == pytest.approx(0.03 * np.linalg.norm(X), rel=1e-4)
+    honest = near(np.zeros_like(X), 0.99 * exchange.weight * request.clip)
+    lie = near(np.zeros_like(X), 1.2 * exchange.weight * request.clip)
+    mixed = settle(i, exchange, Flow(exchange.seq, 1000, 0.5, 0.0, sound(lie)))
     assert mixed.outcome == "rejected: clip"
     assert (mixed.distance, mixed.reach) == pytest.approx(
         (1.2 * request.clip, 1.05 * request.clip), rel=1e-3
     )
-    assert (i.x == x).all()
+    assert (i.x == X).all()
     exchange, _ = initiate(i, "j", 0.0)
-    mixed, work = i.settle(exchange, Flow(exchange.seq, 1000, 0.5, 0.0, sound(honest)))
-    run_all(work)
+    mixed = settle(i, exchange, Flow(exchange.seq, 1000, 0.5, 0.0, sound(honest)))
     assert mixed.outcome == "flow"
 
 
@@ -124,30 +121,26 @@ def test_a_flow_larger_than_what_was_agreed_is_rejected():
     ],
 )
 def test_nothing_is_taken_over_and_nothing_aggregated_because_one_reply_says_so(reply):
-    x = model()
-    i = robust(x)
+    i = robust(X)
     exchange, _ = initiate(i, "j", 0.0)
-    mixed, work = i.settle(exchange, replace(reply, seq=exchange.seq))
-    run_all(work)
+    mixed = settle(i, exchange, replace(reply, seq=exchange.seq))
     assert mixed.outcome == "ignored"
-    assert (i.x == x).all()
+    assert (i.x == X).all()
     assert len(i.open_exchanges) == 0
 
 
 def test_a_huge_age_makes_nobody_catch_up_and_nobody_old():
-    x = model()
-    j = robust(x, age=1000)
+    j = robust(X, age=1000)
     for number in range(9):
         j.distances.record_peer(f"p{number}", 0.5, 1000 + number)
-    reply, _ = respond(j, replace(make_request(near(x, 0.1)), age=2**53))
+    reply, _ = respond(j, replace(make_request(near(X, 0.1)), age=2**53))
     assert isinstance(reply, Flow)
     assert j.age == 1004
 
 
 def test_who_has_no_history_neither_mixes_nor_is_mixed():
-    x = model()
-    assert isinstance(respond(robust(x, age=0), make_request(x))[0], Busy)
-    assert isinstance(respond(robust(x), make_request(x, age=0))[0], Busy)
+    assert isinstance(respond(robust(X, age=0), make_request(X))[0], Busy)
+    assert isinstance(respond(robust(X), make_request(X, age=0))[0], Busy)
 
 
 def test_refused_by_several_in_a_row_a_node_needs_resync_and_the_median_resyncs_it():
@@ -166,38 +159,35 @@ def test_refused_by_several_in_a_row_a_node_needs_resync_and_the_median_resyncs_
 
 
 def test_models_wait_to_be_aggregated_each_once_and_only_the_newest_of_a_peer():
-    x = model()
-    j = robust(x, MEDIAN)
+    j = robust(X, MEDIAN)
     for seq, peer in enumerate(["a", "a", "b"]):
-        reply, mixed = respond(j, make_request(near(x, 0.1, seq), seq=seq), peer=peer)
+        reply, mixed = respond(j, make_request(near(X, 0.1, seq), seq=seq), peer=peer)
         assert isinstance(reply, ModelReply)
         assert mixed.outcome == "swap"
-        assert (reply.payload.values() == x).all()
-        assert (j.x == x).all()
+        assert (reply.payload.values() == X).all()
+        assert (j.x == X).all()
         assert j.robust.take_window(9) is None
     exchange, _ = initiate(j, "c", 0.0)
-    j.settle(exchange, ModelReply(exchange.seq, 1000, 5, sound(near(x, 0.1, 9))))
+    j.settle(exchange, ModelReply(exchange.seq, 1000, 5, sound(near(X, 0.1, 9))))
     arrived = j.robust.take_window(9)
     assert arrived is not None
     assert list(arrived) == ["a", "b", "c"]
-    assert (arrived["a"] == near(x, 0.1, 1)).all()
+    assert (arrived["a"] == near(X, 0.1, 1)).all()
     assert j.robust.take_window(9) is None
 
 
 def test_in_a_small_swarm_no_more_models_are_waited_for_than_there_are_neighbours():
-    x = model()
-    j = robust(x, MEDIAN)
-    respond(j, make_request(near(x, 0.1), seq=0), peer="a")
+    j = robust(X, MEDIAN)
+    respond(j, make_request(near(X, 0.1), seq=0), peer="a")
     assert j.robust.take_window(1) is None  # of one other's model and our own, one could decide
-    respond(j, make_request(near(x, 0.1), seq=1), peer="b")
+    respond(j, make_request(near(X, 0.1), seq=1), peer="b")
     assert j.robust.take_window(3) is None
     assert set(j.robust.take_window(2) or ()) == {"a", "b"}
 
 
 def test_a_broken_model_is_not_even_aggregated():
-    x = model()
-    j = robust(x, MEDIAN)
-    reply, mixed = respond(j, make_request(1e6 * x))
+    j = robust(X, MEDIAN)
+    reply, mixed = respond(j, make_request(1e6 * X))
     assert isinstance(reply, Refused)
     assert reply.reason is Reason.NORM
     assert mixed.outcome == "rejected: norm"
@@ -209,23 +199,20 @@ def test_a_broken_model_is_not_even_aggregated():
 
 @pytest.mark.parametrize("codec", CODECS)
 def test_a_broken_model_is_stopped_before_it_ruins_the_other_and_the_sum_is_kept(codec):
-    x = model(1.0)
-    j = gossip_state(x)
+    j = gossip_state(X)
     reply, mixed = respond(j, make_request(model(1e3, seed=3), codec=codec))
     assert isinstance(reply, Flow)
     assert mixed.norm is not None
     assert mixed.norm.is_cut
-    assert (j.x == x).all()
+    assert (j.x == X).all()
     assert (reply.payload.values() == 0).all()
 
 
 def test_a_broken_flow_is_not_subtracted():
-    x = model(1.0)
-    i = gossip_state(x)
+    i = gossip_state(X)
     exchange, _ = initiate(i, "j", 0.0)
-    mixed, work = i.settle(exchange, Flow(exchange.seq, 1000, 0.5, 0.0, sound(model(1e3))))
-    run_all(work)
+    mixed = settle(i, exchange, Flow(exchange.seq, 1000, 0.5, 0.0, sound(model(1e3))))
     assert mixed.norm is not None
     assert mixed.norm.is_cut
-    assert (i.x == x).all()
+    assert (i.x == X).all()
     assert len(i.open_exchanges) == 0

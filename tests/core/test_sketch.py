@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import tracemalloc
-
 import numpy as np
 import pytest
 from hypothesis import given, settings
@@ -12,6 +10,7 @@ from hypothesis import strategies as st
 from p2pfl.core.mixing import consensus_distance
 from p2pfl.core.parameters import CHUNK
 from p2pfl.core.sketch import BUCKETS, add_sketch, sketch_seed
+from tests.core.world import allocates_less_than
 
 
 def sketched(x: np.ndarray, seed: int) -> np.ndarray:
@@ -98,10 +97,5 @@ def test_the_distance_of_a_swarm_is_found_within_a_few_per_cent_on_average() -> 
 def test_hardly_any_memory_is_needed_and_read_only_weights_are_fine() -> None:
     x = np.ones(1_000_000, np.float32)
     x.flags.writeable = False
-    tracemalloc.start()
-    try:
+    with allocates_less_than(4 * 2**20):
         sketched(x, 0)
-        _, peak = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    assert peak < 4 * 2**20

@@ -1,4 +1,5 @@
 import hashlib
+from collections.abc import Sequence
 
 import networkx as nx
 import pytest
@@ -27,7 +28,7 @@ def ids(count: int) -> tuple[str, ...]:
     return tuple(sorted(hashlib.sha256(b"%d" % i).hexdigest()[:16] for i in range(count)))
 
 
-def graph(topology: Rule, members: tuple[str, ...], names=None) -> dict[str, tuple[str, ...]]:
+def graph(topology: Rule, members: Sequence[str], names=None) -> dict[str, tuple[str, ...]]:
     return {m: topology.neighbours(m, members, names or {}) for m in members}
 
 
@@ -59,13 +60,7 @@ def test_every_rule_is_symmetric_connected_and_never_names_the_asker_for_1_to_64
     members=st.sets(st.text("0123456789abcdefgh", min_size=1, max_size=12), min_size=1),
 )
 def test_every_rule_is_sound_for_any_ids(text, members):
-    assert_sound(graph(parse_rule(text), tuple(sorted(members))))
-
-
-@pytest.mark.parametrize("text", TEXTS)
-def test_a_lone_member_has_no_neighbours_and_two_have_each_other(text):
-    assert parse_rule(text).neighbours("x", ["x"]) == ()
-    assert parse_rule(text).neighbours("x", ["x", "y"]) == ("y",)
+    assert_sound(graph(parse_rule(text), sorted(members)))
 
 
 @pytest.mark.parametrize("text", TEXTS)

@@ -88,13 +88,14 @@ def test_graphml_written_by_networkx_is_read(tmp_path):
         ('edges = [["a", "b"], ["c", "d"]]', "'c' cannot be reached from 'a'"),
         ('edges = [["a", "b"]]\nnodes = 2', "unknown key 'nodes' = 2"),
         ("rule = ", "not TOML"),
+        ('rule = "ring\xe9"', "not TOML"),  # not UTF-8
     ],
 )
 def test_a_mistaken_file_is_refused_with_its_name_the_key_and_the_value(
     tmp_path, content, complaint
 ):
     file = tmp_path / "wrong.toml"
-    file.write_text(content)
+    file.write_text(content, encoding="latin-1")
     with pytest.raises(ConfigError) as caught:
         read_rule(file)
     assert str(caught.value).startswith(f"{file}: ")
@@ -104,13 +105,6 @@ def test_a_mistaken_file_is_refused_with_its_name_the_key_and_the_value(
 def test_a_missing_file_is_named():
     with pytest.raises(ConfigError, match=r"nowhere\.toml: cannot be read: No such file"):
         load_rule("nowhere.toml")
-
-
-def test_text_that_is_not_utf8_is_not_toml(tmp_path):
-    file = tmp_path / "latin.toml"
-    file.write_bytes(b'rule = "ring\xe9"')
-    with pytest.raises(ConfigError, match="not TOML"):
-        read_rule(file)
 
 
 def test_damaged_and_directed_graphml_is_refused(tmp_path):

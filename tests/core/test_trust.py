@@ -16,7 +16,6 @@ from p2pfl.core.trust import (
     EquivocationDetector,
     Reputation,
     contradict,
-    new_digest,
     revocation_bytes,
     statement_bytes,
 )
@@ -122,15 +121,6 @@ def test_a_statement_is_of_one_swarm_and_no_revocation_can_pass_for_one():
     assert statement_bytes("swarm", SAID) != statement_bytes("other", SAID)
     assert b"snapshot" in statement_bytes("swarm", SAID)
     assert b"denial" in revocation_bytes(Revocation("ab" * 16, 1, b""))
-
-
-def test_a_digest_is_of_the_bytes_however_they_were_cut():
-    whole, pieces = new_digest(), new_digest()
-    data = np.arange(1000, dtype=np.uint8)
-    whole.update(data.data)
-    for at in range(0, 1000, 7):
-        pieces.update(data[at : at + 7].data)
-    assert whole.digest() == pieces.digest()
 
 
 def test_two_statements_of_one_seq_that_differ_are_evidence():

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import tracemalloc
 from dataclasses import replace
+from functools import reduce
+from operator import getitem
 from typing import get_args
 
 import msgpack
@@ -43,6 +44,7 @@ from p2pfl.core.messages import (
     payload_of,
 )
 from p2pfl.errors import WireError
+from tests.core.world import allocates_less_than
 
 # --- any packet ---------------------------------------------------------------------------------
 
@@ -56,7 +58,6 @@ ADDRESS = st.builds(
     st.ip_addresses().filter(lambda ip: getattr(ip, "ipv4_mapped", None) is None),
     st.integers(1, 65_535),
 )
-NUMBER = st.floats(allow_nan=False, allow_infinity=False)
 CODEC = st.sampled_from(list(CODECS))
 
 
@@ -310,115 +311,92 @@ def test_the_length_of_a_header_is_bounded_before_it_is_read():
 def test_another_version_is_told_what_was_expected(version):
     parts = head()
     parts[0] = version
-    if version == {}:
-        assert "expected" in complaint(parts) or "not msgpack" in complaint(parts)
-    else:
-        assert complaint(parts).endswith(f"expected {wire.VERSION}")
-        assert complaint(parts).startswith("version is")
+    assert complaint(parts).startswith("version is")
+    assert complaint(parts).endswith(f"expected {wire.VERSION}")
+
+
+def test_a_header_with_an_extra_part_is_rejected():
+    assert complaint([*head(), 1]).startswith("header has 7 parts, expected 5 or 6")
 
 
 @pytest.mark.parametrize(
-    ("spoil", "words"),
+    ("packet", "path", "value", "expected"),
     [
-        (lambda h: h.append(1), "header has 7 parts, expected 5 or 6"),
-        (lambda h: h.__setitem__(5, 1), "packet.statuses is 1, expected a list of at most 9"),
-        (lambda h: h.__setitem__(1, "exchang"), "type is 'exchang', expected one of exchange, "),
-        (lambda h: h.__setitem__(1, ["flow"]), "type is ['flow'], expected one of"),
-        (lambda h: h[2].pop(), "packet is"),
-        (lambda h: h.__setitem__(2, "x"), "packet is 'x', expected 17 fields"),
-        (lambda h: h[2].__setitem__(0, "x" * 65), "packet.swarm is 'xxx"),
-        (lambda h: h[2].__setitem__(1, "xyz"), "packet.layout is 'xyz', expected [0-9a-f]{16}"),
-        (lambda h: h[2].__setitem__(2, "AAAAAAAA"), "packet.sender is 'AAAAAAAA', expected"),
-        (lambda h: h[2].__setitem__(2, "aaaaaaaa\n"), "packet.sender is 'aaaaaaaa\\n', expected"),
-        (lambda h: h[2].__setitem__(5, "b" * 65), "packet.recipient is 'bbb"),
-        (lambda h: h[2].__setitem__(3, b"10.0.0.1:1"), "packet.address is b'10.0.0.1:1'"),
-        (lambda h: h[2].__setitem__(4, -1), "packet.incarnation is -1, expected an integer"),
-        (lambda h: h[2].__setitem__(7, True), "packet.refutation is True, expected an integer"),
-        (lambda h: h[2].__setitem__(8, 1.0), "packet.floor is 1.0, expected an integer"),
-        (lambda h: h[2].__setitem__(9, 2**63), "packet.own_steps is 9223372036854775808"),
-        (lambda h: h[2].__setitem__(14, [h[2][14][0]] * 65), "packet.rumours is"),
-        (lambda h: h[2].__setitem__(14, [[]]), "packet.rumours is [], expected 6 fields"),
-        (lambda h: h[2][14][0].__setitem__(0, 5), "packet.rumours.node is 5, expected"),
-        (lambda h: h[2][14][0].__setitem__(1, ["a"] * 9), "packet.rumours.addresses is"),
-        (lambda h: h[2][14][0].__setitem__(1, ["a" * 129]), "packet.rumours.addresses is 'aaa"),
-        (lambda h: h[2][14][0].__setitem__(1, ["pi.local:1"]), "packet.rumours.addresses is 'pi.l"),
-        (lambda h: h[2][14][0].__setitem__(2, "ill"),
+        (PLAIN, [5], 1, "packet.statuses is 1, expected a list of at most 9"),
+        (PLAIN, [1], "exchang", "type is 'exchang', expected one of exchange, "),
+        (PLAIN, [1], ["flow"], "type is ['flow'], expected one of"),
+        (PLAIN, [2], head()[2][:-1], "packet is"),
+        (PLAIN, [2], "x", "packet is 'x', expected 17 fields"),
+        (PLAIN, [2, 0], "x" * 65, "packet.swarm is 'xxx"),
+        (PLAIN, [2, 1], "xyz", "packet.layout is 'xyz', expected [0-9a-f]{16}"),
+        (PLAIN, [2, 2], "AAAAAAAA", "packet.sender is 'AAAAAAAA', expected"),
+        (PLAIN, [2, 2], "aaaaaaaa\n", "packet.sender is 'aaaaaaaa\\n', expected"),
+        (PLAIN, [2, 5], "b" * 65, "packet.recipient is 'bbb"),
+        (PLAIN, [2, 3], b"10.0.0.1:1", "packet.address is b'10.0.0.1:1'"),
+        (PLAIN, [2, 4], -1, "packet.incarnation is -1, expected an integer"),
+        (PLAIN, [2, 7], True, "packet.refutation is True, expected an integer"),
+        (PLAIN, [2, 8], 1.0, "packet.floor is 1.0, expected an integer"),
+        (PLAIN, [2, 9], 2**63, "packet.own_steps is 9223372036854775808"),
+        (PLAIN, [2, 14], [head()[2][14][0]] * 65, "packet.rumours is"),
+        (PLAIN, [2, 14], [[]], "packet.rumours is [], expected 6 fields"),
+        (PLAIN, [2, 14, 0, 0], 5, "packet.rumours.node is 5, expected"),
+        (PLAIN, [2, 14, 0, 1], ["a"] * 9, "packet.rumours.addresses is"),
+        (PLAIN, [2, 14, 0, 1], ["a" * 129], "packet.rumours.addresses is 'aaa"),
+        (PLAIN, [2, 14, 0, 1], ["pi.local:1"], "packet.rumours.addresses is 'pi.l"),
+        (PLAIN, [2, 14, 0, 2], "ill",
          "packet.rumours.status is 'ill', expected one of alive, suspect, dead"),
-        (lambda h: h[2][14][0].__setitem__(2, []), "packet.rumours.status is [], expected one of"),
-        (lambda h: h[2][14][0].__setitem__(2, [[[[]]]] * 9), "packet.rumours.status is"),
-        (lambda h: h[2].__setitem__(15, [h[2][15][0]] * 17), "packet.digests is"),
-        (lambda h: h[2].__setitem__(15, None), "packet.digests is None, expected a list of at"),
-        (lambda h: h[2][15][0].pop(), "packet.digests is ['dddddddd', 1, 2, 3, "),
-        (lambda h: h[2][15][0].__setitem__(0, "D" * 8), "packet.digests.node is 'DDDDDDDD'"),
-        (lambda h: h[2][15][0].__setitem__(3, 2**53 + 1),
+        (PLAIN, [2, 14, 0, 2], [], "packet.rumours.status is [], expected one of"),
+        (PLAIN, [2, 14, 0, 2], [[[[]]]] * 9, "packet.rumours.status is"),
+        (PLAIN, [2, 15], [head()[2][15][0]] * 17, "packet.digests is"),
+        (PLAIN, [2, 15], None, "packet.digests is None, expected a list of at"),
+        (PLAIN, [2, 15, 0], head()[2][15][0][:-1], "packet.digests is ['dddddddd', 1, 2, 3, "),
+        (PLAIN, [2, 15, 0, 0], "D" * 8, "packet.digests.node is 'DDDDDDDD'"),
+        (PLAIN, [2, 15, 0, 3], 2**53 + 1,
          "packet.digests.age is 9007199254740993, expected at most 2^53"),
-        (lambda h: h[2][15][0].__setitem__(4, b""), "packet.digests.digest is b'', expected 32"),
-        (lambda h: h[2][15][0].__setitem__(4, "d" * 32), "packet.digests.digest is 'ddd"),
-        (lambda h: h[2][15][0].__setitem__(5, b"p" * 97), "packet.digests.proof is b'ppp"),
-        (lambda h: h[2].__setitem__(16, [h[2][16][0]] * 17), "packet.revocations is"),
-        (lambda h: h[2].__setitem__(16, [7]), "packet.revocations is 7, expected 3 fields"),
-        (lambda h: h[2][16][0].__setitem__(0, ""), "packet.revocations.node is '', expected"),
-        (lambda h: h[2][16][0].__setitem__(1, -1),
-         "packet.revocations.at is -1, expected an integer"),
-        (lambda h: h[2][16][0].__setitem__(2, b"a" * 96), "packet.revocations.proof is b'aaa"),
-        (lambda h: h[2][14][0].__setitem__(1, ["é" * 65]), "packet.rumours.addresses is 'ééé"),
-        (lambda h: h.__setitem__(5, h[5] * 10), "packet.statuses is"),
-        (lambda h: h[5][0].pop(), "packet.statuses is ['ffffffff', 3, 9, "),
-        (lambda h: h[5][0].__setitem__(0, ""), "packet.statuses.node is '', expected"),
-        (lambda h: h[5][0].__setitem__(3, -0.5), "packet.statuses.ago_s is -0.5, expected a"),
-        (lambda h: h[5][0].__setitem__(4, "x"),
-         "packet.statuses.values is 'x', expected at most 2048"),
-        (lambda h: h[5][0].__setitem__(4, b"x" * 2049), "packet.statuses.values is b'xxx"),
-        (lambda h: h[3].append(1), "queryoutcome is [7, 1], expected 1 fields"),
-        (lambda h: h[3].__setitem__(0, None), "queryoutcome.seq is None, expected an integer"),
-        (lambda h: h.__setitem__(4, ["float32", 5]), "queryoutcome has a payload, expected none"),
+        (PLAIN, [2, 15, 0, 4], b"", "packet.digests.digest is b'', expected 32"),
+        (PLAIN, [2, 15, 0, 4], "d" * 32, "packet.digests.digest is 'ddd"),
+        (PLAIN, [2, 15, 0, 5], b"p" * 97, "packet.digests.proof is b'ppp"),
+        (PLAIN, [2, 16], [head()[2][16][0]] * 17, "packet.revocations is"),
+        (PLAIN, [2, 16], [7], "packet.revocations is 7, expected 3 fields"),
+        (PLAIN, [2, 16, 0, 0], "", "packet.revocations.node is '', expected"),
+        (PLAIN, [2, 16, 0, 1], -1, "packet.revocations.at is -1, expected an integer"),
+        (PLAIN, [2, 16, 0, 2], b"a" * 96, "packet.revocations.proof is b'aaa"),
+        (PLAIN, [2, 14, 0, 1], ["é" * 65], "packet.rumours.addresses is 'ééé"),
+        (PLAIN, [5], head()[5] * 10, "packet.statuses is"),
+        (PLAIN, [5, 0], head()[5][0][:-1], "packet.statuses is ['ffffffff', 3, 9, "),
+        (PLAIN, [5, 0, 0], "", "packet.statuses.node is '', expected"),
+        (PLAIN, [5, 0, 3], -0.5, "packet.statuses.ago_s is -0.5, expected a"),
+        (PLAIN, [5, 0, 4], "x", "packet.statuses.values is 'x', expected at most 2048"),
+        (PLAIN, [5, 0, 4], b"x" * 2049, "packet.statuses.values is b'xxx"),
+        (PLAIN, [3], [*head()[3], 1], "queryoutcome is [7, 1], expected 1 fields"),
+        (PLAIN, [3, 0], None, "queryoutcome.seq is None, expected an integer"),
+        (PLAIN, [4], ["float32", 5], "queryoutcome has a payload, expected none"),
+        (SENT, [3, 2], float("nan"), "flow.weight is nan, expected a finite"),
+        (SENT, [3, 2], float("inf"), "flow.weight is inf, expected a finite"),
+        (SENT, [3, 2], 1e300, "flow.weight is 1e+300, expected a finite"),
+        (SENT, [3, 3], -0.1, "flow.staleness is -0.1, expected a finite"),
+        (SENT, [3, 3], True, "flow.staleness is True, expected a finite"),
+        (SENT, [4], None, "flow has no payload"),
+        (SENT, [4], ["int8"], "payload is ['int8'], expected [codec, size]"),
+        (SENT, [4], ["int4", 5], "codec is 'int4', expected one of float32"),
+        (SENT, [4], [[], 5], "codec is [], expected one of float32"),
+        (SENT, [4], ["int8", 0], "size is 0, expected 1 to"),
+        (SENT, [4], ["int8", -1], "size is -1, expected an integer"),
+        (SENT, [4], ["int8", 2**60], "size is 1152921504606846976, expected 1"),
+        (ASKED, [3], head(ASKED)[3][:-1], "exchange is [7, 100, 90, 20, 0.5, 1.5, "),
+        (ASKED, [3, 7], -0.5, "exchange.clip is -0.5, expected a finite"),
+        (ASKED, [3, 7], float("nan"), "exchange.clip is nan, expected a finite"),
+        (ASKED, [3, 8], b"d" * 31, "exchange.digest is b'ddd"),
+        (ASKED, [3, 8], None, "exchange.digest is None, expected 0 or 32 bytes"),
+        (ASKED, [3, 9], b"p", "exchange.proof is b'p', expected 0 or 96 bytes"),
+        (ASKED, [3, 9], "p" * 96, "exchange.proof is 'ppp"),
     ],
+    ids=lambda value: value[:40] if isinstance(value, str) else "",
 )  # fmt: skip
-def test_every_check_names_the_field_and_its_value(spoil, words):
-    parts = head()
-    spoil(parts)
-    assert complaint(parts).startswith(words)
-
-
-@pytest.mark.parametrize(
-    ("spoil", "words"),
-    [
-        (lambda h: h[3].__setitem__(2, float("nan")), "flow.weight is nan, expected a finite"),
-        (lambda h: h[3].__setitem__(2, float("inf")), "flow.weight is inf, expected a finite"),
-        (lambda h: h[3].__setitem__(2, 1e300), "flow.weight is 1e+300, expected a finite"),
-        (lambda h: h[3].__setitem__(3, -0.1), "flow.staleness is -0.1, expected a finite"),
-        (lambda h: h[3].__setitem__(3, True), "flow.staleness is True, expected a finite"),
-        (lambda h: h.__setitem__(4, None), "flow has no payload"),
-        (lambda h: h.__setitem__(4, ["int8"]), "payload is ['int8'], expected [codec, size]"),
-        (lambda h: h.__setitem__(4, ["int4", 5]), "codec is 'int4', expected one of float32"),
-        (lambda h: h.__setitem__(4, [[], 5]), "codec is [], expected one of float32"),
-        (lambda h: h.__setitem__(4, ["int8", 0]), "size is 0, expected 1 to"),
-        (lambda h: h.__setitem__(4, ["int8", -1]), "size is -1, expected an integer"),
-        (lambda h: h.__setitem__(4, ["int8", 2**60]), "size is 1152921504606846976, expected 1"),
-    ],
-)
-def test_every_check_of_a_payload_names_the_field_and_its_value(spoil, words):
-    parts = head(SENT)
-    spoil(parts)
-    assert complaint(parts).startswith(words)
-
-
-@pytest.mark.parametrize(
-    ("spoil", "words"),
-    [
-        (lambda h: h[3].pop(), "exchange is [7, 100, 90, 20, 0.5, 1.5, "),
-        (lambda h: h[3].__setitem__(7, -0.5), "exchange.clip is -0.5, expected a finite"),
-        (lambda h: h[3].__setitem__(7, float("nan")), "exchange.clip is nan, expected a finite"),
-        (lambda h: h[3].__setitem__(8, b"d" * 31), "exchange.digest is b'ddd"),
-        (lambda h: h[3].__setitem__(8, None), "exchange.digest is None, expected 0 or 32 bytes"),
-        (lambda h: h[3].__setitem__(9, b"p"), "exchange.proof is b'p', expected 0 or 96 bytes"),
-        (lambda h: h[3].__setitem__(9, "p" * 96), "exchange.proof is 'ppp"),
-    ],
-)
-def test_every_check_of_what_is_signed_names_the_field_and_its_value(spoil, words):
-    parts = head(ASKED)
-    spoil(parts)
-    assert complaint(parts).startswith(words)
+def test_every_check_names_the_field_and_its_value(packet, path, value, expected):
+    parts = head(packet)
+    reduce(getitem, path[:-1], parts)[path[-1]] = value
+    assert complaint(parts).startswith(expected)
 
 
 def test_a_payload_of_another_length_than_codec_and_size_imply_is_refused():
@@ -554,16 +532,10 @@ BOMBS = {
 
 @pytest.mark.parametrize("name", BOMBS)
 def test_a_bomb_is_a_wire_error_and_takes_no_more_memory_than_a_few_headers(name):
-    tracemalloc.start()
-    try:
-        with pytest.raises(WireError) as caught:
-            wire.decode_header(BOMBS[name])
-        _, peak = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
+    with allocates_less_than(8 * 2**20), pytest.raises(WireError) as caught:
+        wire.decode_header(BOMBS[name])
     assert len(str(caught.value)) < 400
     assert not str(caught.value).endswith(": ")
-    assert peak < 8 * 2**20
 
 
 def test_a_header_that_claims_a_payload_of_2_to_the_60_values_allocates_nothing():
@@ -571,16 +543,9 @@ def test_a_header_that_claims_a_payload_of_2_to_the_60_values_allocates_nothing(
         parts = head(SENT)
         parts[4] = ["float32", size]
         packed = msgpack.packb(parts)
-        tracemalloc.start()
-        try:
-            with pytest.raises(
-                WireError, match=r"size is|payload has 0 bytes, expected 68719476736"
-            ):
-                wire.decode(wire.LENGTH.pack(len(packed)) + packed)
-            _, peak = tracemalloc.get_traced_memory()
-        finally:
-            tracemalloc.stop()
-        assert peak < 2**18
+        expected = "size is|payload has 0 bytes, expected 68719476736"
+        with allocates_less_than(2**18), pytest.raises(WireError, match=expected):
+            wire.decode(wire.LENGTH.pack(len(packed)) + packed)
 
 
 # --- who mixes with whom ------------------------------------------------------------------------

@@ -6,7 +6,9 @@ arithmetic of a message lies in `jobs` until somebody does a step of it. Nothing
 
 from __future__ import annotations
 
+import tracemalloc
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -28,6 +30,27 @@ Effect = tuple[str, int, int]
 """One exchange: (asker, incarnation, seq)."""
 
 
+def normal(size: int, seed: int = 0) -> np.ndarray:
+    return np.random.default_rng(seed).normal(size=size).astype(np.float32)
+
+
+def wide(*vectors: np.ndarray) -> np.ndarray:
+    """Their sum in float64: (d,)."""
+    return np.sum(vectors, axis=0, dtype=np.float64)
+
+
+@contextmanager
+def allocates_less_than(limit_bytes: int) -> Iterator[None]:
+    """Assert a bound on the peak memory that the block allocates."""
+    tracemalloc.start()
+    try:
+        yield
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < limit_bytes, f"peak is {peak} bytes, expected below {limit_bytes}"
+
+
 def run_all(work: Iterable[object] | None) -> None:
     """Drive arithmetic to its end."""
     for _ in work or ():
@@ -46,7 +69,6 @@ def gossip_state(
     x: Vector,
     *,
     age: int = 1000,
-    own_steps: int = 0,
     beta: float = 0.0,
     seed: int = 0,
     limits: LimitsConfig | None = None,
@@ -64,7 +86,6 @@ def gossip_state(
         np.random.default_rng(seed),
         robust=robust,
         age=age,
-        own_steps=own_steps,
     )
 
 
@@ -96,6 +117,13 @@ def initiate(
     snapshot.release()
     assert isinstance(ask, Exchange)
     return pending, ask
+
+
+def settle(state: GossipState, pending: OpenExchange, reply: Reply) -> MixResult:
+    """Apply a reply completely."""
+    mixed, mixing = state.settle(pending, reply)
+    run_all(mixing)
+    return mixed
 
 
 def ulp(x: Vector) -> Vector:
@@ -164,18 +192,12 @@ class World:
         stack: np.ndarray,
         *,
         kind: type[GossipState] = GossipState,
-        limits: LimitsConfig | None = None,
         config: GossipConfig | None = None,
         **options: object,
     ) -> World:
         """A world whose member i begins with row i of `stack`: (n, d)."""
-        return cls(
-            [
-                Member(f"{i:08x}", gossip_state(x, seed=i, kind=kind, limits=limits, config=config))
-                for i, x in enumerate(stack)
-            ],
-            **options,
-        )
+        states = (gossip_state(x, seed=i, kind=kind, config=config) for i, x in enumerate(stack))
+        return cls([Member(f"{i:08x}", state) for i, state in enumerate(states)], **options)
 
     def total(self) -> np.ndarray:
         """Sum of all models, (d,) float64."""

@@ -5,16 +5,19 @@ from __future__ import annotations
 import asyncio
 import inspect
 import sys
-from collections.abc import Callable, Coroutine
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial, wraps
 from typing import Any
 
 import numpy as np
 
 from p2pfl.config import NodeConfig
-from p2pfl.core.events import Event, Fault
+from p2pfl.core.events import Event, Fault, Notice
+from p2pfl.core.messages import Body, Packet
+from p2pfl.core.mixing import finish
 from p2pfl.core.parameters import Entry, Layout, Vector
 from p2pfl.core.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.trust import EquivocationProof
@@ -28,6 +31,7 @@ from p2pfl.ports import (
     Evaluation,
     Learner,
     PeerAnnouncement,
+    Response,
     RevocationList,
     Store,
     Transport,
@@ -42,6 +46,13 @@ NAMES = ["a1", "b2", "c3", "d4", "e5", "f6"]
 FAST = {"cycle_min_s": 0.1}
 """Training as fast as real nodes do it, for tests that count or time cycles."""
 SLOW = {"cycle_min_s": 0.5}
+
+
+def targets(n: int, d: int = 10) -> np.ndarray:
+    return np.random.default_rng(7).normal(size=(n, d), scale=3.0).astype(np.float32)
+
+
+TARGET = targets(1)[0]
 
 
 @dataclass
@@ -98,6 +109,55 @@ class Memory:
 
     def of(self, kind: type) -> list[Any]:
         return [event for event in self.events if isinstance(event, kind)]
+
+
+class ManualDiscovery:
+    """Discovery that yields the given announcements, then those passed to `announce`."""
+
+    def __init__(self, *initial: PeerAnnouncement) -> None:
+        self._queue = asyncio.Queue[PeerAnnouncement]()
+        self.announce = self._queue.put_nowait
+        for announcement in initial:
+            self.announce(announcement)
+
+    async def events(self) -> AsyncIterator[PeerAnnouncement]:
+        while True:
+            yield await self._queue.get()
+
+
+@dataclass
+class TransportProxy:
+    """Delegates to another transport whatever a subclass does not override."""
+
+    inner: Transport
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.inner, name)
+
+
+@dataclass
+class CountingTransport(TransportProxy):
+    """Counts requests by address."""
+
+    requests: Counter[str] = field(default_factory=Counter)
+
+    async def request(self, address: str, *args: Any) -> Packet:
+        self.requests[address] += 1
+        return await self.inner.request(address, *args)
+
+
+def override_reply(node: Node, kind: type[Body], body: Body, **header: Any) -> None:
+    """Make a node handle requests of this kind as usual, but send a forged reply."""
+    handle = node.responder.handle
+
+    def forge(packet: Packet) -> Any:
+        reply = handle(packet)
+        if isinstance(packet.body, kind) and isinstance(reply, Response):
+            finish(reply.mixing)
+            return Response(replace(reply.packet, body=body, **header))
+        return reply
+
+    node.responder.handle = forge  # type: ignore[method-assign]
 
 
 class Swarm:
@@ -186,6 +246,10 @@ class Swarm:
         """Start `count` equal nodes, named a1, b2, ..."""
         return [self.start(name, learner, **options) for name in NAMES[:count]]
 
+    def start_all_averaging(self, models: Iterable[Vector], **options: Any) -> list[Node]:
+        """Start one averaging node per model, named a1, b2, ..."""
+        return [self.start_averaging(NAMES[i], x, **options) for i, x in enumerate(models)]
+
     async def _live(self, name: str, node: Node) -> None:
         self.ended[name] = await node.run()
 
@@ -195,6 +259,16 @@ class Swarm:
         task.cancel()
         with suppress(asyncio.CancelledError):
             await task
+
+    async def stop_all(self) -> None:
+        """Stop the running nodes one after the other."""
+        for name, task in list(self._tasks.items()):
+            if not task.done():
+                await self.stop(name)
+
+    def details(self, name: str, kind: str, of: Any = Fault | Notice) -> list[str]:
+        """The texts of a node's faults and notices of one kind."""
+        return [event.detail for event in self.memories[name].of(of) if event.kind == kind]
 
     def homes(self) -> set[str]:
         """Addresses of all nodes."""
@@ -210,25 +284,27 @@ class Swarm:
         async def world() -> None:
             async with asyncio.TaskGroup() as self._group:
                 await script()
-                for name in list(self._tasks):
-                    if not self._tasks[name].done():
-                        await self.stop(name)
+                await self.stop_all()
 
         run(world())
 
 
-def virtual(test: Callable[..., Any] | None = None, **network: Any) -> Any:
-    """Makes a test of a coroutine: it is given a swarm of its own, and plays in virtual time."""
+def in_virtual_time(make: Callable[..., Any], test: Any = None, **options: Any) -> Any:
+    """Decorate a coroutine test: its first argument is `make(**options)`, whose `play` runs it."""
     if test is None:
-        return partial(virtual, **network)
+        return partial(in_virtual_time, make, **options)
 
     @wraps(test)
     def play(**given: Any) -> None:
-        swarm = Swarm(**network)
-        swarm.play(lambda: test(swarm, **given))
+        subject = make(**options)
+        subject.play(lambda: test(subject, **given))
 
     signature = inspect.signature(test)
     _, *others = signature.parameters.values()
     play.__signature__ = signature.replace(parameters=others)  # type: ignore[attr-defined]
     del play.__wrapped__  # type: ignore[attr-defined]
     return play
+
+
+virtual = partial(in_virtual_time, Swarm)
+"""Runs a coroutine test with a new `Swarm`; keyword arguments are network conditions."""

@@ -9,14 +9,16 @@ import pytest
 
 from p2pfl.core.events import Fault
 from p2pfl.core.messages import Reason
-from p2pfl.ports import Checkpoint, PeerAnnouncement
-from tests.node.swarm import Quadratic, Swarm, virtual
-from tests.node.test_node import targets
-from tests.node.test_peering import Counted, Shown, asked_by
-
-
-def told(swarm: Swarm, name: str) -> list[str]:
-    return [f.detail for f in swarm.memories[name].of(Fault) if f.kind == "copied"]
+from p2pfl.ports import PeerAnnouncement
+from tests.node.swarm import (
+    TARGET,
+    CountingTransport,
+    ManualDiscovery,
+    Quadratic,
+    Swarm,
+    targets,
+    virtual,
+)
 
 
 @pytest.mark.parametrize(
@@ -30,29 +32,26 @@ async def test_both_copies_warn_without_a_ban_or_mass_drift(
     b = targets(2 + len(others))
     swarm.network.is_keyed = signed
     for name, model in zip(("a1", "b2", *others), b, strict=True):
-        swarm.start(
+        swarm.start_averaging(
             name,
-            Quadratic(model, 0.0),
-            saved=Checkpoint(model.copy(), None, None, 1000, 1000, 10),
+            model,
             copy_of="a1" if name == "b2" else "",
             incarnation=incarnation if name == "b2" else 3,
             signer=signed,
-            train={"momentum": 0.0},
         )
     await asyncio.sleep(5)
     for name in ("a1", "b2"):
-        (detail,) = told(swarm, name)
+        (detail,) = swarm.details(name, "copied", Fault)
         assert f"delete {name}/identity.json" in detail
         assert swarm.nodes[name].responder.status()["warnings"] == [detail]
         assert swarm.nodes[name].id not in swarm.nodes[name].recorder.counters.by_peer
         (other,) = swarm.nodes[name].incompatible.others.values()
         assert other.text == "runs as this node too, from a copy of its state"
-    assert not any(told(swarm, name) for name in others)
+    assert not any(swarm.details(name, "copied", Fault) for name in others)
     assert swarm.evidence == []
     for node in swarm.nodes.values():
         assert node.trust.reputation.suspended(1e9) == {}
-    for name in ("a1", "b2", *others):
-        await swarm.stop(name)
+    await swarm.stop_all()
     assert np.allclose(swarm.vectors().mean(axis=0), b.mean(axis=0), atol=1e-4)
 
 
@@ -65,19 +64,17 @@ async def test_our_own_address_by_another_way_is_no_copy(swarm: Swarm) -> None:
     # a forwarded port leads back to us; at an address that we had before somebody else lives
     await node.peering.check_for_copy((home,))
     await node.peering.check_for_copy((swarm.nodes["b2"].transport.address,))
-    assert told(swarm, "a1") == told(swarm, "b2") == []
+    assert swarm.details("a1", "copied", Fault) == swarm.details("b2", "copied", Fault) == []
 
 
 @virtual
 async def test_a_restored_backup_is_reported_and_bans_nobody(swarm: Swarm) -> None:
-    b = targets(2)
-    for name in ("a1", "b2"):
-        swarm.start(name, Quadratic(b[0]), incarnation=9, signer=True)
+    swarm.start_all(2, Quadratic(TARGET), incarnation=9, signer=True)
     await asyncio.sleep(5)
     await swarm.stop("a1")
-    swarm.start("a1", Quadratic(b[0]), incarnation=5, signer=True)
+    swarm.start("a1", Quadratic(TARGET), incarnation=5, signer=True)
     await asyncio.sleep(5)
-    (detail,) = told(swarm, "a1")
+    (detail,) = swarm.details("a1", "copied", Fault)
     assert "from a backup, or was copied; stop this node, delete a1/identity.json" in detail
     assert swarm.evidence == []
     assert Reason.EQUIVOCATION not in str(swarm.nodes["b2"].recorder.counters.by_peer)
@@ -85,9 +82,9 @@ async def test_a_restored_backup_is_reported_and_bans_nobody(swarm: Swarm) -> No
 
 @virtual
 async def test_any_number_of_announcements_of_our_id_cause_few_requests(swarm: Swarm) -> None:
-    shown = Shown()
-    node = swarm.start("a1", Quadratic(targets(1)[0]), discovery=shown, around=Counted)
+    shown = ManualDiscovery()
+    node = swarm.start("a1", Quadratic(TARGET), discovery=shown, around=CountingTransport)
     for number in range(500):
-        shown.news.put_nowait(PeerAnnouncement((f"10.7.{number}.1:80",), node.id))
+        shown.announce(PeerAnnouncement((f"10.7.{number}.1:80",), node.id))
     await asyncio.sleep(60)
-    assert 0 < asked_by(node).total() < 50
+    assert 0 < node.transport.requests.total() < 50

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -13,52 +11,26 @@ from p2pfl.core.messages import Exchange, Packet, Reason
 from p2pfl.errors import PeerForeign, PeerUnreachable, PeerUntimely
 from p2pfl.node.incompatible import AloneWarning, IncompatiblePeer
 from p2pfl.ports import PeerAnnouncement
-from p2pfl.sim.network import MemoryTransport
-from tests.node.swarm import Quadratic, Swarm, virtual
-from tests.node.test_node import targets
+from tests.node.swarm import (
+    TARGET,
+    ManualDiscovery,
+    Quadratic,
+    Swarm,
+    TransportProxy,
+    targets,
+    virtual,
+)
 
 AT = ("10.0.0.9:4000",)
 
 
-@dataclass
-class Seen:
-    """Discovery that sees the same nodes from the start."""
-
-    sightings: tuple[PeerAnnouncement, ...]
-
-    async def events(self) -> AsyncIterator[PeerAnnouncement]:
-        for sighting in self.sightings:
-            yield sighting
-        await asyncio.Event().wait()
-
-
-@dataclass
-class Barred:
-    """A transport that reaches nobody, always for the same reason."""
-
-    true: MemoryTransport
-    kind: type[PeerUnreachable]
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.true, name)
-
-    async def request(self, *_: object) -> Packet:
-        raise self.kind("cannot connect")
-
-
-@dataclass
-class Cut:
+class DropsModels(TransportProxy):
     """A transport on which large packets are lost."""
-
-    true: MemoryTransport
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.true, name)
 
     async def request(self, address: str, packet: Packet, *more: Any) -> Packet:
         if isinstance(packet.body, Exchange):
             await asyncio.sleep(3600)
-        return await self.true.request(address, packet, *more)
+        return await self.inner.request(address, packet, *more)
 
 
 def lines_of(
@@ -71,7 +43,7 @@ def lines_of(
     swarm.network.is_keyed = False
 
     async def script() -> None:
-        swarm.start("a1", Quadratic(targets(1)[0]), swarm="kitchen2", discovery=Seen(seen))  # type: ignore[arg-type]
+        swarm.start("a1", Quadratic(TARGET), swarm="kitchen2", discovery=ManualDiscovery(*seen))
         await asyncio.sleep(seconds)
 
     swarm.play(script)
@@ -150,19 +122,19 @@ def test_the_reason_stands_in_the_status_while_it_lasts_and_is_reported_once() -
         (PeerUnreachable, "--key-file FILE`"),
     ],
 )
-def test_what_a_handshake_found_is_the_reason(
-    caplog: pytest.LogCaptureFixture, kind: type[PeerUnreachable], says: str
+@virtual
+async def test_what_a_handshake_found_is_the_reason(
+    swarm: Swarm, caplog: pytest.LogCaptureFixture, kind: type[PeerUnreachable], says: str
 ) -> None:
     """The transport tells by the kind of its error; texts are for people."""
-    swarm = Swarm()
 
-    async def script() -> None:
-        learner, seen = Quadratic(targets(1)[0]), Seen((PeerAnnouncement(AT, "b2" * 16),))
-        around: Any = lambda transport: Barred(transport, kind)  # noqa: E731
-        swarm.start("a1", learner, discovery=seen, around=around)  # type: ignore[arg-type]
-        await asyncio.sleep(30)
+    class Failing(TransportProxy):
+        async def request(self, *_: object) -> Packet:
+            raise kind("cannot connect")
 
-    swarm.play(script)
+    discovery = ManualDiscovery(PeerAnnouncement(AT, "b2" * 16))
+    swarm.start("a1", Quadratic(TARGET), discovery=discovery, around=Failing)
+    await asyncio.sleep(30)
     assert says in caplog.text
 
 
@@ -172,8 +144,7 @@ async def test_models_that_never_get_through_are_reported(
 ) -> None:
     b = targets(2)
     for name, model in zip(("a1", "b2"), b, strict=True):
-        around: Any = Cut
-        swarm.start(name, Quadratic(model), around=around)
+        swarm.start(name, Quadratic(model), around=DropsModels)
     await asyncio.sleep(60)
     (why,) = swarm.nodes["a1"].responder.status()["warnings"]
     assert "it answers, but models do not get through; `p2pfl doctor" in why

@@ -13,11 +13,7 @@ from p2pfl.core.mixing import consensus_distance
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.ports import Checkpoint, PeerAnnouncement
 from p2pfl.sim.network import MemoryDiscovery
-from tests.node.swarm import FAST, NAMES, Quadratic, Swarm, virtual
-
-
-def targets(n: int, d: int = 10, spread: float = 3.0) -> np.ndarray:
-    return np.random.default_rng(7).normal(size=(n, d), scale=spread).astype(np.float32)
+from tests.node.swarm import FAST, NAMES, TARGET, Quadratic, Swarm, targets, virtual
 
 
 @virtual
@@ -40,24 +36,22 @@ async def test_nodes_with_different_data_end_near_the_mean_of_their_optima(swarm
 
 @virtual
 async def test_without_peers_a_node_trains_alone_and_says_so(swarm: Swarm) -> None:
-    b = targets(1)
-    node = swarm.start("a1", Quadratic(b[0]))
+    node = swarm.start("a1", Quadratic(TARGET))
     await asyncio.sleep(5)
-    assert np.allclose(node.state.x, b[0], atol=1e-3)
+    assert np.allclose(node.state.x, TARGET, atol=1e-3)
     assert node.initiator.neighbours() == ()
 
 
 @virtual
 async def test_a_newcomer_pulls_a_model_first_and_disturbs_nobody(swarm: Swarm) -> None:
-    b = targets(4)
-    swarm.start_all(3, Quadratic(b[0]))
+    swarm.start_all(3, Quadratic(TARGET))
     await asyncio.sleep(20)
-    assert np.allclose(swarm.vectors(), b[0], atol=1e-2)
-    late = swarm.start("f6", Quadratic(b[0] * 0, 0.0))
+    assert np.allclose(swarm.vectors(), TARGET, atol=1e-2)
+    late = swarm.start("f6", Quadratic(TARGET * 0, 0.0))
     await asyncio.sleep(0.5)
-    assert np.allclose(late.state.x, b[0], atol=1e-2)
+    assert np.allclose(late.state.x, TARGET, atol=1e-2)
     assert late.state.age > 100
-    assert np.allclose(swarm.vectors(), b[0], atol=1e-2)
+    assert np.allclose(swarm.vectors(), TARGET, atol=1e-2)
 
 
 @virtual
@@ -78,11 +72,9 @@ async def test_nodes_of_another_swarm_or_model_are_left_out_and_named(swarm: Swa
 @virtual
 async def test_a_shutdown_settles_open_exchanges_and_keeps_the_mean(swarm: Swarm) -> None:
     b = targets(6)
-    for name, target in zip(NAMES, b, strict=True):
-        swarm.start_averaging(name, target, train={"cycle_min_s": 0.02})
+    swarm.start_all_averaging(b, train={"cycle_min_s": 0.02})
     await asyncio.sleep(0.913)
-    for name in NAMES:
-        await swarm.stop(name)
+    await swarm.stop_all()
     assert len(swarm.nodes["a1"].state.open_exchanges) == 0
     assert np.allclose(swarm.vectors().mean(axis=0), b.mean(axis=0), atol=1e-5)
     assert consensus_distance(swarm.vectors()) < consensus_distance(b) / 3
@@ -96,16 +88,14 @@ async def test_models_agree_at_any_delay_and_the_mean_stays(
     """Invariants 4 and 5 with whole nodes: also when exchanges take several cycles and cross."""
     swarm.network.conditions.latency_s = latency_s
     b = targets(6)
-    for name, target in zip(NAMES, b, strict=True):
-        swarm.start_averaging(name, target, train=FAST)
+    swarm.start_all_averaging(b, train=FAST)
     widest = consensus_distance(b)
     for _ in range(seconds):
         await asyncio.sleep(1)
         widest = max(widest, consensus_distance(swarm.vectors()))
     assert widest < 1.5 * consensus_distance(b)
     assert consensus_distance(swarm.vectors()) < 1e-3 * consensus_distance(b)
-    for name in NAMES:
-        await swarm.stop(name)
+    await swarm.stop_all()
     assert np.allclose(swarm.vectors().mean(axis=0), b.mean(axis=0), atol=1e-4)
 
 
@@ -113,23 +103,20 @@ async def test_models_agree_at_any_delay_and_the_mean_stays(
 async def test_lost_messages_do_not_move_the_mean(swarm: Swarm) -> None:
     """Invariant 4 with whole nodes: QueryOutcome settles what the network lost."""
     b = targets(6)
-    for name, target in zip(NAMES, b, strict=True):
-        swarm.start_averaging(name, target)
+    swarm.start_all_averaging(b)
     await asyncio.sleep(40)
     outcomes = [e.outcome for e in swarm.memories["a1"].of(Exchanged)]
     assert "timeout" in outcomes
     swarm.network.conditions.loss_probability = 0.0
     await asyncio.sleep(15)
     assert all(len(node.state.open_exchanges) <= 2 for node in swarm.nodes.values())
-    for name in NAMES:
-        await swarm.stop(name)
+    await swarm.stop_all()
     assert np.allclose(swarm.vectors().mean(axis=0), b.mean(axis=0), atol=1e-3)
 
 
 @virtual
 async def test_training_that_goes_wrong_is_rolled_back_and_goes_on(swarm: Swarm) -> None:
-    b = targets(2)
-    learner = Quadratic(b[0])
+    learner = Quadratic(TARGET)
     node = swarm.start("a1", learner)
     await asyncio.sleep(3)
     good = node.state.x.copy()
@@ -147,8 +134,7 @@ async def test_training_that_goes_wrong_is_rolled_back_and_goes_on(swarm: Swarm)
 
 @virtual
 async def test_weights_that_overflowed_return_to_the_last_good_ones(swarm: Swarm) -> None:
-    b = targets(1)
-    learner = Quadratic(b[0])
+    learner = Quadratic(TARGET)
     node = swarm.start("a1", learner)
     await asyncio.sleep(3)
     node.state.x[3] = np.inf
@@ -156,7 +142,7 @@ async def test_weights_that_overflowed_return_to_the_last_good_ones(swarm: Swarm
     await asyncio.sleep(0.3)
     learner.broken = False
     await asyncio.sleep(3)
-    assert np.allclose(node.state.x, b[0], atol=1e-2)
+    assert np.allclose(node.state.x, TARGET, atol=1e-2)
 
 
 @pytest.mark.parametrize(
@@ -171,8 +157,7 @@ async def test_weights_that_overflowed_return_to_the_last_good_ones(swarm: Swarm
 async def test_a_node_ends_by_itself_when_it_is_told_to(
     swarm: Swarm, stop: dict[str, float], said: str
 ) -> None:
-    b = targets(1)
-    swarm.start("a1", Quadratic(b[0]), stop=stop)
+    swarm.start("a1", Quadratic(TARGET), stop=stop)
     await asyncio.sleep(20)
     assert swarm.ended == {"a1": said}
     assert swarm.memories["a1"].of(Stopped)[0].reason == said
@@ -181,8 +166,7 @@ async def test_a_node_ends_by_itself_when_it_is_told_to(
 
 @virtual
 async def test_a_full_disk_costs_a_checkpoint_and_nothing_else(swarm: Swarm) -> None:
-    b = targets(1)
-    node = swarm.start("a1", Quadratic(b[0]), checkpoint_every_s=1, train=FAST)
+    node = swarm.start("a1", Quadratic(TARGET), checkpoint_every_s=1, train=FAST)
     swarm.memories["a1"].disk_is_full = True
     await asyncio.sleep(5)
     assert node.trainer.cycles > 40
@@ -192,14 +176,13 @@ async def test_a_full_disk_costs_a_checkpoint_and_nothing_else(swarm: Swarm) -> 
 
 @virtual
 async def test_a_restarted_node_goes_on_where_its_checkpoint_was(swarm: Swarm) -> None:
-    b = targets(3)
-    swarm.start_all(3, Quadratic(b[0]), checkpoint_every_s=1, train=FAST)
+    swarm.start_all(3, Quadratic(TARGET), checkpoint_every_s=1, train=FAST)
     await asyncio.sleep(8)
     await swarm.stop("a1")
     saved = swarm.memories["a1"].saved[-1]
     assert saved.age > 100
     await asyncio.sleep(3)
-    again = swarm.start("a1", Quadratic(b[0]), incarnation=2, saved=saved, train=FAST)
+    again = swarm.start("a1", Quadratic(TARGET), incarnation=2, saved=saved, train=FAST)
     assert again.state.age == saved.age
     assert again.state.own_steps == saved.own_steps
     await asyncio.sleep(3)
@@ -214,9 +197,8 @@ async def test_a_restarted_node_goes_on_where_its_checkpoint_was(swarm: Swarm) -
 async def test_who_lost_much_in_a_crash_takes_a_neighbours_model_before_it_mixes(
     swarm: Swarm,
 ) -> None:
-    b = targets(3)
     rare = {"checkpoint_bytes_per_day": 100.0, "train": FAST}
-    swarm.start_all(3, Quadratic(b[0]), **rare)
+    swarm.start_all(3, Quadratic(TARGET), **rare)
     await asyncio.sleep(8)
     assert not swarm.memories["a1"].saved
     await swarm.stop("a1")
@@ -226,7 +208,7 @@ async def test_who_lost_much_in_a_crash_takes_a_neighbours_model_before_it_mixes
     for incarnation, is_last in ((2, False), (3, True)):
         saved = replace(left, weights=left.weights.copy(), is_last=is_last)
         swarm.memories["a1"].events.clear()
-        again = swarm.start("a1", Quadratic(b[0]), incarnation=incarnation, saved=saved, **rare)
+        again = swarm.start("a1", Quadratic(TARGET), incarnation=incarnation, saved=saved, **rare)
         await asyncio.sleep(3)
         assert (again.state.lineage > 0) == (not is_last)
         assert again.recorder.counters.initiator["flow"] > 10
@@ -245,7 +227,7 @@ async def test_all_that_lost_much_in_one_power_cut_mix_again(swarm: Swarm) -> No
 
 @virtual
 async def test_a_shutdown_is_announced_to_a_neighbour_that_is_busy(swarm: Swarm) -> None:
-    swarm.start_all(2, Quadratic(targets(1)[0]))
+    swarm.start_all(2, Quadratic(TARGET))
     await asyncio.sleep(5)
     busy = swarm.nodes["b2"]
     busy.responder.is_leaving = True  # replies Busy, so that its neighbour backs off
@@ -257,8 +239,7 @@ async def test_a_shutdown_is_announced_to_a_neighbour_that_is_busy(swarm: Swarm)
 
 @virtual
 async def test_who_leaves_is_gone_at_once_and_who_dies_within_seconds(swarm: Swarm) -> None:
-    b = targets(6)
-    swarm.start_all(6, Quadratic(b[0]))
+    swarm.start_all(6, Quadratic(TARGET))
     await asyncio.sleep(5)
     members = swarm.nodes["f6"].members
     assert len(members.live()) == 6
@@ -296,8 +277,7 @@ async def test_two_islands_go_on_and_become_one_again(swarm: Swarm) -> None:
 async def test_a_second_node_with_our_own_address_as_a_peer_is_not_met_for_ever(
     swarm: Swarm,
 ) -> None:
-    b = targets(1)
-    node = swarm.start("a1", Quadratic(b[0]), discovery=StaticPeers(["10.0.0.1:1"]))
+    node = swarm.start("a1", Quadratic(TARGET), discovery=StaticPeers(["10.0.0.1:1"]))
     await asyncio.sleep(60)
     (other,) = node.incompatible.others.values()
     assert other.text == "this is your own address"
@@ -306,9 +286,8 @@ async def test_a_second_node_with_our_own_address_as_a_peer_is_not_met_for_ever(
 
 @virtual
 async def test_cycles_to_stop_after_are_counted_from_this_start(swarm: Swarm) -> None:
-    b = targets(1)
-    saved = Checkpoint(b[0].copy(), None, None, 900, 900, 300)
-    node = swarm.start("a1", Quadratic(b[0]), saved=saved, stop={"cycles": 4})
+    saved = Checkpoint(TARGET.copy(), None, None, 900, 900, 300)
+    node = swarm.start("a1", Quadratic(TARGET), saved=saved, stop={"cycles": 4})
     await asyncio.sleep(5)
     assert swarm.ended == {"a1": "4 cycles are done"}
     assert node.trainer.cycles == 304
@@ -316,8 +295,7 @@ async def test_cycles_to_stop_after_are_counted_from_this_start(swarm: Swarm) ->
 
 @virtual
 async def test_an_edge_list_by_name_makes_neighbours_of_those_it_names_only(swarm: Swarm) -> None:
-    b = targets(3)
-    swarm.start_all(3, Quadratic(b[0]), topology="edges:a1--b2,b2--c3", train=FAST)
+    swarm.start_all(3, Quadratic(TARGET), topology="edges:a1--b2,b2--c3", train=FAST)
     await asyncio.sleep(3)
     assert swarm.nodes["a1"].initiator.neighbours() == ("000000b2",)
     assert swarm.nodes["b2"].initiator.neighbours() == ("000000a1", "000000c3")
@@ -346,6 +324,6 @@ async def test_a_name_is_what_its_owner_says_and_not_what_discovery_says(swarm: 
 async def test_random_s_exchanges_with_s_neighbours_per_cycle(
     swarm: Swarm, draws: int, least: float
 ) -> None:
-    node, *_ = swarm.start_all(4, Quadratic(targets(4)[0]), topology=f"random-{draws}")
+    node, *_ = swarm.start_all(4, Quadratic(TARGET), topology=f"random-{draws}")
     await asyncio.sleep(10)
     assert least < node.recorder.counters.initiator["flow"] / node.trainer.cycles <= draws

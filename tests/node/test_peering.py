@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import AsyncGenerator
-from dataclasses import dataclass, field, replace
-from typing import Any
+from dataclasses import replace
 
 import numpy as np
 import pytest
 
 from p2pfl.core.messages import Revocation, Rumour, Status
 from p2pfl.lan.addresses import StaticPeers
-from p2pfl.node import Node
-from p2pfl.ports import Checkpoint, PeerAnnouncement, Transport
-from tests.node.swarm import Quadratic, Swarm, virtual
+from p2pfl.ports import Checkpoint, PeerAnnouncement
+from tests.node.swarm import CountingTransport, ManualDiscovery, Quadratic, Swarm, virtual
 
 NIGHT_S = 900.0
 FORGETS = {"forget_dead_after_s": NIGHT_S / 2}
@@ -23,37 +19,6 @@ FORGETS = {"forget_dead_after_s": NIGHT_S / 2}
 A1, B2 = "000000a1", "000000b2"
 NOBODY, C3_ONLY = StaticPeers([]), StaticPeers(["10.0.0.1:1"])
 SELDOM = {"cycle_min_s": 300.0}
-
-
-@dataclass
-class Shown:
-    """Discovery that shows what a test puts into it."""
-
-    news: asyncio.Queue[PeerAnnouncement] = field(default_factory=asyncio.Queue)
-
-    async def events(self) -> AsyncGenerator[PeerAnnouncement, None]:
-        while True:
-            yield await self.news.get()
-
-
-class Counted:
-    """A transport that counts requests by address."""
-
-    def __init__(self, inner: Transport) -> None:
-        self.inner, self.asked = inner, Counter[str]()
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.inner, name)
-
-    async def request(self, address: str, *args: Any) -> Any:
-        self.asked[address] += 1
-        return await self.inner.request(address, *args)
-
-
-def asked_by(node: Node) -> Counter[str]:
-    """Its requests by address; it was started `around=Counted`."""
-    assert isinstance(node.transport, Counted)
-    return node.transport.asked
 
 
 def learner() -> Quadratic:
@@ -112,15 +77,15 @@ async def test_a_node_that_was_stopped_over_night_searches_for_those_it_had_met(
 async def test_nodes_whose_addresses_all_change_at_once_meet_again_while_they_think_nobody_left(
     swarm: Swarm,
 ) -> None:
-    shown = {"a1": Shown(), "b2": Shown()}
+    shown = {"a1": ManualDiscovery(), "b2": ManualDiscovery()}
     for name, discovery in shown.items():
         swarm.start(name, learner(), discovery=discovery, train=SELDOM)
-    shown["a1"].news.put_nowait(PeerAnnouncement(("10.0.0.2:1",), B2))
+    shown["a1"].announce(PeerAnnouncement(("10.0.0.2:1",), B2))
     await asyncio.sleep(60)
     move(swarm, "a1", "10.9.0.1:1")
     move(swarm, "b2", "10.9.0.2:1")
     await asyncio.sleep(1)
-    shown["a1"].news.put_nowait(PeerAnnouncement(("10.9.0.2:1",), B2))
+    shown["a1"].announce(PeerAnnouncement(("10.9.0.2:1",), B2))
     await asyncio.sleep(2)
     assert swarm.nodes["a1"].members.addresses(B2)[0] == "10.9.0.2:1"
     assert swarm.nodes["b2"].members.addresses(A1)[0] == "10.9.0.1:1"
@@ -130,12 +95,12 @@ async def test_nodes_whose_addresses_all_change_at_once_meet_again_while_they_th
 async def test_an_address_that_is_our_own_or_of_another_swarm_leads_to_the_next(
     swarm: Swarm,
 ) -> None:
-    shown = Shown()
+    shown = ManualDiscovery()
     node = swarm.start("a1", learner(), discovery=shown, train=SELDOM)
     swarm.start("b2", learner(), discovery=NOBODY, train=SELDOM)
     swarm.start("c3", learner(), discovery=NOBODY, swarm="kitchen", train=SELDOM)
     addresses = ("10.0.0.1:1", "10.0.0.3:1", "10.0.0.2:1")
-    shown.news.put_nowait(PeerAnnouncement(addresses, B2))
+    shown.announce(PeerAnnouncement(addresses, B2))
     await asyncio.sleep(2)
     assert met(swarm, "a1") == (A1, B2)
     assert node.incompatible.others == {}
@@ -158,9 +123,9 @@ async def test_a_named_address_that_is_our_own_today_is_retried_when_it_is_anoth
 async def test_a_peer_that_contacts_us_is_no_longer_listed_as_unreachable(
     swarm: Swarm,
 ) -> None:
-    shown = Shown()
+    shown = ManualDiscovery()
     node = swarm.start("a1", learner(), discovery=shown, train=SELDOM)
-    shown.news.put_nowait(PeerAnnouncement(("10.0.0.2:1", "10.9.0.2:1"), B2))
+    shown.announce(PeerAnnouncement(("10.0.0.2:1", "10.9.0.2:1"), B2))
     await asyncio.sleep(70)
     assert set(node.incompatible.others) == {"10.0.0.2:1", "10.9.0.2:1"}
     swarm.start("b2", learner(), discovery=StaticPeers(["10.0.0.1:1"]), train=SELDOM)
@@ -173,17 +138,17 @@ async def test_a_peer_that_contacts_us_is_no_longer_listed_as_unreachable(
 async def test_two_hundred_fake_peers_cause_few_attempts_and_hide_no_real_one(
     swarm: Swarm,
 ) -> None:
-    shown = Shown()
-    node = swarm.start("a1", learner(), discovery=shown, around=Counted, train=SELDOM)
+    shown = ManualDiscovery()
+    node = swarm.start("a1", learner(), discovery=shown, around=CountingTransport, train=SELDOM)
     swarm.start("b2", learner(), discovery=NOBODY, train=SELDOM)
     for number in range(100):
-        shown.news.put_nowait(PeerAnnouncement(("10.7.0.1:80",), f"{number:08x}"))
-        shown.news.put_nowait(PeerAnnouncement((f"10.8.0.1:{number + 1}",), f"{number + 100:08x}"))
-    shown.news.put_nowait(PeerAnnouncement(("10.0.0.2:1",), B2))
+        shown.announce(PeerAnnouncement(("10.7.0.1:80",), f"{number:08x}"))
+        shown.announce(PeerAnnouncement((f"10.8.0.1:{number + 1}",), f"{number + 100:08x}"))
+    shown.announce(PeerAnnouncement(("10.0.0.2:1",), B2))
     await asyncio.sleep(2)
     assert met(swarm, "a1") == (A1, B2)
     await asyncio.sleep(58)
-    asked = asked_by(node)
+    asked = node.transport.requests
     assert 5 < asked["10.7.0.1:80"] < 12
     assert sum(n for address, n in asked.items() if address.startswith("10.8.0.1:")) < 260
 
@@ -220,16 +185,16 @@ async def test_fake_members_do_not_block_exchanges_with_their_host(
 
 @virtual
 async def test_withdrawn_and_revoked_peers_are_not_contacted(swarm: Swarm) -> None:
-    shown = Shown()
-    node = swarm.start("a1", learner(), discovery=shown, around=Counted, train=SELDOM)
+    shown = ManualDiscovery()
+    node = swarm.start("a1", learner(), discovery=shown, around=CountingTransport, train=SELDOM)
     sightings = [PeerAnnouncement((f"10.7.0.{place}:1",), f"0000000{place}") for place in range(3)]
     for sighting in sightings:
-        shown.news.put_nowait(sighting)
+        shown.announce(sighting)
     await asyncio.sleep(60)
-    shown.news.put_nowait(replace(sightings[0], gone=True))
-    shown.news.put_nowait(replace(sightings[1], addresses=("10.7.0.9:1",)))
+    shown.announce(replace(sightings[0], gone=True))
+    shown.announce(replace(sightings[1], addresses=("10.7.0.9:1",)))
     node.trust.deny(Revocation(sightings[2].node or "", 0, b""))
     await asyncio.sleep(1)
-    before = asked_by(node).copy()
+    before = node.transport.requests.copy()
     await asyncio.sleep(100)
-    assert set(asked_by(node) - before) == {"10.7.0.9:1"}
+    assert set(node.transport.requests - before) == {"10.7.0.9:1"}

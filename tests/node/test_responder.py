@@ -13,6 +13,7 @@ from p2pfl.node import Node
 from p2pfl.ports import HandlerResult, Relay, Response
 from tests.node.swarm import Quadratic, Swarm, virtual
 
+IDLE = Quadratic(np.zeros(4, np.float32))
 LIAR, GHOST = "f" * 8, "9" * 8
 PRINTER = "192.168.7.7:22"
 """An address that is none of ours, and that somebody would like to know more about."""
@@ -32,15 +33,11 @@ def refusal(reply: HandlerResult) -> Refused:
     return reply.packet.body
 
 
-def still() -> Quadratic:
-    return Quadratic(np.zeros(4, np.float32))
-
-
 @virtual
 async def test_a_probe_is_passed_on_to_members_that_were_met_and_to_nobody_else(
     swarm: Swarm,
 ) -> None:
-    a1, b2 = swarm.start("a1", still()), swarm.start("b2", still())
+    a1, b2 = swarm.start_all(2, IDLE)
     await asyncio.sleep(2)
     reply = asked(a1, b2.id)
     assert isinstance(reply, Relay)
@@ -61,10 +58,7 @@ async def test_a_member_that_only_others_reach_is_suspected_only_if_nobody_asks_
     swarm: Swarm, probes: int
 ) -> None:
     """What passing on is for: SWIM, section 3.1 (Das, Gupta & Motivala, DSN 2002)."""
-    nodes = [
-        swarm.start(name, still(), membership={"indirect_probes": probes})
-        for name in ("a1", "b2", "c3", "d4")
-    ]
+    nodes = swarm.start_all(4, IDLE, membership={"indirect_probes": probes})
     await asyncio.sleep(5)
     first, last = (node.transport.address for node in (nodes[0], nodes[-1]))
     swarm.network.links.partition([first], [last])

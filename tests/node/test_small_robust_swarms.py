@@ -6,37 +6,23 @@ import asyncio
 from typing import Any
 
 import numpy as np
+import pytest
 
 from p2pfl.core.codecs import encode
-from p2pfl.core.events import Fault, Notice
-from p2pfl.core.messages import Model, Packet, Pull
-from p2pfl.core.mixing import finish
+from p2pfl.core.events import Notice
+from p2pfl.core.messages import Model, Pull
 from p2pfl.node import Node
-from p2pfl.ports import Response
-from tests.node.swarm import Quadratic, Swarm, virtual
+from tests.node.swarm import Quadratic, Swarm, override_reply, virtual
 
 GOAL = np.random.default_rng(0).normal(size=100).astype(np.float32)
 ROBUST: dict[str, Any] = {"fault_model": "byzantine"}
 MEDIAN: dict[str, Any] = {"fault_model": "byzantine", "robust": {"rule": "median", "window": 5}}
 
 
-def faults(swarm: Swarm, name: str, kind: str) -> list[str]:
-    return [event.detail for event in swarm.memories[name].of(Fault | Notice) if event.kind == kind]
-
-
 def answers_pulls_with(node: Node, lie: np.ndarray) -> None:
     """From now on whoever pulls from this node is told another model."""
-    handle = node.responder.handle
-
-    def lying(packet: Packet) -> Any:
-        reply = handle(packet)
-        if isinstance(packet.body, Pull) and isinstance(reply, Response):
-            finish(reply.mixing)
-            model = Model(2**40, encode("float32", lie, np.random.default_rng(0)))
-            return Response(node.rpc.packet(model, to=packet.sender))
-        return reply
-
-    node.responder.handle = lying  # type: ignore[method-assign]
+    model = Model(2**40, encode("float32", lie, np.random.default_rng(0)))
+    override_reply(node, Pull, model)
 
 
 @virtual
@@ -46,7 +32,7 @@ async def test_a_rule_that_aggregates_five_models_also_mixes_among_three_nodes(
     swarm.start_all(3, Quadratic(GOAL, 0.02), **MEDIAN)
     await asyncio.sleep(30)
     assert all(node.state.mixes > 10 for node in swarm.nodes.values())
-    assert faults(swarm, "a1", "too-few") == []
+    assert swarm.details("a1", "too-few") == []
 
 
 @virtual
@@ -56,7 +42,7 @@ async def test_a_rule_without_enough_neighbours_says_once_that_it_mixes_nothing(
     swarm.start_all(2, Quadratic(GOAL, 0.02), **MEDIAN)
     await asyncio.sleep(60)
     assert swarm.nodes["a1"].state.mixes == 0
-    (said,) = faults(swarm, "a1", "too-few")
+    (said,) = swarm.details("a1", "too-few")
     assert said.startswith("median cannot aggregate the models of 1 neighbour, of which 25% may")
 
 
@@ -68,7 +54,7 @@ async def test_one_liar_among_three_cannot_choose_the_model_of_a_newcomer(swarm:
     late = swarm.start("d4", Quadratic(GOAL * 0, 0.0), **ROBUST)
     await asyncio.sleep(6)
     assert np.allclose(late.state.x, GOAL, atol=0.05)
-    assert faults(swarm, "d4", "resynced") == ["newcomer: 3 models"]
+    assert swarm.details("d4", "resynced") == ["newcomer: 3 models"]
 
 
 @virtual
@@ -81,14 +67,15 @@ async def test_a_newcomer_that_gets_too_few_answers_takes_none(swarm: Swarm) -> 
     late = swarm.start("d4", Quadratic(GOAL * 0, 0.0), **ROBUST)
     await asyncio.sleep(10)
     assert np.linalg.norm(late.state.x) < 20 * np.linalg.norm(GOAL)
-    assert faults(swarm, "d4", "resynced") == []
+    assert swarm.details("d4", "resynced") == []
 
 
+@pytest.mark.parametrize("others", [1, 5])
 @virtual
-async def test_with_a_single_other_a_newcomer_has_no_choice(swarm: Swarm) -> None:
-    swarm.start("a1", Quadratic(GOAL, 0.02), **ROBUST)
+async def test_a_newcomer_takes_the_median_of_all_models(swarm: Swarm, others: int) -> None:
+    swarm.start_all(others, Quadratic(GOAL, 0.02), **ROBUST)
     await asyncio.sleep(30)
-    late = swarm.start("b2", Quadratic(GOAL, 0.0), **ROBUST)
-    await asyncio.sleep(6)
-    assert np.allclose(late.state.x, GOAL, atol=0.05)
-    assert faults(swarm, "b2", "resynced") == ["newcomer: 1 models"]
+    late = swarm.start("f6", Quadratic(GOAL * 0, 0.0), **ROBUST)
+    await asyncio.sleep(4)
+    assert np.allclose(late.state.x, GOAL, atol=0.02)
+    assert swarm.details("f6", "resynced", Notice) == [f"newcomer: {others} models"]

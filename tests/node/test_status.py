@@ -13,45 +13,47 @@ import pytest
 from p2pfl.core.messages import Probe, Rumour, Status
 from p2pfl.core.mixing import consensus_distance
 from p2pfl.core.parameters import Entry, Layout, Vector
+from p2pfl.node import Node
 from p2pfl.ports import Evaluation, Learner, Update
-from p2pfl.sim.network import MemoryTransport
-from tests.node.swarm import Quadratic, Swarm, virtual
+from tests.node.swarm import TARGET, Quadratic, Swarm, virtual
 
 INVENTED = "f" * 8
 
 
+def members_of(node: Node) -> dict[str, Any]:
+    return {one["node"]: one for one in node.responder.status()["members"]}
+
+
 @virtual
 async def test_a_member_that_never_spoke_is_distinguished_from_one_that_did(swarm: Swarm) -> None:
-    target = np.ones(4, np.float32)
-    node = swarm.start("1", Quadratic(target))
-    other = swarm.start("2", Quadratic(target))
+    node = swarm.start("1", Quadratic(TARGET))
+    other = swarm.start("2", Quadratic(TARGET))
     await asyncio.sleep(5)
     rumour = Rumour(INVENTED, ("10.9.9.9:1",), Status.ALIVE, 1)
     node.recorder.members(node.members.on_rumours((rumour,), other.id, node.clock()))
     await asyncio.sleep(1)
-    members = {one["node"]: one for one in node.responder.status()["members"]}
+    members = members_of(node)
     assert set(members) == {other.id, INVENTED}
     assert members[other.id]["is_met"]
     assert not members[INVENTED]["is_met"]
     # nor does it speak by falling silent
     await asyncio.sleep(60)
-    members = {one["node"]: one for one in node.responder.status()["members"]}
+    members = members_of(node)
     assert members[INVENTED]["status"] == "dead"
     assert not members[INVENTED]["is_met"]
 
 
 @virtual
 async def test_a_member_that_left_is_distinguished_from_one_that_fell_silent(swarm: Swarm) -> None:
-    target = np.ones(4, np.float32)
-    node = swarm.start("1", Quadratic(target))
-    stopped, killed = (swarm.start(name, Quadratic(target)) for name in "23")
+    node = swarm.start("1", Quadratic(TARGET))
+    stopped, killed = (swarm.start(name, Quadratic(TARGET)) for name in "23")
     await asyncio.sleep(5)
-    members = {one["node"]: one for one in node.responder.status()["members"]}
+    members = members_of(node)
     assert not any(one["left"] for one in members.values())
     await swarm.stop("2")
     await crash(swarm, "3")
     await asyncio.sleep(60)
-    members = {one["node"]: one for one in node.responder.status()["members"]}
+    members = members_of(node)
     assert {one["status"] for one in members.values()} == {"dead"}
     assert members[stopped.id]["left"]
     assert not members[killed.id]["left"]
@@ -108,9 +110,7 @@ def are_all_right(swarm: Swarm, learners: dict[str, Evaluated]) -> str:
 
 async def crash(swarm: Swarm, name: str) -> None:
     """It is gone at once: what it sends during shutdown is lost."""
-    transport = swarm.nodes[name].transport
-    assert isinstance(transport, MemoryTransport)
-    transport.is_unplugged = True
+    swarm.nodes[name].transport.is_unplugged = True
     await swarm.stop(name)
 
 
@@ -148,30 +148,28 @@ async def test_every_node_comes_to_know_the_true_figures_through_loss_duplicates
     await until_right(swarm, learners, 60)
 
 
-def test_the_consensus_distance_is_known_without_anybody_seeing_two_models() -> None:
+@virtual
+async def test_the_consensus_distance_is_known_without_anybody_seeing_two_models(
+    swarm: Swarm,
+) -> None:
     rng = np.random.default_rng(8)
     learners = [
         Quadratic(target) for target in rng.normal(size=(12, 400), scale=2).astype(np.float32)
     ]
-    swarm = Swarm()
-
-    async def script() -> None:
-        for place, learner in enumerate(learners):
-            swarm.start(f"{place:02x}", learner, train={"cycle_min_s": 0.5, "momentum": 0.0})
-        await asyncio.sleep(15.999 - asyncio.get_running_loop().time())
-        exact: list[float] = []
-        ratios = []
-        for moment in range(10):
-            # all sketch every four seconds, and then compare the sketches of the time before
-            exact.append(consensus_distance(np.stack(swarm.vectors())))
-            await asyncio.sleep(4)
-            found = [status(swarm, name)["overall"]["consensus_distance"] for name in ("00", "05")]
-            if moment:
-                ratios.append(np.array(found) / exact[-2])
-        assert 0.85 < np.mean(ratios) < 1.15, "sketches of one swarm share their error"
-        assert np.std(ratios) < 0.1
-
-    swarm.play(script)
+    for place, learner in enumerate(learners):
+        swarm.start(f"{place:02x}", learner, train={"cycle_min_s": 0.5, "momentum": 0.0})
+    await asyncio.sleep(15.999 - asyncio.get_running_loop().time())
+    exact: list[float] = []
+    ratios = []
+    for moment in range(10):
+        # all sketch every four seconds, and then compare the sketches of the time before
+        exact.append(consensus_distance(np.stack(swarm.vectors())))
+        await asyncio.sleep(4)
+        found = [status(swarm, name)["overall"]["consensus_distance"] for name in ("00", "05")]
+        if moment:
+            ratios.append(np.array(found) / exact[-2])
+    assert 0.85 < np.mean(ratios) < 1.15, "sketches of one swarm share their error"
+    assert np.std(ratios) < 0.1
 
 
 # --- what nodes say of themselves ---------------------------------------------------------------

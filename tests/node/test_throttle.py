@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -41,43 +40,38 @@ class Scripted:
         return DeviceState(self.minute + passed / 60, self.is_on_battery, self.load, self.energy_j)
 
 
-def notices(swarm: Swarm, name: str) -> list[str]:
-    return [event.detail for event in swarm.memories[name].of(Notice) if event.kind == THROTTLED]
-
-
 def outcomes(swarm: Swarm, name: str, role: str) -> set[str]:
     return {event.outcome for event in swarm.memories[name].of(Exchanged) if event.role == role}
 
 
-def models(n: int, size: int) -> list[np.ndarray]:
-    rng = np.random.default_rng(3)
-    return [rng.standard_normal(size).astype(np.float32) for _ in range(n)]
+def start_with_one_limited(swarm: Swarm, names: str, rate: float) -> np.ndarray:
+    """Start nodes that do not learn, "a" with a rate limit; return the sum of their models."""
+    models = np.random.default_rng(3).standard_normal((len(names), SIZE)).astype(np.float32)
+    for name, model in zip(names, models, strict=True):
+        saved = Checkpoint(model.copy(), None, None, 1000, 1000, 10)
+        throttle = {"rate_bytes_per_s": rate} if name == "a" else {}
+        swarm.start(name, Quadratic(model * 0, 0.0), saved=saved, throttle=throttle, train=FAST)
+    return models.sum(axis=0, dtype=np.float64)
 
 
 # --- the LAN ------------------------------------------------------------------------------------
 
 
-def test_a_bounded_node_takes_its_rate_and_no_exchange_is_lost() -> None:
-    swarm, given = Swarm(), models(4, SIZE)
-
-    async def script() -> None:
-        for name, model in zip(("a", "b", "c", "d"), given, strict=True):
-            saved = Checkpoint(model.copy(), None, None, 1000, 1000, 10)
-            throttle = {"rate_bytes_per_s": RATE} if name == "a" else {}
-            swarm.start(name, Quadratic(model * 0, 0.0), saved=saved, throttle=throttle, train=FAST)
-        await asyncio.sleep(2)
-        traffic = swarm.nodes["a"].transport.traffic
-        before = traffic.bytes_in + traffic.bytes_out
-        await asyncio.sleep(SECONDS)
-        moved = traffic.bytes_in + traffic.bytes_out - before
-        assert moved == pytest.approx(RATE * SECONDS, rel=0.1)
-        assert swarm.nodes["a"].throttle.throttled[0].startswith("exchanges ")
-        assert "MB/s" in swarm.nodes["a"].throttle.throttled[0]
-        # it only does the same more slowly
-        assert swarm.nodes["a"].throttle.is_only_rate_limited
-        assert swarm.nodes["a"].responder.status()["state"] == "training"
-
-    swarm.play(script)
+@virtual
+async def test_a_bounded_node_takes_its_rate_and_no_exchange_is_lost(swarm: Swarm) -> None:
+    total = start_with_one_limited(swarm, "abcd", RATE)
+    await asyncio.sleep(2)
+    traffic = swarm.nodes["a"].transport.traffic
+    before = traffic.bytes_in + traffic.bytes_out
+    await asyncio.sleep(SECONDS)
+    moved = traffic.bytes_in + traffic.bytes_out - before
+    assert moved == pytest.approx(RATE * SECONDS, rel=0.1)
+    assert swarm.nodes["a"].throttle.throttled[0].startswith("exchanges ")
+    assert "MB/s" in swarm.nodes["a"].throttle.throttled[0]
+    # it only does the same more slowly
+    assert swarm.nodes["a"].throttle.is_only_rate_limited
+    assert swarm.nodes["a"].responder.status()["state"] == "training"
+    await swarm.stop_all()
     assert outcomes(swarm, "a", "initiator") <= {"flow", "busy"}
     assert set().union(*(outcomes(swarm, name, "initiator") for name in "bcd")) == {"flow", "busy"}
     assert len([e for e in swarm.memories["a"].of(Exchanged) if e.outcome == "flow"]) > 60
@@ -86,39 +80,30 @@ def test_a_bounded_node_takes_its_rate_and_no_exchange_is_lost() -> None:
         assert set(faults) <= {THROTTLED}
         assert all(change.status != "suspect" for change in swarm.memories[name].of(MemberChanged))
     # each reason is news once, however often something waits for it
-    assert len(notices(swarm, "a")) == 1
+    assert len(swarm.details("a", THROTTLED, Notice)) == 1
     # what all models add up to has not changed
-    mass = swarm.vectors().astype(np.float64).sum(axis=0)
-    expected = np.stack(given).astype(np.float64).sum(axis=0)
-    assert np.abs(mass - expected).max() < 1e-4
+    assert np.abs(swarm.vectors().sum(axis=0, dtype=np.float64) - total).max() < 1e-4
     assert np.linalg.norm(swarm.vectors() - swarm.vectors().mean(axis=0)) < 1
 
 
-def test_a_slow_line_behind_the_bound_loses_nothing_either() -> None:
+@virtual(loss_probability=0.05)
+async def test_a_slow_line_behind_the_bound_loses_nothing_either(swarm: Swarm) -> None:
     """The other end waits for as long as it takes, and QueryOutcome tells what it did not wait
     for."""
-    swarm, given = Swarm(loss_probability=0.05), models(3, SIZE)
-
-    async def script() -> None:
-        for name, model in zip(("a", "b", "c"), given, strict=True):
-            saved = Checkpoint(model.copy(), None, None, 1000, 1000, 10)
-            throttle = {"rate_bytes_per_s": 200_000} if name == "a" else {}
-            swarm.start(name, Quadratic(model * 0, 0.0), saved=saved, throttle=throttle, train=FAST)
-            swarm.nodes[name].transport.up_bytes_per_s = 200_000  # type: ignore[attr-defined]
-        await asyncio.sleep(SECONDS)
-        # nothing new begins, and what is open ends
-        for node in swarm.nodes.values():
-            node.state._config = node.config.gossip.model_copy(update={"max_in_flight": 0})
-        for _ in range(100):
-            await asyncio.sleep(1)
-            if not any(len(node.state.open_exchanges) for node in swarm.nodes.values()):
-                break
-        assert all(len(node.state.open_exchanges) == 0 for node in swarm.nodes.values())
-        mass = swarm.vectors().astype(np.float64).sum(axis=0)
-        expected = np.stack(given).astype(np.float64).sum(axis=0)
-        assert np.abs(mass - expected).max() < 1e-4
-
-    swarm.play(script)
+    total = start_with_one_limited(swarm, "abc", 200_000)
+    for node in swarm.nodes.values():
+        node.transport.up_bytes_per_s = 200_000  # type: ignore[attr-defined]
+    await asyncio.sleep(SECONDS)
+    # nothing new begins, and what is open ends
+    for node in swarm.nodes.values():
+        node.state._config = node.config.gossip.model_copy(update={"max_in_flight": 0})
+    for _ in range(100):
+        await asyncio.sleep(1)
+        if not any(len(node.state.open_exchanges) for node in swarm.nodes.values()):
+            break
+    assert all(len(node.state.open_exchanges) == 0 for node in swarm.nodes.values())
+    assert np.abs(swarm.vectors().sum(axis=0, dtype=np.float64) - total).max() < 1e-4
+    await swarm.stop_all()
     # whoever was not heard at first was met later, and no exchange was given up
     faults = {event.kind for name in "abc" for event in swarm.memories[name].of(Fault | Notice)}
     assert faults <= {THROTTLED, "incompatible"}
@@ -171,7 +156,7 @@ async def test_in_quiet_hours_a_node_pauses_and_stays_a_member(swarm: Swarm) -> 
     assert node.state.cycle_s < 1
     late = [e for e in memory.of(Exchanged) if e.at > since + 176]
     assert "flow" in {e.outcome for e in late}
-    assert notices(swarm, "1") == [
+    assert swarm.details("1", THROTTLED, Notice) == [
         "training and exchanges paused until 22:03: quiet hours 22:00-22:03",
         "quiet hours are over",
     ]
@@ -224,15 +209,15 @@ async def test_on_battery_training_pauses_and_others_are_answered(swarm: Swarm) 
     device.is_on_battery = False
     await asyncio.sleep(SAMPLE_EVERY_S + 1)
     assert node.trainer.cycles > cycles
-    assert notices(swarm, "1") == [
+    assert swarm.details("1", THROTTLED, Notice) == [
         "training paused: on battery (only_on_ac)",
         "not on battery any more",
     ]
 
 
-def throttled(now: Callable[[], float] = lambda: 0.0, **config: Any) -> Throttle:
-    recorder = Recorder(Memory(), now, 10)
-    return Throttle(ThrottleConfig(**config), Traffic(), recorder, now)
+def throttled(**config: Any) -> Throttle:
+    recorder = Recorder(Memory(), lambda: 0.0, 10)
+    return Throttle(ThrottleConfig(**config), Traffic(), recorder, lambda: 0.0)
 
 
 def reasons(throttle: Throttle) -> list[str]:
@@ -241,8 +226,7 @@ def reasons(throttle: Throttle) -> list[str]:
 
 
 def test_load_that_comes_and_goes_does_not_make_training_come_and_go() -> None:
-    now = 0.0
-    throttle = throttled(lambda: now, only_when_load_below=0.5)
+    throttle = throttled(only_when_load_below=0.5)
 
     def is_paused(*loads: float) -> list[bool]:
         found = []

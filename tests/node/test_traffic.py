@@ -12,7 +12,7 @@ from p2pfl.core.events import Exchanged
 from p2pfl.core.links import choose
 from p2pfl.node.status import describe
 from p2pfl.testing import Swarm
-from tests.core.test_exchange import normal
+from tests.core.world import normal
 from tests.node.swarm import FAST, NAMES, Quadratic, virtual
 
 

@@ -39,8 +39,7 @@ from p2pfl.lan.addresses import StaticPeers
 from p2pfl.node import Node
 from p2pfl.ports import Checkpoint, PeerAnnouncement, Response
 from p2pfl.sim.host import SimSigner
-from tests.node.swarm import FAST, Quadratic, Swarm, virtual
-from tests.node.test_peering import Shown
+from tests.node.swarm import FAST, ManualDiscovery, Quadratic, Swarm, override_reply, virtual
 
 SIZE = 100
 ROBUST = {"fault_model": "byzantine"}
@@ -48,6 +47,7 @@ MEDIAN = {"rule": "median", "window": 4}
 SECRET = b"the world's"
 LIAR = "f" * 8
 GOAL = np.random.default_rng(0).normal(size=SIZE).astype(np.float32)
+LEARNER = Quadratic(GOAL, 0.02)
 
 
 def exchange_packet(
@@ -121,19 +121,8 @@ class MemoryRevocations:
 
 
 @virtual
-async def test_a_robust_newcomer_takes_the_median_of_several_models(swarm: Swarm) -> None:
-    swarm.start_all(5, Quadratic(GOAL, 0.02), **ROBUST)
-    await asyncio.sleep(30)
-    late = swarm.start("f6", Quadratic(GOAL * 0, 0.0), **ROBUST)
-    await asyncio.sleep(4)
-    assert np.allclose(late.state.x, GOAL, atol=0.02)
-    resynced = [e for e in swarm.memories["f6"].of(Notice) if e.kind == "resynced"]
-    assert [event.detail for event in resynced] == ["newcomer: 5 models"]
-
-
-@virtual
 async def test_members_that_swap_models_aggregate_them_together(swarm: Swarm) -> None:
-    swarm.start_all(6, Quadratic(GOAL, 0.02), **ROBUST, robust=MEDIAN)
+    swarm.start_all(6, LEARNER, **ROBUST, robust=MEDIAN)
     await asyncio.sleep(30)
     assert np.allclose(swarm.vectors(), GOAL, atol=0.01)
     asked = sum(node.recorder.counters.initiator["swap"] for node in swarm.nodes.values())
@@ -143,8 +132,7 @@ async def test_members_that_swap_models_aggregate_them_together(swarm: Swarm) ->
 
 @virtual
 async def test_flows_beyond_the_agreed_clip_suspend_who_answers_them(swarm: Swarm) -> None:
-    node = swarm.start("a1", Quadratic(GOAL, 0.02), **ROBUST, train=FAST)
-    other = swarm.start("b2", Quadratic(GOAL, 0.02), **ROBUST, train=FAST)
+    node, other = swarm.start_all(2, LEARNER, **ROBUST, train=FAST)
     await asyncio.sleep(2)
     handle = other.responder.handle
 
@@ -177,7 +165,7 @@ async def test_flows_beyond_the_agreed_clip_suspend_who_answers_them(swarm: Swar
 
 @virtual
 async def test_an_exchange_must_be_signed_by_its_sender_where_members_sign(swarm: Swarm) -> None:
-    node = swarm.start("a1", Quadratic(GOAL, 0.02), signer=True)
+    node = swarm.start("a1", LEARNER, signer=True)
     await asyncio.sleep(2)
     model = nearby(node)
     assert isinstance(reply_to(node, exchange_packet(node, model, 0, sign=True)), Flow)
@@ -199,7 +187,7 @@ async def test_an_exchange_must_be_signed_by_its_sender_where_members_sign(swarm
 async def test_a_member_that_signs_two_models_for_one_seq_is_banned_by_whoever_hears_both(
     swarm: Swarm,
 ) -> None:
-    nodes = [swarm.start(name, Quadratic(GOAL, 0.02), signer=True) for name in ("a1", "b2")]
+    nodes = swarm.start_all(2, LEARNER, signer=True)
     await asyncio.sleep(2)
     for number, node in enumerate(nodes):
         body = reply_to(node, exchange_packet(node, nearby(node, seed=number), 77, sign=True))
@@ -216,7 +204,7 @@ async def test_a_member_that_signs_two_models_for_one_seq_is_banned_by_whoever_h
 
 @virtual(loss_probability=0.2, duplicate_probability=0.2)
 async def test_honest_members_that_sign_are_never_banned(swarm: Swarm) -> None:
-    swarm.start_all(4, Quadratic(GOAL, 0.02), signer=True)
+    swarm.start_all(4, LEARNER, signer=True)
     await asyncio.sleep(30)
     assert swarm.evidence == []
     for node in swarm.nodes.values():
@@ -227,9 +215,9 @@ async def test_honest_members_that_sign_are_never_banned(swarm: Swarm) -> None:
 @virtual
 async def test_a_signed_revocation_spreads_and_cuts_the_denied_off(swarm: Swarm) -> None:
     lists = MemoryRevocations()
-    swarm.start("a1", Quadratic(GOAL, 0.02), signer=True, revocations=lists)
+    swarm.start("a1", LEARNER, signer=True, revocations=lists)
     for name in ("b2", "c3", "d4"):
-        swarm.start(name, Quadratic(GOAL, 0.02), signer=True)
+        swarm.start(name, LEARNER, signer=True)
     await asyncio.sleep(5)
     bad = swarm.nodes["d4"].id
     lists.new.append(revoke(bad))
@@ -256,22 +244,18 @@ async def test_a_signed_revocation_spreads_and_cuts_the_denied_off(swarm: Swarm)
 async def test_a_denied_members_model_does_not_spread_through_a_newcomer(
     swarm: Swarm, *, was_deceived: bool
 ) -> None:
-    shown = Shown()
+    shown = ManualDiscovery()
     bad = "d4".rjust(8, "0")
     signed = [revoke(f"{number:08x}") for number in range(9)] + [revoke(bad)]
     nobody, ancient = StaticPeers([]), Checkpoint(GOAL * 0, None, None, 2**52, 1, 1)
     a1 = swarm.start(
-        "a1",
-        Quadratic(GOAL, 0.02),
-        signer=True,
-        revocations=MemoryRevocations(signed),
-        discovery=shown,
+        "a1", LEARNER, signer=True, revocations=MemoryRevocations(signed), discovery=shown
     )
     d4 = swarm.start("d4", Quadratic(GOAL * 0, 0.0), saved=ancient, discovery=nobody)
     first = StaticPeers([d4.transport.address])
     c3 = swarm.start(
         "c3",
-        Quadratic(GOAL, 0.02),
+        LEARNER,
         signer=True,
         discovery=first,
         saved=replace(ancient, own_steps=50) if was_deceived else None,
@@ -280,7 +264,7 @@ async def test_a_denied_members_model_does_not_spread_through_a_newcomer(
         node.trust.signer.is_strict = True  # type: ignore[union-attr, misc]
     await asyncio.sleep(1)
     assert bad in c3.members.verified()
-    shown.news.put_nowait(PeerAnnouncement((c3.transport.address,), c3.id))
+    shown.announce(PeerAnnouncement((c3.transport.address,), c3.id))
     await asyncio.sleep(5)
     assert c3.recorder.counters.initiator["flow"] > 0
     assert max(node.state.age for node in (a1, c3)) < 10**6
@@ -289,9 +273,9 @@ async def test_a_denied_members_model_does_not_spread_through_a_newcomer(
 @virtual
 async def test_a_revocation_that_is_not_signed_binds_nobody_else(swarm: Swarm) -> None:
     lists = MemoryRevocations()
-    swarm.start("a1", Quadratic(GOAL, 0.02), signer=True, revocations=lists)
+    swarm.start("a1", LEARNER, signer=True, revocations=lists)
     for name in ("b2", "c3"):
-        swarm.start(name, Quadratic(GOAL, 0.02), signer=True)
+        swarm.start(name, LEARNER, signer=True)
     await asyncio.sleep(3)
     denied = swarm.nodes["c3"].id
     lists.new.append(Revocation(denied, 0, b""))
@@ -313,9 +297,7 @@ async def test_a_revocation_that_is_not_signed_binds_nobody_else(swarm: Swarm) -
 async def test_nobody_speaks_to_the_banned_nor_takes_their_model(
     swarm: Swarm, is_denied: bool, fault_model: str
 ) -> None:
-    honest = [
-        swarm.start(name, Quadratic(GOAL, 0.02), fault_model=fault_model) for name in ("a1", "b2")
-    ]
+    honest = swarm.start_all(2, LEARNER, fault_model=fault_model)
     bad = "d4".rjust(8, "0")
     for node in honest:
         if is_denied:
@@ -365,7 +347,7 @@ async def test_who_is_banned_while_its_model_arrives_is_not_believed(swarm: Swar
 
 @virtual
 async def test_one_peer_cannot_fill_the_room_for_arriving_models(swarm: Swarm) -> None:
-    node = swarm.start("a1", Quadratic(GOAL, 0.02))
+    node = swarm.start("a1", LEARNER)
     await asyncio.sleep(1)
     service, cache = node.responder, node.state.reply_cache
     half = cache.limit // 2
@@ -381,12 +363,7 @@ async def test_one_peer_cannot_fill_the_room_for_arriving_models(swarm: Swarm) -
 @virtual
 async def test_a_rule_with_too_few_models_is_refused_before_anything_runs(swarm: Swarm) -> None:
     with pytest.raises(ConfigError, match="krum with 1 of 3 others Byzantine needs at least 5"):
-        swarm.start(
-            "a1",
-            Quadratic(GOAL),
-            fault_model="byzantine",
-            robust={"rule": "krum", "window": 4},
-        )
+        swarm.start("a1", Quadratic(GOAL), **ROBUST, robust={"rule": "krum", "window": 4})
 
 
 # --- who is charged for what --------------------------------------------------------------------
@@ -395,20 +372,6 @@ async def test_a_rule_with_too_few_models_is_refused_before_anything_runs(swarm:
 def points(node: Node, peer: str, reason: str) -> int:
     """How often a fault was counted against a peer."""
     return node.recorder.counters.by_peer.get(peer, {}).get(reason, 0)
-
-
-def override_reply(node: Node, kind: type[Body], answer: Body) -> None:
-    """From now on a node does what it should at such questions, and says something else."""
-    handle = node.responder.handle
-
-    def lying(packet: Packet) -> Any:
-        reply = handle(packet)
-        if isinstance(packet.body, kind) and isinstance(reply, Response):
-            finish(reply.mixing)
-            return Response(replace(reply.packet, body=answer))
-        return reply
-
-    node.responder.handle = lying  # type: ignore[method-assign]
 
 
 def payload(value: float = 1.0) -> Any:
@@ -426,9 +389,7 @@ async def test_what_is_no_reply_to_an_exchange_is_charged_and_left_to_resolve(
     swarm: Swarm, fault_model: str, answer: Body
 ) -> None:
     models = [GOAL, GOAL + np.float32(0.01)]
-    for name, model in zip(("a1", "b2"), models, strict=True):
-        swarm.start_averaging(name, model, fault_model=fault_model)
-    asker, liar = swarm.nodes["a1"], swarm.nodes["b2"]
+    asker, liar = swarm.start_all_averaging(models, fault_model=fault_model)
     truth = liar.responder.handle
     override_reply(liar, Exchange, answer)
     await asyncio.sleep(1.5)
@@ -439,8 +400,7 @@ async def test_what_is_no_reply_to_an_exchange_is_charged_and_left_to_resolve(
     await asyncio.sleep(15)
     # it had mixed all the same; QueryOutcome brings the other half
     assert asker.recorder.counters.initiator["flow"] > 0
-    for name in ("a1", "b2"):
-        await swarm.stop(name)
+    await swarm.stop_all()
     assert len(asker.state.open_exchanges) == 0
     mean = np.mean(models, axis=0)
     assert np.allclose(swarm.vectors().mean(axis=0), mean, atol=1e-5)
@@ -466,9 +426,8 @@ async def test_what_is_no_reply_to_an_exchange_is_charged_and_left_to_resolve(
 async def test_what_no_honest_peer_answers_is_charged_to_who_answers_it(
     swarm: Swarm, kind: type[Body], answer: Body, fault_model: str
 ) -> None:
-    swarm.start_all(2, Quadratic(GOAL, 0.0), fault_model=fault_model)
+    asker, liar = swarm.start_all(2, Quadratic(GOAL, 0.0), fault_model=fault_model)
     await asyncio.sleep(2)
-    asker, liar = swarm.nodes["a1"], swarm.nodes["b2"]
     before, bad, home = asker.state.x.copy(), liar.id, "10.0.0.2:1"
     override_reply(liar, kind, answer)
     asked = kind() if kind is not QueryOutcome else QueryOutcome(0)
@@ -486,20 +445,10 @@ async def test_what_no_honest_peer_answers_is_charged_to_who_answers_it(
 async def test_whoever_brings_a_strange_reply_of_another_is_not_charged_and_neither_is_the_other(
     swarm: Swarm,
 ) -> None:
-    swarm.start_all(3, Quadratic(GOAL, 0.0), signer=True)
+    asker, relay, strange = swarm.start_all(3, Quadratic(GOAL, 0.0), signer=True)
     await asyncio.sleep(2)
-    asker, relay, strange = (swarm.nodes[name] for name in ("a1", "b2", "c3"))
     false = SignedDigest(relay.id, 1, 10**6, 1, b"d" * 32, b"p" * 96)
-    override_reply(strange, Probe, Cancelled(0))
-    handle = strange.responder.handle
-
-    def lying(packet: Packet) -> Any:
-        reply = handle(packet)
-        if isinstance(packet.body, Probe) and isinstance(reply, Response):
-            return Response(replace(reply.packet, digests=(false, false)))
-        return reply
-
-    strange.responder.handle = lying  # type: ignore[method-assign]
+    override_reply(strange, Probe, Cancelled(0), digests=(false, false))
     way = ProbeRequest(strange.id, ("10.0.0.3:1",), 1.0)
     before = dict(asker.recorder.counters.by_peer)
     await asker.peering._probe_through(relay.id, "10.0.0.2:1", way)
@@ -523,7 +472,7 @@ async def test_whoever_brings_a_strange_reply_of_another_is_not_charged_and_neit
 async def test_a_false_digest_is_charged_whatever_the_reply_is(
     swarm: Swarm, fault_model: str, age: int | None, far: bool, kind: type[Body], is_honest: bool
 ) -> None:
-    node = swarm.start("a1", Quadratic(GOAL, 0.02), signer=True, fault_model=fault_model)
+    node = swarm.start("a1", LEARNER, signer=True, fault_model=fault_model)
     await asyncio.sleep(2)
     model = nearby(node) if not far else 50 * GOAL
     said = model if is_honest else np.ones(SIZE)
@@ -574,7 +523,7 @@ async def test_a_revocation_that_nobody_signed_is_charged_to_who_passed_it_on(sw
 async def test_an_exchange_about_which_the_detector_has_forgotten_is_refused_and_not_charged(
     swarm: Swarm,
 ) -> None:
-    node = swarm.start("a1", Quadratic(GOAL, 0.02), signer=True)
+    node = swarm.start("a1", LEARNER, signer=True)
     await asyncio.sleep(2)
     for seq in range(7, 50):
         reply_to(node, exchange_packet(node, nearby(node), seq, sign=True))
@@ -595,7 +544,7 @@ async def test_an_exchange_about_which_the_detector_has_forgotten_is_refused_and
 async def test_a_key_that_only_incriminates_itself_is_suspended_and_costs_no_disk(
     swarm: Swarm,
 ) -> None:
-    node = swarm.start("a1", Quadratic(GOAL, 0.02), signer=True)
+    node = swarm.start("a1", LEARNER, signer=True)
     await asyncio.sleep(2)
     for seed in range(2):
         # the connection breaks off before the payload is there

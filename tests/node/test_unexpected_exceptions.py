@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -27,9 +27,8 @@ from p2pfl.core.mixing import Mixing
 from p2pfl.core.parameters import CHUNK
 from p2pfl.core.trust import EquivocationProof
 from p2pfl.node import Node
-from p2pfl.ports import Response, Service, Traffic
-from p2pfl.sim.network import MemoryTransport
-from tests.node.swarm import Quadratic, Swarm, virtual
+from p2pfl.ports import Response
+from tests.node.swarm import Quadratic, Swarm, TransportProxy, virtual
 
 PEER = "f" * 8
 
@@ -39,7 +38,7 @@ class Bug(Exception):  # noqa: N818 (it is one)
 
 
 @dataclass
-class Buggy:
+class Buggy(TransportProxy):
     """A transport that is not as its port promises, while it is armed.
 
     Attributes:
@@ -49,7 +48,6 @@ class Buggy:
         has_address: False, and nobody can say where it serves.
     """
 
-    true: MemoryTransport
     before: tuple[type[Body], ...] = ()
     after: tuple[type[Body], ...] = ()
     halfway: bool = False
@@ -58,23 +56,10 @@ class Buggy:
     asked: list[Packet] = field(default_factory=list)
 
     @property
-    def traffic(self) -> Traffic:
-        return self.true.traffic
-
-    @property
     def address(self) -> str:
         if not self.has_address:
             self.fail()
-        return self.true.address
-
-    @property
-    def authenticates(self) -> bool:
-        return self.true.authenticates
-
-    @asynccontextmanager
-    async def serve(self, service: Service) -> AsyncIterator[None]:
-        async with self.true.serve(service):
-            yield
+        return self.inner.address
 
     async def request(
         self,
@@ -86,7 +71,7 @@ class Buggy:
         self.asked.append(packet)
         if isinstance(packet.body, self.before):
             self.fail()
-        answer = await self.true.request(address, packet, room, None if self.halfway else begin)
+        answer = await self.inner.request(address, packet, room, None if self.halfway else begin)
         if isinstance(packet.body, self.after):
             self.fail()
         if self.halfway and begin is not None and (mixing := begin(answer)) is not None:
@@ -109,22 +94,10 @@ class Pair:
         rng = np.random.default_rng(3)
         self.models = rng.normal(size=(2, size)).astype(np.float32)
         self.swarm = swarm
-        for name, model in zip(("a1", "b2"), self.models, strict=True):
-            swarm.start_averaging(
-                name,
-                model,
-                around=self._around if name == "a1" else lambda transport: transport,
-                awaits_bugs=name == "a1",
-                **config,
-            )
-
-    def _around(self, transport: MemoryTransport) -> Any:
-        self.buggy = Buggy(transport)
-        return self.buggy
-
-    @property
-    def node(self) -> Node:
-        return self.swarm.nodes["a1"]
+        first, second = self.models
+        self.node = swarm.start_averaging("a1", first, around=Buggy, awaits_bugs=True, **config)
+        self.buggy = self.node.transport
+        swarm.start_averaging("b2", second, **config)
 
     def bugs(self) -> list[Fault]:
         return [event for event in self.swarm.memories["a1"].of(Fault) if event.kind == "bug"]

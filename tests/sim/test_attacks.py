@@ -69,10 +69,9 @@ def view(
     *,
     peers: np.ndarray | None = None,
     before: np.ndarray | None = None,
-    members: tuple[int, int] = (20, 4),
 ) -> AttackContext:
     return AttackContext(
-        FixedView(models, before), own, peers, own, own, members, np.random.default_rng(0)
+        FixedView(models, before), own, peers, own, own, (20, 4), np.random.default_rng(0)
     )
 
 

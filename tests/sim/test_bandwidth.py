@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from functools import partial
 
 import pytest
 
@@ -20,14 +20,11 @@ def arrivals(*transfers: tuple[float, int, Lines]) -> list[float]:
         loop, links = asyncio.get_running_loop(), Bandwidth()
         found = [float("nan")] * len(transfers)
 
-        def ended(number: int) -> Callable[[], None]:
-            def note() -> None:
-                found[number] = loop.time()
-
-            return note
+        def ended(number: int) -> None:
+            found[number] = loop.time()
 
         for number, (at, nbytes, lines) in enumerate(transfers):
-            loop.call_at(at, links.begin, nbytes, lines, ended(number))
+            loop.call_at(at, links.begin, nbytes, lines, partial(ended, number))
         await asyncio.sleep(1e6)
         assert not any(line.users for line in links._lines.values())
         return found

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pfl.core.codecs import CODECS
+from p2pfl.core.codecs import CODECS, encode
 from p2pfl.core.mixing import (
     FlowNorm,
     Mixing,
@@ -40,8 +40,6 @@ def ran(seconds: float = 30.0, **values: Any) -> Trace:
 
 def worst_change(codec: str, *, both_ends: bool) -> float:
     """The largest change of a sum of two models, in units of what rounding allows."""
-    from p2pfl.core.codecs import encode
-
     rng, worst = np.random.default_rng(3), 0.0
     for _ in range(300):
         x, y = (rng.normal(size=17, scale=10).astype(np.float32) for _ in range(2))
@@ -81,20 +79,10 @@ def stormy(cycles: int = 400) -> Trace:
     )
 
 
-def gives_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """QueryOutcome is switched off: what was not answered in time is forgotten."""
-
-    async def forget(initiator: Initiator, pending: OpenExchange) -> None:
-        initiator.state.open_exchanges.close(pending)
-
-    monkeypatch.setattr(Initiator, "resolve", forget)
-
-
 def test_4_the_mean_stays_under_loss_churn_and_delay() -> None:
     trace = stormy()
     assert trace.outcomes["flow"] > 200
     assert trace.outcomes["timeout"] > 200
-    assert trace.drift.max() < 1e-3
     assert trace.drift.max() < 1e-5, "all flows under way are accounted for: only rounding is left"
     # sleepers come back with old models all the time, so it never gets to nothing
     assert np.nanmedian(trace.distance[-20:]) < 2e-2 * trace.distance[0]
@@ -103,7 +91,12 @@ def test_4_the_mean_stays_under_loss_churn_and_delay() -> None:
 def test_4_twin_without_resolve_the_same_storm_moves_the_mean(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    gives_up(monkeypatch)
+    """QueryOutcome is switched off: what was not answered in time is forgotten."""
+
+    async def forget(initiator: Initiator, pending: OpenExchange) -> None:
+        initiator.state.open_exchanges.close(pending)
+
+    monkeypatch.setattr(Initiator, "resolve", forget)
     assert stormy(100).drift[-1] > 0.1
 
 
@@ -135,13 +128,6 @@ def crossing(max_in_flight: int) -> Trace:
     return simulate(scenario.model_copy(update={"node": node}))
 
 
-def without_shares(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody keeps account of what it has promised."""
-    monkeypatch.setattr(MixingBudget, "request_weight", lambda *_: 0.5)
-    monkeypatch.setattr(MixingBudget, "max_reply_weight", lambda *_: 1.0)
-    monkeypatch.setattr(OpenExchanges, "is_asking", lambda *_: False)
-
-
 @pytest.mark.parametrize("max_in_flight", [2, 16])
 def test_5_models_agree_though_exchanges_cross(max_in_flight: int) -> None:
     trace = crossing(max_in_flight)
@@ -153,7 +139,10 @@ def test_5_models_agree_though_exchanges_cross(max_in_flight: int) -> None:
 def test_5_twin_sixteen_outstanding_without_shares_run_away(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    without_shares(monkeypatch)
+    """Nobody keeps account of what it has promised."""
+    monkeypatch.setattr(MixingBudget, "request_weight", lambda *_: 0.5)
+    monkeypatch.setattr(MixingBudget, "max_reply_weight", lambda *_: 1.0)
+    monkeypatch.setattr(OpenExchanges, "is_asking", lambda *_: False)
     trace = crossing(16)
     assert not trace.distance[-1] < 1e6 * trace.distance[0]
 
@@ -195,19 +184,19 @@ def test_6_twin_unequal_speeds_end_beside_it() -> None:
 # --- 8: nothing is left over --------------------------------------------------------------------
 
 
-def _lossy(seconds: float, ends_s: float) -> Trace:
+def _lossy() -> Trace:
     return ran(
-        seconds,
+        40.0,
         nodes=6,
         task={"name": "averaging", "size": 16},
         node={"gossip": {"dedup_window_s": 8.0}, "train": {"cycle_min_s": 0.2}},
         network={"loss_probability": 0.2},
-        churn={"mode": "on-off", "state": "kept", "session_s": 4.0, "ends_s": ends_s},
+        churn={"mode": "on-off", "state": "kept", "session_s": 4.0, "ends_s": 39.0},
     )
 
 
 def test_8_what_is_pending_stays_a_handful_and_is_gone_after_the_horizon() -> None:
-    trace = _lossy(40.0, 39.0)
+    trace = _lossy()
     assert trace.outcomes["timeout"] > 100
     assert trace.pending.max() < 30
 
@@ -219,7 +208,7 @@ def test_8_twin_without_outcome_queries_open_exchanges_accumulate(
         pass
 
     monkeypatch.setattr(Initiator, "resolve", nothing)
-    trace = _lossy(40.0, 39.0)
+    trace = _lossy()
     assert trace.pending.max() >= 30
 
 

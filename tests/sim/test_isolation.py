@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -24,12 +25,8 @@ CLOCKS = ("time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_
 def watched(main: Callable[[], Awaitable[Any]]) -> Any:
     """Run a coroutine in a world that watches it."""
     loop = VirtualLoop()
-
-    async def whole() -> Any:
-        return await main()
-
     with asyncio.Runner(loop_factory=lambda: loop) as runner, isolated(loop):
-        return runner.run(whole())
+        return runner.run(main())
 
 
 def in_a_task(reach: Callable[[], Any]) -> Callable[[], Awaitable[None]]:
@@ -52,12 +49,8 @@ async def _calls(reach: Callable[[], Any]) -> None:
 
 def swallowed(reach: Callable[[], Any]) -> Callable[[], Any]:
     async def hushed() -> None:
-        try:
-            found = reach()
-            if hasattr(found, "__await__"):
-                await found
-        except Exception:
-            pass
+        with suppress(Exception):
+            await _calls(reach)
 
     return hushed
 

@@ -19,58 +19,55 @@ def here() -> VirtualLoop:
     return loop
 
 
-def test_time_is_whole_nanoseconds_and_a_day_costs_nothing() -> None:
-    async def main() -> list[int]:
-        seen = [here().now_ns]
-        for seconds in (0.1, 0.2, 86_400.0, 1e-9):
-            await asyncio.sleep(seconds)
-            seen.append(here().now_ns)
-        return seen
+def on_virtual_loop(test: Callable[[], Any]) -> Callable[[], None]:
+    """Run a coroutine test on a new virtual loop."""
+    return lambda: run(test())
 
+
+@on_virtual_loop
+async def test_time_is_whole_nanoseconds_and_a_day_costs_nothing() -> None:
+    seen = [here().now_ns]
+    for seconds in (0.1, 0.2, 86_400.0, 1e-9):
+        await asyncio.sleep(seconds)
+        seen.append(here().now_ns)
     day = 86_400 * NS
-    assert run(main()) == [0, NS // 10, 3 * NS // 10, 3 * NS // 10 + day, 3 * NS // 10 + day + 1]
+    assert seen == [0, NS // 10, 3 * NS // 10, 3 * NS // 10 + day, 3 * NS // 10 + day + 1]
 
 
-def test_what_is_due_at_the_same_time_runs_in_the_order_it_was_scheduled() -> None:
-    async def main() -> list[str]:
-        calls: list[str] = []
-        loop = here()
-        loop.call_at(1.0, calls.append, "first")
-        loop.call_later(1.0, calls.append, "second")
-        loop.call_at_ns(NS, calls.append, ("third",), None)
-        loop.call_later(0.5, calls.append, "earlier")
-        loop.call_soon(calls.append, "now")
-        await asyncio.sleep(1.0)
-        return calls
-
-    assert run(main()) == ["now", "earlier", "first", "second", "third"]
+@on_virtual_loop
+async def test_what_is_due_at_the_same_time_runs_in_the_order_it_was_scheduled() -> None:
+    calls: list[str] = []
+    loop = here()
+    loop.call_at(1.0, calls.append, "first")
+    loop.call_later(1.0, calls.append, "second")
+    loop.call_at_ns(NS, calls.append, ("third",), None)
+    loop.call_later(0.5, calls.append, "earlier")
+    loop.call_soon(calls.append, "now")
+    await asyncio.sleep(1.0)
+    assert calls == ["now", "earlier", "first", "second", "third"]
 
 
-def test_a_cancelled_timer_is_not_called_and_does_not_move_time() -> None:
-    async def main() -> float:
-        handle = here().call_later(100.0, pytest.fail, "was cancelled")
-        assert handle.when() == 100.0
-        handle.cancel()
-        handle.cancel()
-        assert handle.cancelled()
-        await asyncio.sleep(1.0)
-        return here().time()
-
-    assert run(main()) == 1.0
+@on_virtual_loop
+async def test_a_cancelled_timer_is_not_called_and_does_not_move_time() -> None:
+    handle = here().call_later(100.0, pytest.fail, "was cancelled")
+    assert handle.when() == 100.0
+    handle.cancel()
+    handle.cancel()
+    assert handle.cancelled()
+    await asyncio.sleep(1.0)
+    assert here().time() == 1.0
 
 
-def test_cancelled_timers_are_swept_out() -> None:
-    async def main() -> None:
-        loop = here()
-        for _ in range(100):
-            for timer in [loop.call_later(1000.0, pytest.fail) for _ in range(1000)]:
-                timer.cancel()
-        assert len(loop._timers) < 5000
-        kept = loop.call_later(0.5, lambda: None)
-        await asyncio.sleep(1.0)
-        assert not kept.cancelled()
-
-    run(main())
+@on_virtual_loop
+async def test_cancelled_timers_are_swept_out() -> None:
+    loop = here()
+    for _ in range(100):
+        for timer in [loop.call_later(1000.0, pytest.fail) for _ in range(1000)]:
+            timer.cancel()
+    assert len(loop._timers) < 5000
+    kept = loop.call_later(0.5, lambda: None)
+    await asyncio.sleep(1.0)
+    assert not kept.cancelled()
 
 
 # --- stuck --------------------------------------------------------------------------------------
@@ -112,47 +109,39 @@ def test_an_error_nobody_handles_ends_the_world_instead_of_being_logged() -> Non
 # --- hosts --------------------------------------------------------------------------------------
 
 
-def on(host: HostContext, function: Callable[..., Any], *args: Any) -> None:
-    here().call_soon(function, *args, context=host.variables)
-
-
-def test_what_a_host_begins_belongs_to_it() -> None:
+@on_virtual_loop
+async def test_what_a_host_begins_belongs_to_it() -> None:
     async def calls(names: list[str]) -> None:
         await asyncio.sleep(1.0)
         host = HOST.get()
         names.append("the world" if host is None else host.name)
 
-    async def main() -> list[str]:
-        names: list[str] = []
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(calls(names), context=HostContext("n1").variables)
-            tasks.create_task(calls(names), context=HostContext("n2").variables)
-            tasks.create_task(calls(names))
-        return names
-
-    assert run(main()) == ["n1", "n2", "the world"]
+    names: list[str] = []
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(calls(names), context=HostContext("n1").variables)
+        tasks.create_task(calls(names), context=HostContext("n2").variables)
+        tasks.create_task(calls(names))
+    assert names == ["n1", "n2", "the world"]
 
 
-def test_nothing_of_a_paused_host_runs_and_then_all_of_it_in_order() -> None:
-    async def main() -> list[tuple[str, float]]:
-        calls: list[tuple[str, float]] = []
-        loop, host = here(), HostContext("n1")
+@on_virtual_loop
+async def test_nothing_of_a_paused_host_runs_and_then_all_of_it_in_order() -> None:
+    calls: list[tuple[str, float]] = []
+    loop, host = here(), HostContext("n1")
 
-        def say(text: str) -> None:
-            calls.append((text, loop.time()))
+    def say(text: str) -> None:
+        calls.append((text, loop.time()))
 
-        for at in (3.0, 1.0, 2.0):
-            loop.call_at(at, say, f"timer of {at:.0f} s", context=host.variables)
-        loop.call_at(2.5, say, "somebody else")
-        loop.pause(host)
-        on(host, say, "what was due")
-        await asyncio.sleep(2.75)
-        loop.resume(host)
-        loop.resume(host)
-        await asyncio.sleep(10.0)
-        return calls
-
-    assert run(main()) == [
+    for at in (3.0, 1.0, 2.0):
+        loop.call_at(at, say, f"timer of {at:.0f} s", context=host.variables)
+    loop.call_at(2.5, say, "somebody else")
+    loop.pause(host)
+    loop.call_soon(say, "what was due", context=host.variables)
+    await asyncio.sleep(2.75)
+    loop.resume(host)
+    loop.resume(host)
+    await asyncio.sleep(10.0)
+    assert calls == [
         ("somebody else", 2.5),
         ("what was due", 2.75),
         ("timer of 1 s", 2.75),
@@ -161,27 +150,25 @@ def test_nothing_of_a_paused_host_runs_and_then_all_of_it_in_order() -> None:
     ]
 
 
-def test_a_task_group_cancels_its_tasks_in_the_order_in_which_they_were_made() -> None:
+@on_virtual_loop
+async def test_a_task_group_cancels_its_tasks_in_the_order_in_which_they_were_made() -> None:
     async def waits(number: int, calls: list[int]) -> None:
         try:
             await asyncio.sleep(1e6)
         finally:
             calls.append(number)
 
-    async def main() -> list[int]:
-        calls: list[int] = []
+    calls: list[int] = []
 
-        async def group() -> None:
-            async with asyncio.TaskGroup() as tasks:
-                for number in range(50):
-                    tasks.create_task(waits(number, calls))
+    async def group() -> None:
+        async with asyncio.TaskGroup() as tasks:
+            for number in range(50):
+                tasks.create_task(waits(number, calls))
 
-        with pytest.raises(TimeoutError):
-            async with asyncio.timeout(1.0):
-                await group()
-        return calls
-
-    assert run(main()) == list(range(50))
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(1.0):
+            await group()
+    assert calls == list(range(50))
 
 
 # --- no way out ---------------------------------------------------------------------------------

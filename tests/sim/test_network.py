@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -31,6 +32,7 @@ from p2pfl.ports import HandlerResult, PeerAnnouncement, Relay, Response
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.loop import HostContext, VirtualLoop, run
 from p2pfl.sim.network import FORWARD_S, LATE_LATENCIES, MemoryTransport, Network
+from tests.node.swarm import in_virtual_time
 
 A, B, C = "10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1"
 SIZE = 100
@@ -92,9 +94,6 @@ def now() -> float:
     return asyncio.get_running_loop().time()
 
 
-Script = Callable[["Net"], Coroutine[Any, Any, Any]]
-
-
 class Net:
     """Hosts at A, B and C; B and C answer."""
 
@@ -111,10 +110,10 @@ class Net:
     def b(self) -> Service:
         return self.services[B]
 
-    def play(self, script: Script) -> Any:
+    def play(self, script: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
         async def main() -> Any:
             async with self[B].serve(self.services[B]), self[C].serve(self.services[C]):
-                return await script(self)
+                return await script()
 
         return run(main())
 
@@ -146,51 +145,42 @@ class Net:
         return list(await asyncio.gather(*(one(number) for number in range(count))))
 
 
+on_network = partial(in_virtual_time, Net)
+
+
 # --- latency and loss ---------------------------------------------------------------------------
 
 
-def test_a_request_takes_one_latency_and_its_reply_another() -> None:
-    async def script(net: Net) -> None:
-        assert await net.took() == pytest.approx(0.02)
-        assert net.b.times == [pytest.approx(0.01)]
-
-    Net(latency_s=0.01).play(script)
+@on_network(latency_s=0.01)
+async def test_a_request_takes_one_latency_and_its_reply_another(net: Net) -> None:
+    assert await net.took() == pytest.approx(0.02)
+    assert net.b.times == [pytest.approx(0.01)]
 
 
-def test_a_hosts_own_latency_counts_and_of_two_the_larger() -> None:
-    async def script(net: Net) -> None:
-        net[B].latency_s = 0.1
-        assert await net.took() == pytest.approx(0.2)
-        net[A].latency_s = 0.3
-        assert await net.took() == pytest.approx(0.6)
-        net[A].latency_s = 0.001
-        assert await net.took(to=C) == pytest.approx(0.002), "a fast host is faster than the rest"
-
-    Net(latency_s=0.01).play(script)
+@on_network(latency_s=0.01)
+async def test_a_hosts_own_latency_counts_and_of_two_the_larger(net: Net) -> None:
+    net[B].latency_s = 0.1
+    assert await net.took() == pytest.approx(0.2)
+    net[A].latency_s = 0.3
+    assert await net.took() == pytest.approx(0.6)
+    net[A].latency_s = 0.001
+    assert await net.took(to=C) == pytest.approx(0.002), "a fast host is faster than the rest"
 
 
-def test_latency_is_lognormal_about_its_median() -> None:
-    net = Net(latency_s=0.01, latency_sigma=0.5, fifo=False)
-
-    async def script(net: Net) -> list[float]:
-        await net.many(1000)
-        return net.b.times
-
-    logs = np.log(net.play(script))
+@on_network(latency_s=0.01, latency_sigma=0.5, fifo=False)
+async def test_latency_is_lognormal_about_its_median(net: Net) -> None:
+    await net.many(1000)
+    logs = np.log(net.b.times)
     assert np.exp(np.median(logs)) == pytest.approx(0.01, rel=0.05)
     assert logs.std() == pytest.approx(0.5, rel=0.08)
 
 
-def test_what_is_lost_is_lost_silently_there_and_back() -> None:
-    net = Net(loss_probability=0.3)
-
-    async def script(net: Net) -> None:
-        answers = await net.many(1000)
-        arrived = len(net.b.heard)
-        assert arrived == pytest.approx(700, abs=45)
-        assert sum(a is not None for a in answers) == pytest.approx(490, abs=50)
-
-    net.play(script)
+@on_network(loss_probability=0.3)
+async def test_what_is_lost_is_lost_silently_there_and_back(net: Net) -> None:
+    answers = await net.many(1000)
+    arrived = len(net.b.heard)
+    assert arrived == pytest.approx(700, abs=45)
+    assert sum(a is not None for a in answers) == pytest.approx(490, abs=50)
 
 
 # --- order --------------------------------------------------------------------------------------
@@ -200,89 +190,79 @@ def seqs(net: Net) -> list[int]:
     return [asked.body.seq for _, asked in net.b.heard]
 
 
-async def _many(net: Net) -> list[int]:
+@on_network(latency_sigma=1.0)
+async def test_messages_between_two_hosts_do_not_overtake_each_other(net: Net) -> None:
     await net.many(200)
-    return seqs(net)
+    assert seqs(net) == list(range(200))
 
 
-def test_messages_between_two_hosts_do_not_overtake_each_other() -> None:
-    assert Net(latency_sigma=1.0).play(_many) == list(range(200))
-
-
-def test_a_reordered_message_is_late_by_up_to_ten_latencies_and_overtaken() -> None:
-    net = Net(latency_s=0.01, reorder_probability=0.2)
-
-    async def script(net: Net) -> None:
-        found = await _many(net)
-        assert sorted(found) == list(range(200))
-        late = [at for at in net.b.times if at > 0.01 + 1e-9]
-        assert 15 < len(late) < 70
-        assert max(late) <= 0.01 * (1 + LATE_LATENCIES)
-        in_time = [seq for seq, at in zip(found, net.b.times, strict=True) if at <= 0.01 + 1e-9]
-        assert in_time == sorted(in_time), "the others keep their order"
-
-    net.play(script)
+@on_network(latency_s=0.01, reorder_probability=0.2)
+async def test_a_reordered_message_is_late_by_up_to_ten_latencies_and_overtaken(net: Net) -> None:
+    await net.many(200)
+    found = seqs(net)
+    assert sorted(found) == list(range(200))
+    late = [at for at in net.b.times if at > 0.01 + 1e-9]
+    assert 15 < len(late) < 70
+    assert max(late) <= 0.01 * (1 + LATE_LATENCIES)
+    in_time = [seq for seq, at in zip(found, net.b.times, strict=True) if at <= 0.01 + 1e-9]
+    assert in_time == sorted(in_time), "the others keep their order"
 
 
 # --- twice, and otherwise -----------------------------------------------------------------------
 
 
-def test_a_duplicated_request_is_answered_twice_and_the_initiator_hears_one_answer() -> None:
-    net = Net(duplicate_probability=0.5)
-
-    async def script(net: Net) -> None:
-        answers = await net.many(200)
-        assert all(isinstance(answer.body, Flow) for answer in answers)
-        times = Counter(seqs(net))
-        assert set(times) == set(range(200))
-        assert set(times.values()) == {1, 2}
-        assert sum(times.values()) == pytest.approx(300, abs=35)
-        assert net.b.worked == len(net.b.heard)
-
-    net.play(script)
+@on_network(duplicate_probability=0.5)
+async def test_a_duplicated_request_is_answered_twice_and_the_initiator_hears_one_answer(
+    net: Net,
+) -> None:
+    answers = await net.many(200)
+    assert all(isinstance(answer.body, Flow) for answer in answers)
+    times = Counter(seqs(net))
+    assert set(times) == set(range(200))
+    assert set(times.values()) == {1, 2}
+    assert sum(times.values()) == pytest.approx(300, abs=35)
+    assert net.b.worked == len(net.b.heard)
 
 
-def test_a_flipped_byte_is_noticed_and_counted_or_changes_what_was_said() -> None:
-    net = Net(corrupt_probability=0.5)
-
-    async def script(net: Net) -> None:
-        ends: Counter[str] = Counter()
-        for number in range(600):
-            try:
-                answer = await net.ask(exchange(8, seq=number))
-                ends[type(answer.body).__name__] += 1
-            except (PeerTimeout, WireError) as error:
-                ends[type(error).__name__] += 1
-        assert net.b.faults
-        assert all(isinstance(error, WireError) for error in net.b.faults)
-        assert ends["PeerTimeout"] == len(net.b.faults), "a broken request breaks the connection"
-        assert ends["WireError"] > 0, "a broken answer is the asker's to find out"
-        asked = [asked.body.payload.values() for _, asked in net.b.heard if len(asked.rumours) == 0]
-        told = np.arange(8, dtype=np.float32)
-        assert any(not np.array_equal(values, told) for values in asked), "some bits lie unnoticed"
-
-    net.play(script)
+@on_network(corrupt_probability=0.5)
+async def test_a_flipped_byte_is_noticed_and_counted_or_changes_what_was_said(net: Net) -> None:
+    ends: Counter[str] = Counter()
+    for number in range(600):
+        try:
+            answer = await net.ask(exchange(8, seq=number))
+            ends[type(answer.body).__name__] += 1
+        except (PeerTimeout, WireError) as error:
+            ends[type(error).__name__] += 1
+    assert net.b.faults
+    assert all(isinstance(error, WireError) for error in net.b.faults)
+    assert ends["PeerTimeout"] == len(net.b.faults), "a broken request breaks the connection"
+    assert ends["WireError"] > 0, "a broken answer is the asker's to find out"
+    asked = [asked.body.payload.values() for _, asked in net.b.heard if len(asked.rumours) == 0]
+    told = np.arange(8, dtype=np.float32)
+    assert any(not np.array_equal(values, told) for values in asked), "some bits lie unnoticed"
 
 
-def test_the_responder_may_write_over_the_request_and_the_initiator_keeps_its_own() -> None:
-    async def script(net: Net) -> None:
-        mine = exchange()
-        answer = await net.ask(mine)
-        answer.body.payload.data[:] = 0  # type: ignore[union-attr]
-        assert np.array_equal(mine.payload.values(), np.arange(SIZE, dtype=np.float32))
-
-    Net().play(script)
+@on_network
+async def test_the_responder_may_write_over_the_request_and_the_initiator_keeps_its_own(
+    net: Net,
+) -> None:
+    mine = exchange()
+    answer = await net.ask(mine)
+    answer.body.payload.data[:] = 0  # type: ignore[union-attr]
+    assert np.array_equal(mine.payload.values(), np.arange(SIZE, dtype=np.float32))
 
 
 def test_one_message_in_a_hundred_really_goes_through_the_wire() -> None:
-    async def script(net: Net) -> None:
+    net = Net()
+
+    async def script() -> None:
         net.b.node = "no hex digits"  # the wire would not take it
         for number in range(120):
             await net.ask()
             net.network.messages += number % 3
 
     with pytest.raises(WireError, match="sender is 'no hex digits'"):
-        Net().play(script)
+        net.play(script)
 
 
 # --- sizes --------------------------------------------------------------------------------------
@@ -293,167 +273,149 @@ RUMOURS = (Rumour("cccccccc", (C,), Status.SUSPECT, 3, 1, 7),)
 
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("size", [1, 256, 1000])
-def test_traffic_is_the_wires_bytes_of_the_same_packets(codec: str, size: int) -> None:
-    async def script(net: Net) -> None:
-        asked = packet(exchange(size, codec), rumours=RUMOURS, floor=300)
-        answer = await net[A].request(B, asked)
-        sent, back = len(wire.encode(asked)), len(wire.encode(answer))
-        assert (net[A].traffic.bytes_out, net[A].traffic.bytes_in) == (sent, back)
-        assert (net[B].traffic.bytes_in, net[B].traffic.bytes_out) == (sent, back)
-        assert (net[A].messages, net[B].messages, net.network.messages) == (1, 1, 2)
+@on_network
+async def test_traffic_is_the_wires_bytes_of_the_same_packets(
+    net: Net, codec: str, size: int
+) -> None:
+    asked = packet(exchange(size, codec), rumours=RUMOURS, floor=300)
+    answer = await net[A].request(B, asked)
+    sent, back = len(wire.encode(asked)), len(wire.encode(answer))
+    assert (net[A].traffic.bytes_out, net[A].traffic.bytes_in) == (sent, back)
+    assert (net[B].traffic.bytes_in, net[B].traffic.bytes_out) == (sent, back)
+    assert (net[A].messages, net[B].messages, net.network.messages) == (1, 1, 2)
 
-    Net().play(script)
 
-
-def test_a_refusal_and_a_probe_weigh_their_headers() -> None:
-    async def script(net: Net) -> None:
-        net.b.refuses = packet(Refused(Reason.SWARM, "other run"), "bbbbbbbb")
-        answer = await net.ask(exchange())
-        assert isinstance(answer.body, Refused)
-        assert net.b.heard == [], "it was refused before it was read"
-        assert net[B].traffic.bytes_out == len(wire.encode(answer))
-
-    Net().play(script)
+@on_network
+async def test_a_refusal_and_a_probe_weigh_their_headers(net: Net) -> None:
+    net.b.refuses = packet(Refused(Reason.SWARM, "other run"), "bbbbbbbb")
+    answer = await net.ask(exchange())
+    assert isinstance(answer.body, Refused)
+    assert net.b.heard == [], "it was refused before it was read"
+    assert net[B].traffic.bytes_out == len(wire.encode(answer))
 
 
 # --- bandwidth ----------------------------------------------------------------------------------
 
 
-def test_bandwidth_adds_the_time_of_the_bytes_to_the_latency() -> None:
-    async def script(net: Net) -> None:
-        net[A].up_bytes_per_s = 1000.0
-        nbytes = len(wire.encode(packet(exchange())))
-        assert await net.took(exchange()) == pytest.approx(nbytes / 1000 + 0.02, abs=1e-8)
-
-    Net(latency_s=0.01).play(script)
+@on_network(latency_s=0.01)
+async def test_bandwidth_adds_the_time_of_the_bytes_to_the_latency(net: Net) -> None:
+    net[A].up_bytes_per_s = 1000.0
+    nbytes = len(wire.encode(packet(exchange())))
+    assert await net.took(exchange()) == pytest.approx(nbytes / 1000 + 0.02, abs=1e-8)
 
 
 # --- who is not there ---------------------------------------------------------------------------
 
 
-def test_a_closed_port_refuses_after_a_round_trip() -> None:
-    async def script(net: Net) -> None:
-        began = now()
-        with pytest.raises(PeerUnreachable, match="refuses connections"):
-            await net[B].request(A, packet(Probe()))
-        assert now() - began == pytest.approx(0.02)
-
-    Net(latency_s=0.01).play(script)
+@on_network(latency_s=0.01)
+async def test_a_closed_port_refuses_after_a_round_trip(net: Net) -> None:
+    began = now()
+    with pytest.raises(PeerUnreachable, match="refuses connections"):
+        await net[B].request(A, packet(Probe()))
+    assert now() - began == pytest.approx(0.02)
 
 
-def test_a_kill_aborts_requests_in_flight() -> None:
-    async def script(net: Net) -> None:
-        def kill() -> None:
-            net[B].is_unplugged = True
+@on_network(latency_s=0.01)
+async def test_a_kill_aborts_requests_in_flight(net: Net) -> None:
+    def kill() -> None:
+        net[B].is_unplugged = True
 
-        asyncio.get_running_loop().call_later(0.005, kill)
-        with pytest.raises(PeerTimeout, match="aborted"):
-            await net.ask()
-        assert net.b.heard == []
-        with pytest.raises(PeerUnreachable, match="refuses"):
-            await net.ask()
-        with pytest.raises(PeerUnreachable, match="no route"):
-            await net[B].request(C, packet(Probe()))
-
-    Net(latency_s=0.01).play(script)
-
-
-def test_a_request_to_an_earlier_incarnation_breaks_off_and_the_new_one_is_not_asked() -> None:
-    async def script(net: Net) -> None:
-        later = Service()
-
-        def restart() -> None:
-            net[B].is_unplugged = True
-            net.transports[B] = net.network.attach(B, net.hosts[B])
-            net[B].service = later
-
-        asyncio.get_running_loop().call_later(0.005, restart)
-        with pytest.raises(PeerTimeout, match="aborted"):
-            await net.ask()
-        assert later.heard == []
+    asyncio.get_running_loop().call_later(0.005, kill)
+    with pytest.raises(PeerTimeout, match="aborted"):
         await net.ask()
-        assert len(later.heard) == 1
+    assert net.b.heard == []
+    with pytest.raises(PeerUnreachable, match="refuses"):
+        await net.ask()
+    with pytest.raises(PeerUnreachable, match="no route"):
+        await net[B].request(C, packet(Probe()))
 
-    Net(latency_s=0.01).play(script)
+
+@on_network(latency_s=0.01)
+async def test_a_request_to_an_earlier_incarnation_breaks_off_and_the_new_one_is_not_asked(
+    net: Net,
+) -> None:
+    later = Service()
+
+    def restart() -> None:
+        net[B].is_unplugged = True
+        net.transports[B] = net.network.attach(B, net.hosts[B])
+        net[B].service = later
+
+    asyncio.get_running_loop().call_later(0.005, restart)
+    with pytest.raises(PeerTimeout, match="aborted"):
+        await net.ask()
+    assert later.heard == []
+    await net.ask()
+    assert len(later.heard) == 1
 
 
-def test_what_is_sent_to_a_sleeper_is_lost_and_what_is_sent_to_a_frozen_one_waits() -> None:
-    async def script(net: Net) -> None:
-        loop = asyncio.get_running_loop()
-        assert isinstance(loop, VirtualLoop)
-        net[B].is_asleep = True
-        assert await net.lost()
-        net[B].is_asleep = False
-        loop.pause(net.hosts[B])
-        began = now()
-        loop.call_later(3.0, loop.resume, net.hosts[B])
-        assert await net.took() == pytest.approx(3.01)
-        assert net.b.times == [began + 3.0]
-
-    Net(latency_s=0.01).play(script)
+@on_network(latency_s=0.01)
+async def test_what_is_sent_to_a_sleeper_is_lost_and_what_is_sent_to_a_frozen_one_waits(
+    net: Net,
+) -> None:
+    loop = asyncio.get_running_loop()
+    assert isinstance(loop, VirtualLoop)
+    net[B].is_asleep = True
+    assert await net.lost()
+    net[B].is_asleep = False
+    loop.pause(net.hosts[B])
+    began = now()
+    loop.call_later(3.0, loop.resume, net.hosts[B])
+    assert await net.took() == pytest.approx(3.01)
+    assert net.b.times == [began + 3.0]
 
 
 # --- ways ---------------------------------------------------------------------------------------
 
 
-def test_a_one_way_cut_lets_the_request_through_and_keeps_the_answer() -> None:
-    async def script(net: Net) -> None:
-        net.network.links.cut([B], [A])
-        assert await net.lost()
-        assert len(net.b.heard) == 1
-
-    Net().play(script)
+@on_network
+async def test_a_one_way_cut_lets_the_request_through_and_keeps_the_answer(net: Net) -> None:
+    net.network.links.cut([B], [A])
+    assert await net.lost()
+    assert len(net.b.heard) == 1
 
 
-def test_held_messages_wait_and_then_all_arrive_in_order() -> None:
-    async def script(net: Net) -> None:
-        held = net.network.links.hold([A], [B])
-        loop = asyncio.get_running_loop()
-        loop.call_later(5.0, net.network.links.repair, held)
-        answers = await net.many(10)
-        assert all(answer is not None for answer in answers)
-        assert net.b.times == [pytest.approx(5.01)] * 10
-        assert seqs(net) == list(range(10))
-
-    Net(latency_s=0.01).play(script)
+@on_network(latency_s=0.01)
+async def test_held_messages_wait_and_then_all_arrive_in_order(net: Net) -> None:
+    held = net.network.links.hold([A], [B])
+    loop = asyncio.get_running_loop()
+    loop.call_later(5.0, net.network.links.repair, held)
+    answers = await net.many(10)
+    assert all(answer is not None for answer in answers)
+    assert net.b.times == [pytest.approx(5.01)] * 10
+    assert seqs(net) == list(range(10))
 
 
 # --- on another's behalf, and finding each other ------------------------------------------------
 
 
-def test_a_relay_asks_for_us_and_passes_the_answer_on() -> None:
-    async def script(net: Net) -> None:
-        net.b.forwards_to = C
-        began = now()
-        answer = await net.ask(Probe("cccccccc"))
-        assert (answer.sender, answer.body) == ("cccccccc", Ack(1, 2))
-        assert now() - began == pytest.approx(0.04)
-
-    Net(latency_s=0.01).play(script)
+@on_network(latency_s=0.01)
+async def test_a_relay_asks_for_us_and_passes_the_answer_on(net: Net) -> None:
+    net.b.forwards_to = C
+    began = now()
+    answer = await net.ask(Probe("cccccccc"))
+    assert (answer.sender, answer.body) == ("cccccccc", Ack(1, 2))
+    assert now() - began == pytest.approx(0.04)
 
 
-def test_a_relay_whose_target_does_not_answer_in_time_says_so_in_its_place() -> None:
-    async def script(net: Net) -> None:
-        net.b.forwards_to = C
-        net.network.links.cut([B], [C])
-        began = now()
-        answer = await net.ask(Probe("cccccccc"))
-        assert isinstance(answer.body, Refused)
-        assert answer.body.reason is Reason.UNREACHABLE
-        assert now() - began == pytest.approx(0.02 + FORWARD_S)
-
-    Net(latency_s=0.01).play(script)
+@on_network(latency_s=0.01)
+async def test_a_relay_whose_target_does_not_answer_in_time_says_so_in_its_place(net: Net) -> None:
+    net.b.forwards_to = C
+    net.network.links.cut([B], [C])
+    began = now()
+    answer = await net.ask(Probe("cccccccc"))
+    assert isinstance(answer.body, Refused)
+    assert answer.body.reason is Reason.UNREACHABLE
+    assert now() - began == pytest.approx(0.02 + FORWARD_S)
 
 
 @pytest.mark.parametrize("to", ["10.9.9.9:1", A])
-def test_a_relay_that_cannot_reach_its_target_says_so(to: str) -> None:
-    async def script(net: Net) -> None:
-        net.b.forwards_to = to
-        answer = await net.ask(Probe("cccccccc"))
-        assert isinstance(answer.body, Refused)
-        assert answer.body.reason is Reason.UNREACHABLE
-
-    Net().play(script)
+@on_network
+async def test_a_relay_that_cannot_reach_its_target_says_so(net: Net, to: str) -> None:
+    net.b.forwards_to = to
+    answer = await net.ask(Probe("cccccccc"))
+    assert isinstance(answer.body, Refused)
+    assert answer.body.reason is Reason.UNREACHABLE
 
 
 def _seen(sees: int | None, count: int = 10) -> list[list[str]]:

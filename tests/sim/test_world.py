@@ -26,8 +26,8 @@ from p2pfl.scenario.stage_sim import simulate
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.host import Presence
 from p2pfl.sim.loop import Escape
-from p2pfl.sim.network import MemoryTransport
 from p2pfl.sim.world import World
+from tests.node.swarm import TransportProxy, targets
 
 
 class ListRecorder:
@@ -50,14 +50,10 @@ class ListRecorder:
         return [event for at, event in self.events if at == place and type(event) is kind]
 
 
-def targets(n: int) -> np.ndarray:
-    return np.random.default_rng(7).normal(size=(n, 5), scale=3.0).astype(np.float32)
-
-
 def world(
     n: int = 3, seed: int = 1, learner: Any = None, **config: Any
 ) -> tuple[World, ListRecorder]:
-    notes, b = ListRecorder(), targets(n)
+    notes, b = ListRecorder(), targets(n, 5)
 
     def made(place: int, starts: int) -> Learner:
         return learner or Quadratic(b[place], np.zeros(5, np.float32), 0.02)
@@ -106,6 +102,19 @@ def test_a_killed_process_is_dead_to_all_others_within_five_seconds(n: int) -> N
     assert dead == set(range(1, n))
 
 
+def running(hosts: int) -> Callable[[Any], Callable[[], None]]:
+    """Run a coroutine test in a new world whose hosts have just started."""
+
+    def decorate(test: Any) -> Callable[[], None]:
+        def run() -> None:
+            found, notes = world(hosts)
+            play(found, lambda: test(found, notes))
+
+        return run
+
+    return decorate
+
+
 def age(found: World, place: int = 0) -> int:
     node = found.hosts[place].node
     assert node is not None
@@ -115,159 +124,129 @@ def age(found: World, place: int = 0) -> int:
 # --- what can be done to a host -----------------------------------------------------------------
 
 
-def test_a_crash_loses_memory_and_keeps_the_disk() -> None:
-    found, notes = world(1)
+@running(hosts=1)
+async def test_a_crash_loses_memory_and_keeps_the_disk(found, notes) -> None:
     host = found.hosts[0]
-
-    async def script() -> None:
-        await asyncio.sleep(3.5)
-        before, identity, cycles = age(found), host.disk.node, host.node.trainer.cycles  # type: ignore[union-attr]
-        found.kill(host)
-        assert (host.presence, host.process, host.node) == (Presence.DOWN, None, None)
-        assert host.cycles == cycles
-        await asyncio.sleep(1.0)
-        assert notes.of(Stopped) == [], "no graceful shutdown"
-        found.start(host)
-        assert host.disk.newest is not None
-        assert 0 < age(found) == host.disk.newest.age < before
-        await asyncio.sleep(0.5)
-        first, second = notes.of(Started)
-        assert (first.resumed, second.resumed) == (False, True)
-        assert (first.incarnation, second.incarnation) == (1, 2)
-        assert first.node == second.node == identity
-
-    play(found, script)
+    await asyncio.sleep(3.5)
+    before, identity, cycles = age(found), host.disk.node, host.node.trainer.cycles  # type: ignore[union-attr]
+    found.kill(host)
+    assert (host.presence, host.process, host.node) == (Presence.DOWN, None, None)
+    assert host.cycles == cycles
+    await asyncio.sleep(1.0)
+    assert notes.of(Stopped) == [], "no graceful shutdown"
+    found.start(host)
+    assert host.disk.newest is not None
+    assert 0 < age(found) == host.disk.newest.age < before
+    await asyncio.sleep(0.5)
+    first, second = notes.of(Started)
+    assert (first.resumed, second.resumed) == (False, True)
+    assert (first.incarnation, second.incarnation) == (1, 2)
+    assert first.node == second.node == identity
 
 
-def test_a_killed_process_has_no_further_effects() -> None:
-    found, notes = world(2)
-
-    async def script() -> None:
-        await asyncio.sleep(3.0)
-        host = found.hosts[0]
-        saved, events, sent = host.disk.newest, len(notes.events), found.network.messages
-        found.kill(host)
-        await asyncio.sleep(0.001)
-        assert host.disk.newest is saved
-        assert len([1 for place, _ in notes.events[events:] if place == 0]) == 0
-        assert found.network.messages - sent <= 2
-        found.kill(host)
-
-    play(found, script)
-
-
-def test_a_wiped_host_comes_back_as_somebody_else_without_history() -> None:
-    found, notes = world(1)
+@running(hosts=2)
+async def test_a_killed_process_has_no_further_effects(found, notes) -> None:
+    await asyncio.sleep(3.0)
     host = found.hosts[0]
-
-    async def script() -> None:
-        await asyncio.sleep(3.0)
-        found.kill(host)
-        found.wipe(host)
-        found.start(host)
-        await asyncio.sleep(0.01)
-        first, second = notes.of(Started)
-        assert first.node != second.node
-        assert (second.incarnation, second.resumed, second.age) == (1, False, 0)
-
-    play(found, script)
+    saved, events, sent = host.disk.newest, len(notes.events), found.network.messages
+    found.kill(host)
+    await asyncio.sleep(0.001)
+    assert host.disk.newest is saved
+    assert len([1 for place, _ in notes.events[events:] if place == 0]) == 0
+    assert found.network.messages - sent <= 2
+    found.kill(host)
 
 
-def test_power_that_fails_in_a_checkpoint_costs_that_checkpoint_only() -> None:
-    found, _ = world(1)
+@running(hosts=1)
+async def test_a_wiped_host_comes_back_as_somebody_else_without_history(found, notes) -> None:
     host = found.hosts[0]
-
-    async def script() -> None:
-        await asyncio.sleep(3.5)
-        whole = host.disk.newest
-        assert whole is not None
-        host.disk.is_torn = True
-        await asyncio.sleep(1.0)
-        assert host.presence is Presence.DOWN
-        assert (host.disk.torn, host.disk.newest) == (1, None)
-        found.start(host)
-        assert age(found) == whole.age
-
-    play(found, script)
+    await asyncio.sleep(3.0)
+    found.kill(host)
+    found.wipe(host)
+    found.start(host)
+    await asyncio.sleep(0.01)
+    first, second = notes.of(Started)
+    assert first.node != second.node
+    assert (second.incarnation, second.resumed, second.age) == (1, False, 0)
 
 
-def test_a_full_disk_is_survived_and_reported() -> None:
-    found, notes = world(1)
+@running(hosts=1)
+async def test_power_that_fails_in_a_checkpoint_costs_that_checkpoint_only(found, _) -> None:
     host = found.hosts[0]
-
-    async def script() -> None:
-        await asyncio.sleep(1.5)
-        saved, host.disk.is_full = host.disk.newest, True
-        await asyncio.sleep(3.0)
-        assert host.disk.newest is saved
-        assert "No space left" in notes.of(Fault)[0].detail
-        host.disk.is_full = False
-        await asyncio.sleep(1.5)
-        assert host.disk.newest is not saved
-
-    play(found, script)
+    await asyncio.sleep(3.5)
+    whole = host.disk.newest
+    assert whole is not None
+    host.disk.is_torn = True
+    await asyncio.sleep(1.0)
+    assert host.presence is Presence.DOWN
+    assert (host.disk.torn, host.disk.newest) == (1, None)
+    found.start(host)
+    assert age(found) == whole.age
 
 
-def test_a_stopped_host_shuts_down_gracefully() -> None:
-    found, notes = world(3)
+@running(hosts=1)
+async def test_a_full_disk_is_survived_and_reported(found, notes) -> None:
     host = found.hosts[0]
-
-    async def script() -> None:
-        await asyncio.sleep(5.2)
-        before = age(found)
-        await found.stop(host)
-        assert host.presence is Presence.DOWN
-        assert [event.reason for event in notes.of(Stopped)] == ["cancelled"]
-        assert host.disk.newest is not None
-        assert host.disk.newest.age >= before
-        await asyncio.sleep(1.0)
-        other = found.hosts[1].node
-        assert other is not None
-        assert host.disk.node not in other.members.live()
-        await found.stop(host)
-
-    play(found, script)
+    await asyncio.sleep(1.5)
+    saved, host.disk.is_full = host.disk.newest, True
+    await asyncio.sleep(3.0)
+    assert host.disk.newest is saved
+    assert "No space left" in notes.of(Fault)[0].detail
+    host.disk.is_full = False
+    await asyncio.sleep(1.5)
+    assert host.disk.newest is not saved
 
 
-def test_a_frozen_host_does_nothing_and_finds_that_time_has_passed() -> None:
-    found, notes = world(2)
+@running(hosts=3)
+async def test_a_stopped_host_shuts_down_gracefully(found, notes) -> None:
     host = found.hosts[0]
-
-    async def script() -> None:
-        await asyncio.sleep(3.0)
-        found.pause(host)
-        cycles = host.node.trainer.cycles  # type: ignore[union-attr]
-        await asyncio.sleep(4.0)
-        assert host.presence is Presence.PAUSED
-        assert host.node.trainer.cycles == cycles  # type: ignore[union-attr]
-        found.start(host)
-        found.resume(host)
-        await asyncio.sleep(1.0)
-        assert host.presence is Presence.UP
-        assert host.node.trainer.cycles > cycles + 5  # type: ignore[union-attr]
-        assert notes.away == [0, ~0]
-        assert host.starts == 1
-
-    play(found, script)
+    await asyncio.sleep(5.2)
+    before = age(found)
+    await found.stop(host)
+    assert host.presence is Presence.DOWN
+    assert [event.reason for event in notes.of(Stopped)] == ["cancelled"]
+    assert host.disk.newest is not None
+    assert host.disk.newest.age >= before
+    await asyncio.sleep(1.0)
+    other = found.hosts[1].node
+    assert other is not None
+    assert host.disk.node not in other.members.live()
+    await found.stop(host)
 
 
-def test_a_clock_that_leaps_leaps_for_its_owner_alone_and_disturbs_nobody() -> None:
-    found, notes = world(3)
+@running(hosts=2)
+async def test_a_frozen_host_does_nothing_and_finds_that_time_has_passed(found, notes) -> None:
+    host = found.hosts[0]
+    await asyncio.sleep(3.0)
+    found.pause(host)
+    cycles = host.node.trainer.cycles  # type: ignore[union-attr]
+    await asyncio.sleep(4.0)
+    assert host.presence is Presence.PAUSED
+    assert host.node.trainer.cycles == cycles  # type: ignore[union-attr]
+    found.start(host)
+    found.resume(host)
+    await asyncio.sleep(1.0)
+    assert host.presence is Presence.UP
+    assert host.node.trainer.cycles > cycles + 5  # type: ignore[union-attr]
+    assert notes.away == [0, ~0]
+    assert host.starts == 1
 
-    async def script() -> None:
-        await asyncio.sleep(5.0)
-        before = found.hosts[0].node.clock()  # type: ignore[union-attr]
-        found.hosts[0].clock_ahead_s += 100.0
-        assert found.hosts[0].node.clock() == before + 100.0  # type: ignore[union-attr]
-        assert found.hosts[1].node.clock() == 5.0  # type: ignore[union-attr]
-        await asyncio.sleep(30.0)
-        for host in found.hosts:
-            assert host.node is not None
-            assert len(host.node.members.alive()) == 3
-        late = [e for e in notes.of(Exchanged) if e.at > 110 and e.outcome == "flow"]
-        assert len(late) > 50
 
-    play(found, script)
+@running(hosts=3)
+async def test_a_clock_that_leaps_leaps_for_its_owner_alone_and_disturbs_nobody(
+    found, notes
+) -> None:
+    await asyncio.sleep(5.0)
+    before = found.hosts[0].node.clock()  # type: ignore[union-attr]
+    found.hosts[0].clock_ahead_s += 100.0
+    assert found.hosts[0].node.clock() == before + 100.0  # type: ignore[union-attr]
+    assert found.hosts[1].node.clock() == 5.0  # type: ignore[union-attr]
+    await asyncio.sleep(30.0)
+    for host in found.hosts:
+        assert host.node is not None
+        assert len(host.node.members.alive()) == 3
+    late = [e for e in notes.of(Exchanged) if e.at > 110 and e.outcome == "flow"]
+    assert len(late) > 50
 
 
 # --- what ends a world --------------------------------------------------------------------------
@@ -313,29 +292,18 @@ def test_a_host_stopped_before_its_first_step_can_restart() -> None:
 def test_a_bug_that_a_node_survives_ends_the_world_with_its_own_traceback() -> None:
     found, notes = world(3)
 
-    class Buggy:
-        """A transport with a bug, which comes to light after a while."""
-
-        def __init__(self, true: MemoryTransport) -> None:
-            self._true = true
-
-        def __getattr__(self, name: str) -> Any:
-            return getattr(self._true, name)
+    class Buggy(TransportProxy):
+        """A transport that raises after three seconds."""
 
         async def request(self, address: str, packet: Packet, *args: Any) -> Packet:
             if isinstance(packet.body, Exchange) and found.loop.time() > 3.0:
                 raise KeyError("of nobody")
-            return await self._true.request(address, packet, *args)
+            return await self.inner.request(address, packet, *args)
 
     found.wrap_transport = lambda host, true: Buggy(true) if host.place == 1 else true
 
-    async def script() -> None:
-        for host in found.hosts:
-            found.start(host)
-        await asyncio.sleep(10.0)
-
     with pytest.raises(KeyError, match="of nobody") as caught:
-        found.play(script)
+        play(found, lambda: asyncio.sleep(10.0))
     assert caught.traceback[-1].name == "request"
     assert 3.0 < found.loop.time() < 3.5
     assert not [event for event in notes.of(Fault, 1) if event.kind == "bug"]
@@ -350,25 +318,16 @@ class ClockReader(Quadratic):
 
 
 def test_a_learner_that_reads_a_clock_ends_the_world_though_it_swallows_the_error() -> None:
-    found, _ = world(1, learner=ClockReader(*targets(2), 0.1))
-
-    async def script() -> None:
-        found.start(found.hosts[0])
-        await asyncio.sleep(1e4)
-
+    found, _ = world(1, learner=ClockReader(*targets(2, 5), 0.1))
     with pytest.raises(Escape, match=r"time\.monotonic"):
-        found.play(script)
+        play(found, lambda: asyncio.sleep(1e4))
     assert time.monotonic() > 0
 
 
 def test_the_interpreter_is_as_it_was_afterwards() -> None:
     before, frozen, clock = gc.get_threshold(), gc.get_freeze_count(), time.time
     found, _ = world(1)
-
-    async def script() -> None:
-        await asyncio.sleep(1.0)
-
-    play(found, script)
+    play(found, lambda: asyncio.sleep(1.0))
     assert gc.get_threshold() == before
     assert gc.get_freeze_count() <= frozen
     assert time.time is clock
