@@ -172,21 +172,20 @@ def test_the_twin_that_does_not_resolve_loses_the_mean_in_the_same_storms():
 def mean_drift(*, resolving: bool, seed: int = 1) -> tuple[float, float]:
     """Twenty nodes, no training, 30% loss, 30% away at any time, delay of about a cycle."""
     n, rng = 20, np.random.default_rng(seed)
-    world = World.of(start(n, 16, seed), resolving=resolving)
+    # the invariant holds within the window; here a few exchanges outlast the default of 120 s
+    config = GossipConfig(dedup_window_s=600.0)
+    world = World.of(start(n, 16, seed), resolving=resolving, config=config)
     world.delay_s = lambda: float(rng.uniform(0.0, 1.0))
     away = rng.random(n) < 0.3
-    lost: set[int] = set()
     for cycle in range(400):
         away ^= rng.random(n) < np.where(away, 0.14, 0.06)
         for i in np.flatnonzero(~away):
             for _ in range(2):
                 world.ask(int(i), int((i + rng.integers(1, n)) % n))
             world.time_out(int(i), patience_s=4.0)
-        for letter in list(world.letters):
-            gone = (letter.source in away.nonzero()[0]) | (letter.target in away.nonzero()[0])
-            if id(letter) not in lost and (gone or rng.random() < 0.3):
+        for letter in list(world.letters):  # each once: no delay exceeds a cycle
+            if away[letter.source] or away[letter.target] or rng.random() < 0.3:
                 world.letters.remove(letter)
-            lost.add(id(letter))
         world.now += 1.0
         world.deliver_due()
         assert cycle < 5 or world.added

@@ -133,11 +133,11 @@ def test_the_weight_is_between_zero_and_c0_never_rises_and_has_no_step(a, b, c0,
 def test_what_one_end_adds_the_other_subtracts_bit_by_bit(codec, size):
     x, y = (np.random.default_rng(seed).normal(size=size).astype(np.float32) for seed in (1, 2))
     received, came, went = encode(codec, y, rng()), FlowNorm(), FlowNorm()
-    mine, theirs = np.zeros(size, np.float32), np.zeros(size, np.float32)
+    before, theirs = x.copy(), np.zeros(size, np.float32)
     run_all(added(x, received, 0.3, came))
-    mine += received.values()
     run_all(subtracted(theirs, received, went))
-    assert np.array_equal(mine, -theirs)
+    assert np.array_equal(x, before + received.values())
+    assert np.array_equal(theirs, -received.values())
     assert went.norm == pytest.approx(np.linalg.norm(received.values()), rel=1e-4)
     assert came.norm == pytest.approx(went.norm, rel=2e-2)
 

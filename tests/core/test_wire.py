@@ -507,9 +507,9 @@ BOMBS = {
     "nested in the version": packed(DEEP),
     "nested in the type": packed(SPOKEN, DEEP, PACKET, b"\x90", NONE),
     "nested in a reason": packed(SPOKEN, b"\xa7refused", PACKET, packed(DEEP, b"\xa0"), NONE),
-    "nested in a count": packed(SPOKEN, b"\xa7resolve", PACKET, packed(DEEP), NONE),
+    "nested in a count": packed(SPOKEN, b"\xacqueryoutcome", PACKET, packed(DEEP), NONE),
     "nested in a codec": packed(
-        SPOKEN, b"\xa5adopt", PACKET, b"\x92\x01\x01", packed(DEEP, SPOKEN)
+        SPOKEN, b"\xa7catchup", PACKET, b"\x92\x01\x01", packed(DEEP, SPOKEN)
     ),
     "a list of 2^32 - 1": b"\xdd" + MOST + SPOKEN * 100,
     "nested lists of 65280": b"\xdd\x00\x00\xff\x00" * 1000 + b"\x90" * 60_500,
@@ -536,6 +536,7 @@ def test_a_bomb_is_a_wire_error_and_takes_no_more_memory_than_a_few_headers(name
         wire.decode_header(BOMBS[name])
     assert len(str(caught.value)) < 400
     assert not str(caught.value).endswith(": ")
+    assert not str(caught.value).startswith("type is '"), "an unknown type hides the bomb"
 
 
 def test_a_header_that_claims_a_payload_of_2_to_the_60_values_allocates_nothing():

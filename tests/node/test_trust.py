@@ -56,11 +56,9 @@ def exchange_packet(
     seq: int,
     *,
     sender: str = LIAR,
-    incarnation: int = 1,
     age: int | None = None,
     sign: bool = False,
     said: np.ndarray | None = None,
-    **changes: Any,
 ) -> Packet:
     """An exchange of a stranger's making."""
     payload = encode("float32", model.astype(np.float32), np.random.default_rng(0))
@@ -69,18 +67,11 @@ def exchange_packet(
     if sign:
         digest = new_digest()
         digest.update((payload.data if said is None else said.astype(np.float32)).data.cast("B"))
-        statement = SignedDigest(sender, incarnation, seq, body.age, digest.digest(), b"")
+        statement = SignedDigest(sender, 1, seq, body.age, digest.digest(), b"")
         proof = SimSigner(sender, SECRET).sign(statement_bytes("default", statement))
         body = replace(body, digest=digest.digest(), proof=proof)
-    body = replace(body, **changes)
     layout = node.layout.digest
-    return Packet("default", layout, sender, "10.9.9.9:1", incarnation, body)
-
-
-def replaced(packet: Packet, **changes: Any) -> Packet:
-    """The same question, changed after it was signed."""
-    assert isinstance(packet.body, Exchange)
-    return replace(packet, body=replace(packet.body, **changes))
+    return Packet("default", layout, sender, "10.9.9.9:1", 1, body)
 
 
 def reply_to(node: Node, packet: Packet) -> Any:
@@ -163,24 +154,25 @@ async def test_flows_beyond_the_agreed_clip_suspend_who_answers_them(swarm: Swar
     assert np.linalg.norm(node.state.x - GOAL) < 1
 
 
+@pytest.mark.parametrize(
+    ("header", "body"),
+    [
+        ({}, {"digest": b"", "proof": b""}),
+        ({}, {"proof": b"x" * 96}),
+        ({}, {"age": 7}),
+        ({"sender": "e" * 8}, {}),
+        ({"incarnation": 2}, {}),
+    ],
+)
 @virtual
-async def test_an_exchange_must_be_signed_by_its_sender_where_members_sign(swarm: Swarm) -> None:
+async def test_an_unsigned_or_altered_request_is_refused(swarm: Swarm, header, body) -> None:
     node = swarm.start("a1", LEARNER, signer=True)
     await asyncio.sleep(2)
-    model = nearby(node)
-    assert isinstance(reply_to(node, exchange_packet(node, model, 0, sign=True)), Flow)
-    for number, wrong in enumerate(
-        [
-            exchange_packet(node, model, 1),
-            exchange_packet(node, model, 2, sign=True, proof=b"x" * 96),
-            replaced(exchange_packet(node, model, 3, sign=True), age=7),
-            replace(exchange_packet(node, model, 4, sign=True), sender="e" * 8),
-            replace(exchange_packet(node, model, 5, sign=True), incarnation=2),
-        ]
-    ):
-        refused = reply_to(node, wrong)
-        assert isinstance(refused, Refused), number
-        assert refused.reason in (Reason.PROOF, Reason.SUSPENDED), number
+    first, second = (exchange_packet(node, nearby(node), seq, sign=True) for seq in (0, 1))
+    assert isinstance(reply_to(node, first), Flow)
+    refused = reply_to(node, replace(second, body=replace(second.body, **body), **header))
+    assert isinstance(refused, Refused)
+    assert refused.reason is Reason.PROOF
 
 
 @virtual
@@ -229,13 +221,13 @@ async def test_a_signed_revocation_spreads_and_cuts_the_denied_off(swarm: Swarm)
         body = reply_to(node, exchange_packet(node, GOAL, 9, sender=bad))
         assert isinstance(body, Refused)
         assert body.reason is Reason.DENIED
+    await asyncio.sleep(5)
     mixed = [
         event
         for name in ("a1", "b2", "c3")
         for event in swarm.memories[name].of(Exchanged)
         if event.peer == bad and event.outcome == "flow"
     ]
-    await asyncio.sleep(5)
     assert max(event.at for event in mixed) < 7
 
 

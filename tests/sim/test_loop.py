@@ -56,18 +56,19 @@ async def test_a_cancelled_timer_is_not_called_and_does_not_move_time() -> None:
     assert handle.cancelled()
     await asyncio.sleep(1.0)
     assert here().time() == 1.0
+    await asyncio.sleep(100.0)
 
 
 @on_virtual_loop
 async def test_cancelled_timers_are_swept_out() -> None:
-    loop = here()
+    loop, calls = here(), []
+    loop.call_later(0.5, calls.append, "kept")
     for _ in range(100):
         for timer in [loop.call_later(1000.0, pytest.fail) for _ in range(1000)]:
             timer.cancel()
     assert len(loop._timers) < 5000
-    kept = loop.call_later(0.5, lambda: None)
     await asyncio.sleep(1.0)
-    assert not kept.cancelled()
+    assert calls == ["kept"]
 
 
 # --- stuck --------------------------------------------------------------------------------------
