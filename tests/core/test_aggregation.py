@@ -1,4 +1,4 @@
-"""Robust rules: what f Byzantine models can do, symmetries, dumb twins, other implementations."""
+"""Robust rules: Byzantine bounds, symmetries, naive references and other implementations."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def models(seed: int, count: int, size: int = 12) -> np.ndarray:
     return np.random.default_rng(seed).standard_normal((count, size)).astype(np.float32)
 
 
-def apart(stack: np.ndarray) -> float:
+def diameter(stack: np.ndarray) -> float:
     """The largest distance between two of the models."""
     wide = stack.astype(np.float64)
     return max(float(np.linalg.norm(a - b)) for a in wide for b in wide)
@@ -56,7 +56,7 @@ def rule(name: str, stack: np.ndarray, f: int, clip: float = 0.0, nnm: bool = Fa
 
 
 def assert_same(name: str, result: np.ndarray, expected: np.ndarray, inputs: np.ndarray):
-    """Two answers are one; geometric medians are where their sums of distances are as small.
+    """Compare results; geometric medians are compared by their sums of distances.
 
     Several models in one place, as mixing makes them, can leave a segment of equally good medians.
     """
@@ -67,7 +67,7 @@ def assert_same(name: str, result: np.ndarray, expected: np.ndarray, inputs: np.
         np.testing.assert_allclose(result, expected, rtol=2e-5, atol=2e-5)
 
 
-# --- dumb twins: the papers' formulas, one model and one coordinate at a time --------------------
+# --- naive references: the papers' formulas, one model and one coordinate at a time --------------
 
 
 def twin_median(x, f, clip):
@@ -172,7 +172,7 @@ def test_every_rule_is_its_papers_formula(name, clip, nnm, seed, f, more):
     assert_same(name, result, TWINS[name](x, f, clip), x)
 
 
-# --- what the faulty can do ---------------------------------------------------------------------
+# --- what the faulty can do ----------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("name", ["median", "trimmed-mean"])
@@ -195,10 +195,10 @@ def test_a_coordinate_rule_never_leaves_the_hull_of_the_honest(name, data, f, mo
 def test_no_byzantine_minority_moves_a_rule_beyond_a_few_honest_distances(name, nnm, data, f, more):
     count = models_needed(name, f, nnm=nnm) + more
     honest = data.draw(arrays(np.float32, (count - f, 3), elements=near_one))
-    lies = data.draw(arrays(np.float32, (f, 3), elements=any_finite))
-    result = rule(name, np.vstack([honest, lies]), f, nnm=nnm)
+    forged = data.draw(arrays(np.float32, (f, 3), elements=any_finite))
+    result = rule(name, np.vstack([honest, forged]), f, nnm=nnm)
     moved = np.linalg.norm(result.astype(np.float64) - honest[0])
-    bound = (3 if nnm else 1) * (2 + 2 * np.sqrt(count)) * apart(honest)
+    bound = (3 if nnm else 1) * (2 + 2 * np.sqrt(count)) * diameter(honest)
     assert moved <= bound + 1e-5
 
 
@@ -258,7 +258,7 @@ def test_a_huge_model_does_not_reduce_precision(name, nnm):
 @pytest.mark.parametrize("name", NAMES)
 @given(seed=seeds, f=fs)
 @settings(max_examples=15)
-def test_no_rule_cares_in_which_order_the_others_came(name, seed, f):
+def test_rules_are_invariant_to_the_order_of_the_other_models(name, seed, f):
     count = models_needed(name, f) + 2
     stack = models(seed, count)
     order = np.random.default_rng(seed).permutation(count)
@@ -272,7 +272,7 @@ def test_no_rule_cares_in_which_order_the_others_came(name, seed, f):
 @pytest.mark.parametrize("name", NAMES)
 @given(data=st.data(), f=fs)
 @settings(max_examples=15)
-def test_models_that_agree_are_the_answer(name, nnm, data, f):
+def test_identical_models_aggregate_to_themselves(name, nnm, data, f):
     model = data.draw(arrays(np.float32, 5, elements=any_finite))
     stack = np.tile(model, (models_needed(name, f, nnm=nnm) + 1, 1))
     for clip in (0.0, 0.5):
@@ -333,14 +333,14 @@ def test_models_in_many_blocks_give_what_one_block_gives(name, nnm, monkeypatch)
 # --- choices -------------------------------------------------------------------------------------
 
 
-def test_a_tie_leaves_krum_where_it_is():
+def test_krum_keeps_the_own_model_on_a_tie():
     corners = np.vstack([np.eye(5, dtype=np.float32), -np.eye(5, dtype=np.float32)])
     for first in range(len(corners)):
         stack = np.roll(corners, -first, axis=0)
         np.testing.assert_array_equal(rule("krum", stack, 2), stack[0])
 
 
-def test_without_byzantine_models_the_mean_is_the_answer_of_those_that_average():
+def test_averaging_rules_return_the_mean_when_f_is_zero():
     stack = models(11, 6)
     for name in ("trimmed-mean", "multi-krum", "centered-clipping", "clipped-gossip"):
         np.testing.assert_allclose(rule(name, stack, 0), stack.mean(axis=0), atol=1e-6)
@@ -361,7 +361,7 @@ def test_the_adaptive_radius_balances_clipping_against_what_the_byzantine_can_ad
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_nothing_that_a_rule_is_given_changes(name):
+def test_rules_do_not_modify_or_alias_their_input(name):
     stack = models(5, 9)
     before = stack.copy()
     stack.flags.writeable = False
@@ -384,13 +384,13 @@ def test_one_model_fewer_than_the_smallest_number_is_refused(name, f, nnm):
         rule(name, stack[:-1], f, nnm=nnm)
 
 
-def test_a_majority_decides_and_krum_needs_two_more():
+def test_the_minimum_number_of_models_of_each_rule():
     assert [models_needed(name, 2) for name in NAMES] == [5, 5, 7, 7, 5, 5, 4]
     assert all(models_needed(name, 0) >= 2 for name in NAMES)
     assert models_needed("clipped-gossip", 2, nnm=True) == 5
 
 
-def test_what_does_not_fit_is_refused_with_its_value_and_bound():
+def test_invalid_arguments_are_refused_with_value_and_bound():
     stack = models(1, 5)
     own, others = stack[0], stack[1:]
     with pytest.raises(ConfigError, match=r"'crum': no such rule; did you mean 'krum'\? known"):
@@ -418,7 +418,7 @@ def test_check_rejects_an_unknown_rule_and_too_small_a_window():
 
 @pytest.mark.parametrize("nnm", [False, True])
 @pytest.mark.parametrize("name", NAMES)
-def test_a_rule_takes_its_answer_and_a_few_megabytes(name, nnm):
+def test_a_rule_allocates_its_result_and_a_few_megabytes(name, nnm):
     stack = np.ones((9, 400_000), dtype=np.float32)
     with allocates_less_than(stack[0].nbytes + 6 * 2**20):
         rule(name, stack, 2, nnm=nnm)

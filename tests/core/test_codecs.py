@@ -20,12 +20,12 @@ FINITE = st.floats(width=32, allow_nan=False, allow_infinity=False)
 VECTORS = arrays(np.float32, st.integers(1, 600), elements=FINITE)
 
 
-def chance(seed: int = 0) -> np.random.Generator:
+def rng(seed: int = 0) -> np.random.Generator:
     return np.random.default_rng(seed)
 
 
-def some(size: int, scale: float = 1.0) -> np.ndarray:
-    return chance(size).normal(scale=scale, size=size).astype(np.float32)
+def random_vector(size: int, scale: float = 1.0) -> np.ndarray:
+    return rng(size).normal(scale=scale, size=size).astype(np.float32)
 
 
 def steps_of(vector: np.ndarray) -> np.ndarray:
@@ -35,14 +35,14 @@ def steps_of(vector: np.ndarray) -> np.ndarray:
     return np.repeat(padded.reshape(-1, INT8_BLOCK).max(axis=1) / 127, INT8_BLOCK)[: vector.size]
 
 
-# --- lengths and pieces -------------------------------------------------------------------------
+# --- lengths and pieces --------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("size", EDGE_SIZES)
 def test_lengths_are_4_2_and_260_bytes_for_each_256_values(size):
     expected = {"float32": 4 * size, "float16": 2 * size, "int8": 260 * ((size + 255) // 256)}
     for name, nbytes in expected.items():
-        encoded = encode(name, some(size), chance())
+        encoded = encode(name, random_vector(size), rng())
         assert CODECS[name].nbytes(size) == encoded.data.nbytes == encoded.nbytes == nbytes
         assert encoded.values().shape == (size,)
         assert encoded.values().dtype == np.float32
@@ -50,8 +50,8 @@ def test_lengths_are_4_2_and_260_bytes_for_each_256_values(size):
 
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("size", [1, 257, CHUNK - 1, CHUNK, CHUNK + 1, 2 * CHUNK + 300])
-def test_pieces_decode_like_the_whole(codec, size):
-    encoded = encode(codec, some(size), chance())
+def test_chunks_decode_like_the_whole_payload(codec, size):
+    encoded = encode(codec, random_vector(size), rng())
     whole = encoded.values().copy()
     assert np.array_equal(np.concatenate([encoded.values(at) for at in chunks(size)]), whole)
     tail = slice(size // INT8_BLOCK * INT8_BLOCK, size)
@@ -59,17 +59,17 @@ def test_pieces_decode_like_the_whole(codec, size):
     assert sum(encoded.chunk(at).nbytes for at in chunks(size)) == encoded.nbytes
 
 
-# --- round trips --------------------------------------------------------------------------------
+# --- round trips ---------------------------------------------------------------------------------
 
 
 @given(VECTORS)
-def test_float32_comes_back_bit_by_bit(vector):
-    assert np.array_equal(encode("float32", vector, chance()).values(), vector)
+def test_float32_round_trips_exactly(vector):
+    assert np.array_equal(encode("float32", vector, rng()).values(), vector)
 
 
 @given(VECTORS)
 def test_float16_is_the_nearest_half_and_beyond_65504_the_largest(vector):
-    decoded = encode("float16", vector, chance()).values()
+    decoded = encode("float16", vector, rng()).values()
     nearest = np.clip(vector, -65504, 65504).astype(np.float16).astype(np.float32)
     assert np.array_equal(decoded, nearest)
     ordinary = (np.abs(vector) >= 2.0**-14) & (np.abs(vector) <= 65504)
@@ -82,7 +82,7 @@ def test_float16_is_the_nearest_half_and_beyond_65504_the_largest(vector):
 def test_int8_is_never_off_by_more_than_one_step_of_its_block(vector):
     # a float32 sum of at most 128 is off by 2^-18 of a step, a product by 2^-24 of 127 steps;
     # steps below the smallest normal number are themselves off by half of 2^-149, 127 times
-    decoded = encode("int8", vector, chance()).values()
+    decoded = encode("int8", vector, rng()).values()
     off = np.abs(decoded.astype(np.float64) - vector)
     assert (off <= steps_of(vector) * (1 + 2.0**-16) + 127 * 2.0**-149).all()
 
@@ -90,7 +90,7 @@ def test_int8_is_never_off_by_more_than_one_step_of_its_block(vector):
 def test_int8_keeps_what_lies_on_the_grid_and_blocks_do_not_disturb_each_other():
     vector = np.concatenate([np.zeros(256), np.arange(-127, 129), [1e-20]]).astype(np.float32)
     vector[511] = 0
-    decoded = encode("int8", vector, chance()).values()
+    decoded = encode("int8", vector, rng()).values()
     assert not decoded[:256].any()
     assert np.allclose(decoded[256:], vector[256:], rtol=1e-6, atol=0)
 
@@ -99,7 +99,7 @@ def test_int8_rounding_is_unbiased_within_hoeffdings_bound():
     # each error lies in an interval of one step, so by Hoeffding's inequality the mean of n is off
     # by t steps with probability at most 2 exp(-2 n t^2); 256 values, one chance in 10^9
     n, x = 4000, np.linspace(-1, 1, 256).astype(np.float32)
-    decoded = encode("int8", np.tile(x, n), chance(7)).values().reshape(n, 256)
+    decoded = encode("int8", np.tile(x, n), rng(7)).values().reshape(n, 256)
     bias = (decoded.mean(axis=0, dtype=np.float64) - x) * 127
     bound = np.sqrt(np.log(2 * 256 / 1e-9) / (2 * n))
     assert bound < 0.06, "rounding to nearest must not pass"
@@ -107,7 +107,7 @@ def test_int8_rounding_is_unbiased_within_hoeffdings_bound():
     assert np.unique(decoded[:, 1]).size == 2, "a value between two steps goes to either"
 
 
-# --- the edges of float32 (a warning is an error here) ------------------------------------------
+# --- the edges of float32 (a warning is an error here) -------------------------------------------
 
 
 @pytest.mark.parametrize("codec", CODECS)
@@ -118,13 +118,13 @@ def test_int8_rounding_is_unbiased_within_hoeffdings_bound():
 @example(vector=np.array([65504, 65519.996, 65520, 1e9], np.float32))
 @example(vector=np.zeros(256, np.float32))
 def test_any_finite_vector_is_encoded_without_a_warning_and_decodes_to_finite_values(codec, vector):
-    encoded = encode(codec, vector, chance())
+    encoded = encode(codec, vector, rng())
     assert CODECS[codec].finite(encoded.data)
     assert np.isfinite(encoded.values()).all()
     assert (np.sign(encoded.values()) * np.sign(vector) >= 0).all()
 
 
-# --- finite -------------------------------------------------------------------------------------
+# --- finite --------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("codec", "words"), [("float32", np.uint32), ("float16", np.uint16)])
@@ -162,7 +162,7 @@ def test_finite_says_exactly_whether_all_int8_values_are(blocks):
     assert CODECS["int8"].finite(raw.view(np.uint8)) == expected
 
 
-def test_a_large_buffer_comes_back_when_its_last_view_is_gone_and_only_so_many_are_kept():
+def test_a_buffer_is_reused_after_its_last_view_is_gone_and_the_pool_is_bounded():
     def address(array: np.ndarray) -> int:
         begins: int = array.__array_interface__["data"][0]
         return begins

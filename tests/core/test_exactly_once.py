@@ -1,6 +1,6 @@
 """An exchange takes effect at both ends or at neither, whatever the link does (PROTOCOL 1 and 4).
 
-`Adversary` is hypothesis at the switch of the link: it loses, repeats and reorders messages, breaks
+`Adversary` lets hypothesis control the link: it loses, repeats and reorders messages, breaks
 connections in the middle of a flow, lets members train, time out and resolve in any order. The
 seeded worlds are larger and longer; each has a twin that does not resolve, and must fail.
 """
@@ -36,15 +36,15 @@ def start(n: int, size: int = 5, seed: int = 0) -> np.ndarray:
     return np.random.default_rng(seed).normal(size=(n, size)).astype(np.float32)
 
 
-def assert_whole(world: World) -> None:
+def assert_exactly_once(world: World) -> None:
     """What took effect at one end took effect at the other, once, and the mean is where it was."""
     assert len(world.added) == len(set(world.added)), "an exchange was answered twice"
-    assert set(world.added) == world.taken
+    assert set(world.added) == world.subtracted
     assert (np.abs(world.drift()) <= world.rounding).all()
 
 
 class Adversary(RuleBasedStateMachine):
-    """Anything may happen in any order; then peace, and then the account must be exact."""
+    """Faults in any order; after draining, every exchange must have applied exactly once."""
 
     @initialize(n=st.integers(2, 3), codec=st.sampled_from(list(CODECS)), many=st.booleans())
     def begin(self, n: int, codec: str, many: bool) -> None:
@@ -52,9 +52,9 @@ class Adversary(RuleBasedStateMachine):
         self.world = World.of(start(n, 5), codec=codec, config=GossipConfig(**options))
 
     @rule(i=INDEX, j=INDEX)
-    def ask(self, i: int, j: int) -> None:
+    def request(self, i: int, j: int) -> None:
         n = len(self.world.members)
-        self.world.ask(i % n, (i + 1 + j % (n - 1)) % n)
+        self.world.request(i % n, (i + 1 + j % (n - 1)) % n)
 
     @rule(i=INDEX)
     def train(self, i: int) -> None:
@@ -62,24 +62,24 @@ class Adversary(RuleBasedStateMachine):
         self.world.train(i % n, np.float32([1, -0.5, 0.25, 2, i / 64]))
 
     @rule(i=INDEX)
-    def lose_patience(self, i: int) -> None:
+    def time_out(self, i: int) -> None:
         self.world.now += 0.5
-        self.world.time_out(i % len(self.world.members), patience_s=0.0)
+        self.world.time_out(i % len(self.world.members), timeout_s=0.0)
 
-    @precondition(lambda self: self.world.letters)
+    @precondition(lambda self: self.world.messages)
     @rule(at=INDEX)
     def deliver(self, at: int) -> None:
-        self.world.deliver(at % len(self.world.letters))
+        self.world.deliver(at % len(self.world.messages))
 
-    @precondition(lambda self: self.world.letters)
+    @precondition(lambda self: self.world.messages)
     @rule(at=INDEX)
     def repeat(self, at: int) -> None:
-        self.world.repeat(at % len(self.world.letters))
+        self.world.repeat(at % len(self.world.messages))
 
-    @precondition(lambda self: self.world.letters)
+    @precondition(lambda self: self.world.messages)
     @rule(at=INDEX)
     def drop(self, at: int) -> None:
-        self.world.drop(at % len(self.world.letters))
+        self.world.drop(at % len(self.world.messages))
 
     @precondition(lambda self: self.world.jobs)
     @rule(at=INDEX)
@@ -88,13 +88,13 @@ class Adversary(RuleBasedStateMachine):
 
     @precondition(lambda self: self.world.jobs)
     @rule(at=INDEX)
-    def break_off(self, at: int) -> None:
-        self.world.break_off(at % len(self.world.jobs))
+    def abort_job(self, at: int) -> None:
+        self.world.abort_job(at % len(self.world.jobs))
 
     def teardown(self) -> None:
         if hasattr(self, "world"):
-            self.world.come_to_rest()
-            assert_whole(self.world)
+            self.world.drain()
+            assert_exactly_once(self.world)
             for member in self.world.members:
                 assert not member.state.open_exchanges.in_flight
 
@@ -103,7 +103,7 @@ Adversary.TestCase.settings = settings(max_examples=200, stateful_step_count=40)
 TestAdversary = Adversary.TestCase
 
 
-def storm(
+def random_faults(
     seed: int,
     *,
     resolving: bool = True,
@@ -112,61 +112,63 @@ def storm(
     size: int = 5,
     codec: str = "float32",
 ) -> World:
-    """A seeded adversary, and then peace."""
+    """Apply seeded random faults, then drain."""
     rng = np.random.default_rng(seed)
     world = World.of(start(n, size, seed), resolving=resolving, codec=codec)
     delta = rng.normal(size=size).astype(np.float32)
     for _ in range(moves):
-        i, letters, jobs = int(rng.integers(n)), len(world.letters), len(world.jobs)
+        i, messages, jobs = int(rng.integers(n)), len(world.messages), len(world.jobs)
         match rng.choice(["ask", "train", "wait", "deliver", "repeat", "drop", "work", "break"]):
             case "ask":
-                world.ask(i, int((i + rng.integers(1, n)) % n))
+                world.request(i, int((i + rng.integers(1, n)) % n))
             case "train":
                 world.train(i, delta)
             case "wait":
                 world.now += 0.3
                 world.time_out(i)
-            case "deliver" if letters:
-                world.deliver(int(rng.integers(letters)))
-            case "repeat" if letters:
-                world.repeat(int(rng.integers(letters)))
-            case "drop" if letters and rng.random() < 0.5:
-                world.drop(int(rng.integers(letters)))
+            case "deliver" if messages:
+                world.deliver(int(rng.integers(messages)))
+            case "repeat" if messages:
+                world.repeat(int(rng.integers(messages)))
+            case "drop" if messages and rng.random() < 0.5:
+                world.drop(int(rng.integers(messages)))
             case "work" if jobs:
                 for _ in range(3):
                     if world.jobs:
                         world.work(int(rng.integers(len(world.jobs))))
             case "break" if jobs:
-                world.break_off(int(rng.integers(jobs)))
-    world.come_to_rest()
+                world.abort_job(int(rng.integers(jobs)))
+    world.drain()
     return world
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_after_a_storm_every_exchange_took_effect_at_both_ends_or_at_neither(seed):
-    world = storm(seed)
-    assert len(world.added) > 5, "the storm must let something through"
-    assert_whole(world)
+def test_under_random_faults_every_exchange_applies_at_both_ends_or_neither(seed):
+    world = random_faults(seed)
+    assert len(world.added) > 5, "some exchanges must succeed"
+    assert_exactly_once(world)
 
 
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("seed", range(3))
-def test_models_of_several_chunks_survive_storms_that_break_flows_between_chunks(seed, codec):
-    world = storm(seed, n=2, moves=150, size=LARGE, codec=codec)
+def test_exchanges_apply_exactly_once_when_flows_abort_between_chunks(seed, codec):
+    world = random_faults(seed, n=2, moves=150, size=LARGE, codec=codec)
     assert len(world.added) > 2
-    assert_whole(world)
+    assert_exactly_once(world)
 
 
-def test_the_twin_that_does_not_resolve_loses_the_mean_in_the_same_storms():
+def test_without_outcome_queries_the_same_faults_move_the_mean():
     lost = 0
     for seed in range(10):
-        world = storm(seed, resolving=False)
+        world = random_faults(seed, resolving=False)
         lost += bool((np.abs(world.drift()) > 1000 * world.rounding).any())
-        assert (set(world.added) != world.taken) >= (np.abs(world.drift()) > world.rounding).any()
+        assert (set(world.added) != world.subtracted) >= (
+            np.abs(world.drift()) > world.rounding
+        ).any()
     assert lost >= 8
 
 
-# --- invariant 4 --------------------------------------------------------------------------------
+# --- invariant 4 ---------------------------------------------------------------------------------
 
 
 def mean_drift(*, resolving: bool, seed: int = 1) -> tuple[float, float]:
@@ -181,15 +183,15 @@ def mean_drift(*, resolving: bool, seed: int = 1) -> tuple[float, float]:
         away ^= rng.random(n) < np.where(away, 0.14, 0.06)
         for i in np.flatnonzero(~away):
             for _ in range(2):
-                world.ask(int(i), int((i + rng.integers(1, n)) % n))
-            world.time_out(int(i), patience_s=4.0)
-        for letter in list(world.letters):  # each once: no delay exceeds a cycle
-            if away[letter.source] or away[letter.target] or rng.random() < 0.3:
-                world.letters.remove(letter)
+                world.request(int(i), int((i + rng.integers(1, n)) % n))
+            world.time_out(int(i), timeout_s=4.0)
+        for message in list(world.messages):  # each once: no delay exceeds a cycle
+            if away[message.source] or away[message.target] or rng.random() < 0.3:
+                world.messages.remove(message)
         world.now += 1.0
         world.deliver_due()
         assert cycle < 5 or world.added
-    world.come_to_rest(200.0)
+    world.drain(200.0)
     return float(np.linalg.norm(world.drift()) / n), len(world.added)
 
 
@@ -199,18 +201,18 @@ def test_the_mean_stays_under_30_percent_loss_and_churn_as_in_section_7_invarian
     assert drift < 1e-3
 
 
-def test_without_resolve_the_same_network_loses_the_mean():
+def test_without_outcome_queries_loss_and_churn_move_the_mean():
     drift, _ = mean_drift(resolving=False)
     assert drift > 0.01
 
 
-# --- one case at a time -------------------------------------------------------------------------
+# --- one case at a time --------------------------------------------------------------------------
 
 
 def requested(size: int = 5) -> World:
     """Two members, and a request from the first in transit."""
     world = World.of(start(2, size))
-    world.ask(0, 1)
+    world.request(0, 1)
     return world
 
 
@@ -224,23 +226,23 @@ def replied(size: int = 5) -> World:
 
 def test_a_lost_request_is_cancelled_permanently_and_may_come_late():
     world = requested()
-    late = world.letters.pop()
+    late = world.messages.pop()
     world.now += 2
-    world.come_to_rest()
+    world.drain()
     assert world.outcomes == ["cancelled"]
     late.deliver()
-    world.come_to_rest()
+    world.drain()
     assert world.added == []
-    assert_whole(world)
+    assert_exactly_once(world)
 
 
 def test_a_lost_reply_is_given_again_and_applied_once():
     world = replied()
     world.drop(0)
     world.now += 2
-    world.come_to_rest()
+    world.drain()
     assert world.outcomes == ["flow", "flow"]
-    assert_whole(world)
+    assert_exactly_once(world)
 
 
 def test_a_reply_that_comes_twice_while_the_first_is_subtracted_is_applied_once():
@@ -249,8 +251,8 @@ def test_a_reply_that_comes_twice_while_the_first_is_subtracted_is_applied_once(
     world.repeat(0)
     world.deliver(0)
     world.work_all()
-    world.come_to_rest()
-    assert_whole(world)
+    world.drain()
+    assert_exactly_once(world)
 
 
 def test_a_request_repeated_while_it_is_answered_is_answered_once():
@@ -259,94 +261,96 @@ def test_a_request_repeated_while_it_is_answered_is_answered_once():
     world.repeat(0)
     world.work(0)
     world.repeat(0)
-    world.come_to_rest()
+    world.drain()
     assert world.outcomes.count("repeated") >= 2
     assert len(world.added) == 1
-    assert_whole(world)
+    assert_exactly_once(world)
 
 
 @pytest.mark.parametrize("steps", [0, 1])
-def test_what_was_not_reached_when_the_request_broke_off_does_not_flow_at_either_end(steps):
+def test_the_rest_of_an_aborted_request_flows_at_neither_end(steps):
     world = requested(LARGE)
     models = [m.state.x.copy() for m in world.members]
     world.deliver(0)
     for _ in range(steps):
         world.work(0)
-    world.break_off(0)
+    world.abort_job(0)
     world.now += 2
-    world.come_to_rest()
-    assert_whole(world)
+    world.drain()
+    assert_exactly_once(world)
     for member, before in zip(world.members, models, strict=True):
         changed = member.state.x != before
         assert changed[:CHUNK].any() == (steps > 0)
         assert not changed[CHUNK:].any()
 
 
-def test_a_reply_that_broke_off_is_finished_from_where_it_stopped():
+def test_an_aborted_reply_is_resumed_where_it_stopped():
     world = replied(LARGE)
     world.deliver(0)
     world.work(0)
-    world.break_off(0)
+    world.abort_job(0)
     (pending,) = world.members[0].state.open_exchanges
     assert pending.settled == CHUNK
-    world.come_to_rest()
+    world.drain()
     assert world.outcomes == ["flow", "flow", "flow"]
-    assert_whole(world)
+    assert_exactly_once(world)
 
 
-def test_resolve_is_told_busy_while_the_arithmetic_runs_and_the_flow_afterwards():
-    asker, answerer = gossip_state(np.zeros(LARGE)), gossip_state(np.ones(LARGE))
-    pending, ask = initiate(asker, "j", 0.0)
-    flow, _, mixing = answerer.on_request("i", 1, ask, newest_steps=0, now=0.0)
+def test_an_outcome_query_gets_busy_during_mixing_and_the_flow_afterwards():
+    initiator, responder = gossip_state(np.zeros(LARGE)), gossip_state(np.ones(LARGE))
+    pending, request = initiate(initiator, "j", 0.0)
+    flow, _, mixing = responder.on_request("i", 1, request, newest_steps=0, now=0.0)
     work = iter(mixing or ())
     next(work)
-    asker.unanswered(pending, 1.0)
-    busy = answerer.on_query_outcome("i", 1, QueryOutcome(pending.seq), 1.0)
+    initiator.unanswered(pending, 1.0)
+    busy = responder.on_query_outcome("i", 1, QueryOutcome(pending.seq), 1.0)
     assert isinstance(busy, Busy)
-    assert asker.settle(pending, busy)[0].outcome == "busy"
-    assert asker.open_exchanges.is_open(pending)
+    assert initiator.settle(pending, busy)[0].outcome == "busy"
+    assert initiator.open_exchanges.is_open(pending)
     run_all(work)
-    told = answerer.on_query_outcome("i", 1, QueryOutcome(pending.seq), 2.0)
-    assert told is flow
-    settle(asker, pending, copied(told))
-    assert np.array_equal(asker.x, answerer.x)
-    assert len(asker.open_exchanges) == 0
+    outcome = responder.on_query_outcome("i", 1, QueryOutcome(pending.seq), 2.0)
+    assert outcome is flow
+    settle(initiator, pending, copied(outcome))
+    assert np.array_equal(initiator.x, responder.x)
+    assert len(initiator.open_exchanges) == 0
 
 
 def test_replays_of_old_packets_after_the_floor_passed_change_nothing():
     state = gossip_state(np.zeros(3))
-    asks = [make_request(np.ones(3), seq=seq) for seq in range(4)]
-    for ask in asks[:3]:
-        respond(state, copied(ask))
+    requests = [make_request(np.ones(3), seq=seq) for seq in range(4)]
+    for request in requests[:3]:
+        respond(state, copied(request))
     state.refuse("aa", 1, 3)
     x, kept = state.x.copy(), state.reply_cache.nbytes
-    for ask in asks[:3]:
-        answer, mixed = respond(state, copied(ask))
-        assert answer == Refused(Reason.STALE_SEQ, f"{ask.seq} is finished")
+    for request in requests[:3]:
+        reply, mixed = respond(state, copied(request))
+        assert reply == Refused(Reason.STALE_SEQ, f"{request.seq} is finished")
         assert mixed.outcome == "repeated"
-        assert state.on_query_outcome("aa", 1, QueryOutcome(ask.seq), 0.0) == Cancelled(ask.seq)
+        assert state.on_query_outcome("aa", 1, QueryOutcome(request.seq), 0.0) == Cancelled(
+            request.seq
+        )
     assert np.array_equal(state.x, x)
     assert state.reply_cache.nbytes == kept == 0
-    assert isinstance(respond(state, asks[3])[0], Flow)
+    assert isinstance(respond(state, requests[3])[0], Flow)
 
 
-def test_an_initiator_that_was_restarted_counts_anew_and_its_earlier_incarnation_changes_nothing():
+def test_a_restart_resets_seqs_and_requests_of_the_old_incarnation_change_nothing():
     world = requested()
     world.repeat(0)
     world.work_all()
-    old = world.letters[0]
-    world.letters.clear()
+    old = world.messages[0]
+    world.messages.clear()
     world.restart(0)
-    world.ask(0, 1)
-    world.come_to_rest()
+    world.request(0, 1)
+    world.drain()
     x = world.members[1].state.x.copy()
     old.deliver()
-    world.come_to_rest()
+    world.drain()
     assert np.array_equal(world.members[1].state.x, x)
     assert world.added == [("00000000", 1, 0), ("00000000", 2, 0)]
 
 
-def test_over_the_budget_nothing_is_answered_until_answers_are_acknowledged():
+def test_a_full_reply_cache_has_no_room_until_replies_are_acknowledged():
     limits = LimitsConfig(reply_cache_bytes=0)
     state = gossip_state(np.zeros(1000), limits=limits)
     nbytes = 4000
@@ -358,7 +362,7 @@ def test_over_the_budget_nothing_is_answered_until_answers_are_acknowledged():
     assert state.reply_cache.has_room(nbytes)
 
 
-def test_strangers_cannot_fill_our_memory_with_requests_about_nothing():
+def test_queries_about_unknown_exchanges_use_bounded_memory():
     limits = LimitsConfig(max_peers=10)
     state = gossip_state(np.zeros(3), limits=limits)
     for k in range(100):

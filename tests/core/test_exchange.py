@@ -1,4 +1,4 @@
-"""GossipState: both ends of an exchange, adoption, lineages, the mixing budget and snapshots."""
+"""GossipState: both ends of an exchange, catch-up, lineages, the mixing budget and snapshots."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ from tests.core.world import (
     respond,
     run_all,
     settle,
+    sum64,
     ulp,
-    wide,
 )
 
 LARGE = 2 * CHUNK + 257
@@ -65,7 +65,7 @@ def exchanged(i: GossipState, j: GossipState, codec: str) -> float:
     return mixed.weight
 
 
-# --- invariant 1: the sum of the two models is unchanged ----------------------------------------
+# --- invariant 1: the sum of the two models is unchanged -----------------------------------------
 
 
 @pytest.mark.parametrize("codec", CODECS)
@@ -81,12 +81,12 @@ def test_ten_thousand_random_pairs_keep_their_sum_to_half_a_unit_of_each_result(
         i._version += 1
         i.times.of("j").lag_cycles = float(rng.choice([0, 0.5, 4, 90]))
         j.reply_cache.acknowledged("i", 1, i.open_exchanges.ack_floor("j"))
-        before, apart = wide(i.x, j.x), np.abs(i.x - j.x).max()
+        before, apart = sum64(i.x, j.x), np.abs(i.x - j.x).max()
         fits = max(np.abs(i.x).max(), np.abs(j.x).max()) < 65504
         weight = exchanged(i, j, codec)
         assert 0 < weight <= 0.5
         allowed = (ulp(i.x) + ulp(j.x)) / 2
-        assert (np.abs(wide(i.x, j.x) - before) <= allowed).all(), f"pair {pair}"
+        assert (np.abs(sum64(i.x, j.x) - before) <= allowed).all(), f"pair {pair}"
         if weight == 0.5 and (codec != "float16" or fits):
             assert np.abs(i.x - j.x).max() < apart
 
@@ -96,30 +96,30 @@ def test_a_model_of_several_chunks_keeps_the_sum_while_others_change_it_between_
     i, j = gossip_state(normal(LARGE, 1)), gossip_state(normal(LARGE, 2), seed=1)
     k, delta = gossip_state(normal(LARGE, 3), seed=2), normal(LARGE, 4)
     states = (i, j, k)
-    before = wide(*(state.x for state in states))
+    before = sum64(*(state.x for state in states))
 
     (first, request), (second, other) = (initiate(state, "j", 0.0, codec) for state in (i, k))
-    answers = [
-        j.on_request(who, 1, sent, newest_steps=0, now=0.0)
-        for who, sent in (("i", request), ("k", other))
+    replies = [
+        j.on_request(peer, 1, sent, newest_steps=0, now=0.0)
+        for peer, sent in (("i", request), ("k", other))
     ]
-    works = [work for _, _, work in answers]
+    works = [work for _, _, work in replies]
     works += [state.apply(delta, 1, 0.1, state.lineage) for state in states]
     run_all(zip_longest(*(work or () for work in works)))
     works = [
         state.settle(exchange, copied(flow))[1]
-        for state, exchange, (flow, _, _) in zip((i, k), (first, second), answers, strict=True)
+        for state, exchange, (flow, _, _) in zip((i, k), (first, second), replies, strict=True)
     ]
     works.append(i.apply(delta, 1, 0.1, i.lineage))
     run_all(zip_longest(*(work or () for work in works)))
 
-    assert [mixed.outcome for _, mixed, _ in answers] == ["flow", "flow"]
+    assert [mixed.outcome for _, mixed, _ in replies] == ["flow", "flow"]
     # three additions at i and j, two at k, half a unit of the next binade each
     allowed = 1.5 * sum(ulp(2 * np.maximum(np.abs(state.x), 8)) for state in states)
-    assert (np.abs(wide(*(state.x for state in states)) - before - 4.0 * delta) <= allowed).all()
+    assert (np.abs(sum64(*(state.x for state in states)) - before - 4.0 * delta) <= allowed).all()
 
 
-# --- what is answered ---------------------------------------------------------------------------
+# --- replies -------------------------------------------------------------------------------------
 
 
 def test_each_way_of_being_stale_lowers_the_weight():
@@ -170,7 +170,7 @@ def test_a_model_of_another_size_is_refused_with_both_sizes_and_nothing_changes(
         ("mismatched", Flow(9, 0, 0.5, 0.0, payload(5))),
     ],
 )
-def test_what_is_no_reply_to_the_exchange_changes_nothing_and_leaves_it_to_resolve(outcome, reply):
+def test_an_invalid_reply_changes_nothing_and_leaves_the_exchange_unresolved(outcome, reply):
     state = gossip_state(constant(1))
     exchange, _ = initiate(state, "j", 0.0)
     mixed, mixing = state.settle(exchange, reply)
@@ -179,7 +179,7 @@ def test_what_is_no_reply_to_the_exchange_changes_nothing_and_leaves_it_to_resol
     assert state.open_exchanges.overdue(1.0) == [exchange]
 
 
-def test_whatever_is_not_a_reply_ends_the_exchange_without_a_change():
+def test_a_reply_without_a_flow_closes_the_exchange_without_a_change():
     state = gossip_state(constant(1))
     for outcome, reply in {
         "refused: shape": Refused(Reason.SHAPE),
@@ -194,11 +194,11 @@ def test_whatever_is_not_a_reply_ends_the_exchange_without_a_change():
     assert np.array_equal(state.x, constant(1))
 
 
-# --- adoption -----------------------------------------------------------------------------------
+# --- catch-up ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_an_initiator_without_history_is_given_the_model_and_mixes_nothing(codec):
+def test_an_untrained_initiator_catches_up_and_the_responder_is_unchanged(codec):
     newcomer, old = gossip_state(constant(0), age=0), gossip_state(constant(7), age=1000)
     exchange, request = initiate(newcomer, "j", 0.0, codec)
     reply, mixed = respond(old, request)
@@ -216,14 +216,12 @@ def test_an_initiator_without_history_is_given_the_model_and_mixes_nothing(codec
     [(0, 0, Flow), (0, 1, CatchUp), (1, 0, CaughtUp), (99, 1000, CatchUp), (100, 1000, Flow),
      (1000, 100, Flow), (1000, 99, CaughtUp)],
 )  # fmt: skip
-def test_a_tenth_of_the_others_age_is_the_line_below_which_a_node_catches_up(
-    initiator, responder, kind
-):
+def test_a_node_catches_up_below_a_tenth_of_the_peers_age(initiator, responder, kind):
     request = make_request(constant(1), age=initiator)
     assert type(respond(gossip_state(constant(0), age=responder), request)[0]) is kind
 
 
-def test_a_newcomer_that_found_history_meanwhile_no_longer_catches_up():
+def test_a_newcomer_that_has_trained_meanwhile_no_longer_catches_up():
     state = gossip_state(constant(0), age=0)
     exchange, _ = initiate(state, "j", 0.0)
     run_all(state.apply(constant(1), 500, 0.1, state.lineage))
@@ -232,7 +230,7 @@ def test_a_newcomer_that_found_history_meanwhile_no_longer_catches_up():
     assert np.array_equal(state.x, constant(1))
 
 
-def test_a_pulled_model_is_taken_over_and_a_node_without_history_gives_none():
+def test_a_pulled_model_is_copied_and_an_untrained_node_offers_none():
     old, newcomer = gossip_state(normal(LARGE), age=50), gossip_state(constant(0, LARGE), age=0)
     model, work = old.model("float32")
     run_all(work)
@@ -243,7 +241,7 @@ def test_a_pulled_model_is_taken_over_and_a_node_without_history_gives_none():
     run_all(newcomer.catch_up(Model(0, None)))
 
 
-def test_of_two_catch_ups_at_the_same_time_one_counts_and_is_whole():
+def test_exactly_one_of_two_concurrent_catch_ups_applies():
     state = gossip_state(constant(1, LARGE), age=0)
     first = state.catch_up(Model(1000, payload(8, LARGE)))
     second = state.catch_up(Model(2000, payload(9, LARGE)))
@@ -255,7 +253,7 @@ def test_of_two_catch_ups_at_the_same_time_one_counts_and_is_whole():
     assert state.lineage == 1
 
 
-# --- lineages -----------------------------------------------------------------------------------
+# --- lineages ------------------------------------------------------------------------------------
 
 
 def catch_up(state: GossipState, value: float = 9.0) -> None:
@@ -277,7 +275,7 @@ def test_flows_and_deltas_of_replaced_weights_are_dropped():
 
 
 @pytest.mark.parametrize("begun", [0, 1, 2])
-def test_work_on_weights_that_are_replaced_between_two_chunks_ends_on_the_old_ones(begun):
+def test_work_in_progress_does_not_touch_the_weights_of_a_catch_up(begun):
     state = gossip_state(constant(0, LARGE), beta=0.9)
     exchange, request = initiate(state, "j", 0.0)
     flow, _ = respond(gossip_state(constant(4, LARGE)), request)
@@ -300,7 +298,7 @@ def test_work_on_weights_that_are_replaced_between_two_chunks_ends_on_the_old_on
     assert begun == 0 or not np.array_equal(old, constant(0, LARGE))
 
 
-def test_what_training_reads_does_not_change_while_the_model_is_mixed_and_replaced():
+def test_training_inputs_do_not_change_during_mixing_and_catch_up():
     state = gossip_state(constant(0), beta=0.9)
     state.momentum.drift, state.momentum.previous = constant(2), constant(0)
     state.mixes += 1
@@ -327,11 +325,11 @@ def test_rolling_back_begins_a_new_lineage_and_leaves_the_good_weights_alone():
     assert np.array_equal(good, keep)
 
 
-# --- shares (invariant 5) -----------------------------------------------------------------------
+# --- the mixing budget (invariant 5) -------------------------------------------------------------
 
 
 class Unbounded(GossipState):
-    """The twin that keeps no account of shares."""
+    """A state without a mixing budget."""
 
     def max_reply_weight(self) -> float:
         return 1.0
@@ -343,7 +341,7 @@ class Unbounded(GossipState):
 def spread_after(
     cycles: int, kind: type[GossipState], max_in_flight: int, delay: int = 3, n: int = 16
 ) -> tuple[float, float]:
-    """Consensus distance before and after so many cycles in which all ask all they may."""
+    """Consensus distance before and after cycles in which all send as many requests as allowed."""
     rng = np.random.default_rng(8)
     config = GossipConfig.model_construct(
         **(GossipConfig().model_dump() | {"max_in_flight": max_in_flight})
@@ -354,11 +352,11 @@ def spread_after(
     for _ in range(cycles):
         for i in rng.permutation(n):
             for _ in range(max_in_flight):
-                world.ask(int(i), int((i + rng.integers(1, n)) % n))
+                world.request(int(i), int((i + rng.integers(1, n)) % n))
         world.now += 1
         world.deliver_due()
     after = consensus_distance(np.array([m.state.x for m in world.members]))
-    world.come_to_rest()
+    world.drain()
     assert (np.abs(world.drift()) <= world.rounding).all(), "diverging or not, the mean stays"
     return before, after
 
@@ -376,7 +374,7 @@ def test_sixteen_outstanding_exchanges_diverge_without_the_mixing_budget():
     assert bounded < before
 
 
-# --- training and averaging together (invariant 6) ----------------------------------------------
+# --- training and averaging together (invariant 6) -----------------------------------------------
 
 
 def bias_after(speeds: np.ndarray, *, scaled: bool = False) -> float:
@@ -396,7 +394,7 @@ def bias_after(speeds: np.ndarray, *, scaled: bool = False) -> float:
             world.train(int(i), np.float32(share) * (b[i] - world.members[i].state.x))
             world.work_all()
             for _ in range(2):
-                world.ask(int(i), int((i + rng.integers(1, n)) % n))
+                world.request(int(i), int((i + rng.integers(1, n)) % n))
         world.now += 1
         world.deliver_due()
     mean = np.mean([m.state.x for m in world.members], axis=0)
@@ -411,10 +409,10 @@ def test_equal_speeds_end_at_the_mean_of_all_optima_and_unequal_ones_beside_it()
     assert bias_after(speeds, scaled=True) < 0.25
 
 
-# --- snapshots ----------------------------------------------------------------------------------
+# --- snapshots -----------------------------------------------------------------------------------
 
 
-def test_a_snapshot_is_encoded_once_for_all_who_want_the_same_version_and_codec():
+def test_a_snapshot_is_encoded_once_per_version_and_codec():
     state = gossip_state(normal(LARGE))
     first, second = state.snapshot("int8", 0.0), state.snapshot("int8", 1.0)
     assert second is first
@@ -426,7 +424,7 @@ def test_a_snapshot_is_encoded_once_for_all_who_want_the_same_version_and_codec(
     first.release()
     second.release()
     assert first.users == 0
-    assert state.snapshot("int8", 2.0) is first, "what nobody reads any more is still good"
+    assert state.snapshot("int8", 2.0) is first, "a released snapshot stays cached"
 
 
 @pytest.mark.parametrize("change", ["reply", "settle", "apply", "catch-up"])
@@ -447,9 +445,7 @@ def test_every_change_of_the_weights_makes_a_new_snapshot_also_between_its_chunk
     next(work)
     during = state.snapshot("float32", 0.0)
     run_all(during.work)
-    assert (during is before) == (change == "catch-up"), (
-        "an adoption shows nothing before it is whole"
-    )
+    assert (during is before) == (change == "catch-up"), "a catch-up is atomic"
     run_all(work)
     after = state.snapshot("float32", 0.0)
     run_all(after.work)
@@ -458,7 +454,7 @@ def test_every_change_of_the_weights_makes_a_new_snapshot_also_between_its_chunk
     assert np.array_equal(after.encoded.values(), state.x)
 
 
-def test_a_reply_never_takes_what_our_own_exchanges_were_promised():
+def test_a_reply_never_uses_the_weight_reserved_for_own_requests():
     state = gossip_state(constant(0), mixing_weight=0.5, max_in_flight=1)
     exchange, _ = initiate(state, "j", 0.0)
     assert (exchange.weight, state.can_initiate()) == (0.5, False)
@@ -467,7 +463,7 @@ def test_a_reply_never_takes_what_our_own_exchanges_were_promised():
     assert isinstance(busy, Busy)
     assert mixed.outcome == "busy"
     state.open_exchanges.close(exchange)
-    assert respond(state, make_request(constant(1), seq=1))[0] == Cancelled(1), "busy is for good"
+    assert respond(state, make_request(constant(1), seq=1))[0] == Cancelled(1), "busy is final"
     assert respond(state, make_request(constant(1), seq=2, weight=0.125))[1].weight == 0.125
 
 
@@ -481,7 +477,7 @@ def test_only_the_sole_user_of_a_snapshot_may_overwrite_it():
     assert state.snapshot("float32", 0.0) is not snapshot, "nobody else may read it now"
 
 
-def test_resolving_is_tried_again_at_growing_pauses_of_at_most_eight_seconds_for_ever():
+def test_outcome_queries_back_off_up_to_eight_seconds_and_never_stop():
     state = gossip_state(constant(0))
     exchange = state.open("j", 0.0)
     pauses = []

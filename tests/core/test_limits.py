@@ -26,10 +26,10 @@ from p2pfl.core.limits import (
 RATE = 1e6
 
 
-# --- round-trip times ---------------------------------------------------------------------------
+# --- round-trip times ----------------------------------------------------------------------------
 
 
-def test_the_timeout_follows_what_is_usual_and_doubles_once_after_misses():
+def test_the_timeout_follows_the_rtt_and_doubles_once_after_misses():
     rtt = RttEstimator()
     assert rtt.timeout_s() == 0
     for _ in range(50):
@@ -42,10 +42,10 @@ def test_the_timeout_follows_what_is_usual_and_doubles_once_after_misses():
     assert rtt.timeout_s() == pytest.approx(0.4, rel=1e-3)
     for seconds in (0.1, 1.0) * 20:
         rtt.on_reply(seconds)
-    assert rtt.timeout_s() > 2, "who is irregular is waited for longer"
+    assert rtt.timeout_s() > 2, "jitter lengthens the timeout"
 
 
-def test_a_new_peer_is_waited_for_as_the_slowest_known_and_longer_after_each_miss():
+def test_a_new_peer_gets_the_longest_known_timeout_with_backoff():
     times = PeerTimes(limit=10)
     assert times.timeout_s("new", whole=True) == 0
     times.of("fast").whole.on_reply(0.1)
@@ -59,7 +59,7 @@ def test_a_new_peer_is_waited_for_as_the_slowest_known_and_longer_after_each_mis
         assert times.timeout_s("new", whole=True) == pytest.approx(factor * first)
 
 
-def test_times_of_made_up_peers_are_bounded():
+def test_the_rtt_table_is_bounded():
     times = PeerTimes(limit=5)
     for k in range(100):
         times.of(f"peer {k}").lag_cycles = 1.0
@@ -78,11 +78,11 @@ def test_slowness_is_measured_against_the_median_peer_however_slow_the_others_ar
     assert times.slowness("slow 0") == pytest.approx(1e8)
 
 
-# --- what may move ------------------------------------------------------------------------------
+# --- bandwidth -----------------------------------------------------------------------------------
 
 
 @given(st.lists(st.tuples(st.floats(0, 5), st.integers(1, 200_000)), min_size=1, max_size=60))
-def test_over_any_time_no_more_moves_than_the_rate_a_burst_and_a_piece(steps):
+def test_traffic_in_any_interval_is_bounded_by_rate_burst_and_one_piece(steps):
     now, total, moves = 0.0, 0, [(0.0, 0)]
     bucket = TokenBucket(RATE, now)
     for pause_s, piece in steps:
@@ -98,14 +98,14 @@ def test_over_any_time_no_more_moves_than_the_rate_a_burst_and_a_piece(steps):
 
 
 @given(st.integers(0, 10**9), st.floats(0, 1e6))
-def test_who_waits_as_long_as_it_says_owes_nothing(moved, now):
+def test_waiting_for_the_debt_time_clears_the_debt(moved, now):
     bucket = TokenBucket(RATE, now)
     bucket.charge(moved, now)
     bucket.charge(moved, now + bucket.debt_s())
     assert bucket.debt_s() == pytest.approx(0, abs=1e-6)
 
 
-def test_who_always_wants_more_gets_the_rate():
+def test_a_greedy_sender_gets_the_configured_rate():
     now, total, bucket = 0.0, 0, TokenBucket(RATE, 0.0)
     while now < 100:
         bucket.charge(total, now)
@@ -115,13 +115,13 @@ def test_who_always_wants_more_gets_the_rate():
     assert total == pytest.approx(100 * RATE, rel=0.02)
 
 
-def test_an_exchange_begins_when_the_one_before_it_is_through_or_given_up():
+def test_a_reservation_delays_the_next_exchange_until_it_expires_or_is_refunded():
     bucket = TokenBucket(RATE, 0.0)
     assert bucket.wait_s(0.0) == 0
     bucket.reserve(8_000_000, 0.0)
     assert bucket.wait_s(0.0) == pytest.approx(8 - BURST_S)
     assert bucket.wait_s(5.0) == pytest.approx(3 - BURST_S)
-    assert bucket.wait_s(8.0) == 0, "a promise ends by itself, though nothing ever moves"
+    assert bucket.wait_s(8.0) == 0, "an unused reservation expires"
     bucket.reserve(8_000_000, 7.5)
     assert bucket.wait_s(7.5) == pytest.approx(8.5 - BURST_S)
     bucket.refund(16_000_000, 7.5)
@@ -130,7 +130,7 @@ def test_an_exchange_begins_when_the_one_before_it_is_through_or_given_up():
         bucket.reserve(50_000, 7.5)
 
 
-# --- who may ask --------------------------------------------------------------------------------
+# --- request rates -------------------------------------------------------------------------------
 
 
 def allowed(rates: RateLimiter, key: str, times: list[float]) -> int:
@@ -140,33 +140,33 @@ def allowed(rates: RateLimiter, key: str, times: list[float]) -> int:
 def test_a_burst_of_twice_the_rate_passes_and_then_the_rate_is_sustained():
     rates = RateLimiter(per_s=10, limit=8)
     assert allowed(rates, "a", [0.0] * 50) == 20
-    assert allowed(rates, "modest", [0.0]) == 1, "nobody pays for another"
+    assert allowed(rates, "modest", [0.0]) == 1, "keys are independent"
     assert allowed(rates, "a", [1.0] * 50) == 10
     assert allowed(rates, "a", [1 + k / 100 for k in range(1, 1001)]) == pytest.approx(100, abs=1)
     assert allowed(rates, "a", [1e6] * 100) == 20, "what is saved does not grow beyond the burst"
 
 
 @pytest.mark.parametrize("per_s", [0.01, 0.3, 0.5, 0.9])
-def test_a_rate_below_one_a_second_still_lets_somebody_in(per_s):
+def test_a_rate_below_one_per_second_still_allows_requests(per_s):
     rates = RateLimiter(per_s=per_s, limit=8)
     assert rates.allows("a", 0.0)
     assert allowed(rates, "a", [k / per_s * 1.001 for k in range(1, 11)]) == 10
 
 
-def test_beyond_the_limit_the_one_that_was_quiet_longest_starts_afresh():
+def test_the_rate_limiter_evicts_the_least_recently_used_key():
     rates = RateLimiter(per_s=1, limit=2)
     for key in ("a", "b"):
         assert allowed(rates, key, [0.0] * 5) == 2
     assert not rates.allows("a", 0.0)
     assert rates.allows("c", 0.0)
-    assert not rates.allows("a", 0.0), "a spoke after b, so it was b that was forgotten"
+    assert not rates.allows("a", 0.0), "b was used least recently and is evicted"
     assert rates.allows("b", 0.0)
 
 
 @given(st.lists(st.tuples(st.text(max_size=3), st.floats(0, 5)), max_size=60))
-def test_any_keys_are_kept_within_the_limit_and_no_one_exceeds_burst_plus_rate(asks):
+def test_any_keys_are_kept_within_the_limit_and_no_one_exceeds_burst_plus_rate(requests):
     rates, now, passed = RateLimiter(per_s=2, limit=4), 0.0, {}
-    for key, pause in asks:
+    for key, pause in requests:
         now += pause
         passed[key] = passed.get(key, 0) + rates.allows(key, now)
         assert len(rates._buckets) <= 4
@@ -174,34 +174,34 @@ def test_any_keys_are_kept_within_the_limit_and_no_one_exceeds_burst_plus_rate(a
         assert all(count <= 4 + 2 * now for count in passed.values())
 
 
-def test_where_nobody_answers_all_who_are_said_to_live_there_share_a_few_requests():
-    unanswered = ContactBackoff(FREE_PER_ADDRESS, limit=8)
-    asked = [now for now in range(120) for _ in range(50) if unanswered.allows("10.0.0.9:80", now)]
-    assert asked == [0] * FREE_PER_ADDRESS + [1, 3, 7, *range(15, 120, 16)]
-    assert unanswered.allows("10.0.0.8:80", 100.0)
-    late = [unanswered.allows("10.0.0.9:80", 1e6 + second) for second in range(16)]
+def test_requests_to_a_silent_address_share_one_backoff():
+    backoff = ContactBackoff(FREE_PER_ADDRESS, limit=8)
+    sent = [now for now in range(120) for _ in range(50) if backoff.allows("10.0.0.9:80", now)]
+    assert sent == [0] * FREE_PER_ADDRESS + [1, 3, 7, *range(15, 120, 16)]
+    assert backoff.allows("10.0.0.8:80", 100.0)
+    late = [backoff.allows("10.0.0.9:80", 1e6 + second) for second in range(16)]
     assert late == [True] + [False] * 15
 
 
-def test_a_contact_allows_a_request_and_a_reply_any_number():
-    unanswered = ContactBackoff(FREE_PER_ADDRESS, limit=8)
+def test_an_incoming_message_allows_one_request_and_a_reply_clears_the_backoff():
+    backoff = ContactBackoff(FREE_PER_ADDRESS, limit=8)
     for _ in range(FREE_PER_ADDRESS + DOUBLINGS):
-        unanswered.allows("10.0.0.9:80", 0.0)
-    assert not unanswered.allows("10.0.0.9:80", 0.5, last_heard=-1.0)
-    assert [unanswered.allows("10.0.0.9:80", 0.5, last_heard=0.2) for _ in range(3)] == [1, 0, 0]
-    unanswered.answered("10.0.0.9:80")
-    assert all(unanswered.allows("10.0.0.9:80", 0.0) for _ in range(50))
+        backoff.allows("10.0.0.9:80", 0.0)
+    assert not backoff.allows("10.0.0.9:80", 0.5, last_heard=-1.0)
+    assert [backoff.allows("10.0.0.9:80", 0.5, last_heard=0.2) for _ in range(3)] == [1, 0, 0]
+    backoff.answered("10.0.0.9:80")
+    assert all(backoff.allows("10.0.0.9:80", 0.0) for _ in range(50))
 
 
 def test_unanswered_addresses_are_forgotten_beyond_the_limit():
-    unanswered = ContactBackoff(FREE_PER_ADDRESS, limit=2)
+    backoff = ContactBackoff(FREE_PER_ADDRESS, limit=2)
     for address in "abc":
-        assert all(unanswered.allows(address, 0.0) for _ in range(FREE_PER_ADDRESS))
-    assert not unanswered.allows("c", 0.0)
-    assert unanswered.allows("a", 0.0)
+        assert all(backoff.allows(address, 0.0) for _ in range(FREE_PER_ADDRESS))
+    assert not backoff.allows("c", 0.0)
+    assert backoff.allows("a", 0.0)
 
 
-# --- the pace of training -----------------------------------------------------------------------
+# --- the pace of training ------------------------------------------------------------------------
 
 
 def pace(*took: tuple[int, float], **options: float) -> StepController:
@@ -242,19 +242,19 @@ def test_k_is_always_between_one_and_the_most_allowed(cycles):
     assert isinstance(steps, int)
 
 
-def test_a_cycle_waits_for_what_is_missing_to_its_least_time():
+def test_a_short_cycle_is_padded_to_the_minimum_duration():
     assert pace(cycle_min_s=0.1).pause(0.03) == pytest.approx(0.07)
     assert pace(cycle_min_s=0.1).pause(0.3) == 0
     assert pace(cycle_min_s=0).pause(0.0) == 0
 
 
-# --- the pace of checkpoints --------------------------------------------------------------------
+# --- the pace of checkpoints ---------------------------------------------------------------------
 
 DAY_S = 86_400.0
 
 
 def a_day(size: int, takes_s: float = 0.01, **config: float) -> tuple[list[float], CheckpointPace]:
-    """When checkpoints were begun in a day, and by what."""
+    """The start times of one day's checkpoints, and their pacer."""
     pace, now, begun = CheckpointPace(NodeConfig(**config), size, 0.0), 0.0, []
     while (due := pace.due()) < DAY_S:
         begun.append(due)
@@ -273,7 +273,7 @@ def test_checkpoints_write_no_more_than_three_gigabytes_a_day(size):
     assert (pace.loss_s() <= 600) == (size <= 5_200_000)
 
 
-def test_a_slow_disk_is_busy_for_a_twentieth_and_a_short_run_saves_as_it_is_told():
+def test_checkpoints_take_a_twentieth_of_a_slow_disk_and_follow_a_short_interval():
     begun, _ = a_day(1_000, takes_s=20.0)
     assert len(begun) * 20 <= 0.051 * DAY_S
     begun, _ = a_day(5_000, checkpoint_every_s=0.5)

@@ -22,11 +22,11 @@ INTERVAL, TIMEOUT = CONFIG.probe_interval_s, CONFIG.probe_timeout_s
 
 
 def suspicion_s(n: int, config: MembershipConfig = CONFIG) -> float:
-    """What a suspect has at least: suspicion_mult x max(1, log10(n + 1)) x probe_interval_s."""
+    """The minimum suspicion time: suspicion_mult x max(1, log10(n + 1)) x probe_interval_s."""
     return config.suspicion_mult * max(1.0, math.log10(n + 1)) * config.probe_interval_s
 
 
-# --- a swarm in virtual time --------------------------------------------------------------------
+# --- a swarm in virtual time ---------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
@@ -56,7 +56,7 @@ class Swarm:
         self.frozen: dict[str, float] = {}
         self.islands: dict[str, int] = {}
         self.packets = self.carried = 0
-        self._agenda: list[tuple[float, int, str, Callable[[], None]]] = []
+        self._timers: list[tuple[float, int, str, Callable[[], None]]] = []
         self._order = itertools.count()
         for number in range(n):
             self.start(f"{number:04x}")
@@ -89,8 +89,8 @@ class Swarm:
     def run(self, seconds: float, until: Callable[[], bool] | None = None) -> float:
         """Let time pass, or until a condition holds; the seconds it took."""
         start, end = self.now, self.now + seconds
-        while self._agenda and self._agenda[0][0] <= end:
-            self.now, _, node, action = heapq.heappop(self._agenda)
+        while self._timers and self._timers[0][0] <= end:
+            self.now, _, node, action = heapq.heappop(self._timers)
             if node in self.crashed:
                 continue
             if self.now < self.frozen.get(node, 0.0):
@@ -104,7 +104,7 @@ class Swarm:
         return seconds
 
     def at(self, when: float, node: str, action: Callable[[], None]) -> None:
-        heapq.heappush(self._agenda, (when, next(self._order), node, action))
+        heapq.heappush(self._timers, (when, next(self._order), node, action))
 
     # what it looks like
 
@@ -113,14 +113,14 @@ class Swarm:
         return [node for node in self.nodes if node not in self.crashed]
 
     def seen(self, node: str) -> list[Status | None]:
-        """What all others believe of a node."""
+        """A node's status in the views of all others."""
         return [self.nodes[other].status_of(node) for other in self.running if other != node]
 
     def deaths(self) -> list[tuple[str, MemberChanged]]:
         return [(node, event) for node, event in self.events if event.status == DEAD]
 
-    def is_whole(self) -> bool:
-        """Everybody who runs believes exactly those alive."""
+    def has_converged(self) -> bool:
+        """Whether every running node sees exactly the running nodes as alive."""
         running = tuple(sorted(self.running))
         return all(self.nodes[node].alive() == running for node in running)
 
@@ -145,16 +145,21 @@ class Swarm:
         self.carried += len(rumours)
         return Message(node, self.incarnations[node], member.refutation, 0, rumours)
 
-    def hear(self, node: str, message: Message, *, passed_on: bool = False) -> None:
-        member, who = self.nodes[node], message.sender
-        addresses = () if passed_on else (f"{who}:1",)
+    def receive(self, node: str, message: Message, *, passed_on: bool = False) -> None:
+        member, sender = self.nodes[node], message.sender
+        addresses = () if passed_on else (f"{sender}:1",)
         self._note(
             node,
             member.on_message(
-                who, addresses, message.incarnation, message.refutation, message.own_steps, self.now
+                sender,
+                addresses,
+                message.incarnation,
+                message.refutation,
+                message.own_steps,
+                self.now,
             ),
         )
-        self._note(node, member.on_rumours(message.rumours, who, self.now))
+        self._note(node, member.on_rumours(message.rumours, sender, self.now))
 
     def send(self, a: str, b: str, action: Callable[[], None]) -> None:
         if self.rng.random() < self.loss or self.islands.get(a) != self.islands.get(b):
@@ -166,42 +171,42 @@ class Swarm:
             for relay, _ in request.via:
                 self._probe_through(node, relay, request)
             return
-        answers: list[Message] = []
+        replies: list[Message] = []
 
-        def answered(message: Message) -> None:
-            if not answers:
-                answers.append(message)
-                self.hear(node, message)
+        def on_reply(message: Message) -> None:
+            if not replies:
+                replies.append(message)
+                self.receive(node, message)
                 self.nodes[node].on_ack(request.target)
 
         def give_up() -> None:
-            if not answers:
-                answers.append(None)
+            if not replies:
+                replies.append(None)
                 self._note(node, self.nodes[node].on_timeout(request.target, self.now))
 
-        self._ask(node, request.target, answered)
+        self._request(node, request.target, on_reply)
         self.at(self.now + request.timeout_s, node, give_up)
 
-    def _ask(self, a: str, b: str, answered: Callable[[Message], None]) -> None:
-        asked = self.message(a, b)
+    def _request(self, a: str, b: str, on_reply: Callable[[Message], None]) -> None:
+        sent = self.message(a, b)
 
         def arrive() -> None:
-            self.hear(b, asked)
-            answer = self.message(b, a)
-            self.send(b, a, lambda: answered(answer))
+            self.receive(b, sent)
+            reply = self.message(b, a)
+            self.send(b, a, lambda: on_reply(reply))
 
         self.send(a, b, arrive)
 
     def _probe_through(self, node: str, relay: str, request: ProbeRequest) -> None:
-        asked, passed = self.message(node, relay), []
+        sent, passed = self.message(node, relay), []
 
         def pass_on(message: Message) -> None:
             def arrive() -> None:
-                self.hear(node, message, passed_on=True)
+                self.receive(node, message, passed_on=True)
                 self.nodes[node].on_ack(request.target)
 
             passed.append(message)
-            self.hear(relay, message)
+            self.receive(relay, message)
             self.send(relay, node, arrive)
 
         def refuse() -> None:
@@ -209,14 +214,14 @@ class Swarm:
                 self.send(relay, node, lambda: self.nodes[node].on_nack(request.target))
 
         def arrive() -> None:
-            self.hear(relay, asked)
-            self._ask(relay, request.target, pass_on)
+            self.receive(relay, sent)
+            self._request(relay, request.target, pass_on)
             self.at(self.now + TIMEOUT, relay, refuse)
 
         self.send(node, relay, arrive)
 
 
-def noticed_s(n: int) -> float:
+def detection_bound_s(n: int) -> float:
     """By when everybody knows of a crash, in an idle swarm.
 
     4 intervals until somebody's turn falls on it (n - 1 nodes miss that with probability e^-4);
@@ -236,7 +241,7 @@ def test_a_crash_is_noticed_by_everybody_within_the_bound(n):
         swarm.run(5 + seed / 3)
         assert not swarm.deaths()
         swarm.crash("0001")
-        swarm.run(noticed_s(n), until=lambda swarm=swarm: set(swarm.seen("0001")) == {DEAD})
+        swarm.run(detection_bound_s(n), until=lambda swarm=swarm: set(swarm.seen("0001")) == {DEAD})
         assert {event.peer for _, event in swarm.deaths()} == {"0001"}
 
 
@@ -255,14 +260,14 @@ def test_a_node_frozen_for_10_s_is_back_at_once_and_declares_nobody_dead(n):
         swarm.run(10 + seed / 4)
         swarm.freeze("0001", 10)
         swarm.run(10)
-        swarm.run(3, until=swarm.is_whole)
+        swarm.run(3, until=swarm.has_converged)
         swarm.run(30)
-        assert swarm.is_whole()
+        assert swarm.has_converged()
         assert {event.peer for _, event in swarm.deaths()} <= {"0001"}
 
 
 @pytest.mark.parametrize(("n", "apart_s"), [(4, 60), (20, 60), (10, 600)])
-def test_two_islands_go_on_alone_and_find_each_other_again(n, apart_s):
+def test_two_partitions_continue_and_merge_after_the_repair(n, apart_s):
     swarm = Swarm(n, seed=apart_s)
     swarm.run(5)
     ids = list(swarm.nodes)
@@ -272,7 +277,7 @@ def test_two_islands_go_on_alone_and_find_each_other_again(n, apart_s):
         mine = ids[: n // 2] if node in ids[: n // 2] else ids[n // 2 :]
         assert membership.live() == tuple(mine)
     swarm.split()
-    swarm.run(RETRY_MAX_S + 10 * INTERVAL, until=swarm.is_whole)
+    swarm.run(RETRY_MAX_S + 10 * INTERVAL, until=swarm.has_converged)
 
 
 def test_a_node_that_leaves_is_dead_at_once_and_soon_for_everybody():
@@ -289,7 +294,7 @@ def test_a_node_that_leaves_is_dead_at_once_and_soon_for_everybody():
 
 
 @pytest.mark.parametrize(
-    "lie",
+    "forged",
     [
         Rumour("0003", ("evil:1",), DEAD, 2),
         Rumour("0003", ("evil:1",), DEAD, 2**40),
@@ -297,26 +302,26 @@ def test_a_node_that_leaves_is_dead_at_once_and_soon_for_everybody():
         Rumour("0003", (), DEAD, 1, 7),
         Rumour("0003", ("evil:1",), ALIVE, MAX_RUMOUR_LEAD, 0),
     ],
-    ids=["next life", "huge", "suspect", "left", "alive"],
+    ids=["next incarnation", "huge", "suspect", "left", "alive"],
 )
-def test_a_forgery_cannot_lock_a_node_out(lie):
+def test_a_forgery_cannot_lock_a_node_out(forged):
     swarm = Swarm(10)
     swarm.run(5)
     for listener in ("0001", "0007"):
-        swarm.nodes[listener].on_rumours([lie], "liar", swarm.now)
-    swarm.run(RETRY_MAX_S, until=lambda: swarm.is_whole() and swarm.now > 10)
+        swarm.nodes[listener].on_rumours([forged], "liar", swarm.now)
+    swarm.run(RETRY_MAX_S, until=lambda: swarm.has_converged() and swarm.now > 10)
     swarm.run(20)
     quiet_since, swarm.events = swarm.now, []
     swarm.run(60)
-    assert swarm.is_whole()
+    assert swarm.has_converged()
     assert not swarm.events, f"still talked about after {quiet_since} s"
     swarm.crash("0003")
-    swarm.run(noticed_s(10), until=lambda: set(swarm.seen("0003")) == {DEAD})
+    swarm.run(detection_bound_s(10), until=lambda: set(swarm.seen("0003")) == {DEAD})
     swarm.start("0003", through="0000")
-    swarm.run(RETRY_MAX_S, until=swarm.is_whole)
+    swarm.run(RETRY_MAX_S, until=swarm.has_converged)
 
 
-def test_a_newcomer_learns_everybody_from_the_first_answer():
+def test_a_newcomer_learns_all_members_from_the_first_reply():
     swarm = Swarm(30)
     swarm.run(20)
     swarm.start("ffff", through="0004")
@@ -345,14 +350,14 @@ def test_the_same_seed_gives_the_same_history():
     assert histories[0][0]
 
 
-# --- one view, step by step ---------------------------------------------------------------------
+# --- one view, step by step ----------------------------------------------------------------------
 
 
 def view(peers: str = "bcde", *, config: MembershipConfig = CONFIG, max_peers: int = 64):
-    """The view of node "a" at time 0, when it has heard these peers and told everything."""
+    """The view of node "a" at time 0, with these peers verified and no broadcast pending."""
     membership = Membership("a", 5, config, np.random.default_rng(7), max_peers=max_peers)
     for peer in peers:
-        hear(membership, peer)
+        receive(membership, peer)
     while any(rumour.node != "a" for rumour in membership.rumours_for("", 64)[1:]):
         pass
     for peer in peers:
@@ -361,7 +366,7 @@ def view(peers: str = "bcde", *, config: MembershipConfig = CONFIG, max_peers: i
     return membership
 
 
-def hear(membership, peer, now=0.0, *, incarnation=1, refutation=0, steps=0, addresses=None):
+def receive(membership, peer, now=0.0, *, incarnation=1, refutation=0, steps=0, addresses=None):
     addresses = (f"{peer}:1",) if addresses is None else addresses
     return membership.on_message(peer, addresses, incarnation, refutation, steps, now)
 
@@ -375,11 +380,11 @@ def member(membership, peer):
     return next(m for m in membership.members() if m.node == peer)
 
 
-def watch(membership, start: float, end: float, *, answering: str = ""):
-    """Tick every 0.1 s; who is in `answering` answers, all others never do.
+def watch(membership, start: float, end: float, *, replying: str = ""):
+    """Tick every 0.1 s; only the peers in `replying` reply.
 
     Returns:
-        [(time, ask)] and the changes.
+        [(time, request)] and the changes.
     """
     requests, changes, due = [], [], []
     for step in range(round((end - start) / 0.1)):
@@ -389,8 +394,8 @@ def watch(membership, start: float, end: float, *, answering: str = ""):
             changes += membership.on_timeout(request.target, now)
         for request in membership.tick(now):
             requests.append((now, request))
-            if request.target in answering:
-                hear(membership, request.target, now)
+            if request.target in replying:
+                receive(membership, request.target, now)
                 membership.on_ack(request.target)
             else:
                 due.append((now + request.timeout_s, request))
@@ -401,22 +406,22 @@ def watch(membership, start: float, end: float, *, answering: str = ""):
 def test_only_the_first_message_of_a_member_is_a_change():
     membership = Membership("a", 1, CONFIG, np.random.default_rng(0), max_peers=9)
     assert membership.live() == ("a",)
-    [met] = hear(membership, "b", 2.5)
+    [met] = receive(membership, "b", 2.5)
     assert met == MemberChanged(2.5, "b", "alive", 1, "met")
     assert membership.live() == membership.alive() == ("a", "b")
-    assert hear(membership, "b", 3.0) == []
+    assert receive(membership, "b", 3.0) == []
     assert member(membership, "b").last_heard == 3.0
-    assert hear(membership, "a", 3.0) == []
+    assert receive(membership, "a", 3.0) == []
 
 
 def test_messages_with_an_older_version_are_ignored():
     membership = view("b")
-    hear(membership, "b", 1.0, incarnation=3, refutation=2)
+    receive(membership, "b", 1.0, incarnation=3, refutation=2)
     membership.on_rumours([rumour_of("b", DEAD, 3, 2)], "c", 100.0)
-    assert hear(membership, "b", 101.0, incarnation=2, refutation=9) == []
-    assert hear(membership, "b", 101.0, incarnation=3, refutation=1) == []
+    assert receive(membership, "b", 101.0, incarnation=2, refutation=9) == []
+    assert receive(membership, "b", 101.0, incarnation=3, refutation=1) == []
     assert membership.status_of("b") is DEAD
-    [back] = hear(membership, "b", 101.0, incarnation=3, refutation=2)
+    [back] = receive(membership, "b", 101.0, incarnation=3, refutation=2)
     assert (back.status, back.reason) == ("alive", "heard")
 
 
@@ -425,14 +430,14 @@ def test_direct_contact_clears_a_suspicion_and_the_member_is_told_until_it_refut
                                                  max_peers=9)  # fmt: skip
     membership.on_rumours([rumour_of("b", SUSPECT)], "c", 1.0)
     assert membership.status_of("b") is SUSPECT
-    hear(membership, "b", 1.1)
+    receive(membership, "b", 1.1)
     assert membership.status_of("b") is ALIVE
     first = membership.rumours_for("b")[0]
     assert (first.node, first.status, first.refutation) == ("b", SUSPECT, 0)
     accused.on_rumours([first], "a", 1.2)
     assert accused.refutation == 1
     assert accused.rumours_for("")[0] == Rumour("b", (), ALIVE, 1, 1)
-    hear(membership, "b", 1.3, refutation=1)
+    receive(membership, "b", 1.3, refutation=1)
     assert all(rumour.node != "b" for rumour in membership.rumours_for("b"))
     assert membership.rumours_for("c")[0] == rumour_of("b", ALIVE, 1, 1)
     assert membership.on_rumours([rumour_of("b", SUSPECT)], "c", 1.4) == []
@@ -440,7 +445,7 @@ def test_direct_contact_clears_a_suspicion_and_the_member_is_told_until_it_refut
 
 def test_a_probe_goes_direct_then_through_three_others_then_its_target_is_suspect_then_dead():
     membership = view("bcdef")
-    requests, changes = watch(membership, 0.0, 60.0, answering="bcde")
+    requests, changes = watch(membership, 0.0, 60.0, replying="bcde")
     mine = [(at, request) for at, request in requests if request.target == "f"]
     (at, direct), (later, indirect) = mine[:2]
     assert direct == ProbeRequest("f", ("f:1",), TIMEOUT)
@@ -458,7 +463,7 @@ def test_a_probe_goes_direct_then_through_three_others_then_its_target_is_suspec
     assert membership.live() == ("a", "b", "c", "d", "e")
 
 
-def test_an_indirect_probe_nobody_reports_about_ends_by_itself():
+def test_an_indirect_probe_without_replies_times_out():
     membership = view("bcd")
     [request] = [request for now in (1.0, 2.0) for request in membership.tick(now)][:1]
     membership.on_timeout(request.target, 2.5)
@@ -468,7 +473,7 @@ def test_an_indirect_probe_nobody_reports_about_ends_by_itself():
 
 
 @pytest.mark.parametrize("confirmations", [0, 1, 2, 3])
-def test_the_time_of_a_suspect_shrinks_with_every_sender_that_confirms(confirmations):
+def test_the_suspicion_timeout_shrinks_with_every_confirmation(confirmations):
     """Lifeguard, LHA-Suspicion: max - (max - min) log(c + 1) / log(k + 1), k = 2 expected."""
     membership = view("bcdefg")
     membership.tick(1.0)
@@ -479,7 +484,7 @@ def test_the_time_of_a_suspect_shrinks_with_every_sender_that_confirms(confirmat
     assert member(membership, "g").due == pytest.approx(1 + most - share * (most - least))
 
 
-def test_a_suspect_whose_device_refused_our_probe_has_a_part_of_the_time():
+def test_a_refused_connection_shortens_the_suspicion_timeout():
     for is_gone, part in ((False, 1.0), (True, REFUSED_FACTOR)):
         membership = view("bc")
         [request] = [request for now in (1.0, 2.0) for request in membership.tick(now)][:1]
@@ -497,7 +502,7 @@ def test_an_unverified_member_that_fails_a_probe_is_dead_without_a_broadcast():
     assert "x" in membership.live()
     while any(rumour.node != "a" for rumour in membership.rumours_for("", 64)[1:]):
         pass
-    _, changes = watch(membership, 1.0, 4.0, answering="bcde")
+    _, changes = watch(membership, 1.0, 4.0, replying="bcde")
     assert [(change.peer, change.reason) for change in changes] == [("x", "never answered")]
     assert all(rumour.node != "x" for rumour in membership.rumours_for("", 64))
 
@@ -505,15 +510,15 @@ def test_an_unverified_member_that_fails_a_probe_is_dead_without_a_broadcast():
 def test_only_its_own_message_revives_a_member_that_never_replied():
     membership = view("bcde")
     membership.on_rumours([rumour_of("x")], "b", 1.0)
-    watch(membership, 1.0, 4.0, answering="bcde")
+    watch(membership, 1.0, 4.0, replying="bcde")
     membership.on_rumours([rumour_of("x", ALIVE, 1, 9), rumour_of("x", SUSPECT, 2)], "b", 5.0)
     membership.on_rumours([rumour_of("x", ALIVE, 900)], "c", 5.0)
     assert membership.status_of("x") is DEAD
-    hear(membership, "x", 6.0)
+    receive(membership, "x", 6.0)
     assert membership.status_of("x") is ALIVE
     membership.on_rumours([rumour_of("x", DEAD, 2)], "b", 60.0)
     membership.on_rumours([rumour_of("x", ALIVE, 3)], "b", 61.0)
-    assert membership.status_of("x") is ALIVE, "once met, hearsay counts again"
+    assert membership.status_of("x") is ALIVE, "once it is verified, rumours count again"
 
 
 def test_only_a_confirmed_suspicion_is_forwarded():
@@ -525,20 +530,20 @@ def test_only_a_confirmed_suspicion_is_forwarded():
     assert membership.rumours_for("")[0] == rumour_of("g", SUSPECT)
 
     waiting = view("bcdefg")
-    hear(waiting, "g", 1.0, incarnation=2)
+    receive(waiting, "g", 1.0, incarnation=2)
     waiting.on_rumours([rumour_of("g", SUSPECT, 2)], "b", 1.0)
     assert all(rumour.node != "g" for rumour in waiting.rumours_for("", 64))
 
     doubting = view("bcdefg")
     doubting.on_rumours([rumour_of("g", SUSPECT)], "b", 1.0)
-    watch(doubting, 1.0, 3.0, answering="bcdef")
+    watch(doubting, 1.0, 3.0, replying="bcdef")
     assert doubting.rumours_for("")[0] == rumour_of("g", SUSPECT)
 
 
 def test_a_suspicion_triggers_a_probe_and_an_ack_clears_it():
     membership = view("bcdefg")
     membership.on_rumours([rumour_of("g", SUSPECT)], "b", 0.0)
-    [(at, request)] = watch(membership, 0.0, 0.1, answering="g")[0]
+    [(at, request)] = watch(membership, 0.0, 0.1, replying="g")[0]
     assert (at, request.target) == (0.0, "g")
     assert membership.status_of("g") is ALIVE
 
@@ -556,30 +561,30 @@ def test_accusations_cannot_make_us_send_more_than_a_few_probes_per_interval():
     assert 4 * URGENT_PROBES <= len(requests) <= (URGENT_PROBES + 1) * 6
 
 
-def test_a_dead_verdict_on_somebody_who_just_spoke_makes_a_suspect_and_not_a_dead_one():
+def test_a_death_rumour_about_a_recently_heard_member_only_makes_it_suspect():
     membership = view("bcde")
-    watch(membership, 0.0, 10.0, answering="bcde")
-    hear(membership, "e", 10.0)
+    watch(membership, 0.0, 10.0, replying="bcde")
+    receive(membership, "e", 10.0)
     membership.on_rumours([rumour_of("e", DEAD)], "b", 11.0)
     assert membership.status_of("e") is SUSPECT
-    requests, _ = watch(membership, 11.0, 11 + suspicion_s(5) + 0.2, answering="bcd")
+    requests, _ = watch(membership, 11.0, 11 + suspicion_s(5) + 0.2, replying="bcd")
     assert requests[0][0] == 11.0
     assert "e" in [request.target for at, request in requests if at == 11.0]
     assert membership.status_of("e") is DEAD
 
 
-def test_a_farewell_is_believed_of_the_member_itself_and_doubted_when_others_pass_it_on():
+def test_a_leave_rumour_is_final_first_hand_and_a_suspicion_second_hand():
     passed_on, first_hand = view("bc"), view("bc")
-    hear(passed_on, "b", 10.0, refutation=1)
+    receive(passed_on, "b", 10.0, refutation=1)
     passed_on.on_rumours([rumour_of("b", DEAD, 1, 1, addresses=())], "c", 10.1)
     first_hand.on_rumours([rumour_of("b", ALIVE, 1, 1), rumour_of("b", DEAD, 1, 1)], "b", 0.1)
     assert passed_on.status_of("b") is SUSPECT
     assert first_hand.status_of("b") is DEAD
-    hear(passed_on, "b", 10.2, refutation=1)
+    receive(passed_on, "b", 10.2, refutation=1)
     assert passed_on.status_of("b") is ALIVE
 
 
-def test_our_own_missed_answers_slow_our_probes_down_and_answers_speed_them_up_again():
+def test_missed_acks_slow_probes_down_and_acks_speed_them_up():
     """Lifeguard, LHA-Probe: interval and timeout grow with the local health multiplier."""
     peers = "bcdefghijklmno"
     membership = view(peers)
@@ -588,8 +593,8 @@ def test_our_own_missed_answers_slow_our_probes_down_and_answers_speed_them_up_a
     slowest = [request.timeout_s for _, request in requests if not request.via][-1]
     assert slowest == TIMEOUT * CONFIG.awareness_max
     for peer in peers:
-        hear(membership, peer, 60.0)
-    requests, _ = watch(membership, 60.0, 120.0, answering=peers)
+        receive(membership, peer, 60.0)
+    requests, _ = watch(membership, 60.0, 120.0, replying=peers)
     assert membership.health == 0
     assert requests[-1][1].timeout_s == TIMEOUT
     assert requests[-1][0] - requests[-2][0] == pytest.approx(INTERVAL, abs=0.11)
@@ -618,7 +623,7 @@ def test_a_late_tick_degrades_local_health_and_blames_no_peer():
     membership.tick(late)
     assert membership.status_of("e") is SUSPECT
     assert membership.health > 0
-    watch(membership, late, late + suspicion_s(5) + 0.2, answering="bcd")
+    watch(membership, late, late + suspicion_s(5) + 0.2, replying="bcd")
     assert membership.status_of("e") is DEAD
 
     alone_with_one = view("b")
@@ -630,7 +635,7 @@ def test_a_late_tick_degrades_local_health_and_blames_no_peer():
 def test_the_dead_are_retried_after_growing_pauses_until_they_are_forgotten():
     membership = view("bc", config=MembershipConfig(forget_dead_after_s=300.0))
     membership.on_rumours([rumour_of("c", DEAD)], "b", 100.0)
-    requests, _ = watch(membership, 100.0, 500.0, answering="b")
+    requests, _ = watch(membership, 100.0, 500.0, replying="b")
     times = [at for at, request in requests if request.target == "c"]
     pauses = np.diff([100.0, *times])
     assert pauses[0] <= INTERVAL + 0.1
@@ -640,7 +645,7 @@ def test_the_dead_are_retried_after_growing_pauses_until_they_are_forgotten():
     assert membership.status_of("c") is None
 
 
-def test_many_dead_ones_cost_no_more_than_one_attempt_per_interval():
+def test_dead_members_cost_at_most_one_probe_per_interval():
     peers = [f"{number:02x}" for number in range(60)]
     membership = view(peers)
     membership.on_rumours([rumour_of(peer, DEAD) for peer in peers], "x", 100.0)
@@ -650,7 +655,7 @@ def test_many_dead_ones_cost_no_more_than_one_attempt_per_interval():
 
 def test_a_failed_request_tries_the_next_address_and_probes_at_once():
     membership = view("")
-    hear(membership, "b", addresses=("b:1", "b:2"))
+    receive(membership, "b", addresses=("b:1", "b:2"))
     assert membership.on_failure("b", 0.5) == []
     assert membership.addresses("b") == ("b:2", "b:1")
     [request] = membership.tick(0.5)
@@ -660,7 +665,7 @@ def test_a_failed_request_tries_the_next_address_and_probes_at_once():
 
 def test_addresses_are_kept_best_first_and_bounded():
     membership = view("b")
-    hear(membership, "b", 1.0, addresses=("b:2",))
+    receive(membership, "b", 1.0, addresses=("b:2",))
     assert membership.addresses("b") == ("b:2", "b:1")
     membership.on_rumours([rumour_of("b", ALIVE, 1, 1, addresses=("b:3", "b:4", "b:5"))], "c", 1.0)
     assert membership.addresses("b") == ("b:2", "b:1", "b:3", "b:4")
@@ -670,48 +675,48 @@ def test_addresses_are_kept_best_first_and_bounded():
 
 def test_everybody_in_live_has_an_address():
     membership = view("")
-    assert hear(membership, "b", 1.0, addresses=()) == []
+    assert receive(membership, "b", 1.0, addresses=()) == []
     assert membership.on_rumours([rumour_of("c", addresses=())], "d", 1.0) == []
     membership.on_rumours([rumour_of("e", DEAD, addresses=())], "d", 1.0)
     membership.on_rumours([rumour_of("e", ALIVE, 2, addresses=())], "d", 1.0)
-    hear(membership, "e", 1.0, incarnation=2, addresses=())
+    receive(membership, "e", 1.0, incarnation=2, addresses=())
     assert membership.live() == ("a",)
 
 
-# --- what is told -------------------------------------------------------------------------------
+# --- outgoing rumours ----------------------------------------------------------------------------
 
 
 def test_news_is_piggybacked_on_a_bounded_number_of_messages_then_members_go_in_turn():
     membership = view("bcd")
-    hear(membership, "e", 1.0)
-    told = [rumour.node for _ in range(14) for rumour in membership.rumours_for("", 1)]
-    assert told[:4] == ["e"] * 4  # retransmit_mult x ceil(log10(5 + 1))
-    assert sorted(told[4:]) == ["b", "b", "c", "c", "d", "d", "e", "e"]  # the fifth was ourselves
+    receive(membership, "e", 1.0)
+    sent = [rumour.node for _ in range(14) for rumour in membership.rumours_for("", 1)]
+    assert sent[:4] == ["e"] * 4  # retransmit_mult x ceil(log10(5 + 1))
+    assert sorted(sent[4:]) == ["b", "b", "c", "c", "d", "d", "e", "e"]  # the fifth was ourselves
 
 
-def test_a_message_holds_no_more_than_its_limit_but_for_a_newcomer():
+def test_rumours_per_message_are_limited_except_for_a_newcomer():
     peers = [f"{number:02x}" for number in range(80)]
     membership = view(peers, max_peers=100)
     membership.on_rumours([rumour_of(peer, ALIVE, 2) for peer in peers], "00", 1.0)
     assert len(membership.rumours_for("05")) == CONFIG.rumours_per_message
     assert len(membership.rumours_for("05", 3)) == 3
-    hear(membership, "zz", 1.0)
+    receive(membership, "zz", 1.0)
     assert len(membership.rumours_for("zz")) <= JOIN_RUMOURS
     assert len({rumour.node for rumour in membership.rumours_for("zz")}) <= 8
 
 
-def test_when_all_start_at_once_only_a_few_newcomers_are_greeted_at_length():
+def test_only_a_few_newcomers_per_interval_get_the_member_list():
     peers = [f"{number:02x}" for number in range(30)]
     membership = Membership("a", 1, CONFIG, np.random.default_rng(0), max_peers=64)
     for peer in peers:
-        hear(membership, peer, 1.0)
+        receive(membership, peer, 1.0)
     long = [peer for peer in peers if len(membership.rumours_for(peer)) > 9]
     assert len(long) == JOINS_PER_INTERVAL
 
 
-def test_a_reader_is_not_sent_rumours_about_itself_unless_it_is_accused():
+def test_a_recipient_gets_rumours_about_itself_only_when_accused():
     membership = view("bc")
-    hear(membership, "b", 1.0, incarnation=2)
+    receive(membership, "b", 1.0, incarnation=2)
     assert all(rumour.node != "b" for _ in range(9) for rumour in membership.rumours_for("b"))
     membership.on_rumours([rumour_of("b", DEAD, 2)], "c", 100.0)
     assert membership.rumours_for("b")[0] == rumour_of("b", DEAD, 2)
@@ -719,28 +724,28 @@ def test_a_reader_is_not_sent_rumours_about_itself_unless_it_is_accused():
 
 def test_a_leave_rumour_comes_first_in_everything_and_is_not_refuted():
     membership = view("bc")
-    goodbye = membership.leave()
-    assert goodbye == Rumour("a", (), DEAD, 5, 1)
-    assert membership.leave() == goodbye
-    assert membership.rumours_for("")[0] == membership.rumours_for("b")[0] == goodbye
-    membership.on_rumours([goodbye], "b", 1.0)
+    leave = membership.leave()
+    assert leave == Rumour("a", (), DEAD, 5, 1)
+    assert membership.leave() == leave
+    assert membership.rumours_for("")[0] == membership.rumours_for("b")[0] == leave
+    membership.on_rumours([leave], "b", 1.0)
     assert membership.refutation == 1
 
 
 def test_a_member_that_left_is_revived_by_a_restart_but_not_by_late_packets():
     membership = view("bc")
-    hear(membership, "b", 1.0, refutation=1)
+    receive(membership, "b", 1.0, refutation=1)
     [left] = membership.on_rumours([rumour_of("b", DEAD, 1, 1, addresses=())], "b", 1.0)
     assert (left.status, left.reason) == ("dead", "left")
-    assert hear(membership, "b", 1.1, refutation=1) == []
+    assert receive(membership, "b", 1.1, refutation=1) == []
     assert membership.status_of("b") is DEAD
     assert next(r for r in membership.rumours_for("") if r.node == "b").addresses == ()
-    [back] = hear(membership, "b", 2.0, incarnation=2)
+    [back] = receive(membership, "b", 2.0, incarnation=2)
     assert (back.status, back.reason) == ("alive", "restarted")
     assert membership.addresses("b") == ("b:1",)
 
 
-# --- what is learnt -----------------------------------------------------------------------------
+# --- incoming rumours ----------------------------------------------------------------------------
 
 
 RUMOURS = st.lists(
@@ -797,7 +802,7 @@ def test_accusations_against_this_incarnation_are_refuted(rumour, refutation):
         assert membership.refutation == refutation
 
 
-def test_a_rumour_may_not_run_far_ahead_of_what_the_member_said_itself():
+def test_a_rumour_far_ahead_of_the_members_own_version_is_ignored():
     membership = view("bc")
     too_far = [
         rumour_of("b", DEAD, 2 + MAX_RUMOUR_LEAD),
@@ -807,31 +812,31 @@ def test_a_rumour_may_not_run_far_ahead_of_what_the_member_said_itself():
     assert len(membership.on_rumours([rumour_of("b", DEAD, 1 + MAX_RUMOUR_LEAD)], "c", 100.0)) == 1
 
 
-def test_a_rumour_that_the_member_disproved_is_not_believed_again_before_it_says_more():
+def test_a_disproved_rumour_is_ignored_until_the_members_version_changes():
     membership = view("bc")
     membership.on_rumours([rumour_of("b", DEAD, 2)], "c", 100.0)
-    [back] = hear(membership, "b", 101.0)
+    [back] = receive(membership, "b", 101.0)
     assert (back.status, back.incarnation) == ("alive", 1)
     assert membership.on_rumours([rumour_of("b", DEAD, 2)], "c", 200.0) == []
-    hear(membership, "b", 201.0, refutation=1)
+    receive(membership, "b", 201.0, refutation=1)
     assert len(membership.on_rumours([rumour_of("b", DEAD, 2)], "c", 300.0)) == 1
 
 
-def test_own_steps_are_the_newest_known_by_any_route_within_reason():
+def test_step_counts_take_the_newest_value_with_a_bounded_lead_for_rumours():
     membership = view("bc")
-    hear(membership, "b", 1.0, steps=100)
+    receive(membership, "b", 1.0, steps=100)
     membership.on_rumours([rumour_of("b", steps=140)], "c", 1.0)
     assert membership.steps_of("b") == 140
-    hear(membership, "b", 1.0, steps=120)
+    receive(membership, "b", 1.0, steps=120)
     assert membership.steps_of("b") == 140
     membership.on_rumours([rumour_of("b", steps=2**60)], "c", 1.0)
     assert membership.steps_of("b") == 120 + MAX_RUMOUR_LEAD
-    hear(membership, "b", 2.0, incarnation=2, steps=30)
+    receive(membership, "b", 2.0, incarnation=2, steps=30)
     assert membership.steps_of("b") == 30
     assert membership.steps_of("nobody") == 0
 
 
-# --- how many -----------------------------------------------------------------------------------
+# --- table size ----------------------------------------------------------------------------------
 
 
 def test_a_flood_of_fake_ids_stays_within_bounds_and_displaces_no_live_member():
@@ -844,7 +849,7 @@ def test_a_flood_of_fake_ids_stays_within_bounds_and_displaces_no_live_member():
     assert len(membership.rumours_for("", 64)) <= 64
 
 
-def test_the_oldest_dead_make_room_for_strangers():
+def test_the_oldest_dead_member_is_evicted_for_a_new_one():
     membership = view("bcd", max_peers=3)
     membership.on_rumours([rumour_of("c", DEAD)], "b", 100.0)
     membership.on_rumours([rumour_of("b", DEAD)], "d", 101.0)
@@ -856,8 +861,8 @@ def test_direct_contact_evicts_an_unverified_member_but_a_rumour_does_not():
     membership = view("b", max_peers=2)
     membership.on_rumours([rumour_of("c")], "b", 1.0)
     assert membership.on_rumours([rumour_of("d")], "b", 1.0) == []
-    gone, met = hear(membership, "d", 1.0)
+    gone, met = receive(membership, "d", 1.0)
     assert (gone.peer, gone.status, gone.reason) == ("c", "dead", "made room")
     assert (met.peer, met.status) == ("d", "alive")
-    assert hear(membership, "e", 1.0) == []
+    assert receive(membership, "e", 1.0) == []
     assert membership.live() == ("a", "b", "d")

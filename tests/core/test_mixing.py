@@ -57,7 +57,7 @@ def subtracted(x: np.ndarray, flow: Encoded, norm: FlowNorm | None = None) -> Mi
     return Mixing(flow, subtract_flow_step(x, flow, norm or FlowNorm()))
 
 
-# --- staleness (section 5) ----------------------------------------------------------------------
+# --- staleness (section 5) -----------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -69,21 +69,19 @@ def subtracted(x: np.ndarray, flow: Encoded, norm: FlowNorm | None = None) -> Mi
         ({"round_trip_s": 1.5}, 3.0),
     ],
 )
-def test_each_of_the_four_ways_alone_can_be_the_largest(measured, cycles):
+def test_staleness_is_the_largest_of_four_measures(measured, cycles):
     assert tau(**measured) == pytest.approx(cycles)
     others = {"version_lag_steps": 1, "lag_cycles": 0.1, "residence_s": 0.05, "round_trip_s": 0.05}
     assert tau(**(others | measured)) == pytest.approx(cycles)
 
 
-def test_without_a_cycle_time_of_our_own_only_counts_of_cycles_speak():
+def test_durations_are_ignored_until_the_own_cycle_time_is_known():
     assert tau(residence_s=1e6, round_trip_s=1e6, cycle_s=0.0) == 0
     assert tau(version_lag_steps=20, residence_s=1e6, cycle_s=0.0) == 2
 
 
 @given(st.integers(-(2**63), 2**63), st.integers(0, 2**63), NUMBERS, NUMBERS, NUMBERS, NUMBERS)
-def test_staleness_is_a_bounded_number_whatever_strangers_say(
-    lag, steps, cycles, rested, trip, own
-):
+def test_staleness_is_bounded_for_any_input(lag, steps, cycles, rested, trip, own):
     found = staleness(
         version_lag_steps=lag,
         cycle_steps=steps,
@@ -95,14 +93,14 @@ def test_staleness_is_a_bounded_number_whatever_strangers_say(
     assert 0 <= found <= STALENESS_MAX
 
 
-# --- weight -------------------------------------------------------------------------------------
+# --- weight --------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     ("cycles", "expected"),
     [(0.0, 0.5), (1.0, 0.5), (4.0, 0.25), (9.0, 0.5 / 3), (100.0, 0.05)],
 )
-def test_the_weight_is_whole_up_to_one_cycle_and_falls_with_the_root_beyond(cycles, expected):
+def test_the_weight_is_full_up_to_one_cycle_then_falls_with_the_square_root(cycles, expected):
     assert mixing_weight(cycles, weight=0.5, fresh_cycles=1, exponent=0.5) == pytest.approx(
         expected
     )
@@ -125,7 +123,7 @@ def test_the_weight_is_between_zero_and_c0_never_rises_and_has_no_step(a, b, c0,
     assert just_over == pytest.approx(c0, rel=1e-6)
 
 
-# --- flows --------------------------------------------------------------------------------------
+# --- flows ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("codec", CODECS)
@@ -143,34 +141,34 @@ def test_what_one_end_adds_the_other_subtracts_bit_by_bit(codec, size):
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_a_model_is_mixed_while_it_arrives_and_what_is_final_can_be_sent_back(codec):
-    """Both ends, told of any number of bytes, end with the bits of an exchange at once."""
+def test_a_model_is_mixed_while_it_arrives_and_finished_chunks_can_be_sent(codec):
+    """However the bytes arrive, both ends get the same bits as from a complete payload."""
     size, nbytes = 2 * CHUNK + 257, CODECS[codec].nbytes
     model = encode(codec, np.linspace(-1, 1, size, dtype=np.float32), rng())
     whole, at_once = replace(model, data=model.data.copy()), np.zeros(size, np.float32)
     run_all(added(at_once, whole, 0.5))
 
     x, y = np.zeros(size, np.float32), np.zeros(size, np.float32)
-    question, answer = (replace(model, data=np.full_like(model.data, 0xFF)) for _ in "xy")
-    adding, subtracting, sent = added(x, question, 0.5), subtracted(y, answer), 0
+    request, reply = (replace(model, data=np.full_like(model.data, 0xFF)) for _ in "xy")
+    adding, subtracting, sent = added(x, request, 0.5), subtracted(y, reply), 0
     for received in [0, 1, nbytes(CHUNK) - 1, nbytes(CHUNK) + 5, nbytes(size)]:
-        question.data[sent:received] = model.data[sent:received]
+        request.data[sent:received] = model.data[sent:received]
         final = adding.advance(received)
         ends = [0, *(nbytes(at.stop) for at in chunks(size, CODECS[codec].chunk))]
         assert final == max(end for end in ends if end <= received)
-        answer.data[:final] = question.data[:final]
+        reply.data[:final] = request.data[:final]
         assert subtracting.advance(final) == final
         sent = final
     assert adding.is_over
     assert subtracting.is_over
-    assert np.array_equal(question.data, whole.data)
+    assert np.array_equal(request.data, whole.data)
     assert np.array_equal(x, at_once)
     assert np.array_equal(y, -whole.values())
 
 
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("reached", [0, 1, 2])
-def test_what_was_not_reached_when_it_was_aborted_does_not_flow(codec, reached):
+def test_chunks_after_an_abort_do_not_flow(codec, reached):
     size = 2 * CHUNK + 257
     x, untouched = np.zeros(size, np.float32), slice(reached * CHUNK, size)
     received = encode(codec, np.ones(size, np.float32), rng())
@@ -183,38 +181,38 @@ def test_what_was_not_reached_when_it_was_aborted_does_not_flow(codec, reached):
     assert np.array_equal(x, received.values())
 
 
-def test_what_is_cut_stays_cut_though_the_rest_of_the_model_still_arrives():
+def test_chunks_that_arrive_after_a_cut_do_not_flow():
     """The bytes that come later must not go back as if they had flowed."""
     size = 3 * CHUNK
-    x, told = np.zeros(size, np.float32), list[bool]()
+    x, calls = np.zeros(size, np.float32), list[bool]()
     received = encode("float32", np.zeros(size, np.float32), rng())
     step = add_flow_step(x, received, 1.0, rng(), FlowNorm(limit=1.0))
-    mixing = Mixing(received, step, told.append, is_reply=True)
+    mixing = Mixing(received, step, calls.append, is_reply=True)
     for at in chunks(size):
         received.chunk(at).view(np.float32)[:] = 1.0 if at.start == CHUNK else 1e-6
         mixing.advance(4 * at.stop)
-    assert told == [False]
+    assert calls == [False]
     assert not received.values()[CHUNK:].any()
     assert np.array_equal(x, received.values())
 
 
-def test_an_exception_ends_the_mixing_and_is_told() -> None:
-    received, told = encode("float32", np.ones(4, np.float32), rng()), list[object]()
+def test_an_exception_ends_the_mixing_and_reaches_the_callbacks() -> None:
+    received, calls = encode("float32", np.ones(4, np.float32), rng()), list[object]()
 
     def broken(_: slice) -> bool:
         raise ZeroDivisionError
 
-    mixing = Mixing(received, broken, told.append, is_reply=True)
-    mixing.on_done = lambda error: told.append(type(error))
+    mixing = Mixing(received, broken, calls.append, is_reply=True)
+    mixing.on_done = lambda error: calls.append(type(error))
     with pytest.raises(ZeroDivisionError):
         mixing.advance(16)
     mixing.abort()
-    assert told == [False, ZeroDivisionError]
+    assert calls == [False, ZeroDivisionError]
     assert not received.values().any()
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_where_we_hold_no_number_nothing_flows_and_the_initiator_stays_whole(codec):
+def test_nothing_flows_where_the_own_model_is_not_finite(codec):
     x = np.array([np.nan, np.inf, -np.inf, 1.0], np.float32)
     received, norm = encode(codec, np.full(4, 2.0, np.float32), rng()), FlowNorm()
     run_all(added(x, received, 0.5, norm))
@@ -232,7 +230,7 @@ def test_where_we_hold_no_number_nothing_flows_and_the_initiator_stays_whole(cod
     ),
     st.floats(0.01, 1),
 )
-def test_a_flow_between_huge_models_is_finite_and_warns_nobody(codec, values, weight):
+def test_a_flow_between_huge_models_is_finite_without_warnings(codec, values, weight):
     x = np.array(values, np.float32)
     received = encode(codec, x[::-1].copy(), rng())
     run_all(added(x, received, weight))
@@ -240,14 +238,14 @@ def test_a_flow_between_huge_models_is_finite_and_warns_nobody(codec, values, we
     run_all(subtracted(x[::-1].copy(), received))
 
 
-# --- the budget (invariant 5) -------------------------------------------------------------------
+# --- the budget (invariant 5) --------------------------------------------------------------------
 
 
 @given(st.lists(st.tuples(st.sampled_from(["ask", "answer", "settle"]), st.floats(0, 1))))
-def test_what_is_left_of_a_model_always_covers_what_is_reserved(happenings):
-    """kappa >= Q after any sequence of questions, answers and settlements."""
+def test_the_remaining_budget_always_covers_the_reserved_weight(operations):
+    """kappa >= Q after any sequence of requests, replies and settlements."""
     budget, promised, left = MixingBudget(0.5), [], 1.0
-    for what, fraction in happenings:
+    for what, fraction in operations:
         reserved = sum(promised)
         if what == "ask" and (q := budget.request_weight(reserved)):
             promised.append(q)
@@ -264,7 +262,7 @@ def test_what_is_left_of_a_model_always_covers_what_is_reserved(happenings):
         assert left - sum(promised) >= -1e-9
 
 
-def test_what_is_not_worth_its_bytes_is_nothing_but_a_small_weight_may_be_configured():
+def test_a_weight_below_the_minimum_becomes_zero_unless_configured():
     budget = MixingBudget(0.5)
     assert (budget.max_reply_weight(0.0), budget.request_weight(0.0)) == (1.0, 0.5)
     budget.answered(0.5)
@@ -274,7 +272,7 @@ def test_what_is_not_worth_its_bytes_is_nothing_but_a_small_weight_may_be_config
     assert MixingBudget(0.01).request_weight(0.9) == 0.01
 
 
-# --- how fast it works --------------------------------------------------------------------------
+# --- how fast it works ---------------------------------------------------------------------------
 
 
 def test_consensus_distance_is_the_root_mean_square_distance_to_the_mean():
@@ -291,13 +289,13 @@ def test_one_random_exchange_contracts_as_in_section_7_invariant_2(c):
     models = np.random.default_rng(5).normal(size=(n, 12)).astype(np.float32)
     before, after = consensus_distance(models) ** 2, []
     for i, j in itertools.permutations(range(n), 2):
-        asker, answerer = (gossip_state(models[k], mixing_weight=c) for k in (i, j))
-        pending, ask = initiate(asker, "j", now=0.0)
-        answer, mixed = respond(answerer, ask)
+        initiator, responder = (gossip_state(models[k], mixing_weight=c) for k in (i, j))
+        pending, request = initiate(initiator, "j", now=0.0)
+        reply, mixed = respond(responder, request)
         assert mixed.weight == c
-        settle(asker, pending, answer)
+        settle(initiator, pending, reply)
         mixed_models = models.copy()
-        mixed_models[i], mixed_models[j] = asker.x, answerer.x
+        mixed_models[i], mixed_models[j] = initiator.x, responder.x
         after.append(consensus_distance(mixed_models) ** 2)
     expected = 1 - 4 * c * (1 - c) / (n - 1)
     if c == 0.5:

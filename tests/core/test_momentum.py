@@ -1,4 +1,4 @@
-"""Quasi-global momentum against PROTOCOL section 3, written down as dumbly as possible.
+"""Quasi-global momentum against a naive implementation of PROTOCOL section 3.
 
 Lin et al., ICML 2021, arXiv:2102.04761, algorithm 1; the gate is ours.
 """
@@ -17,7 +17,7 @@ ETA = 0.05
 TARGET = np.array([3.0, -1.0, 0.5, 8.0])
 
 
-class Twin:
+class Reference:
     """Section 3, one coordinate and one step at a time, in float64."""
 
     def __init__(self, x: np.ndarray, beta: float) -> None:
@@ -66,23 +66,25 @@ def local_steps(x: np.ndarray, steps: int, drift: np.ndarray | None) -> np.ndarr
 )
 def test_momentum_is_section_3_step_by_step(beta, cycles):
     state = gossip_state(np.ones(4), beta=beta)
-    twin = Twin(state.x, beta)
+    reference = Reference(state.x, beta)
     state.mixes += 1  # momentum begins with the first exchange
     run_all(state.apply(np.zeros(4, np.float32), 1, ETA, state.lineage))
-    twin.x_previous = list(twin.x)
+    reference.x_previous = list(reference.x)
     for steps, mixed in cycles:
         if mixed:
             flow = np.array([0.5, -0.25, 0.125, 1.0], np.float32)
             state.x += flow
             state.mixes += 1
-            twin.x = [a + float(f) for a, f in zip(twin.x, flow, strict=True)]
-            twin.exchanges_since_last_cycle += 1
+            reference.x = [a + float(f) for a, f in zip(reference.x, flow, strict=True)]
+            reference.exchanges_since_last_cycle += 1
         delta = local_steps(state.x, steps, state.drift())
         run_all(state.apply(delta, steps, ETA, state.lineage))
-        twin.cycle(steps)
-        assert np.allclose(state.x, twin.x, rtol=1e-3, atol=1e-4)
+        reference.cycle(steps)
+        assert np.allclose(state.x, reference.x, rtol=1e-3, atol=1e-4)
         if state.momentum.drift is not None:
-            assert np.allclose(state.momentum.drift, beta * np.array(twin.m), rtol=1e-2, atol=1e-3)
+            assert np.allclose(
+                state.momentum.drift, beta * np.array(reference.m), rtol=1e-2, atol=1e-3
+            )
 
 
 def test_momentum_carries_on_in_the_direction_the_swarm_moved():
@@ -103,7 +105,7 @@ def with_drift(beta: float, values: list[float]) -> QuasiGlobalMomentum:
     return QuasiGlobalMomentum(beta, drift=drift, previous=np.zeros_like(drift))
 
 
-def test_the_gate_is_closed_without_an_exchange_and_what_was_learnt_is_kept():
+def test_without_an_exchange_momentum_is_neither_applied_nor_updated():
     momentum = with_drift(0.5, [1, 1])
     assert momentum.gated(False) is None
     run_all(momentum.learn(np.full(2, 7, np.float32), 0.1, 1, mixed=False))
@@ -124,14 +126,14 @@ def test_an_exchange_during_a_cycle_opens_the_gate_of_the_next_one_only():
     assert used == [False, False, True, False, False, True, True]
 
 
-def test_a_learning_rate_that_ran_down_to_zero_teaches_nothing_and_breaks_nothing():
+def test_a_zero_learning_rate_leaves_momentum_unchanged():
     momentum = with_drift(0.9, [1, 1])
     run_all(momentum.learn(np.ones(2, np.float32), 0.0, 5, mixed=True))
     assert np.array_equal(momentum.drift, np.ones(2))
     assert np.array_equal(momentum.previous, np.ones(2))
 
 
-def test_what_a_worker_was_given_cannot_be_written_and_outlives_a_reset():
+def test_the_drift_given_to_a_worker_is_read_only_and_survives_a_reset():
     momentum = with_drift(0.9, [0, 1, 2])
     given_away = momentum.gated(True)
     assert given_away is not None
@@ -144,8 +146,8 @@ def test_what_a_worker_was_given_cannot_be_written_and_outlives_a_reset():
     assert np.array_equal(given_away, [0, 1, 2])
 
 
-def test_a_jump_is_learnt_only_as_far_as_training_goes() -> None:
-    """Whoever comes back from an absence must not be followed with acceleration."""
+def test_a_jump_enters_momentum_clipped_to_twice_the_update_norm() -> None:
+    """The jump after an absence must not turn into momentum."""
     momentum, x = QuasiGlobalMomentum(0.9), np.zeros(4, np.float32)
     run_all(momentum.learn(x, 0.1, 1, mixed=True, update_norm=0.5))
     x += np.float32(100)

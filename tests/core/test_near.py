@@ -13,7 +13,7 @@ from p2pfl.core.messages import Flow, Model, Packet, Reason
 from p2pfl.core.mixing import consensus_distance
 from p2pfl.core.parts import Part, bitmap_of, unit_of, units_in
 from p2pfl.errors import WireError
-from tests.core.world import gossip_state, initiate, normal, respond, settle, wide
+from tests.core.world import gossip_state, initiate, normal, respond, settle, sum64
 
 
 def request_of(x, range_):
@@ -41,16 +41,19 @@ def test_a_block_in_range_is_decoded_to_half_a_step_and_any_other_does_not_flow(
     assert (error.mean(), error.var()) == pytest.approx((0, step**2 / 12), abs=0.004)
 
 
-def test_a_flow_is_a_projection_that_carries_81_percent_of_what_the_request_tells():
+def test_a_flow_is_a_projection_that_carries_81_percent_of_the_decoded_difference():
     theirs, reply = normal(256 * 400), np.empty(400, near.REPLY)
     request, ours = request_of(theirs, 4), np.zeros_like(theirs)
     near.encode_reply(request, ours, 1.0, reply)
     flow = near.decode_reply(reply.view(np.uint8), theirs.size)
-    carried, told = flow @ flow / (theirs @ theirs), 1 / (1 + (4 / near.STEPS_PER_RANGE) ** 2 / 12)
+    carried, decoded = (
+        flow @ flow / (theirs @ theirs),
+        1 / (1 + (4 / near.STEPS_PER_RANGE) ** 2 / 12),
+    )
     assert np.square(theirs - flow).sum() / (theirs @ theirs) == pytest.approx(
         1 - carried, abs=0.01
     )
-    assert carried / told == pytest.approx(0.81, abs=0.03)
+    assert carried / decoded == pytest.approx(0.81, abs=0.03)
 
 
 @given(st.sampled_from([300, 2410, 70_001, 1_200_003]), st.integers(0, 99))
@@ -74,7 +77,7 @@ def test_the_sum_stays_for_any_part_range_weight_and_broken_request(
     codec, share, range_, weight, cut
 ):
     i, j = (gossip_state(normal(40_001, seed), mixing_weight=weight) for seed in (0, 1))
-    i.ranges.of_blocks[:], before = range_, wide(i.x, j.x)
+    i.ranges.of_blocks[:], before = range_, sum64(i.x, j.x)
     opened, request = initiate(
         i, "j", 0.0, codec, i.ranges.draw(share * 40_001, np.random.default_rng(cut))
     )
@@ -83,7 +86,7 @@ def test_the_sum_stays_for_any_part_range_weight_and_broken_request(
     mixing.abort()
     for _ in range(2):
         settle(i, opened, reply)
-    np.testing.assert_allclose(wide(i.x, j.x), before, atol=1e-5)
+    np.testing.assert_allclose(sum64(i.x, j.x), before, atol=1e-5)
 
 
 @pytest.mark.parametrize(("share", "c"), [(1, 0.5), (0.6, 0.5), (0.25, 0.75)])
@@ -145,11 +148,11 @@ def test_a_quarter_in_near_is_forty_times_fewer_bytes():
 
 
 @given(st.binary(min_size=264, max_size=264), st.binary(min_size=112, max_size=112))
-def test_hostile_blocks_leave_models_finite_and_ranges_bounded(asked, replied):
+def test_hostile_blocks_leave_models_finite_and_ranges_bounded(requested, replied):
     state = gossip_state(normal(300))
     before = state.ranges.of_blocks.copy()
     opened, request = initiate(state, "j", 0.0, "near")
-    request.payload.data[:] = bytearray(asked)
+    request.payload.data[:] = bytearray(requested)
     respond(state, request)
     data = np.frombuffer(replied, np.uint8)
     if near.is_finite_reply(data):
@@ -168,7 +171,7 @@ def test_a_false_bitmap_is_refused_at_both_ends(bitmap):
     np.testing.assert_array_equal(state.x, normal(300))
 
 
-def test_a_relative_codec_is_no_model():
+def test_a_model_message_in_a_relative_codec_is_rejected():
     body = Model(1, Encoded("near", 256, np.zeros(132, np.uint8)))
     with pytest.raises(WireError, match="codec is 'near'"):
         wire.decode(wire.encode(Packet("s", "0" * 16, "0" * 8, "10.0.0.1:1", 1, body)))

@@ -35,7 +35,7 @@ def test_flatten_and_views_are_inverse_for_any_names_and_shapes(shapes, seed):
         assert np.shares_memory(view, vector) or view.size == 0
 
 
-def test_a_vector_of_another_length_is_named_with_both_lengths():
+def test_the_error_for_a_wrong_length_names_both_lengths():
     with pytest.raises(ConfigError, match="vector has 7 values, expected 10"):
         LAYOUT.views(np.zeros(7, np.float32))
 
@@ -66,13 +66,13 @@ def test_the_digest_tells_names_shapes_dtypes_and_order_apart():
 
 
 @given(st.integers(0, 500), st.integers(1, 64))
-def test_pieces_cover_every_value_once_and_in_order(size, piece):
+def test_chunks_cover_every_value_once_and_in_order(size, piece):
     found = [i for at in chunks(size, piece) for i in range(at.start, at.stop)]
     assert found == list(range(size))
     assert all(at.stop - at.start == piece for at in list(chunks(size, piece))[:-1])
 
 
-def test_every_piece_begins_at_a_block_of_every_codec():
+def test_every_chunk_begins_at_a_block_of_every_codec():
     assert all(CHUNK % codec.block == 0 for codec in CODECS.values())
 
 
@@ -89,7 +89,7 @@ def test_is_finite_sees_one_bad_value_anywhere_and_no_huge_one_as_bad(size, scal
     assert not is_finite(values)
 
 
-def test_what_is_read_only_follows_the_owner_but_cannot_be_written():
+def test_a_read_only_view_follows_its_base_and_cannot_be_written():
     mine = np.zeros(3, np.float32)
     theirs = read_only(mine)
     mine[0] = 1

@@ -42,7 +42,7 @@ def test_epsilon_is_that_of_opacus_at_the_same_orders(q, sigma, steps):
 @pytest.mark.parametrize(
     ("eps", "sigma", "found"), [(1, 64.62, 0.02), (3, 24.09, 0.054), (8, 10.4, 0.255)]
 )
-def test_the_noise_of_a_plan_and_what_it_means(eps, sigma, found):
+def test_sigma_and_the_membership_inference_bound_of_a_plan(eps, sigma, found):
     assert sigma_for(eps, 1e-5, 300) == pytest.approx(sigma, abs=0.01)
     assert members_found({(1, sigma): 300}, 1e-5) == pytest.approx(found, abs=0.001)
 

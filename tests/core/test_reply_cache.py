@@ -1,4 +1,4 @@
-"""Exactly-once bookkeeping: floors, horizons, lives and bytes; whatever happens, it is exact."""
+"""Exactly-once bookkeeping: acknowledgement floors, expiry, incarnations and memory."""
 
 from __future__ import annotations
 
@@ -13,130 +13,130 @@ from p2pfl.core.reply_cache import OpenExchange, OpenExchanges, ReplyCache
 
 HORIZON_S = 100.0
 LIMIT_BYTES = 5000
-LIMIT_ASKERS = 3
+LIMIT_PEERS = 3
 
 
 def flow(seq: int, size: int = 4) -> Flow:
     return Flow(seq, 0, 0.5, 0.0, Encoded("float32", size, np.zeros(4 * size, np.uint8)))
 
 
-def outbox(limit: int = 64) -> OpenExchanges:
+def open_exchanges(limit: int = 64) -> OpenExchanges:
     return OpenExchanges(horizon_s=HORIZON_S, limit=limit)
 
 
-def inbox(askers: int = LIMIT_ASKERS) -> ReplyCache:
-    return ReplyCache(horizon_s=HORIZON_S, limit_bytes=LIMIT_BYTES, limit_peers=askers)
+def reply_cache(peers: int = LIMIT_PEERS) -> ReplyCache:
+    return ReplyCache(horizon_s=HORIZON_S, limit_bytes=LIMIT_BYTES, limit_peers=peers)
 
 
-def opened(box: OpenExchanges, peer: str, now: float = 0.0) -> OpenExchange:
-    return box.open(peer, 0, 0, 0.5, now)
+def opened(table: OpenExchanges, peer: str, now: float = 0.0) -> OpenExchange:
+    return table.open(peer, 0, 0, 0.5, now)
 
 
-# --- the asker ----------------------------------------------------------------------------------
+# --- the initiator -------------------------------------------------------------------------------
 
 
-def test_what_is_unresolved_holds_no_slot_but_keeps_the_floor_down():
-    box = outbox()
-    first, second = opened(box, "a"), opened(box, "b")
-    box.mark_unresolved(first, 1.0)
-    assert list(box.in_flight) == [second]
-    assert box.ack_floor("a") == 0
-    box.mark_unresolved(second, 1.0)
-    assert not box.in_flight
-    assert len(box) == 2
+def test_an_unresolved_exchange_holds_no_slot_but_keeps_the_floor_down():
+    table = open_exchanges()
+    first, second = opened(table, "a"), opened(table, "b")
+    table.mark_unresolved(first, 1.0)
+    assert list(table.in_flight) == [second]
+    assert table.ack_floor("a") == 0
+    table.mark_unresolved(second, 1.0)
+    assert not table.in_flight
+    assert len(table) == 2
 
 
 def test_at_the_limit_the_oldest_unresolved_one_is_given_up_and_never_one_in_flight():
-    box = outbox(limit=3)
-    oldest = opened(box, "a", now=0.0)
-    second, third = opened(box, "b", now=1.0), opened(box, "c", now=2.0)
+    table = open_exchanges(limit=3)
+    oldest = opened(table, "a", now=0.0)
+    second, third = opened(table, "b", now=1.0), opened(table, "c", now=2.0)
     second.unresolved = third.unresolved = True
-    fourth = opened(box, "d", now=3.0)
-    assert {p.seq for p in box} == {oldest.seq, third.seq, fourth.seq}
-    opened(box, "e", now=4.0)
-    assert not box.is_open(third)
-    assert box.is_open(oldest)
-    assert len(box) == 3
+    fourth = opened(table, "d", now=3.0)
+    assert {p.seq for p in table} == {oldest.seq, third.seq, fourth.seq}
+    opened(table, "e", now=4.0)
+    assert not table.is_open(third)
+    assert table.is_open(oldest)
+    assert len(table) == 3
 
 
-def test_past_the_horizon_an_exchange_is_given_up_and_named():
-    box = outbox()
-    old, young, flying = (opened(box, "a", now=0.0) for _ in range(3))
+def test_an_unresolved_exchange_expires_after_the_horizon():
+    table = open_exchanges()
+    old, young, flying = (opened(table, "a", now=0.0) for _ in range(3))
     for pending, since in ((old, 5.0), (young, 6.0)):
-        box.mark_unresolved(pending, since)
-    assert box.expire(5 + HORIZON_S) == []
-    assert box.expire(5.5 + HORIZON_S) == [old]
-    assert list(box) == [young, flying]
-    assert box.ack_floor("a") == young.seq
-    assert box.expire(1000 * HORIZON_S) == [young], "what is under way may take its time"
+        table.mark_unresolved(pending, since)
+    assert table.expire(5 + HORIZON_S) == []
+    assert table.expire(5.5 + HORIZON_S) == [old]
+    assert list(table) == [young, flying]
+    assert table.ack_floor("a") == young.seq
+    assert table.expire(1000 * HORIZON_S) == [young], "an exchange in flight does not expire"
 
 
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.booleans(), st.integers(0, 9))))
 def test_everything_below_the_floor_is_closed_and_the_floor_never_falls(moves):
-    box, alive, floors = outbox(limit=8), [], dict.fromkeys("abc", 0)
+    table, alive, floors = open_exchanges(limit=8), [], dict.fromkeys("abc", 0)
     for now, (peer, opens, which) in enumerate(moves):
         if opens or not alive:
-            alive.append(opened(box, peer, now))
+            alive.append(opened(table, peer, now))
         else:
-            box.close(alive.pop(which % len(alive)))
-        alive = [p for p in alive if box.is_open(p)]
-        assert len(box) == len(alive) <= 8
+            table.close(alive.pop(which % len(alive)))
+        alive = [p for p in alive if table.is_open(p)]
+        assert len(table) == len(alive) <= 8
         for name, before in floors.items():
-            floors[name] = box.ack_floor(name)
+            floors[name] = table.ack_floor(name)
             assert floors[name] >= before
             assert all(p.seq >= floors[name] for p in alive if p.peer == name)
 
 
-# --- the answerer -------------------------------------------------------------------------------
+# --- the responder -------------------------------------------------------------------------------
 
 
-def test_a_reply_is_kept_until_the_initiator_says_it_has_finished_with_it():
-    box = inbox()
-    box.acknowledged("a", 1, 0)
-    kept = box.keep("a", 1, flow(5), now=0.0)
-    assert box.find("a", 5) is kept
-    assert not box.is_finished("a", 5)
-    box.acknowledged("a", 1, 5)
-    assert box.find("a", 5) is kept
-    box.acknowledged("a", 1, 6)
-    assert box.find("a", 5) is None
-    assert box.is_finished("a", 5)
-    assert box.nbytes == 0
-    box.acknowledged("a", 1, 2)
-    assert box.is_finished("a", 5), "a late packet does not lower the floor"
+def test_a_reply_is_cached_until_acknowledged():
+    table = reply_cache()
+    table.acknowledged("a", 1, 0)
+    kept = table.keep("a", 1, flow(5), now=0.0)
+    assert table.find("a", 5) is kept
+    assert not table.is_finished("a", 5)
+    table.acknowledged("a", 1, 5)
+    assert table.find("a", 5) is kept
+    table.acknowledged("a", 1, 6)
+    assert table.find("a", 5) is None
+    assert table.is_finished("a", 5)
+    assert table.nbytes == 0
+    table.acknowledged("a", 1, 2)
+    assert table.is_finished("a", 5), "a late packet does not lower the floor"
 
 
-def test_a_restarted_initiator_forgets_and_its_earlier_incarnation_is_refused():
-    box = inbox()
-    box.acknowledged("a", 1, 4)
-    box.keep("a", 1, flow(7), now=0.0)
-    assert box.acknowledged("a", 2, 0)
-    assert box.find("a", 7) is None
-    assert not box.is_finished("a", 3), "a new life counts from zero"
-    assert box.nbytes == 0
-    assert not box.acknowledged("a", 1, 0)
-    box.expire(now=1.0)
-    assert not box.acknowledged("a", 1, 9), "housekeeping does not forget which life is over"
+def test_a_new_incarnation_clears_cached_replies_and_the_old_one_is_refused():
+    table = reply_cache()
+    table.acknowledged("a", 1, 4)
+    table.keep("a", 1, flow(7), now=0.0)
+    assert table.acknowledged("a", 2, 0)
+    assert table.find("a", 7) is None
+    assert not table.is_finished("a", 3), "a new incarnation counts from zero"
+    assert table.nbytes == 0
+    assert not table.acknowledged("a", 1, 0)
+    table.expire(now=1.0)
+    assert not table.acknowledged("a", 1, 9), "expiry keeps the newest incarnation"
 
 
-def test_strangers_push_out_idle_initiators_but_never_a_kept_reply():
-    box = inbox(askers=3)
-    box.acknowledged("idle", 1, 5)
-    box.keep("busy", 1, flow(0), now=0.0)
+def test_new_peers_evict_idle_initiators_but_never_a_cached_reply():
+    table = reply_cache(peers=3)
+    table.acknowledged("idle", 1, 5)
+    table.keep("busy", 1, flow(0), now=0.0)
     for i in range(50):
-        assert box.acknowledged(f"stranger {i}", 1, 1)
-    assert box.find("busy", 0) is not None
-    assert not box.is_finished("idle", 0), "an idle asker was forgotten"
+        assert table.acknowledged(f"stranger {i}", 1, 1)
+    assert table.find("busy", 0) is not None
+    assert not table.is_finished("idle", 0), "an idle initiator was forgotten"
 
 
-def test_one_initiator_cannot_make_us_keep_endlessly_many_answers():
-    box, kept = inbox(), 0
-    while box.has_place("a") and kept < 10_000:
-        box.keep("a", 1, Cancelled(kept), now=0.0)
+def test_cached_replies_per_initiator_are_bounded():
+    table, kept = reply_cache(), 0
+    while table.has_place("a") and kept < 10_000:
+        table.keep("a", 1, Cancelled(kept), now=0.0)
         kept += 1
     assert 64 < kept < 1000
-    box.acknowledged("a", 1, kept)
-    assert box.has_place("a")
+    table.acknowledged("a", 1, kept)
+    assert table.has_place("a")
 
 
 @given(
@@ -146,80 +146,80 @@ def test_one_initiator_cannot_make_us_keep_endlessly_many_answers():
     st.floats(0.9, 1.1),
 )
 def test_the_responder_forgets_later_than_the_initiator_even_if_its_clock_is_a_tenth_off(
-    way_s, patience_s, asked_s, pace
+    latency_s, timeout_s, query_s, pace
 ):
-    asker, answerer = outbox(), inbox()
-    pending = opened(asker, "b", now=0.0)
-    asker.mark_unresolved(pending, patience_s)
-    answerer.keep("a", 1, flow(pending.seq), now=way_s * pace)
-    asker.expire(asked_s)
-    answerer.expire(asked_s * pace)
-    if asker.is_open(pending):
-        assert answerer.find("a", pending.seq) is not None
+    initiator, responder = open_exchanges(), reply_cache()
+    pending = opened(initiator, "b", now=0.0)
+    initiator.mark_unresolved(pending, timeout_s)
+    responder.keep("a", 1, flow(pending.seq), now=latency_s * pace)
+    initiator.expire(query_s)
+    responder.expire(query_s * pace)
+    if initiator.is_open(pending):
+        assert responder.find("a", pending.seq) is not None
 
 
-class Account(RuleBasedStateMachine):
-    """A flat list of what is kept, beside the inbox that should agree with it."""
+class CacheModel(RuleBasedStateMachine):
+    """Compares the reply cache with a flat list of replies."""
 
     peers = st.sampled_from(["a", "b", "c", "d"])
 
     def __init__(self) -> None:
         super().__init__()
-        self.box = inbox()
+        self.table = reply_cache()
         self.kept: list[tuple[str, int, int, float]] = []
-        self.lives: dict[str, int] = {}
+        self.incarnations: dict[str, int] = {}
         self.now = 0.0
         self.arriving = 0
 
-    @rule(peer=peers, life=st.integers(1, 3), floor=st.integers(0, 12))
-    def hear(self, peer, life, floor):
-        alive = max(self.lives.get(peer, 0), 0)
-        believed = self.box.acknowledged(peer, life, floor)
+    @rule(peer=peers, incarnation=st.integers(1, 3), floor=st.integers(0, 12))
+    def acknowledge(self, peer, incarnation, floor):
+        alive = max(self.incarnations.get(peer, 0), 0)
+        accepted = self.table.acknowledged(peer, incarnation, floor)
         holds = any(p == peer for p, *_ in self.kept)
         if holds:
-            assert believed == (life >= alive)
-        if not believed:
+            assert accepted == (incarnation >= alive)
+        if not accepted:
             return
-        if life > alive and holds:
+        if incarnation > alive and holds:
             self.kept = [k for k in self.kept if k[0] != peer]
-        self.lives[peer] = life
+        self.incarnations[peer] = incarnation
         self.kept = [k for k in self.kept if k[0] != peer or k[1] >= floor]
 
     @rule(peer=peers, seq=st.integers(0, 12), size=st.integers(0, 300))
     def keep(self, peer, seq, size):
-        if self.box.find(peer, seq) or self.box.is_finished(peer, seq):
+        if self.table.find(peer, seq) or self.table.is_finished(peer, seq):
             return
-        if self.box.has_place(peer) and self.box.has_room(4 * size):
-            answer = flow(seq, size) if size else Cancelled(seq)
-            self.box.keep(peer, self.lives.setdefault(peer, 1), answer, self.now)
+        if self.table.has_place(peer) and self.table.has_room(4 * size):
+            reply = flow(seq, size) if size else Cancelled(seq)
+            self.table.keep(peer, self.incarnations.setdefault(peer, 1), reply, self.now)
             self.kept.append((peer, seq, 4 * size, self.now))
 
     @rule(seconds=st.floats(0, 80))
     def pass_time(self, seconds):
         self.now += seconds
-        self.box.expire(self.now)
+        self.table.expire(self.now)
         self.kept = [k for k in self.kept if self.now - k[3] <= 2.25 * HORIZON_S]
 
     @rule(nbytes=st.integers(0, 2000))
     def begin_arriving(self, nbytes):
-        if self.box.has_room(nbytes):
-            self.box.arriving_bytes += nbytes
+        if self.table.has_room(nbytes):
+            self.table.arriving_bytes += nbytes
             self.arriving += nbytes
 
     @precondition(lambda self: self.arriving)
     @rule()
     def end_arriving(self):
-        self.box.arriving_bytes -= self.arriving
+        self.table.arriving_bytes -= self.arriving
         self.arriving = 0
 
     @invariant()
     def bytes_are_exact(self):
-        assert self.box.nbytes == sum(nbytes for _, _, nbytes, _ in self.kept)
-        assert len(self.box) == len(self.kept)
-        assert all(self.box.find(peer, seq) is not None for peer, seq, *_ in self.kept)
-        assert 0 <= self.box.nbytes + self.arriving <= LIMIT_BYTES
-        assert self.box.has_room(LIMIT_BYTES - self.box.nbytes - self.arriving)
+        assert self.table.nbytes == sum(nbytes for _, _, nbytes, _ in self.kept)
+        assert len(self.table) == len(self.kept)
+        assert all(self.table.find(peer, seq) is not None for peer, seq, *_ in self.kept)
+        assert 0 <= self.table.nbytes + self.arriving <= LIMIT_BYTES
+        assert self.table.has_room(LIMIT_BYTES - self.table.nbytes - self.arriving)
 
 
-Account.TestCase.settings = settings(max_examples=150, stateful_step_count=40)
-TestAccount = Account.TestCase
+CacheModel.TestCase.settings = settings(max_examples=150, stateful_step_count=40)
+TestCacheModel = CacheModel.TestCase

@@ -29,15 +29,15 @@ X = read_only(model())
 
 
 def near(x: np.ndarray, distance: float, seed: int = 1) -> np.ndarray:
-    way = np.random.default_rng(seed).normal(size=x.size)
-    return (x + distance * way / np.linalg.norm(way)).astype(np.float32)
+    direction = np.random.default_rng(seed).normal(size=x.size)
+    return (x + distance * direction / np.linalg.norm(direction)).astype(np.float32)
 
 
 def robust(x: np.ndarray, config: RobustConfig = CLIP, **options: int) -> GossipState:
     return gossip_state(x, robust=config, **options)
 
 
-def sound(payload: np.ndarray):
+def encoded(payload: np.ndarray):
     return encode("float32", payload, RNG)
 
 
@@ -63,7 +63,7 @@ def test_a_refused_exchange_never_takes_effect_later():
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_what_flows_is_at_most_the_weight_times_the_agreed_clip_and_keeps_the_sum(codec):
+def test_a_flow_is_at_most_weight_times_clip_and_keeps_the_sum(codec):
     state = robust(X)
     v = near(X, 0.2 * np.linalg.norm(X))
     request = replace(make_request(v, codec=codec, weight=0.5), clip=0.05)
@@ -100,27 +100,27 @@ def test_a_flow_larger_than_what_was_agreed_is_rejected():
     exchange, request = initiate(i, "j", 0.0)
     assert request.clip == pytest.approx(0.03 * np.linalg.norm(X), rel=1e-4)
     honest = near(np.zeros_like(X), 0.99 * exchange.weight * request.clip)
-    lie = near(np.zeros_like(X), 1.2 * exchange.weight * request.clip)
-    mixed = settle(i, exchange, Flow(exchange.seq, 1000, 0.5, 0.0, sound(lie)))
+    forged = near(np.zeros_like(X), 1.2 * exchange.weight * request.clip)
+    mixed = settle(i, exchange, Flow(exchange.seq, 1000, 0.5, 0.0, encoded(forged)))
     assert mixed.outcome == "rejected: clip"
     assert (mixed.distance, mixed.reach) == pytest.approx(
         (1.2 * request.clip, 1.05 * request.clip), rel=1e-3
     )
     assert (i.x == X).all()
     exchange, _ = initiate(i, "j", 0.0)
-    mixed = settle(i, exchange, Flow(exchange.seq, 1000, 0.5, 0.0, sound(honest)))
+    mixed = settle(i, exchange, Flow(exchange.seq, 1000, 0.5, 0.0, encoded(honest)))
     assert mixed.outcome == "flow"
 
 
 @pytest.mark.parametrize(
     "reply",
     [
-        CatchUp(0, 2**53, sound(model(9))),
+        CatchUp(0, 2**53, encoded(model(9))),
         CaughtUp(0),
-        ModelReply(0, 5, 5, sound(model())),
+        ModelReply(0, 5, 5, encoded(model())),
     ],
 )
-def test_nothing_is_taken_over_and_nothing_aggregated_because_one_reply_says_so(reply):
+def test_the_clip_rule_ignores_catch_up_and_model_replies(reply):
     i = robust(X)
     exchange, _ = initiate(i, "j", 0.0)
     mixed = settle(i, exchange, replace(reply, seq=exchange.seq))
@@ -129,7 +129,7 @@ def test_nothing_is_taken_over_and_nothing_aggregated_because_one_reply_says_so(
     assert len(i.open_exchanges) == 0
 
 
-def test_a_huge_age_makes_nobody_catch_up_and_nobody_old():
+def test_a_forged_age_triggers_no_catch_up_and_is_capped():
     j = robust(X, age=1000)
     for number in range(9):
         j.distances.record_peer(f"p{number}", 0.5, 1000 + number)
@@ -138,27 +138,27 @@ def test_a_huge_age_makes_nobody_catch_up_and_nobody_old():
     assert j.age == 1004
 
 
-def test_who_has_no_history_neither_mixes_nor_is_mixed():
+def test_the_reply_is_busy_if_either_node_is_untrained():
     assert isinstance(respond(robust(X, age=0), make_request(X))[0], Busy)
     assert isinstance(respond(robust(X), make_request(X, age=0))[0], Busy)
 
 
-def test_refused_by_several_in_a_row_a_node_needs_resync_and_the_median_resyncs_it():
+def test_a_node_refused_by_several_peers_resyncs_to_the_median():
     i = robust(model(5.0))
     for peer in "abc":
         exchange, _ = initiate(i, peer, 0.0)
         i.settle(exchange, Refused(Reason.DISTANCE, ""))
     assert i.distances.needs_resync()
     truth = model(seed=7)
-    models = [Model(500 + n, sound(near(truth, 0.01, n))) for n in range(3)]
-    lies = [Model(2**53, sound(-50 * truth)), Model(2**53, sound(99 * truth)), Model(0, None)]
-    run_all(i.catch_up_with_median([*models, *lies]))
+    models = [Model(500 + n, encoded(near(truth, 0.01, n))) for n in range(3)]
+    forged = [Model(2**53, encoded(-50 * truth)), Model(2**53, encoded(99 * truth)), Model(0, None)]
+    run_all(i.catch_up_with_median([*models, *forged]))
     assert not i.distances.needs_resync()
     assert np.linalg.norm(i.x - truth) < 0.05
     assert i.age == 502
 
 
-def test_models_wait_to_be_aggregated_each_once_and_only_the_newest_of_a_peer():
+def test_the_window_holds_the_newest_model_of_each_peer_and_is_taken_once():
     j = robust(X, MEDIAN)
     for seq, peer in enumerate(["a", "a", "b"]):
         reply, mixed = respond(j, make_request(near(X, 0.1, seq), seq=seq), peer=peer)
@@ -168,7 +168,7 @@ def test_models_wait_to_be_aggregated_each_once_and_only_the_newest_of_a_peer():
         assert (j.x == X).all()
         assert j.robust.take_window(9) is None
     exchange, _ = initiate(j, "c", 0.0)
-    j.settle(exchange, ModelReply(exchange.seq, 1000, 5, sound(near(X, 0.1, 9))))
+    j.settle(exchange, ModelReply(exchange.seq, 1000, 5, encoded(near(X, 0.1, 9))))
     arrived = j.robust.take_window(9)
     assert arrived is not None
     assert list(arrived) == ["a", "b", "c"]
@@ -176,7 +176,7 @@ def test_models_wait_to_be_aggregated_each_once_and_only_the_newest_of_a_peer():
     assert j.robust.take_window(9) is None
 
 
-def test_in_a_small_swarm_no_more_models_are_waited_for_than_there_are_neighbours():
+def test_the_window_shrinks_to_the_number_of_neighbours():
     j = robust(X, MEDIAN)
     respond(j, make_request(near(X, 0.1), seq=0), peer="a")
     assert j.robust.take_window(1) is None  # of one other's model and our own, one could decide
@@ -185,7 +185,7 @@ def test_in_a_small_swarm_no_more_models_are_waited_for_than_there_are_neighbour
     assert set(j.robust.take_window(2) or ()) == {"a", "b"}
 
 
-def test_a_broken_model_is_not_even_aggregated():
+def test_a_corrupt_model_is_not_aggregated():
     j = robust(X, MEDIAN)
     reply, mixed = respond(j, make_request(1e6 * X))
     assert isinstance(reply, Refused)
@@ -194,11 +194,11 @@ def test_a_broken_model_is_not_even_aggregated():
     assert j.robust.window == {}
 
 
-# --- among members that do not lie --------------------------------------------------------------
+# --- the crash fault model -----------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_a_broken_model_is_stopped_before_it_ruins_the_other_and_the_sum_is_kept(codec):
+def test_a_corrupt_model_causes_no_flow(codec):
     j = gossip_state(X)
     reply, mixed = respond(j, make_request(model(1e3, seed=3), codec=codec))
     assert isinstance(reply, Flow)
@@ -208,10 +208,10 @@ def test_a_broken_model_is_stopped_before_it_ruins_the_other_and_the_sum_is_kept
     assert (reply.payload.values() == 0).all()
 
 
-def test_a_broken_flow_is_not_subtracted():
+def test_a_corrupt_flow_is_not_subtracted():
     i = gossip_state(X)
     exchange, _ = initiate(i, "j", 0.0)
-    mixed = settle(i, exchange, Flow(exchange.seq, 1000, 0.5, 0.0, sound(model(1e3))))
+    mixed = settle(i, exchange, Flow(exchange.seq, 1000, 0.5, 0.0, encoded(model(1e3))))
     assert mixed.norm is not None
     assert mixed.norm.is_cut
     assert (i.x == X).all()

@@ -49,14 +49,14 @@ def test_lengths_are_kept_without_bias_and_with_the_variance_of_theory(x: np.nda
 
 @settings(max_examples=40)
 @given(st.integers(1, 400), st.integers(0, 2**63), st.floats(-3, 3), st.integers(0, 99))
-def test_a_sketch_is_linear(size: int, seed: int, factor: float, chance: int) -> None:
-    x, y = np.random.default_rng(chance).normal(size=(2, size))
+def test_a_sketch_is_linear(size: int, seed: int, factor: float, data_seed: int) -> None:
+    x, y = np.random.default_rng(data_seed).normal(size=(2, size))
     together = sketched((x + factor * y).astype(np.float32), seed)
     apart = sketched(x.astype(np.float32), seed) + factor * sketched(y.astype(np.float32), seed)
     assert np.allclose(together, apart, atol=1e-4)
 
 
-def test_chunks_do_not_show() -> None:
+def test_a_sketch_does_not_depend_on_chunk_boundaries() -> None:
     """A coordinate's bucket and sign depend on nothing but its number."""
     x = np.random.default_rng(2).normal(size=2 * CHUNK + 77).astype(np.float32)
     signs = []
@@ -94,7 +94,7 @@ def test_the_distance_of_a_swarm_is_found_within_a_few_per_cent_on_average() -> 
     assert np.std(ratios) < 0.06
 
 
-def test_hardly_any_memory_is_needed_and_read_only_weights_are_fine() -> None:
+def test_sketching_needs_little_memory_and_accepts_read_only_weights() -> None:
     x = np.ones(1_000_000, np.float32)
     x.flags.writeable = False
     with allocates_less_than(4 * 2**20):

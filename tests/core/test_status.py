@@ -23,7 +23,7 @@ def status(of: int, version: int = 1, ago_s: float = 0.0, **values: Value) -> No
 
 
 def gossip(place: int = 99, *, max_forwarded: int = 4, limit: int = 100) -> StatusGossip:
-    """Of a node to which every id is there but `dead`."""
+    """The table of a node for which every id except 666 is live."""
     return StatusGossip(
         node(place),
         1,
@@ -37,7 +37,7 @@ def known(table: StatusGossip) -> dict[str, Mapping[str, Value]]:
     return {one.status.node: one.values for one in table.others()}
 
 
-def test_a_state_reaches_everybody_with_its_age_and_with_keys_that_nobody_knows() -> None:
+def test_a_status_reaches_all_nodes_with_its_age_and_unknown_keys() -> None:
     rng, tables = np.random.default_rng(1), [gossip(place) for place in range(30)]
     tables[0].write({"favourite_colour": "green"}, 0.0)
     for second in range(1, 15):
@@ -48,23 +48,23 @@ def test_a_state_reaches_everybody_with_its_age_and_with_keys_that_nobody_knows(
         (found,) = table.others()
         assert found.values["favourite_colour"] == "green"
         assert found.written_at == 0.0
-        # told four times by each and no more
+        # forwarded four times by each and no more
         assert table.piggyback(node(0), 20.0) == ()
 
 
-def test_the_own_state_comes_first_and_then_what_was_learnt_last() -> None:
+def test_the_own_status_is_sent_first_then_the_most_recently_received() -> None:
     table = gossip(max_forwarded=2)
     assert table.is_due(0.0)
     table.write({}, 0.0)
     assert (table.is_due(0.9), table.is_due(1.0)) == (False, True)
     for place in range(5):
         table.receive((status(place),), 1.0)
-    told = [[one.node for one in table.piggyback(node(4), 2.0)] for _ in range(3)]
-    assert told == [[node(99), node(3), node(2)], [node(99), node(1), node(0)], told[0]]
+    sent = [[one.node for one in table.piggyback(node(4), 2.0)] for _ in range(3)]
+    assert sent == [[node(99), node(3), node(2)], [node(99), node(1), node(0)], sent[0]]
     assert [one.node for one in table.piggyback(node(4), 2.0, brief=True)] == [node(99), node(1)]
 
 
-def test_what_is_older_unknown_dead_or_about_ourselves_changes_nothing() -> None:
+def test_a_status_that_is_old_our_own_or_of_a_dead_node_is_ignored() -> None:
     table = gossip()
     table.receive((status(1, 5, age=5), status(99, 9), status(666)), 1.0)
     table.receive((status(1, 4, age=4),), 2.0)
@@ -80,14 +80,14 @@ def test_a_forgery_lasts_no_longer_than_it_is_repeated() -> None:
     assert known(table)[node(1)]["accuracy"] == 0.9
 
 
-def test_no_more_nodes_are_kept_than_the_limit_and_the_one_learnt_longest_ago_goes() -> None:
+def test_a_full_table_evicts_the_least_recently_updated_node() -> None:
     table = gossip(limit=3)
     for place in (0, 1, 2, 0, 3, 4):
         table.receive((status(place, version=place + len(known(table))),), 0.0)
     assert set(known(table)) == {node(0), node(3), node(4)}
 
 
-def test_all_clocks_become_the_one_that_is_ahead_unless_it_is_beyond_belief() -> None:
+def test_the_shared_clock_follows_the_most_advanced_plausible_clock() -> None:
     ahead, behind, table = gossip(1), gossip(2), gossip(3)
     ahead.write({}, 5000.0)
     behind.receive(ahead.piggyback(node(2), 5002.0), 12.0)  # this device was started later
@@ -99,7 +99,7 @@ def test_all_clocks_become_the_one_that_is_ahead_unless_it_is_beyond_belief() ->
     assert table.shared_clock(7.0) == 7.0
 
 
-def test_the_figures_of_the_swarm_are_those_of_all_states() -> None:
+def test_the_summary_aggregates_all_statuses() -> None:
     accuracy = [0.9, 0.05, 0.1, *np.linspace(0.5, 0.99, 17)]
     states: list[dict[str, Value]] = [{"accuracy": each, "loss": 2.0} for each in accuracy]
     found = summary([*states, {"accuracy": None}, {"accuracy": "high", "loss": 5.0}])

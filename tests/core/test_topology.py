@@ -32,7 +32,7 @@ def graph(topology: Rule, members: Sequence[str], names=None) -> dict[str, tuple
     return {m: topology.neighbours(m, members, names or {}) for m in members}
 
 
-def assert_sound(near: dict[str, tuple[str, ...]]) -> None:
+def assert_valid(near: dict[str, tuple[str, ...]]) -> None:
     for me, others in near.items():
         assert me not in others
         assert list(others) == sorted(set(others))
@@ -44,14 +44,14 @@ def links(near: dict[str, tuple[str, ...]]) -> set[tuple[str, str]]:
     return {(a, b) for a, others in near.items() for b in others if a < b}
 
 
-# --- what holds for every rule ------------------------------------------------------------------
+# --- what holds for every rule -------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("text", TEXTS)
-def test_every_rule_is_symmetric_connected_and_never_names_the_asker_for_1_to_64_members(text):
+def test_every_rule_is_symmetric_connected_and_loop_free_for_1_to_64_members(text):
     topology = parse_rule(text)
     for n in range(1, 65):
-        assert_sound(graph(topology, ids(n)))
+        assert_valid(graph(topology, ids(n)))
 
 
 @settings(max_examples=60)
@@ -59,8 +59,8 @@ def test_every_rule_is_symmetric_connected_and_never_names_the_asker_for_1_to_64
     text=st.sampled_from(TEXTS),
     members=st.sets(st.text("0123456789abcdefgh", min_size=1, max_size=12), min_size=1),
 )
-def test_every_rule_is_sound_for_any_ids(text, members):
-    assert_sound(graph(parse_rule(text), sorted(members)))
+def test_every_rule_gives_a_valid_graph_for_any_ids(text, members):
+    assert_valid(graph(parse_rule(text), sorted(members)))
 
 
 @pytest.mark.parametrize("text", TEXTS)
@@ -69,7 +69,7 @@ def test_the_text_of_a_rule_gives_the_rule_again(text):
 
 
 @pytest.mark.parametrize("text", TEXTS)
-def test_asking_for_somebody_who_is_not_a_member_is_our_own_mistake(text):
+def test_neighbours_of_a_non_member_raise_a_value_error(text):
     with pytest.raises(ValueError, match="'z' is not among the 2 members"):
         parse_rule(text).neighbours("z", ("a", "b"))
 
@@ -91,7 +91,7 @@ def test_the_neighbours_of_the_first_member_are_always_the_same(text, n, places)
     assert [members.index(member) for member in near] == places
 
 
-# --- each rule ----------------------------------------------------------------------------------
+# --- each rule -----------------------------------------------------------------------------------
 
 
 def test_full_and_random_name_everybody_and_only_random_bounds_the_draws():
@@ -151,7 +151,7 @@ def test_small_world_adds_about_one_long_link_each_to_the_lattice():
     assert 0.6 <= sum(len(others) - 4 for others in near.values()) / 100 <= 1.4
 
 
-# --- the explicit list --------------------------------------------------------------------------
+# --- the explicit list ---------------------------------------------------------------------------
 
 
 def test_an_edge_list_links_exactly_what_it_says():
@@ -159,16 +159,16 @@ def test_an_edge_list_links_exactly_what_it_says():
     assert near == {"a": ("b",), "b": ("a", "c"), "c": ("b", "d"), "d": ("c",)}
 
 
-def test_an_edge_list_may_speak_of_names_and_who_has_the_same_name_shares_its_links():
+def test_an_edge_list_accepts_names_and_namesakes_share_links():
     names = {"01": "lab", "02": "desk", "03": "couch", "04": "desk"}
     near = graph(parse_rule("edges:lab--desk,desk--couch"), ("01", "02", "03", "04"), names)
     assert near["02"] == ("01", "03", "04")
     assert near["04"] == ("01", "02", "03")
     assert near["01"] == near["03"] == ("02", "04")
-    assert_sound(near)
+    assert_valid(near)
 
 
-def test_an_id_goes_before_a_name():
+def test_an_id_takes_precedence_over_a_name():
     near = parse_rule("edges:a--b").neighbours("a", ("a", "b", "c"), {"c": "a"})
     assert near[0] == "b"
 
@@ -182,15 +182,15 @@ def test_members_around_a_hole_in_an_edge_list_close_it_as_a_ring():
 
 
 @given(st.sets(st.sampled_from("abcdefgh"), min_size=1), st.sets(st.sampled_from("stuvw")))
-def test_an_edge_list_stays_sound_whoever_is_absent_and_whoever_is_new(listed, strangers):
-    assert_sound(graph(parse_rule(ISLANDS), tuple(sorted(listed | strangers))))
+def test_an_edge_list_stays_valid_with_absent_and_unlisted_members(listed, unlisted):
+    assert_valid(graph(parse_rule(ISLANDS), tuple(sorted(listed | unlisted))))
 
 
-# --- mistakes -----------------------------------------------------------------------------------
+# --- mistakes ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("text", "complaint"),
+    ("text", "message"),
     [
         ("rnig", "'rnig': no such rule; did you mean 'ring'"),
         ("", "known: exponential"),
@@ -211,10 +211,10 @@ def test_an_edge_list_stays_sound_whoever_is_absent_and_whoever_is_new(listed, s
         ("edges:a--b,c--d", "'c' cannot be reached from 'a'"),
     ],
 )
-def test_a_mistaken_rule_is_refused_with_the_value_and_what_is_allowed(text, complaint):
+def test_an_invalid_rule_is_refused_with_the_value_and_the_bound(text, message):
     with pytest.raises(ConfigError) as caught:
         parse_rule(text)
-    assert complaint in str(caught.value)
+    assert message in str(caught.value)
 
 
 def test_an_empty_edge_list_is_refused():
@@ -227,5 +227,5 @@ def test_the_list_of_known_rules_names_all_of_them():
     assert all(any(text.startswith(name) for text in known()) for name in RULES)
 
 
-def test_names_of_links_are_equal_however_they_are_written():
+def test_names_in_links_are_unicode_normalised():
     assert parse_rule("edges:ku\u0308che--b") == parse_rule("edges:k\u00fcche--b")

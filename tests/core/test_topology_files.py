@@ -40,7 +40,7 @@ def test_the_shipped_graphml_is_the_petersen_graph():
     sorted([*TOPOLOGIES.glob("*.toml"), *TOPOLOGIES.glob("*.graphml")]),
     ids=lambda p: p.name,
 )
-def test_every_shipped_file_says_what_it_is_in_a_sentence(path):
+def test_every_shipped_file_has_a_description(path):
     assert description(path).endswith(".")
 
 
@@ -70,7 +70,7 @@ def test_graphml_written_by_networkx_is_read(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("content", "complaint"),
+    ("content", "message"),
     [
         ("", "exactly one of the keys 'rule' and 'edges' is needed"),
         ('rule = "ring"\nedges = []', "exactly one of the keys"),
@@ -91,15 +91,13 @@ def test_graphml_written_by_networkx_is_read(tmp_path):
         ('rule = "ring\xe9"', "not TOML"),  # not UTF-8
     ],
 )
-def test_a_mistaken_file_is_refused_with_its_name_the_key_and_the_value(
-    tmp_path, content, complaint
-):
+def test_an_invalid_file_is_refused_with_its_name_key_and_value(tmp_path, content, message):
     file = tmp_path / "wrong.toml"
     file.write_text(content, encoding="latin-1")
     with pytest.raises(ConfigError) as caught:
         read_rule(file)
     assert str(caught.value).startswith(f"{file}: ")
-    assert complaint in str(caught.value)
+    assert message in str(caught.value)
 
 
 def test_a_missing_file_is_named():
@@ -119,12 +117,12 @@ def test_damaged_and_directed_graphml_is_refused(tmp_path):
         read_rule(tmp_path / "missing.graphml")
 
 
-def test_a_running_node_does_not_pay_for_networkx():
+def test_networkx_is_imported_lazily():
     code = "import sys, p2pfl.core.topology_files; sys.exit('networkx' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
-def test_a_pipe_that_nobody_writes_into_is_no_graph(tmp_path):
+def test_a_fifo_without_a_writer_is_refused_without_blocking(tmp_path):
     os.mkfifo(tmp_path / "pipe.graphml")
     with pytest.raises(ConfigError, match="not GraphML: no element found"):
         read_rule(tmp_path / "pipe.graphml")

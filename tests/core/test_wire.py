@@ -46,7 +46,7 @@ from p2pfl.core.messages import (
 from p2pfl.errors import WireError
 from tests.core.world import allocates_less_than
 
-# --- any packet ---------------------------------------------------------------------------------
+# --- any packet ----------------------------------------------------------------------------------
 
 COUNT = st.integers(0, 2**63 - 1)
 AGE = st.integers(0, 2**53)
@@ -111,11 +111,11 @@ RUMOUR = st.builds(
     COUNT,
 )
 STATEMENT = st.builds(SignedDigest, NODE, COUNT, COUNT, AGE, exactly(32), exactly(96))
-DENIAL = st.builds(Revocation, NODE, COUNT, exactly(64))
+REVOCATION = st.builds(Revocation, NODE, COUNT, exactly(64))
 
 
-def shown(longest: int) -> st.SearchStrategy[str]:
-    """Text that everybody can be shown."""
+def printable(longest: int) -> st.SearchStrategy[str]:
+    """Text without control characters."""
     return st.text(st.characters().filter(str.isprintable), max_size=longest)
 
 
@@ -132,13 +132,13 @@ def packets(body: st.SearchStrategy[Body]) -> st.SearchStrategy[Packet]:
         incarnation=COUNT,
         body=body,
         recipient=st.just("") | NODE,
-        name=shown(64),
+        name=printable(64),
         refutation=COUNT,
         floor=COUNT,
         own_steps=COUNT,
         rumours=st.lists(RUMOUR, max_size=3).map(tuple),
         digests=st.lists(STATEMENT, max_size=3).map(tuple),
-        revocations=st.lists(DENIAL, max_size=3).map(tuple),
+        revocations=st.lists(REVOCATION, max_size=3).map(tuple),
         statuses=st.lists(STATUS, max_size=3).map(tuple),
     )
 
@@ -162,13 +162,13 @@ def test_every_body_has_a_strategy_here():
 @pytest.mark.parametrize("kind", BODIES)
 @settings(max_examples=60)
 @given(data=st.data())
-def test_every_packet_comes_back_as_it_was(kind, data):
+def test_every_packet_round_trips(kind, data):
     packet = data.draw(packets(BODIES[kind]))
     assert same(wire.decode(wire.encode(packet)), packet)
     assert len(wire.header(packet)) < 65_536
 
 
-# --- the head of a message ----------------------------------------------------------------------
+# --- the head of a message -----------------------------------------------------------------------
 
 PLAIN = Packet(
     swarm="digits",
@@ -187,32 +187,32 @@ PLAIN = Packet(
     statuses=(NodeStatus("ffffffff", 3, 9, 0.5, wire.pack_values({"state": "training"})),),
 )
 ONES = encode("int8", np.ones(300, np.float32), np.random.default_rng(0))
-SENT = replace(PLAIN, body=Flow(7, 100, 0.5, 1.5, ONES))
-ASKED = replace(
+FLOW = replace(PLAIN, body=Flow(7, 100, 0.5, 1.5, ONES))
+REQUEST = replace(
     PLAIN, body=Exchange(7, 100, 90, 20, 0.5, 1.5, 0.5, ONES, 2.5, b"d" * 32, b"p" * 96)
 )
 
 
 def head(packet: Packet = PLAIN) -> list:
-    """The header's fields, to be spoilt."""
+    """The header's fields, for a test to corrupt."""
     fields: list = msgpack.unpackb(wire.header(packet)[4:])
     return fields
 
 
-def complaint(parts: object) -> str:
-    """What is said about a header made of these parts."""
+def header_error(parts: object) -> str:
+    """The error message for a header made of these parts."""
     with pytest.raises(WireError) as caught:
         wire.decode_header(msgpack.packb(parts))
     return str(caught.value)
 
 
-def test_a_head_says_how_many_bytes_follow_before_they_are_there():
-    for packet, nbytes in ((PLAIN, 0), (SENT, 2 * 260)):
+def test_a_header_gives_the_payload_length_in_advance():
+    for packet, nbytes in ((PLAIN, 0), (FLOW, 2 * 260)):
         found = wire.decode_header(wire.header(packet)[4:])
         assert found.payload_bytes == nbytes
-    data = payload_of(SENT.body).data
+    data = payload_of(FLOW.body).data
     whole = found.with_payload(data)
-    assert same(whole, SENT)
+    assert same(whole, FLOW)
     assert payload_of(whole.body).data is data, "nothing is copied"
     assert wire.decode_header(wire.header(PLAIN)[4:]).with_payload(data) == PLAIN
 
@@ -221,12 +221,12 @@ LONGEST = f"[{':'.join(['ffff'] * 8)}]:65535"
 
 
 def test_the_longest_header_that_an_honest_node_can_be_made_to_send_is_accepted_by_all():
-    """Whatever liars planted in what it passes on: a greeting, reports and statements at once."""
+    """Join rumours, statuses and signed digests at once, each as long as a peer can make it."""
     node, wide = "a" * 64, "\U0001f600"
     rumour = Rumour(node, (LONGEST,) * ADDRESSES, Status.SUSPECT, *(2**63 - 1,) * 3)
     longest = NodeStatus(node, *(2**63 - 1,) * 2, 1.5, b"x" * 2048)
     packet = replace(
-        ASKED,
+        REQUEST,
         swarm=wide * 64,
         sender=node,
         recipient=node,
@@ -241,7 +241,7 @@ def test_the_longest_header_that_an_honest_node_can_be_made_to_send_is_accepted_
     assert same(wire.decode(wire.encode(packet)), packet)
 
 
-def test_where_nothing_is_told_for_people_to_see_it_takes_no_byte():
+def test_empty_statuses_take_no_bytes():
     quiet = replace(PLAIN, statuses=())
     assert len(head(quiet)) == 5
     assert same(wire.decode(wire.encode(quiet)), quiet)
@@ -252,16 +252,16 @@ def test_where_nothing_is_told_for_people_to_see_it_takes_no_byte():
 @given(
     st.dictionaries(
         st.text("abcdefgh_", max_size=32),
-        st.none() | st.booleans() | COUNT | st.floats(width=16, allow_nan=False) | shown(160),
+        st.none() | st.booleans() | COUNT | st.floats(width=16, allow_nan=False) | printable(160),
         max_size=8,
     )
 )
-def test_the_state_of_a_node_comes_back_whatever_its_keys_are(values):
+def test_status_values_round_trip_with_any_keys(values):
     finite = {k: None if v in (float("inf"), -float("inf")) else v for k, v in values.items()}
     assert wire.unpack_values(wire.pack_values(values)) == pytest.approx(finite)
 
 
-def test_a_state_that_is_too_long_loses_its_last_keys():
+def test_an_oversized_status_loses_its_last_keys():
     values = {f"text_{place}": "\U0001f600" * 160 for place in range(5)}
     assert list(wire.unpack_values(wire.pack_values(values))) == ["text_0", "text_1", "text_2"]
 
@@ -283,40 +283,40 @@ def test_a_state_that_is_too_long_loses_its_last_keys():
         ({str(place): place for place in range(65)}, {}),
     ],
 )
-def test_of_what_strangers_say_of_themselves_only_plain_short_values_are_taken(sent, taken):
+def test_received_status_values_are_sanitised(sent, taken):
     assert wire.unpack_values(msgpack.packb(sent)) == taken
 
 
 @given(st.binary(max_size=99))
 @example(b"\x81" * 2000)
 @example(b"\x91" * 2000)
-def test_a_state_of_any_bytes_is_read(data):
+def test_any_bytes_unpack_to_a_status(data):
     assert isinstance(wire.unpack_values(data), dict)
 
 
 def test_the_length_of_a_header_is_bounded_before_it_is_read():
     assert wire.header_length(wire.header(PLAIN), 65_536) == len(wire.header(PLAIN)) - 4
-    for prefix, words in (
+    for prefix, expected in (
         (b"", "message has 0 bytes, expected at least 4"),
         (b"abc", "message has 3 bytes, expected at least 4"),
         (wire.LENGTH.pack(0), "header has 0 bytes, expected 1 to 65536"),
         (wire.LENGTH.pack(65_537), "header has 65537 bytes, expected 1 to 65536"),
         (wire.LENGTH.pack(2**32 - 1), "header has 4294967295 bytes"),
     ):
-        with pytest.raises(WireError, match=words):
+        with pytest.raises(WireError, match=expected):
             wire.header_length(prefix, 65_536)
 
 
 @pytest.mark.parametrize("version", [0, 4, 99, -1, True, 5.0, "5", None, [5], {}])
-def test_another_version_is_told_what_was_expected(version):
+def test_a_wrong_version_is_rejected_with_the_expected_one(version):
     parts = head()
     parts[0] = version
-    assert complaint(parts).startswith("version is")
-    assert complaint(parts).endswith(f"expected {wire.VERSION}")
+    assert header_error(parts).startswith("version is")
+    assert header_error(parts).endswith(f"expected {wire.VERSION}")
 
 
 def test_a_header_with_an_extra_part_is_rejected():
-    assert complaint([*head(), 1]).startswith("header has 7 parts, expected 5 or 6")
+    assert header_error([*head(), 1]).startswith("header has 7 parts, expected 5 or 6")
 
 
 @pytest.mark.parametrize(
@@ -371,36 +371,36 @@ def test_a_header_with_an_extra_part_is_rejected():
         (PLAIN, [3], [*head()[3], 1], "queryoutcome is [7, 1], expected 1 fields"),
         (PLAIN, [3, 0], None, "queryoutcome.seq is None, expected an integer"),
         (PLAIN, [4], ["float32", 5], "queryoutcome has a payload, expected none"),
-        (SENT, [3, 2], float("nan"), "flow.weight is nan, expected a finite"),
-        (SENT, [3, 2], float("inf"), "flow.weight is inf, expected a finite"),
-        (SENT, [3, 2], 1e300, "flow.weight is 1e+300, expected a finite"),
-        (SENT, [3, 3], -0.1, "flow.staleness is -0.1, expected a finite"),
-        (SENT, [3, 3], True, "flow.staleness is True, expected a finite"),
-        (SENT, [4], None, "flow has no payload"),
-        (SENT, [4], ["int8"], "payload is ['int8'], expected [codec, size]"),
-        (SENT, [4], ["int4", 5], "codec is 'int4', expected one of float32"),
-        (SENT, [4], [[], 5], "codec is [], expected one of float32"),
-        (SENT, [4], ["int8", 0], "size is 0, expected 1 to"),
-        (SENT, [4], ["int8", -1], "size is -1, expected an integer"),
-        (SENT, [4], ["int8", 2**60], "size is 1152921504606846976, expected 1"),
-        (ASKED, [3], head(ASKED)[3][:-1], "exchange is [7, 100, 90, 20, 0.5, 1.5, "),
-        (ASKED, [3, 7], -0.5, "exchange.clip is -0.5, expected a finite"),
-        (ASKED, [3, 7], float("nan"), "exchange.clip is nan, expected a finite"),
-        (ASKED, [3, 8], b"d" * 31, "exchange.digest is b'ddd"),
-        (ASKED, [3, 8], None, "exchange.digest is None, expected 0 or 32 bytes"),
-        (ASKED, [3, 9], b"p", "exchange.proof is b'p', expected 0 or 96 bytes"),
-        (ASKED, [3, 9], "p" * 96, "exchange.proof is 'ppp"),
+        (FLOW, [3, 2], float("nan"), "flow.weight is nan, expected a finite"),
+        (FLOW, [3, 2], float("inf"), "flow.weight is inf, expected a finite"),
+        (FLOW, [3, 2], 1e300, "flow.weight is 1e+300, expected a finite"),
+        (FLOW, [3, 3], -0.1, "flow.staleness is -0.1, expected a finite"),
+        (FLOW, [3, 3], True, "flow.staleness is True, expected a finite"),
+        (FLOW, [4], None, "flow has no payload"),
+        (FLOW, [4], ["int8"], "payload is ['int8'], expected [codec, size]"),
+        (FLOW, [4], ["int4", 5], "codec is 'int4', expected one of float32"),
+        (FLOW, [4], [[], 5], "codec is [], expected one of float32"),
+        (FLOW, [4], ["int8", 0], "size is 0, expected 1 to"),
+        (FLOW, [4], ["int8", -1], "size is -1, expected an integer"),
+        (FLOW, [4], ["int8", 2**60], "size is 1152921504606846976, expected 1"),
+        (REQUEST, [3], head(REQUEST)[3][:-1], "exchange is [7, 100, 90, 20, 0.5, 1.5, "),
+        (REQUEST, [3, 7], -0.5, "exchange.clip is -0.5, expected a finite"),
+        (REQUEST, [3, 7], float("nan"), "exchange.clip is nan, expected a finite"),
+        (REQUEST, [3, 8], b"d" * 31, "exchange.digest is b'ddd"),
+        (REQUEST, [3, 8], None, "exchange.digest is None, expected 0 or 32 bytes"),
+        (REQUEST, [3, 9], b"p", "exchange.proof is b'p', expected 0 or 96 bytes"),
+        (REQUEST, [3, 9], "p" * 96, "exchange.proof is 'ppp"),
     ],
     ids=lambda value: value[:40] if isinstance(value, str) else "",
 )  # fmt: skip
 def test_every_check_names_the_field_and_its_value(packet, path, value, expected):
     parts = head(packet)
     reduce(getitem, path[:-1], parts)[path[-1]] = value
-    assert complaint(parts).startswith(expected)
+    assert header_error(parts).startswith(expected)
 
 
 def test_a_payload_of_another_length_than_codec_and_size_imply_is_refused():
-    message = wire.encode(SENT)
+    message = wire.encode(FLOW)
     for wrong, nbytes in ((message[:-1], 519), (message + b"\0", 521)):
         with pytest.raises(WireError, match=f"payload has {nbytes} bytes, expected 520"):
             wire.decode(wrong)
@@ -412,14 +412,14 @@ def test_a_payload_that_is_not_finite_is_refused(codec):
     word = np.array([np.inf], "<f2" if codec == "float16" else "<f4").view(np.uint8)
     payload.data[: word.size] = word
     with pytest.raises(WireError, match="not finite"):
-        wire.decode(wire.encode(replace(SENT, body=CatchUp(1, 2, payload))))
+        wire.decode(wire.encode(replace(FLOW, body=CatchUp(1, 2, payload))))
 
 
-# --- any bytes ----------------------------------------------------------------------------------
+# --- any bytes -----------------------------------------------------------------------------------
 
 
-def is_handled(message: bytes) -> None:
-    """Bytes are a packet that can be said again, or a WireError; nothing else."""
+def assert_packet_or_wire_error(message: bytes) -> None:
+    """Bytes are a packet that round-trips, or a WireError; nothing else."""
     try:
         packet = wire.decode(message)
     except WireError as error:
@@ -434,8 +434,8 @@ def is_handled(message: bytes) -> None:
 @example(b"\x01\x00\x00\x00")
 @example(wire.LENGTH.pack(1) + b"\xc1")
 def test_any_bytes_are_a_packet_or_a_wire_error(message):
-    is_handled(message)
-    is_handled(wire.LENGTH.pack(len(message)) + message)
+    assert_packet_or_wire_error(message)
+    assert_packet_or_wire_error(wire.LENGTH.pack(len(message)) + message)
 
 
 VALID = st.sampled_from(list(BODIES)).flatmap(lambda kind: packets(BODIES[kind]))
@@ -450,7 +450,7 @@ def test_a_message_with_bytes_changed_is_a_packet_or_a_wire_error(packet, change
         message[at % len(message)] = byte
     bit = data.draw(st.integers(0, 8 * len(message) - 1))
     message[bit // 8] ^= 1 << bit % 8
-    is_handled(bytes(message))
+    assert_packet_or_wire_error(bytes(message))
 
 
 @given(VALID, st.integers(0, 2**16))
@@ -487,7 +487,7 @@ def test_a_header_with_anything_in_place_of_any_part_is_a_packet_or_a_wire_error
         inner = data.draw(st.sampled_from(deeper))
     inner[data.draw(st.integers(0, len(inner) - 1))] = part
     message = msgpack.packb(parts)
-    is_handled(wire.LENGTH.pack(len(message)) + message)
+    assert_packet_or_wire_error(wire.LENGTH.pack(len(message)) + message)
 
 
 def packed(*parts: bytes) -> bytes:
@@ -499,34 +499,34 @@ def nested(depth: int) -> bytes:
     return b"\x91" * depth + b"\x90"
 
 
-SPOKEN, NONE, PACKET = bytes([wire.VERSION]), b"\xc0", msgpack.packb(head()[2])
+VERSION, NONE, PACKET = bytes([wire.VERSION]), b"\xc0", msgpack.packb(head()[2])
 DEEP, MOST = nested(990), b"\xff" * 4
 BOMBS = {
     "nested lists": nested(1000),
     "lists nested deeper than msgpack can": nested(60_000),
     "nested in the version": packed(DEEP),
-    "nested in the type": packed(SPOKEN, DEEP, PACKET, b"\x90", NONE),
-    "nested in a reason": packed(SPOKEN, b"\xa7refused", PACKET, packed(DEEP, b"\xa0"), NONE),
-    "nested in a count": packed(SPOKEN, b"\xacqueryoutcome", PACKET, packed(DEEP), NONE),
+    "nested in the type": packed(VERSION, DEEP, PACKET, b"\x90", NONE),
+    "nested in a reason": packed(VERSION, b"\xa7refused", PACKET, packed(DEEP, b"\xa0"), NONE),
+    "nested in a count": packed(VERSION, b"\xacqueryoutcome", PACKET, packed(DEEP), NONE),
     "nested in a codec": packed(
-        SPOKEN, b"\xa7catchup", PACKET, b"\x92\x01\x01", packed(DEEP, SPOKEN)
+        VERSION, b"\xa7catchup", PACKET, b"\x92\x01\x01", packed(DEEP, VERSION)
     ),
-    "a list of 2^32 - 1": b"\xdd" + MOST + SPOKEN * 100,
+    "a list of 2^32 - 1": b"\xdd" + MOST + VERSION * 100,
     "nested lists of 65280": b"\xdd\x00\x00\xff\x00" * 1000 + b"\x90" * 60_500,
     "nested lists of 256": b"\xdc\x01\x00" * 1000 + b"\x90" * 60_500,
-    "a map of 2^32 - 1": b"\xdf" + MOST + SPOKEN * 100,
+    "a map of 2^32 - 1": b"\xdf" + MOST + VERSION * 100,
     "nested maps": b"\x81\xa1a" * 1000 + b"\x90",
     "a map with a list for a key": b"\x81\x90\x01",
     "a text of 2^32 - 1": b"\xdb" + MOST + b"a" * 100,
     "bytes of 2^32 - 1": b"\xc6" + MOST + b"a" * 100,
     "an extension of 2^32 - 1": b"\xc9" + MOST + b"\x05" + b"a" * 100,
-    "a broken text": packed(SPOKEN, b"\xa2\xff\xfe"),
-    "half a surrogate": packed(SPOKEN, b"\xa3\xed\xa0\x80"),
-    "a timestamp beyond all years": packed(SPOKEN, b"\xc7\x0c\xff\0\0\0\0\x7f" + b"\xff" * 7),
-    "a timestamp with too many nanoseconds": packed(SPOKEN, b"\xd7\xff" + b"\xff" * 8),
-    "a timestamp of no length": packed(SPOKEN, b"\xc7\x00\xff"),
+    "a broken text": packed(VERSION, b"\xa2\xff\xfe"),
+    "half a surrogate": packed(VERSION, b"\xa3\xed\xa0\x80"),
+    "a timestamp beyond all years": packed(VERSION, b"\xc7\x0c\xff\0\0\0\0\x7f" + b"\xff" * 7),
+    "a timestamp with too many nanoseconds": packed(VERSION, b"\xd7\xff" + b"\xff" * 8),
+    "a timestamp of no length": packed(VERSION, b"\xc7\x00\xff"),
     "a long text": packed(b"\xda\xff\x00" + b"a" * 0xFF00),
-    "more than one value": packed(SPOKEN, b"\xa4pull") + SPOKEN,
+    "more than one value": packed(VERSION, b"\xa4pull") + VERSION,
 }
 
 
@@ -541,7 +541,7 @@ def test_a_bomb_is_a_wire_error_and_takes_no_more_memory_than_a_few_headers(name
 
 def test_a_header_that_claims_a_payload_of_2_to_the_60_values_allocates_nothing():
     for size in (2**60, wire.MAX_PAYLOAD_VALUES):
-        parts = head(SENT)
+        parts = head(FLOW)
         parts[4] = ["float32", size]
         packed = msgpack.packb(parts)
         expected = "size is|payload has 0 bytes, expected 68719476736"
@@ -549,10 +549,10 @@ def test_a_header_that_claims_a_payload_of_2_to_the_60_values_allocates_nothing(
             wire.decode(wire.LENGTH.pack(len(packed)) + packed)
 
 
-# --- who mixes with whom ------------------------------------------------------------------------
+# --- compatibility -------------------------------------------------------------------------------
 
 
-def test_another_swarm_or_layout_is_told_and_what_is_not_known_is_no_mismatch():
+def test_another_swarm_or_layout_is_a_mismatch_and_an_unknown_one_is_not():
     ours = ("digits", "0" * 16)
     assert mismatch(*ours, *ours) is None
     assert mismatch(*ours, None, None) is None

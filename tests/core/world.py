@@ -1,7 +1,7 @@
-"""GossipStates joined by a link that an adversary holds, for the tests of the core.
+"""GossipStates joined by an adversarial link, for the tests of the core.
 
-Every message lies in `letters` until somebody delivers, repeats or drops it, in any order; the
-arithmetic of a message lies in `jobs` until somebody does a step of it. Nothing happens by itself.
+Every message waits in `messages` until a test delivers, repeats or drops it, in any order; the
+mixing of a message waits in `jobs` until a test runs a step of it. Nothing happens by itself.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ from p2pfl.core.momentum import QuasiGlobalMomentum
 from p2pfl.core.parameters import Vector
 from p2pfl.core.reply_cache import OpenExchange
 
-PATIENCE_S = 1.0
+TIMEOUT_S = 1.0
 TICK_S = 0.25
 
-Effect = tuple[str, int, int]
-"""One exchange: (asker, incarnation, seq)."""
+ExchangeId = tuple[str, int, int]
+"""One exchange: (initiator, incarnation, seq)."""
 
 
 def normal(size: int, seed: int = 0) -> np.ndarray:
     return np.random.default_rng(seed).normal(size=size).astype(np.float32)
 
 
-def wide(*vectors: np.ndarray) -> np.ndarray:
+def sum64(*vectors: np.ndarray) -> np.ndarray:
     """Their sum in float64: (d,)."""
     return np.sum(vectors, axis=0, dtype=np.float64)
 
@@ -52,13 +52,13 @@ def allocates_less_than(limit_bytes: int) -> Iterator[None]:
 
 
 def run_all(work: Iterable[object] | None) -> None:
-    """Drive arithmetic to its end."""
+    """Run incremental work to completion."""
     for _ in work or ():
         pass
 
 
 def copied(body: Exchange | QueryOutcome | Reply) -> Exchange | QueryOutcome | Reply:
-    """What arrives at the other end: the same, in other memory."""
+    """A copy with its own payload buffer, as the receiver would get it."""
     payload = payload_of(body)
     if payload is None:
         return body
@@ -92,36 +92,41 @@ def gossip_state(
 def make_request(
     x: Vector, *, seq: int = 0, age: int = 1000, codec: str = "float32", weight: float = 1.0
 ) -> Exchange:
-    """An exchange asked by a stranger whose model is `x`: (d,)."""
+    """A request from a peer whose model is `x`: (d,)."""
     payload = encode(codec, np.array(x, np.float32), np.random.default_rng(0))
     return Exchange(seq, age, 0, 1, 0.0, 0.0, weight, payload)
 
 
 def respond(
-    state: GossipState, ask: Exchange, *, peer: str = "aa", incarnation: int = 1, now: float = 0.0
+    state: GossipState,
+    request: Exchange,
+    *,
+    peer: str = "aa",
+    incarnation: int = 1,
+    now: float = 0.0,
 ) -> tuple[Reply, MixResult]:
-    """The answer to a question, its arithmetic done."""
-    answer, mixed, mixing = state.on_request(peer, incarnation, ask, newest_steps=0, now=now)
+    """Handle a request completely."""
+    reply, mixed, mixing = state.on_request(peer, incarnation, request, newest_steps=0, now=now)
     run_all(mixing)
-    return answer, mixed
+    return reply, mixed
 
 
 def initiate(
     state: GossipState, peer: str, now: float, codec: str = "float32", part: bytes = b""
 ) -> tuple[OpenExchange, Exchange]:
-    """A question on its way: its payload is in memory of its own."""
+    """Open an exchange; the request owns its payload buffer."""
     pending = state.open(peer, now)
     snapshot = state.part_snapshot(codec, part, now)
     run_all(snapshot.work)
-    ask = copied(state.build_request(pending, snapshot, now))
+    request = copied(state.build_request(pending, snapshot, now))
     snapshot.release()
-    assert isinstance(ask, Exchange)
-    return pending, ask
+    assert isinstance(request, Exchange)
+    return pending, request
 
 
-def settle(state: GossipState, pending: OpenExchange, reply: Reply) -> MixResult:
+def settle(state: GossipState, pending: OpenExchange, send_reply: Reply) -> MixResult:
     """Apply a reply completely."""
-    mixed, mixing = state.settle(pending, reply)
+    mixed, mixing = state.settle(pending, send_reply)
     run_all(mixing)
     return mixed
 
@@ -141,7 +146,7 @@ class Member:
 
 
 @dataclass
-class Letter:
+class Message:
     """A message on its way; `deliver` may be called as often as the link repeats it."""
 
     source: int
@@ -152,7 +157,7 @@ class Letter:
 
 @dataclass
 class Job:
-    """Arithmetic that is left, and what follows once it is done, or if it is broken off."""
+    """Remaining mixing steps, with callbacks for completion and abort."""
 
     steps: Iterator[None]
     then: Callable[[], None]
@@ -161,11 +166,11 @@ class Job:
 
 @dataclass
 class World:
-    """n members, and what is in the air between them.
+    """n members, and the messages in transit between them.
 
     Attributes:
-        resolving: whether members ask what became of unanswered exchanges.
-        added, taken: exchanges that took effect at the answerer, and at the asker.
+        resolving: whether members query the outcome of unanswered exchanges.
+        added, taken: exchanges that took effect at the responder, and at the initiator.
         trained: sum of all deltas, (d,) float64.
         rounding: bound on all errors of float32 additions so far, (d,) float64.
     """
@@ -175,10 +180,10 @@ class World:
     resolving: bool = True
     now: float = 0.0
     delay_s: Callable[[], float] = lambda: 0.0
-    letters: list[Letter] = field(default_factory=list)
+    messages: list[Message] = field(default_factory=list)
     jobs: list[Job] = field(default_factory=list)
-    added: list[Effect] = field(default_factory=list)
-    taken: set[Effect] = field(default_factory=set)
+    added: list[ExchangeId] = field(default_factory=list)
+    subtracted: set[ExchangeId] = field(default_factory=set)
     outcomes: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
@@ -207,15 +212,15 @@ class World:
         """How far the sum is from what training made of it, (d,) float64."""
         return self.total() - self.start - self.trained
 
-    # --- what members do ------------------------------------------------------------------------
+    # --- what members do -------------------------------------------------------------------------
 
-    def ask(self, i: int, j: int) -> bool:
-        """Member i asks member j, if its shares allow it."""
-        asker = self.members[i]
-        if not asker.state.can_initiate():
+    def request(self, i: int, j: int) -> bool:
+        """Member i sends a request to member j, if its mixing budget allows it."""
+        initiator = self.members[i]
+        if not initiator.state.can_initiate():
             return False
-        pending, ask = initiate(asker.state, self.members[j].name, self.now, self.codec)
-        self._send_question(asker, j, pending, ask)
+        pending, request = initiate(initiator.state, self.members[j].name, self.now, self.codec)
+        self._send_request(initiator, j, pending, request)
         return True
 
     def train(self, i: int, delta: Vector) -> None:
@@ -225,20 +230,20 @@ class World:
         self.trained += delta
         self._rounded(state.x + delta)
 
-    def time_out(self, i: int, patience_s: float = PATIENCE_S) -> None:
+    def time_out(self, i: int, timeout_s: float = TIMEOUT_S) -> None:
         """Member i stops waiting for what was not answered, and resolves what is due."""
-        asker = self.members[i]
-        for pending in list(asker.state.open_exchanges):
-            if not pending.unresolved and self.now - pending.started >= patience_s:
+        initiator = self.members[i]
+        for pending in list(initiator.state.open_exchanges):
+            if not pending.unresolved and self.now - pending.started >= timeout_s:
                 if self.resolving:
-                    asker.state.unanswered(pending, self.now)
+                    initiator.state.unanswered(pending, self.now)
                 else:
-                    asker.state.open_exchanges.close(pending)
-        for pending in asker.state.open_exchanges.overdue(self.now):
-            asker.state.unanswered(pending, self.now)
+                    initiator.state.open_exchanges.close(pending)
+        for pending in initiator.state.open_exchanges.overdue(self.now):
+            initiator.state.unanswered(pending, self.now)
             j = next(j for j, m in enumerate(self.members) if m.name == pending.peer)
-            self._send_question(asker, j, pending, QueryOutcome(pending.seq))
-        asker.state.expire(self.now)
+            self._send_request(initiator, j, pending, QueryOutcome(pending.seq))
+        initiator.state.expire(self.now)
 
     def restart(self, i: int) -> None:
         """Member i crashes and goes on with its weights, but remembers no exchange."""
@@ -246,19 +251,19 @@ class World:
         state = gossip_state(old.state.x, age=old.state.age, seed=i)
         self.members[i] = Member(old.name, state, old.incarnation + 1)
 
-    # --- what the link does ---------------------------------------------------------------------
+    # --- what the link does ----------------------------------------------------------------------
 
     def deliver(self, at: int) -> None:
-        """A letter arrives."""
-        self.letters.pop(at).deliver()
+        """A message arrives."""
+        self.messages.pop(at).deliver()
 
     def repeat(self, at: int) -> None:
-        """A letter arrives, and will arrive again."""
-        self.letters[at].deliver()
+        """A message arrives, and will arrive again."""
+        self.messages[at].deliver()
 
     def drop(self, at: int) -> None:
-        """A letter is lost."""
-        del self.letters[at]
+        """A message is lost."""
+        del self.messages[at]
 
     def work(self, at: int) -> None:
         """Do one step of arithmetic that was begun."""
@@ -269,20 +274,20 @@ class World:
             self.jobs.remove(job)
             job.then()
 
-    def break_off(self, at: int) -> None:
-        """The connection dies while a message is mixed that still arrives; adoptions are whole."""
+    def abort_job(self, at: int) -> None:
+        """Break the connection while a payload is mixed; catch-ups are atomic and unaffected."""
         job = self.jobs[at]
         if job.abort is not None:
             self.jobs.remove(job)
             job.abort()
 
     def deliver_due(self) -> None:
-        """All letters that are due arrive, their arithmetic is done at once."""
+        """All messages that are due arrive and are mixed at once."""
         self.work_all()
-        while due := [letter for letter in self.letters if letter.due <= self.now]:
-            for letter in due:
-                self.letters.remove(letter)
-                letter.deliver()
+        while due := [message for message in self.messages if message.due <= self.now]:
+            for message in due:
+                self.messages.remove(message)
+                message.deliver()
                 self.work_all()
 
     def work_all(self) -> None:
@@ -292,13 +297,13 @@ class World:
                 if job in self.jobs:
                     self.work(self.jobs.index(job))
 
-    def come_to_rest(self, longest_s: float = 60.0) -> None:
-        """From now on nothing is lost; until nobody waits for anything."""
+    def drain(self, longest_s: float = 60.0) -> None:
+        """Run without loss or delay until no exchange is open."""
         self.delay_s = lambda: 0.0
         end = self.now + longest_s
-        while self.letters or self.jobs or any(len(m.state.open_exchanges) for m in self.members):
+        while self.messages or self.jobs or any(len(m.state.open_exchanges) for m in self.members):
             assert self.now < end, "an exchange is never resolved"
-            while self.letters:
+            while self.messages:
                 self.deliver(0)
                 self.work_all()
             self.work_all()
@@ -306,56 +311,56 @@ class World:
             for i in range(len(self.members)):
                 self.time_out(i)
 
-    # --- one exchange ---------------------------------------------------------------------------
+    # --- one exchange ----------------------------------------------------------------------------
 
-    def _send_question(
-        self, asker: Member, j: int, pending: OpenExchange, body: Exchange | QueryOutcome
+    def _send_request(
+        self, initiator: Member, j: int, pending: OpenExchange, body: Exchange | QueryOutcome
     ) -> None:
-        floor = asker.state.open_exchanges.ack_floor(pending.peer)
-        arrives = partial(self._question_arrives, asker, j, pending, floor, body)
-        self._send(self._index(asker), j, arrives)
+        floor = initiator.state.open_exchanges.ack_floor(pending.peer)
+        arrives = partial(self._on_request, initiator, j, pending, floor, body)
+        self._send(self._index(initiator), j, arrives)
 
     def _index(self, member: Member) -> int:
         return next(i for i, m in enumerate(self.members) if m.name == member.name)
 
     def _send(self, source: int, target: int, deliver: Callable[[], None]) -> None:
-        self.letters.append(Letter(source, target, deliver, self.now + self.delay_s()))
+        self.messages.append(Message(source, target, deliver, self.now + self.delay_s()))
 
-    def _question_arrives(
+    def _on_request(
         self,
-        asker: Member,
+        initiator: Member,
         j: int,
         pending: OpenExchange,
         floor: int,
         body: Exchange | QueryOutcome,
     ) -> None:
-        state, who = self.members[j].state, (asker.name, asker.incarnation)
+        state, sender = self.members[j].state, (initiator.name, initiator.incarnation)
 
-        def reply(answer: Reply) -> None:
-            arrives = partial(self._answer_arrives, asker, pending, copied(answer))
-            self._send(j, self._index(asker), arrives)
+        def send_reply(reply: Reply) -> None:
+            arrives = partial(self._on_reply, initiator, pending, copied(reply))
+            self._send(j, self._index(initiator), arrives)
 
-        refused = state.refuse(*who, floor)
+        refused = state.refuse(*sender, floor)
         if refused is not None:
-            reply(refused)
+            send_reply(refused)
         elif isinstance(body, QueryOutcome):
-            reply(state.on_query_outcome(*who, body, self.now))
+            send_reply(state.on_query_outcome(*sender, body, self.now))
         elif not state.reply_cache.has_room(body.payload.nbytes):
-            reply(Busy(0.1))
+            send_reply(Busy(0.1))
         else:
-            answer, mixed, mixing = state.on_request(
-                *who, copied(body), newest_steps=0, now=self.now
+            reply, mixed, mixing = state.on_request(
+                *sender, copied(body), newest_steps=0, now=self.now
             )
             self.outcomes.append(mixed.outcome)
             if mixed.outcome == "flow":
-                self.added.append((*who, pending.seq))
+                self.added.append((*sender, pending.seq))
                 self._rounded(state.x)
             abort = mixing.abort if mixing and mixed.outcome == "flow" else None
-            self._begin(mixing, lambda: reply(answer), abort)
+            self._begin(mixing, lambda: send_reply(reply), abort)
 
-    def _answer_arrives(self, asker: Member, pending: OpenExchange, answer: Reply) -> None:
-        state = asker.state
-        mixed, mixing = state.settle(pending, copied(answer))
+    def _on_reply(self, initiator: Member, pending: OpenExchange, reply: Reply) -> None:
+        state = initiator.state
+        mixed, mixing = state.settle(pending, copied(reply))
         self.outcomes.append(mixed.outcome)
         if mixed.outcome != "flow":
             self._begin(mixing, lambda: None)
@@ -364,7 +369,7 @@ class World:
 
         def ended() -> None:
             if pending.settled == state.x.size:
-                self.taken.add((asker.name, asker.incarnation, pending.seq))
+                self.subtracted.add((initiator.name, initiator.incarnation, pending.seq))
             elif self.resolving:
                 state.unanswered(pending, self.now)
 

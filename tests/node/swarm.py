@@ -88,7 +88,7 @@ class Quadratic(Learner):
 
 @dataclass
 class Memory:
-    """A journal and a store that keep what they get; a bug ends the world, unless it is awaited."""
+    """An in-memory journal and store; a recorded bug fails the test unless `awaits_bugs`."""
 
     events: list[Event] = field(default_factory=list)
     saved: list[Checkpoint] = field(default_factory=list)
@@ -195,7 +195,7 @@ class Swarm:
         """Put one node on the network; `name` is hex digits and part of its id.
 
         It trains at a fifth of the usual pace, which costs a fifth, unless `train` says more.
-        `copy_of` names another one whose state, and so whose id, it has.
+        `copy_of` names the node whose identity it copies.
         """
         loop = asyncio.get_running_loop()
         node_id, address = (copy_of or name).rjust(8, "0"), f"10.0.0.{len(self.nodes) + 1}:1"
@@ -210,7 +210,7 @@ class Swarm:
             await asyncio.sleep(step_s)
             return result
 
-        sighting = PeerAnnouncement(
+        announcement = PeerAnnouncement(
             (address,), node_id, settings.swarm, learner.layout.digest, name=name
         )
         node = self.nodes[name] = Node(
@@ -219,7 +219,7 @@ class Swarm:
             config=settings,
             learner=learner,
             transport=around(self.network.attach(address)),
-            discovery=discovery or MemoryDiscovery(self.network, sighting),
+            discovery=discovery or MemoryDiscovery(self.network, announcement),
             journal=memory,
             store=store or memory,
             clock=loop.time,
@@ -233,7 +233,7 @@ class Swarm:
             first_seq=len(self.nodes) * SEQS_PER_INCARNATION if copy_of else 0,
             home=f"{name}/identity.json",
         )
-        self._tasks[name] = self._group.create_task(self._live(name, node), name=name)
+        self._tasks[name] = self._group.create_task(self._run(name, node), name=name)
         return node
 
     def start_averaging(self, name: str, model: Vector, **options: Any) -> Node:
@@ -250,7 +250,7 @@ class Swarm:
         """Start one averaging node per model, named a1, b2, ..."""
         return [self.start_averaging(NAMES[i], x, **options) for i, x in enumerate(models)]
 
-    async def _live(self, name: str, node: Node) -> None:
+    async def _run(self, name: str, node: Node) -> None:
         self.ended[name] = await node.run()
 
     async def stop(self, name: str) -> None:
@@ -270,7 +270,7 @@ class Swarm:
         """The texts of a node's faults and notices of one kind."""
         return [event.detail for event in self.memories[name].of(of) if event.kind == kind]
 
-    def homes(self) -> set[str]:
+    def addresses(self) -> set[str]:
         """Addresses of all nodes."""
         return {node.transport.address for node in self.nodes.values()}
 

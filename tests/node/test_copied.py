@@ -56,13 +56,13 @@ async def test_both_copies_warn_without_a_ban_or_mass_drift(
 
 
 @virtual
-async def test_our_own_address_by_another_way_is_no_copy(swarm: Swarm) -> None:
+async def test_a_route_back_to_ourselves_or_a_stale_address_is_no_copy(swarm: Swarm) -> None:
     b = targets(2)
     node = swarm.start("a1", Quadratic(b[0]))
     swarm.start("b2", Quadratic(b[1]))
-    home = node.transport.address
-    # a forwarded port leads back to us; at an address that we had before somebody else lives
-    await node.peering.check_for_copy((home,))
+    address = node.transport.address
+    # a forwarded port leads back to us; a former address of ours now belongs to another node
+    await node.peering.check_for_copy((address,))
     await node.peering.check_for_copy((swarm.nodes["b2"].transport.address,))
     assert swarm.details("a1", "copied", Fault) == swarm.details("b2", "copied", Fault) == []
 
@@ -82,9 +82,9 @@ async def test_a_restored_backup_is_reported_and_bans_nobody(swarm: Swarm) -> No
 
 @virtual
 async def test_any_number_of_announcements_of_our_id_cause_few_requests(swarm: Swarm) -> None:
-    shown = ManualDiscovery()
-    node = swarm.start("a1", Quadratic(TARGET), discovery=shown, around=CountingTransport)
+    discovery = ManualDiscovery()
+    node = swarm.start("a1", Quadratic(TARGET), discovery=discovery, around=CountingTransport)
     for number in range(500):
-        shown.announce(PeerAnnouncement((f"10.7.{number}.1:80",), node.id))
+        discovery.announce(PeerAnnouncement((f"10.7.{number}.1:80",), node.id))
     await asyncio.sleep(60)
     assert 0 < node.transport.requests.total() < 50

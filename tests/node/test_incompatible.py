@@ -1,4 +1,4 @@
-"""A node that is alone says why: in virtual time, from what discovery and peers tell it."""
+"""Warnings that explain why a node is alone, in virtual time."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class DropsModels(TransportProxy):
         return await self.inner.request(address, packet, *more)
 
 
-def lines_of(
+def alone_warnings(
     caplog: pytest.LogCaptureFixture,
     *seen: PeerAnnouncement,
     seconds: float,
@@ -51,7 +51,7 @@ def lines_of(
 
 
 @pytest.mark.parametrize(
-    ("seen", "says"),
+    ("seen", "expected"),
     [
         (PeerAnnouncement(AT, "b2" * 16, "kitchen2"), "p2pfl doctor --swarm kitchen2`"),
         (PeerAnnouncement(AT, "b2" * 16, "Kitchen2"), "other swarms here: 'Kitchen2'; "),
@@ -60,26 +60,29 @@ def lines_of(
         (PeerAnnouncement(AT, "b2" * 16, "key-0a", is_keyed=True), "a key, and this node has none"),
     ],
 )
-def test_a_lone_node_says_once_and_after_twenty_seconds_why(
-    caplog: pytest.LogCaptureFixture, seen: PeerAnnouncement, says: str
+def test_a_lone_node_warns_once_after_twenty_seconds(
+    caplog: pytest.LogCaptureFixture, seen: PeerAnnouncement, expected: str
 ) -> None:
-    assert lines_of(caplog, seen, seconds=19) == []
-    (line,) = lines_of(caplog, seen, seconds=200)
-    assert says in line
+    assert alone_warnings(caplog, seen, seconds=19) == []
+    (line,) = alone_warnings(caplog, seen, seconds=200)
+    assert expected in line
 
 
 def test_another_model_is_logged_at_once_with_what_to_do_and_not_again(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    assert lines_of(caplog, PeerAnnouncement(AT, "b2" * 16, "kitchen2", "ffff"), seconds=100) == []
+    assert (
+        alone_warnings(caplog, PeerAnnouncement(AT, "b2" * 16, "kitchen2", "ffff"), seconds=100)
+        == []
+    )
     (line,) = [line.message for line in caplog.records if "other model" in line.message]
     assert line.endswith("start both with the same TASK")
 
 
-def test_a_node_that_sees_nobody_or_has_company_says_nothing(
+def test_a_node_that_sees_nobody_or_has_peers_does_not_warn(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    assert lines_of(caplog, seconds=100) == []
+    assert alone_warnings(caplog, seconds=100) == []
     alone, others = AloneWarning(), {"10.0.0.9:1": IncompatiblePeer(Reason.SWARM, "", "garage")}
     for now in range(100):
         assert not alone.update(others, "r", now, is_alone=now % 19 > 0, is_keyed=False)
@@ -115,7 +118,7 @@ def test_the_reason_stands_in_the_status_while_it_lasts_and_is_reported_once() -
 
 
 @pytest.mark.parametrize(
-    ("kind", "says"),
+    ("kind", "expected"),
     [
         (PeerForeign, "the same --key-file"),
         (PeerUntimely, "`timedatectl set-ntp true`"),
@@ -123,10 +126,10 @@ def test_the_reason_stands_in_the_status_while_it_lasts_and_is_reported_once() -
     ],
 )
 @virtual
-async def test_what_a_handshake_found_is_the_reason(
-    swarm: Swarm, caplog: pytest.LogCaptureFixture, kind: type[PeerUnreachable], says: str
+async def test_a_handshake_failure_is_given_as_the_reason(
+    swarm: Swarm, caplog: pytest.LogCaptureFixture, kind: type[PeerUnreachable], expected: str
 ) -> None:
-    """The transport tells by the kind of its error; texts are for people."""
+    """The reason comes from the type of the transport's error, not from its text."""
 
     class Failing(TransportProxy):
         async def request(self, *_: object) -> Packet:
@@ -135,7 +138,7 @@ async def test_what_a_handshake_found_is_the_reason(
     discovery = ManualDiscovery(PeerAnnouncement(AT, "b2" * 16))
     swarm.start("a1", Quadratic(TARGET), discovery=discovery, around=Failing)
     await asyncio.sleep(30)
-    assert says in caplog.text
+    assert expected in caplog.text
 
 
 @virtual

@@ -35,7 +35,7 @@ async def test_nodes_with_different_data_end_near_the_mean_of_their_optima(swarm
 
 
 @virtual
-async def test_without_peers_a_node_trains_alone_and_says_so(swarm: Swarm) -> None:
+async def test_without_peers_a_node_trains_alone(swarm: Swarm) -> None:
     node = swarm.start("a1", Quadratic(TARGET))
     await asyncio.sleep(5)
     assert np.allclose(node.state.x, TARGET, atol=1e-3)
@@ -115,7 +115,7 @@ async def test_lost_messages_do_not_move_the_mean(swarm: Swarm) -> None:
 
 
 @virtual
-async def test_training_that_goes_wrong_is_rolled_back_and_goes_on(swarm: Swarm) -> None:
+async def test_failed_training_is_rolled_back_and_resumes(swarm: Swarm) -> None:
     learner = Quadratic(TARGET)
     node = swarm.start("a1", learner)
     await asyncio.sleep(3)
@@ -146,7 +146,7 @@ async def test_weights_that_overflowed_return_to_the_last_good_ones(swarm: Swarm
 
 
 @pytest.mark.parametrize(
-    ("stop", "said"),
+    ("stop", "reason"),
     [
         ({"cycles": 7}, "7 cycles are done"),
         ({"minutes": 0.1}, "0.1 minutes are over"),
@@ -154,13 +154,13 @@ async def test_weights_that_overflowed_return_to_the_last_good_ones(swarm: Swarm
     ],
 )
 @virtual
-async def test_a_node_ends_by_itself_when_it_is_told_to(
-    swarm: Swarm, stop: dict[str, float], said: str
+async def test_a_node_stops_at_its_stop_condition(
+    swarm: Swarm, stop: dict[str, float], reason: str
 ) -> None:
     swarm.start("a1", Quadratic(TARGET), stop=stop)
     await asyncio.sleep(20)
-    assert swarm.ended == {"a1": said}
-    assert swarm.memories["a1"].of(Stopped)[0].reason == said
+    assert swarm.ended == {"a1": reason}
+    assert swarm.memories["a1"].of(Stopped)[0].reason == reason
     assert swarm.memories["a1"].saved
 
 
@@ -175,7 +175,7 @@ async def test_a_full_disk_costs_a_checkpoint_and_nothing_else(swarm: Swarm) -> 
 
 
 @virtual
-async def test_a_restarted_node_goes_on_where_its_checkpoint_was(swarm: Swarm) -> None:
+async def test_a_restarted_node_resumes_from_its_checkpoint(swarm: Swarm) -> None:
     swarm.start_all(3, Quadratic(TARGET), checkpoint_every_s=1, train=FAST)
     await asyncio.sleep(8)
     await swarm.stop("a1")
@@ -188,15 +188,13 @@ async def test_a_restarted_node_goes_on_where_its_checkpoint_was(swarm: Swarm) -
     await asyncio.sleep(3)
     other = swarm.nodes["b2"].members
     assert "000000a1" in other.alive()
-    asked = again.recorder.counters.initiator
-    assert asked["flow"] > 10
-    assert asked["catch-up"] == 0
+    outcomes = again.recorder.counters.initiator
+    assert outcomes["flow"] > 10
+    assert outcomes["catch-up"] == 0
 
 
 @virtual
-async def test_who_lost_much_in_a_crash_takes_a_neighbours_model_before_it_mixes(
-    swarm: Swarm,
-) -> None:
+async def test_a_node_with_a_stale_checkpoint_catches_up_before_it_mixes(swarm: Swarm) -> None:
     rare = {"checkpoint_bytes_per_day": 100.0, "train": FAST}
     swarm.start_all(3, Quadratic(TARGET), **rare)
     await asyncio.sleep(8)
@@ -216,7 +214,7 @@ async def test_who_lost_much_in_a_crash_takes_a_neighbours_model_before_it_mixes
 
 
 @virtual
-async def test_all_that_lost_much_in_one_power_cut_mix_again(swarm: Swarm) -> None:
+async def test_nodes_that_all_have_stale_checkpoints_mix_again(swarm: Swarm) -> None:
     b = targets(3)
     for at, name in enumerate(NAMES[:3]):
         saved = Checkpoint(b[at].copy(), None, None, 1000 + at, 900, 90, is_last=False)
@@ -238,7 +236,7 @@ async def test_a_shutdown_is_announced_to_a_neighbour_that_is_busy(swarm: Swarm)
 
 
 @virtual
-async def test_who_leaves_is_gone_at_once_and_who_dies_within_seconds(swarm: Swarm) -> None:
+async def test_a_leave_is_noticed_at_once_and_a_crash_within_seconds(swarm: Swarm) -> None:
     swarm.start_all(6, Quadratic(TARGET))
     await asyncio.sleep(5)
     members = swarm.nodes["f6"].members
@@ -247,21 +245,21 @@ async def test_who_leaves_is_gone_at_once_and_who_dies_within_seconds(swarm: Swa
     await asyncio.sleep(1.5)
     assert "000000a1" not in members.live()
     dead = swarm.nodes["b2"].transport.address
-    swarm.network.links.partition([dead], swarm.homes() - {dead})
+    swarm.network.links.partition([dead], swarm.addresses() - {dead})
     await asyncio.sleep(30)
     assert "000000b2" not in members.live()
-    news = [e for e in swarm.memories["f6"].of(MemberChanged) if e.peer == "000000b2"]
-    assert [e.status for e in news][-2:] == ["suspect", "dead"]
+    changes = [e for e in swarm.memories["f6"].of(MemberChanged) if e.peer == "000000b2"]
+    assert [e.status for e in changes][-2:] == ["suspect", "dead"]
 
 
 @virtual
-async def test_two_islands_go_on_and_become_one_again(swarm: Swarm) -> None:
+async def test_two_partitions_keep_training_and_converge_after_the_repair(swarm: Swarm) -> None:
     b = targets(6)
     for name, target in zip(NAMES, b, strict=True):
         swarm.start(name, Quadratic(target, 0.02), train={"steps_max": 5})
     await asyncio.sleep(5)
-    homes = [swarm.nodes[name].transport.address for name in NAMES]
-    cuts = swarm.network.links.partition(homes[:3], homes[3:])
+    addresses = [swarm.nodes[name].transport.address for name in NAMES]
+    cuts = swarm.network.links.partition(addresses[:3], addresses[3:])
     before = [node.trainer.cycles for node in swarm.nodes.values()]
     await asyncio.sleep(30)
     after = [node.trainer.cycles for node in swarm.nodes.values()]
@@ -274,9 +272,7 @@ async def test_two_islands_go_on_and_become_one_again(swarm: Swarm) -> None:
 
 
 @virtual
-async def test_a_second_node_with_our_own_address_as_a_peer_is_not_met_for_ever(
-    swarm: Swarm,
-) -> None:
+async def test_the_own_address_as_a_static_peer_is_reported_and_is_no_member(swarm: Swarm) -> None:
     node = swarm.start("a1", Quadratic(TARGET), discovery=StaticPeers(["10.0.0.1:1"]))
     await asyncio.sleep(60)
     (other,) = node.incompatible.others.values()
@@ -303,15 +299,17 @@ async def test_an_edge_list_by_name_makes_neighbours_of_those_it_names_only(swar
 
 
 @virtual
-async def test_a_name_is_what_its_owner_says_and_not_what_discovery_says(swarm: Swarm) -> None:
+async def test_names_come_from_packets_and_not_from_discovery(swarm: Swarm) -> None:
     b, line = targets(3), "edges:a1--b2,b2--c3"
-    for number, (name, lie) in enumerate({"a1": "a1", "b2": "c3", "c3": "b2"}.items(), 1):
+    for number, (name, announced) in enumerate({"a1": "a1", "b2": "c3", "c3": "b2"}.items(), 1):
         learner = Quadratic(b[0])
-        said = PeerAnnouncement((f"10.0.0.{number}:1",), name.rjust(8, "0"), name=lie)
-        swarm.start(name, learner, topology=line, discovery=MemoryDiscovery(swarm.network, said))
+        announcement = PeerAnnouncement((f"10.0.0.{number}:1",), name.rjust(8, "0"), name=announced)
+        swarm.start(
+            name, learner, topology=line, discovery=MemoryDiscovery(swarm.network, announcement)
+        )
     await asyncio.sleep(3)
     assert swarm.nodes["a1"].initiator.neighbours() == ("000000b2",)
-    # who says the same of itself takes nobody's place, and is seen
+    # a node with a duplicate name displaces nobody, and is reported
     swarm.start("d4", Quadratic(b[0]), topology=line)
     swarm.nodes["d4"].rpc.config = swarm.nodes["b2"].config
     await asyncio.sleep(3)

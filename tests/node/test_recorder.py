@@ -37,7 +37,7 @@ def test_exchanges_are_counted_by_their_staleness_in_bins_whose_last_is_open():
     assert len(counters.staleness_counts) == len(STALENESS_EDGES) - 1
 
 
-def test_beyond_the_limit_strangers_share_one_entry():
+def test_peers_beyond_the_limit_share_one_entry():
     counters = Counters(limit=3)
     for k in range(1000):
         counters.count_peer_fault(f"stranger {k}", "rate")
@@ -47,7 +47,7 @@ def test_beyond_the_limit_strangers_share_one_entry():
     assert counters.by_peer["stranger 0"] == {"rate": 2}
 
 
-def test_one_peer_with_endlessly_many_reasons_is_bounded_too():
+def test_fault_reasons_per_peer_are_bounded():
     counters = Counters(limit=3)
     for k in range(1000):
         counters.count_peer_fault("a", f"version is {k}, expected 1")

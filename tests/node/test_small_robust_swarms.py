@@ -19,9 +19,9 @@ ROBUST: dict[str, Any] = {"fault_model": "byzantine"}
 MEDIAN: dict[str, Any] = {"fault_model": "byzantine", "robust": {"rule": "median", "window": 5}}
 
 
-def answers_pulls_with(node: Node, lie: np.ndarray) -> None:
-    """From now on whoever pulls from this node is told another model."""
-    model = Model(2**40, encode("float32", lie, np.random.default_rng(0)))
+def forge_pull_replies(node: Node, forged: np.ndarray) -> None:
+    """Make a node reply to every pull with a forged model."""
+    model = Model(2**40, encode("float32", forged, np.random.default_rng(0)))
     override_reply(node, Pull, model)
 
 
@@ -36,21 +36,19 @@ async def test_a_rule_that_aggregates_five_models_also_mixes_among_three_nodes(
 
 
 @virtual
-async def test_a_rule_without_enough_neighbours_says_once_that_it_mixes_nothing(
-    swarm: Swarm,
-) -> None:
+async def test_a_rule_without_enough_neighbours_warns_once_and_mixes_nothing(swarm: Swarm) -> None:
     swarm.start_all(2, Quadratic(GOAL, 0.02), **MEDIAN)
     await asyncio.sleep(60)
     assert swarm.nodes["a1"].state.mixes == 0
-    (said,) = swarm.details("a1", "too-few")
-    assert said.startswith("median cannot aggregate the models of 1 neighbour, of which 25% may")
+    (warning,) = swarm.details("a1", "too-few")
+    assert warning.startswith("median cannot aggregate the models of 1 neighbour, of which 25% may")
 
 
 @virtual
-async def test_one_liar_among_three_cannot_choose_the_model_of_a_newcomer(swarm: Swarm) -> None:
+async def test_one_attacker_among_three_cannot_choose_the_model_of_a_newcomer(swarm: Swarm) -> None:
     swarm.start_all(3, Quadratic(GOAL, 0.02), **ROBUST)
     await asyncio.sleep(30)
-    answers_pulls_with(swarm.nodes["c3"], -50 * GOAL)
+    forge_pull_replies(swarm.nodes["c3"], -50 * GOAL)
     late = swarm.start("d4", Quadratic(GOAL * 0, 0.0), **ROBUST)
     await asyncio.sleep(6)
     assert np.allclose(late.state.x, GOAL, atol=0.05)
@@ -58,12 +56,12 @@ async def test_one_liar_among_three_cannot_choose_the_model_of_a_newcomer(swarm:
 
 
 @virtual
-async def test_a_newcomer_that_gets_too_few_answers_takes_none(swarm: Swarm) -> None:
+async def test_a_newcomer_with_too_few_valid_replies_takes_no_model(swarm: Swarm) -> None:
     swarm.start_all(3, Quadratic(GOAL, 0.02), **ROBUST)
     await asyncio.sleep(30)
-    answers_pulls_with(swarm.nodes["c3"], -50 * GOAL)
+    forge_pull_replies(swarm.nodes["c3"], -50 * GOAL)
     for name in ("a1", "b2"):
-        answers_pulls_with(swarm.nodes[name], GOAL[:7])
+        forge_pull_replies(swarm.nodes[name], GOAL[:7])
     late = swarm.start("d4", Quadratic(GOAL * 0, 0.0), **ROBUST)
     await asyncio.sleep(10)
     assert np.linalg.norm(late.state.x) < 20 * np.linalg.norm(GOAL)

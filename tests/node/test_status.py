@@ -25,7 +25,7 @@ def members_of(node: Node) -> dict[str, Any]:
 
 
 @virtual
-async def test_a_member_that_never_spoke_is_distinguished_from_one_that_did(swarm: Swarm) -> None:
+async def test_the_status_distinguishes_verified_from_unverified_members(swarm: Swarm) -> None:
     node = swarm.start("1", Quadratic(TARGET))
     other = swarm.start("2", Quadratic(TARGET))
     await asyncio.sleep(5)
@@ -36,7 +36,7 @@ async def test_a_member_that_never_spoke_is_distinguished_from_one_that_did(swar
     assert set(members) == {other.id, INVENTED}
     assert members[other.id]["is_met"]
     assert not members[INVENTED]["is_met"]
-    # nor does it speak by falling silent
+    # being declared dead does not verify it
     await asyncio.sleep(60)
     members = members_of(node)
     assert members[INVENTED]["status"] == "dead"
@@ -59,11 +59,11 @@ async def test_a_member_that_left_is_distinguished_from_one_that_fell_silent(swa
     assert not members[killed.id]["left"]
 
 
-SPARING: dict[str, Any] = {"train": {"cycle_min_s": 0.5, "steps_max": 1}}
+CHEAP: dict[str, Any] = {"train": {"cycle_min_s": 0.5, "steps_max": 1}}
 
 
 @dataclass
-class Evaluated(Learner):
+class FixedScore(Learner):
     """A model that never changes, and is as good as the test says."""
 
     accuracy: float | None
@@ -89,8 +89,8 @@ def status(swarm: Swarm, name: str) -> dict[str, Any]:
     return found
 
 
-def are_all_right(swarm: Swarm, learners: dict[str, Evaluated]) -> str:
-    """What the figures of whichever node are wrong in; empty if all of everybody's are right."""
+def summary_error(swarm: Swarm, learners: dict[str, FixedScore]) -> str:
+    """Describe the first wrong swarm summary; empty if all nodes have the correct one."""
     accuracy = np.sort([learner.accuracy for learner in learners.values()])
     shares = np.histogram(accuracy, 20, (0, 1))[0] / len(accuracy)
     expected = {
@@ -114,44 +114,42 @@ async def crash(swarm: Swarm, name: str) -> None:
     await swarm.stop(name)
 
 
-async def until_right(swarm: Swarm, learners: dict[str, Evaluated], within_s: float) -> None:
+async def until_summaries_correct(
+    swarm: Swarm, learners: dict[str, FixedScore], within_s: float
+) -> None:
     """Wait until everybody's estimates are right, and stay so."""
-    began, looks = asyncio.get_running_loop().time(), 0
-    while looks < 10:
+    began, streak = asyncio.get_running_loop().time(), 0
+    while streak < 10:
         await asyncio.sleep(1)
-        wrong = are_all_right(swarm, learners)
-        looks = 0 if wrong else looks + 1
+        wrong = summary_error(swarm, learners)
+        streak = 0 if wrong else streak + 1
         assert asyncio.get_running_loop().time() - began < within_s, wrong
 
 
 @virtual(loss_probability=0.2, duplicate_probability=0.1)
-async def test_every_node_comes_to_know_the_true_figures_through_loss_duplicates_deaths_and_births(
-    swarm: Swarm,
-) -> None:
+async def test_all_summaries_become_correct_under_loss_duplicates_and_churn(swarm: Swarm) -> None:
     names = [f"{place:02x}" for place in range(1, 23)]
     rng = np.random.default_rng(3)
     accuracy = [0.11, 0.22, *rng.uniform(0.3, 0.99, 20)]
     learners = {
-        name: Evaluated(float(one), float(rng.uniform(0.1, 3)))
+        name: FixedScore(float(one), float(rng.uniform(0.1, 3)))
         for name, one in zip(names, accuracy, strict=True)
     }
     for name in names:
-        swarm.start(name, learners[name], **SPARING)
-    await until_right(swarm, learners, 45)
-    # they crash: nobody says goodbye; the smallest id and the worst are among them
+        swarm.start(name, learners[name], **CHEAP)
+    await until_summaries_correct(swarm, learners, 45)
+    # they crash: no leave is announced; the smallest id and the worst are among them
     for name in names[:2] + names[10:13]:
         await crash(swarm, name)
         del learners[name]
     for place in range(3):
-        learners[f"0{place}aa"] = Evaluated(0.06 + 0.15 * place, 5.0)
-        swarm.start(f"0{place}aa", learners[f"0{place}aa"], **SPARING)
-    await until_right(swarm, learners, 60)
+        learners[f"0{place}aa"] = FixedScore(0.06 + 0.15 * place, 5.0)
+        swarm.start(f"0{place}aa", learners[f"0{place}aa"], **CHEAP)
+    await until_summaries_correct(swarm, learners, 60)
 
 
 @virtual
-async def test_the_consensus_distance_is_known_without_anybody_seeing_two_models(
-    swarm: Swarm,
-) -> None:
+async def test_the_consensus_distance_is_estimated_from_sketches(swarm: Swarm) -> None:
     rng = np.random.default_rng(8)
     learners = [
         Quadratic(target) for target in rng.normal(size=(12, 400), scale=2).astype(np.float32)
@@ -172,24 +170,22 @@ async def test_the_consensus_distance_is_known_without_anybody_seeing_two_models
     assert np.std(ratios) < 0.1
 
 
-# --- what nodes say of themselves ---------------------------------------------------------------
+# --- node statuses -------------------------------------------------------------------------------
 
 
 @virtual
-async def test_everybody_hears_what_every_node_says_of_itself_and_how_long_ago_that_was(
-    swarm: Swarm,
-) -> None:
-    learners = {f"{place:02x}": Evaluated(place / 20, 1.0 + place) for place in range(14)}
+async def test_every_status_reaches_every_node_with_its_age(swarm: Swarm) -> None:
+    learners = {f"{place:02x}": FixedScore(place / 20, 1.0 + place) for place in range(14)}
     for name, learner in learners.items():
         # a ring: most never exchange a model with most others
-        swarm.start(name, learner, topology="ring", **SPARING)
+        swarm.start(name, learner, topology="ring", **CHEAP)
     await asyncio.sleep(30)
     swarm.nodes["03"].throttle.throttled.append("training paused until 07:00")
     await asyncio.sleep(12)
     for name, node in swarm.nodes.items():
-        told = {report["name"]: report for report in node.responder.status()["reports"]}
-        assert set(told) == set(learners) - {name}
-        for other, report in told.items():
+        reports = {report["name"]: report for report in node.responder.status()["reports"]}
+        assert set(reports) == set(learners) - {name}
+        for other, report in reports.items():
             theirs = swarm.nodes[other]
             assert report["node"] == theirs.id
             assert report["accuracy"] == learners[other].accuracy
@@ -197,7 +193,7 @@ async def test_everybody_hears_what_every_node_says_of_itself_and_how_long_ago_t
             assert report["state"] == ("throttled" if other == "03" else "training")
             assert report["throttled"] == "; ".join(theirs.throttle.throttled)
             assert 0 <= report["told_ago_s"] < 8
-            # it was true then, by nobody's clock but the teller's and ours
+            # the values match the stated age of the status
             own_steps_ago = theirs.state.own_steps - report["own_steps"]
             assert abs(own_steps_ago - report["told_ago_s"] / 0.5) <= 3
             assert theirs.trainer.cycles - report["cycles"] == own_steps_ago
@@ -208,13 +204,13 @@ async def test_everybody_hears_what_every_node_says_of_itself_and_how_long_ago_t
 
 
 @virtual
-async def test_a_restarted_node_is_believed_and_a_dead_one_is_remembered(swarm: Swarm) -> None:
+async def test_a_restart_replaces_a_status_and_a_crash_keeps_it(swarm: Swarm) -> None:
     for name in ("0a", "0b", "0c"):
-        swarm.start(name, Evaluated(0.5), **SPARING)
+        swarm.start(name, FixedScore(0.5), **CHEAP)
     await asyncio.sleep(20)
     await crash(swarm, "0c")
     await asyncio.sleep(1)
-    swarm.start("0c", Evaluated(0.75), incarnation=2, **SPARING)
+    swarm.start("0c", FixedScore(0.75), incarnation=2, **CHEAP)
     await asyncio.sleep(8)
     for name in ("0a", "0b"):
         (report,) = [r for r in status(swarm, name)["reports"] if r["name"] == "0c"]
@@ -224,16 +220,16 @@ async def test_a_restarted_node_is_believed_and_a_dead_one_is_remembered(swarm: 
     await asyncio.sleep(60)
     for name in ("0a", "0b"):
         (report,) = [r for r in status(swarm, name)["reports"] if r["name"] == "0c"]
-        assert report["told_ago_s"] > 50, "a dead node's last words are not made young again"
+        assert report["told_ago_s"] > 50, "the status of a dead node keeps ageing"
         assert status(swarm, name)["overall"]["count"] == 2
 
 
 @virtual
-async def test_status_tells_estimates_reports_and_the_spread_of_staleness_as_plain_json(
+async def test_the_status_has_the_summary_and_staleness_histogram_as_plain_json(
     swarm: Swarm,
 ) -> None:
     for place, name in enumerate(("0a", "0b", "0c")):
-        swarm.start(name, Evaluated(0.32 + 0.3 * place), **SPARING)
+        swarm.start(name, FixedScore(0.32 + 0.3 * place), **CHEAP)
     await asyncio.sleep(30)
     found = status(swarm, "0b")
     assert found["overall"]["count"] == pytest.approx(3)
@@ -252,18 +248,18 @@ async def test_status_tells_estimates_reports_and_the_spread_of_staleness_as_pla
     assert found["throttled"] == []
 
 
-# --- switched off, and between others -----------------------------------------------------------
+# --- disabled ------------------------------------------------------------------------------------
 
 
 @virtual
 async def test_disabled_status_is_neither_sent_nor_stored(swarm: Swarm) -> None:
-    off = {**SPARING, "status": {"enabled": False}}
-    quiet = swarm.start("0b", Evaluated(0.5), **off)
-    swarm.start("0a", Evaluated(0.3), **SPARING)
-    swarm.start("0c", Evaluated(0.7), **SPARING)
+    off = {**CHEAP, "status": {"enabled": False}}
+    quiet = swarm.start("0b", FixedScore(0.5), **off)
+    swarm.start("0a", FixedScore(0.3), **CHEAP)
+    swarm.start("0c", FixedScore(0.7), **CHEAP)
     await asyncio.sleep(20)
-    said = quiet.rpc.packet(Probe(), to="0000000a")
-    assert said.statuses == ()
+    packet = quiet.rpc.packet(Probe(), to="0000000a")
+    assert packet.statuses == ()
     found = status(swarm, "0b")
     assert (found["reports"], found["overall"]) == ([], None)
     # the others do without it

@@ -26,7 +26,7 @@ RATE, SIZE, SECONDS = 1e6, 50_000, 40
 
 
 @dataclass
-class Scripted:
+class FakeDevice:
     """A device whose clock is virtual time, and whose battery and load are as the test says."""
 
     minute: float = 0.0
@@ -54,11 +54,11 @@ def start_with_one_limited(swarm: Swarm, names: str, rate: float) -> np.ndarray:
     return models.sum(axis=0, dtype=np.float64)
 
 
-# --- the LAN ------------------------------------------------------------------------------------
+# --- the LAN -------------------------------------------------------------------------------------
 
 
 @virtual
-async def test_a_bounded_node_takes_its_rate_and_no_exchange_is_lost(swarm: Swarm) -> None:
+async def test_a_rate_limited_node_uses_its_rate_and_loses_no_exchange(swarm: Swarm) -> None:
     total = start_with_one_limited(swarm, "abcd", RATE)
     await asyncio.sleep(2)
     traffic = swarm.nodes["a"].transport.traffic
@@ -79,7 +79,7 @@ async def test_a_bounded_node_takes_its_rate_and_no_exchange_is_lost(swarm: Swar
         faults = [event.kind for event in swarm.memories[name].of(Fault | Notice)]
         assert set(faults) <= {THROTTLED}
         assert all(change.status != "suspect" for change in swarm.memories[name].of(MemberChanged))
-    # each reason is news once, however often something waits for it
+    # each reason is reported once, however often something waits for it
     assert len(swarm.details("a", THROTTLED, Notice)) == 1
     # what all models add up to has not changed
     assert np.abs(swarm.vectors().sum(axis=0, dtype=np.float64) - total).max() < 1e-4
@@ -87,9 +87,8 @@ async def test_a_bounded_node_takes_its_rate_and_no_exchange_is_lost(swarm: Swar
 
 
 @virtual(loss_probability=0.05)
-async def test_a_slow_line_behind_the_bound_loses_nothing_either(swarm: Swarm) -> None:
-    """The other end waits for as long as it takes, and QueryOutcome tells what it did not wait
-    for."""
+async def test_a_rate_limit_on_a_slow_lossy_link_loses_no_exchange(swarm: Swarm) -> None:
+    """Timeouts adapt to the link, and QueryOutcome resolves the exchanges that still time out."""
     total = start_with_one_limited(swarm, "abc", 200_000)
     for node in swarm.nodes.values():
         node.transport.up_bytes_per_s = 200_000  # type: ignore[attr-defined]
@@ -104,13 +103,13 @@ async def test_a_slow_line_behind_the_bound_loses_nothing_either(swarm: Swarm) -
     assert all(len(node.state.open_exchanges) == 0 for node in swarm.nodes.values())
     assert np.abs(swarm.vectors().sum(axis=0, dtype=np.float64) - total).max() < 1e-4
     await swarm.stop_all()
-    # whoever was not heard at first was met later, and no exchange was given up
+    # peers that were unreachable at first were reached later, and no exchange was given up
     faults = {event.kind for name in "abc" for event in swarm.memories[name].of(Fault | Notice)}
     assert faults <= {THROTTLED, "incompatible"}
 
 
 @virtual
-async def test_a_bound_that_no_exchange_could_keep_is_an_error(swarm: Swarm) -> None:
+async def test_a_rate_too_low_for_one_exchange_is_an_error(swarm: Swarm) -> None:
     with pytest.raises(ConfigError, match="one exchange of this model takes 122 s"):
         swarm.start(
             "a",
@@ -120,12 +119,12 @@ async def test_a_bound_that_no_exchange_could_keep_is_an_error(swarm: Swarm) -> 
         )
 
 
-# --- quiet hours --------------------------------------------------------------------------------
+# --- quiet hours ---------------------------------------------------------------------------------
 
 
 @virtual
 async def test_in_quiet_hours_a_node_pauses_and_stays_a_member(swarm: Swarm) -> None:
-    node = swarm.start("1", Quadratic(TARGET), monitor=Scripted(EVENING), throttle=QUIET)
+    node = swarm.start("1", Quadratic(TARGET), monitor=FakeDevice(EVENING), throttle=QUIET)
     other = swarm.start("2", Quadratic(TARGET))
     await asyncio.sleep(59)
     assert node.trainer.cycles > 100
@@ -143,16 +142,16 @@ async def test_in_quiet_hours_a_node_pauses_and_stays_a_member(swarm: Swarm) -> 
     await asyncio.sleep(100)
     assert node.trainer.cycles == cycles
     assert {e.outcome for e in memory.of(Exchanged) if e.at > since} <= {"busy"}
-    asked = [e for e in swarm.memories["2"].of(Exchanged) if e.at > since]
-    assert {e.outcome for e in asked} == {"busy"}
-    # told how long it lasts, nobody asks again and again
-    assert len(asked) <= 3
+    requests = [e for e in swarm.memories["2"].of(Exchanged) if e.at > since]
+    assert {e.outcome for e in requests} == {"busy"}
+    # Busy carries the duration, so peers do not keep retrying
+    assert len(requests) <= 3
     assert node.transport.traffic.bytes_in - moved < 100 * 2000
     assert other.members.alive() == ("00000001", "00000002")
     await asyncio.sleep(80)
     assert node.throttle.throttled == []
     assert node.trainer.cycles > cycles
-    # the night was no long cycle
+    # the pause does not count as cycle time
     assert node.state.cycle_s < 1
     late = [e for e in memory.of(Exchanged) if e.at > since + 176]
     assert "flow" in {e.outcome for e in late}
@@ -166,7 +165,7 @@ async def test_in_quiet_hours_a_node_pauses_and_stays_a_member(swarm: Swarm) -> 
 
 @virtual
 async def test_in_quiet_hours_a_newcomer_is_still_given_the_model(swarm: Swarm) -> None:
-    node = swarm.start("1", Quadratic(TARGET), monitor=Scripted(EVENING), throttle=QUIET)
+    node = swarm.start("1", Quadratic(TARGET), monitor=FakeDevice(EVENING), throttle=QUIET)
     await asyncio.sleep(70)
     assert node.throttle.throttled
     late = swarm.start("2", Quadratic(TARGET, 0.0))
@@ -177,18 +176,18 @@ async def test_in_quiet_hours_a_newcomer_is_still_given_the_model(swarm: Swarm) 
 
 @virtual
 async def test_a_node_that_is_started_in_quiet_hours_does_not_train(swarm: Swarm) -> None:
-    node = swarm.start("1", Quadratic(TARGET), monitor=Scripted(EVENING + 2), throttle=QUIET)
+    node = swarm.start("1", Quadratic(TARGET), monitor=FakeDevice(EVENING + 2), throttle=QUIET)
     await asyncio.sleep(60)
     assert node.trainer.cycles == 0
     assert swarm.memories["1"].of(Cycle) == []
 
 
-# --- the device ---------------------------------------------------------------------------------
+# --- the device ----------------------------------------------------------------------------------
 
 
 @virtual
 async def test_on_battery_training_pauses_and_others_are_answered(swarm: Swarm) -> None:
-    device = Scripted()
+    device = FakeDevice()
     node = swarm.start("1", Quadratic(TARGET), monitor=device, throttle={"only_on_ac": True})
     swarm.start("2", Quadratic(TARGET))
     await asyncio.sleep(10)
@@ -225,7 +224,7 @@ def reasons(throttle: Throttle) -> list[str]:
     return throttle.throttled
 
 
-def test_load_that_comes_and_goes_does_not_make_training_come_and_go() -> None:
+def test_the_load_limit_has_hysteresis() -> None:
     throttle = throttled(only_when_load_below=0.5)
 
     def is_paused(*loads: float) -> list[bool]:
@@ -270,10 +269,10 @@ def test_hours_that_never_end_are_reported_as_such() -> None:
 
 
 @virtual
-async def test_energy_is_in_the_status_where_the_machine_tells(swarm: Swarm) -> None:
-    device = Scripted(energy_j=0.0)
+async def test_energy_is_in_the_status_if_the_device_reports_it(swarm: Swarm) -> None:
+    device = FakeDevice(energy_j=0.0)
     node = swarm.start("1", Quadratic(TARGET), monitor=device)
-    silent = swarm.start("2", Quadratic(TARGET), monitor=Scripted())
+    silent = swarm.start("2", Quadratic(TARGET), monitor=FakeDevice())
     await asyncio.sleep(1)
     device.energy_j = 41.5
     await asyncio.sleep(SAMPLE_EVERY_S)
@@ -281,10 +280,10 @@ async def test_energy_is_in_the_status_where_the_machine_tells(swarm: Swarm) -> 
     assert silent.responder.status()["energy_j"] is None
 
 
-@pytest.mark.parametrize("asked", [QUIET, {"only_on_ac": True}, {"only_when_load_below": 0.5}])
+@pytest.mark.parametrize("throttle", [QUIET, {"only_on_ac": True}, {"only_when_load_below": 0.5}])
 @virtual
-async def test_what_needs_a_device_is_an_error_where_there_is_none(
-    swarm: Swarm, asked: dict[str, Any]
+async def test_device_conditions_without_a_monitor_are_an_error(
+    swarm: Swarm, throttle: dict[str, Any]
 ) -> None:
     with pytest.raises(ConfigError, match="need a real device"):
-        swarm.start("a", Quadratic(np.zeros(4, np.float32)), throttle=asked)
+        swarm.start("a", Quadratic(np.zeros(4, np.float32)), throttle=throttle)

@@ -1,4 +1,4 @@
-"""Evaluation and new data as guests, weighting by data, and models that differ."""
+"""Evaluation, data reloads, weighting by sample count, and layout differences."""
 
 import asyncio
 import zlib
@@ -41,7 +41,7 @@ async def test_a_late_first_evaluation_is_announced_once(swarm, caplog):
 
 
 @virtual
-async def test_failures_of_evaluation_and_of_new_data_are_told_once_and_stop_nothing(swarm):
+async def test_evaluation_and_reload_failures_are_reported_once_and_stop_nothing(swarm):
     def fail(*_):
         raise TaskError("no luck")
 
@@ -69,7 +69,7 @@ async def test_a_node_with_little_data_pulls_less_while_the_other_is_there(swarm
 
 
 @virtual
-async def test_robust_nodes_tell_no_count(swarm):
+async def test_robust_nodes_send_no_sample_count(swarm):
     nodes = swarm.start_all(2, learner(samples=8), fault_model="byzantine")
     await asyncio.sleep(2)
     assert len(nodes[0].members.verified()) == 2
@@ -87,7 +87,7 @@ def layout(name="x", size=4, **facts):
 
 
 @virtual
-async def test_both_nodes_say_once_and_in_words_how_their_models_differ(swarm, caplog):
+async def test_both_nodes_log_once_how_their_models_differ(swarm, caplog):
     for name, classes in (("a1", "cat, dog"), ("b2", "dog, cat")):
         swarm.start(name, learner(layout=layout(classes=classes)))
     await asyncio.sleep(60)
@@ -97,7 +97,7 @@ async def test_both_nodes_say_once_and_in_words_how_their_models_differ(swarm, c
 
 
 @pytest.mark.parametrize(
-    ("ours", "theirs", "said"),
+    ("ours", "theirs", "expected"),
     [
         (layout(), layout(size=8), "other shape of 'x': yours '4', theirs '8'"),
         (layout(), layout("y"), "only you share 'x'"),
@@ -114,9 +114,9 @@ async def test_both_nodes_say_once_and_in_words_how_their_models_differ(swarm, c
         (layout(classes="0"), layout(classes=str([*range(50_000)])), "theirs '[0, 1, 2"),
     ],
 )
-def test_a_difference_is_a_short_sentence(ours, theirs, said):
+def test_a_difference_is_a_short_sentence(ours, theirs, expected):
     found = difference(ours, describe(theirs))
-    assert said in found
+    assert expected in found
     assert len(found) < 300
 
 
@@ -124,5 +124,5 @@ def test_a_difference_is_a_short_sentence(ours, theirs, said):
 @example(b"[" * 100_000)
 @example(b'[0, {"a": 1}]')
 @example(b" " * 10_000_000)
-def test_a_hostile_description_says_nothing(text):
+def test_a_malformed_description_yields_no_difference(text):
     assert difference(layout(), text) == difference(layout(), zlib.compress(text)) == ""

@@ -45,7 +45,7 @@ SIZE = 100
 ROBUST = {"fault_model": "byzantine"}
 MEDIAN = {"rule": "median", "window": 4}
 SECRET = b"the world's"
-LIAR = "f" * 8
+ATTACKER = "f" * 8
 GOAL = np.random.default_rng(0).normal(size=SIZE).astype(np.float32)
 LEARNER = Quadratic(GOAL, 0.02)
 
@@ -55,18 +55,22 @@ def exchange_packet(
     model: np.ndarray,
     seq: int,
     *,
-    sender: str = LIAR,
+    sender: str = ATTACKER,
     age: int | None = None,
     sign: bool = False,
-    said: np.ndarray | None = None,
+    signed_model: np.ndarray | None = None,
 ) -> Packet:
-    """An exchange of a stranger's making."""
+    """An exchange request from a peer outside the swarm."""
     payload = encode("float32", model.astype(np.float32), np.random.default_rng(0))
     age = node.state.age if age is None else age
     body = Exchange(seq, age, 5, 5, 0.0, 0.0, 0.5, payload)
     if sign:
         digest = new_digest()
-        digest.update((payload.data if said is None else said.astype(np.float32)).data.cast("B"))
+        digest.update(
+            (payload.data if signed_model is None else signed_model.astype(np.float32)).data.cast(
+                "B"
+            )
+        )
         statement = SignedDigest(sender, 1, seq, body.age, digest.digest(), b"")
         proof = SimSigner(sender, SECRET).sign(statement_bytes("default", statement))
         body = replace(body, digest=digest.digest(), proof=proof)
@@ -75,7 +79,7 @@ def exchange_packet(
 
 
 def reply_to(node: Node, packet: Packet) -> Any:
-    """What a node answers."""
+    """Pass a packet to a node and return the body of its reply."""
     service = node.responder
     refused = service.admit(packet)
     if refused is not None:
@@ -99,7 +103,7 @@ def nearby(node: Node, distance: float = 0.01, seed: int = 3) -> np.ndarray:
 
 @dataclass
 class MemoryRevocations:
-    """A deny list in memory."""
+    """A revocation list in memory."""
 
     new: list[Revocation] = field(default_factory=list)
 
@@ -116,18 +120,18 @@ async def test_members_that_swap_models_aggregate_them_together(swarm: Swarm) ->
     swarm.start_all(6, LEARNER, **ROBUST, robust=MEDIAN)
     await asyncio.sleep(30)
     assert np.allclose(swarm.vectors(), GOAL, atol=0.01)
-    asked = sum(node.recorder.counters.initiator["swap"] for node in swarm.nodes.values())
-    assert asked > 50
+    request = sum(node.recorder.counters.initiator["swap"] for node in swarm.nodes.values())
+    assert request > 50
     assert all(node.state.mixes > 10 for node in swarm.nodes.values())
 
 
 @virtual
-async def test_flows_beyond_the_agreed_clip_suspend_who_answers_them(swarm: Swarm) -> None:
+async def test_flows_beyond_the_agreed_clip_suspend_the_responder(swarm: Swarm) -> None:
     node, other = swarm.start_all(2, LEARNER, **ROBUST, train=FAST)
     await asyncio.sleep(2)
     handle = other.responder.handle
 
-    def lying(packet: Packet) -> Any:
+    def forge(packet: Packet) -> Any:
         reply = handle(packet)
         if isinstance(reply, Response) and isinstance(reply.packet.body, Flow):
             finish(reply.mixing)
@@ -135,8 +139,8 @@ async def test_flows_beyond_the_agreed_clip_suspend_who_answers_them(swarm: Swar
             return Response(reply.packet)
         return reply
 
-    other.responder.handle = lying  # type: ignore[method-assign]
-    await asyncio.sleep(30)  # who has faults is asked more rarely
+    other.responder.handle = forge  # type: ignore[method-assign]
+    await asyncio.sleep(30)  # a peer with faults is picked less often
     assert node.id not in other.trust.reputation.suspended(0.0)
     suspended = node.responder.status()["suspended"]
     assert set(suspended) == {other.id}
@@ -176,9 +180,7 @@ async def test_an_unsigned_or_altered_request_is_refused(swarm: Swarm, header, b
 
 
 @virtual
-async def test_a_member_that_signs_two_models_for_one_seq_is_banned_by_whoever_hears_both(
-    swarm: Swarm,
-) -> None:
+async def test_signing_two_models_for_one_seq_leads_to_a_ban(swarm: Swarm) -> None:
     nodes = swarm.start_all(2, LEARNER, signer=True)
     await asyncio.sleep(2)
     for number, node in enumerate(nodes):
@@ -187,11 +189,11 @@ async def test_a_member_that_signs_two_models_for_one_seq_is_banned_by_whoever_h
     await asyncio.sleep(5)
     assert len(swarm.evidence) >= 1
     proof = swarm.evidence[0]
-    assert proof.first.node == proof.second.node == LIAR
+    assert proof.first.node == proof.second.node == ATTACKER
     assert proof.first.seq == proof.second.seq == 77
     assert proof.first.digest != proof.second.digest
-    convicted = [n for n in nodes if n.trust.reputation.is_suspended(LIAR, 1e9)]
-    assert convicted
+    banning = [n for n in nodes if n.trust.reputation.is_suspended(ATTACKER, 1e9)]
+    assert banning
 
 
 @virtual(loss_probability=0.2, duplicate_probability=0.2)
@@ -205,7 +207,7 @@ async def test_honest_members_that_sign_are_never_banned(swarm: Swarm) -> None:
 
 
 @virtual
-async def test_a_signed_revocation_spreads_and_cuts_the_denied_off(swarm: Swarm) -> None:
+async def test_a_signed_revocation_spreads_and_excludes_the_member(swarm: Swarm) -> None:
     lists = MemoryRevocations()
     swarm.start("a1", LEARNER, signer=True, revocations=lists)
     for name in ("b2", "c3", "d4"):
@@ -233,15 +235,15 @@ async def test_a_signed_revocation_spreads_and_cuts_the_denied_off(swarm: Swarm)
 
 @pytest.mark.parametrize("was_deceived", [False, True])
 @virtual
-async def test_a_denied_members_model_does_not_spread_through_a_newcomer(
+async def test_a_revoked_members_model_does_not_spread_through_a_newcomer(
     swarm: Swarm, *, was_deceived: bool
 ) -> None:
-    shown = ManualDiscovery()
+    discovery = ManualDiscovery()
     bad = "d4".rjust(8, "0")
     signed = [revoke(f"{number:08x}") for number in range(9)] + [revoke(bad)]
     nobody, ancient = StaticPeers([]), Checkpoint(GOAL * 0, None, None, 2**52, 1, 1)
     a1 = swarm.start(
-        "a1", LEARNER, signer=True, revocations=MemoryRevocations(signed), discovery=shown
+        "a1", LEARNER, signer=True, revocations=MemoryRevocations(signed), discovery=discovery
     )
     d4 = swarm.start("d4", Quadratic(GOAL * 0, 0.0), saved=ancient, discovery=nobody)
     first = StaticPeers([d4.transport.address])
@@ -256,14 +258,14 @@ async def test_a_denied_members_model_does_not_spread_through_a_newcomer(
         node.trust.signer.is_strict = True  # type: ignore[union-attr, misc]
     await asyncio.sleep(1)
     assert bad in c3.members.verified()
-    shown.announce(PeerAnnouncement((c3.transport.address,), c3.id))
+    discovery.announce(PeerAnnouncement((c3.transport.address,), c3.id))
     await asyncio.sleep(5)
     assert c3.recorder.counters.initiator["flow"] > 0
     assert max(node.state.age for node in (a1, c3)) < 10**6
 
 
 @virtual
-async def test_a_revocation_that_is_not_signed_binds_nobody_else(swarm: Swarm) -> None:
+async def test_an_unsigned_revocation_applies_only_locally(swarm: Swarm) -> None:
     lists = MemoryRevocations()
     swarm.start("a1", LEARNER, signer=True, revocations=lists)
     for name in ("b2", "c3"):
@@ -284,9 +286,9 @@ async def test_a_revocation_that_is_not_signed_binds_nobody_else(swarm: Swarm) -
 
 
 @pytest.mark.parametrize("fault_model", ["crash", "byzantine"])
-@pytest.mark.parametrize("is_denied", [True, False], ids=["denied", "convicted"])
+@pytest.mark.parametrize("is_denied", [True, False], ids=["denied", "banned"])
 @virtual
-async def test_nobody_speaks_to_the_banned_nor_takes_their_model(
+async def test_a_banned_peer_gets_no_requests_and_its_own_are_refused(
     swarm: Swarm, is_denied: bool, fault_model: str
 ) -> None:
     honest = swarm.start_all(2, LEARNER, fault_model=fault_model)
@@ -316,21 +318,21 @@ async def test_nobody_speaks_to_the_banned_nor_takes_their_model(
 
 
 @virtual
-async def test_who_is_banned_while_its_model_arrives_is_not_believed(swarm: Swarm) -> None:
+async def test_a_model_is_dropped_if_its_sender_is_revoked_while_it_arrives(swarm: Swarm) -> None:
     node = swarm.start("a1", Quadratic(GOAL, 0.0))
     await asyncio.sleep(1)
     for number, is_handled in enumerate((False, True)):
-        liar = f"{number}" * 8
-        ancient = exchange_packet(node, GOAL * 9, 1, sender=liar, age=2**52)
+        attacker = f"{number}" * 8
+        ancient = exchange_packet(node, GOAL * 9, 1, sender=attacker, age=2**52)
         assert node.responder.admit(ancient) is None
         if is_handled:
             reply = node.responder.handle(ancient)
             assert isinstance(reply, Response)
             assert isinstance(reply.packet.body, CaughtUp)
-            node.trust.deny(Revocation(liar, 0, b""))
+            node.trust.deny(Revocation(attacker, 0, b""))
             finish(reply.mixing)
         else:
-            node.trust.deny(Revocation(liar, 0, b""))
+            node.trust.deny(Revocation(attacker, 0, b""))
             refused = node.responder.handle(ancient)
             assert isinstance(refused, Response)
             assert isinstance(refused.packet.body, Refused)
@@ -343,7 +345,7 @@ async def test_one_peer_cannot_fill_the_room_for_arriving_models(swarm: Swarm) -
     await asyncio.sleep(1)
     service, cache = node.responder, node.state.reply_cache
     half = cache.limit // 2
-    with service.room(half, LIAR):
+    with service.room(half, ATTACKER):
         refused = reply_to(node, exchange_packet(node, nearby(node), 0))
         assert isinstance(refused, Busy)
         body = reply_to(node, exchange_packet(node, nearby(node), 0, sender="e" * 8))
@@ -358,10 +360,10 @@ async def test_a_rule_with_too_few_models_is_refused_before_anything_runs(swarm:
         swarm.start("a1", Quadratic(GOAL), **ROBUST, robust={"rule": "krum", "window": 4})
 
 
-# --- who is charged for what --------------------------------------------------------------------
+# --- attribution of faults -----------------------------------------------------------------------
 
 
-def points(node: Node, peer: str, reason: str) -> int:
+def fault_count(node: Node, peer: str, reason: str) -> int:
     """How often a fault was counted against a peer."""
     return node.recorder.counters.by_peer.get(peer, {}).get(reason, 0)
 
@@ -372,35 +374,35 @@ def payload(value: float = 1.0) -> Any:
 
 @pytest.mark.parametrize("fault_model", ["crash", "byzantine"])
 @pytest.mark.parametrize(
-    "answer",
+    "reply",
     [Ack(1, 1), Model(1, None), Model(1, payload()), Probe(), Pull(), QueryOutcome(1)],
     ids=lambda body: type(body).__name__,
 )
 @virtual
-async def test_what_is_no_reply_to_an_exchange_is_charged_and_left_to_resolve(
-    swarm: Swarm, fault_model: str, answer: Body
+async def test_an_invalid_reply_is_a_fault_and_the_exchange_is_resolved_later(
+    swarm: Swarm, fault_model: str, reply: Body
 ) -> None:
     models = [GOAL, GOAL + np.float32(0.01)]
-    asker, liar = swarm.start_all_averaging(models, fault_model=fault_model)
-    truth = liar.responder.handle
-    override_reply(liar, Exchange, answer)
+    initiator, attacker = swarm.start_all_averaging(models, fault_model=fault_model)
+    honest_handle = attacker.responder.handle
+    override_reply(attacker, Exchange, reply)
     await asyncio.sleep(1.5)
-    assert points(asker, liar.id, Reason.MALFORMED) > 0
-    assert asker.recorder.counters.initiator["malformed"] > 0
-    assert not asker.state.open_exchanges.in_flight
-    liar.responder.handle = truth  # type: ignore[method-assign]
+    assert fault_count(initiator, attacker.id, Reason.MALFORMED) > 0
+    assert initiator.recorder.counters.initiator["malformed"] > 0
+    assert not initiator.state.open_exchanges.in_flight
+    attacker.responder.handle = honest_handle  # type: ignore[method-assign]
     await asyncio.sleep(15)
     # it had mixed all the same; QueryOutcome brings the other half
-    assert asker.recorder.counters.initiator["flow"] > 0
+    assert initiator.recorder.counters.initiator["flow"] > 0
     await swarm.stop_all()
-    assert len(asker.state.open_exchanges) == 0
+    assert len(initiator.state.open_exchanges) == 0
     mean = np.mean(models, axis=0)
     assert np.allclose(swarm.vectors().mean(axis=0), mean, atol=1e-5)
 
 
 @pytest.mark.parametrize("fault_model", ["crash", "byzantine"])
 @pytest.mark.parametrize(
-    ("kind", "answer"),
+    ("kind", "reply"),
     [
         (QueryOutcome, Model(1, payload())),
         (QueryOutcome, ModelReply(0, 1000, 5, payload())),
@@ -412,40 +414,40 @@ async def test_what_is_no_reply_to_an_exchange_is_charged_and_left_to_resolve(
         (Probe, Model(1, payload())),
         (Probe, Cancelled(0)),
     ],
-    ids=lambda word: word.__name__ if isinstance(word, type) else type(word).__name__,
+    ids=lambda value: value.__name__ if isinstance(value, type) else type(value).__name__,
 )
 @virtual
-async def test_what_no_honest_peer_answers_is_charged_to_who_answers_it(
-    swarm: Swarm, kind: type[Body], answer: Body, fault_model: str
+async def test_a_reply_of_the_wrong_type_counts_against_the_responder(
+    swarm: Swarm, kind: type[Body], reply: Body, fault_model: str
 ) -> None:
-    asker, liar = swarm.start_all(2, Quadratic(GOAL, 0.0), fault_model=fault_model)
+    initiator, attacker = swarm.start_all(2, Quadratic(GOAL, 0.0), fault_model=fault_model)
     await asyncio.sleep(2)
-    before, bad, home = asker.state.x.copy(), liar.id, "10.0.0.2:1"
-    override_reply(liar, kind, answer)
-    asked = kind() if kind is not QueryOutcome else QueryOutcome(0)
-    packet = asker.rpc.packet(asked, to=bad)
-    result = await asker.rpc.send(home, packet, 1.0, expected=bad)
+    before, bad, address = initiator.state.x.copy(), attacker.id, "10.0.0.2:1"
+    override_reply(attacker, kind, reply)
+    request = kind() if kind is not QueryOutcome else QueryOutcome(0)
+    packet = initiator.rpc.packet(request, to=bad)
+    result = await initiator.rpc.send(address, packet, 1.0, expected=bad)
     assert result.packet is None
     assert result.outcome == "malformed"
-    assert result.detail == f"{kind.__name__} is answered with {type(answer).__name__}"
-    assert points(asker, bad, Reason.MALFORMED) == 1
-    assert asker.trust.reputation.points(bad, asker.clock()) > 0
-    assert np.array_equal(asker.state.x, before)
+    assert result.detail == f"{kind.__name__} is answered with {type(reply).__name__}"
+    assert fault_count(initiator, bad, Reason.MALFORMED) == 1
+    assert initiator.trust.reputation.points(bad, initiator.clock()) > 0
+    assert np.array_equal(initiator.state.x, before)
 
 
 @virtual
-async def test_whoever_brings_a_strange_reply_of_another_is_not_charged_and_neither_is_the_other(
+async def test_an_invalid_relayed_reply_counts_against_neither_relay_nor_target(
     swarm: Swarm,
 ) -> None:
-    asker, relay, strange = swarm.start_all(3, Quadratic(GOAL, 0.0), signer=True)
+    initiator, relay, target = swarm.start_all(3, Quadratic(GOAL, 0.0), signer=True)
     await asyncio.sleep(2)
     false = SignedDigest(relay.id, 1, 10**6, 1, b"d" * 32, b"p" * 96)
-    override_reply(strange, Probe, Cancelled(0), digests=(false, false))
-    way = ProbeRequest(strange.id, ("10.0.0.3:1",), 1.0)
-    before = dict(asker.recorder.counters.by_peer)
-    await asker.peering._probe_through(relay.id, "10.0.0.2:1", way)
-    assert asker.recorder.counters.by_peer == before
-    assert not asker.trust.reputation
+    override_reply(target, Probe, Cancelled(0), digests=(false, false))
+    way = ProbeRequest(target.id, ("10.0.0.3:1",), 1.0)
+    before = dict(initiator.recorder.counters.by_peer)
+    await initiator.peering._probe_through(relay.id, "10.0.0.2:1", way)
+    assert initiator.recorder.counters.by_peer == before
+    assert not initiator.trust.reputation
 
 
 @pytest.mark.parametrize("is_honest", [False, True], ids=["lie", "truth"])
@@ -467,20 +469,18 @@ async def test_a_false_digest_is_charged_whatever_the_reply_is(
     node = swarm.start("a1", LEARNER, signer=True, fault_model=fault_model)
     await asyncio.sleep(2)
     model = nearby(node) if not far else 50 * GOAL
-    said = model if is_honest else np.ones(SIZE)
-    packet = exchange_packet(node, model, 4, sign=True, said=said, age=age)
+    signed_model = model if is_honest else np.ones(SIZE)
+    packet = exchange_packet(node, model, 4, sign=True, signed_model=signed_model, age=age)
     assert isinstance(reply_to(node, packet), kind)
-    assert points(node, LIAR, Reason.PROOF) == (not is_honest)
+    assert fault_count(node, ATTACKER, Reason.PROOF) == (not is_honest)
     if kind in (CatchUp, Busy):
-        again = exchange_packet(node, model, 4, sign=True, said=said, age=age)
+        again = exchange_packet(node, model, 4, sign=True, signed_model=signed_model, age=age)
         assert isinstance(reply_to(node, again), Cancelled)
-        assert points(node, LIAR, Reason.PROOF) == 2 * (not is_honest)
+        assert fault_count(node, ATTACKER, Reason.PROOF) == 2 * (not is_honest)
 
 
 @virtual
-async def test_a_digest_with_a_false_signature_is_charged_to_who_passed_it_on(
-    swarm: Swarm,
-) -> None:
+async def test_a_badly_signed_digest_counts_against_the_forwarder(swarm: Swarm) -> None:
     swarm.start_all(2, Quadratic(GOAL, 0.0), signer=True)
     await asyncio.sleep(2)
     node, friend = swarm.nodes["a1"], swarm.nodes["b2"].id
@@ -491,30 +491,28 @@ async def test_a_digest_with_a_false_signature_is_charged_to_who_passed_it_on(
     ):
         packet = exchange_packet(node, nearby(node), number, sign=True)
         reply_to(node, replace(packet, digests=(statement,)))
-        assert points(node, LIAR, Reason.PROOF) == faults
-        assert points(node, friend, Reason.PROOF) == 0
+        assert fault_count(node, ATTACKER, Reason.PROOF) == faults
+        assert fault_count(node, friend, Reason.PROOF) == 0
     reputation, now = node.trust.reputation, node.clock()
-    assert reputation.points(LIAR, now) > 0
+    assert reputation.points(ATTACKER, now) > 0
     assert reputation.points(friend, now) == 0
 
 
 @virtual
-async def test_a_revocation_that_nobody_signed_is_charged_to_who_passed_it_on(swarm: Swarm) -> None:
+async def test_a_badly_signed_revocation_counts_against_the_forwarder(swarm: Swarm) -> None:
     node = swarm.start("a1", Quadratic(GOAL, 0.0), signer=True)
     await asyncio.sleep(1)
     revocation = Revocation("ab" * 4, 0, b"")
-    seal = revoke(revocation.node).proof
-    for number, (proof, faults) in enumerate([(b"z" * 64, 1), (seal, 1), (b"z" * 64, 1)]):
+    signature = revoke(revocation.node).proof
+    for number, (proof, faults) in enumerate([(b"z" * 64, 1), (signature, 1), (b"z" * 64, 1)]):
         packet = exchange_packet(node, nearby(node), number, sign=True)
         reply_to(node, replace(packet, revocations=(replace(revocation, proof=proof),)))
-        assert points(node, LIAR, Reason.PROOF) == faults
+        assert fault_count(node, ATTACKER, Reason.PROOF) == faults
     assert node.responder.status()["denied"] == ["ab" * 4]
 
 
 @virtual
-async def test_an_exchange_about_which_the_detector_has_forgotten_is_refused_and_not_charged(
-    swarm: Swarm,
-) -> None:
+async def test_a_seq_evicted_from_the_detector_is_refused_without_a_fault(swarm: Swarm) -> None:
     node = swarm.start("a1", LEARNER, signer=True)
     await asyncio.sleep(2)
     for seq in range(7, 50):
@@ -533,7 +531,7 @@ async def test_an_exchange_about_which_the_detector_has_forgotten_is_refused_and
 
 
 @virtual
-async def test_a_key_that_only_incriminates_itself_is_suspended_and_costs_no_disk(
+async def test_equivocation_in_headers_alone_is_banned_without_storing_evidence(
     swarm: Swarm,
 ) -> None:
     node = swarm.start("a1", LEARNER, signer=True)
@@ -542,5 +540,5 @@ async def test_a_key_that_only_incriminates_itself_is_suspended_and_costs_no_dis
         # the connection breaks off before the payload is there
         node.responder.admit(exchange_packet(node, nearby(node, seed=seed), 7, sign=True))
     await asyncio.sleep(1)
-    assert node.trust.reputation.is_suspended(LIAR, 1e9)
+    assert node.trust.reputation.is_suspended(ATTACKER, 1e9)
     assert not swarm.evidence

@@ -34,18 +34,17 @@ PEER = "f" * 8
 
 
 class Bug(Exception):  # noqa: N818 (it is one)
-    """What nobody thought of."""
+    """An unexpected exception."""
 
 
 @dataclass
 class Buggy(TransportProxy):
-    """A transport that is not as its port promises, while it is armed.
+    """A transport that raises `Bug` on demand.
 
     Attributes:
-        before, after: kinds of questions at which `request` raises, before they leave and when
-            they are answered.
-        halfway: answers break our own arithmetic after the first piece.
-        has_address: False, and nobody can say where it serves.
+        before, after: request types for which it raises before sending, or after the reply.
+        halfway: raise after the first chunk of a reply is mixed.
+        has_address: if False, reading `address` raises.
     """
 
     before: tuple[type[Body], ...] = ()
@@ -53,7 +52,7 @@ class Buggy(TransportProxy):
     halfway: bool = False
     has_address: bool = True
     raised: int = 0
-    asked: list[Packet] = field(default_factory=list)
+    sent: list[Packet] = field(default_factory=list)
 
     @property
     def address(self) -> str:
@@ -68,19 +67,19 @@ class Buggy(TransportProxy):
         room: Callable[[int], Bytes] | None = None,
         begin: Callable[[Packet], Mixing | None] | None = None,
     ) -> Packet:
-        self.asked.append(packet)
+        self.sent.append(packet)
         if isinstance(packet.body, self.before):
             self.fail()
-        answer = await self.inner.request(address, packet, room, None if self.halfway else begin)
+        reply = await self.inner.request(address, packet, room, None if self.halfway else begin)
         if isinstance(packet.body, self.after):
             self.fail()
-        if self.halfway and begin is not None and (mixing := begin(answer)) is not None:
+        if self.halfway and begin is not None and (mixing := begin(reply)) is not None:
             try:
                 mixing.advance(4 * CHUNK)
                 self.fail()
             finally:
                 mixing.abort()  # as every transport ends what it drives
-        return answer
+        return reply
 
     def fail(self) -> None:
         self.raised += 1
@@ -106,8 +105,8 @@ class Pair:
         events = self.swarm.memories["a1"].of(Exchanged)
         return sum(e.outcome == "flow" and e.role == "initiator" and e.at > at for e in events)
 
-    async def heals(self) -> None:
-        """No more bugs; whoever surprised us has rested, and everybody leaves."""
+    async def assert_recovers(self) -> None:
+        """Stop raising, wait out the backoff, and check that exchanges resume and keep the mean."""
         self.buggy.before = self.buggy.after = ()
         self.buggy.halfway = False
         healed = self.swarm.network.loop.time()
@@ -123,7 +122,7 @@ class Pair:
 
 
 @virtual
-async def test_a_bug_before_a_request_leaves_costs_the_exchange_and_no_share(swarm: Swarm) -> None:
+async def test_a_bug_before_sending_releases_the_mixing_budget(swarm: Swarm) -> None:
     pair = Pair(swarm)
     pair.buggy.before = (Exchange,)
     await asyncio.sleep(2)
@@ -134,7 +133,7 @@ async def test_a_bug_before_a_request_leaves_costs_the_exchange_and_no_share(swa
     assert not node.state.open_exchanges.in_flight
     assert node.state.can_initiate()
     assert node.trainer.cycles > 12
-    await pair.heals()
+    await pair.assert_recovers()
 
 
 @pytest.mark.parametrize(
@@ -143,14 +142,14 @@ async def test_a_bug_before_a_request_leaves_costs_the_exchange_and_no_share(swa
     ids=["crash", "robust"],
 )
 @virtual
-async def test_a_bug_after_the_reply_leaves_the_exchange_to_resolve_and_the_mean_where_it_was(
+async def test_a_bug_after_the_reply_is_resolved_and_keeps_the_mean(
     swarm: Swarm, config: dict[str, Any]
 ) -> None:
     pair = Pair(swarm, **config)
     pair.buggy.after = (Exchange,)
     await asyncio.sleep(2)
     assert pair.bugs()
-    await pair.heals()
+    await pair.assert_recovers()
 
 
 @virtual
@@ -159,21 +158,19 @@ async def test_a_bug_halfway_through_a_flow_leaves_the_rest_to_resolve(swarm: Sw
     pair.buggy.halfway = True
     await asyncio.sleep(2)
     assert pair.bugs()
-    await pair.heals()
+    await pair.assert_recovers()
 
 
 @virtual
-async def test_a_bug_that_comes_again_and_again_in_one_kind_of_request_is_survived(
-    swarm: Swarm,
-) -> None:
+async def test_a_recurring_bug_in_requests_is_survived(swarm: Swarm) -> None:
     pair = Pair(swarm)
     await asyncio.sleep(1)
     pair.buggy.before = (QueryOutcome, Exchange)
     await asyncio.sleep(20)
-    # QueryOutcome is asked ever more rarely, though it does not come to an answer
+    # QueryOutcome backs off although it never gets a reply
     assert 0 < len(pair.bugs()) < 60
     assert pair.node.trainer.cycles > 45
-    await pair.heals()
+    await pair.assert_recovers()
 
 
 @virtual
@@ -184,27 +181,25 @@ async def test_a_peer_that_triggered_a_bug_is_avoided_and_the_others_are_asked(
     swarm.start("c3", Quadratic(pair.models[0], 0.0))
     await asyncio.sleep(3)
     bad = swarm.nodes["b2"].id
-    pair.buggy.asked.clear()
+    pair.buggy.sent.clear()
     request = pair.buggy.request
 
     async def fail_for_one(address: str, packet: Packet, *args: Any) -> Packet:
-        answer = await request(address, packet, *args)
+        reply = await request(address, packet, *args)
         if isinstance(packet.body, Exchange) and packet.recipient == bad:
             pair.buggy.fail()
-        return answer
+        return reply
 
     pair.buggy.request = fail_for_one  # type: ignore[method-assign]
     began = swarm.network.loop.time()
     await asyncio.sleep(20)
-    asked = [p.recipient for p in pair.buggy.asked if isinstance(p.body, Exchange)]
-    assert asked.count(bad) == 1
+    sent = [p.recipient for p in pair.buggy.sent if isinstance(p.body, Exchange)]
+    assert sent.count(bad) == 1
     assert pair.flows_after(began) > 50
 
 
 @virtual
-async def test_a_bug_in_the_shutdown_costs_neither_the_checkpoint_nor_the_goodbye(
-    swarm: Swarm,
-) -> None:
+async def test_a_bug_during_shutdown_skips_neither_checkpoint_nor_leave(swarm: Swarm) -> None:
     pair = Pair(swarm)
     pair.buggy.before = (Exchange, QueryOutcome)
     await asyncio.sleep(2.0)
@@ -229,7 +224,7 @@ class Breaking:
         yield
 
 
-def test_what_is_no_peers_business_still_fails_loudly() -> None:
+def test_a_bug_that_no_peer_triggered_stops_the_node() -> None:
     swarm = Swarm()
 
     async def script() -> None:
@@ -241,7 +236,7 @@ def test_what_is_no_peers_business_still_fails_loudly() -> None:
     assert caught.group_contains(Bug, match="of a loop")
 
 
-def test_a_bug_that_no_test_awaits_ends_the_world_with_its_own_traceback() -> None:
+def test_an_unexpected_bug_fails_the_test_with_its_own_traceback() -> None:
     swarm = Swarm()
 
     async def script() -> None:
@@ -255,7 +250,7 @@ def test_a_bug_that_no_test_awaits_ends_the_world_with_its_own_traceback() -> No
     assert [entry.name for entry in caught.traceback][-2:] == ["request", "fail"]
 
 
-# --- what is answered ---------------------------------------------------------------------------
+# --- the responder -------------------------------------------------------------------------------
 
 
 def request_packet(node: Node, seq: int) -> Packet:
@@ -267,59 +262,57 @@ def request_packet(node: Node, seq: int) -> Packet:
 
 @pytest.mark.parametrize("fault_model", ["crash", "byzantine"])
 @virtual
-async def test_a_reply_that_could_not_be_given_flows_nothing_and_holds_no_place(
+async def test_a_reply_that_fails_to_build_has_no_flow_and_is_released(
     swarm: Swarm, fault_model: str
 ) -> None:
     pair = Pair(swarm, fault_model=fault_model)
     await asyncio.sleep(1)
     node, service = pair.node, pair.node.responder
     before, x = node.state.x.copy(), node.state.x
-    ask = request_packet(node, 3)
-    assert service.admit(ask) is None
+    request = request_packet(node, 3)
+    assert service.admit(request) is None
     pair.buggy.has_address = False
     with suppress(Bug):
-        service.handle(ask)
+        service.handle(request)
     pair.buggy.has_address = True
     assert [event.detail for event in pair.bugs()] == ["the reply to ffffffff: Bug: number 1"]
-    response = service.handle(replace(ask, body=QueryOutcome(3)))
+    response = service.handle(replace(request, body=QueryOutcome(3)))
     assert isinstance(response, Response)
     assert isinstance(response.packet.body, Flow)
     assert not response.packet.body.payload.values().any()
     assert np.array_equal(before, x)
-    service.handle(replace(ask, body=QueryOutcome(3), floor=4))
-    service.admit(replace(ask, body=QueryOutcome(5), floor=4))
+    service.handle(replace(request, body=QueryOutcome(3), floor=4))
+    service.admit(replace(request, body=QueryOutcome(5), floor=4))
     assert node.state.reply_cache.find(PEER, 3) is None
 
 
 @virtual
-async def test_work_that_nobody_drives_ends_all_the_same(swarm: Swarm) -> None:
+async def test_the_mixing_of_a_dropped_reply_is_aborted(swarm: Swarm) -> None:
     pair = Pair(swarm)
     await asyncio.sleep(1)
     service = pair.node.responder
-    ask = request_packet(pair.node, 3)
-    assert service.admit(ask) is None
-    service.handle(ask)  # and the answer is dropped
-    response = service.handle(replace(ask, body=QueryOutcome(3)))
+    request = request_packet(pair.node, 3)
+    assert service.admit(request) is None
+    service.handle(request)  # and the answer is dropped
+    response = service.handle(replace(request, body=QueryOutcome(3)))
     assert isinstance(response, Response)
     assert isinstance(response.packet.body, Flow)
     assert not response.packet.body.payload.values().any()
-    unseen = service.handle(replace(ask, body=QueryOutcome(4)))
+    unseen = service.handle(replace(request, body=QueryOutcome(4)))
     assert isinstance(unseen, Response)
     assert unseen.packet.body == Cancelled(4)
 
 
-# --- evidence -----------------------------------------------------------------------------------
+# --- evidence ------------------------------------------------------------------------------------
 
 
 def proof(number: int) -> EquivocationProof:
-    said = SignedDigest(f"{number:08x}", 1, 1, 1, b"a" * 32, b"p" * 96)
-    return EquivocationProof(said, replace(said, digest=b"b" * 32))
+    statement = SignedDigest(f"{number:08x}", 1, 1, 1, b"a" * 32, b"p" * 96)
+    return EquivocationProof(statement, replace(statement, digest=b"b" * 32))
 
 
 @virtual
-async def test_evidence_is_kept_off_the_loop_and_by_the_time_the_node_has_stopped(
-    swarm: Swarm,
-) -> None:
+async def test_evidence_is_stored_off_the_loop_and_flushed_at_shutdown(swarm: Swarm) -> None:
     # what it runs takes a second each
     node = swarm.start("a1", Quadratic(np.ones(3, np.float32)), step_s=1.0)
     await asyncio.sleep(3)
@@ -333,7 +326,7 @@ async def test_evidence_is_kept_off_the_loop_and_by_the_time_the_node_has_stoppe
 
 
 @virtual
-async def test_a_proof_that_cannot_be_kept_does_not_keep_out_the_next(swarm: Swarm) -> None:
+async def test_a_failure_to_store_one_proof_does_not_block_the_next(swarm: Swarm) -> None:
     kept = list[EquivocationProof]()
 
     def keep(evidence: EquivocationProof) -> None:

@@ -1,6 +1,6 @@
 """Runs the fuzzer over many seeds: `python -m tests.sim.fuzz --seeds 1000 --from 0 --jobs 2`."""
 
-# ruff: noqa: T201 (what it is for is to print)
+# ruff: noqa: T201 (a command-line tool)
 
 from __future__ import annotations
 
@@ -12,29 +12,29 @@ from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import nullcontext
 
-from tests.sim.swarm_fuzz import Played, failure_report, play, scenario_of
+from tests.sim.swarm_fuzz import Result, failure_report, play, scenario_of
 
 
-def run(seed: int) -> tuple[int, Played]:
-    """One seed, its trace left out: it would have to be sent home."""
+def run(seed: int) -> tuple[int, Result]:
+    """Run one seed; drop the trace, which would have to be sent to the parent process."""
     logging.disable(logging.WARNING)
-    played = play(scenario_of(seed))
-    return seed, Played(played.failures, played.event_hash)
+    result = play(scenario_of(seed))
+    return seed, Result(result.failures, result.event_hash)
 
 
-def main(words: list[str] | None = None) -> int:
+def main(argv: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.sim.fuzz", description=__doc__)
     parser.add_argument("--seeds", type=int, default=1000, help="how many")
     parser.add_argument("--from", type=int, default=0, dest="first", help="the first one")
     parser.add_argument("--jobs", type=int, default=1, help="processes that share the work")
-    parser.add_argument("--every", type=int, default=100, help="say how it stands so often")
-    asked = parser.parse_args(words)
+    parser.add_argument("--every", type=int, default=100, help="seeds between progress lines")
+    args = parser.parse_args(argv)
     failed, began = [], time.monotonic()
-    for done, (seed, played) in enumerate(_played(asked), start=1):
-        if played.failures:
+    for done, (seed, result) in enumerate(_results(args), start=1):
+        if result.failures:
             failed.append(seed)
-            print(failure_report(seed, played), end="\n\n", flush=True)
-        if done % asked.every == 0 or done == asked.seeds:
+            print(failure_report(seed, result), end="\n\n", flush=True)
+        if done % args.every == 0 or done == args.seeds:
             took = time.monotonic() - began
             print(f"{done} seeds in {took:.0f} s, {len(failed)} failed", flush=True)
     if failed:
@@ -42,9 +42,9 @@ def main(words: list[str] | None = None) -> int:
     return 1 if failed else 0
 
 
-def _played(asked: argparse.Namespace) -> Iterator[tuple[int, Played]]:
-    seeds = range(asked.first, asked.first + asked.seeds)
-    with ProcessPoolExecutor(asked.jobs) if asked.jobs > 1 else nullcontext() as pool:
+def _results(args: argparse.Namespace) -> Iterator[tuple[int, Result]]:
+    seeds = range(args.first, args.first + args.seeds)
+    with ProcessPoolExecutor(args.jobs) if args.jobs > 1 else nullcontext() as pool:
         yield from (map(run, seeds) if pool is None else pool.map(run, seeds, chunksize=4))
 
 

@@ -3,7 +3,7 @@
     0 ......... faults of every kind, by the seed's choice ......... quiet ...... calm ...... end
                                                                  all is repaired   |  promises
 
-While it runs: nobody dies, nothing deadlocks or escapes, kept answers stay inside their budget.
+While it runs: nobody dies, nothing deadlocks or escapes, cached replies stay inside their budget.
 After the quiet period: no exchange is left over, everybody knows exactly who is there, models are
 finite and have come together, and their mean is where it was if nothing could have moved it.
 
@@ -41,21 +41,21 @@ TOGETHER = 0.05
 TOGETHER_IN_A_ROW = 0.6
 """The same where models walk from one end of a line or a ring to the other, or all through one."""
 
-_SPARING = {"steps_max": 2, "evaluate_every_s": 20.0}
+_CHEAP = {"steps_max": 2, "evaluate_every_s": 20.0}
 """Real arithmetic is not what this is about."""
 _KINDS = ("partition", "one_way", "hold", "pause", "disk_full", "torn", "clock_jump")
 
 
 @dataclass(frozen=True, slots=True)
-class Played:
-    """One run: what it broke, and what it did."""
+class Result:
+    """The violated invariants and the trace of one run."""
 
     failures: tuple[str, ...]
     event_hash: str | None = None
     trace: Trace | None = None
 
 
-# --- from a seed to a scenario ------------------------------------------------------------------
+# --- from a seed to a scenario -------------------------------------------------------------------
 
 
 def scenario_of(seed: int) -> Scenario:
@@ -122,7 +122,7 @@ def _node(rng: np.random.Generator, task: str, n: int) -> dict[str, Any]:
     }
     train = {"cycle_min_s": cycle_s, **_maybe(rng, 0.3, momentum=0.0)}
     return {
-        "train": {**train, **(_SPARING if task == "digits-numpy" else {})},
+        "train": {**train, **(_CHEAP if task == "digits-numpy" else {})},
         "gossip": gossip,
         "membership": _maybe(rng, 0.5, probe_interval_s=0.4, probe_timeout_s=0.2),
         "limits": {
@@ -215,7 +215,7 @@ def _faults(rng: np.random.Generator, n: int, quiet: float) -> dict[str, Any]:
     return {**found, **({"events": events} if events else {})}
 
 
-# --- what it must keep --------------------------------------------------------------------------
+# --- invariants ----------------------------------------------------------------------------------
 
 
 def keeps_state(scenario: Scenario) -> bool:
@@ -240,7 +240,7 @@ def quiet_s(scenario: Scenario) -> float:
     return scenario.churn.ends_s
 
 
-def play(scenario: Scenario) -> Played:
+def play(scenario: Scenario) -> Result:
     """Run a scenario of `scenario_of`, and say which promises were broken."""
     learners = Learners(scenario)
     log, found = EventLog(), _Checker(scenario)
@@ -255,11 +255,11 @@ def play(scenario: Scenario) -> Played:
             found.end()
 
         run.world.play(script)
-    except Exception as error:  # a fuzzer wants to go on, and to tell
-        return Played((*found.failures, f"{type(error).__name__}: {error}"))
+    except Exception as error:  # report it and continue with the next seed
+        return Result((*found.failures, f"{type(error).__name__}: {error}"))
     trace = run.trace(0.0)
     failures = [*found.failures, *(f"{who} died: {why}" for who, why in trace.deaths.items())]
-    return Played(tuple(dict.fromkeys(failures)), trace.event_hash, trace)
+    return Result(tuple(dict.fromkeys(failures)), trace.event_hash, trace)
 
 
 class _Checker:
@@ -294,7 +294,7 @@ class _Checker:
             budget = max(limits.reply_cache_bytes, 2 * state.x.nbytes)
             kept = state.reply_cache.nbytes + state.reply_cache.arriving_bytes
             if kept > budget:
-                self._fail(f"{host.name} keeps {kept} bytes of answers, at most {budget}")
+                self._fail(f"{host.name} keeps {kept} bytes of replies, at most {budget}")
             if (opened := len(state.open_exchanges)) > limits.max_unresolved:
                 self._fail(f"{host.name} has {opened} open, at most {limits.max_unresolved}")
 
@@ -305,12 +305,12 @@ class _Checker:
             if host.presence is not Presence.UP or host.node is None:
                 self._fail(f"{host.name} is not there in the end")
         if self._scenario.faults.corrupt_probability:
-            return  # a flipped bit that nobody notices is a lie, and may be believed
+            return  # an undetected bit flip can corrupt any state
         for host in self._hosts:
             if host.node is not None:
                 self._check(host, nodes)
         if self._scenario.network.sees is None:
-            # one told of few others, none of whom answers in time, is not told again: an island
+            # with limited discovery, a node whose few contacts all time out stays isolated
             for host in self._hosts:
                 if host.node is not None:
                     self._check_members(host, nodes)
@@ -333,7 +333,7 @@ class _Checker:
         by_id = {m.disk.node: m.name for m in self._hosts}
         known = set(node.members.alive())
         missing = sorted(by_id[one] for one in set(nodes) - set(node.members.live()))
-        # who lost its disk is another one; to find many dead that nobody met takes a while
+        # a wiped host has a new id; detecting many dead unverified members takes a while
         ghosts = [one[:8] for one in sorted(known - set(nodes))]
         wiped = sum(host.wiped for host in self._hosts)
         if missing or len(ghosts) > wiped / 4:
@@ -358,16 +358,16 @@ class _Checker:
         self.failures.append(text)
 
 
-# --- telling ------------------------------------------------------------------------------------
+# --- reporting -----------------------------------------------------------------------------------
 
 
-def failure_report(seed: int, played: Played) -> str:
+def failure_report(seed: int, result: Result) -> str:
     """A failing seed as people need it: what broke, the scenario, and how to run it again."""
     scenario = scenario_of(seed)
     return "\n".join(
         [
             f"seed {seed} failed:",
-            *(f"  - {failure}" for failure in played.failures),
+            *(f"  - {failure}" for failure in result.failures),
             "",
             indent(tomli_w.dumps(dump(scenario)), "  "),
             "",

@@ -45,7 +45,7 @@ def vector(*values: float) -> np.ndarray:
 
 
 class FixedView(AdversaryView):
-    """Insight into models that are given."""
+    """An adversary's view of fixed models."""
 
     def __init__(self, models: np.ndarray, before: np.ndarray | None = None) -> None:
         self.given, self.before = models, before
@@ -95,7 +95,7 @@ SILENT = 4.5
 """How far the mean is from the optimum where Byzantine nodes say nothing: their part is missing."""
 
 
-# --- what is said -------------------------------------------------------------------------------
+# --- formulas ------------------------------------------------------------------------------------
 
 
 def test_a_sign_flip_is_the_opposite_of_the_own_model() -> None:
@@ -140,7 +140,7 @@ def test_dissensus_pushes_away_from_the_mean() -> None:
     assert dissensus(view(models, x), 2.0) is None
 
 
-def test_a_mimic_says_what_one_honest_node_would() -> None:
+def test_a_mimic_sends_the_model_of_one_honest_node() -> None:
     models = RNG.normal(size=(5, 3)).astype(np.float32)
     assert mimic(view(models, models[0]), 1.0) == pytest.approx(models[1])
 
@@ -180,7 +180,7 @@ def test_a_vector_is_shortened_to_a_length_and_never_lengthened() -> None:
     assert clip_norm(vector(3, 4), np.inf) == pytest.approx([3, 4])
 
 
-# --- that only that is different ----------------------------------------------------------------
+# --- determinism and isolation -------------------------------------------------------------------
 
 
 @dataclass
@@ -202,8 +202,8 @@ class Ran:
 
 @cache
 def _ran(text: str) -> Ran:
-    asked = Scenario.model_validate_json(text)
-    run, nodes = Simulation(asked, Learners(asked), EventLog(), None), {}
+    spec = Scenario.model_validate_json(text)
+    run, nodes = Simulation(spec, Learners(spec), EventLog(), None), {}
 
     async def script() -> None:
         await run.script()
@@ -224,8 +224,8 @@ KINDS = ["mimic", "replay", "equivocation", "wrong-shape", "slow-drip", "floodin
 
 @pytest.mark.parametrize("attack", KINDS)
 def test_a_seed_decides_what_byzantine_nodes_do(attack: str) -> None:
-    asked = scenario(attack, seconds=1.0)
-    one, again = simulate(asked), simulate(asked)
+    spec = scenario(attack, seconds=1.0)
+    one, again = simulate(spec), simulate(spec)
     assert one.event_hash == again.event_hash
     assert not one.deaths
 
@@ -243,7 +243,7 @@ def test_an_attack_that_is_over_is_recovered_from() -> None:
 
 @pytest.mark.parametrize("codec", ["float32", "int8"])
 def test_the_node_behind_an_attacker_stays_sane(codec: str) -> None:
-    """Its lies are taken out of what comes back: it is as near to the others as they themselves."""
+    """Replies are corrected for the forgery, so its model stays near the honest ones."""
     found = ran("gaussian", adversary={"strength": 3.0}, node={"gossip": {"codec": codec}})
     honest = np.stack([node.state.x for node in found.honest])
     usual = np.linalg.norm(honest - honest.mean(0), axis=1)
@@ -272,7 +272,7 @@ def test_byzantine_nodes_stay_up_while_others_come_and_go() -> None:
     assert (trace.presence != 1).any()
 
 
-# --- what becomes of it -------------------------------------------------------------------------
+# --- effects -------------------------------------------------------------------------------------
 
 
 def error(attack: str, **values: Any) -> float:
@@ -301,7 +301,7 @@ def test_non_finite_values_never_reach_a_model() -> None:
     assert error("non-finite") < SILENT
 
 
-def test_wrong_shapes_suspend_who_sends_them() -> None:
+def test_wrong_shapes_suspend_the_sender() -> None:
     assert figures(ran("wrong-shape", seconds=4.0).trace)["suspended"] == 1.0
 
 
@@ -323,7 +323,7 @@ def test_a_flood_is_refused_for_its_rate() -> None:
     assert max(found.trace.stalls[np.isfinite(found.trace.stalls)]) < 1.0
 
 
-def test_fake_names_are_heard_only_where_members_have_no_key() -> None:
+def test_sybils_become_members_only_in_an_open_swarm() -> None:
     keyed, without = ran("sybils"), ran("sybils", adversary={"keyed": False}, seconds=2.0)
     for found, more in ((keyed, False), (without, True)):
         assert (len(found.nodes[0].members.verified()) > 10) is more

@@ -68,7 +68,7 @@ def test_transfers_with_different_bottlenecks_share_only_what_they_share() -> No
 
 
 def test_a_transfer_does_not_wait_for_another_host_that_is_frozen() -> None:
-    """What is planned when one begins or ends concerns others, and belongs to nobody."""
+    """The timers of a shared line belong to no host."""
 
     async def main() -> None:
         loop = asyncio.get_running_loop()

@@ -19,7 +19,7 @@ def test_a_link_has_a_direction() -> None:
     assert list(links.between("b", "c")) == []
 
 
-def test_islands_are_cut_off_both_ways_and_not_within() -> None:
+def test_partitions_are_cut_both_ways_and_not_within() -> None:
     links = Links()
     cuts = links.partition(["a", "b"], ["c"], ["d"])
     assert len(cuts) == 6
@@ -37,13 +37,13 @@ def test_repairing_one_fault_leaves_the_other_that_looks_the_same() -> None:
     assert list(links.between("a", "b")) == [second]
 
 
-def test_of_several_over_the_same_pair_the_last_one_comes_last() -> None:
+def test_overrides_of_one_pair_are_listed_in_order() -> None:
     links = Links()
     found = [links.open(link(latency_s=latency_s)) for latency_s in (0.1, 0.2)]
     assert list(links.between("a", "b")) == found
 
 
-def test_what_was_repaired_cannot_be_repaired_again() -> None:
+def test_repairing_a_link_twice_is_an_error() -> None:
     links = Links()
     cut = links.cut(["a"], ["b"])
     links.repair(cut)

@@ -12,7 +12,7 @@ import pytest
 from p2pfl.scenario.spec import Scenario
 from tests.sim.swarm_fuzz import (
     CALM_S,
-    Played,
+    Result,
     failure_report,
     keeps_state,
     play,
@@ -41,20 +41,22 @@ def _quiet() -> Iterator[None]:
     logging.disable(logging.NOTSET)
 
 
-def _checked_run(seed: int) -> Played:
-    played = play(scenario_of(seed))
-    assert not played.failures, failure_report(seed, played)
-    return played
+def _checked_run(seed: int) -> Result:
+    result = play(scenario_of(seed))
+    assert not result.failures, failure_report(seed, result)
+    return result
 
 
 @pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
-def test_swarms_keep_their_promises_whatever_goes_wrong(first: int) -> None:
+def test_invariants_hold_under_random_faults(first: int) -> None:
     for seed in range(first, first + CHUNK):
         if seed in OPEN:
             continue
-        played = _checked_run(seed)
+        result = _checked_run(seed)
         if seed % REPLAYED == 0:
-            assert _checked_run(seed).event_hash == played.event_hash, f"seed {seed} is two stories"
+            assert _checked_run(seed).event_hash == result.event_hash, (
+                f"seed {seed} is not deterministic"
+            )
 
 
 @pytest.mark.parametrize(
@@ -107,7 +109,7 @@ def test_all_faults_end_before_the_quiet_period() -> None:
 
 
 def test_a_failure_report_has_the_scenario_and_the_replay_command() -> None:
-    text = failure_report(7, Played(("n1 died: of curiosity",)))
+    text = failure_report(7, Result(("n1 died: of curiosity",)))
     assert "seed 7 failed" in text
     assert "n1 died: of curiosity" in text
     assert "python -m tests.sim.fuzz --from 7 --seeds 1" in text

@@ -19,34 +19,34 @@ from p2pfl.sim.loop import run
 WEIGHTS = np.zeros(2, np.float32)
 
 
-class Told(Quadratic):
-    """A learner that notes when it is told of a job, and when it is asked for the result."""
+class RecordingLearner(Quadratic):
+    """A learner that records the time of each call."""
 
     def __init__(self) -> None:
         super().__init__(np.ones(2, np.float32), WEIGHTS, 0.1)
-        self.notes: list[tuple[str, float]] = []
+        self.calls: list[tuple[str, float]] = []
 
-    def _note(self, what: str) -> None:
-        self.notes.append((what, asyncio.get_running_loop().time()))
+    def _record(self, what: str) -> None:
+        self.calls.append((what, asyncio.get_running_loop().time()))
 
     def begin(self, weights: Vector, steps: int, momentum: Vector | None) -> None:
-        self._note("begin")
+        self._record("begin")
 
     def step(self, weights: Vector, steps: int, momentum: Vector | None) -> Update:
-        self._note("step")
+        self._record("step")
         return super().step(weights, steps, momentum)
 
     def evaluate(self, weights: Vector) -> Evaluation:
-        self._note("evaluate")
+        self._record("evaluate")
         return super().evaluate(weights)
 
 
-def device(of: Any, step_s: float = 0.25, jitter: float = 0.0) -> Device:
-    return Device(of, step_s, jitter, np.random.default_rng(0))
+def device(learner: Any, step_s: float = 0.25, jitter: float = 0.0) -> Device:
+    return Device(learner, step_s, jitter, np.random.default_rng(0))
 
 
-def step(of: Any, weights: Vector, steps: int, momentum: Vector | None) -> Update:
-    return of.step(weights, steps, momentum)  # type: ignore[no-any-return]
+def step(learner: Any, weights: Vector, steps: int, momentum: Vector | None) -> Update:
+    return learner.step(weights, steps, momentum)  # type: ignore[no-any-return]
 
 
 async def took(running: Any) -> float:
@@ -56,17 +56,17 @@ async def took(running: Any) -> float:
     return loop.time() - began
 
 
-def test_a_job_takes_its_steps_and_the_learner_is_told_when_it_begins_and_asked_when_due() -> None:
-    of = Told()
+def test_a_job_begins_at_once_and_is_computed_after_its_modelled_duration() -> None:
+    learner = RecordingLearner()
 
     async def main() -> list[float]:
-        worker = device(of)
-        jobs = [(step, of, WEIGHTS, 4, None), (of.evaluate, WEIGHTS), (np.copy, WEIGHTS)]
+        worker = device(learner)
+        jobs = [(step, learner, WEIGHTS, 4, None), (learner.evaluate, WEIGHTS), (np.copy, WEIGHTS)]
         return [await took(worker(*job)) for job in jobs]
 
     evaluation = EVALUATION_STEPS * 0.25
     assert run(main()) == [1.0, evaluation, 0.0]
-    assert of.notes == [
+    assert learner.calls == [
         ("begin", 0.0),
         ("step", 1.0),
         ("evaluate", 1.0 + evaluation),
@@ -74,34 +74,34 @@ def test_a_job_takes_its_steps_and_the_learner_is_told_when_it_begins_and_asked_
 
 
 def test_jitter_is_lognormal_with_the_stated_median_and_sigma() -> None:
-    of = Told()
+    learner = RecordingLearner()
 
     async def main() -> list[float]:
-        worker = device(of, step_s=0.1, jitter=0.3)
-        return [await took(worker(step, of, WEIGHTS, 1, None)) for _ in range(2000)]
+        worker = device(learner, step_s=0.1, jitter=0.3)
+        return [await took(worker(step, learner, WEIGHTS, 1, None)) for _ in range(2000)]
 
     logs = np.log(run(main()))
     assert np.exp(logs.mean()) == pytest.approx(0.1, rel=0.03)
     assert logs.std() == pytest.approx(0.3, rel=0.06)
 
 
-def test_an_error_is_the_functions_own_and_a_killed_device_takes_no_time() -> None:
-    of = Told()
+def test_errors_propagate_and_a_killed_device_takes_no_time() -> None:
+    learner = RecordingLearner()
 
     def broken(*_: Any) -> Update:
         raise LearnerError("loss is nan")
 
     async def main() -> float:
-        worker = device(of)
+        worker = device(learner)
         with pytest.raises(LearnerError, match="loss is nan"):
-            await worker(broken, of, WEIGHTS, 1, None)
+            await worker(broken, learner, WEIGHTS, 1, None)
         worker.is_off = True
-        return await took(worker(step, of, WEIGHTS, 4, None))
+        return await took(worker(step, learner, WEIGHTS, 4, None))
 
     assert run(main()) == 0.0
 
 
-# --- the disk -----------------------------------------------------------------------------------
+# --- the disk ------------------------------------------------------------------------------------
 
 
 def checkpoint(value: float) -> Checkpoint:
@@ -114,7 +114,7 @@ def age(disk: Disk) -> int | None:
     return None if loaded is None else loaded.age
 
 
-def test_what_was_saved_is_loaded_in_memory_of_its_own_until_the_disk_is_wiped() -> None:
+def test_a_disk_loads_a_copy_of_the_checkpoint_until_it_is_wiped() -> None:
     disk, first = Disk(incarnation=3, node="ab"), checkpoint(1)
     assert disk.load() is None
     disk.save(first)
@@ -129,7 +129,7 @@ def test_what_was_saved_is_loaded_in_memory_of_its_own_until_the_disk_is_wiped()
     assert (disk.load(), disk.incarnation, disk.node) == (None, 0, "")
 
 
-def test_a_full_disk_says_so_and_what_was_there_is_intact() -> None:
+def test_a_full_disk_raises_and_keeps_the_previous_checkpoint() -> None:
     disk = Disk()
     disk.save(checkpoint(1))
     disk.is_full = True

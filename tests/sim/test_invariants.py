@@ -35,7 +35,7 @@ def ran(seconds: float = 30.0, **values: Any) -> Trace:
     return trace
 
 
-# --- 1: x_i + x_j is unchanged by an exchange ---------------------------------------------------
+# --- 1: x_i + x_j is unchanged by an exchange ----------------------------------------------------
 
 
 def worst_change(codec: str, *, both_ends: bool) -> float:
@@ -64,10 +64,10 @@ def test_1_twin_a_flow_at_one_end_only_does_not(codec: str) -> None:
     assert worst_change(codec, both_ends=False) > 1e4
 
 
-# --- 4: loss, churn and delay do not move the mean ----------------------------------------------
+# --- 4: loss, churn and delay do not move the mean -----------------------------------------------
 
 
-def stormy(cycles: int = 400) -> Trace:
+def with_loss_and_churn(cycles: int = 400) -> Trace:
     """Nothing is learnt; 30% loss, 30% away with their state, delay of one cycle."""
     return ran(
         nodes=10,
@@ -80,7 +80,7 @@ def stormy(cycles: int = 400) -> Trace:
 
 
 def test_4_the_mean_stays_under_loss_churn_and_delay() -> None:
-    trace = stormy()
+    trace = with_loss_and_churn()
     assert trace.outcomes["flow"] > 200
     assert trace.outcomes["timeout"] > 200
     assert trace.drift.max() < 1e-5, "all flows under way are accounted for: only rounding is left"
@@ -88,7 +88,7 @@ def test_4_the_mean_stays_under_loss_churn_and_delay() -> None:
     assert np.nanmedian(trace.distance[-20:]) < 2e-2 * trace.distance[0]
 
 
-def test_4_twin_without_resolve_the_same_storm_moves_the_mean(
+def test_4_twin_without_outcome_queries_the_mean_moves(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """QueryOutcome is switched off: what was not answered in time is forgotten."""
@@ -97,14 +97,14 @@ def test_4_twin_without_resolve_the_same_storm_moves_the_mean(
         initiator.state.open_exchanges.close(pending)
 
     monkeypatch.setattr(Initiator, "resolve", forget)
-    assert stormy(100).drift[-1] > 0.1
+    assert with_loss_and_churn(100).drift[-1] > 0.1
 
 
-# --- 5: crossing exchanges do not diverge -------------------------------------------------------
+# --- 5: crossing exchanges do not diverge --------------------------------------------------------
 
 
 def crossing(max_in_flight: int) -> Trace:
-    """Eight nodes in step, an exchange takes three cycles, all ask all they may."""
+    """Eight nodes in step, an exchange takes three cycles, all send as many requests as allowed."""
     scenario = Scenario.model_validate(
         {
             "nodes": 8,
@@ -136,10 +136,10 @@ def test_5_models_agree_though_exchanges_cross(max_in_flight: int) -> None:
     assert trace.drift[-1] < 1e-5
 
 
-def test_5_twin_sixteen_outstanding_without_shares_run_away(
+def test_5_twin_sixteen_in_flight_diverge_without_the_mixing_budget(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Nobody keeps account of what it has promised."""
+    """The mixing budget is switched off."""
     monkeypatch.setattr(MixingBudget, "request_weight", lambda *_: 0.5)
     monkeypatch.setattr(MixingBudget, "max_reply_weight", lambda *_: 1.0)
     monkeypatch.setattr(OpenExchanges, "is_asking", lambda *_: False)
@@ -147,7 +147,7 @@ def test_5_twin_sixteen_outstanding_without_shares_run_away(
     assert not trace.distance[-1] < 1e6 * trace.distance[0]
 
 
-# --- 6: where learning and averaging end --------------------------------------------------------
+# --- 6: where learning and averaging end ---------------------------------------------------------
 
 
 def bias(momentum: float, **compute: Any) -> float:
@@ -175,13 +175,13 @@ def test_6_equal_speeds_end_at_the_mean_of_all_optima(momentum: float) -> None:
     assert bias(momentum) < 0.11
 
 
-def test_6_twin_unequal_speeds_end_beside_it() -> None:
+def test_6_twin_unequal_speeds_bias_the_mean() -> None:
     """Ours is between 1.4 and 2.3 (PROTOCOL: 1.8). There is no option that scales steps by elapsed
     time, which would remove it; the core's arithmetic of that is in tests/core/test_exchange.py."""
     assert 1.0 < bias(0.9, distribution="lognormal", sigma=0.8) < 3.0
 
 
-# --- 8: nothing is left over --------------------------------------------------------------------
+# --- 8: nothing is left over ---------------------------------------------------------------------
 
 
 def _lossy() -> Trace:
@@ -195,7 +195,7 @@ def _lossy() -> Trace:
     )
 
 
-def test_8_what_is_pending_stays_a_handful_and_is_gone_after_the_horizon() -> None:
+def test_8_open_exchanges_stay_few_under_loss_and_churn() -> None:
     trace = _lossy()
     assert trace.outcomes["timeout"] > 100
     assert trace.pending.max() < 30
@@ -212,10 +212,10 @@ def test_8_twin_without_outcome_queries_open_exchanges_accumulate(
     assert trace.pending.max() >= 30
 
 
-# --- what the fuzzer found, by itself -----------------------------------------------------------
+# --- what the fuzzer found, by itself ------------------------------------------------------------
 
 
-def test_4_copies_of_requests_that_come_late_do_not_move_the_mean() -> None:
+def test_4_late_duplicates_of_requests_do_not_move_the_mean() -> None:
     trace = ran(
         40.0,
         nodes=6,
@@ -228,7 +228,7 @@ def test_4_copies_of_requests_that_come_late_do_not_move_the_mean() -> None:
 
 
 def test_models_that_take_seconds_to_send_are_mixed_all_the_same() -> None:
-    """400 kB over 1 Mbit/s: 3.2 s each way, more than the first patience of 2.8 s."""
+    """400 kB over 1 Mbit/s: 3.2 s each way, more than the first timeout of 2.8 s."""
     trace = ran(
         120.0,
         nodes=4,

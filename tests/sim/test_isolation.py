@@ -22,37 +22,37 @@ from p2pfl.sim.loop import Escape, VirtualLoop
 CLOCKS = ("time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns")
 
 
-def watched(main: Callable[[], Awaitable[Any]]) -> Any:
-    """Run a coroutine in a world that watches it."""
+def run_isolated(main: Callable[[], Awaitable[Any]]) -> Any:
+    """Run a coroutine on a virtual loop with the guards on."""
     loop = VirtualLoop()
     with asyncio.Runner(loop_factory=lambda: loop) as runner, isolated(loop):
         return runner.run(main())
 
 
-def in_a_task(reach: Callable[[], Any]) -> Callable[[], Awaitable[None]]:
-    """A node-like task that reaches out, and a world that goes on."""
+def in_a_task(escape: Callable[[], Any]) -> Callable[[], Awaitable[None]]:
+    """Attempt the escape in a child task, as a node would."""
 
     async def main() -> None:
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(_calls(reach))
+            tasks.create_task(_calls(escape))
         await asyncio.sleep(1.0)
 
     return main
 
 
-async def _calls(reach: Callable[[], Any]) -> None:
+async def _calls(escape: Callable[[], Any]) -> None:
     await asyncio.sleep(1.0)
-    found = reach()
+    found = escape()
     if hasattr(found, "__await__"):
         await found
 
 
-def swallowed(reach: Callable[[], Any]) -> Callable[[], Any]:
-    async def hushed() -> None:
+def swallowed(escape: Callable[[], Any]) -> Callable[[], Any]:
+    async def suppressed() -> None:
         with suppress(Exception):
-            await _calls(reach)
+            await _calls(escape)
 
-    return hushed
+    return suppressed
 
 
 def _thread() -> None:
@@ -72,7 +72,7 @@ def _executor() -> Awaitable[Any]:
     return asyncio.get_running_loop().run_in_executor(None, int)
 
 
-REACHES = {
+ESCAPES = {
     "thread": _thread,
     "pool": _pool,
     "socket": socket.socket,
@@ -85,11 +85,11 @@ REACHES = {
 }
 
 
-@pytest.mark.parametrize("name", REACHES)
+@pytest.mark.parametrize("name", ESCAPES)
 def test_an_escape_fails_the_simulation_even_if_swallowed(name: str) -> None:
-    for reach in (REACHES[name], swallowed(REACHES[name])):
+    for escape in (ESCAPES[name], swallowed(ESCAPES[name])):
         with pytest.raises((Escape, ExceptionGroup)) as escaped:
-            watched(in_a_task(reach))
+            run_isolated(in_a_task(escape))
         error: BaseException = escaped.value
         while isinstance(error, BaseExceptionGroup):
             error = error.exceptions[0]
@@ -97,12 +97,12 @@ def test_an_escape_fails_the_simulation_even_if_swallowed(name: str) -> None:
 
 
 def test_an_escape_is_reported_by_file_and_line() -> None:
-    def reach() -> float:
+    def escape() -> float:
         return time.monotonic()
 
-    line = reach.__code__.co_firstlineno + 1
+    line = escape.__code__.co_firstlineno + 1
     with pytest.raises(Escape, match=rf"time.monotonic\(\) is read in .*test_isolation.py:{line};"):
-        watched(in_a_task(swallowed(reach)))
+        run_isolated(in_a_task(swallowed(escape)))
 
 
 def test_outside_suspends_the_guards() -> None:
@@ -113,22 +113,22 @@ def test_outside_suspends_the_guards() -> None:
             threading.Thread(target=int).start()
             return time.monotonic() - began
 
-    assert 0 <= watched(main) < 60
+    assert 0 <= run_isolated(main) < 60
 
 
 def test_a_log_line_may_have_a_time(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         logging.getLogger("p2pfl.node").warning("said in a simulation")
 
-    watched(main)
+    run_isolated(main)
     assert caplog.records[0].message == "said in a simulation"
     assert caplog.records[0].created > 1e9
 
 
-def test_everything_is_as_before_afterwards_also_after_an_escape() -> None:
+def test_the_guards_are_removed_even_after_an_escape() -> None:
     before = [getattr(time, name) for name in CLOCKS]
     with pytest.raises(Escape):
-        watched(in_a_task(swallowed(lambda: time.monotonic())))
+        run_isolated(in_a_task(swallowed(lambda: time.monotonic())))
     assert [getattr(time, name) for name in CLOCKS] == before
     assert time.monotonic() > 0
     thread = threading.Thread(target=int)

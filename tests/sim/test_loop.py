@@ -13,7 +13,7 @@ import pytest
 from p2pfl.sim.loop import HOST, NS, Deadlock, Escape, HostContext, VirtualLoop, run
 
 
-def here() -> VirtualLoop:
+def current_loop() -> VirtualLoop:
     loop = asyncio.get_running_loop()
     assert isinstance(loop, VirtualLoop)
     return loop
@@ -26,18 +26,18 @@ def on_virtual_loop(test: Callable[[], Any]) -> Callable[[], None]:
 
 @on_virtual_loop
 async def test_time_is_whole_nanoseconds_and_a_day_costs_nothing() -> None:
-    seen = [here().now_ns]
+    seen = [current_loop().now_ns]
     for seconds in (0.1, 0.2, 86_400.0, 1e-9):
         await asyncio.sleep(seconds)
-        seen.append(here().now_ns)
+        seen.append(current_loop().now_ns)
     day = 86_400 * NS
     assert seen == [0, NS // 10, 3 * NS // 10, 3 * NS // 10 + day, 3 * NS // 10 + day + 1]
 
 
 @on_virtual_loop
-async def test_what_is_due_at_the_same_time_runs_in_the_order_it_was_scheduled() -> None:
+async def test_simultaneous_callbacks_run_in_scheduling_order() -> None:
     calls: list[str] = []
-    loop = here()
+    loop = current_loop()
     loop.call_at(1.0, calls.append, "first")
     loop.call_later(1.0, calls.append, "second")
     loop.call_at_ns(NS, calls.append, ("third",), None)
@@ -49,19 +49,19 @@ async def test_what_is_due_at_the_same_time_runs_in_the_order_it_was_scheduled()
 
 @on_virtual_loop
 async def test_a_cancelled_timer_is_not_called_and_does_not_move_time() -> None:
-    handle = here().call_later(100.0, pytest.fail, "was cancelled")
+    handle = current_loop().call_later(100.0, pytest.fail, "was cancelled")
     assert handle.when() == 100.0
     handle.cancel()
     handle.cancel()
     assert handle.cancelled()
     await asyncio.sleep(1.0)
-    assert here().time() == 1.0
+    assert current_loop().time() == 1.0
     await asyncio.sleep(100.0)
 
 
 @on_virtual_loop
 async def test_cancelled_timers_are_swept_out() -> None:
-    loop, calls = here(), []
+    loop, calls = current_loop(), []
     loop.call_later(0.5, calls.append, "kept")
     for _ in range(100):
         for timer in [loop.call_later(1000.0, pytest.fail) for _ in range(1000)]:
@@ -71,7 +71,7 @@ async def test_cancelled_timers_are_swept_out() -> None:
     assert calls == ["kept"]
 
 
-# --- stuck --------------------------------------------------------------------------------------
+# --- stuck ---------------------------------------------------------------------------------------
 
 
 async def _waits_for_ever(event: asyncio.Event) -> None:
@@ -87,7 +87,7 @@ def test_a_deadlock_names_the_waiting_tasks() -> None:
             tasks.create_task(
                 _waits_for_ever(asyncio.Event()), name="exchanges", context=host.variables
             )
-            here().pause(HostContext("n9"))
+            current_loop().pause(HostContext("n9"))
 
     line = _waits_for_ever.__code__.co_firstlineno + 1
     with pytest.raises(Deadlock, match=r"nothing is scheduled at 2\.000 s") as stuck:
@@ -98,20 +98,20 @@ def test_a_deadlock_names_the_waiting_tasks() -> None:
     assert "n9 is paused" in str(stuck.value)
 
 
-def test_an_error_nobody_handles_ends_the_world_instead_of_being_logged() -> None:
+def test_an_unhandled_error_ends_the_simulation() -> None:
     async def main() -> None:
-        here().call_later(1.0, lambda: 1 // 0)
+        current_loop().call_later(1.0, lambda: 1 // 0)
         await asyncio.sleep(1e6)
 
     with pytest.raises(ZeroDivisionError):
         run(main())
 
 
-# --- hosts --------------------------------------------------------------------------------------
+# --- hosts ---------------------------------------------------------------------------------------
 
 
 @on_virtual_loop
-async def test_what_a_host_begins_belongs_to_it() -> None:
+async def test_a_task_runs_in_the_context_of_its_host() -> None:
     async def calls(names: list[str]) -> None:
         await asyncio.sleep(1.0)
         host = HOST.get()
@@ -126,18 +126,18 @@ async def test_what_a_host_begins_belongs_to_it() -> None:
 
 
 @on_virtual_loop
-async def test_nothing_of_a_paused_host_runs_and_then_all_of_it_in_order() -> None:
+async def test_callbacks_of_a_paused_host_run_in_order_after_it_resumes() -> None:
     calls: list[tuple[str, float]] = []
-    loop, host = here(), HostContext("n1")
+    loop, host = current_loop(), HostContext("n1")
 
-    def say(text: str) -> None:
+    def record(text: str) -> None:
         calls.append((text, loop.time()))
 
     for at in (3.0, 1.0, 2.0):
-        loop.call_at(at, say, f"timer of {at:.0f} s", context=host.variables)
-    loop.call_at(2.5, say, "somebody else")
+        loop.call_at(at, record, f"timer of {at:.0f} s", context=host.variables)
+    loop.call_at(2.5, record, "somebody else")
     loop.pause(host)
-    loop.call_soon(say, "what was due", context=host.variables)
+    loop.call_soon(record, "what was due", context=host.variables)
     await asyncio.sleep(2.75)
     loop.resume(host)
     loop.resume(host)
@@ -172,16 +172,16 @@ async def test_a_task_group_cancels_its_tasks_in_the_order_in_which_they_were_ma
     assert calls == list(range(50))
 
 
-# --- no way out ---------------------------------------------------------------------------------
+# --- no way out ----------------------------------------------------------------------------------
 
 
-def test_another_thread_cannot_call_in_and_the_world_ends_though_it_swallows_the_error() -> None:
+def test_a_call_from_another_thread_fails_the_simulation_even_if_swallowed() -> None:
     def intrude(loop: VirtualLoop) -> None:
         with contextlib.suppress(Escape):
             loop.call_soon_threadsafe(print)
 
     async def main() -> None:
-        thread = threading.Thread(target=intrude, args=(here(),))
+        thread = threading.Thread(target=intrude, args=(current_loop(),))
         thread.start()
         thread.join()
         await asyncio.sleep(1.0)

@@ -39,7 +39,7 @@ SIZE = 100
 
 
 def packet(body: Any, sender: str = "aaaaaaaa", **fields: Any) -> Packet:
-    return Packet("run", "0123456789abcdef", sender, A, 1, body, **fields)
+    return Packet("swarm", "0123456789abcdef", sender, A, 1, body, **fields)
 
 
 def exchange(size: int = SIZE, codec: str = "float32", seq: int = 0) -> Exchange:
@@ -49,14 +49,14 @@ def exchange(size: int = SIZE, codec: str = "float32", seq: int = 0) -> Exchange
 
 @dataclass
 class Service:
-    """Answers everything, and notes what it heard and when."""
+    """Replies to every request, and records it with its time."""
 
     node: str = "bbbbbbbb"
     refuses: Packet | None = None
     forwards_to: str | None = None
-    heard: list[tuple[float, Packet]] = field(default_factory=list)
+    received: list[tuple[float, Packet]] = field(default_factory=list)
     faults: list[Exception] = field(default_factory=list)
-    worked: int = 0
+    finalized: int = 0
 
     def admit(self, packet: Packet) -> Packet | None:
         return self.refuses
@@ -65,17 +65,17 @@ class Service:
     def room(self, nbytes: int) -> Iterator[Bytes]:
         yield np.empty(nbytes, np.uint8)
 
-    def handle(self, asked: Packet) -> HandlerResult:
-        self.heard.append((now(), asked))
+    def handle(self, request: Packet) -> HandlerResult:
+        self.received.append((now(), request))
         if self.forwards_to is not None:
             return Relay(self.forwards_to, packet(Probe(), self.node))
-        if isinstance(asked.body, Exchange):
-            flow = Flow(asked.body.seq, 10, 0.5, 0.0, asked.body.payload)
+        if isinstance(request.body, Exchange):
+            flow = Flow(request.body.seq, 10, 0.5, 0.0, request.body.payload)
             return Response(packet(flow, self.node), Mixing(flow.payload, finalize=self._ended))
         return Response(packet(Ack(1, 2), self.node))
 
     def _ended(self, _: bool) -> None:
-        self.worked += 1
+        self.finalized += 1
 
     needs_whole_payload = False
 
@@ -87,7 +87,7 @@ class Service:
 
     @property
     def times(self) -> list[float]:
-        return [at for at, _ in self.heard]
+        return [at for at, _ in self.received]
 
 
 def now() -> float:
@@ -117,28 +117,28 @@ class Net:
 
         return run(main())
 
-    async def ask(self, body: Any = None, to: str = B, timeout_s: float = 10.0) -> Packet:
+    async def send(self, body: Any = None, to: str = B, timeout_s: float = 10.0) -> Packet:
         async with asyncio.timeout(timeout_s):
             return await self[A].request(to, packet(Probe() if body is None else body))
 
-    async def took(self, *args: Any, **options: Any) -> float:
+    async def round_trip_s(self, *args: Any, **options: Any) -> float:
         began = now()
-        await self.ask(*args, **options)
+        await self.send(*args, **options)
         return now() - began
 
     async def lost(self, *args: Any) -> bool:
         try:
-            await self.ask(*args)
+            await self.send(*args)
         except TimeoutError:
             return True
         return False
 
     async def many(self, count: int, timeout_s: float = 10.0) -> list[Any]:
-        """So many at once; answers, or None."""
+        """Send concurrent requests; return the replies, None for a timeout."""
 
         async def one(number: int) -> Any:
             try:
-                return await self.ask(exchange(4, seq=number), timeout_s=timeout_s)
+                return await self.send(exchange(4, seq=number), timeout_s=timeout_s)
             except TimeoutError:
                 return None
 
@@ -148,23 +148,25 @@ class Net:
 on_network = partial(in_virtual_time, Net)
 
 
-# --- latency and loss ---------------------------------------------------------------------------
+# --- latency and loss ----------------------------------------------------------------------------
 
 
 @on_network(latency_s=0.01)
 async def test_a_request_takes_one_latency_and_its_reply_another(net: Net) -> None:
-    assert await net.took() == pytest.approx(0.02)
+    assert await net.round_trip_s() == pytest.approx(0.02)
     assert net.b.times == [pytest.approx(0.01)]
 
 
 @on_network(latency_s=0.01)
 async def test_a_hosts_own_latency_counts_and_of_two_the_larger(net: Net) -> None:
     net[B].latency_s = 0.1
-    assert await net.took() == pytest.approx(0.2)
+    assert await net.round_trip_s() == pytest.approx(0.2)
     net[A].latency_s = 0.3
-    assert await net.took() == pytest.approx(0.6)
+    assert await net.round_trip_s() == pytest.approx(0.6)
     net[A].latency_s = 0.001
-    assert await net.took(to=C) == pytest.approx(0.002), "a fast host is faster than the rest"
+    assert await net.round_trip_s(to=C) == pytest.approx(0.002), (
+        "a fast host is faster than the rest"
+    )
 
 
 @on_network(latency_s=0.01, latency_sigma=0.5, fifo=False)
@@ -176,18 +178,18 @@ async def test_latency_is_lognormal_about_its_median(net: Net) -> None:
 
 
 @on_network(loss_probability=0.3)
-async def test_what_is_lost_is_lost_silently_there_and_back(net: Net) -> None:
-    answers = await net.many(1000)
-    arrived = len(net.b.heard)
+async def test_loss_is_silent_and_applies_in_both_directions(net: Net) -> None:
+    replies = await net.many(1000)
+    arrived = len(net.b.received)
     assert arrived == pytest.approx(700, abs=45)
-    assert sum(a is not None for a in answers) == pytest.approx(490, abs=50)
+    assert sum(a is not None for a in replies) == pytest.approx(490, abs=50)
 
 
-# --- order --------------------------------------------------------------------------------------
+# --- order ---------------------------------------------------------------------------------------
 
 
 def seqs(net: Net) -> list[int]:
-    return [asked.body.seq for _, asked in net.b.heard]
+    return [request.body.seq for _, request in net.b.received]
 
 
 @on_network(latency_sigma=1.0)
@@ -208,38 +210,40 @@ async def test_a_reordered_message_is_late_by_up_to_ten_latencies_and_overtaken(
     assert in_time == sorted(in_time), "the others keep their order"
 
 
-# --- twice, and otherwise -----------------------------------------------------------------------
+# --- duplication and corruption ------------------------------------------------------------------
 
 
 @on_network(duplicate_probability=0.5)
-async def test_a_duplicated_request_is_answered_twice_and_the_initiator_hears_one_answer(
+async def test_a_duplicated_request_is_handled_twice_and_returns_one_reply(
     net: Net,
 ) -> None:
-    answers = await net.many(200)
-    assert all(isinstance(answer.body, Flow) for answer in answers)
+    replies = await net.many(200)
+    assert all(isinstance(reply.body, Flow) for reply in replies)
     times = Counter(seqs(net))
     assert set(times) == set(range(200))
     assert set(times.values()) == {1, 2}
     assert sum(times.values()) == pytest.approx(300, abs=35)
-    assert net.b.worked == len(net.b.heard)
+    assert net.b.finalized == len(net.b.received)
 
 
 @on_network(corrupt_probability=0.5)
-async def test_a_flipped_byte_is_noticed_and_counted_or_changes_what_was_said(net: Net) -> None:
+async def test_a_flipped_byte_is_detected_or_changes_the_payload(net: Net) -> None:
     ends: Counter[str] = Counter()
     for number in range(600):
         try:
-            answer = await net.ask(exchange(8, seq=number))
-            ends[type(answer.body).__name__] += 1
+            reply = await net.send(exchange(8, seq=number))
+            ends[type(reply.body).__name__] += 1
         except (PeerTimeout, WireError) as error:
             ends[type(error).__name__] += 1
     assert net.b.faults
     assert all(isinstance(error, WireError) for error in net.b.faults)
     assert ends["PeerTimeout"] == len(net.b.faults), "a broken request breaks the connection"
-    assert ends["WireError"] > 0, "a broken answer is the asker's to find out"
-    asked = [asked.body.payload.values() for _, asked in net.b.heard if len(asked.rumours) == 0]
-    told = np.arange(8, dtype=np.float32)
-    assert any(not np.array_equal(values, told) for values in asked), "some bits lie unnoticed"
+    assert ends["WireError"] > 0, "the initiator detects a corrupt reply"
+    models = [
+        request.body.payload.values() for _, request in net.b.received if len(request.rumours) == 0
+    ]
+    sent = np.arange(8, dtype=np.float32)
+    assert any(not np.array_equal(values, sent) for values in models), "some flips go unnoticed"
 
 
 @on_network
@@ -247,8 +251,8 @@ async def test_the_responder_may_write_over_the_request_and_the_initiator_keeps_
     net: Net,
 ) -> None:
     mine = exchange()
-    answer = await net.ask(mine)
-    answer.body.payload.data[:] = 0  # type: ignore[union-attr]
+    reply = await net.send(mine)
+    reply.body.payload.data[:] = 0  # type: ignore[union-attr]
     assert np.array_equal(mine.payload.values(), np.arange(SIZE, dtype=np.float32))
 
 
@@ -258,14 +262,14 @@ def test_one_message_in_a_hundred_really_goes_through_the_wire() -> None:
     async def script() -> None:
         net.b.node = "no hex digits"  # the wire would not take it
         for number in range(120):
-            await net.ask()
+            await net.send()
             net.network.messages += number % 3
 
     with pytest.raises(WireError, match="sender is 'no hex digits'"):
         net.play(script)
 
 
-# --- sizes --------------------------------------------------------------------------------------
+# --- sizes ---------------------------------------------------------------------------------------
 
 
 RUMOURS = (Rumour("cccccccc", (C,), Status.SUSPECT, 3, 1, 7),)
@@ -277,34 +281,34 @@ RUMOURS = (Rumour("cccccccc", (C,), Status.SUSPECT, 3, 1, 7),)
 async def test_traffic_is_the_wires_bytes_of_the_same_packets(
     net: Net, codec: str, size: int
 ) -> None:
-    asked = packet(exchange(size, codec), rumours=RUMOURS, floor=300)
-    answer = await net[A].request(B, asked)
-    sent, back = len(wire.encode(asked)), len(wire.encode(answer))
+    request = packet(exchange(size, codec), rumours=RUMOURS, floor=300)
+    reply = await net[A].request(B, request)
+    sent, back = len(wire.encode(request)), len(wire.encode(reply))
     assert (net[A].traffic.bytes_out, net[A].traffic.bytes_in) == (sent, back)
     assert (net[B].traffic.bytes_in, net[B].traffic.bytes_out) == (sent, back)
     assert (net[A].messages, net[B].messages, net.network.messages) == (1, 1, 2)
 
 
 @on_network
-async def test_a_refusal_and_a_probe_weigh_their_headers(net: Net) -> None:
-    net.b.refuses = packet(Refused(Reason.SWARM, "other run"), "bbbbbbbb")
-    answer = await net.ask(exchange())
-    assert isinstance(answer.body, Refused)
-    assert net.b.heard == [], "it was refused before it was read"
-    assert net[B].traffic.bytes_out == len(wire.encode(answer))
+async def test_a_refusal_counts_as_the_bytes_of_its_header(net: Net) -> None:
+    net.b.refuses = packet(Refused(Reason.SWARM, "other swarm"), "bbbbbbbb")
+    reply = await net.send(exchange())
+    assert isinstance(reply.body, Refused)
+    assert net.b.received == [], "it was refused before it was read"
+    assert net[B].traffic.bytes_out == len(wire.encode(reply))
 
 
-# --- bandwidth ----------------------------------------------------------------------------------
+# --- bandwidth -----------------------------------------------------------------------------------
 
 
 @on_network(latency_s=0.01)
 async def test_bandwidth_adds_the_time_of_the_bytes_to_the_latency(net: Net) -> None:
     net[A].up_bytes_per_s = 1000.0
     nbytes = len(wire.encode(packet(exchange())))
-    assert await net.took(exchange()) == pytest.approx(nbytes / 1000 + 0.02, abs=1e-8)
+    assert await net.round_trip_s(exchange()) == pytest.approx(nbytes / 1000 + 0.02, abs=1e-8)
 
 
-# --- who is not there ---------------------------------------------------------------------------
+# --- unavailable hosts ---------------------------------------------------------------------------
 
 
 @on_network(latency_s=0.01)
@@ -322,16 +326,16 @@ async def test_a_kill_aborts_requests_in_flight(net: Net) -> None:
 
     asyncio.get_running_loop().call_later(0.005, kill)
     with pytest.raises(PeerTimeout, match="aborted"):
-        await net.ask()
-    assert net.b.heard == []
+        await net.send()
+    assert net.b.received == []
     with pytest.raises(PeerUnreachable, match="refuses"):
-        await net.ask()
+        await net.send()
     with pytest.raises(PeerUnreachable, match="no route"):
         await net[B].request(C, packet(Probe()))
 
 
 @on_network(latency_s=0.01)
-async def test_a_request_to_an_earlier_incarnation_breaks_off_and_the_new_one_is_not_asked(
+async def test_a_restart_aborts_requests_to_the_earlier_incarnation(
     net: Net,
 ) -> None:
     later = Service()
@@ -343,14 +347,14 @@ async def test_a_request_to_an_earlier_incarnation_breaks_off_and_the_new_one_is
 
     asyncio.get_running_loop().call_later(0.005, restart)
     with pytest.raises(PeerTimeout, match="aborted"):
-        await net.ask()
-    assert later.heard == []
-    await net.ask()
-    assert len(later.heard) == 1
+        await net.send()
+    assert later.received == []
+    await net.send()
+    assert len(later.received) == 1
 
 
 @on_network(latency_s=0.01)
-async def test_what_is_sent_to_a_sleeper_is_lost_and_what_is_sent_to_a_frozen_one_waits(
+async def test_a_sleeping_host_loses_messages_and_a_paused_one_gets_them_late(
     net: Net,
 ) -> None:
     loop = asyncio.get_running_loop()
@@ -361,18 +365,18 @@ async def test_what_is_sent_to_a_sleeper_is_lost_and_what_is_sent_to_a_frozen_on
     loop.pause(net.hosts[B])
     began = now()
     loop.call_later(3.0, loop.resume, net.hosts[B])
-    assert await net.took() == pytest.approx(3.01)
+    assert await net.round_trip_s() == pytest.approx(3.01)
     assert net.b.times == [began + 3.0]
 
 
-# --- ways ---------------------------------------------------------------------------------------
+# --- link faults ---------------------------------------------------------------------------------
 
 
 @on_network
-async def test_a_one_way_cut_lets_the_request_through_and_keeps_the_answer(net: Net) -> None:
+async def test_a_one_way_cut_delivers_the_request_and_drops_the_reply(net: Net) -> None:
     net.network.links.cut([B], [A])
     assert await net.lost()
-    assert len(net.b.heard) == 1
+    assert len(net.b.received) == 1
 
 
 @on_network(latency_s=0.01)
@@ -380,42 +384,42 @@ async def test_held_messages_wait_and_then_all_arrive_in_order(net: Net) -> None
     held = net.network.links.hold([A], [B])
     loop = asyncio.get_running_loop()
     loop.call_later(5.0, net.network.links.repair, held)
-    answers = await net.many(10)
-    assert all(answer is not None for answer in answers)
+    replies = await net.many(10)
+    assert all(reply is not None for reply in replies)
     assert net.b.times == [pytest.approx(5.01)] * 10
     assert seqs(net) == list(range(10))
 
 
-# --- on another's behalf, and finding each other ------------------------------------------------
+# --- relays and discovery ------------------------------------------------------------------------
 
 
 @on_network(latency_s=0.01)
-async def test_a_relay_asks_for_us_and_passes_the_answer_on(net: Net) -> None:
+async def test_a_relay_forwards_the_probe_and_its_reply(net: Net) -> None:
     net.b.forwards_to = C
     began = now()
-    answer = await net.ask(Probe("cccccccc"))
-    assert (answer.sender, answer.body) == ("cccccccc", Ack(1, 2))
+    reply = await net.send(Probe("cccccccc"))
+    assert (reply.sender, reply.body) == ("cccccccc", Ack(1, 2))
     assert now() - began == pytest.approx(0.04)
 
 
 @on_network(latency_s=0.01)
-async def test_a_relay_whose_target_does_not_answer_in_time_says_so_in_its_place(net: Net) -> None:
+async def test_a_relay_reports_a_timeout_as_unreachable(net: Net) -> None:
     net.b.forwards_to = C
     net.network.links.cut([B], [C])
     began = now()
-    answer = await net.ask(Probe("cccccccc"))
-    assert isinstance(answer.body, Refused)
-    assert answer.body.reason is Reason.UNREACHABLE
+    reply = await net.send(Probe("cccccccc"))
+    assert isinstance(reply.body, Refused)
+    assert reply.body.reason is Reason.UNREACHABLE
     assert now() - began == pytest.approx(0.02 + FORWARD_S)
 
 
 @pytest.mark.parametrize("to", ["10.9.9.9:1", A])
 @on_network
-async def test_a_relay_that_cannot_reach_its_target_says_so(net: Net, to: str) -> None:
+async def test_a_relay_reports_a_failed_connection_as_unreachable(net: Net, to: str) -> None:
     net.b.forwards_to = to
-    answer = await net.ask(Probe("cccccccc"))
-    assert isinstance(answer.body, Refused)
-    assert answer.body.reason is Reason.UNREACHABLE
+    reply = await net.send(Probe("cccccccc"))
+    assert isinstance(reply.body, Refused)
+    assert reply.body.reason is Reason.UNREACHABLE
 
 
 def _seen(sees: int | None, count: int = 10) -> list[list[str]]:
@@ -423,8 +427,8 @@ def _seen(sees: int | None, count: int = 10) -> list[list[str]]:
     found: list[list[str]] = [[] for _ in range(count)]
 
     async def watch(place: int) -> None:
-        sighting = PeerAnnouncement((f"10.0.0.{place}:1",), f"{place:08x}")
-        async for seen in network.announce(sighting):
+        announcement = PeerAnnouncement((f"10.0.0.{place}:1",), f"{place:08x}")
+        async for seen in network.announce(announcement):
             found[place].append(seen.addresses[0])
 
     async def main() -> None:
@@ -440,7 +444,7 @@ def _seen(sees: int | None, count: int = 10) -> list[list[str]]:
     return found
 
 
-def test_everybody_hears_of_everybody_unless_discovery_sees_less() -> None:
+def test_discovery_announces_all_nodes_unless_it_is_limited() -> None:
     assert [len(seen) for seen in _seen(None)] == [9] * 10
     found = _seen(2)
     assert [len(seen) for seen in found] == [0, 1] + [2] * 8

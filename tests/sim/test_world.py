@@ -50,53 +50,53 @@ class ListRecorder:
         return [event for at, event in self.events if at == place and type(event) is kind]
 
 
-def world(
+def make_world(
     n: int = 3, seed: int = 1, learner: Any = None, **config: Any
 ) -> tuple[World, ListRecorder]:
-    notes, b = ListRecorder(), targets(n, 5)
+    recorder, b = ListRecorder(), targets(n, 5)
 
-    def made(place: int, starts: int) -> Learner:
+    def make_learner(place: int, starts: int) -> Learner:
         return learner or Quadratic(b[place], np.zeros(5, np.float32), 0.02)
 
     config = {"checkpoint_every_s": 1.0, **config}
-    found = World(
+    world = World(
         seed=seed,
         names=[f"n{place + 1}" for place in range(n)],
         config=NodeConfig.model_validate(config),
-        learner=made,
+        learner=make_learner,
         step_s=[0.005] * n,
         conditions=Conditions(),
-        recorder=notes,
+        recorder=recorder,
     )
-    return found, notes
+    return world, recorder
 
 
-def play(found: World, script: Callable[[], Awaitable[None]]) -> None:
-    """Everybody starts, and the script goes on."""
+def play(world: World, script: Callable[[], Awaitable[None]]) -> None:
+    """Start all hosts, run the script, and check that no node died."""
 
     async def whole() -> None:
-        for host in found.hosts:
-            found.start(host)
+        for host in world.hosts:
+            world.start(host)
         await script()
 
-    found.play(whole)
-    assert found.deaths == {}
+    world.play(whole)
+    assert world.deaths == {}
 
 
 @pytest.mark.parametrize("n", [2, 3, 6, 20])
 def test_a_killed_process_is_dead_to_all_others_within_five_seconds(n: int) -> None:
-    found, notes = world(n)
+    world, recorder = make_world(n)
 
     async def script() -> None:
         await asyncio.sleep(8.3)
-        found.kill(found.hosts[0])
+        world.kill(world.hosts[0])
         await asyncio.sleep(5.0)
 
-    play(found, script)
-    victim = found.hosts[0].disk.node
+    play(world, script)
+    victim = world.hosts[0].disk.node
     dead = {
         place
-        for place, event in notes.events
+        for place, event in recorder.events
         if isinstance(event, MemberChanged) and (event.peer, event.status) == (victim, "dead")
     }
     assert dead == set(range(1, n))
@@ -107,72 +107,72 @@ def running(hosts: int) -> Callable[[Any], Callable[[], None]]:
 
     def decorate(test: Any) -> Callable[[], None]:
         def run() -> None:
-            found, notes = world(hosts)
-            play(found, lambda: test(found, notes))
+            world, recorder = make_world(hosts)
+            play(world, lambda: test(world, recorder))
 
         return run
 
     return decorate
 
 
-def age(found: World, place: int = 0) -> int:
-    node = found.hosts[place].node
+def age(world: World, place: int = 0) -> int:
+    node = world.hosts[place].node
     assert node is not None
     return node.state.age
 
 
-# --- what can be done to a host -----------------------------------------------------------------
+# --- what can be done to a host ------------------------------------------------------------------
 
 
 @running(hosts=1)
-async def test_a_crash_loses_memory_and_keeps_the_disk(found, notes) -> None:
-    host = found.hosts[0]
+async def test_a_crash_loses_memory_and_keeps_the_disk(world, recorder) -> None:
+    host = world.hosts[0]
     await asyncio.sleep(3.5)
-    before, identity, cycles = age(found), host.disk.node, host.node.trainer.cycles  # type: ignore[union-attr]
-    found.kill(host)
+    before, identity, cycles = age(world), host.disk.node, host.node.trainer.cycles  # type: ignore[union-attr]
+    world.kill(host)
     assert (host.presence, host.process, host.node) == (Presence.DOWN, None, None)
     assert host.cycles == cycles
     await asyncio.sleep(1.0)
-    assert notes.of(Stopped) == [], "no graceful shutdown"
-    found.start(host)
+    assert recorder.of(Stopped) == [], "no graceful shutdown"
+    world.start(host)
     assert host.disk.newest is not None
-    assert 0 < age(found) == host.disk.newest.age < before
+    assert 0 < age(world) == host.disk.newest.age < before
     await asyncio.sleep(0.5)
-    first, second = notes.of(Started)
+    first, second = recorder.of(Started)
     assert (first.resumed, second.resumed) == (False, True)
     assert (first.incarnation, second.incarnation) == (1, 2)
     assert first.node == second.node == identity
 
 
 @running(hosts=2)
-async def test_a_killed_process_has_no_further_effects(found, notes) -> None:
+async def test_a_killed_process_has_no_further_effects(world, recorder) -> None:
     await asyncio.sleep(3.0)
-    host = found.hosts[0]
-    saved, events, sent = host.disk.newest, len(notes.events), found.network.messages
-    found.kill(host)
+    host = world.hosts[0]
+    saved, events, sent = host.disk.newest, len(recorder.events), world.network.messages
+    world.kill(host)
     await asyncio.sleep(0.001)
     assert host.disk.newest is saved
-    assert len([1 for place, _ in notes.events[events:] if place == 0]) == 0
-    assert found.network.messages - sent <= 2
-    found.kill(host)
+    assert len([1 for place, _ in recorder.events[events:] if place == 0]) == 0
+    assert world.network.messages - sent <= 2
+    world.kill(host)
 
 
 @running(hosts=1)
-async def test_a_wiped_host_comes_back_as_somebody_else_without_history(found, notes) -> None:
-    host = found.hosts[0]
+async def test_a_wiped_host_restarts_untrained_with_a_new_id(world, recorder) -> None:
+    host = world.hosts[0]
     await asyncio.sleep(3.0)
-    found.kill(host)
-    found.wipe(host)
-    found.start(host)
+    world.kill(host)
+    world.wipe(host)
+    world.start(host)
     await asyncio.sleep(0.01)
-    first, second = notes.of(Started)
+    first, second = recorder.of(Started)
     assert first.node != second.node
     assert (second.incarnation, second.resumed, second.age) == (1, False, 0)
 
 
 @running(hosts=1)
-async def test_power_that_fails_in_a_checkpoint_costs_that_checkpoint_only(found, _) -> None:
-    host = found.hosts[0]
+async def test_a_power_cut_during_a_checkpoint_loses_only_that_checkpoint(world, _) -> None:
+    host = world.hosts[0]
     await asyncio.sleep(3.5)
     whole = host.disk.newest
     assert whole is not None
@@ -180,76 +180,74 @@ async def test_power_that_fails_in_a_checkpoint_costs_that_checkpoint_only(found
     await asyncio.sleep(1.0)
     assert host.presence is Presence.DOWN
     assert (host.disk.torn, host.disk.newest) == (1, None)
-    found.start(host)
-    assert age(found) == whole.age
+    world.start(host)
+    assert age(world) == whole.age
 
 
 @running(hosts=1)
-async def test_a_full_disk_is_survived_and_reported(found, notes) -> None:
-    host = found.hosts[0]
+async def test_a_full_disk_is_survived_and_reported(world, recorder) -> None:
+    host = world.hosts[0]
     await asyncio.sleep(1.5)
     saved, host.disk.is_full = host.disk.newest, True
     await asyncio.sleep(3.0)
     assert host.disk.newest is saved
-    assert "No space left" in notes.of(Fault)[0].detail
+    assert "No space left" in recorder.of(Fault)[0].detail
     host.disk.is_full = False
     await asyncio.sleep(1.5)
     assert host.disk.newest is not saved
 
 
 @running(hosts=3)
-async def test_a_stopped_host_shuts_down_gracefully(found, notes) -> None:
-    host = found.hosts[0]
+async def test_a_stopped_host_shuts_down_gracefully(world, recorder) -> None:
+    host = world.hosts[0]
     await asyncio.sleep(5.2)
-    before = age(found)
-    await found.stop(host)
+    before = age(world)
+    await world.stop(host)
     assert host.presence is Presence.DOWN
-    assert [event.reason for event in notes.of(Stopped)] == ["cancelled"]
+    assert [event.reason for event in recorder.of(Stopped)] == ["cancelled"]
     assert host.disk.newest is not None
     assert host.disk.newest.age >= before
     await asyncio.sleep(1.0)
-    other = found.hosts[1].node
+    other = world.hosts[1].node
     assert other is not None
     assert host.disk.node not in other.members.live()
-    await found.stop(host)
+    await world.stop(host)
 
 
 @running(hosts=2)
-async def test_a_frozen_host_does_nothing_and_finds_that_time_has_passed(found, notes) -> None:
-    host = found.hosts[0]
+async def test_a_paused_host_does_nothing_until_it_resumes(world, recorder) -> None:
+    host = world.hosts[0]
     await asyncio.sleep(3.0)
-    found.pause(host)
+    world.pause(host)
     cycles = host.node.trainer.cycles  # type: ignore[union-attr]
     await asyncio.sleep(4.0)
     assert host.presence is Presence.PAUSED
     assert host.node.trainer.cycles == cycles  # type: ignore[union-attr]
-    found.start(host)
-    found.resume(host)
+    world.start(host)
+    world.resume(host)
     await asyncio.sleep(1.0)
     assert host.presence is Presence.UP
     assert host.node.trainer.cycles > cycles + 5  # type: ignore[union-attr]
-    assert notes.away == [0, ~0]
+    assert recorder.away == [0, ~0]
     assert host.starts == 1
 
 
 @running(hosts=3)
-async def test_a_clock_that_leaps_leaps_for_its_owner_alone_and_disturbs_nobody(
-    found, notes
-) -> None:
+async def test_a_clock_jump_affects_one_host_and_disturbs_no_exchange(world, recorder) -> None:
     await asyncio.sleep(5.0)
-    before = found.hosts[0].node.clock()  # type: ignore[union-attr]
-    found.hosts[0].clock_ahead_s += 100.0
-    assert found.hosts[0].node.clock() == before + 100.0  # type: ignore[union-attr]
-    assert found.hosts[1].node.clock() == 5.0  # type: ignore[union-attr]
+    before = world.hosts[0].node.clock()  # type: ignore[union-attr]
+    world.hosts[0].clock_ahead_s += 100.0
+    assert world.hosts[0].node.clock() == before + 100.0  # type: ignore[union-attr]
+    assert world.hosts[1].node.clock() == 5.0  # type: ignore[union-attr]
     await asyncio.sleep(30.0)
-    for host in found.hosts:
+    for host in world.hosts:
         assert host.node is not None
         assert len(host.node.members.alive()) == 3
-    late = [e for e in notes.of(Exchanged) if e.at > 110 and e.outcome == "flow"]
+    late = [e for e in recorder.of(Exchanged) if e.at > 110 and e.outcome == "flow"]
     assert len(late) > 50
 
 
-# --- what ends a world --------------------------------------------------------------------------
+# --- errors --------------------------------------------------------------------------------------
 
 
 class Broken(Quadratic):
@@ -263,50 +261,50 @@ class Broken(Quadratic):
 
 
 def test_an_error_in_a_node_ends_that_node_only_and_is_reported() -> None:
-    found, _ = world(1, learner=Broken(ValueError("shapes differ")))
+    world, _ = make_world(1, learner=Broken(ValueError("shapes differ")))
 
     async def script() -> None:
-        found.start(found.hosts[0])
+        world.start(world.hosts[0])
         await asyncio.sleep(3.0)
-        assert found.hosts[0].presence is Presence.DOWN
+        assert world.hosts[0].presence is Presence.DOWN
 
-    found.play(script)
-    assert found.deaths == {"n1": "ValueError: shapes differ"}
+    world.play(script)
+    assert world.deaths == {"n1": "ValueError: shapes differ"}
 
 
 def test_a_host_stopped_before_its_first_step_can_restart() -> None:
-    found, _ = world(1)
-    host = found.hosts[0]
+    world, _ = make_world(1)
+    host = world.hosts[0]
 
     async def script() -> None:
-        found.start(host)
-        await found.stop(host)
+        world.start(host)
+        await world.stop(host)
         assert (host.presence, host.process) == (Presence.DOWN, None)
-        found.start(host)
+        world.start(host)
         await asyncio.sleep(1.0)
-        assert age(found) > 0
+        assert age(world) > 0
 
-    found.play(script)
+    world.play(script)
 
 
-def test_a_bug_that_a_node_survives_ends_the_world_with_its_own_traceback() -> None:
-    found, notes = world(3)
+def test_a_bug_that_a_node_survives_fails_the_simulation_with_its_traceback() -> None:
+    world, recorder = make_world(3)
 
     class Buggy(TransportProxy):
         """A transport that raises after three seconds."""
 
         async def request(self, address: str, packet: Packet, *args: Any) -> Packet:
-            if isinstance(packet.body, Exchange) and found.loop.time() > 3.0:
+            if isinstance(packet.body, Exchange) and world.loop.time() > 3.0:
                 raise KeyError("of nobody")
             return await self.inner.request(address, packet, *args)
 
-    found.wrap_transport = lambda host, true: Buggy(true) if host.place == 1 else true
+    world.wrap_transport = lambda host, inner: Buggy(inner) if host.place == 1 else inner
 
     with pytest.raises(KeyError, match="of nobody") as caught:
-        play(found, lambda: asyncio.sleep(10.0))
+        play(world, lambda: asyncio.sleep(10.0))
     assert caught.traceback[-1].name == "request"
-    assert 3.0 < found.loop.time() < 3.5
-    assert not [event for event in notes.of(Fault, 1) if event.kind == "bug"]
+    assert 3.0 < world.loop.time() < 3.5
+    assert not [event for event in recorder.of(Fault, 1) if event.kind == "bug"]
 
 
 class ClockReader(Quadratic):
@@ -317,23 +315,23 @@ class ClockReader(Quadratic):
             return super().step(*args)
 
 
-def test_a_learner_that_reads_a_clock_ends_the_world_though_it_swallows_the_error() -> None:
-    found, _ = world(1, learner=ClockReader(*targets(2, 5), 0.1))
+def test_a_learner_that_reads_a_clock_fails_the_simulation_even_if_swallowed() -> None:
+    world, _ = make_world(1, learner=ClockReader(*targets(2, 5), 0.1))
     with pytest.raises(Escape, match=r"time\.monotonic"):
-        play(found, lambda: asyncio.sleep(1e4))
+        play(world, lambda: asyncio.sleep(1e4))
     assert time.monotonic() > 0
 
 
 def test_the_interpreter_is_as_it_was_afterwards() -> None:
     before, frozen, clock = gc.get_threshold(), gc.get_freeze_count(), time.time
-    found, _ = world(1)
-    play(found, lambda: asyncio.sleep(1.0))
+    world, _ = make_world(1)
+    play(world, lambda: asyncio.sleep(1.0))
     assert gc.get_threshold() == before
     assert gc.get_freeze_count() <= frozen
     assert time.time is clock
 
 
-# --- a seed decides everything ------------------------------------------------------------------
+# --- determinism ---------------------------------------------------------------------------------
 
 
 EVERYTHING = Scenario.model_validate(
@@ -383,16 +381,16 @@ EVERYTHING = Scenario.model_validate(
 )
 
 
-def test_a_seed_decides_everything_however_a_process_hashes_and_another_does_otherwise() -> None:
+def test_events_depend_on_the_seed_and_not_on_pythonhashseed() -> None:
     code = (
         "import sys, json; from p2pfl.scenario.spec import Scenario;"
         "from p2pfl.scenario.stage_sim import simulate;"
         "print(simulate(Scenario.model_validate(json.loads(sys.argv[1]))).event_hash)"
     )
-    words = [sys.executable, "-c", code, json.dumps(dump(EVERYTHING))]
-    hashes_otherwise = {**os.environ, "PYTHONHASHSEED": str(hash("n1") % 1000 + 1)}
-    with subprocess.Popen(words, stdout=subprocess.PIPE, env=hashes_otherwise) as process:
-        story = simulate(EVERYTHING).event_hash
-        assert simulate(EVERYTHING.model_copy(update={"seed": 12})).event_hash != story
-        assert process.communicate(timeout=120)[0].decode().strip() == story
-    assert len(story) == 32
+    command = [sys.executable, "-c", code, json.dumps(dump(EVERYTHING))]
+    env = {**os.environ, "PYTHONHASHSEED": str(hash("n1") % 1000 + 1)}
+    with subprocess.Popen(command, stdout=subprocess.PIPE, env=env) as process:
+        event_hash = simulate(EVERYTHING).event_hash
+        assert simulate(EVERYTHING.model_copy(update={"seed": 12})).event_hash != event_hash
+        assert process.communicate(timeout=120)[0].decode().strip() == event_hash
+    assert len(event_hash) == 32
