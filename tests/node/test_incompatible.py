@@ -1,10 +1,8 @@
-"""A node that is alone says why: in virtual time, from what discovery and peers tell it."""
+"""Warnings that explain why a node is alone, in virtual time."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -13,55 +11,29 @@ from p2pfl.core.messages import Exchange, Packet, Reason
 from p2pfl.errors import PeerForeign, PeerUnreachable, PeerUntimely
 from p2pfl.node.incompatible import AloneWarning, IncompatiblePeer
 from p2pfl.ports import PeerAnnouncement
-from p2pfl.sim.network import MemoryTransport
-from tests.node.swarm import Quadratic, Swarm, virtual
-from tests.node.test_node import targets
+from tests.node.swarm import (
+    TARGET,
+    ManualDiscovery,
+    Quadratic,
+    Swarm,
+    TransportProxy,
+    targets,
+    virtual,
+)
 
 AT = ("10.0.0.9:4000",)
 
 
-@dataclass
-class Seen:
-    """Discovery that sees the same nodes from the start."""
-
-    sightings: tuple[PeerAnnouncement, ...]
-
-    async def events(self) -> AsyncIterator[PeerAnnouncement]:
-        for sighting in self.sightings:
-            yield sighting
-        await asyncio.Event().wait()
-
-
-@dataclass
-class Barred:
-    """A transport that reaches nobody, always for the same reason."""
-
-    true: MemoryTransport
-    kind: type[PeerUnreachable]
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.true, name)
-
-    async def request(self, *_: object) -> Packet:
-        raise self.kind("cannot connect")
-
-
-@dataclass
-class Cut:
+class DropsModels(TransportProxy):
     """A transport on which large packets are lost."""
-
-    true: MemoryTransport
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.true, name)
 
     async def request(self, address: str, packet: Packet, *more: Any) -> Packet:
         if isinstance(packet.body, Exchange):
             await asyncio.sleep(3600)
-        return await self.true.request(address, packet, *more)
+        return await self.inner.request(address, packet, *more)
 
 
-def lines_of(
+def alone_warnings(
     caplog: pytest.LogCaptureFixture,
     *seen: PeerAnnouncement,
     seconds: float,
@@ -71,7 +43,7 @@ def lines_of(
     swarm.network.is_keyed = False
 
     async def script() -> None:
-        swarm.start("a1", Quadratic(targets(1)[0]), swarm="kitchen2", discovery=Seen(seen))  # type: ignore[arg-type]
+        swarm.start("a1", Quadratic(TARGET), swarm="kitchen2", discovery=ManualDiscovery(*seen))
         await asyncio.sleep(seconds)
 
     swarm.play(script)
@@ -79,7 +51,7 @@ def lines_of(
 
 
 @pytest.mark.parametrize(
-    ("seen", "says"),
+    ("seen", "expected"),
     [
         (PeerAnnouncement(AT, "b2" * 16, "kitchen2"), "p2pfl doctor --swarm kitchen2`"),
         (PeerAnnouncement(AT, "b2" * 16, "Kitchen2"), "other swarms here: 'Kitchen2'; "),
@@ -88,26 +60,29 @@ def lines_of(
         (PeerAnnouncement(AT, "b2" * 16, "key-0a", is_keyed=True), "a key, and this node has none"),
     ],
 )
-def test_a_lone_node_says_once_and_after_twenty_seconds_why(
-    caplog: pytest.LogCaptureFixture, seen: PeerAnnouncement, says: str
+def test_a_lone_node_warns_once_after_twenty_seconds(
+    caplog: pytest.LogCaptureFixture, seen: PeerAnnouncement, expected: str
 ) -> None:
-    assert lines_of(caplog, seen, seconds=19) == []
-    (line,) = lines_of(caplog, seen, seconds=200)
-    assert says in line
+    assert alone_warnings(caplog, seen, seconds=19) == []
+    (line,) = alone_warnings(caplog, seen, seconds=200)
+    assert expected in line
 
 
 def test_another_model_is_logged_at_once_with_what_to_do_and_not_again(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    assert lines_of(caplog, PeerAnnouncement(AT, "b2" * 16, "kitchen2", "ffff"), seconds=100) == []
+    assert (
+        alone_warnings(caplog, PeerAnnouncement(AT, "b2" * 16, "kitchen2", "ffff"), seconds=100)
+        == []
+    )
     (line,) = [line.message for line in caplog.records if "other model" in line.message]
     assert line.endswith("start both with the same TASK")
 
 
-def test_a_node_that_sees_nobody_or_has_company_says_nothing(
+def test_a_node_that_sees_nobody_or_has_peers_does_not_warn(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    assert lines_of(caplog, seconds=100) == []
+    assert alone_warnings(caplog, seconds=100) == []
     alone, others = AloneWarning(), {"10.0.0.9:1": IncompatiblePeer(Reason.SWARM, "", "garage")}
     for now in range(100):
         assert not alone.update(others, "r", now, is_alone=now % 19 > 0, is_keyed=False)
@@ -143,27 +118,27 @@ def test_the_reason_stands_in_the_status_while_it_lasts_and_is_reported_once() -
 
 
 @pytest.mark.parametrize(
-    ("kind", "says"),
+    ("kind", "expected"),
     [
         (PeerForeign, "the same --key-file"),
         (PeerUntimely, "`timedatectl set-ntp true`"),
         (PeerUnreachable, "--key-file FILE`"),
     ],
 )
-def test_what_a_handshake_found_is_the_reason(
-    caplog: pytest.LogCaptureFixture, kind: type[PeerUnreachable], says: str
+@virtual
+async def test_a_handshake_failure_is_given_as_the_reason(
+    swarm: Swarm, caplog: pytest.LogCaptureFixture, kind: type[PeerUnreachable], expected: str
 ) -> None:
-    """The transport tells by the kind of its error; texts are for people."""
-    swarm = Swarm()
+    """The reason comes from the type of the transport's error, not from its text."""
 
-    async def script() -> None:
-        learner, seen = Quadratic(targets(1)[0]), Seen((PeerAnnouncement(AT, "b2" * 16),))
-        around: Any = lambda transport: Barred(transport, kind)  # noqa: E731
-        swarm.start("a1", learner, discovery=seen, around=around)  # type: ignore[arg-type]
-        await asyncio.sleep(30)
+    class Failing(TransportProxy):
+        async def request(self, *_: object) -> Packet:
+            raise kind("cannot connect")
 
-    swarm.play(script)
-    assert says in caplog.text
+    discovery = ManualDiscovery(PeerAnnouncement(AT, "b2" * 16))
+    swarm.start("a1", Quadratic(TARGET), discovery=discovery, around=Failing)
+    await asyncio.sleep(30)
+    assert expected in caplog.text
 
 
 @virtual
@@ -172,8 +147,7 @@ async def test_models_that_never_get_through_are_reported(
 ) -> None:
     b = targets(2)
     for name, model in zip(("a1", "b2"), b, strict=True):
-        around: Any = Cut
-        swarm.start(name, Quadratic(model), around=around)
+        swarm.start(name, Quadratic(model), around=DropsModels)
     await asyncio.sleep(60)
     (why,) = swarm.nodes["a1"].responder.status()["warnings"]
     assert "it answers, but models do not get through; `p2pfl doctor" in why

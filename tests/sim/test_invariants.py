@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pfl.core.codecs import CODECS
+from p2pfl.core.codecs import CODECS, encode
 from p2pfl.core.mixing import (
     FlowNorm,
     Mixing,
@@ -35,13 +35,11 @@ def ran(seconds: float = 30.0, **values: Any) -> Trace:
     return trace
 
 
-# --- 1: x_i + x_j is unchanged by an exchange ---------------------------------------------------
+# --- 1: x_i + x_j is unchanged by an exchange ----------------------------------------------------
 
 
 def worst_change(codec: str, *, both_ends: bool) -> float:
     """The largest change of a sum of two models, in units of what rounding allows."""
-    from p2pfl.core.codecs import encode
-
     rng, worst = np.random.default_rng(3), 0.0
     for _ in range(300):
         x, y = (rng.normal(size=17, scale=10).astype(np.float32) for _ in range(2))
@@ -66,10 +64,10 @@ def test_1_twin_a_flow_at_one_end_only_does_not(codec: str) -> None:
     assert worst_change(codec, both_ends=False) > 1e4
 
 
-# --- 4: loss, churn and delay do not move the mean ----------------------------------------------
+# --- 4: loss, churn and delay do not move the mean -----------------------------------------------
 
 
-def stormy(cycles: int = 400) -> Trace:
+def with_loss_and_churn(cycles: int = 400) -> Trace:
     """Nothing is learnt; 30% loss, 30% away with their state, delay of one cycle."""
     return ran(
         nodes=10,
@@ -81,37 +79,32 @@ def stormy(cycles: int = 400) -> Trace:
     )
 
 
-def gives_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_4_the_mean_stays_under_loss_churn_and_delay() -> None:
+    trace = with_loss_and_churn()
+    assert trace.outcomes["flow"] > 200
+    assert trace.outcomes["timeout"] > 200
+    assert trace.drift.max() < 1e-5, "all flows under way are accounted for: only rounding is left"
+    # sleepers come back with old models all the time, so it never gets to nothing
+    assert np.nanmedian(trace.distance[-20:]) < 2e-2 * trace.distance[0]
+
+
+def test_4_twin_without_outcome_queries_the_mean_moves(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """QueryOutcome is switched off: what was not answered in time is forgotten."""
 
     async def forget(initiator: Initiator, pending: OpenExchange) -> None:
         initiator.state.open_exchanges.close(pending)
 
     monkeypatch.setattr(Initiator, "resolve", forget)
+    assert with_loss_and_churn(100).drift[-1] > 0.1
 
 
-def test_4_the_mean_stays_under_loss_churn_and_delay() -> None:
-    trace = stormy()
-    assert trace.outcomes["flow"] > 200
-    assert trace.outcomes["timeout"] > 200
-    assert trace.drift.max() < 1e-3
-    assert trace.drift.max() < 1e-5, "all flows under way are accounted for: only rounding is left"
-    # sleepers come back with old models all the time, so it never gets to nothing
-    assert np.nanmedian(trace.distance[-20:]) < 2e-2 * trace.distance[0]
-
-
-def test_4_twin_without_resolve_the_same_storm_moves_the_mean(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    gives_up(monkeypatch)
-    assert stormy(100).drift[-1] > 0.1
-
-
-# --- 5: crossing exchanges do not diverge -------------------------------------------------------
+# --- 5: crossing exchanges do not diverge --------------------------------------------------------
 
 
 def crossing(max_in_flight: int) -> Trace:
-    """Eight nodes in step, an exchange takes three cycles, all ask all they may."""
+    """Eight nodes in step, an exchange takes three cycles, all send as many requests as allowed."""
     scenario = Scenario.model_validate(
         {
             "nodes": 8,
@@ -135,13 +128,6 @@ def crossing(max_in_flight: int) -> Trace:
     return simulate(scenario.model_copy(update={"node": node}))
 
 
-def without_shares(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody keeps account of what it has promised."""
-    monkeypatch.setattr(MixingBudget, "request_weight", lambda *_: 0.5)
-    monkeypatch.setattr(MixingBudget, "max_reply_weight", lambda *_: 1.0)
-    monkeypatch.setattr(OpenExchanges, "is_asking", lambda *_: False)
-
-
 @pytest.mark.parametrize("max_in_flight", [2, 16])
 def test_5_models_agree_though_exchanges_cross(max_in_flight: int) -> None:
     trace = crossing(max_in_flight)
@@ -150,15 +136,18 @@ def test_5_models_agree_though_exchanges_cross(max_in_flight: int) -> None:
     assert trace.drift[-1] < 1e-5
 
 
-def test_5_twin_sixteen_outstanding_without_shares_run_away(
+def test_5_twin_sixteen_in_flight_diverge_without_the_mixing_budget(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    without_shares(monkeypatch)
+    """The mixing budget is switched off."""
+    monkeypatch.setattr(MixingBudget, "request_weight", lambda *_: 0.5)
+    monkeypatch.setattr(MixingBudget, "max_reply_weight", lambda *_: 1.0)
+    monkeypatch.setattr(OpenExchanges, "is_asking", lambda *_: False)
     trace = crossing(16)
     assert not trace.distance[-1] < 1e6 * trace.distance[0]
 
 
-# --- 6: where learning and averaging end --------------------------------------------------------
+# --- 6: where learning and averaging end ---------------------------------------------------------
 
 
 def bias(momentum: float, **compute: Any) -> float:
@@ -186,28 +175,28 @@ def test_6_equal_speeds_end_at_the_mean_of_all_optima(momentum: float) -> None:
     assert bias(momentum) < 0.11
 
 
-def test_6_twin_unequal_speeds_end_beside_it() -> None:
+def test_6_twin_unequal_speeds_bias_the_mean() -> None:
     """Ours is between 1.4 and 2.3 (PROTOCOL: 1.8). There is no option that scales steps by elapsed
     time, which would remove it; the core's arithmetic of that is in tests/core/test_exchange.py."""
     assert 1.0 < bias(0.9, distribution="lognormal", sigma=0.8) < 3.0
 
 
-# --- 8: nothing is left over --------------------------------------------------------------------
+# --- 8: nothing is left over ---------------------------------------------------------------------
 
 
-def _lossy(seconds: float, ends_s: float) -> Trace:
+def _lossy() -> Trace:
     return ran(
-        seconds,
+        40.0,
         nodes=6,
         task={"name": "averaging", "size": 16},
         node={"gossip": {"dedup_window_s": 8.0}, "train": {"cycle_min_s": 0.2}},
         network={"loss_probability": 0.2},
-        churn={"mode": "on-off", "state": "kept", "session_s": 4.0, "ends_s": ends_s},
+        churn={"mode": "on-off", "state": "kept", "session_s": 4.0, "ends_s": 39.0},
     )
 
 
-def test_8_what_is_pending_stays_a_handful_and_is_gone_after_the_horizon() -> None:
-    trace = _lossy(40.0, 39.0)
+def test_8_open_exchanges_stay_few_under_loss_and_churn() -> None:
+    trace = _lossy()
     assert trace.outcomes["timeout"] > 100
     assert trace.pending.max() < 30
 
@@ -219,14 +208,14 @@ def test_8_twin_without_outcome_queries_open_exchanges_accumulate(
         pass
 
     monkeypatch.setattr(Initiator, "resolve", nothing)
-    trace = _lossy(40.0, 39.0)
+    trace = _lossy()
     assert trace.pending.max() >= 30
 
 
-# --- what the fuzzer found, by itself -----------------------------------------------------------
+# --- what the fuzzer found, by itself ------------------------------------------------------------
 
 
-def test_4_copies_of_requests_that_come_late_do_not_move_the_mean() -> None:
+def test_4_late_duplicates_of_requests_do_not_move_the_mean() -> None:
     trace = ran(
         40.0,
         nodes=6,
@@ -239,7 +228,7 @@ def test_4_copies_of_requests_that_come_late_do_not_move_the_mean() -> None:
 
 
 def test_models_that_take_seconds_to_send_are_mixed_all_the_same() -> None:
-    """400 kB over 1 Mbit/s: 3.2 s each way, more than the first patience of 2.8 s."""
+    """400 kB over 1 Mbit/s: 3.2 s each way, more than the first timeout of 2.8 s."""
     trace = ran(
         120.0,
         nodes=4,
