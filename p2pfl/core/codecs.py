@@ -223,12 +223,12 @@ _SMALLEST_BYTES = 1 << 20
 
 
 class Buffers:
-    """A pool of model-sized buffers of the most recently requested size.
+    """A pool of large buffers, because fresh memory stalls the event loop with page faults.
 
     A buffer returns to the pool when the last reference to it, or to a view of it, is gone.
 
     Args:
-        spare: maximum number of idle buffers.
+        spare: maximum number of idle buffers; the most recently used ones are kept.
     """
 
     def __init__(self, spare: int = 2) -> None:
@@ -241,15 +241,16 @@ class Buffers:
             return np.empty(nbytes, np.uint8)
         fitting = [block for block in self._free if block.nbytes == nbytes]
         block = fitting[0] if fitting else np.empty(nbytes, np.uint8).data
-        self._free = fitting[1:]
+        self._free = [other for other in self._free if other is not block] if fitting else []
         # numpy keeps this array alive under every view of it, because its own base is no array
         array = np.frombuffer(block, np.uint8)
         weakref.finalize(array, self._give_back, block).atexit = False
         return array
 
     def _give_back(self, block: memoryview) -> None:
-        if len(self._free) < self._spare:
-            self._free.append(block)
+        free = self._free  # changed in place: this may run in any thread, amid `take`
+        free.insert(0, block)
+        del free[self._spare :]
 
 
 @dataclass(slots=True)

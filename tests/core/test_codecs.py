@@ -178,3 +178,11 @@ def test_a_buffer_is_reused_after_its_last_view_is_gone_and_the_pool_is_bounded(
     taken = [buffers.take(model) for _ in range(5)]
     del taken
     assert len(buffers._free) == 2
+
+
+def test_idle_buffers_of_parts_do_not_keep_that_of_a_model_from_being_reused():
+    buffers = Buffers(spare=2)
+    model, *parts = map(buffers.take, (1 << 22, 1 << 20, 1 << 20))
+    memory = model.base.obj
+    del parts, model
+    assert buffers.take(1 << 22).base.obj is memory
