@@ -88,17 +88,19 @@ def near() -> Rows:
 
 
 def gpt() -> Rows:
+    """Both references see as many samples as the five nodes together."""
     (task, train), steps = source_code(), 150
     rows, central = [], {}
     for size in (8, 40):
         one = with_data(replace(task, batch_size=size), batch(*train), 0, 0)
         start = one.initial()
-        trained = start + one.step(start, steps, None).delta
+        trained = start + one.step(start, steps * 40 // size, None).delta
         central[f"loss above one place, batch {size}"] = one.evaluate(trained).loss
-    for codec, part in (("float32", 1.0), ("near", 1.0), ("near", 0.25)):
+    for codec, part, last_mix_s in [("float32", 1.0, 0), *product(["near"], (1.0, 0.25), (0, 60))]:
+        how = {"codec": codec, "part": part, "last_mix_s": last_mix_s}
         nodes = [with_data(task, batch(text), 0, at) for at, text in enumerate(train)]
-        found = gossip(nodes, steps, 0, how={"codec": codec, "part": part})
-        row = {"codec": codec, "part": part, "MiB a node": found[0].metrics["bytes"] / 2**20}
+        found = gossip(nodes, steps, 0, how=how)
+        row = how | {"MiB a node": found[0].metrics["bytes"] / 2**20}
         loss = fmean(one.loss for one in found)
         rows.append(row | {name: loss - reference for name, reference in central.items()})
     return rows
