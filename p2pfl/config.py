@@ -272,6 +272,7 @@ class ThrottleConfig(_Frozen):
 
     rate_bytes_per_s: Annotated[NonNegative, BeforeValidator(bytes_per_s)] = Field(
         0,
+        le=1e15,
         description="bandwidth limit, sent and received together, averaged over a few seconds; 0 "
         "is no limit, else at least 65536. Membership messages count but are never "
         "delayed",

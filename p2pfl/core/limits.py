@@ -87,6 +87,7 @@ class PeerRtt:
         lag_cycles: own cycles between sending a request and applying its reply.
         latency_s: the shortest recent round trip.
         rates: of the latest few exchanges, in payload bytes per second.
+        limit: the lower of both ends' rate limits; bursts hide it from `rates`.
         choice: codec and share of the latest exchange; see `links.py`.
     """
 
@@ -95,12 +96,14 @@ class PeerRtt:
     lag_cycles: float = 0.0
     latency_s: float = 0.0
     rates: tuple[float, ...] = ()
+    limit: float = math.inf
     choice: tuple[str, float] | None = None
 
     @property
     def rate(self) -> float:
-        """The median of `rates`; infinite before the first."""
-        return sorted(self.rates)[len(self.rates) // 2] if self.rates else math.inf
+        """The median of `rates`, infinite before the first, but at most `limit`."""
+        median = sorted(self.rates)[len(self.rates) // 2] if self.rates else math.inf
+        return min(median, self.limit)
 
     def on_small(self, seconds: float) -> None:
         """Record a round trip without a payload."""

@@ -332,6 +332,7 @@ class Packet:
         budget_left: share of its private steps that the sender has left; None without privacy.
         quiet_s: since any node was last known to be learning; see `rest.py`.
         is_metered: the sender has a data plan, and wants to be contacted rarely.
+        rate_limit: the bytes per second that the sender allows itself; 0 without a limit.
         rumours: membership updates.
         digests: recently signed by other nodes, to detect equivocation.
         revocations: of nodes excluded from the swarm.
@@ -353,6 +354,7 @@ class Packet:
     budget_left: Annotated[float | None, optional(real)] = None
     quiet_s: Count = 0
     is_metered: Annotated[bool, flag] = False
+    rate_limit: Count = 0
     rumours: Annotated[tuple[Rumour, ...], many(parsed(Rumour), 64)] = ()
     digests: Annotated[tuple[SignedDigest, ...], many(parsed(SignedDigest), 16)] = ()
     revocations: Annotated[tuple[Revocation, ...], many(parsed(Revocation), 16)] = ()

@@ -45,7 +45,7 @@ from p2pfl.core.messages import (
 from p2pfl.errors import VersionError, WireError
 from p2pfl.text import printable
 
-VERSION = 7
+VERSION = 8
 LENGTH = struct.Struct("<I")
 MAX_PAYLOAD_VALUES = 1 << 34
 """A bound on what a header may claim; the receiver's own layout is the real one."""

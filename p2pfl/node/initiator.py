@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
@@ -287,8 +286,7 @@ class Initiator:
         gossip, plan = self.config.gossip, self.throttle.plan
         codec, share = gossip.codec, 1.0
         if codec == AUTO:
-            rate = min(self.state.times.of(peer).rate, self._rate_limit)
-            budget = self._budget_bytes(peer)
+            rate, budget = self.state.times.of(peer).rate, self._budget_bytes(peer)
             if plan is not None:
                 rate, budget = 0.0, min(budget, _PLAN_EVERY_S * plan.rate_bytes_per_s)
             codec, share = links.choose(self.state.x.size, budget, rate)
@@ -296,19 +294,15 @@ class Initiator:
             return Choice(standalone(codec), 1.0)
         return Choice(codec, min(share, gossip.part))
 
-    @property
-    def _rate_limit(self) -> float:
-        return self.config.throttle.rate_bytes_per_s or math.inf
-
     def _budget_bytes(self, peer: str) -> float:
         """The payload bytes that a link moves in an exchange's share of a cycle."""
         link = self.state.times.of(peer)
         if not link.rates:
-            return min(self._latest_budget, links.NEW_PEER_BYTES)
+            return min(self._latest_budget, links.NEW_PEER_BYTES, link.limit * links.SHORTEST_S)
         seconds = self.state.cycle_s / self.config.gossip.exchanges_per_cycle
         # an exchange cannot be much shorter than the latency, however small it is
         seconds = max(seconds, links.SHORTEST_S, link.latency_s / 2)
-        rate = min(link.rate, self._rate_limit)
+        rate = link.rate
         if rate >= links.FAST_BYTES_PER_S:
             seconds = max(seconds, links.FAST_S)
         budget = rate * min(seconds, links.LONGEST_S)

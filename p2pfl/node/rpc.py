@@ -137,6 +137,7 @@ class Rpc:
 
     def __post_init__(self) -> None:
         self._tells_samples = self.config.weighting != "equal"
+        self._rate_limit = int(self.config.throttle.rate_bytes_per_s)
         self._addresses = ContactBackoff(FREE_PER_ADDRESS, self.config.limits.max_peers)
         self._hosts = ContactBackoff(FREE_PER_HOST, self.config.limits.max_peers)
 
@@ -162,6 +163,7 @@ class Rpc:
             budget_left=self.learner.budget.share_left if self.learner.budget else None,
             quiet_s=int(self.rest.quiet_s(self.clock())),
             is_metered=is_metered,
+            rate_limit=self._rate_limit,
             rumours=self.members.rumours_for(to, limit) if to else (),
             digests=trust.digests_for(to) if to and payload_of(body) is not None else (),
             revocations=trust.sample_revocations() if trust.denied else (),
@@ -187,6 +189,8 @@ class Rpc:
             self.recorder.members(self.members.on_rumours(packet.rumours, packet.sender, now))
         put_bounded(self._claims, packet.sender, (packet.samples, packet.budget_left), PEERS)
         self.rest.on_news(packet.quiet_s, now)
+        limit = min(packet.rate_limit or math.inf, self._rate_limit or math.inf)
+        self.state.times.of(packet.sender).limit = limit
         if packet.is_metered:
             put_bounded(self.metered, packet.sender, now, self.config.limits.max_peers)
         else:

@@ -248,13 +248,12 @@ def _link(node: Node, peer: str) -> str:
     if link is None or link.choice is None or link.choice == ("float32", 1):
         return ""
     codec, share = link.choice
-    limit = node.config.throttle.rate_bytes_per_s
     if node.config.gossip.codec != AUTO:
         why = "as configured"
     elif node.throttle.plan:
         why = "data plan"
-    elif limit and limit < link.rate:
-        why = f"limited to {size_text(limit)}/s"
+    elif link.rate == link.limit < math.inf:
+        why = f"limited to {size_text(link.limit)}/s"
     else:
         why = f"the link moves {size_text(link.rate)}/s" if link.rates else "not measured yet"
     return f"{codec}, {100 * share:.3g} %: {why}"

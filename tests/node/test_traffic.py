@@ -63,6 +63,15 @@ async def test_a_rate_limit_on_a_fast_link_is_spent_on_the_smallest_codec(swarm)
     assert re.fullmatch(r"near, .* %: limited to 1 MB/s", describe(node)["members"][0]["link"])
 
 
+@virtual(latency_s=0.002)
+async def test_peers_fit_their_requests_to_a_rate_limit_and_do_not_starve_the_node(swarm):
+    swarm.start_averaging("a1", normal(100_000), throttle={"rate_bytes_per_s": 2e5})
+    peer, *_ = [swarm.start_averaging(name, normal(100_000, 1)) for name in NAMES[1:4]]
+    await asyncio.sleep(15)
+    assert swarm.vectors().std(0).mean() < 0.02
+    assert describe(peer)["members"][0]["link"].endswith("limited to 200 kB/s")
+
+
 @virtual(latency_s=0.15, latency_sigma=0.5, loss_probability=0.1, duplicate_probability=0.1)
 async def test_signing_nodes_of_different_codecs_agree_on_the_mean_under_delay_and_loss(swarm):
     ways = [{"codec": "near"}, {"codec": "near", "part": 0.25}, {"codec": "int8", "part": 0.5}, {}]
