@@ -328,7 +328,7 @@ class Packet:
         name: the sender's display name; not unique.
         incarnation, refutation: of the sender, as in `Rumour`.
         floor: acknowledges all of the sender's exchanges with the receiver below this seq.
-        samples: size of the sender's training data, for `weighting.py`; 0 if it is not told.
+        samples: size of the sender's training data, for `sample_weighting.py`; 0 if unknown.
         budget_left: share of its private steps that the sender has left; None without privacy.
         quiet_s: since any node was last known to be learning; see `rest.py`.
         is_metered: the sender has a data plan, and wants to be contacted rarely.

@@ -43,7 +43,7 @@ from p2pfl.core.mixing import Mixing, MixResult
 from p2pfl.core.parameters import Layout
 from p2pfl.core.parts import size_of
 from p2pfl.core.rest import Rest
-from p2pfl.core.weighting import PEERS
+from p2pfl.core.sample_weighting import PEERS
 from p2pfl.errors import (
     PeerError,
     PeerForeign,

@@ -29,7 +29,7 @@ from p2pfl.core.membership import Membership
 from p2pfl.core.parameters import Vector, chunks, is_finite, read_only
 from p2pfl.core.parts import PART_VALUES
 from p2pfl.core.rest import Rest
-from p2pfl.core.weighting import update_share
+from p2pfl.core.sample_weighting import update_share
 from p2pfl.errors import ConfigError, LearnerError, TaskError
 from p2pfl.node.privacy import Spending
 from p2pfl.node.recorder import Recorder
@@ -82,7 +82,7 @@ class Trainer:
         evaluation: the newest evaluation that may be published.
         own_evaluation: the newest of all, for this device's terminal.
         spending: schedules the steps of a private node.
-        share: of the newest update that was applied; see `core/weighting.py`.
+        share: of the newest update that was applied; see `core/sample_weighting.py`.
         data_change: describes the latest change of the training data.
     """
 
