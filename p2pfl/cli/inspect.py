@@ -220,6 +220,11 @@ def _lines(status: Mapping[str, Any]) -> Iterator[str]:
         f"staleness {status['staleness_cycles']:.2f} cycles"
     )
     yield f"traffic    {size_text(status['bytes_in'])} in, {size_text(status['bytes_out'])} out"
+    if status.get("plan_left") is not None:
+        yield f"data plan  {size_text(status['plan_left'])} left"
+    for member in status["members"]:
+        if member.get("link"):
+            yield f"link       to {member.get('name') or member['node'][:8]}: {member['link']}"
     yield from (f"warning    {sentence}" for sentence in status.get("warnings", ()))
     yield from (f"throttled  {sentence}" for sentence in status.get("throttled", ()))
     if status.get("energy_j") is not None:

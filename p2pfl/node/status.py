@@ -244,6 +244,8 @@ def describe(node: Node) -> dict[str, Any]:
 
 def _link(node: Node, peer: str) -> str:
     """How this node exchanges with a peer, and why; empty for whole models in float32."""
+    if peer in node.rpc.metered and node.throttle.plan is None:
+        return "the peer chooses: data plan"
     link = node.state.times.known(peer)
     if link is None or link.choice is None or link.choice == ("float32", 1):
         return ""

@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 import numpy as np
 import pytest
 
+from p2pfl.cli.inspect import format_status
 from p2pfl.core.data_plan import DataPlan
 from p2pfl.core.events import Exchanged
 from p2pfl.core.links import choose
@@ -192,6 +193,8 @@ async def test_a_data_plan_is_kept_though_peers_have_none(swarm):
     assert np.ptp(swarm.vectors(), axis=0).max() < 0.1
     assert describe(node)["uptime_s"] - swarm.memories["a1"].of(Exchanged)[-1].at < 300
     assert [len(peer.members.alive()) for peer in peers] == [3, 3]
+    assert re.search(r"data plan  9\.\d+ MB left", format_status(describe(node)))
+    assert "the peer chooses: data plan" in format_status(describe(peers[0]))
 
 
 def test_a_plan_is_renewed_with_the_calendar():
