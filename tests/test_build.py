@@ -74,9 +74,7 @@ async def test_a_wrong_keyword_of_a_script_is_a_wrong_option() -> None:
 async def test_a_node_listens_where_it_listened_last_so_that_its_page_is_found_again(
     tmp_path: Path,
 ) -> None:
-    config = DeviceConfig(
-        task="digits-numpy", bind="127.0.0.1", mdns=False, state_dir=str(tmp_path / "state")
-    )
+    config = DeviceConfig(**HERE, state_dir=str(tmp_path / "state"))
     first = await port_of(config)
     assert await port_of(config) == first
     (tmp_path / "state" / "port").write_text("no number")
@@ -91,9 +89,7 @@ def test_an_interface_that_does_not_exist_yet_keeps_no_node_from_starting() -> N
 
 async def test_a_conviction_outlives_a_restart(tmp_path: Path) -> None:
     EvidenceFiles(tmp_path / EVIDENCE, "kitchen")(caught())
-    config = DeviceConfig(
-        task="digits-numpy", swarm="kitchen", bind="127.0.0.1", mdns=False, state_dir=str(tmp_path)
-    )
+    config = DeviceConfig(**HERE, swarm="kitchen", state_dir=str(tmp_path))
     async with assemble(prepare(config)) as being:
         assert being.node.trust.is_banned(LIAR.node)
         assert isinstance(being.node.transport, HttpTransport)

@@ -88,33 +88,31 @@ def test_weight_times_outstanding_never_exceeds_one(weight, max_in_flight):
         assert "must be <= 1" in mistake(values, GossipConfig)
 
 
-def test_too_much_outstanding_is_told_with_the_product_and_the_bound():
-    text = mistake({"gossip": {"max_in_flight": 16}})
-    assert text == (
-        "node.toml: gossip: mixing_weight x max_in_flight is 8, must be <= 1 (more diverges); "
-        "lower one of them"
-    )
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        (
+            {"gossip": {"max_in_flight": 16}},
+            "gossip: mixing_weight x max_in_flight is 8, must be <= 1 (more diverges); "
+            "lower one of them",
+        ),
+        (
+            {"membership": {"probe_timeout_s": 2.0}},
+            "membership: probe_timeout_s is 2, must be below probe_interval_s = 1",
+        ),
+        (
+            {"limits": {"max_unresolved": 1}},
+            "limits.max_unresolved is 1, must be at least gossip.max_in_flight = 2",
+        ),
+    ],
+)
+def test_conflicting_keys_are_named_with_the_value_and_the_bound(values, message):
+    assert mistake(values) == f"node.toml: {message}"
 
 
-def test_a_probe_must_time_out_before_the_next_one():
-    text = mistake({"membership": {"probe_timeout_s": 2.0}})
-    assert "probe_timeout_s is 2, must be below probe_interval_s = 1" in text
-    assert (
-        from_mapping(
-            {"probe_timeout_s": 2.0, "probe_interval_s": 2.1}, MembershipConfig
-        ).probe_timeout_s
-        == 2.0
-    )
-
-
-def test_what_is_in_flight_must_fit_what_is_remembered():
-    text = mistake({"limits": {"max_unresolved": 1}})
-    assert (
-        text == "node.toml: limits.max_unresolved is 1, must be at least gossip.max_in_flight = 2"
-    )
-    config = from_mapping(
-        {"limits": {"max_unresolved": 1}, "gossip": {"max_in_flight": 1}}, NodeConfig
-    )
+def test_related_keys_can_be_changed_together():
+    assert MembershipConfig(probe_timeout_s=2.0, probe_interval_s=2.1).probe_timeout_s == 2.0
+    config = NodeConfig(limits={"max_unresolved": 1}, gossip={"max_in_flight": 1})
     assert config.limits.max_unresolved == 1
 
 
@@ -141,16 +139,16 @@ def test_what_is_in_flight_must_fit_what_is_remembered():
         ("stop.cycles", 0),
         ("swarm", ""),
         ("swarm", "x" * 65),
+        ("train", 5),
+        ("train.steps_max", "many"),
+        ("train.steps_max", 2.5),
+        ("gossip.codec", ["int8"]),
+        ("stop.cycles", []),
     ],
 )
-def test_a_value_out_of_bounds_is_named_with_its_value(key, value):
-    values: dict = {}
-    *parents, leaf = key.split(".")
-    inner = values
-    for parent in parents:
-        inner = inner.setdefault(parent, {})
-    inner[leaf] = value
-    text = mistake(values)
+def test_a_value_out_of_bounds_or_of_a_wrong_type_is_named_with_its_key(key, value):
+    table, _, leaf = key.rpartition(".")
+    text = mistake({table: {leaf: value}} if table else {key: value})
     assert text.startswith(f"node.toml: '{key}' is {value!r}: ")
 
 
@@ -158,20 +156,6 @@ def test_a_value_out_of_bounds_is_named_with_its_value(key, value):
 def test_infinite_and_undefined_numbers_are_refused(value):
     assert "'train.cycle_target_s'" in mistake({"train": {"cycle_target_s": value}})
     assert "'gossip.staleness_exponent'" in mistake({"gossip": {"staleness_exponent": value}})
-
-
-@pytest.mark.parametrize(
-    ("values", "words"),
-    [
-        ({"train": {"steps_max": "many"}}, "'train.steps_max' is 'many'"),
-        ({"train": {"steps_max": 2.5}}, "'train.steps_max' is 2.5"),
-        ({"train": 5}, "'train' is 5"),
-        ({"gossip": {"codec": ["int8"]}}, "'gossip.codec' is ['int8']"),
-        ({"stop": {"cycles": []}}, "'stop.cycles' is []"),
-    ],
-)
-def test_a_wrong_type_is_named_with_its_key_and_value(values, words):
-    assert words in mistake(values)
 
 
 # --- unknown keys and whole sentences -----------------------------------------------------------

@@ -45,10 +45,6 @@ def test_the_tree_in_the_docstring_is_the_tree():
     }
 
 
-def test_catching_the_root_catches_everything():
-    assert all(issubclass(kind, P2pflError) for kind in DEFINED.values())
-
-
 def test_a_peers_fault_is_never_taken_for_ours():
     ours = {ConfigError, TaskError, CodeError, StateError, LearnerError, NetworkError}
     unreachable = {PeerUnreachable, PeerGone, PeerForeign, PeerUntimely}

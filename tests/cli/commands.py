@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import io
+import json
 from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
+from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
@@ -15,6 +17,18 @@ from p2pfl.cli import cli, main
 def p2pfl(*arguments: object) -> Result:
     """Run a command with its output captured, so not on a terminal."""
     return CliRunner(env={"COLUMNS": None}).invoke(cli, list(map(str, arguments)))
+
+
+def output(*arguments: object) -> str:
+    """The output of a command that must succeed."""
+    result = p2pfl(*arguments)
+    assert result.exit_code == 0, (result.output, result.exception)
+    return result.output
+
+
+def json_output(*arguments: object) -> Any:
+    """The output of a command that must succeed and print nothing but JSON."""
+    return json.loads(output(*arguments, "--json"))
 
 
 def failure(*arguments: object) -> str:

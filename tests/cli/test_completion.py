@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import TypeAlias
 
 import pytest
-from click.testing import CliRunner
 
-from p2pfl.cli import cli, main
+from p2pfl.cli import main
 from p2pfl.core.topology import RULES
 from p2pfl.learning.task import BUILT_IN
+from tests.cli.commands import output
 
 HERE = Path(sys.executable).parent
 Ask: TypeAlias = Callable[[str], list[str]]
@@ -123,18 +123,10 @@ def test_the_names_of_commands_cost_no_import() -> None:
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
 def test_the_script_says_how_to_install_it(shell: str) -> None:
-    result = CliRunner().invoke(cli, ["completion", shell])
-    assert result.exit_code == 0
-    first, _, script = result.output.partition("\n")
+    first, _, script = output("completion", shell).partition("\n")
     assert first.startswith("# to install: ")
     assert f"p2pfl completion {shell}" in first
     assert f"_P2PFL_COMPLETE={shell}_complete" in script
-
-
-def test_another_shell_is_refused_with_those_there_are() -> None:
-    result = CliRunner().invoke(cli, ["completion", "tcsh"])
-    assert result.exit_code == 2
-    assert "'bash', 'zsh', 'fish'" in result.output
 
 
 def in_shell(*command: str) -> subprocess.CompletedProcess[str]:

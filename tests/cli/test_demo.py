@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -10,18 +11,8 @@ from click.testing import CliRunner
 from p2pfl.cli.scenario import demo, demo_scenario
 from p2pfl.errors import TaskError
 from p2pfl.scenario.load import load
-from p2pfl.scenario.spec import Scenario
 
-
-def made(
-    nodes: int = 6,
-    seconds: float = 45,
-    task: str = "digits-numpy",
-    seed: int = 0,
-    *,
-    with_faults: bool = True,
-) -> Scenario:
-    return demo_scenario(nodes, seconds, task, seed, with_faults=with_faults)
+made = partial(demo_scenario, nodes=6, seconds=45, task="digits-numpy", seed=0, with_faults=True)
 
 
 def test_without_options_it_is_the_shipped_scenario_as_it_stands() -> None:
@@ -43,7 +34,7 @@ def test_a_scenario_of_the_users_own_called_demo_is_left_alone(
 def test_whatever_was_asked_the_first_is_never_hit_and_the_last_joins_late(
     nodes: int, frozen: str, seconds: float
 ) -> None:
-    scenario = made(nodes, seconds)
+    scenario = made(nodes=nodes, seconds=seconds)
     assert scenario.nodes == nodes + 1
     late = (f"n{nodes + 1}",)
     assert scenario.churn.absent == late
@@ -58,7 +49,7 @@ def test_whatever_was_asked_the_first_is_never_hit_and_the_last_joins_late(
 
 
 def test_without_faults_nothing_happens_and_nobody_comes_late() -> None:
-    scenario = made(4, with_faults=False)
+    scenario = made(nodes=4, with_faults=False)
     assert scenario.nodes == 4
     assert scenario.churn.events == scenario.faults.events == ()
     assert scenario.churn.absent is None
@@ -82,7 +73,7 @@ def test_of_a_task_of_ones_own_no_accuracy_is_expected_but_that_all_catch_up(
     assert set(scenario.expect.bounds()) == {"stall_s", "deaths"}
     assert scenario.task.partition == "iid", "it has no classes to split by"
     with pytest.raises(TaskError, match="90 samples"):
-        made(32, task=str(task))
+        made(nodes=32, task=str(task))
 
 
 def test_a_task_that_needs_torch_says_how_to_get_it(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -34,8 +34,8 @@ from p2pfl.lan.journal import SqliteJournal
 from p2pfl.lan.keys import ADMISSION, NODE_KEY, NodeKey, SwarmKey
 from p2pfl.lan.mdns import keyed_name
 from p2pfl.ports import PeerAnnouncement
-from tests.cli.commands import p2pfl, written
-from tests.dashboard.page_nodes import LiveNode, http_client, live_node
+from tests.cli.commands import json_output, output, p2pfl, written
+from tests.dashboard.page_nodes import LiveNode, http_client, live_node, promtool_check
 
 KEY = SwarmKey.new()
 TIMEOUT_S = 60
@@ -59,10 +59,6 @@ def key_file(tmp_path: Path) -> str:
     return str(written(tmp_path / "swarm.key", KEY.text))
 
 
-def at(node: LiveNode) -> str:
-    return node.url.partition("://")[2]
-
-
 @pytest.fixture
 def sight(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     """Has mDNS see these nodes, of runs by these names; looking itself takes two seconds."""
@@ -70,7 +66,7 @@ def sight(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     def see(**nodes: LiveNode) -> None:
         async def browse(*_: object) -> list[PeerAnnouncement]:
             return [
-                PeerAnnouncement((at(node),), node.id, swarm, None, "1", node.node.config.name)
+                PeerAnnouncement((node.address,), node.id, swarm, None, "1", node.node.config.name)
                 for swarm, node in nodes.items()
             ]
 
@@ -84,7 +80,7 @@ def sight(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
 
 async def test_the_page_of_an_open_node_is_at_its_address() -> None:
     async with live_node("anna") as anna:
-        for given in (anna.url, f"{anna.url}/v1/status", at(anna)):
+        for given in (anna.url, f"{anna.url}/v1/status", anna.address):
             done = await invoke(given)
             assert (done.exit_code, done.stdout) == (0, f"{anna.url}/\n")
 
@@ -105,7 +101,7 @@ async def test_scripts_get_json() -> None:
     assert json.loads(done.stdout) == [
         {
             "page": f"{anna.url}/",
-            "address": at(anna),
+            "address": anna.address,
             "node": anna.id,
             "name": "anna",
             "swarm": "kitchen",
@@ -160,7 +156,7 @@ async def test_with_the_key_the_page_is_shown_on_this_device_until_ctrl_c(
             assert re.fullmatch(
                 r"http://127\.0\.0\.1:\d+/[\w-]{22}/127\.0\.0\.1:\d+/", told["page"]
             )
-            assert (told["name"], told["address"]) == ("anna", at(anna))
+            assert (told["name"], told["address"]) == ("anna", anna.address)
             async with visitor.get(f"{told['page']}v1/view") as response:
                 assert (await response.json())["node"] == anna.id
             while not opened.exists():  # noqa: ASYNC110 (a browser tells nobody)
@@ -177,8 +173,8 @@ async def test_with_the_key_the_page_is_shown_on_this_device_until_ctrl_c(
 
 async def test_without_the_key_the_error_says_how_to_give_it() -> None:
     async with live_node("anna", swarm_key=KEY) as anna:
-        wrong = str(await refused(at(anna)))
-        assert wrong.startswith(f"{at(anna)} requires its swarm's key")
+        wrong = str(await refused(anna.address))
+        assert wrong.startswith(f"{anna.address} requires its swarm's key")
         assert "; give its key: --key-file FILE, or in a strict swarm --cert FILE" in wrong
         assert "--key-file" in str(await refused(anna.url))
 
@@ -186,25 +182,16 @@ async def test_without_the_key_the_error_says_how_to_give_it() -> None:
 async def test_another_key_opens_nothing(tmp_path: Path) -> None:
     other = str(written(tmp_path / "other.key", SwarmKey.new().text))
     async with live_node("anna", swarm_key=KEY) as anna:
-        wrong = str(await refused(at(anna), "--key-file", other))
+        wrong = str(await refused(anna.address, "--key-file", other))
         assert "its certificate is of another swarm's key" in wrong
 
 
 # --- for Prometheus ------------------------------------------------------------------------------
 
 
-def checked(config: str, folder: Path) -> str:
-    """The configuration, of which Prometheus's own tool says that it is one."""
-    promtool = shutil.which("promtool")
-    if promtool is None:
-        pytest.skip("promtool is missing: Debian has it in `prometheus`")
-    file = folder / "prometheus.yml"
-    file.write_text(config, encoding="utf-8")
-    done = subprocess.run(
-        [promtool, "check", "config", str(file)], capture_output=True, text=True, check=False
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return config
+def assert_valid(config: str, folder: Path) -> None:
+    (folder / "prometheus.yml").write_text(config, encoding="utf-8")
+    promtool_check("config", folder / "prometheus.yml")
 
 
 async def test_prometheus_learns_where_open_nodes_are(
@@ -219,9 +206,9 @@ async def test_prometheus_learns_where_open_nodes_are(
             "    scrape_interval: 5s\n"
             "    static_configs:\n"
             "      # a node reuses its port if it is free; `p2pfl node --port PORT` fixes it\n"
-            f'      - targets: ["{at(anna)}", "{at(boris)}"]\n'
+            f'      - targets: ["{anna.address}", "{boris.address}"]\n'
         )
-    checked(config, tmp_path)
+    assert_valid(config, tmp_path)
 
 
 async def test_prometheus_gets_a_certificate_for_a_keyed_swarm(
@@ -248,12 +235,12 @@ async def test_prometheus_gets_a_certificate_for_a_keyed_swarm(
             "      server_name: p2pfl\n"
             "    static_configs:\n"
             "      # a node reuses its port if it is free; `p2pfl node --port PORT` fixes it\n"
-            f'      - targets: ["{at(anna)}"]\n'
+            f'      - targets: ["{anna.address}"]\n'
         )
         assert out.stat().st_mode & 0o777 == 0o600
         assert "may be the only copy of a key" in str(await refused(*scraping))
     assert KEY.text not in out.read_text(encoding="utf-8")
-    checked(config, tmp_path)
+    assert_valid(config, tmp_path)
 
 
 def admitted(folder: Path, *options: str) -> tuple[str, ...]:
@@ -261,11 +248,8 @@ def admitted(folder: Path, *options: str) -> tuple[str, ...]:
     key, state = folder / "admission.key", folder / f"state{len(options)}"
     if not key.exists():
         written(key, SwarmKey.new(ADMISSION).text)
-    asked = p2pfl("id", "--state-dir", str(state), "--json")
-    cert = f"{state}.crt"
-    arguments = ["cert", "issue", json.loads(asked.stdout)["request"], "--key-file", str(key)]
-    done = p2pfl(*arguments, "--out", cert, *options)
-    assert done.exit_code == 0, done.output
+    request, cert = json_output("id", "--state-dir", state)["request"], f"{state}.crt"
+    output("cert", "issue", request, "--key-file", key, "--out", cert, *options)
     return "--cert", cert, "--state-dir", str(state)
 
 
@@ -280,10 +264,10 @@ async def test_in_a_strict_swarm_prometheus_uses_the_given_certificate(
 ) -> None:
     _, cert, _, state = scraper = admitted(tmp_path, "--read-only")
     async with live_node("anna", credentials=member(admitted(tmp_path))) as anna:
-        config = (await invoke(at(anna), "--prometheus", *scraper)).stdout
+        config = (await invoke(anna.address, "--prometheus", *scraper)).stdout
     for line in (f'cert_file: "{cert}"', f'ca_file: "{cert}"', f'key_file: "{state}/node.key"'):
         assert f"      {line}\n" in config
-    checked(config, tmp_path)
+    assert_valid(config, tmp_path)
 
 
 @pytest.mark.skipif(shutil.which("prometheus") is None, reason="prometheus is missing")
@@ -297,8 +281,8 @@ async def test_a_real_prometheus_scrapes_a_keyed_and_a_strict_swarm(
         live_node("boris", credentials=member(admitted(tmp_path)), swarm="attic") as boris,
         http_client() as browser,
     ):
-        config = (await invoke(at(anna), "--prometheus", *keyed)).stdout
-        strict = await invoke(at(boris), "--prometheus", *admitted(tmp_path, "--read-only"))
+        config = (await invoke(anna.address, "--prometheus", *keyed)).stdout
+        strict = await invoke(boris.address, "--prometheus", *admitted(tmp_path, "--read-only"))
         config += strict.stdout.removeprefix("scrape_configs:\n")
         file = tmp_path / "prometheus.yml"
         file.write_text(config.replace("5s", "1s"), encoding="utf-8")
@@ -360,19 +344,19 @@ async def test_a_node_without_a_page_says_so(key_file: str) -> None:
         live_node("boris", swarm_key=KEY, is_shown=False) as boris,
     ):
         for node, key in ((anna, ()), (boris, ("--key-file", key_file))):
-            assert str(await refused(at(node), *key)) == (
-                f"{at(node)} has no page: start that node without --no-page"
+            assert str(await refused(node.address, *key)) == (
+                f"{node.address} has no page: start that node without --no-page"
             )
 
 
 async def test_where_nothing_runs_the_error_names_the_fix(tmp_path: Path) -> None:
     async with live_node("anna") as anna:
         pass
-    wrong = await refused(at(anna))
+    wrong = await refused(anna.address)
     assert isinstance(wrong, NetworkError)
     assert str(wrong) == (
-        f"{at(anna)} refuses the connection: nothing runs there; start a node there, or give the "
-        "address that it prints"
+        f"{anna.address} refuses the connection: nothing runs there; start a node there, or "
+        "give the address that it prints"
     )
     wrong = await refused(str(tmp_path))
     assert isinstance(wrong, StateError)

@@ -12,19 +12,13 @@ import pytest
 
 from p2pfl.learning.task import build_learner, find_task
 from p2pfl.scenario.load import load
-from tests.cli.commands import p2pfl, refusal
+from tests.cli.commands import output, refusal
 from tests.scenario.journals import WALL, Made
 
 LAYOUT = build_learner(find_task("digits-numpy"), swarm="r", seed=0).layout.digest
 
 
-def well(*arguments: str | Path) -> str:
-    result = p2pfl("record", *arguments)
-    if result.exception is not None:
-        raise result.exception
-    return result.output
-
-
+record = partial(output, "record")
 refused = partial(refusal, "record")
 
 
@@ -39,7 +33,7 @@ def run(tmp_path: Path) -> Path:
 
 def test_a_table_of_nodes_and_the_command_that_replays_them(run: Path, tmp_path: Path) -> None:
     out = tmp_path / "out"
-    lines = well(run, "--out", out).splitlines()
+    lines = record(run, "--out", out).splitlines()
     assert lines[0].startswith("swarm 'kitchen': 2 nodes for 30.0 s")
     assert lines[2].split() == [
         "node", "lives", "up", "cycles", "step", "exchanges", "losses", "seen",
@@ -50,11 +44,11 @@ def test_a_table_of_nodes_and_the_command_that_replays_them(run: Path, tmp_path:
     path = out / "kitchen.toml"
     assert lines[-1] == f"wrote {path}; replay it with: p2pfl run {path}"
     assert load(str(path)).nodes == 2
-    assert well(run, "--out", out, "--name", "k", "--quiet") == f"{out / 'k.toml'}\n"
+    assert record(run, "--out", out, "--name", "k", "--quiet") == f"{out / 'k.toml'}\n"
 
 
 def test_json_holds_absences_estimates_and_their_evidence(run: Path, tmp_path: Path) -> None:
-    told: dict[str, Any] = json.loads(well(run, "--out", tmp_path, "--name", "k", "--json"))
+    told: dict[str, Any] = json.loads(record(run, "--out", tmp_path, "--name", "k", "--json"))
     assert told["scenario"] == str(tmp_path / "k.toml")
     assert told["seconds"] == pytest.approx(30, abs=0.3)
     assert [node["label"] for node in told["nodes"]] == ["anna", "boris"]
@@ -64,19 +58,19 @@ def test_json_holds_absences_estimates_and_their_evidence(run: Path, tmp_path: P
 
 
 def test_the_task_is_known_by_its_model(run: Path, tmp_path: Path) -> None:
-    told = well(run, "--out", tmp_path)
+    told = record(run, "--out", tmp_path)
     assert "note: data are split iid, as journals do not tell; see --partition" in told
     scenario = load(str(tmp_path / "kitchen.toml"))
     assert (scenario.task.name, scenario.task.partition) == ("digits-numpy", "iid")
 
 
 def test_another_task_may_take_its_place_and_that_is_said(run: Path, tmp_path: Path) -> None:
-    told = well(run, "--out", tmp_path, "--task", "breast-cancer", "--partition", "classes:2")
+    told = record(run, "--out", tmp_path, "--task", "breast-cancer", "--partition", "classes:2")
     assert "note: the nodes learned another model than breast-cancer" in told
     assert "split" not in told
     scenario = load(str(tmp_path / "kitchen.toml"))
     assert (scenario.task.name, scenario.task.partition) == ("breast-cancer", "classes:2")
-    well(run, "--out", tmp_path, "--task", "averaging", "--name", "x")
+    record(run, "--out", tmp_path, "--task", "averaging", "--name", "x")
     assert load(str(tmp_path / "x.toml")).task.name == "averaging"
 
 
@@ -90,7 +84,7 @@ def test_frozen_values_that_follow_from_the_swarms_name_are_no_other_model(tmp_p
     )
     learner = build_learner(find_task(str(task), allow_code=True), swarm="kitchen", seed=0)
     state = Made("anna", layout=learner.layout.digest).lives(0, 10).keep(tmp_path)
-    assert "another model" not in well(state, "--out", tmp_path, "--task", task)
+    assert "another model" not in record(state, "--out", tmp_path, "--task", task)
 
 
 def test_missing_information_is_asked_for(tmp_path: Path) -> None:
@@ -108,7 +102,7 @@ def test_what_a_configuration_says_is_taken(run: Path, tmp_path: Path) -> None:
         'task = "digits-numpy"\ntopology = "ring"\npartition = "dirichlet:0.5"\n'
         "[train]\nsteps_max = 7\n"
     )
-    told = well(run, "--out", tmp_path, "--config", file)
+    told = record(run, "--out", tmp_path, "--config", file)
     assert "note" not in told
     scenario = load(str(tmp_path / "kitchen.toml"))
     assert scenario.topology == "ring"
@@ -125,7 +119,7 @@ def test_what_a_configuration_says_is_taken(run: Path, tmp_path: Path) -> None:
 
 
 def test_a_part_of_the_time(run: Path, tmp_path: Path) -> None:
-    told = well(run, "--out", tmp_path, "--from", f"{WALL + 12}", "--until", f"{WALL + 20}")
+    told = record(run, "--out", tmp_path, "--from", f"{WALL + 12}", "--until", f"{WALL + 20}")
     assert told.startswith("swarm 'kitchen': 2 nodes for 8.0 s")
     assert "crashed" not in told
     assert load(str(tmp_path / "kitchen.toml")).churn.absent == ("n2",)

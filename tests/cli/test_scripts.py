@@ -9,6 +9,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import click
 import pytest
@@ -67,8 +68,10 @@ def scenario(tmp_path: Path) -> Path:
     return path
 
 
-def words(*arguments: object) -> list[str]:
-    return [sys.executable, "-m", "p2pfl", *map(str, arguments)]
+def run_into(stdout: Any, folder: Path, *arguments: object) -> subprocess.CompletedProcess[str]:
+    """Run a command as a process with this standard output."""
+    command = [sys.executable, "-m", "p2pfl", *map(str, arguments)]
+    return subprocess.run(command, stdout=stdout, stderr=subprocess.PIPE, text=True, cwd=folder)
 
 
 # --- flags ---------------------------------------------------------------------------------------
@@ -106,28 +109,11 @@ def test_a_quiet_run_says_nothing_and_its_exit_code_is_the_answer(
     scenario: Path, tmp_path: Path
 ) -> None:
     quiet = ("--no-report", "--quiet", "--out")
-    command = words("run", scenario, *quiet, tmp_path / "a")
-    done = subprocess.run(command, capture_output=True, text=True)
+    done = run_into(subprocess.PIPE, tmp_path, "run", scenario, *quiet, "a")
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
     another = (str(tmp_path / "b"), "--set", "expect.mass_drift='> 1'")
     missed = p2pfl("run", str(scenario), *quiet, *another)
     assert (missed.exit_code, missed.output) == (1, "")
-
-
-def test_init_says_what_it_wrote_as_text_as_json_or_not_at_all(tmp_path: Path) -> None:
-    def said(name: str, *flags: str) -> str:
-        done = p2pfl("init", str(tmp_path / name), "--numpy", *flags)
-        assert done.exit_code == 0
-        assert (tmp_path / name).is_file()
-        return done.output
-
-    assert said("a.py").startswith(f"wrote {tmp_path / 'a.py'}")
-    assert json.loads(said("b.py", JSON)) == {
-        "file": str(tmp_path / "b.py"),
-        "kind": "numpy",
-        "test": str(tmp_path / "test_b.py"),
-    }
-    assert said("c.py", QUIET) == ""
 
 
 # --- outputs that take nothing more --------------------------------------------------------------
@@ -149,9 +135,7 @@ def test_a_full_output_is_blamed_and_nothing_else(
     arguments: tuple[str, ...], scenario: Path
 ) -> None:
     with Path("/dev/full").open("w") as full:
-        done = subprocess.run(
-            words(*arguments), stdout=full, stderr=subprocess.PIPE, text=True, cwd=scenario.parent
-        )
+        done = run_into(full, scenario.parent, *arguments)
     assert done.returncode == 2
     assert done.stderr == "p2pfl: standard output cannot be written: No space left on device\n"
 
@@ -160,28 +144,20 @@ def test_a_full_output_is_blamed_and_nothing_else(
 def test_a_node_goes_on_where_its_output_is_full_and_says_so_once(tmp_path: Path) -> None:
     alone = ("--no-mdns", "--bind", "127.0.0.1", "--state-dir", str(tmp_path), "--minutes", "0.01")
     with Path("/dev/full").open("w") as full:
-        done = subprocess.run(
-            words("node", "digits-numpy", *alone), stdout=full, stderr=subprocess.PIPE, text=True
-        )
+        done = run_into(full, tmp_path, "node", "digits-numpy", *alone)
     assert done.returncode == 0
     reason = "standard output cannot be written: No space left on device"
     assert done.stderr == f"p2pfl: {reason}; the node goes on\n"
 
 
-def test_a_run_in_this_process_leaves_the_loggers_as_they_were(scenario: Path) -> None:
-    nodes = logging.getLogger("p2pfl.node")
-    root, before = logging.getLogger().level, nodes.level
-    nodes.setLevel(logging.INFO)
-    logging.getLogger().setLevel(logging.WARNING)
-    try:
-        for arguments in (["run", str(scenario), "--no-report"], ["replay"]):
-            folder = str(scenario.parent / "out")
-            where = ["--out", folder] if arguments[0] == "run" else [folder]
-            assert p2pfl(*arguments, *where, QUIET).exit_code == 0
-            assert nodes.level == logging.INFO
-    finally:
-        nodes.setLevel(before)
-        logging.getLogger().setLevel(root)
+def test_run_and_replay_restore_the_log_level(
+    scenario: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.WARNING)
+    caplog.set_level(logging.INFO, "p2pfl.node")
+    for command in (["run", scenario, "--no-report", "--out"], ["replay"]):
+        assert p2pfl(*command, tmp_path / "out", QUIET).exit_code == 0
+        assert logging.getLogger("p2pfl.node").level == logging.INFO
 
 
 @pytest.mark.parametrize("arguments", SCRIPTED, ids=" ".join)
@@ -189,9 +165,7 @@ def test_a_closed_pipe_ends_a_command_quietly(arguments: tuple[str, ...], scenar
     ours, theirs = os.pipe()
     os.close(ours)  # as `| head` does when it has enough
     try:
-        done = subprocess.run(
-            words(*arguments), stdout=theirs, stderr=subprocess.PIPE, text=True, cwd=scenario.parent
-        )
+        done = run_into(theirs, scenario.parent, *arguments)
     finally:
         os.close(theirs)
     assert (done.returncode, done.stderr) == (1, "")

@@ -17,10 +17,6 @@ from p2pfl.errors import ConfigError
 PATIENCE_S = 60.0
 
 
-def options(**given: object) -> dict[str, object]:
-    return {"task": "digits-numpy", **given}
-
-
 def test_options_are_keys_of_the_file(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text(
@@ -29,18 +25,15 @@ def test_options_are_keys_of_the_file(tmp_path: Path) -> None:
         "only_when_load_below = 0.5\n"
     )
     by_file = load_config(str(file), (), {})
-    by_options = load_config(
-        None,
-        (),
-        options(
-            nice=5,
-            rate_bytes_per_s=1e6,
-            quiet_hours=("22:00-07:00", "Sat 00:00-24:00"),
-            only_on_ac=True,
-            only_when_load_below=0.5,
-        ),
-    )
-    assert by_file == by_options
+    options = {
+        "task": "digits-numpy",
+        "nice": 5,
+        "rate_bytes_per_s": 1e6,
+        "quiet_hours": ("22:00-07:00", "Sat 00:00-24:00"),
+        "only_on_ac": True,
+        "only_when_load_below": 0.5,
+    }
+    assert by_file == load_config(None, (), options)
     assert by_file.throttle.quiet_hours == ("22:00-07:00", "Sat 00:00-24:00")
 
 
@@ -59,7 +52,7 @@ def test_the_help_teaches_every_option() -> None:
 
 def test_a_wrong_hour_is_said_before_anything_begins() -> None:
     with pytest.raises(ConfigError, match="'22-7' is not HH:MM-HH:MM"):
-        load_config(None, (), options(quiet_hours=("22-7",)))
+        load_config(None, (), {"task": "digits-numpy", "quiet_hours": ("22-7",)})
 
 
 def test_negative_niceness_without_root_names_the_allowed_range() -> None:

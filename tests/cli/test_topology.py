@@ -2,19 +2,22 @@ from __future__ import annotations
 
 import json
 import math
+from functools import partial
 from pathlib import Path
-from typing import Any
 
 import networkx as nx
 import pytest
-from click.testing import CliRunner, Result
 
 from p2pfl.cli import topology as module
-from p2pfl.cli.topology import resolve_rule, topology
+from p2pfl.cli.topology import resolve_rule
 from p2pfl.core.topology import RULES, edges, parse_rule
-from p2pfl.errors import ConfigError
+from tests.cli.commands import json_output, output, refusal
 
 PNG = b"\x89PNG\r\n\x1a\n"
+
+topology = partial(output, "topology")
+refused = partial(refusal, "topology")
+facts = partial(json_output, "topology", "show", "--no-picture")
 
 
 @pytest.fixture(autouse=True)
@@ -22,26 +25,6 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """An empty current directory."""
     monkeypatch.chdir(tmp_path)
     return tmp_path
-
-
-def invoke(*arguments: object) -> Result:
-    result = CliRunner().invoke(topology, [str(argument) for argument in arguments])
-    if result.exception is not None and not isinstance(result.exception, SystemExit | ConfigError):
-        raise result.exception
-    return result
-
-
-def facts(*arguments: object) -> dict[str, Any]:
-    result = invoke("show", *arguments, "--json", "--no-picture")
-    assert result.exit_code == 0, result.output
-    loaded: dict[str, Any] = json.loads(result.stdout)
-    return loaded
-
-
-def refusal(*arguments: object) -> str:
-    error = invoke(*arguments).exception
-    assert isinstance(error, ConfigError)
-    return str(error)
 
 
 # --- help ----------------------------------------------------------------------------------------
@@ -57,7 +40,7 @@ def test_every_rule_is_explained() -> None:
 
 
 def test_a_torus_is_printed_in_aligned_lines() -> None:
-    lines = [line.rstrip() for line in invoke("show", "torus", "--no-picture").output.splitlines()]
+    lines = [line.rstrip() for line in topology("show", "torus", "--no-picture").splitlines()]
     assert lines[:7] == [
         "topology      torus",
         "nodes         16",
@@ -75,9 +58,9 @@ def test_a_torus_is_printed_in_aligned_lines() -> None:
 
 
 def test_json_is_one_object_and_nothing_else() -> None:
-    result = invoke("show", "torus-4", "--json", "--no-picture")
-    assert len(result.output.splitlines()) == 1
-    assert json.loads(result.output) == {
+    text = topology("show", "torus-4", "--json", "--no-picture")
+    assert len(text.splitlines()) == 1
+    assert json.loads(text) == {
         "rule": "torus-4",
         "name": "torus-4",
         "nodes": 16,
@@ -99,7 +82,7 @@ def test_every_rule_is_measured_at_any_size(name: str, n: int) -> None:
     found = facts(name, "--nodes", n)
     assert found["nodes"] == n
     assert 0 < found["spectral_gap"] <= 1
-    assert invoke("show", name, "--nodes", n, "--no-picture").exit_code == 0
+    assert topology("show", name, "--nodes", n, "--no-picture")
 
 
 def test_random_is_said_to_be_drawn_anew_with_what_an_exchange_is_worth() -> None:
@@ -111,7 +94,7 @@ def test_random_is_said_to_be_drawn_anew_with_what_an_exchange_is_worth() -> Non
     assert (14 / 15) ** (drawn["exchanges_to_1_e"] / 2) == pytest.approx(1 / math.e)
     assert (14 / 15) ** (drawn["exchanges_to_1_percent"] / 2) == pytest.approx(0.01)
     assert drawn["cycles_to_1_e"] == pytest.approx(drawn["exchanges_to_1_e"] / 32)
-    text = " ".join(invoke("show", "random-2", "--no-picture").output.split())
+    text = " ".join(topology("show", "random-2", "--no-picture").split())
     assert "the graph is full, but only 2 of 15 are asked a cycle, drawn anew" in text
     assert "to 1/e 29.0 exchanges, at most 0.906 cycles of all nodes" in text
 
@@ -127,7 +110,7 @@ def test_edge_lists_have_their_own_nodes() -> None:
     assert (path["name"], path["nodes"], path["diameter"]) == ("edges", 3, 2)
     assert facts("edges:a--b,b--c", "--nodes", 3) == path
     expected = "'edges' lists its own 3 nodes; leave --nodes 4 out"
-    assert refusal("show", "edges:a--b,b--c", "--nodes", 4) == expected
+    assert refused("show", "edges:a--b,b--c", "--nodes", 4) == expected
 
 
 def test_a_name_is_a_rule_before_it_is_a_file_and_a_file_by_its_bare_name(folder: Path) -> None:
@@ -147,17 +130,17 @@ def test_a_name_is_a_rule_before_it_is_a_file_and_a_file_by_its_bare_name(folder
 
 
 def test_what_is_neither_a_rule_nor_a_file_is_refused_as_everywhere() -> None:
-    assert refusal("show", "rnig").startswith(
+    assert refused("show", "rnig").startswith(
         "neighbour rule 'rnig': no such rule; did you mean 'ring'? known: "
     )
-    assert "columns is 1, must be from 2 to 1024" in refusal("show", "torus-1")
-    assert refusal("show", "no.toml") == "no.toml: cannot be read: No such file or directory"
-    assert "is not a link" in refusal("show", "edges:" + "a-b," * 200)
+    assert "columns is 1, must be from 2 to 1024" in refused("show", "torus-1")
+    assert refused("show", "no.toml") == "no.toml: cannot be read: No such file or directory"
+    assert "is not a link" in refused("show", "edges:" + "a-b," * 200)
 
 
 @pytest.mark.parametrize("command", [["show", "ring"], ["list"]])
 def test_more_nodes_than_a_dense_matrix_bears_are_refused(command: list[str]) -> None:
-    assert refusal(*command, "--nodes", 3001) == (
+    assert refused(*command, "--nodes", 3001) == (
         "3,001 nodes are too many to measure: their eigenvalues come from a dense matrix, "
         "which is bounded to 3,000 nodes"
     )
@@ -167,16 +150,16 @@ def test_more_nodes_than_a_dense_matrix_bears_are_refused(command: list[str]) ->
 
 
 def test_the_picture_has_a_telling_name_and_is_said_to_be_there(folder: Path) -> None:
-    result = invoke("show", "torus-4", "--nodes", 12)
-    assert result.output.splitlines()[-1].rstrip() == "picture       topology-torus-4-12.png"
+    text = topology("show", "torus-4", "--nodes", 12)
+    assert text.splitlines()[-1].rstrip() == "picture       topology-torus-4-12.png"
     assert (folder / "topology-torus-4-12.png").read_bytes().startswith(PNG)
-    assert json.loads(invoke("show", "edges:a--b", "--json").output)["picture"] == (
+    assert json.loads(topology("show", "edges:a--b", "--json"))["picture"] == (
         "topology-edges-2.png"
     )
 
 
 def test_out_names_the_picture(folder: Path) -> None:
-    assert invoke("show", "ring", "--out", "mine.png").exit_code == 0
+    assert topology("show", "ring", "--out", "mine.png")
     assert (folder / "mine.png").read_bytes().startswith(PNG)
     assert [path.name for path in folder.iterdir()] == ["mine.png"]
 
@@ -189,16 +172,16 @@ def test_no_picture_is_drawn_if_none_is_wanted(folder: Path) -> None:
 def test_a_picture_that_cannot_be_drawn_is_refused_with_a_way_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    assert "expected a name that ends in .png" in refusal("show", "ring", "--out", "a.jpg")
-    assert "exclude each other" in refusal("show", "ring", "--out", "a.png", "--no-picture")
-    assert refusal("show", "ring", "--out", "no/a.png") == (
+    assert "expected a name that ends in .png" in refused("show", "ring", "--out", "a.jpg")
+    assert "exclude each other" in refused("show", "ring", "--out", "a.png", "--no-picture")
+    assert refused("show", "ring", "--out", "no/a.png") == (
         "no/a.png: cannot be written: No such file or directory; "
         "give another --out, or --no-picture"
     )
     monkeypatch.setattr(module, "find_spec", lambda _: None)
     needs = "needs matplotlib, which is not installed; pip install matplotlib"
-    assert needs in refusal("show", "ring", "--out", "a.png")
-    assert invoke("show", "ring").exit_code == 0
+    assert needs in refused("show", "ring", "--out", "a.png")
+    assert topology("show", "ring")
     assert facts("ring")["links"] == 16
 
 
@@ -206,11 +189,11 @@ def test_a_picture_that_cannot_be_drawn_is_refused_with_a_way_out(
 
 
 def test_the_list_has_every_rule_with_its_parameter_and_its_worth() -> None:
-    output = invoke("list").output
-    heads = [line.split()[0] for line in output.splitlines() if line.strip() and line[0] != " "]
+    listing = topology("list")
+    heads = [line.split()[0] for line in listing.splitlines() if line.strip() and line[0] != " "]
     assert heads[1 : 1 + len(RULES)] == sorted(heads[1 : 1 + len(RULES)])
     assert {"full", "random-DRAWS", "torus-COLUMNS"} <= set(heads[1 : 1 + len(RULES)])
-    text = " ".join(output.split())
+    text = " ".join(listing.split())
     assert "edges:A--B,B--C Exactly these links" in text
     assert "nodes degree diameter gap to 1/e" in text
     assert "ring 16 2 8 hops 0.0507 19.2 steps" in text
@@ -227,14 +210,14 @@ def test_the_list_has_the_files_that_are_there_and_says_which_cannot_be_used(fol
     )
     (folder / "topologies" / "bad.toml").write_text('rule = "rnig"\n')
     (folder / "topologies" / "notes.txt").write_text("not a topology")
-    listed = json.loads(invoke("list", "--nodes", 32, "--json").output)
+    listed = json.loads(topology("list", "--nodes", 32, "--json"))
     assert listed["nodes"] == 32
     assert [row["nodes"] for row in listed["rules"]] == [32] * len(RULES)
     files = {row["file"]: row for row in listed["files"]}
     bad, pair = files["bad.toml"], files["pair.toml"]
     assert "no such rule; did you mean 'ring'?" in bad["error"]
     assert (pair["file"], pair["about"], pair["nodes"]) == ("pair.toml", "Two of them.", 2)
-    text = " ".join(invoke("list").output.split())
+    text = " ".join(topology("list").split())
     assert "pair.toml 2 1 1 hop 1.0000 1 step" in text
     assert "pair.toml Two of them." in text
     assert "bad.toml" in text

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import stat
 import time
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -19,18 +18,12 @@ from p2pfl.lan.identity import node_key
 from p2pfl.lan.invitation import INVITATION_FILE, Invitation
 from p2pfl.lan.keys import ADMISSION, NodeKey, SwarmKey, group_digits, is_signature
 from p2pfl.lan.revocations import EVIDENCE, EvidenceFiles
-from tests.cli.commands import p2pfl, refusal, written
+from tests.cli.commands import json_output, output, p2pfl, refusal, written
 from tests.lan.test_revocations import LIAR, caught
 
 ADMIT = SwarmKey.new(ADMISSION)
 KEY = SwarmKey.new()
 KEYED = Invitation("kitchen", "ab" * 8, 7, KEY)
-
-
-def told(*arguments: object) -> Any:
-    done = p2pfl(*arguments, "--json")
-    assert done.exit_code == 0, done.output
-    return json.loads(done.output)
 
 
 def certificate(path: Path, key: NodeKey, since: float = -3600, until: float = 3600) -> Path:
@@ -166,7 +159,7 @@ def test_a_new_key_is_printed_with_what_to_do_and_is_another_each_time(tmp_path:
     assert key.tag in done.output
     assert "ps" in done.output
     assert "█" not in done.output
-    assert told("key", "new")["key"] != key.text
+    assert json_output("key", "new")["key"] != key.text
 
 
 def test_a_key_in_a_file_is_for_its_owner_and_not_printed(tmp_path: Path) -> None:
@@ -188,7 +181,7 @@ def test_show_tells_what_two_devices_compare_and_not_the_key(tmp_path: Path) -> 
         done = p2pfl("key", "show", "--key-file", path)
         assert key.tag in done.output
         assert key.text not in done.output
-        about = told("key", "show", "--key-file", path)
+        about = json_output("key", "show", "--key-file", path)
         assert about["tag"] == key.tag
     assert "give either --key" in refusal("key", "show")
 
@@ -197,7 +190,7 @@ def test_a_strict_key_keeps_the_secret_and_the_public_apart_and_overwrites_nothi
     tmp_path: Path,
 ) -> None:
     out = tmp_path / "kitchen"
-    about = told("key", "new", "--strict", "--out", out)
+    about = json_output("key", "new", "--strict", "--out", out)
     key = SwarmKey.load(out / "admission.key", ADMISSION)
     assert stat.S_IMODE((out / "admission.key").stat().st_mode) == 0o600
     assert (out / "swarm.crt").read_bytes() == pem(authority_certificate(key))
@@ -226,7 +219,7 @@ def test_an_invitation_is_one_line_and_what_it_gives_away_is_said_beside(
     assert done.stdout == f"{invitation.text}\n" == (tmp_path / INVITATION_FILE).read_text()
     assert said in done.stderr
     assert "█" in p2pfl("invite", "--state-dir", tmp_path, "--qr").stdout
-    about = told("invite", "--state-dir", tmp_path)
+    about = json_output("invite", "--state-dir", tmp_path)
     assert (about["invitation"], about["access"]) == (invitation.text, access)
 
 
@@ -235,7 +228,7 @@ def test_an_invitation_is_one_line_and_what_it_gives_away_is_said_beside(
 
 def test_a_certificate_is_one_file_and_can_be_renewed(here: Path) -> None:
     state = here / "anna"
-    about = told("id", "--swarm", "kitchen", "--state-dir", state)
+    about = json_output("id", "--swarm", "kitchen", "--state-dir", state)
     done = p2pfl("id", "--swarm", "kitchen", "--state-dir", state)
     assert group_digits(about["node"]) in done.output
     assert about["request"] in done.output
@@ -247,7 +240,7 @@ def test_a_certificate_is_one_file_and_can_be_renewed(here: Path) -> None:
     found = Chain.read(here / "anna.crt")
     assert (found.owner.node, found.tag) == (about["node"], ADMIT.tag)
     assert found.owner.until == pytest.approx(time.time() + 30 * 86_400, abs=600)
-    told(*issue, "--days", "90")
+    json_output(*issue, "--days", "90")
     assert Chain.read(here / "anna.crt").owner.until > found.owner.until + 59 * 86_400
 
 
@@ -262,20 +255,16 @@ def test_a_certificate_is_not_written_over_what_is_anothers(here: Path) -> None:
 
 @pytest.mark.usefixtures("here")
 def test_only_a_request_is_admitted_and_only_by_an_admission_key() -> None:
-    key = NodeKey.new()
-    done = p2pfl("cert", "issue", group_digits(key.node), "--key-file", "admission.key")
-    assert "only the fingerprint" in str(done.exception)
-    done = p2pfl("cert", "issue", key.request[:-1], "--key-file", "admission.key")
-    assert "a letter is wrong, swapped or missing" in str(done.exception)
-    done = p2pfl("cert", "issue", key.request, "--key-file", "swarm.key")
-    assert "expected: admission key" in str(done.exception)
+    key, issue = NodeKey.new(), partial(refusal, "cert", "issue", "--key-file")
+    assert "only the fingerprint" in issue("admission.key", group_digits(key.node))
+    assert "a letter is wrong, swapped or missing" in issue("admission.key", key.request[:-1])
+    assert "expected: admission key" in issue("swarm.key", key.request)
 
 
 def test_revocations_accumulate_in_a_deny_list(here: Path) -> None:
     anna, boris = NodeKey.new().node, NodeKey.new().node
     for text in (group_digits(anna), boris.upper(), anna):
-        done = p2pfl("cert", "revoke", text, "--key-file", "admission.key")
-        assert done.exit_code == 0, done.output
+        output("cert", "revoke", text, "--key-file", "admission.key")
     found = revocations.read(here / "denied.jsonl")
     assert set(found) == {anna, boris}
     public = ADMIT.authority.public_key().public_bytes_raw()
@@ -296,7 +285,7 @@ def test_evidence_is_listed_and_verified(tmp_path: Path) -> None:
     assert done.output.startswith(
         f"{group_digits(LIAR.node)} signed, in swarm 'kitchen', for exchange 7"
     )
-    (row,) = told("evidence", tmp_path)
+    (row,) = json_output("evidence", tmp_path)
     assert (row["node"], row["incarnation"], row["seq"]) == (LIAR.node, 3, 7)
 
     file = Path(row["file"])

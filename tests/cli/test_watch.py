@@ -16,7 +16,7 @@ from typing import Any, TypeAlias
 
 import pytest
 from aiohttp import web
-from aiohttp.test_utils import TestServer
+from aiohttp.test_utils import RawTestServer
 from click.testing import Result
 
 from p2pfl.cli.watch import Snapshot, follow
@@ -205,12 +205,10 @@ async def test_a_node_that_falls_silent_is_gone() -> None:
     ],
 )
 async def test_a_server_that_is_not_a_node_is_reported(answer: web.Response, why: str) -> None:
-    async def handle(_: web.Request) -> web.Response:
+    async def handle(_: web.BaseRequest) -> web.Response:
         return answer
 
-    app = web.Application()
-    app.router.add_get("/{path:.*}", handle)
-    async with TestServer(app) as stranger, followed(f"127.0.0.1:{stranger.port}") as until:
+    async with RawTestServer(handle) as stranger, followed(f"127.0.0.1:{stranger.port}") as until:
         snapshot = await until(lambda _: True)
     assert why in snapshot.source
     assert not snapshot.is_live
@@ -314,22 +312,16 @@ class Tmux:
     async def type(self, *keys: str) -> None:
         await self("send-keys", *keys)
 
-    async def seen(self) -> str:
-        return await self("capture-pane", "-p")
-
     async def until(self, claim: Callable[[str], object]) -> str:
         """Wait for what is seen to be so; says what was seen instead."""
         seen = ""
         try:
             async with asyncio.timeout(TIMEOUT_S):
-                while not claim(seen := await self.seen()):  # noqa: ASYNC110 (tmux calls nobody)
+                while not claim(seen := await self("capture-pane", "-p")):  # noqa: ASYNC110 (polling)
                     await asyncio.sleep(0.1)
         except TimeoutError:
             raise AssertionError(f"instead there is:\n{seen}") from None
         return seen
-
-    async def asked(self, what: str) -> str:
-        return (await self("display-message", "-p", what)).strip()
 
 
 _ENVIRONMENT = [
@@ -355,7 +347,7 @@ async def terminal(folder: Path, columns: int, lines: int) -> AsyncIterator[Tmux
 async def is_clean(tmux: Tmux) -> bool:
     """The terminal is as a shell expects it."""
     flags = "#{alternate_on} #{cursor_flag} #{mouse_any_flag} #{keypad_cursor_flag}"
-    return await tmux.asked(flags) == "0 1 0 0"
+    return await tmux("display-message", "-p", flags) == "0 1 0 0\n"
 
 
 @pytest.mark.slow

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
+import subprocess
 import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
@@ -12,6 +14,7 @@ from typing import Any
 
 import aiohttp
 import numpy as np
+import pytest
 
 from p2pfl.config import LimitsConfig, NodeConfig
 from p2pfl.dashboard.server import DashboardServer
@@ -49,6 +52,10 @@ class LiveNode:
     @property
     def id(self) -> str:
         return self.node.id
+
+    @property
+    def address(self) -> str:
+        return self.transport.address
 
     @property
     def mixed(self) -> int:
@@ -138,3 +145,13 @@ async def events(response: aiohttp.ClientResponse) -> AsyncIterator[tuple[str, A
                 yield "", value
             case _:
                 pass
+
+
+def promtool_check(*arguments: object, stdin: bytes = b"") -> bytes:
+    """The output of `promtool check`, which must succeed."""
+    if shutil.which("promtool") is None:
+        pytest.skip("promtool is missing: apt-get install prometheus")
+    command = ["promtool", "check", *map(str, arguments)]
+    done = subprocess.run(command, input=stdin, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+    assert done.returncode == 0, done.stdout
+    return done.stdout

@@ -5,20 +5,17 @@ from __future__ import annotations
 import json
 import platform
 import re
-import shutil
-import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from p2pfl.dashboard.metrics import Metrics
 from p2pfl.dashboard.server import METRICS
 from p2pfl.dashboard.state import Watcher
 from tests.dashboard.builders import ANNA, BORIS, CHLOE, FakeDashboard, member, status
-from tests.dashboard.page_nodes import http_client, live_node
+from tests.dashboard.page_nodes import http_client, live_node, promtool_check
 from tests.lan.test_http import come_true
 
 GRAFANA = Path(__file__).parents[2] / "docs" / "grafana.json"
@@ -47,9 +44,6 @@ FULL: dict[str, Any] = status(
     },
     throttled=["training paused"],
     suspended={CHLOE: {"clip": 3}},
-)
-needs_promtool = pytest.mark.skipif(
-    shutil.which("promtool") is None, reason="promtool is missing: apt-get install prometheus"
 )
 
 
@@ -141,7 +135,6 @@ def test_metrics_are_cached_for_half_a_second() -> None:
     assert dashboard.status_calls == 2
 
 
-@needs_promtool
 async def test_promtool_finds_nothing_to_complain_about() -> None:
     async with live_node("anna") as anna, live_node("boris", anna), http_client() as scraper:
         await come_true(lambda: anna.mixed >= 3)
@@ -149,13 +142,11 @@ async def test_promtool_finds_nothing_to_complain_about() -> None:
         async with scraper.get(f"{anna.url}/metrics") as response:
             assert response.headers["Content-Type"] == METRICS
             text = await response.read()
-    for each in (text, metrics()):
-        command = ["promtool", "check", "metrics"]
-        done = subprocess.run(command, input=each, capture_output=True, check=False)  # noqa: ASYNC221
-        assert (done.returncode, done.stdout + done.stderr) == (0, b"")
     found = read(text)
     assert found["p2pfl_accuracy_ratio"] == 0.5
     assert found["p2pfl_staleness_cycles_count"] >= 3
+    for each in (text, metrics()):
+        assert promtool_check("metrics", stdin=each) == b""
 
 
 # --- the dashboard of Grafana ---------------------------------------------------------------------
@@ -194,7 +185,6 @@ def test_panels_ask_whichever_prometheus_is_chosen_and_none_hides_another() -> N
     assert len({panel["id"] for panel in found["panels"]}) == len(found["panels"])
 
 
-@needs_promtool
 def test_promtool_can_read_every_expression_of_grafana(tmp_path: Path) -> None:
     exprs = [
         expr.replace("$__rate_interval", "1m").replace("$instance", ".*") for expr in grafana()[1]
@@ -202,7 +192,4 @@ def test_promtool_can_read_every_expression_of_grafana(tmp_path: Path) -> None:
     rules = [{"record": f"r:{number}", "expr": expr} for number, expr in enumerate(exprs)]
     file = tmp_path / "rules.yml"
     file.write_text(json.dumps({"groups": [{"name": "all", "rules": rules}]}), encoding="utf-8")
-    done = subprocess.run(
-        ["promtool", "check", "rules", str(file)], capture_output=True, text=True, check=False
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
+    promtool_check("rules", file)

@@ -15,7 +15,7 @@ from p2pfl.dashboard.proxy import Proxy
 from p2pfl.errors import NetworkError
 from p2pfl.lan.certificates import Credentials
 from p2pfl.lan.keys import NodeKey, SwarmKey
-from tests.dashboard.page_nodes import LiveNode, events, http_client, live_node
+from tests.dashboard.page_nodes import events, http_client, live_node
 from tests.lan.test_http import come_true
 
 KEY = SwarmKey.new()
@@ -32,15 +32,11 @@ async def proxied(*addresses: str, port: int = 0) -> AsyncIterator[tuple[Proxy, 
         serving.cancel()
 
 
-def at(node: LiveNode) -> str:
-    return node.transport.address
-
-
 async def test_the_secret_url_serves_the_page_and_the_nodes_data() -> None:
     async with (
         live_node("anna", swarm_key=KEY) as anna,
         live_node("boris", swarm_key=KEY) as boris,
-        proxied(at(anna), at(boris)) as (proxy, pages),
+        proxied(anna.address, boris.address) as (proxy, pages),
         http_client() as browser,
     ):
         assert proxy.url.startswith("http://127.0.0.1:")
@@ -64,12 +60,12 @@ async def test_the_secret_url_serves_the_page_and_the_nodes_data() -> None:
 async def test_another_user_of_this_device_and_other_sites_get_nothing() -> None:
     async with (
         live_node("anna", swarm_key=KEY) as anna,
-        proxied(at(anna)) as (proxy, (page,)),
+        proxied(anna.address) as (proxy, (page,)),
         http_client() as browser,
     ):
         for guess in ("x", "", "%ff", "\u00e4", page.split("/")[3][:-1]):
             for path in ("", "assets/main.js", "v1/live", *DATA):
-                async with browser.get(f"{proxy.url}/{guess}/{at(anna)}/{path}") as response:
+                async with browser.get(f"{proxy.url}/{guess}/{anna.address}/{path}") as response:
                     assert response.status in (403, 404), (guess, path)
         port = proxy.url.rpartition(":")[2]
         for headers in (
@@ -98,7 +94,7 @@ async def test_a_single_use_url_redirects_once() -> None:
 async def test_an_unreachable_node_is_502_and_a_refusal_is_relayed() -> None:
     async with (
         live_node("anna", swarm_key=KEY) as anna,
-        proxied("127.0.0.1:9", at(anna)) as (_, (nobody, page)),
+        proxied("127.0.0.1:9", anna.address) as (_, (nobody, page)),
         http_client() as browser,
     ):
         async with browser.get(f"{nobody}v1/view") as response:
@@ -134,7 +130,7 @@ async def test_a_members_response_is_never_served_as_html() -> None:
 async def test_a_stream_ends_with_its_node_and_with_its_reader() -> None:
     async with (
         live_node("anna", swarm_key=KEY) as anna,
-        proxied(at(anna)) as (_, (page,)),
+        proxied(anna.address) as (_, (page,)),
         http_client() as browser,
     ):
         async with browser.get(f"{page}v1/live") as response:
@@ -150,7 +146,7 @@ async def test_a_stream_ends_with_its_node_and_with_its_reader() -> None:
 
 async def test_the_proxy_ends_at_once_while_pages_are_open_and_gives_its_port_back() -> None:
     async with live_node("anna", swarm_key=KEY) as anna, http_client() as browser:
-        async with proxied(at(anna)) as (proxy, (page,)):
+        async with proxied(anna.address) as (proxy, (page,)):
             response = await browser.get(f"{page}v1/live")
             await anext(events(response))
             port = int(proxy.url.rpartition(":")[2])
@@ -158,5 +154,5 @@ async def test_the_proxy_ends_at_once_while_pages_are_open_and_gives_its_port_ba
                 Proxy(Credentials.observer(KEY), port)
         with pytest.raises(aiohttp.ClientError):
             await response.read()
-        async with proxied(at(anna), port=port), browser.get(page) as response:
+        async with proxied(anna.address, port=port), browser.get(page) as response:
             assert response.status == 403, "the address of before is none any more"

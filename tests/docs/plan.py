@@ -58,14 +58,6 @@ BEFORE: Mapping[str, str] = {
 }
 """Python that a document takes for granted."""
 
-NAMES: Mapping[str, str] = {
-    "my-laptop": "this device's host name",
-    "p2pfl-request-...": "what `p2pfl id` printed last",
-    "p2pfl-invite-...": "what `p2pfl invite` printed last",
-    "192.168.1.5:4000": "where the first laptop's node serves, if it was not told a port",
-}
-"""Words that stand for what every reader has of their own."""
-
 
 def matching(text: str, table: Mapping[str, object]) -> str | None:
     """The first pattern of a table that the command begins with."""

@@ -86,6 +86,11 @@ def absent(shown: Iterable[str], printed: str) -> list[str]:
     return [line for line in wanted if not any(_is(plain(line), one) for one in there)]
 
 
+def assert_printed(where: object, shown: Iterable[str] | None, printed: str) -> None:
+    lost = absent(shown or (), printed)
+    assert not lost, f"{where}: it does not print {lost}, but:\n{printed}"
+
+
 def _is(wanted: str, line: str) -> bool:
     if wanted.endswith("..."):
         return line.startswith(wanted.removesuffix("...").rstrip())
@@ -95,23 +100,23 @@ def _is(wanted: str, line: str) -> bool:
 # --- what the command line takes ------------------------------------------------------------------
 
 
+def find_command(words: Sequence[str]) -> tuple[click.Command, list[str]]:
+    """The subcommand that the words begin with, and its arguments."""
+    command, rest = cli, list(words)
+    while rest and isinstance(command, click.Group):
+        _, command, rest = command.resolve_command(click.Context(command), rest)
+    return command, rest
+
+
 def parsed(words: Sequence[str]) -> click.Context:
     """What these words mean to the command line; nothing is run.
 
     Raises:
         click.ClickException: they mean nothing.
     """
-    command: click.Command = cli
-    context = click.Context(cli, info_name="p2pfl")
-    rest = list(words)
-    while isinstance(command, click.Group):
-        name, inner, rest = command.resolve_command(context, rest)
-        assert inner is not None
-        command = inner
-        if not isinstance(command, click.Group):
-            return command.make_context(name, rest, parent=context)
-        context = click.Context(command, parent=context, info_name=name)
-    raise AssertionError(words)
+    command, rest = find_command(words)
+    assert not isinstance(command, click.Group), words
+    return command.make_context(command.name, rest)
 
 
 def checked(words: Sequence[str]) -> None:
@@ -239,10 +244,7 @@ class Session:
         out = io.StringIO()
         with contextlib.redirect_stdout(out):
             exec(compile(cell.code, f"{self._document}:{cell.line}", "exec"), self.cells)
-        if cell.shown is not None:
-            lost = absent(cell.shown, out.getvalue())
-            where = f"{self._document}:{cell.line}"
-            assert not lost, f"{where}: it does not print {lost}, but:\n{out.getvalue()}"
+        assert_printed(f"{self._document}:{cell.line}", cell.shown, out.getvalue())
 
     def _do(self, command: Command, text: str) -> None:
         if matching(text, ELSEWHERE):
@@ -263,7 +265,7 @@ class Session:
             self._ask(command, text)
 
     def _own(self, text: str) -> str:
-        """The command with what is the reader's own in place of its stand-ins."""
+        """Fill in this host's name, the first node's port, and the last request or invitation."""
         text = text.replace("my-laptop", socket.gethostname()[:64])
         first = [node for node in self._nodes if node.host == 0]
         if STANDARD in text and first and STANDARD_PORT not in first[0].command.text:
@@ -295,9 +297,7 @@ class Session:
             return
         expected = CODES[wanted] if (wanted := matching(text, CODES)) else 0
         assert code == expected, f"{command}: exit code {code}\n{self.printed}"
-        if command.shown is not None:
-            lost = absent(command.shown, self.printed)
-            assert not lost, f"{command}: it does not print {lost}, but:\n{self.printed}"
+        assert_printed(command, command.shown, self.printed)
 
     # --- on the laptops --------------------------------------------------------------------------
 
@@ -336,8 +336,7 @@ class Session:
         if _CTRL_C in (command.shown or ()) or not text.startswith("p2pfl node"):
             self._nodes.remove(node)
             node.interrupt()
-            lost = absent(command.shown or (), self._without_places(node.said))
-            assert not lost, f"{command}: it does not print {lost}, but:\n{node.said}"
+            assert_printed(command, command.shown, self._without_places(node.said))
 
     def _await(self, node: Node) -> None:
         """Wait until it says what is shown, of what comes at once."""

@@ -15,7 +15,7 @@ import pytest
 from p2pfl.errors import P2pflError
 from tests.docs.claims import CLAIMS
 from tests.docs.plan import CODES, ELSEWHERE, PARSED, SHORT
-from tests.docs.playing import Session, absent, checked, kind_of, parsed, plain
+from tests.docs.playing import Session, absent, checked, find_command, kind_of, parsed, plain
 from tests.docs.reading import (
     DOCUMENTS,
     LANGUAGES,
@@ -98,23 +98,9 @@ def test_commands_within_sentences_can_be_given(document: str) -> None:
     for said in re.findall(r"`(p2pfl [a-z][^`]*)`", text.replace("\n", " ")):
         words = shlex.split(said.split(" | ")[0])[1:]
         options = [word for word in words if word.startswith("--")]
-        command = click.Context(_command(words))
-        known = {name for one in command.command.get_params(command) for name in one.opts}
-        known |= {name for one in command.command.params for name in one.secondary_opts}
+        command, _ = find_command(words)
+        known = {name for one in command.params for name in (*one.opts, *one.secondary_opts)}
         assert set(options) <= known | {"--help"}, f"{document}: {said}"
-
-
-def _command(words: list[str]) -> click.Command:
-    from p2pfl.cli import cli
-
-    command: click.Command = cli
-    for word in words:
-        if not isinstance(command, click.Group):
-            break
-        inner = command.get_command(click.Context(command), word)
-        assert inner is not None, f"there is no command '{word}' ({words})"
-        command = inner
-    return command
 
 
 # --- the instruments ------------------------------------------------------------------------------

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import runpy
 import subprocess
 import sys
 import time
@@ -58,6 +59,11 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     assert done.returncode == 0, done.stderr
     assert not done.stderr.strip(), done.stderr
     return folder
+
+
+def on_page_markdown(text: str, uri: str) -> str:
+    hook = runpy.run_path(str(ROOT / "docs/hooks.py"))["on_page_markdown"]
+    return hook(text, page=SimpleNamespace(file=SimpleNamespace(src_uri=uri)))
 
 
 def pages(site: Path) -> list[Path]:
@@ -114,19 +120,15 @@ def test_what_is_included_is_whole(site: Path) -> None:
 def test_what_cannot_be_included_ends_the_build() -> None:
     from mkdocs.exceptions import PluginError
 
-    hooks = _hooks()
-    page = SimpleNamespace(file=SimpleNamespace(src_uri="some.md"))
     with pytest.raises(PluginError, match=r"docs/some\.md includes NOWHERE\.md: No such file"):
-        hooks["on_page_markdown"]("<!-- include: NOWHERE.md -->", page=page)
+        on_page_markdown("<!-- include: NOWHERE.md -->", "some.md")
     with pytest.raises(PluginError, match="no section '## Nothing'"):
-        hooks["on_page_markdown"]("<!-- include: README.md#Nothing -->", page=page)
+        on_page_markdown("<!-- include: README.md#Nothing -->", "some.md")
 
 
 def test_links_out_of_the_pages_lead_to_the_pages_that_show_the_same() -> None:
-    hooks = _hooks()
-    page = SimpleNamespace(file=SimpleNamespace(src_uri="reference/python.md"))
     given = "[a](../../SECURITY.md#what) [b](../protocol.md) [c](https://example.org/x) [d](#here)"
-    made = hooks["on_page_markdown"](given, page=page)
+    made = on_page_markdown(given, "reference/python.md")
     assert made == (
         "[a](../security.md#what) [b](../protocol.md) [c](https://example.org/x) [d](#here)"
     )
@@ -170,9 +172,3 @@ def _text(page: Path) -> str:
     reader.handle_data = pieces.append  # type: ignore[method-assign]
     reader.feed(page.read_text(encoding="utf-8"))
     return "".join(pieces)
-
-
-def _hooks() -> dict[str, Any]:
-    import runpy
-
-    return runpy.run_path(str(ROOT / "docs/hooks.py"))

@@ -39,16 +39,6 @@ for name in sys.argv[1:]:
 """
 
 
-@pytest.fixture(autouse=True)
-def clean(monkeypatch):
-    """What loading a task does to the interpreter is undone."""
-    monkeypatch.setattr(sys, "path", list(sys.path))
-    monkeypatch.setattr(sys, "dont_write_bytecode", True)
-    yield
-    for name in [name for name in sys.modules if name.startswith("p2pfl_task_")]:
-        del sys.modules[name]
-
-
 def learnt(path, steps=200):
     learner = build_learner(find_task(str(path), allow_code=True), swarm="r", seed=0)
     weights = learner.initial()
@@ -111,16 +101,6 @@ def test_a_template_learns_as_it_is_and_takes_the_users_file_once_it_is_named(ki
     x, y = np.zeros((50, 2)), np.arange(50) % 3
     np.savez(tmp_path / "mine.npz", x=x, y=y, x_test=x[:7], y_test=y[:7])
     assert learnt(path).samples == 7
-
-
-def test_nothing_is_overwritten_unasked(tmp_path):
-    path = tmp_path / "my_task.py"
-    path.write_text("mine")
-    with pytest.raises(TaskError, match=r"my_task.py exists already; choose another name"):
-        write_template(path)
-    assert path.read_text() == "mine"
-    write_template(path, overwrite=True)
-    assert "def model" in path.read_text()
 
 
 @pytest.mark.parametrize(

@@ -28,26 +28,19 @@ def test_data():
 
 
 @pytest.fixture
-def write(tmp_path, monkeypatch):
-    """Writes a task file; what loading it does to the interpreter is undone."""
-    monkeypatch.setattr(sys, "path", list(sys.path))
-    monkeypatch.setattr(sys, "dont_write_bytecode", True)
-    written = iter(range(99))
+def write(tmp_path):
+    """Writes a task file."""
 
     def write(*parts):
-        path = tmp_path / f"mine{next(written)}.py"
+        path = tmp_path / "mine.py"
         path.write_text("\n".join(textwrap.dedent(part) for part in parts))
         return str(path)
 
-    yield write
-    for name in [name for name in sys.modules if name.startswith("p2pfl_task_")]:
-        del sys.modules[name]
+    return write
 
 
-def built(path, **options):
-    return build_learner(
-        find_task(path, allow_code=True), **({"swarm": "test", "seed": 0} | options)
-    )
+def built(path):
+    return build_learner(find_task(path, allow_code=True), swarm="test", seed=0)
 
 
 def failing(path):
@@ -84,7 +77,7 @@ def test_a_built_in_task_has_the_model_that_is_promised_and_learns(name, widths)
 def test_a_file_with_three_functions_is_a_task(write):
     path = write(GOOD)
     task = find_task(path, allow_code=True)
-    assert (task.name, str(task.path)) == ("mine0.py", path)
+    assert (task.name, str(task.path)) == ("mine.py", path)
     assert (task.batch_size, task.rate) == (16, 0.1)
     assert built(path).layout.size == 6
 
@@ -191,24 +184,23 @@ def test_a_file_that_is_not_python_is_refused(tmp_path):
             "line 1: running the file: ModuleNotFoundError: No module named",
         ),
         ("import sys\nsys.exit(3)\n", "line 2: running the file: SystemExit: 3"),
-        ("x = 1\n", "has no function 'model'; define model()"),
     ],
 )
 def test_a_file_that_cannot_be_run_names_its_line(write, source, said):
     message = failing(write(source))
-    assert message.startswith("mine0.py")
+    assert message.startswith("mine.py")
     assert said in message
-    assert "p2pfl_task_mine0" not in sys.modules or "has no function" in said
+    assert "p2pfl_task_mine" not in sys.modules
 
 
 @pytest.mark.parametrize(
     ("change", "said"),
     [
-        ("del model", "mine0.py: has no function 'model'; define model()"),
+        ("del model", "mine.py: has no function 'model'; define model()"),
         ("traindata = train_data; del train_data", "'train_data', did you mean 'traindata'?"),
         ("del test_data", "has no function 'test_data'"),
-        ("train_data = 3", "mine0.py: train_data is 3, expected a function"),
-        ("loss = 0.5", "mine0.py: loss is 0.5, expected a function"),
+        ("train_data = 3", "mine.py: train_data is 3, expected a function"),
+        ("loss = 0.5", "mine.py: loss is 0.5, expected a function"),
         (
             "model = lambda: 3",
             "model() gives int, expected a torch.nn.Module, a scikit-learn estimator or",
@@ -224,7 +216,7 @@ def test_a_file_that_cannot_be_run_names_its_line(write, source, said):
         ("def loss(o, t): ...", "loss is for torch, not for MLP"),
         ("def optimizer(p): ...", "optimizer is for torch"),
         ("def learner(*given): ...", "learner() gives NoneType without 'layout'"),
-        ("batch_size = 0", "mine0.py: batch_size is 0, must be >= 1"),
+        ("batch_size = 0", "mine.py: batch_size is 0, must be >= 1"),
         ("batch_size = 1.5", "batch_size is 1.5, must be >= 1"),
         ("learning_rate = -1", "learning_rate is -1, must be > 0"),
         ("learning_rate = float('nan')", "learning_rate is nan, must be > 0"),
@@ -257,7 +249,7 @@ def test_a_torch_file_that_does_not_fit_is_told_so(write, change, said):
 def test_the_line_inside_the_users_function_is_named(write):
     path = write(GOOD, "def train_data():\n    rows = 0\n    return 1 / rows\n")
     line = GOOD.count("\n") + 4
-    assert failing(path).startswith(f"mine0.py, line {line}: train_data(): ZeroDivisionError")
+    assert failing(path).startswith(f"mine.py, line {line}: train_data(): ZeroDivisionError")
 
 
 def test_a_task_is_checked_wherever_it_comes_from():

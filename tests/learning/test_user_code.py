@@ -5,22 +5,11 @@ from pathlib import Path
 import pytest
 
 from p2pfl.errors import LearnerError, TaskError
-from p2pfl.learning.task import build_learner, find_task
 from p2pfl.learning.user_code import user_errors
+from tests.learning.test_task import GOOD, built
 
-TASK = """
-import numpy as np
-from p2pfl.learning.numpy_learner import SoftmaxRegression
+METRICS = """
 calls = []
-
-def model():
-    return SoftmaxRegression(2, 2)
-
-def train_data():
-    return np.zeros((40, 2)), np.arange(40) % 2
-
-def test_data():
-    return train_data()
 
 def metrics(outputs, targets):
     calls.append(1)
@@ -32,11 +21,12 @@ def metrics(outputs, targets):
 
 def test_what_the_users_code_raises_later_is_one_sentence_with_its_line(tmp_path):
     path = tmp_path / "mine.py"
-    path.write_text(TASK)
-    learner = build_learner(find_task(str(path), allow_code=True), swarm="t", seed=0)
+    path.write_text(GOOD + METRICS)
+    learner = built(str(path))
     weights = learner.initial()
     *_, good, failed = (learner.evaluate(weights) for _ in range(3))
-    assert (good.fault, failed.fault) == ("", "mine.py, line 18: metrics(): KeyError: 'lost'")
+    line = GOOD.count("\n") + 7
+    assert (good.fault, failed.fault) == ("", f"mine.py, line {line}: metrics(): KeyError: 'lost'")
     assert failed.accuracy == good.accuracy
     assert learner.step(weights, 1, None).steps == 1
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Sequence
+from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -19,6 +20,15 @@ WALL = 1.7e9
 BOOTED = WALL - 5000.0
 """When the devices' own clocks began."""
 VALUES = 2410
+
+
+def write_journal(path: Path, *events: Timed, **options: int) -> Path:
+    """Write events to a journal, each with its wall-clock time."""
+    walls = (wall for wall, _ in events)
+    with closing(SqliteJournal(path, wall=lambda: next(walls), **options)) as journal:
+        for _, event in events:
+            journal.record(event)
+    return path
 
 
 @dataclass
@@ -111,9 +121,5 @@ class Made:
         path.mkdir(parents=True)
         about = {"node": self.id, "incarnation": 1, "swarm": "r", "layout": "l", "values": VALUES}
         (path / IDENTITY).write_text(json.dumps(about))
-        walls = iter([wall for wall, _ in self.events])
-        journal = SqliteJournal(path / JOURNAL, buffered=10**6, wall=lambda: next(walls))
-        for _, event in self.events:
-            journal.record(event)
-        journal.close()
+        write_journal(path / JOURNAL, *self.events, buffered=10**6)
         return path

@@ -45,9 +45,7 @@ def scenario(changes: dict[str, Any] | None = None, **adversary: Any) -> Scenari
 def test_byzantine_nodes_are_spread_evenly_or_just_those_named(
     who: Any, nodes: int, places: tuple[int, ...]
 ) -> None:
-    values = {"nodes": nodes, "duration": {"seconds": 1}, "adversary": {"attack": "alie"}}
-    values["adversary"]["who"] = who  # type: ignore[index]
-    assert Scenario.model_validate(values).byzantine == places
+    assert scenario({"nodes": nodes}, attack="alie", who=who).byzantine == places
 
 
 def test_nobody_is_byzantine_unless_an_attack_is_named() -> None:

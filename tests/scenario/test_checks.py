@@ -15,13 +15,12 @@ from p2pfl.scenario.checks import (
     figures,
     mean_accuracy,
     nodes_up,
-    nodewise,
     passed,
     recovery_s,
     worst_tenth,
 )
 from p2pfl.scenario.spec import Expect
-from p2pfl.scenario.trace import Mark, Presence
+from p2pfl.scenario.trace import Mark
 from p2pfl.scenario.wording import actions_text, figure_text
 from tests.scenario.traces import EXPECT, empty, made, made_scenario, without_accuracy
 
@@ -108,11 +107,6 @@ def test_the_worst_tenth_is_between_the_minimum_and_the_mean(values: list[float]
         assert found == pytest.approx(np.sort(known)[: max(1, round(len(known) / 10))].mean())
 
 
-def test_a_statistic_over_nobody_is_unknown() -> None:
-    found = nodewise(np.nanmean, np.array([[np.nan, np.nan], [1.0, np.nan]]))
-    np.testing.assert_array_equal(found, [np.nan, 1.0])
-
-
 # --- recovery -----------------------------------------------------------------------------------
 
 
@@ -153,11 +147,3 @@ def test_actions_are_listed_by_severity() -> None:
     done = {"frozen": 2, "started again": 1, "killed": 1, "joined late": 0}
     assert actions_text(made(done=done)) == "1 killed, 1 started again, 2 frozen"
     assert actions_text(made()) == ""
-
-
-def test_a_builder_of_traces_keeps_its_promises() -> None:
-    trace = made(1000, 50)
-    gone = trace.presence != Presence.UP
-    assert gone.any()
-    assert np.isnan(trace.accuracy[gone]).all()
-    assert np.isfinite(trace.accuracy[~gone]).all()

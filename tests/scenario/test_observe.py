@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
@@ -10,9 +9,9 @@ import pytest
 
 from p2pfl.core.events import Cycle, Event, Exchanged, Started
 from p2pfl.core.topology import parse_rule
-from p2pfl.lan.journal import SqliteJournal
 from p2pfl.scenario.observe import Recorder, from_journals, topology_links
 from p2pfl.scenario.trace import STALENESS_EDGES
+from tests.scenario.journals import write_journal
 
 
 class Story:
@@ -77,17 +76,8 @@ def test_a_stall_is_the_longest_pause_between_two_cycles_of_a_node_that_was_up()
     assert story.recorder.cycles.tolist() == [5, 0]
 
 
-def written(path: Path, *events: tuple[float, Event]) -> Path:
-    walls: Iterator[float] = iter([wall for wall, _ in events])
-    journal = SqliteJournal(path, wall=lambda: next(walls, 0.0))
-    for _, event in events:
-        journal.record(event)
-    journal.close()
-    return path
-
-
 def test_journals_of_all_incarnations_are_counted_within_the_run(tmp_path: Path) -> None:
-    first = written(
+    first = write_journal(
         tmp_path / "a.sqlite",
         (1.0, cycle(50)),  # before time began
         (11.0, cycle(20, 0.5)),
@@ -95,7 +85,7 @@ def test_journals_of_all_incarnations_are_counted_within_the_run(tmp_path: Path)
         (11.2, exchanged("initiator", "timeout")),
         (11.3, exchanged("responder", "flow", 0.3)),
     )
-    second = written(
+    second = write_journal(
         tmp_path / "b.sqlite",
         (14.5, cycle(10, 0.25)),
         (15.1, exchanged("initiator", "flow")),

@@ -21,7 +21,7 @@ from p2pfl.scenario.churn import step_times
 from p2pfl.scenario.load import load
 from p2pfl.scenario.record import Recording, estimate, read_journals, write_scenario
 from p2pfl.scenario.spec import Scenario, resolve_names
-from tests.scenario.journals import BOOTED, VALUES, WALL, Made
+from tests.scenario.journals import BOOTED, VALUES, WALL, Made, write_journal
 
 
 def record(*nodes: Made, config: NodeConfig = NodeConfig()) -> Recording:  # noqa: B008 (frozen)
@@ -41,11 +41,10 @@ def done(scenario: Scenario) -> list[tuple[float, str, int]]:
     for event in scenario.churn.events:
         for what in ("kill", "stop", "start"):
             if (who := getattr(event, what)) is not None:
-                if event.lost_state:
-                    found += [
-                        (event.at, "wipe", place) for place in resolve_names(who, scenario.nodes)
-                    ]
-                found += [(event.at, what, place) for place in resolve_names(who, scenario.nodes)]
+                for place in resolve_names(who, scenario.nodes):
+                    if event.lost_state:
+                        found.append((event.at, "wipe", place))
+                    found.append((event.at, what, place))
     return sorted(found, key=lambda action: action[0])
 
 
@@ -305,12 +304,7 @@ def test_what_is_no_journal_is_named(tmp_path: Path) -> None:
 
 
 def test_rows_that_a_journal_dropped_are_no_silence(tmp_path: Path) -> None:
-    node = Made("a").lives(0, 60)
-    walls = iter([wall for wall, _ in node.events])
-    journal = SqliteJournal(tmp_path / JOURNAL, rows=50, wall=lambda: next(walls))
-    for _, event in node.events:
-        journal.record(event)
-    journal.close()
+    write_journal(tmp_path / JOURNAL, *Made("a").lives(0, 60).events, rows=50)
     found = estimate(read_journals([tmp_path]))
     assert found.seconds == pytest.approx(10, abs=0.5)
     assert found.nodes[0].absences == []

@@ -29,11 +29,6 @@ def rows(path: Path) -> list[dict[str, str]]:
         return list(csv.DictReader(file))
 
 
-@pytest.fixture
-def without_pyarrow(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tables.importlib.util, "find_spec", lambda name: None)
-
-
 def test_the_series_has_a_row_for_each_sample(tmp_path: Path) -> None:
     trace = made()
     write_tables(trace, tmp_path / "new" / "folder")
@@ -48,8 +43,9 @@ def test_the_series_has_a_row_for_each_sample(tmp_path: Path) -> None:
 
 
 def test_nodes_are_written_as_csv_where_there_is_no_pyarrow(
-    tmp_path: Path, without_pyarrow: None
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(tables.importlib.util, "find_spec", lambda name: None)
     trace = made(3, 10)
     files = write_tables(trace, tmp_path)
     assert files[-1] == tmp_path / NODES_CSV

@@ -120,22 +120,13 @@ def without_accuracy(**changes: Any) -> Trace:
 
 def empty(nodes: int = 4) -> Trace:
     """A run that ended before anybody looked."""
-    none, nobody = np.zeros(0), np.zeros((0, nodes))
+    per_node = ("accuracy", "cycles", "age", "peers", "sent", "messages")
     return made(
         nodes,
         marks=(),
-        times=none,
         presence=np.zeros((0, nodes), np.int8),
-        accuracy=nobody,
-        cycles=nobody,
-        age=nobody,
-        peers=nobody,
-        sent=nobody,
-        messages=nobody,
-        distance=none,
-        pending=none,
-        drift=none,
-        optimum=none,
+        **dict.fromkeys(per_node, np.zeros((0, nodes))),
+        **dict.fromkeys(("times", "distance", "pending", "drift", "optimum"), np.zeros(0)),
         staleness=np.zeros(len(STALENESS_EDGES), np.int64),
         outcomes={},
         stalls=np.full(nodes, np.nan),
