@@ -98,5 +98,5 @@ def test_a_mistake_is_a_clear_error_and_a_node_that_dies_fails_the_test(task: st
     Path(task).write_text(f"{TASK}{broken}def model(): return Broken(2, 2)\n")
     nodes = Swarm(task, 2)
     nodes.run(1)
-    with pytest.raises((AssertionError, ConfigError), match="no luck"):
+    with pytest.raises(AssertionError, match=r"(?s)exited unexpectedly.*no luck"):
         _ = nodes.accuracy

@@ -5,11 +5,12 @@ from __future__ import annotations
 import csv
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -18,6 +19,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from p2pfl.cli.sweep import sweep
+from p2pfl.scenario.load import load
+from p2pfl.scenario.play import play
 from tests.cli.commands import refusal
 
 SCENARIO = """
@@ -168,7 +171,8 @@ def test_the_table_fits_into_the_columns_of_a_terminal(
         assert sum("2/2" in line for line in lines) == 2
 
 
-def test_strict_fails_where_an_expectation_did_not_hold(folder: Path) -> None:
+def test_strict_fails_where_an_expectation_did_not_hold(folder: Path, tmp_path: Path) -> None:
+    folder = shutil.copytree(folder, tmp_path / "copy")  # other tests read its tables
     options = ("--seeds", "1", "--quiet", "--set", "expect.consensus_distance=<= 1e-12")
     assert swept(folder, *options).exit_code == 0
     assert swept(folder, *options, "--strict").exit_code == 1
@@ -294,15 +298,20 @@ def test_on_ray_the_same_comes_out_and_only_loopback_is_used(moody: Path) -> Non
     ) as process:
         said = until(process, "2/3")
         family = psutil.Process(process.pid).children(recursive=True)
-        heard = {at.laddr.ip for one in family for at in one.net_connections("tcp")}
+        heard = set()
+        for one in family:
+            with suppress(psutil.NoSuchProcess):  # Ray ends idle workers
+                heard |= {at.laddr.ip for at in one.net_connections("tcp")}
         (moody / "hold").unlink()
         said += until(process, "files ")
         assert process.wait(PATIENCE_S) == 1, said
     assert "ValueError: no luck today" in said
     assert len(family) >= 3
-    assert heard <= {"127.0.0.1", "::ffff:127.0.0.1", "::1"}
+    assert set() < heard <= {"127.0.0.1", "::ffff:127.0.0.1", "::1"}
     _, alive = psutil.wait_procs(family, timeout=PATIENCE_S)
     for one in alive:
         one.kill()
     assert alive == []
-    assert [row["state"] for row in rows(moody / "out" / "runs.csv")] == ["done", "done", "failed"]
+    runs = rows(moody / "out" / "runs.csv")
+    assert [row["state"] for row in runs] == ["done", "done", "failed"]
+    assert runs[0]["event_hash"] == play(load(str(moody / "tiny.toml"))).event_hash

@@ -157,7 +157,7 @@ def test_a_new_key_is_printed_with_what_to_do_and_is_another_each_time(tmp_path:
     key = SwarmKey.parse(done.output.splitlines()[0])
     assert f"  p2pfl node TASK --key {key.text}" in done.output
     assert key.tag in done.output
-    assert "ps" in done.output
+    assert "`ps`" in done.output
     assert "█" not in done.output
     assert json_output("key", "new")["key"] != key.text
 

@@ -231,15 +231,15 @@ async def test_into_a_pipe_it_is_a_line_now_and_then_until_interrupted() -> None
     async with asyncio.timeout(TIMEOUT_S), node.running():
         process = await lined("127.0.0.1:1", node.address)
         assert process.stdout is not None
-        lines = [(await process.stdout.readline()).decode()]
+        lines = [(await process.stdout.readuntil()).decode()]
         assert "cannot follow 127.0.0.1:1: nothing runs there" in lines[0]
         while sum("3 nodes: 3 training" in line for line in lines) < 3:
-            lines.append((await process.stdout.readline()).decode())
+            lines.append((await process.stdout.readuntil()).decode())
         death = {"at": time.time(), "kind": "dead", "node": id_of(2), "detail": "no answer for 5 s"}
         at_once = [death, death | {"node": id_of(1)}]
         node.make_view = lambda: view(0, 3, time.time(), timeline=at_once)
         while "chloe dead: no answer for 5 s" not in lines[-1]:
-            lines.append((await process.stdout.readline()).decode())
+            lines.append((await process.stdout.readuntil()).decode())
         process.send_signal(signal.SIGINT)
         _, errors = await process.communicate()
     assert (process.returncode, errors) == (0, b"")

@@ -86,7 +86,7 @@ async def test_the_screen_follows_the_size_of_the_terminal_and_tab_shows_each_pa
         assert "looking for nodes" in text(app)
         assert "nothing was measured yet" in text(app)
     async with shown(view(0, 20)) as (app, pilot):
-        for size in (SMALL, (119, 40), (1, 1), USUAL):
+        for size in (SMALL, (119, 40), (120, 40), (1, 1), USUAL):
             await pilot.resize_terminal(*size)
             await pilot.pause()
             assert {cell_len(line) for line in text(app).splitlines()} == {size[0]}

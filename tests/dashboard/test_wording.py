@@ -46,7 +46,7 @@ def test_an_exchange_is_described_in_one_sentence(event: Exchanged, sentence: st
 
 
 @pytest.mark.parametrize("whose", ["refused: ", "rejected: "])
-def test_every_reason_has_a_sentence(whose: str) -> None:
+def test_every_reason_is_described_in_one_short_line(whose: str) -> None:
     for reason in Reason:
         said = describe_exchange(exchanged(f"{whose}{reason}"))
         assert "\n" not in said

@@ -24,6 +24,7 @@ REGISTRIES: tuple[dict[str, Any], ...] = (
     topology.RULES,
     codecs.CODECS,
     attacks.ATTACKS,
+    FAULTS,
 )
 
 
@@ -64,7 +65,7 @@ def test_the_fault_that_is_shown_can_be_played(
         for step in steps("CONTRIBUTING.md"):
             if not isinstance(step, Cell):
                 session.play(step)
-    assert FAULTS.pop("update").until == "must"
+    assert FAULTS["update"].until == "must"
 
 
 def test_the_codec_keeps_two_digits_of_any_size_and_finds_what_is_no_number() -> None:

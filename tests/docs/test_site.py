@@ -19,6 +19,7 @@ import click
 import pytest
 import yaml
 
+from p2pfl import start_node
 from p2pfl.cli import cli
 from tests.docs.reading import ROOT
 from tests.integration.netns import missing
@@ -114,7 +115,8 @@ def test_what_is_included_is_whole(site: Path) -> None:
         assert heading in security
     assert "unreleased" in _text(site / "changelog.html")
     assert "consensus distance" in _text(site / "glossary.html")
-    assert "class" in _text(site / "reference/python.html")
+    summary = start_node.__doc__.splitlines()[0].replace("`", "")
+    assert summary in _text(site / "reference/python.html")
 
 
 def test_what_cannot_be_included_ends_the_build() -> None:

@@ -200,11 +200,11 @@ def test_a_node_without_samples_is_refused(trainers):
 
 
 def test_closing_ends_the_thread():
-    before = threading.active_count()
+    before = set(threading.enumerate())
     trainer = BatchedTrainer(STACKED["perceptron"], swarm="test", nodes=4)
-    assert threading.active_count() == before + 1
+    (thread,) = set(threading.enumerate()) - before
     trainer.close()
-    assert threading.active_count() == before
+    assert not thread.is_alive()
 
 
 def test_batches_suit_the_cache():

@@ -187,10 +187,11 @@ def test_a_file_that_is_not_python_is_refused(tmp_path):
     ],
 )
 def test_a_file_that_cannot_be_run_names_its_line(write, source, said):
-    message = failing(write(source))
+    message = failing(path := write(source))
     assert message.startswith("mine.py")
     assert said in message
-    assert "p2pfl_task_mine" not in sys.modules
+    for name in ("mine", "p2pfl_task_mine"):
+        assert getattr(sys.modules.get(name), "__file__", None) != path
 
 
 @pytest.mark.parametrize(

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from statistics import median
+from types import SimpleNamespace
 from typing import Any, cast
 
 import numpy as np
@@ -16,18 +16,22 @@ import pytest
 
 from p2pfl.core import wire
 from p2pfl.core.codecs import Bytes, encode
-from p2pfl.core.messages import Exchange, Packet, Probe, payload_of
+from p2pfl.core.messages import Exchange, Packet, Probe
 from p2pfl.core.mixing import Mixing
 from p2pfl.errors import PeerTimeout
 from p2pfl.lan.addresses import join
 from p2pfl.ports import Service, Traffic
 from p2pfl.scenario.faulty_transport import HOST, FaultyNetwork, FaultyTransport, free_ports
-from tests.lan.test_http import come_true
+from p2pfl.sim.loop import run
 
 NAMES = ("n1", "n2", "n3")
 VAIN_S = 0.3
 """How long a test waits for what must not come."""
 DELIVERY_TIMEOUT_S = 60.0
+
+
+def now() -> float:
+    return asyncio.get_running_loop().time()
 
 
 def packet(values: int = 0) -> Packet:
@@ -79,6 +83,10 @@ class World:
             for place, (name, address) in enumerate(self.addresses.items())
         }
 
+    def configure(self, **conditions: Any) -> None:
+        self.network.conditions = replace(self.network.conditions, **conditions)
+        self.network.publish()
+
     def heard(self, name: str) -> int:
         """How many messages have reached a node."""
         return len(self._heard.get(self.addresses[name], []))
@@ -100,46 +108,51 @@ class World:
 
     async def timed(self, source: str, target: str, values: int = 0) -> float:
         """Seconds until the answer."""
-        began = time.monotonic()
+        began = now()
         await self.ask(source, target, values)
-        return time.monotonic() - began
+        return now() - began
 
 
-@pytest.fixture
-async def world(tmp_path: Path) -> AsyncIterator[World]:
-    made = World(tmp_path)
-    async with AsyncExitStack() as closing:
-        for transport in made.transports.values():
-            await closing.enter_async_context(transport.serve(cast(Service, None)))
-        yield made
+def virtual(test: Callable[[World], Awaitable[None]]) -> Callable[..., None]:
+    """Run a test in virtual time, with a world of its own."""
+
+    async def main(world: World) -> None:
+        async with AsyncExitStack() as closing:
+            for transport in world.transports.values():
+                await closing.enter_async_context(transport.serve(cast(Service, None)))
+            await test(world)
+
+    def wrapper(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr("p2pfl.scenario.faulty_transport.time", SimpleNamespace(monotonic=now))
+        run(main(World(tmp_path)))
+
+    return wrapper
 
 
-@pytest.mark.parametrize("values", [0, 7, 100_000])
-async def test_requests_and_replies_arrive_unchanged(world: World, values: int) -> None:
-    answer, sent = payload_of((await world.ask("n1", "n2", values)).body), packet(values)
-    expected = payload_of(sent.body)
-    assert (answer is None) == (expected is None)
-    if answer is not None and expected is not None:
-        np.testing.assert_array_equal(answer.data, expected.data)
+@virtual
+async def test_requests_and_replies_arrive_unchanged(world: World) -> None:
+    for values in (0, 7, 100_000):
+        assert wire.encode(await world.ask("n1", "n2", values)) == wire.encode(packet(values))
 
 
+@virtual
 async def test_latency_counts_in_both_directions(world: World) -> None:
-    world.network.conditions.latency_s = 0.1
-    world.network.publish()
-    assert await world.timed("n1", "n2") >= 0.2
+    world.configure(latency_s=0.1)
+    assert await world.timed("n1", "n2") == pytest.approx(0.2)
     world.network.lines["latency_s"][2] = 0.2
     world.network.publish()
-    assert await world.timed("n1", "n3") >= 0.4, "the worse of both ends counts"
+    assert await world.timed("n1", "n3") == pytest.approx(0.4), "the worse of both ends counts"
 
 
+@virtual
 async def test_about_the_stated_share_of_messages_is_lost_in_both_directions(world: World) -> None:
-    world.network.conditions.loss_probability = 0.5
-    world.network.publish()
+    world.configure(loss_probability=0.5)
     ends = await asyncio.gather(*(world.is_answered("n1", "n2") for _ in range(200)))
     assert 70 < world.heard("n2") < 130
     assert 20 < sum(ends) < 80
 
 
+@virtual
 async def test_islands_do_not_hear_each_other_and_outsiders_hear_all(world: World) -> None:
     one, rest = [world.addresses["n1"]], [world.addresses["n2"], world.addresses["n3"]]
     cut = world.network.links.cut(one, rest), world.network.links.cut(rest, one)
@@ -154,6 +167,7 @@ async def test_islands_do_not_hear_each_other_and_outsiders_hear_all(world: Worl
     await world.ask("n1", "n2")
 
 
+@virtual
 async def test_a_one_way_cut_swallows_requests_one_way_and_replies_the_other(world: World) -> None:
     world.network.links.cut([world.addresses["n1"]], [world.addresses["n2"]])
     world.network.publish()
@@ -163,6 +177,7 @@ async def test_a_one_way_cut_swallows_requests_one_way_and_replies_the_other(wor
     assert world.heard("n1") == 1
 
 
+@virtual
 async def test_what_was_held_arrives_though_nobody_waits_any_more(world: World) -> None:
     way = world.network.links.hold([world.addresses["n1"]], [world.addresses["n2"]])
     world.network.publish()
@@ -170,16 +185,19 @@ async def test_what_was_held_arrives_though_nobody_waits_any_more(world: World) 
     assert world.heard("n2") == 0
     world.network.links.repair(way)
     world.network.publish()
-    await come_true(lambda: world.heard("n2"))
+    await asyncio.sleep(1)
+    assert world.heard("n2") == 1
 
 
+@virtual
 async def test_a_line_carries_so_many_bytes_a_second_and_all_nodes_share_it(world: World) -> None:
     world.network.lines["down_bytes_per_s"][2] = 200_000.0
     world.network.publish()
     took = await asyncio.gather(*(world.timed(name, "n3", 5_000) for name in ("n1", "n2")))
-    assert max(took) >= 0.19, "twice 20 kB"
+    assert 0.19 <= max(took) < 0.21, "twice 20 kB"
 
 
+@virtual
 async def test_others_pass_a_long_message_on_a_slow_line(world: World) -> None:
     world.network.lines["down_bytes_per_s"][2] = 100_000.0
     world.network.publish()
@@ -190,9 +208,9 @@ async def test_others_pass_a_long_message_on_a_slow_line(world: World) -> None:
         assert not long.done()
 
 
+@virtual
 async def test_a_flipped_bit_breaks_the_connection_off_or_is_another_message(world: World) -> None:
-    world.network.conditions.corrupt_probability = 0.999
-    world.network.publish()
+    world.configure(corrupt_probability=0.999)
     ends = []
     for _ in range(30):
         try:
@@ -203,19 +221,19 @@ async def test_a_flipped_bit_breaks_the_connection_off_or_is_another_message(wor
     assert all(ends)
 
 
+@virtual
 async def test_a_duplicated_request_is_heard_twice_and_answered_once(world: World) -> None:
-    world.network.conditions.duplicate_probability = 0.999
-    world.network.publish()
+    world.configure(duplicate_probability=0.999)
     assert await world.ask("n1", "n2")
-    await come_true(lambda: world.heard("n2") >= 2)
+    await asyncio.sleep(1)
+    assert world.heard("n2") == 2
 
 
+@virtual
 async def test_the_latencies_of_messages_have_the_stated_median(world: World) -> None:
-    conditions = world.network.conditions
-    world.network.conditions = replace(conditions, latency_s=0.02, latency_sigma=0.5, fifo=False)
-    world.network.publish()
+    world.configure(latency_s=0.02, latency_sigma=0.5, fifo=False)
     took = await asyncio.gather(*(world.timed("n1", "n2") for _ in range(100)))
-    assert median(took) > 0.035
+    assert 0.035 < median(took) < 0.05
     assert max(took) > 0.06, "some take much longer"
 
 

@@ -160,14 +160,14 @@ def test_held_messages_pile_up_and_overlapping_faults_are_repaired_one_by_one() 
     events = [
         {"at": 2.5, "until": 6.5, "hold": hold},
         {"at": 2.5, "until": 4.5, "hold": hold},
-        {"at": 3.0, "until": 8.0, "partition": [["n1"]]},
+        {"at": 4.2, "until": 8.0, "partition": [["n1"]]},
     ]
     count: Glance = lambda world: len(list(world.network.links))  # noqa: E731
     held: Glance = lambda world: sum(len(w.held or ()) for w in world.network.links)  # noqa: E731
-    glances = dict.fromkeys((3.5, 5.0, 7.0, 9.0), count) | dict.fromkeys((2.6, 2.9), held)
-    _, (early, late, *found) = run(scenario(faults={"events": events}), glances)
-    assert found == [6, 4, 2, 0]
-    assert 0 <= early <= late
+    asked = scenario(topology="full", faults={"events": events})
+    assert run(asked, dict.fromkeys((4.3, 5.0, 7.0, 9.0), count))[1] == [6, 4, 2, 0]
+    early, late = run(asked, dict.fromkeys((2.6, 4.1), held))[1]
+    assert early < late
 
 
 def test_disks_are_full_for_a_while_power_is_cut_once_and_clocks_leap() -> None:

@@ -108,7 +108,7 @@ def test_the_cursor_comes_back_when_the_run_fails_and_no_thread_is_started() -> 
     on, before = console(terminal=True), set(threading.enumerate())
     with pytest.raises(RuntimeError), progress_display(on, "made-up") as show:
         show(HALF)
-        assert set(threading.enumerate()) == before
+        assert set(threading.enumerate()) <= before
         raise RuntimeError
     text = written(on)
     assert text.rfind("\x1b[?25h") > text.rfind("\x1b[?25l") >= 0

@@ -115,7 +115,7 @@ async def test_nodes_are_killed_stopped_and_started_again_with_or_without_their_
         stage.stop(2)
         stage.kill(2)
         assert conditions(stage) == "RKS"
-        assert stage.nodes[1].spans[0][1] < stage.nodes[1].began + stage.now() + 60
+        assert stage.nodes[1].spans[0][1] <= time.monotonic()
         for place in (1, 2):
             (stage.nodes[place].state_dir / "up").unlink()
             assert stage.start(place, wiped=place == 2)
@@ -190,6 +190,7 @@ async def test_a_run_begins_when_each_has_trained_and_found_all_others(
         stage.nodes[1].update_status(0.0, status_reply(alive=1, cycles=0))
         with pytest.raises(NetworkError, match=r"^1 of 2 nodes found all others, and none made"):
             await stage.begin([0, 1], lambda text: None)
+    monkeypatch.undo()  # Python may need more than 0.3 s to start
     async with running_stage(tmp_path, scenario(1), "raise SystemExit('no such task')") as stage:
         with pytest.raises(ConfigError, match="no such task"):
             await stage.begin([0], lambda text: None)
