@@ -25,8 +25,8 @@ HERE: dict[str, Any] = {"task": "digits-numpy", "bind": "127.0.0.1", "mdns": Fal
 
 
 async def port_of(config: DeviceConfig) -> int:
-    async with assemble(prepare(config)) as being:
-        transport = being.node.transport
+    async with assemble(prepare(config)) as running:
+        transport = running.node.transport
         assert isinstance(transport, HttpTransport)
         return transport.port
 
@@ -40,9 +40,7 @@ async def test_a_script_runs_a_node_until_it_stops_by_itself(tmp_path: Path) -> 
         assert node.address.startswith("127.0.0.1:")
 
 
-async def test_what_goes_wrong_in_the_block_of_a_script_ends_the_node_and_comes_out(
-    tmp_path: Path,
-) -> None:
+async def test_an_exception_in_the_block_stops_the_node_and_propagates(tmp_path: Path) -> None:
     with pytest.raises(ZeroDivisionError):
         async with p2pfl.start_node(**HERE, state_dir=str(tmp_path)) as node:
             while not node.status()["cycles"]:  # noqa: ASYNC110 (a node has no event for it)
@@ -65,15 +63,13 @@ async def test_a_failed_start_releases_the_privacy_budget(
     assert await port_of(DeviceConfig(**private, state_dir=str(tmp_path / "other")))
 
 
-async def test_a_wrong_keyword_of_a_script_is_a_wrong_option() -> None:
+async def test_an_unknown_keyword_is_a_clear_error() -> None:
     with pytest.raises(p2pfl.P2pflError, match="unknown key 'cod_ec'"):
         async with p2pfl.start_node(task="digits-numpy", cod_ec="int8"):
             pass
 
 
-async def test_a_node_listens_where_it_listened_last_so_that_its_page_is_found_again(
-    tmp_path: Path,
-) -> None:
+async def test_a_node_reuses_its_last_port_if_it_is_free(tmp_path: Path) -> None:
     config = DeviceConfig(**HERE, state_dir=str(tmp_path / "state"))
     first = await port_of(config)
     assert await port_of(config) == first
@@ -87,16 +83,16 @@ def test_an_interface_that_does_not_exist_yet_keeps_no_node_from_starting() -> N
     assert prepare(DeviceConfig(task="digits-numpy", interfaces=("wlan9",)))
 
 
-async def test_a_conviction_outlives_a_restart(tmp_path: Path) -> None:
+async def test_a_ban_by_evidence_survives_a_restart(tmp_path: Path) -> None:
     EvidenceFiles(tmp_path / EVIDENCE, "kitchen")(caught())
     config = DeviceConfig(**HERE, swarm="kitchen", state_dir=str(tmp_path))
-    async with assemble(prepare(config)) as being:
-        assert being.node.trust.is_banned(LIAR.node)
-        assert isinstance(being.node.transport, HttpTransport)
-        assert being.node.transport.is_banned(LIAR.node)
+    async with assemble(prepare(config)) as running:
+        assert running.node.trust.is_banned(LIAR.node)
+        assert isinstance(running.node.transport, HttpTransport)
+        assert running.node.transport.is_banned(LIAR.node)
 
 
-def test_the_advertised_address_is_the_one_that_others_are_told() -> None:
+def test_advertise_overrides_the_bound_address() -> None:
     limits = LimitsConfig()
     with closing(HttpTransport("127.0.0.1", 0, limits, "203.0.113.7:4000")) as transport:
         assert transport.address == "203.0.113.7:4000"
@@ -106,7 +102,7 @@ def test_the_advertised_address_is_the_one_that_others_are_told() -> None:
 
 
 @pytest.mark.parametrize("address", ["router.example:4000", "203.0.113.7", "4000", "1.2.3.4:0"])
-def test_what_peers_could_not_answer_to_is_refused_before_anything_starts(address: str) -> None:
+def test_an_invalid_advertised_address_is_refused_at_startup(address: str) -> None:
     config = DeviceConfig(task="digits-numpy", advertise=address)
     with pytest.raises(ConfigError, match=f"advertise is '{address}', expected IP:PORT"):
         prepare(config)

@@ -49,7 +49,7 @@ def test_defaults_are_those_of_the_protocol():
 
 
 @pytest.mark.parametrize("part", PARTS)
-def test_every_field_says_what_it_is(part):
+def test_every_field_has_a_description(part):
     undocumented = [
         name
         for name, field in part.model_fields.items()
@@ -69,7 +69,7 @@ def test_every_codec_can_be_configured_and_nothing_else():
 
 
 @pytest.mark.parametrize("part", PARTS)
-def test_nothing_can_be_changed_afterwards(part):
+def test_every_field_is_frozen(part):
     config = part()
     for name in part.model_fields:
         with pytest.raises(ValidationError, match="frozen"):
@@ -80,7 +80,7 @@ def test_nothing_can_be_changed_afterwards(part):
 
 
 @given(st.floats(0.01, 1), st.integers(1, 200))
-def test_weight_times_outstanding_never_exceeds_one(weight, max_in_flight):
+def test_mixing_weight_times_max_in_flight_never_exceeds_one(weight, max_in_flight):
     values = {"mixing_weight": weight, "max_in_flight": max_in_flight}
     if weight * max_in_flight <= 1:
         assert from_mapping(values, GossipConfig).max_in_flight == max_in_flight
@@ -173,11 +173,11 @@ def test_infinite_and_undefined_numbers_are_refused(value):
         ({"stop": {"zzz": 1}}, "unknown key 'stop.zzz'; known: cycles, minutes, target_accuracy"),
     ],
 )
-def test_an_unknown_key_is_told_with_the_nearest_known_one(values, sentence):
+def test_an_unknown_key_suggests_the_nearest_one(values, sentence):
     assert mistake(values) == f"node.toml: {sentence}"
 
 
-def test_every_mistake_is_told_in_one_go():
+def test_all_mistakes_are_reported_together():
     text = mistake({"gossip": {"max_in_flight": 0}, "trian": {}, "limits": {"max_peers": -1}})
     assert text.count("node.toml: ") == 3
     assert "'gossip.max_in_flight' is 0" in text
@@ -189,7 +189,7 @@ def test_a_missing_task_is_named():
     assert mistake({}, DeviceConfig) == "node.toml: 'task' is missing"
 
 
-def test_what_is_no_table_at_all_is_one_sentence_too():
+def test_a_value_that_is_not_a_table_is_a_config_error():
     with pytest.raises(ConfigError, match=r"^node\.toml: "):
         from_mapping(["swarm"], NodeConfig, where="node.toml")
 
@@ -210,7 +210,7 @@ NAMES = st.sampled_from([*NodeConfig.model_fields, *GossipConfig.model_fields, "
 
 
 @given(st.dictionaries(NAMES | KEYS, JSON | st.dictionaries(NAMES | KEYS, JSON)))
-def test_whatever_stands_in_the_file_gives_a_configuration_or_a_sentence(values):
+def test_any_input_gives_a_configuration_or_a_config_error(values):
     try:
         config = from_mapping(values, NodeConfig)
     except ConfigError as error:
@@ -219,10 +219,10 @@ def test_whatever_stands_in_the_file_gives_a_configuration_or_a_sentence(values)
         assert config.gossip.mixing_weight * config.gossip.max_in_flight <= 1
 
 
-def test_names_are_equal_however_a_keyboard_or_file_system_writes_them():
+def test_names_are_unicode_normalised():
     composed, apart = "k\u00fcche", "ku\u0308che"
     assert NodeConfig(swarm=apart, name=apart) == NodeConfig(swarm=composed, name=composed)
 
 
-def test_of_a_value_that_is_far_too_long_the_beginning_is_shown():
+def test_a_very_long_value_is_truncated_in_the_error():
     assert len(mistake({"name": "x" * 10**6})) < 300

@@ -8,7 +8,7 @@ import pytest
 from p2pfl.files import read_bounded
 
 
-def test_a_file_without_an_end_is_not_read_to_its_end(tmp_path: Path) -> None:
+def test_an_oversized_file_is_refused(tmp_path: Path) -> None:
     with (tmp_path / "holes").open("wb") as file:
         file.truncate(2**40)
     with pytest.raises(OSError, match="it has more than 1,000 bytes"):

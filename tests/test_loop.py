@@ -95,16 +95,16 @@ def test_a_notebook_cell_that_runs_again_continues_with_head_statistics_and_mome
 
 
 @pytest.mark.parametrize(
-    ("size", "classes", "said"),
+    ("size", "classes", "message"),
     [
         (2, "ba", "other classes: yours 'b, a', theirs 'a, b'"),
         (2, "", "other classes: yours none, theirs 'a, b'"),
         (3, "ab", "other shape of 'weights': yours '3', theirs '2'"),
     ],
 )
-def test_a_checkpoint_of_another_model_is_refused_in_words(join, size, classes, said):
+def test_a_checkpoint_of_another_model_is_refused_with_the_difference(join, size, classes, message):
     join("a", classes="ab").mix(np.ones(2))
-    with pytest.raises(StateError, match=f"{said}.*undo that change"):
+    with pytest.raises(StateError, match=f"{message}.*undo that change"):
         join("a", np.ones(size), classes=classes)
 
 
@@ -122,7 +122,7 @@ def test_forked_workers_keep_neither_the_port_nor_a_connection_nor_the_lock(join
         assert peer.sock.recv(1) == b""
 
 
-def test_what_is_unfrozen_later_is_saved_and_a_new_layer_is_an_error(join, tmp_path, caplog):
+def test_a_layer_unfrozen_later_is_saved_and_a_new_one_is_an_error(join, tmp_path, caplog):
     loop = Loop(0)
     loop.model[0].requires_grad_(False)
     swarm = join("a", loop.model)
@@ -168,7 +168,7 @@ def test_every_change_of_arrays_reaches_the_swarm_exactly_once(join):
 
 
 @pytest.mark.parametrize("is_catch_up", [False, True])
-def test_a_look_at_the_mixed_arrays_does_not_undo_the_mixing(is_catch_up):
+def test_reading_the_mixed_arrays_does_not_undo_the_mixing(is_catch_up):
     learner = LoopLearner(weights := ArrayWeights(np.zeros(1), None, {}), None, 0)
     learner.load(node := SimpleNamespace(x=np.zeros(1, np.float32), mixes=0, age=0))
     learner.advance(node, 1, None)
@@ -211,7 +211,7 @@ def test_weights_that_are_not_finite_are_replaced_and_never_shared(join):
 
 
 @pytest.mark.parametrize(
-    ("mistake", "said"),
+    ("mistake", "message"),
     [
         (lambda join: join("a", shard="1/2"), "shard is for task files"),
         (lambda join: join("a", {"w": "text"}), "'w' is str, expected a torch module, an array"),
@@ -225,8 +225,8 @@ def test_weights_that_are_not_finite_are_replaced_and_never_shared(join):
         ),
     ],
 )
-def test_a_mistake_is_one_sentence(join, mistake, said):
-    with pytest.raises(ConfigError, match=said):
+def test_a_mistake_is_one_sentence(join, mistake, message):
+    with pytest.raises(ConfigError, match=message):
         mistake(join)
 
 

@@ -13,7 +13,7 @@ ROOT = Path(__file__).parents[1]
 
 
 @pytest.mark.parametrize("name", p2pfl.__all__)
-def test_what_scripts_use_is_in_the_package(name):
+def test_every_exported_name_resolves(name):
     assert getattr(p2pfl, name).__name__ == name
 
 

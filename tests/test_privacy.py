@@ -1,4 +1,4 @@
-"""Whole private nodes: what neighbours read, what nodes tell, and when they spend."""
+"""Private nodes end to end: reconstruction attacks, published figures, and the budget."""
 
 import asyncio
 import json
@@ -70,16 +70,16 @@ def test_the_example_learns_images_at_epsilon_3():
 
 
 @pytest.mark.parametrize(
-    ("task", "said"),
+    ("task", "message"),
     [
         ("digits-numpy", "the closest that each attack came"),
         ("breast-cancer", "this attack reads nothing from this model; others may"),
         (EXAMPLES / "tumours.py", "cannot be tried: layer 'instrument' is BatchNorm1d"),
     ],
 )
-def test_peek_shows_what_is_read_and_never_says_safe(task, said, tmp_path):
+def test_peek_shows_what_is_read_and_never_says_safe(task, message, tmp_path):
     ran = CliRunner().invoke(cli, ["peek", str(task), "--out", str(tmp_path / "a.png"), "--json"])
-    assert said in ran.stderr
+    assert message in ran.stderr
     assert "safe" not in ran.stderr.replace(str(tmp_path), "")
     assert not any(one["read"] for one in json.loads(ran.stdout)["results"] if one["epsilon"])
     assert (tmp_path / "a.png").exists() == (task == "digits-numpy")
@@ -111,7 +111,7 @@ async def test_the_budget_waits_for_members_lasts_its_hours_and_ends_for_all_tog
     assert np.ptp(swarm.vectors(), axis=0).max() < 1e-4
 
 
-async def test_a_private_node_tells_no_loss_accuracy_or_count(tmp_path):
+async def test_a_private_node_reveals_no_loss_accuracy_or_count(tmp_path):
     plan = {"members": 1, "hours": 0, "steps": 3, "directory": str(tmp_path / "budgets")}
     options = {"bind": "127.0.0.1", "mdns": False, "state_dir": tmp_path / "node"}
     async with (
@@ -161,7 +161,7 @@ def test_a_loop_learns_from_private_gradients_and_from_no_others(join, tmp_path)
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "message"),
     [
         ({"epsilon": 0}, "'privacy.epsilon' is 0"),
         ({"privacy": {"hours": 1}}, "nothing is protected without epsilon"),
@@ -170,8 +170,8 @@ def test_a_loop_learns_from_private_gradients_and_from_no_others(join, tmp_path)
         ({"epsilon": 3}, "nothing can be promised"),
     ],
 )
-def test_what_would_not_be_private_is_refused(options, said):
-    with pytest.raises(ConfigError, match=said):
+def test_options_that_would_break_privacy_are_refused(options, message):
+    with pytest.raises(ConfigError, match=message):
         p2pfl.join("s", np.ones(2), **options)
 
 

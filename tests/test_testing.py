@@ -1,4 +1,4 @@
-"""Swarms for tests of one's own task: what hits them, what can be asserted, and one that fails."""
+"""`p2pfl.testing.Swarm`: faults, measurements and failures."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def task(tmp_path: Path) -> str:
     return str(path)
 
 
-def test_what_init_writes_passes_in_a_fresh_folder_and_can_fail(tmp_path: Path) -> None:
+def test_the_generated_test_passes_in_a_fresh_folder_and_can_fail(tmp_path: Path) -> None:
     task = tmp_path / "my_task.py"
     assert CliRunner().invoke(cli, ["init", str(task), "--numpy"]).exit_code == 0
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", str(tmp_path)]
@@ -59,7 +59,7 @@ def test_the_fixture_accepts_a_task_in_another_folder(
     assert nodes.accuracy > 0
 
 
-def test_what_hits_a_swarm_is_seen_and_can_be_healed(task: str) -> None:
+def test_faults_take_effect_and_can_be_healed(task: str) -> None:
     nodes = Swarm(task, nodes=4, topology="full")
     nodes.run(1)
     nodes.kill("n2")

@@ -6,7 +6,7 @@ from math import inf, nan
 from p2pfl.text import LINE_MAX, json_text, one_line
 
 
-def test_of_a_long_line_the_beginning_and_the_end_are_shown() -> None:
+def test_a_long_line_is_shortened_in_the_middle() -> None:
     shown = one_line("name is '" + "x\n" * 10**6 + "'; give another")
     assert shown.startswith("name is 'x x ") and shown.endswith("'; give another")
     assert len(shown) < LINE_MAX + 10

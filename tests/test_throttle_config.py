@@ -36,11 +36,13 @@ def minute(day: str, clock: str) -> int:
         ("00:00-24:00", "Thu", "12:00", 720),
     ],
 )
-def test_hours_are_what_people_mean(text: str, day: str, clock: str, left_min: int) -> None:
+def test_the_minutes_left_of_quiet_hours_are_correct(
+    text: str, day: str, clock: str, left_min: int
+) -> None:
     assert parse_hours(text).left_min(minute(day, clock)) == left_min
 
 
-def test_every_minute_of_the_week_is_in_hours_or_not_as_a_dumb_count_says() -> None:
+def test_every_minute_of_the_week_matches_a_naive_reference() -> None:
     found = parse_hours("Fri-Sun 21:30-06:15")
     inside = {
         (day * DAY_MIN + 21 * 60 + 30 + of_span) % WEEK_MIN
@@ -65,18 +67,18 @@ def test_every_minute_of_the_week_is_in_hours_or_not_as_a_dumb_count_says() -> N
         ("", "write it as in '22:00-07:00'"),
     ],
 )
-def test_what_is_no_hours_is_an_error_that_says_how_to_write_them(text: str, why: str) -> None:
+def test_invalid_hours_are_a_clear_error(text: str, why: str) -> None:
     with pytest.raises(ConfigError, match=r"throttle\.quiet") as error:
         from_mapping({"throttle": {"quiet_hours": [text]}}, NodeConfig)
     assert why in str(error.value)
 
 
 @pytest.mark.parametrize("rate", [1, 65_535])
-def test_a_rate_that_others_take_for_death_is_an_error(rate: float) -> None:
+def test_a_rate_below_the_minimum_is_refused(rate: float) -> None:
     with pytest.raises(ConfigError, match="0 \\(no bound\\) or at least 65536"):
         from_mapping({"rate_bytes_per_s": rate}, ThrottleConfig)
 
 
-def test_nothing_is_asked_for_by_default() -> None:
+def test_throttling_is_off_by_default() -> None:
     config = ThrottleConfig()
     assert (config.rate_bytes_per_s, config.needs_monitor) == (0, False)

@@ -1,4 +1,4 @@
-"""TOML that somebody wrote: plain values, or one sentence about what is wrong."""
+"""Untrusted TOML gives plain values or a clear error."""
 
 from __future__ import annotations
 
@@ -40,17 +40,17 @@ def test_integers_of_64_bits_are_taken_and_no_longer_ones() -> None:
         "[" + ".".join("a" * 3000) + "]",
     ],
 )
-def test_what_is_nested_without_end_is_one_sentence(text: str) -> None:
+def test_excessive_nesting_is_a_config_error(text: str) -> None:
     with pytest.raises(ConfigError, match=f"nested deeper than {DEPTH_MAX}|not TOML"):
         parse_toml(text)
 
 
-def test_what_is_nested_as_deep_as_it_may_be_is_taken() -> None:
+def test_nesting_up_to_the_limit_is_accepted() -> None:
     assert parse_toml("a = " + "[" * (DEPTH_MAX - 1) + "]" * (DEPTH_MAX - 1))
 
 
 @given(st.binary(max_size=60) | st.text(max_size=60))
-def test_anything_is_a_table_or_a_sentence(text: str | bytes) -> None:
+def test_any_input_gives_a_table_or_a_config_error(text: str | bytes) -> None:
     try:
         found = parse_toml(text)
     except ConfigError as error:

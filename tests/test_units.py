@@ -1,4 +1,4 @@
-"""A rate is what people write, and never eight times or a thousandth of it."""
+"""Parsing and formatting of rates, sizes and durations."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_a_rate_is_read_as_people_write_it(text: str, rate: float) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "MB", "/s", "1TB", "fast", "1MB/h", "1,5MB", "1 2MB", "-1"])
-def test_what_is_no_rate_is_told_what_one_is(text: str) -> None:
+def test_an_invalid_rate_shows_an_example(text: str) -> None:
     with pytest.raises(ConfigError, match="is no rate; give bytes per second, as in"):
         bytes_per_s(text)
 

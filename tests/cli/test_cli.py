@@ -137,8 +137,8 @@ def test_a_python_file_that_a_file_names_is_not_run_unasked(
     about = {"engine": "virtual", "event_hash": "00", "scenario": scenario}
     Path("done/scenario.json").write_text(json.dumps(about))
     before = sorted(tmp_path.iterdir())
-    told, _, command = failure(*arguments).splitlines()
-    assert str(tmp_path / "evil.py") in told
+    message, _, command = failure(*arguments).splitlines()
+    assert str(tmp_path / "evil.py") in message
     words = shlex.split(command)[1:]
     words.remove("--allow-code")
     assert words[-len(arguments) :] == arguments
@@ -146,7 +146,7 @@ def test_a_python_file_that_a_file_names_is_not_run_unasked(
 
 
 @pytest.mark.parametrize("arguments", [["nod"], ["node", "--prot", "1"], ["demo", "--nodes", "1"]])
-def test_a_command_line_that_cannot_be_read_is_exit_code_two(arguments: list[str]) -> None:
+def test_a_usage_error_is_exit_code_two(arguments: list[str]) -> None:
     assert "Error: " in failure(*arguments)
 
 
@@ -212,7 +212,7 @@ def test_an_option_wins_over_set_and_set_over_the_file(
     assert config.task == "digits"
 
 
-def test_the_task_may_stand_in_the_file_and_the_command_line_wins(tmp_path: Path) -> None:
+def test_a_task_argument_overrides_the_file(tmp_path: Path) -> None:
     path = tmp_path / "node.toml"
     path.write_text('task = "digits"\nname = "laptop"', encoding="utf-8")
     assert load_config(str(path), (), {}).task == "digits"
@@ -221,7 +221,7 @@ def test_the_task_may_stand_in_the_file_and_the_command_line_wins(tmp_path: Path
 
 
 @given(WORDS)
-def test_a_set_word_needs_no_quotes(word: str) -> None:
+def test_a_string_in_set_needs_no_quotes(word: str) -> None:
     assert load_config(None, ("task=digits", f"swarm={word}"), {}).swarm == word
     assert load_config(None, ("task=digits", f" swarm = '{word}' "), {}).swarm == word
 

@@ -1,4 +1,4 @@
-"""The Tab key: what is proposed, by the protocol the shells speak, and in a real bash."""
+"""Shell completion, through click's protocol and in real shells."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from p2pfl.learning.task import BUILT_IN
 from tests.cli.commands import output
 
 HERE = Path(sys.executable).parent
-Ask: TypeAlias = Callable[[str], list[str]]
+Complete: TypeAlias = Callable[[str], list[str]]
 
 
 @pytest.fixture(autouse=True)
@@ -38,10 +38,10 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.fixture
-def proposed(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Ask:
-    """Asks as bash does; the last word is the one that is being typed."""
+def proposed(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Complete:
+    """Requests completions as bash does; the last word is the one being typed."""
 
-    def ask(line: str) -> list[str]:
+    def complete(line: str) -> list[str]:
         typed = line.split(" ")
         monkeypatch.setenv("_P2PFL_COMPLETE", "bash_complete")
         monkeypatch.setenv("COMP_WORDS", line)
@@ -51,7 +51,7 @@ def proposed(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
         assert ended.value.code == 0
         return capsys.readouterr().out.split()
 
-    return ask
+    return complete
 
 
 def plain(*words: str) -> list[str]:
@@ -84,11 +84,11 @@ CASES = {
 
 
 @pytest.mark.parametrize("line", CASES)
-def test_what_is_proposed(line: str, proposed: Ask) -> None:
+def test_a_partial_command_line_is_completed(line: str, proposed: Complete) -> None:
     assert proposed(line) == CASES[line]
 
 
-def test_all_tasks_rules_and_state_directories_are_proposed(home: Path, proposed: Ask) -> None:
+def test_all_tasks_rules_and_state_directories_are_proposed(home: Path, proposed: Complete) -> None:
     assert proposed("p2pfl node ") == plain(*sorted(BUILT_IN))
     assert proposed("p2pfl topology show ") == plain(
         *sorted({*RULES, "ribbon", "petersen", "two-islands"})
@@ -99,7 +99,7 @@ def test_all_tasks_rules_and_state_directories_are_proposed(home: Path, proposed
 
 
 def test_a_device_without_nodes_completes_no_swarm(
-    monkeypatch: pytest.MonkeyPatch, home: Path, proposed: Ask
+    monkeypatch: pytest.MonkeyPatch, home: Path, proposed: Complete
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(home / "none"))
     assert proposed("p2pfl node digits --swarm ") == []
@@ -113,9 +113,12 @@ def test_the_names_of_commands_cost_no_import() -> None:
         "try:\n    main([])\nexcept SystemExit:\n    pass\n"
         "sys.exit(', '.join({'pydantic', 'numpy', 'aiohttp', 'rich'} & set(sys.modules)))"
     )
-    asked = {"_P2PFL_COMPLETE": "bash_complete", "COMP_WORDS": "p2pfl ", "COMP_CWORD": "1"}
+    variables = {"_P2PFL_COMPLETE": "bash_complete", "COMP_WORDS": "p2pfl ", "COMP_CWORD": "1"}
     done = subprocess.run(
-        [sys.executable, "-c", script], capture_output=True, text=True, env={**os.environ, **asked}
+        [sys.executable, "-c", script],
+        capture_output=True,
+        text=True,
+        env={**os.environ, **variables},
     )
     assert done.stderr.strip() == ""
     assert len(done.stdout.split()) > 15

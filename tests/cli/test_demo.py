@@ -1,4 +1,4 @@
-"""`p2pfl demo` is the shipped scenario, made to fit what was asked."""
+"""`p2pfl demo` is the shipped scenario, adapted to its options."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from p2pfl.cli.scenario import demo, demo_scenario
 from p2pfl.errors import TaskError
 from p2pfl.scenario.load import load
 
-made = partial(demo_scenario, nodes=6, seconds=45, task="digits-numpy", seed=0, with_faults=True)
+build = partial(demo_scenario, nodes=6, seconds=45, task="digits-numpy", seed=0, with_faults=True)
 
 
-def test_without_options_it_is_the_shipped_scenario_as_it_stands() -> None:
-    assert made() == load("scenarios/demo.toml")
+def test_the_default_demo_is_the_shipped_scenario() -> None:
+    assert build() == load("scenarios/demo.toml")
 
 
 def test_a_scenario_of_the_users_own_called_demo_is_left_alone(
@@ -24,17 +24,17 @@ def test_a_scenario_of_the_users_own_called_demo_is_left_alone(
 ) -> None:
     (tmp_path / "scenarios").mkdir()
     (tmp_path / "scenarios/demo.toml").write_text("nodes = 1\nduration.seconds = 1\n")
-    expected = made()
+    expected = build()
     monkeypatch.chdir(tmp_path)
-    assert made() == expected
+    assert build() == expected
 
 
 @pytest.mark.parametrize(("nodes", "frozen"), [(2, "n2"), (3, "n3"), (12, "n3")])
 @pytest.mark.parametrize("seconds", [10.0, 300.0])
-def test_whatever_was_asked_the_first_is_never_hit_and_the_last_joins_late(
+def test_at_any_size_the_first_node_is_spared_and_the_last_joins_late(
     nodes: int, frozen: str, seconds: float
 ) -> None:
-    scenario = made(nodes=nodes, seconds=seconds)
+    scenario = build(nodes=nodes, seconds=seconds)
     assert scenario.nodes == nodes + 1
     late = (f"n{nodes + 1}",)
     assert scenario.churn.absent == late
@@ -49,15 +49,13 @@ def test_whatever_was_asked_the_first_is_never_hit_and_the_last_joins_late(
 
 
 def test_without_faults_nothing_happens_and_nobody_comes_late() -> None:
-    scenario = made(nodes=4, with_faults=False)
+    scenario = build(nodes=4, with_faults=False)
     assert scenario.nodes == 4
     assert scenario.churn.events == scenario.faults.events == ()
     assert scenario.churn.absent is None
 
 
-def test_of_a_task_of_ones_own_no_accuracy_is_expected_but_that_all_catch_up(
-    tmp_path: Path,
-) -> None:
+def test_a_custom_task_has_no_bound_on_mean_accuracy(tmp_path: Path) -> None:
     task = tmp_path / "mine.py"
     text = (
         "import numpy as np\n"
@@ -67,13 +65,13 @@ def test_of_a_task_of_ones_own_no_accuracy_is_expected_but_that_all_catch_up(
     )
     classes = tmp_path / "classes.py"
     classes.write_text(text.replace("np.linspace(0, 1, 90)", "np.arange(90) % 3"))
-    assert set(made(task=str(classes)).expect.bounds()) == {"std_accuracy", "stall_s", "deaths"}
+    assert set(build(task=str(classes)).expect.bounds()) == {"std_accuracy", "stall_s", "deaths"}
     task.write_text(text)
-    scenario = made(task=str(task))
+    scenario = build(task=str(task))
     assert set(scenario.expect.bounds()) == {"stall_s", "deaths"}
     assert scenario.task.partition == "iid", "it has no classes to split by"
     with pytest.raises(TaskError, match="90 samples"):
-        made(nodes=32, task=str(task))
+        build(nodes=32, task=str(task))
 
 
 def test_a_task_that_needs_torch_says_how_to_get_it(monkeypatch: pytest.MonkeyPatch) -> None:

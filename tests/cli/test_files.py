@@ -14,7 +14,7 @@ from tests.cli.commands import json_output, output, p2pfl, refusal
 
 
 @pytest.mark.parametrize("kind", ["--numpy", "--torch"])
-def test_what_init_writes_is_a_task_that_can_be_run(tmp_path: Path, kind: str) -> None:
+def test_init_writes_a_runnable_task(tmp_path: Path, kind: str) -> None:
     path = tmp_path / "my_task.py"
     test = tmp_path / "test_my_task.py"
     assert output("init", path, kind) == (
@@ -24,7 +24,7 @@ def test_what_init_writes_is_a_task_that_can_be_run(tmp_path: Path, kind: str) -
     assert learner.evaluate(learner.initial()).accuracy is not None
 
 
-def test_init_replaces_a_file_only_if_told_to(tmp_path: Path) -> None:
+def test_init_replaces_a_file_only_with_overwrite(tmp_path: Path) -> None:
     path = tmp_path / "my_task.py"
     path.write_text("precious", encoding="utf-8")
     assert "my_task.py exists already; choose another name" in refusal("init", path)

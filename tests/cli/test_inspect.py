@@ -16,7 +16,7 @@ from tests.cli.commands import p2pfl
 
 ANNA, BORIS, CHLOE, DORA = (letter * 32 for letter in "abcd")
 
-FOUND: dict[str, Any] = {
+STATUS: dict[str, Any] = {
     "node": ANNA,
     "name": "laptop",
     "swarm": "kitchen",
@@ -68,7 +68,7 @@ FOUND: dict[str, Any] = {
 
 
 def test_a_status_is_printed_in_aligned_lines() -> None:
-    assert format_status(FOUND).splitlines() == [
+    assert format_status(STATUS).splitlines() == [
         "node       laptop (aaaaaaaa), swarm 'kitchen', p2pfl 0.2.0, up 61 s, incarnation 2",
         "id         aaaa aaaa aaaa aaaa aaaa aaaa aaaa aaaa",
         "trust      only members, over TLS; fault model byzantine",
@@ -90,7 +90,7 @@ def test_a_status_is_printed_in_aligned_lines() -> None:
 
 
 def test_status_shows_throttling_and_energy() -> None:
-    lines = format_status(FOUND | {"throttled": ["on battery"], "energy_j": 12_345.6}).splitlines()
+    lines = format_status(STATUS | {"throttled": ["on battery"], "energy_j": 12_345.6}).splitlines()
     assert "throttled  on battery" in lines
     assert "energy     12,346 J by this whole machine" in lines
 
@@ -99,33 +99,36 @@ def test_a_node_that_has_not_trained_yet_has_a_status_too() -> None:
     fresh = {"loss": None, "accuracy": None, "members": [], "incompatible": {}, "refusals": {}}
     fresh |= {"state": "starting", "faults": {}, "suspended": {}, "denied": [], "is_keyed": False}
     fresh["warnings"] = []
-    text = format_status(FOUND | fresh)
+    text = format_status(STATUS | fresh)
     assert "trust      open: anybody may join; fault model byzantine" in text
     assert "training   starting: not trained yet, cycle 99" in text
     assert len(text.splitlines()) == 7
 
 
-def test_no_text_of_others_reaches_the_terminal_raw() -> None:
-    rude = {"name": "\x1b[2Jlap\ntop", "incompatible": {"\x1b]0;1.2.3.4:1": "other swarm '\x07'"}}
-    text = format_status(FOUND | rude)
+def test_text_from_peers_is_sanitised() -> None:
+    hostile = {
+        "name": "\x1b[2Jlap\ntop",
+        "incompatible": {"\x1b]0;1.2.3.4:1": "other swarm '\x07'"},
+    }
+    text = format_status(STATUS | hostile)
     assert "?[2Jlap top" in text
     assert "?]0;1.2.3.4:1: other swarm '?'" in text
     assert text.replace("\n", "").isprintable()
-    assert len(format_status(FOUND | {"name": "x" * 10**6})) < 5000
+    assert len(format_status(STATUS | {"name": "x" * 10**6})) < 5000
 
 
 @pytest.mark.parametrize("missing", ["exchanges", "members", "parameters"])
-def test_a_status_of_another_version_is_said_to_be_one(missing: str) -> None:
+def test_an_unknown_status_format_is_reported(missing: str) -> None:
     with pytest.raises(NetworkError, match=r"format unknown to p2pfl .* prints it unchanged"):
-        format_status({key: value for key, value in FOUND.items() if key != missing})
+        format_status({key: value for key, value in STATUS.items() if key != missing})
 
 
-# --- asking --------------------------------------------------------------------------------------
+# --- requests ------------------------------------------------------------------------------------
 
 
 @contextmanager
 def serving(body: bytes, kind: str = "application/json", coding: str = "identity") -> Iterator[str]:
-    """Something on loopback that answers every question with this."""
+    """An HTTP server on loopback that replies to every GET with this body."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -150,12 +153,12 @@ def serving(body: bytes, kind: str = "application/json", coding: str = "identity
 
 
 @pytest.mark.parametrize("form", ["{}", "http://{}", "http://{}/v1/status"])
-def test_a_node_is_asked_however_its_address_is_written(form: str) -> None:
-    with serving(json.dumps(FOUND).encode()) as address:
+def test_status_accepts_an_address_or_a_url(form: str) -> None:
+    with serving(json.dumps(STATUS).encode()) as address:
         result = p2pfl("status", form.format(address))
         assert result.exit_code == 0
-        assert result.output == format_status(FOUND) + "\n"
-        assert json.loads(p2pfl("status", form.format(address), "--json").output) == FOUND
+        assert result.output == format_status(STATUS) + "\n"
+        assert json.loads(p2pfl("status", form.format(address), "--json").output) == STATUS
 
 
 def error_for(body: bytes, kind: str = "application/json") -> str:

@@ -1,4 +1,4 @@
-"""What `p2pfl node` says while it runs, and which state it continues."""
+"""The progress line of `p2pfl node`, and its choice of state directory."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from p2pfl.lan.identity import StateDir, default_path
 
 
 @pytest.mark.parametrize(
-    ("asked", "answered", "said"),
+    ("initiated", "answered", "message"),
     [
         ({}, {}, "exchanges 0"),
         ({"timeout": 2, "unreachable": 1}, {}, "exchanges 0 (3 failed, mostly: timeout)"),
@@ -20,12 +20,12 @@ from p2pfl.lan.identity import StateDir, default_path
     ],
 )
 def test_failed_exchanges_are_reported_if_none_succeeded(
-    asked: dict[str, int], answered: dict[str, int], said: str
+    initiated: dict[str, int], answered: dict[str, int], message: str
 ) -> None:
-    assert _format_exchanges({"initiator": asked, "responder": answered}) == said
+    assert _format_exchanges({"initiator": initiated, "responder": answered}) == message
 
 
-def test_another_host_name_continues_the_node_and_a_name_that_was_typed_is_meant(
+def test_a_renamed_host_keeps_its_state_unless_a_name_is_given(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))

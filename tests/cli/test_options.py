@@ -46,7 +46,7 @@ def test_an_empty_name_is_rejected(command: str, option: str) -> None:
     assert error == f"{option} is empty; give the one that `p2pfl node` gets"
 
 
-# --- what lets somebody into a swarm with a key ---------------------------------------------------
+# --- credentials ---------------------------------------------------------------------------------
 
 
 def test_state_dir_without_cert_is_an_error() -> None:

@@ -1,4 +1,4 @@
-"""What strangers write is printed and logged as text only; no output ends a command."""
+"""Untrusted text is sanitised in output and logs; unusual streams crash no command."""
 
 from __future__ import annotations
 
@@ -15,16 +15,18 @@ from p2pfl.cli import _Formatter
 from p2pfl.cli.output import echo, make_console, prepare_streams
 from tests.cli.commands import failure
 
-RUDE = "a\x1b[2K\rb\x9b1m\u202ec\u2066d\u2028e\x85f"
+HOSTILE = "a\x1b[2K\rb\x9b1m\u202ec\u2066d\u2028e\x85f"
 SHOWN = "a?[2K?b?1m?c?d?e?f"
 
 
-def test_every_answer_is_printable(capsys: pytest.CaptureFixture[str]) -> None:
-    echo(f"two\n{RUDE}")
+def test_echo_replaces_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
+    echo(f"two\n{HOSTILE}")
     assert capsys.readouterr().out == f"two\n{SHOWN}\n"
 
 
-@pytest.mark.parametrize("arguments", [[RUDE], ["watch\x1b\u202e"], ["run", RUDE], [f"--{RUDE}"]])
+@pytest.mark.parametrize(
+    "arguments", [[HOSTILE], ["watch\x1b\u202e"], ["run", HOSTILE], [f"--{HOSTILE}"]]
+)
 def test_errors_are_printable_those_of_click_too(arguments: list[str]) -> None:
     assert all(line.isprintable() for line in failure(*arguments).split("\n"))
 
@@ -45,10 +47,10 @@ def test_tables_are_printable_and_keep_their_colours(monkeypatch: pytest.MonkeyP
 
 def test_a_log_record_is_one_printable_line_and_its_traceback_is_printable_too() -> None:
     form = _Formatter("%(levelname)s %(message)s")
-    record = logging.makeLogRecord({"levelname": "INFO", "msg": "%s\n%s", "args": (RUDE, "x")})
+    record = logging.makeLogRecord({"levelname": "INFO", "msg": "%s\n%s", "args": (HOSTILE, "x")})
     assert form.format(record) == "INFO a?[2K b?1m?c?d e f x"
     try:
-        raise ValueError(RUDE)
+        raise ValueError(HOSTILE)
     except ValueError:
         record.exc_info = sys.exc_info()
     first, *trace = form.format(record).split("\n")
@@ -57,7 +59,7 @@ def test_a_log_record_is_one_printable_line_and_its_traceback_is_printable_too()
 
 
 @pytest.mark.parametrize("encoding", ["latin-1", "ascii"])
-def test_what_an_output_cannot_encode_is_replaced(
+def test_unencodable_characters_are_replaced(
     encoding: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(out := io.BytesIO(), encoding))
@@ -66,7 +68,7 @@ def test_what_an_output_cannot_encode_is_replaced(
     assert out.getvalue() == b"node ? ?\n"
 
 
-def test_a_closed_output_ends_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_closed_standard_streams_are_tolerated(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("stdin", "stdout", "stderr"):
         monkeypatch.setattr(sys, name, None)
     prepare_streams()

@@ -1,4 +1,4 @@
-"""`p2pfl page`, and what `p2pfl node` says of its page."""
+"""`p2pfl page`, and the page's address in a node's banner."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ TIMEOUT_S = 60
 
 
 async def invoke(*arguments: str) -> Result:
-    """What `p2pfl page` does, in a thread: the nodes live on this event loop."""
+    """Run `p2pfl page` in a thread, because the nodes use this event loop."""
     return await asyncio.to_thread(p2pfl, "page", *arguments)
 
 
@@ -60,8 +60,8 @@ def key_file(tmp_path: Path) -> str:
 
 
 @pytest.fixture
-def sight(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
-    """Has mDNS see these nodes, of runs by these names; looking itself takes two seconds."""
+def announce(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
+    """Fakes mDNS results, given as swarm=node; real browsing takes two seconds."""
 
     def see(**nodes: LiveNode) -> None:
         async def browse(*_: object) -> list[PeerAnnouncement]:
@@ -109,20 +109,20 @@ async def test_scripts_get_json() -> None:
     ]
 
 
-async def test_a_name_is_looked_for_with_mdns(sight: Callable[..., None]) -> None:
+async def test_a_name_is_looked_for_with_mdns(announce: Callable[..., None]) -> None:
     async with live_node("anna") as anna, live_node("boris") as boris:
-        sight(kitchen=anna, attic=boris)
+        announce(kitchen=anna, attic=boris)
         assert (await invoke("anna")).stdout == f"{anna.url}/\n"
         assert (await invoke()).stdout == (
             f"{anna.url}/   anna ({anna.id[:8]}), swarm 'kitchen'\n"
             f"{boris.url}/   boris ({boris.id[:8]}), swarm 'kitchen'\n"
         )
-        wrong = await refused("nobody")
-        assert isinstance(wrong, NetworkError)
-        assert str(wrong).startswith("no node 'nobody' was seen, but anna, boris; give one of")
+        error = await refused("nobody")
+        assert isinstance(error, NetworkError)
+        assert str(error).startswith("no node 'nobody' was seen, but anna, boris; give one of")
 
 
-async def test_a_browser_is_opened_where_that_is_wanted(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_open_starts_a_browser(monkeypatch: pytest.MonkeyPatch) -> None:
     opened: list[str] = []
     monkeypatch.setattr("webbrowser.open", opened.append)
     async with live_node("anna") as anna:
@@ -143,7 +143,7 @@ async def test_with_the_key_the_page_is_shown_on_this_device_until_ctrl_c(
     browser.chmod(0o755)
     command = [sys.executable, "-m", "p2pfl", "page", "--key-file", key_file, "--json", "--open"]
     async with live_node("anna", swarm_key=KEY) as anna, http_client() as visitor:
-        showing = await asyncio.create_subprocess_exec(
+        process = await asyncio.create_subprocess_exec(
             *command,
             f"{anna.url}/v1/status",
             env=os.environ | {"BROWSER": f"{browser} %s"},
@@ -151,39 +151,39 @@ async def test_with_the_key_the_page_is_shown_on_this_device_until_ctrl_c(
             stderr=subprocess.PIPE,
         )
         try:
-            assert showing.stdout is not None
-            (told,) = json.loads(await showing.stdout.readline())
+            assert process.stdout is not None
+            (entry,) = json.loads(await process.stdout.readline())
             assert re.fullmatch(
-                r"http://127\.0\.0\.1:\d+/[\w-]{22}/127\.0\.0\.1:\d+/", told["page"]
+                r"http://127\.0\.0\.1:\d+/[\w-]{22}/127\.0\.0\.1:\d+/", entry["page"]
             )
-            assert (told["name"], told["address"]) == ("anna", anna.address)
-            async with visitor.get(f"{told['page']}v1/view") as response:
+            assert (entry["name"], entry["address"]) == ("anna", anna.address)
+            async with visitor.get(f"{entry['page']}v1/view") as response:
                 assert (await response.json())["node"] == anna.id
-            while not opened.exists():  # noqa: ASYNC110 (a browser tells nobody)
+            while not opened.exists():  # noqa: ASYNC110 (polling)
                 await asyncio.sleep(0.02)
             async with visitor.get(opened.read_text()) as response:
-                assert str(response.url) == told["page"]
-            showing.send_signal(signal.SIGINT)
-            _, errors = await showing.communicate()
-            assert (showing.returncode, errors.decode()) == (0, "")
+                assert str(response.url) == entry["page"]
+            process.send_signal(signal.SIGINT)
+            _, errors = await process.communicate()
+            assert (process.returncode, errors.decode()) == (0, "")
         finally:
             with suppress(ProcessLookupError):
-                showing.kill()
+                process.kill()
 
 
 async def test_without_the_key_the_error_says_how_to_give_it() -> None:
     async with live_node("anna", swarm_key=KEY) as anna:
-        wrong = str(await refused(anna.address))
-        assert wrong.startswith(f"{anna.address} requires its swarm's key")
-        assert "; give its key: --key-file FILE, or in a strict swarm --cert FILE" in wrong
+        error = str(await refused(anna.address))
+        assert error.startswith(f"{anna.address} requires its swarm's key")
+        assert "; give its key: --key-file FILE, or in a strict swarm --cert FILE" in error
         assert "--key-file" in str(await refused(anna.url))
 
 
-async def test_another_key_opens_nothing(tmp_path: Path) -> None:
+async def test_another_swarms_key_is_refused(tmp_path: Path) -> None:
     other = str(written(tmp_path / "other.key", SwarmKey.new().text))
     async with live_node("anna", swarm_key=KEY) as anna:
-        wrong = str(await refused(anna.address, "--key-file", other))
-        assert "its certificate is of another swarm's key" in wrong
+        error = str(await refused(anna.address, "--key-file", other))
+        assert "its certificate is of another swarm's key" in error
 
 
 # --- for Prometheus ------------------------------------------------------------------------------
@@ -195,10 +195,10 @@ def assert_valid(config: str, folder: Path) -> None:
 
 
 async def test_prometheus_learns_where_open_nodes_are(
-    tmp_path: Path, sight: Callable[..., None]
+    tmp_path: Path, announce: Callable[..., None]
 ) -> None:
     async with live_node("anna") as anna, live_node("boris", is_shown=False) as boris:
-        sight(kitchen=anna, attic=boris)
+        announce(kitchen=anna, attic=boris)
         config = (await invoke("--prometheus")).stdout
         assert config == (
             "scrape_configs:\n"
@@ -212,12 +212,12 @@ async def test_prometheus_learns_where_open_nodes_are(
 
 
 async def test_prometheus_gets_a_certificate_for_a_keyed_swarm(
-    tmp_path: Path, key_file: str, sight: Callable[..., None]
+    tmp_path: Path, key_file: str, announce: Callable[..., None]
 ) -> None:
     out = tmp_path / 'a "certificate": ä.pem'
     scraping = ("--prometheus", "--key-file", key_file, "--out", str(out))
     async with live_node("anna", swarm_key=KEY) as anna:
-        sight(**{keyed_name(KEY.tag): anna})
+        announce(**{keyed_name(KEY.tag): anna})
         config = (await invoke(*scraping)).stdout
         quoted = json.dumps(str(out), ensure_ascii=False)
         dated = re.sub(r"until [-\d]{10} [:\d]{5} UTC", "until DATE", config)
@@ -244,7 +244,7 @@ async def test_prometheus_gets_a_certificate_for_a_keyed_swarm(
 
 
 def admitted(folder: Path, *options: str) -> tuple[str, ...]:
-    """A state directory and a certificate of a strict swarm, as options of commands that look."""
+    """Admit a node to a strict swarm; return its --cert and --state-dir options."""
     key, state = folder / "admission.key", folder / f"state{len(options)}"
     if not key.exists():
         written(key, SwarmKey.new(ADMISSION).text)
@@ -320,21 +320,21 @@ async def test_a_real_prometheus_scrapes_a_keyed_and_a_strict_swarm(
         (("--port", "8001"), "--port applies only to the proxy for a swarm with a key; give --key"),
     ],
 )
-async def test_options_that_do_not_fit_are_one_clear_error(
+async def test_conflicting_options_are_a_clear_error(
     options: tuple[str, ...], complaint: str
 ) -> None:
-    wrong = await refused("127.0.0.1:9", *options)
-    assert isinstance(wrong, ConfigError)
-    assert complaint in str(wrong)
+    error = await refused("127.0.0.1:9", *options)
+    assert isinstance(error, ConfigError)
+    assert complaint in str(error)
 
 
-# --- what is wrong -------------------------------------------------------------------------------
+# --- errors --------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     "which", ["~nobody-of-this-name/x", "a" * 300 + "/x", "a\0/b", "/no/at/all"]
 )
-async def test_what_can_be_no_directory_is_one_clear_error(which: str) -> None:
+async def test_an_invalid_directory_is_a_clear_error(which: str) -> None:
     assert "is neither a directory nor an address" in str(await refused(which))
 
 
@@ -352,15 +352,15 @@ async def test_a_node_without_a_page_says_so(key_file: str) -> None:
 async def test_where_nothing_runs_the_error_names_the_fix(tmp_path: Path) -> None:
     async with live_node("anna") as anna:
         pass
-    wrong = await refused(anna.address)
-    assert isinstance(wrong, NetworkError)
-    assert str(wrong) == (
+    error = await refused(anna.address)
+    assert isinstance(error, NetworkError)
+    assert str(error) == (
         f"{anna.address} refuses the connection: nothing runs there; start a node there, or "
         "give the address that it prints"
     )
-    wrong = await refused(str(tmp_path))
-    assert isinstance(wrong, StateError)
-    assert "`p2pfl node` prints its own" in str(wrong)
+    error = await refused(str(tmp_path))
+    assert isinstance(error, StateError)
+    assert "`p2pfl node` prints its own" in str(error)
 
 
 async def test_a_stranger_is_reported_and_a_node_that_hangs_up_is_no_crash() -> None:
@@ -378,16 +378,16 @@ async def test_a_stranger_is_reported_and_a_node_that_hangs_up_is_no_crash() -> 
         assert (await invoke(address)).stdout == f"http://{address}/\n"
 
 
-# --- what a node says of it ----------------------------------------------------------------------
+# --- the banner ----------------------------------------------------------------------------------
 
 
 def test_a_node_says_where_its_page_is_or_how_to_open_it(tmp_path: Path, key_file: str) -> None:
     def line(address: str, **config: Any) -> str:
         status = {"age": 0, "parameters": 650}
-        being = SimpleNamespace(address=address, id="ab" * 16, status=lambda: status)
+        running = SimpleNamespace(address=address, id="ab" * 16, status=lambda: status)
         ready = prepare(DeviceConfig(task="digits-numpy", **config))
-        said = banner(being, ready).splitlines()  # type: ignore[arg-type]
-        return next((line for line in said if line.startswith("page:")), "")
+        lines = banner(running, ready).splitlines()  # type: ignore[arg-type]
+        return next((line for line in lines if line.startswith("page:")), "")
 
     assert line("127.0.0.1:4000") == "page:   http://127.0.0.1:4000/"
     assert line("127.0.0.1:4000", page=False) == ""

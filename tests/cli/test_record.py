@@ -1,4 +1,4 @@
-"""`p2pfl record`: what it says, what it asks for, and what it leaves."""
+"""`p2pfl record`: its output, errors and files."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 from p2pfl.learning.task import build_learner, find_task
 from p2pfl.scenario.load import load
 from tests.cli.commands import output, refusal
-from tests.scenario.journals import WALL, Made
+from tests.scenario.journals import WALL, FakeNode
 
 LAYOUT = build_learner(find_task("digits-numpy"), swarm="r", seed=0).layout.digest
 
@@ -23,17 +23,17 @@ refused = partial(refusal, "record")
 
 
 @pytest.fixture
-def run(tmp_path: Path) -> Path:
+def states(tmp_path: Path) -> Path:
     """A folder with two nodes, one of which was killed and started again."""
-    a, b = Made("anna", layout=LAYOUT), Made("boris", layout=LAYOUT)
-    a.lives(0, 30).keep(tmp_path / "run")
-    b.lives(0, 10, peer=a).lives(14, 30, peer=a).keep(tmp_path / "run")
+    a, b = FakeNode("anna", layout=LAYOUT), FakeNode("boris", layout=LAYOUT)
+    a.runs(0, 30).save(tmp_path / "run")
+    b.runs(0, 10, peer=a).runs(14, 30, peer=a).save(tmp_path / "run")
     return tmp_path / "run"
 
 
-def test_a_table_of_nodes_and_the_command_that_replays_them(run: Path, tmp_path: Path) -> None:
+def test_record_prints_the_nodes_and_the_replay_command(states: Path, tmp_path: Path) -> None:
     out = tmp_path / "out"
-    lines = record(run, "--out", out).splitlines()
+    lines = record(states, "--out", out).splitlines()
     assert lines[0].startswith("swarm 'kitchen': 2 nodes for 30.0 s")
     assert lines[2].split() == [
         "node", "lives", "up", "cycles", "step", "exchanges", "losses", "seen",
@@ -44,37 +44,39 @@ def test_a_table_of_nodes_and_the_command_that_replays_them(run: Path, tmp_path:
     path = out / "kitchen.toml"
     assert lines[-1] == f"wrote {path}; replay it with: p2pfl run {path}"
     assert load(str(path)).nodes == 2
-    assert record(run, "--out", out, "--name", "k", "--quiet") == f"{out / 'k.toml'}\n"
+    assert record(states, "--out", out, "--name", "k", "--quiet") == f"{out / 'k.toml'}\n"
 
 
-def test_json_holds_absences_estimates_and_their_evidence(run: Path, tmp_path: Path) -> None:
-    told: dict[str, Any] = json.loads(record(run, "--out", tmp_path, "--name", "k", "--json"))
-    assert told["scenario"] == str(tmp_path / "k.toml")
-    assert told["seconds"] == pytest.approx(30, abs=0.3)
-    assert [node["label"] for node in told["nodes"]] == ["anna", "boris"]
-    assert [away["how"] for away in told["nodes"][1]["absences"]] == ["crashed"]
-    assert told["estimates"]["compute"]["step_s"] == pytest.approx(0.01)
-    assert "training cycles" in told["evidence"]["compute"]
+def test_json_holds_absences_estimates_and_their_evidence(states: Path, tmp_path: Path) -> None:
+    printed: dict[str, Any] = json.loads(record(states, "--out", tmp_path, "--name", "k", "--json"))
+    assert printed["scenario"] == str(tmp_path / "k.toml")
+    assert printed["seconds"] == pytest.approx(30, abs=0.3)
+    assert [node["label"] for node in printed["nodes"]] == ["anna", "boris"]
+    assert [away["how"] for away in printed["nodes"][1]["absences"]] == ["crashed"]
+    assert printed["estimates"]["compute"]["step_s"] == pytest.approx(0.01)
+    assert "training cycles" in printed["evidence"]["compute"]
 
 
-def test_the_task_is_known_by_its_model(run: Path, tmp_path: Path) -> None:
-    told = record(run, "--out", tmp_path)
-    assert "note: data are split iid, as journals do not tell; see --partition" in told
+def test_the_task_is_inferred_from_the_layout(states: Path, tmp_path: Path) -> None:
+    printed = record(states, "--out", tmp_path)
+    assert "note: data are split iid, as journals do not tell; see --partition" in printed
     scenario = load(str(tmp_path / "kitchen.toml"))
     assert (scenario.task.name, scenario.task.partition) == ("digits-numpy", "iid")
 
 
-def test_another_task_may_take_its_place_and_that_is_said(run: Path, tmp_path: Path) -> None:
-    told = record(run, "--out", tmp_path, "--task", "breast-cancer", "--partition", "classes:2")
-    assert "note: the nodes learned another model than breast-cancer" in told
-    assert "split" not in told
+def test_a_task_with_another_model_is_accepted_with_a_note(states: Path, tmp_path: Path) -> None:
+    printed = record(
+        states, "--out", tmp_path, "--task", "breast-cancer", "--partition", "classes:2"
+    )
+    assert "note: the nodes learned another model than breast-cancer" in printed
+    assert "split" not in printed
     scenario = load(str(tmp_path / "kitchen.toml"))
     assert (scenario.task.name, scenario.task.partition) == ("breast-cancer", "classes:2")
-    record(run, "--out", tmp_path, "--task", "averaging", "--name", "x")
+    record(states, "--out", tmp_path, "--task", "averaging", "--name", "x")
     assert load(str(tmp_path / "x.toml")).task.name == "averaging"
 
 
-def test_frozen_values_that_follow_from_the_swarms_name_are_no_other_model(tmp_path: Path) -> None:
+def test_frozen_values_seeded_by_the_swarm_name_match_the_recorded_model(tmp_path: Path) -> None:
     task = tmp_path / "frozen.py"
     task.write_text(
         "import numpy as np\nfrom torch.nn import Linear, Sequential\n"
@@ -83,27 +85,27 @@ def test_frozen_values_that_follow_from_the_swarms_name_are_no_other_model(tmp_p
         "test_data = train_data\n"
     )
     learner = build_learner(find_task(str(task), allow_code=True), swarm="kitchen", seed=0)
-    state = Made("anna", layout=learner.layout.digest).lives(0, 10).keep(tmp_path)
+    state = FakeNode("anna", layout=learner.layout.digest).runs(0, 10).save(tmp_path)
     assert "another model" not in record(state, "--out", tmp_path, "--task", task)
 
 
 def test_missing_information_is_asked_for(tmp_path: Path) -> None:
     assert "no STATE_DIR given" in refused()
     assert "has no journal in it" in refused(tmp_path)
-    Made("anna").lives(0, 10).keep(tmp_path)
+    FakeNode("anna").runs(0, 10).save(tmp_path)
     assert "which no built-in task has; say what it was: --task my_task.py" in refused(tmp_path)
     assert "--task" not in refused(tmp_path, "--task", "nothing-like-it", "--out", tmp_path)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["anna"]
 
 
-def test_what_a_configuration_says_is_taken(run: Path, tmp_path: Path) -> None:
+def test_values_from_config_go_into_the_scenario(states: Path, tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text(
         'task = "digits-numpy"\ntopology = "ring"\npartition = "dirichlet:0.5"\n'
         "[train]\nsteps_max = 7\n"
     )
-    told = record(run, "--out", tmp_path, "--config", file)
-    assert "note" not in told
+    printed = record(states, "--out", tmp_path, "--config", file)
+    assert "note" not in printed
     scenario = load(str(tmp_path / "kitchen.toml"))
     assert scenario.topology == "ring"
     assert scenario.task.partition == "dirichlet:0.5"
@@ -112,18 +114,18 @@ def test_what_a_configuration_says_is_taken(run: Path, tmp_path: Path) -> None:
     assert "; train: as given with --config" in text
     assert "swarm" not in tomllib.loads(text)["node"]
     file.write_text("topologi = 1\n")
-    assert "did you mean 'topology'?" in refused(run, "--out", tmp_path, "--config", file)
+    assert "did you mean 'topology'?" in refused(states, "--out", tmp_path, "--config", file)
     file.write_text("= 1\n")
-    assert "not TOML" in refused(run, "--out", tmp_path, "--config", file)
-    assert "give the path of a TOML file" in refused(run, "--config", tmp_path / "none.toml")
+    assert "not TOML" in refused(states, "--out", tmp_path, "--config", file)
+    assert "give the path of a TOML file" in refused(states, "--config", tmp_path / "none.toml")
 
 
-def test_a_part_of_the_time(run: Path, tmp_path: Path) -> None:
-    told = record(run, "--out", tmp_path, "--from", f"{WALL + 12}", "--until", f"{WALL + 20}")
-    assert told.startswith("swarm 'kitchen': 2 nodes for 8.0 s")
-    assert "crashed" not in told
+def test_from_and_until_select_a_time_window(states: Path, tmp_path: Path) -> None:
+    printed = record(states, "--out", tmp_path, "--from", f"{WALL + 12}", "--until", f"{WALL + 20}")
+    assert printed.startswith("swarm 'kitchen': 2 nodes for 8.0 s")
+    assert "crashed" not in printed
     assert load(str(tmp_path / "kitchen.toml")).churn.absent == ("n2",)
-    assert "--until must be after --from" in refused(run, "--from", "20", "--until", "10")
-    assert "--from is 'noon', which is no time" in refused(run, "--from", "noon")
-    late = refused(run, "--from", "2033-01-01 12:00")
+    assert "--until must be after --from" in refused(states, "--from", "20", "--until", "10")
+    assert "--from is 'noon', which is no time" in refused(states, "--from", "noon")
+    late = refused(states, "--from", "2033-01-01 12:00")
     assert "less than 1 s to record: the journals cover 2023-11-14" in late

@@ -1,4 +1,4 @@
-"""Which nodes a command means."""
+"""Resolving addresses and names to nodes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def credentials() -> Credentials:
         ("[::1]:4000", "[::1]:4000"),
     ],
 )
-def test_an_address_is_one_however_it_is_written(text: str, address: str) -> None:
+def test_an_address_is_parsed_from_host_and_port_or_a_url(text: str, address: str) -> None:
     assert address_of(text, None) == address
 
 
@@ -39,21 +39,21 @@ def test_an_invalid_address_is_rejected(text: str) -> None:
         address_of(text, None)
 
 
-def test_https_is_for_whoever_has_the_key(credentials: Credentials) -> None:
+def test_https_requires_a_key(credentials: Credentials) -> None:
     assert address_of("https://10.0.0.1:4000/", credentials) == "10.0.0.1:4000"
     hint = "in a swarm with a key; give its key: --key-file FILE, or in a strict swarm --cert FILE"
     with pytest.raises(ConfigError, match=hint):
         address_of("https://10.0.0.1:4000/", None)
 
 
-async def found(
+async def discovered(
     monkeypatch: pytest.MonkeyPatch,
     seen: list[str],
     key: Credentials | None = None,
     swarm: str | None = None,
     name: str | None = None,
 ) -> list[str | None] | str:
-    """The runs of the nodes that are meant, or what is said if there is none."""
+    """The swarms of the matching nodes, or the error message if there are none."""
 
     async def browse(*_: object) -> list[PeerAnnouncement]:
         return [PeerAnnouncement(("10.0.0.1:1",), "a" * 32, one, name=f"in {one}") for one in seen]
@@ -69,24 +69,26 @@ async def test_a_key_selects_its_swarm_and_no_key_selects_open_ones(
     monkeypatch: pytest.MonkeyPatch, credentials: Credentials
 ) -> None:
     seen = ["kitchen", "garden", KEYED, OTHER]
-    assert await found(monkeypatch, seen, credentials, "whatever") == [KEYED]
-    assert await found(monkeypatch, seen) == ["kitchen", "garden"]
-    assert await found(monkeypatch, seen, swarm="garden") == ["garden"]
-    assert await found(monkeypatch, seen, name="in kitchen") == ["kitchen"]
+    assert await discovered(monkeypatch, seen, credentials, "whatever") == [KEYED]
+    assert await discovered(monkeypatch, seen) == ["kitchen", "garden"]
+    assert await discovered(monkeypatch, seen, swarm="garden") == ["garden"]
+    assert await discovered(monkeypatch, seen, name="in kitchen") == ["kitchen"]
 
 
 async def test_without_a_match_the_error_lists_what_was_seen(
     monkeypatch: pytest.MonkeyPatch, credentials: Credentials
 ) -> None:
-    assert "`p2pfl doctor`" in await found(monkeypatch, [])
-    assert await found(monkeypatch, [KEYED, KEYED]) == (
+    assert "`p2pfl doctor`" in await discovered(monkeypatch, [])
+    assert await discovered(monkeypatch, [KEYED, KEYED]) == (
         f"only nodes of swarms with a key were seen ({KEYED}); give its key: "
         f"--key-file FILE, or in "
         "a strict swarm --cert FILE --state-dir DIR"
     )
     expected = "no node of this swarm was seen, only nodes of 'kitchen'"
-    assert await found(monkeypatch, ["kitchen"], swarm="garden") == expected
-    assert str(await found(monkeypatch, ["kitchen"], credentials)).startswith(f"{expected}; `p2pfl")
-    assert "no node 'pi' was seen, but in kitchen" in await found(
+    assert await discovered(monkeypatch, ["kitchen"], swarm="garden") == expected
+    assert str(await discovered(monkeypatch, ["kitchen"], credentials)).startswith(
+        f"{expected}; `p2pfl"
+    )
+    assert "no node 'pi' was seen, but in kitchen" in await discovered(
         monkeypatch, ["kitchen"], name="pi"
     )

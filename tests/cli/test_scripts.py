@@ -51,7 +51,7 @@ FLAGS = {
     # a script for a shell
     "completion": set(),
 }
-"""Every command, and what a script needs of it; whoever adds one says here what it has."""
+"""The scripting flags of every command; a new command must be added here."""
 
 SMALL = """\
 nodes = 4
@@ -89,9 +89,7 @@ def test_every_command_has_the_flags_that_scripts_need() -> None:
 # --- one JSON document, and nothing else beside it -----------------------------------------------
 
 
-def test_json_of_a_run_is_one_document_and_progress_is_on_the_other_output(
-    scenario: Path, tmp_path: Path
-) -> None:
+def test_json_goes_to_stdout_and_progress_to_stderr(scenario: Path, tmp_path: Path) -> None:
     out = tmp_path / "out"
     done = p2pfl("run", scenario, "--no-report", "--json", "--out", out)
     assert json.loads(done.stdout)["scenario"] == "small"
@@ -105,9 +103,7 @@ def test_json_of_a_run_is_one_document_and_progress_is_on_the_other_output(
     assert quiet.stderr == ""
 
 
-def test_a_quiet_run_says_nothing_and_its_exit_code_is_the_answer(
-    scenario: Path, tmp_path: Path
-) -> None:
+def test_a_quiet_run_reports_only_by_its_exit_code(scenario: Path, tmp_path: Path) -> None:
     quiet = ("--no-report", "--quiet", "--out")
     done = run_into(subprocess.PIPE, tmp_path, "run", scenario, *quiet, "a")
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
@@ -116,7 +112,7 @@ def test_a_quiet_run_says_nothing_and_its_exit_code_is_the_answer(
     assert (missed.exit_code, missed.output) == (1, "")
 
 
-# --- outputs that take nothing more --------------------------------------------------------------
+# --- full and closed outputs ---------------------------------------------------------------------
 
 SCRIPTED: Sequence[tuple[str, ...]] = (
     ("run", "small.toml", "--no-report", "--out", "out"),
@@ -131,9 +127,7 @@ SCRIPTED: Sequence[tuple[str, ...]] = (
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="has no device that is always full")
 @pytest.mark.parametrize("arguments", SCRIPTED, ids=" ".join)
-def test_a_full_output_is_blamed_and_nothing_else(
-    arguments: tuple[str, ...], scenario: Path
-) -> None:
+def test_a_full_stdout_is_a_clear_error(arguments: tuple[str, ...], scenario: Path) -> None:
     with Path("/dev/full").open("w") as full:
         done = run_into(full, scenario.parent, *arguments)
     assert done.returncode == 2
@@ -141,7 +135,7 @@ def test_a_full_output_is_blamed_and_nothing_else(
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="has no device that is always full")
-def test_a_node_goes_on_where_its_output_is_full_and_says_so_once(tmp_path: Path) -> None:
+def test_a_node_survives_a_full_stdout_and_warns_once(tmp_path: Path) -> None:
     alone = ("--no-mdns", "--bind", "127.0.0.1", "--state-dir", str(tmp_path), "--minutes", "0.01")
     with Path("/dev/full").open("w") as full:
         done = run_into(full, tmp_path, "node", "digits-numpy", *alone)
@@ -189,7 +183,7 @@ def test_a_sentence_in_a_pipe_is_one_line() -> None:
     assert [line for line in lines if line.startswith(" ")] == []
 
 
-# --- what takes its time -------------------------------------------------------------------------
+# --- progress notes ------------------------------------------------------------------------------
 
 
 def test_progress_notes_go_to_stderr_unless_quiet(
@@ -203,9 +197,9 @@ def test_progress_notes_go_to_stderr_unless_quiet(
     assert capsys.readouterr() == ("", "")
 
 
-def test_a_large_graph_says_that_it_takes_its_time() -> None:
+def test_a_large_graph_prints_a_progress_note() -> None:
     arguments = ["topology", "show", "ring", "--nodes", "500", "--no-picture"]
-    said = p2pfl(*arguments, JSON)
-    assert said.stderr == "measuring 500 nodes ...\n"
-    assert json.loads(said.stdout)["nodes"] == 500
+    result = p2pfl(*arguments, JSON)
+    assert result.stderr == "measuring 500 nodes ...\n"
+    assert json.loads(result.stdout)["nodes"] == 500
     assert p2pfl(*arguments, QUIET).stderr == ""

@@ -1,4 +1,4 @@
-"""The unit file and the container file in `examples/` say what p2pfl understands."""
+"""The unit file and the container file in `examples/` match the package."""
 
 import json
 import re
@@ -22,13 +22,13 @@ STARTS = [
 
 
 @pytest.mark.parametrize("start", STARTS)
-def test_a_start_is_a_command_of_p2pfl(start: str) -> None:
+def test_a_start_command_parses(start: str) -> None:
     name, *arguments = shlex.split(start)
     assert name == "node"
     assert node.make_context(name, arguments).params
 
 
-def test_all_starts_are_looked_at() -> None:
+def test_all_start_commands_are_found() -> None:
     assert len(STARTS) == 4
     assert "--allow-code" in STARTS[1]
 

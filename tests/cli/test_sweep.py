@@ -39,13 +39,13 @@ from pathlib import Path
 import numpy as np
 from p2pfl.learning.numpy_learner import SoftmaxRegression
 
-here, mood = Path(__file__).parent, Path(__file__).stem
-while mood == "stuck" and (here / "hold").exists():
+here, mode = Path(__file__).parent, Path(__file__).stem
+while mode == "stuck" and (here / "hold").exists():
     time.sleep(0.01)
 if not (here / "mended").exists():
-    if mood == "broken":
+    if mode == "broken":
         raise ValueError("no luck today")
-    if mood == "crashing":
+    if mode == "crashing":
         print("last words", flush=True)
         os.abort()
 
@@ -58,7 +58,7 @@ def train_data():
 
 test_data = train_data
 """
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 
 @pytest.fixture(scope="module")
@@ -66,7 +66,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A scenario, and a sweep of it that is done."""
     path = tmp_path_factory.mktemp("sweep")
     (path / "tiny.toml").write_text(SCENARIO, encoding="utf-8")
-    done = swept(path, "--seeds", "2", "--over", "nodes=4,8", "--jobs", "2")
+    done = run_sweep(path, "--seeds", "2", "--over", "nodes=4,8", "--jobs", "2")
     assert done.exit_code == 0, done.output
     assert "2 cells × 2 seeds = 4 runs, in" in done.output
     assert "4 runs, 2 at a time" in done.output
@@ -74,17 +74,17 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
-def swept(path: Path, *options: str) -> Result:
+def run_sweep(path: Path, *options: str) -> Result:
     words = [str(path / "tiny.toml"), "--out", str(path / "out"), *options]
     return CliRunner().invoke(sweep, words, catch_exceptions=False)
 
 
 @pytest.fixture
-def moody(tmp_path: Path) -> Path:
-    """A scenario, tasks that fail or take as long as there is a file `hold`, and a stranger's."""
+def workspace(tmp_path: Path) -> Path:
+    """A scenario, tasks that fail or block while `hold` exists, and an untrusted module."""
     (tmp_path / "tiny.toml").write_text(SCENARIO, encoding="utf-8")
-    for mood in ("broken", "crashing", "stuck"):
-        (tmp_path / f"{mood}.py").write_text(TASK, encoding="utf-8")
+    for mode in ("broken", "crashing", "stuck"):
+        (tmp_path / f"{mode}.py").write_text(TASK, encoding="utf-8")
     (tmp_path / "hold").touch()
     (tmp_path / "argparse.py").write_text("raise RuntimeError('a stranger was let in')")
     return tmp_path
@@ -92,7 +92,7 @@ def moody(tmp_path: Path) -> Path:
 
 @contextmanager
 def started(path: Path, *options: str) -> Iterator[subprocess.Popen[str]]:
-    """The command in a process group of its own; killed at the end if it still lives."""
+    """The command in a process group of its own; killed at the end if it still runs."""
     words = [sys.executable, "-P", "-m", "p2pfl", "sweep", "tiny.toml", "--out", "out", *options]
     with subprocess.Popen(
         words,
@@ -109,21 +109,21 @@ def started(path: Path, *options: str) -> Iterator[subprocess.Popen[str]]:
 
 
 def until(process: subprocess.Popen[str], words: str) -> str:
-    """What it says until these words come."""
+    """Read its output up to the line with this text."""
     assert process.stdout is not None
-    said = ""
+    printed = ""
     for line in process.stdout:
-        said += line
+        printed += line
         if words in line:
-            return said
-    pytest.fail(f"it never said '{words}', but:\n{said}")
+            return printed
+    pytest.fail(f"it never said '{words}', but:\n{printed}")
 
 
 def finished(path: Path, *options: str, code: int) -> str:
     with started(path, *options) as process:
-        said = until(process, "files ")
-        assert process.wait(PATIENCE_S) == code
-    return said
+        printed = until(process, "files ")
+        assert process.wait(TIMEOUT_S) == code
+    return printed
 
 
 def rows(path: Path) -> list[dict[str, str]]:
@@ -131,7 +131,7 @@ def rows(path: Path) -> list[dict[str, str]]:
         return list(csv.DictReader(file))
 
 
-# --- what it shows and leaves -------------------------------------------------------------------
+# --- output and files ----------------------------------------------------------------------------
 
 
 def test_a_sweep_leaves_its_tables_and_its_picture(folder: Path) -> None:
@@ -146,17 +146,17 @@ def test_a_sweep_leaves_its_tables_and_its_picture(folder: Path) -> None:
     assert "| nodes | runs | held | consensus distance (<= 100) |" in (out / "table.md").read_text()
 
 
-def test_what_is_done_is_not_run_again_and_json_is_one_object(folder: Path) -> None:
+def test_finished_runs_are_reused_and_json_is_one_object(folder: Path) -> None:
     options = ("--seeds", "2", "--over", "nodes=4,8", "--json")
-    said = swept(folder, *options)
-    found = json.loads(said.stdout)
+    printed = run_sweep(folder, *options)
+    found = json.loads(printed.stdout)
     assert (found["ok"], found["held"], found["runs"]) == (True, True, 4)
     assert found["over"] == {"nodes": [4, 8]}
     assert found["cells"][1]["values"] == {"nodes": 8}
     assert found["cells"][1]["figures"]["consensus_distance"]["n"] == 2
-    assert "4 runs, 4 of them done before: they are kept" in said.stderr
-    assert "at a time" not in said.stderr
-    assert swept(folder, *options, "--quiet").stderr == ""
+    assert "4 runs, 4 of them done before: they are kept" in printed.stderr
+    assert "at a time" not in printed.stderr
+    assert run_sweep(folder, *options, "--quiet").stderr == ""
 
 
 def test_the_table_fits_into_the_columns_of_a_terminal(
@@ -164,8 +164,8 @@ def test_the_table_fits_into_the_columns_of_a_terminal(
 ) -> None:
     for columns in (80, 40):
         monkeypatch.setenv("COLUMNS", f"{columns}")
-        said = swept(folder, "--seeds", "2", "--over", "nodes=4,8")
-        lines = said.output.split("\n\n")[1].splitlines()
+        printed = run_sweep(folder, "--seeds", "2", "--over", "nodes=4,8")
+        lines = printed.output.split("\n\n")[1].splitlines()
         assert len(lines) >= 4
         assert max(map(len, lines)) <= columns
         assert sum("2/2" in line for line in lines) == 2
@@ -174,29 +174,31 @@ def test_the_table_fits_into_the_columns_of_a_terminal(
 def test_strict_fails_where_an_expectation_did_not_hold(folder: Path, tmp_path: Path) -> None:
     folder = shutil.copytree(folder, tmp_path / "copy")  # other tests read its tables
     options = ("--seeds", "1", "--quiet", "--set", "expect.consensus_distance=<= 1e-12")
-    assert swept(folder, *options).exit_code == 0
-    assert swept(folder, *options, "--strict").exit_code == 1
-    assert swept(folder, "--seeds", "1", "--over", "nodes=4", "--quiet", "--strict").exit_code == 0
+    assert run_sweep(folder, *options).exit_code == 0
+    assert run_sweep(folder, *options, "--strict").exit_code == 1
+    assert (
+        run_sweep(folder, "--seeds", "1", "--over", "nodes=4", "--quiet", "--strict").exit_code == 0
+    )
 
 
 # --- failing, killed, resumed -------------------------------------------------------------------
 
 
-def test_a_run_that_fails_or_crashes_costs_no_other_is_named_and_tried_again(moody: Path) -> None:
+def test_a_failed_or_crashed_run_is_isolated_reported_and_retried(workspace: Path) -> None:
     options = ("--seeds", "2", "--over", "task=averaging,broken.py,crashing.py", "--jobs", "2")
-    said = finished(moody, *options, code=1)
-    assert "6/6" in said
-    assert "task=broken.py seed=0: failed: " in said
-    assert "ValueError: no luck today" in said
-    assert "task=crashing.py seed=1: failed: killed by SIGABRT" in said
-    states = [row["state"] for row in rows(moody / "out" / "runs.csv")]
+    printed = finished(workspace, *options, code=1)
+    assert "6/6" in printed
+    assert "task=broken.py seed=0: failed: " in printed
+    assert "ValueError: no luck today" in printed
+    assert "task=crashing.py seed=1: failed: killed by SIGABRT" in printed
+    states = [row["state"] for row in rows(workspace / "out" / "runs.csv")]
     assert states == ["done", "failed", "failed"] * 2
-    (log, _) = moody.glob("out/runs/*crashing*/error.log")
+    (log, _) = workspace.glob("out/runs/*crashing*/error.log")
     assert "last words" in log.read_text()
-    (moody / "mended").touch()
-    said = finished(moody, *options, code=0)
-    assert "2 of them done before: they are kept" in said
-    assert not list(moody.glob("out/runs/*/error.log"))
+    (workspace / "mended").touch()
+    printed = finished(workspace, *options, code=0)
+    assert "2 of them done before: they are kept" in printed
+    assert not list(workspace.glob("out/runs/*/error.log"))
 
 
 def test_a_worker_that_starts_after_its_sweep_has_ended_exits_silently() -> None:
@@ -209,11 +211,11 @@ def test_a_worker_that_starts_after_its_sweep_has_ended_exits_silently() -> None
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
-def test_a_sweep_that_is_stopped_leaves_no_process_and_goes_on_where_it_was(
-    moody: Path, number: signal.Signals
+def test_an_interrupted_sweep_leaves_no_process_and_resumes(
+    workspace: Path, number: signal.Signals
 ) -> None:
     options = ("--seeds", "2", "--over", "task=averaging,stuck.py", "--jobs", "2")
-    with started(moody, *options) as process:
+    with started(workspace, *options) as process:
         until(process, "2/4")
         children = psutil.Process(process.pid).children(recursive=True)
         assert len(children) >= 3  # the guard and two workers
@@ -222,24 +224,24 @@ def test_a_sweep_that_is_stopped_leaves_no_process_and_goes_on_where_it_was(
         if number == signal.SIGINT:
             process.send_signal(number)
         assert process.stdout is not None
-        said = process.stdout.read()
-        code = process.wait(PATIENCE_S)
-    _, alive = psutil.wait_procs(children, timeout=PATIENCE_S)
+        printed = process.stdout.read()
+        code = process.wait(TIMEOUT_S)
+    _, alive = psutil.wait_procs(children, timeout=TIMEOUT_S)
     assert alive == []
     if number != signal.SIGKILL:
         assert code == 130
-        assert said.splitlines()[-1] == (
+        assert printed.splitlines()[-1] == (
             "interrupted; 2 of 4 runs are kept in out, the same command goes on from there"
         )
-        assert "Traceback" not in said
+        assert "Traceback" not in printed
         return
-    (moody / "hold").unlink()
-    said = finished(moody, *options, code=0)
-    assert "2 of them done before: they are kept" in said
-    assert [row["state"] for row in rows(moody / "out" / "runs.csv")] == ["done"] * 4
+    (workspace / "hold").unlink()
+    printed = finished(workspace, *options, code=0)
+    assert "2 of them done before: they are kept" in printed
+    assert [row["state"] for row in rows(workspace / "out" / "runs.csv")] == ["done"] * 4
 
 
-def test_on_a_terminal_there_is_a_bar(moody: Path) -> None:
+def test_on_a_terminal_there_is_a_bar(workspace: Path) -> None:
     ours, theirs = os.openpty()
     words = [sys.executable, "-P", "-m", "p2pfl", "sweep", "tiny.toml", "--over", "task=broken.py"]
     with subprocess.Popen(
@@ -249,7 +251,7 @@ def test_on_a_terminal_there_is_a_bar(moody: Path) -> None:
         stderr=theirs,
         process_group=0,
         env={**os.environ, "COLUMNS": "90", "TERM": "xterm"},
-        cwd=moody,
+        cwd=workspace,
     ) as process:
         os.close(theirs)
         shown = b""
@@ -258,7 +260,7 @@ def test_on_a_terminal_there_is_a_bar(moody: Path) -> None:
                 shown += data
         except OSError:  # the end of a terminal that nobody holds open any more
             pass
-        assert process.wait(PATIENCE_S) == 1
+        assert process.wait(TIMEOUT_S) == 1
     os.close(ours)
     text = shown.decode()
     assert "2/2 runs" in text
@@ -279,10 +281,10 @@ def test_on_a_terminal_there_is_a_bar(moody: Path) -> None:
         (["--ray", "127.0.0.1:1"], "--ray 127.0.0.1:1: cannot connect"),
     ],
 )
-def test_a_mistake_is_a_clear_error(moody: Path, options: list[str], sentence: str) -> None:
+def test_a_mistake_is_a_clear_error(workspace: Path, options: list[str], sentence: str) -> None:
     if "--ray" in options and find_spec("ray") is None:
         sentence = "--ray needs ray, which is not installed; pip install 'p2pfl-node[ray]'"
-    command = "sweep", moody / "tiny.toml", "--quiet", "--out", moody / "out"
+    command = "sweep", workspace / "tiny.toml", "--quiet", "--out", workspace / "out"
     assert sentence in refusal(*command, *options)
 
 
@@ -291,27 +293,27 @@ def test_a_mistake_is_a_clear_error(moody: Path, options: list[str], sentence: s
 
 @pytest.mark.slow
 @pytest.mark.skipif(find_spec("ray") is None, reason="needs ray: pip install 'p2pfl-node[ray]'")
-def test_on_ray_the_same_comes_out_and_only_loopback_is_used(moody: Path) -> None:
+def test_ray_gives_the_same_result_and_uses_only_loopback(workspace: Path) -> None:
     tasks = "task=averaging,stuck.py,broken.py"
     with started(
-        moody, "--seeds", "1", "--over", tasks, "--ray", "local", "--jobs", "2"
+        workspace, "--seeds", "1", "--over", tasks, "--ray", "local", "--jobs", "2"
     ) as process:
-        said = until(process, "2/3")
-        family = psutil.Process(process.pid).children(recursive=True)
-        heard = set()
-        for one in family:
+        printed = until(process, "2/3")
+        children = psutil.Process(process.pid).children(recursive=True)
+        bound = set()
+        for one in children:
             with suppress(psutil.NoSuchProcess):  # Ray ends idle workers
-                heard |= {at.laddr.ip for at in one.net_connections("tcp")}
-        (moody / "hold").unlink()
-        said += until(process, "files ")
-        assert process.wait(PATIENCE_S) == 1, said
-    assert "ValueError: no luck today" in said
-    assert len(family) >= 3
-    assert set() < heard <= {"127.0.0.1", "::ffff:127.0.0.1", "::1"}
-    _, alive = psutil.wait_procs(family, timeout=PATIENCE_S)
+                bound |= {at.laddr.ip for at in one.net_connections("tcp")}
+        (workspace / "hold").unlink()
+        printed += until(process, "files ")
+        assert process.wait(TIMEOUT_S) == 1, printed
+    assert "ValueError: no luck today" in printed
+    assert len(children) >= 3
+    assert set() < bound <= {"127.0.0.1", "::ffff:127.0.0.1", "::1"}
+    _, alive = psutil.wait_procs(children, timeout=TIMEOUT_S)
     for one in alive:
         one.kill()
     assert alive == []
-    runs = rows(moody / "out" / "runs.csv")
+    runs = rows(workspace / "out" / "runs.csv")
     assert [row["state"] for row in runs] == ["done", "done", "failed"]
-    assert runs[0]["event_hash"] == play(load(str(moody / "tiny.toml"))).event_hash
+    assert runs[0]["event_hash"] == play(load(str(workspace / "tiny.toml"))).event_hash

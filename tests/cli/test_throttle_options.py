@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from p2pfl.cli.node import load_config, node
 from p2pfl.errors import ConfigError
 
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 
 def test_options_are_keys_of_the_file(tmp_path: Path) -> None:
@@ -37,7 +37,7 @@ def test_options_are_keys_of_the_file(tmp_path: Path) -> None:
     assert by_file.throttle.quiet_hours == ("22:00-07:00", "Sat 00:00-24:00")
 
 
-def test_the_help_teaches_every_option() -> None:
+def test_the_help_explains_every_option() -> None:
     text = " ".join(CliRunner().invoke(node, ["--help"]).output.split())
     for option, words in {
         "--rate BYTES/S": "sent and received together",
@@ -50,7 +50,7 @@ def test_the_help_teaches_every_option() -> None:
         assert words in text
 
 
-def test_a_wrong_hour_is_said_before_anything_begins() -> None:
+def test_invalid_quiet_hours_are_refused_at_startup() -> None:
     with pytest.raises(ConfigError, match="'22-7' is not HH:MM-HH:MM"):
         load_config(None, (), {"task": "digits-numpy", "quiet_hours": ("22-7",)})
 
@@ -63,7 +63,7 @@ def test_negative_niceness_without_root_names_the_allowed_range() -> None:
         "try:\n    _renice(-5)\nexcept ConfigError as error:\n    print(error)\n"
     )
     done = subprocess.run(
-        [sys.executable, "-c", script], capture_output=True, text=True, timeout=PATIENCE_S
+        [sys.executable, "-c", script], capture_output=True, text=True, timeout=TIMEOUT_S
     )
     assert done.stderr == ""
     assert done.stdout.startswith("nice is -5: ")
@@ -82,4 +82,4 @@ def test_a_nice_node_is_nice_with_all_its_threads(tmp_path: Path) -> None:
                 assert os.getpriority(os.PRIO_PROCESS, thread.id) == min(os.nice(0) + 7, 19)
         finally:
             process.terminate()
-        assert process.wait(PATIENCE_S) == 0
+        assert process.wait(TIMEOUT_S) == 0

@@ -85,7 +85,7 @@ def test_every_rule_is_measured_at_any_size(name: str, n: int) -> None:
     assert topology("show", name, "--nodes", n, "--no-picture")
 
 
-def test_random_is_said_to_be_drawn_anew_with_what_an_exchange_is_worth() -> None:
+def test_random_reports_its_draws_and_the_contraction_per_exchange() -> None:
     """PROTOCOL section 7, invariant 2: n = 16 and c = 1/2 give 0.93333."""
     drawn = facts("random-2")["drawn"]
     assert drawn["draws"] == 2
@@ -99,7 +99,7 @@ def test_random_is_said_to_be_drawn_anew_with_what_an_exchange_is_worth() -> Non
     assert "to 1/e 29.0 exchanges, at most 0.906 cycles of all nodes" in text
 
 
-def test_random_never_asks_more_than_there_are() -> None:
+def test_random_draws_at_most_all_other_nodes() -> None:
     assert facts("random-9", "--nodes", 4)["drawn"]["draws"] == 3
     assert facts("random-9", "--nodes", 1)["drawn"] is None
     assert facts("full")["drawn"] is None
@@ -113,7 +113,7 @@ def test_edge_lists_have_their_own_nodes() -> None:
     assert refused("show", "edges:a--b,b--c", "--nodes", 4) == expected
 
 
-def test_a_name_is_a_rule_before_it_is_a_file_and_a_file_by_its_bare_name(folder: Path) -> None:
+def test_a_name_resolves_to_a_rule_before_a_file(folder: Path) -> None:
     (folder / "topologies").mkdir()
     (folder / "topologies" / "ring.toml").write_text('rule = "star"\n')
     (folder / "topologies" / "mine.toml").write_text('rule = "torus"\ncolumns = 3\n')
@@ -129,7 +129,7 @@ def test_a_name_is_a_rule_before_it_is_a_file_and_a_file_by_its_bare_name(folder
     )
 
 
-def test_what_is_neither_a_rule_nor_a_file_is_refused_as_everywhere() -> None:
+def test_an_unknown_rule_or_file_is_refused() -> None:
     assert refused("show", "rnig").startswith(
         "neighbour rule 'rnig': no such rule; did you mean 'ring'? known: "
     )
@@ -139,7 +139,7 @@ def test_what_is_neither_a_rule_nor_a_file_is_refused_as_everywhere() -> None:
 
 
 @pytest.mark.parametrize("command", [["show", "ring"], ["list"]])
-def test_more_nodes_than_a_dense_matrix_bears_are_refused(command: list[str]) -> None:
+def test_too_many_nodes_for_a_dense_matrix_are_refused(command: list[str]) -> None:
     assert refused(*command, "--nodes", 3001) == (
         "3,001 nodes are too many to measure: their eigenvalues come from a dense matrix, "
         "which is bounded to 3,000 nodes"
@@ -149,7 +149,7 @@ def test_more_nodes_than_a_dense_matrix_bears_are_refused(command: list[str]) ->
 # --- pictures ------------------------------------------------------------------------------------
 
 
-def test_the_picture_has_a_telling_name_and_is_said_to_be_there(folder: Path) -> None:
+def test_the_picture_is_named_after_the_rule_and_the_size(folder: Path) -> None:
     text = topology("show", "torus-4", "--nodes", 12)
     assert text.splitlines()[-1].rstrip() == "picture       topology-torus-4-12.png"
     assert (folder / "topology-torus-4-12.png").read_bytes().startswith(PNG)
@@ -188,7 +188,7 @@ def test_a_picture_that_cannot_be_drawn_is_refused_with_a_way_out(
 # --- list ----------------------------------------------------------------------------------------
 
 
-def test_the_list_has_every_rule_with_its_parameter_and_its_worth() -> None:
+def test_the_list_has_every_rule_with_its_parameter_and_metrics() -> None:
     listing = topology("list")
     heads = [line.split()[0] for line in listing.splitlines() if line.strip() and line[0] != " "]
     assert heads[1 : 1 + len(RULES)] == sorted(heads[1 : 1 + len(RULES)])
@@ -203,7 +203,7 @@ def test_the_list_has_every_rule_with_its_parameter_and_its_worth() -> None:
     assert "two-islands.toml" in text
 
 
-def test_the_list_has_the_files_that_are_there_and_says_which_cannot_be_used(folder: Path) -> None:
+def test_the_list_includes_files_and_reports_invalid_ones(folder: Path) -> None:
     (folder / "topologies").mkdir()
     (folder / "topologies" / "pair.toml").write_text(
         'description = "Two of them."\nedges = [["a", "b"]]\n'

@@ -1,4 +1,4 @@
-"""Keys and certificates on the command line: who gave one, or meant to, never runs without it."""
+"""Keys and certificates on the command line; invalid ones never fall back to open access."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "message"),
     [
         (("--key", ""), "does not begin with 'p2pfl-run-'"),
         (("--key", "secret"), "does not begin with 'p2pfl-run-'"),
@@ -91,23 +91,21 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         (("--deny-list", "swarm.key"), "deny list swarm.key, line 1"),
     ],
 )
-def test_what_is_wrong_with_a_key_ends_a_node_before_anything_is_written(
-    here: Path, options: tuple[str, ...], said: str
+def test_invalid_credentials_stop_a_node_before_anything_is_written(
+    here: Path, options: tuple[str, ...], message: str
 ) -> None:
-    refused(said, *options)
+    refused(message, *options)
     assert not (here / "state").exists()
 
 
-def refused(said: str, *options: str) -> None:
+def refused(message: str, *options: str) -> None:
     error = refusal("node", "digits-numpy", "--no-mdns", "--state-dir", "state", *options)
-    assert said in error
+    assert message in error
     assert KEY.text not in error
     assert ADMIT.text not in error
 
 
-def test_a_certificate_that_is_anothers_or_over_and_a_key_that_is_not_ours_end_a_node(
-    here: Path,
-) -> None:
+def test_a_foreign_or_expired_certificate_or_an_unusable_node_key_is_refused(here: Path) -> None:
     refused("is for node ", "--cert", "strangers.crt")
     own = node_key(here / "state", swarm="default")
     certificate(here / "me.crt", own, -9e5, -1e5)
@@ -129,7 +127,7 @@ def test_a_revocation_from_another_swarm_ends_a_node(here: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("command", "options", "said"),
+    ("command", "options", "message"),
     [
         ("status", ("--key", ""), "does not begin with"),
         ("peers", ("--key-file", "nowhere"), "No such file"),
@@ -143,15 +141,15 @@ def test_a_revocation_from_another_swarm_ends_a_node(here: Path) -> None:
 )
 @pytest.mark.usefixtures("here")
 def test_a_bad_key_never_falls_back_to_open_access(
-    command: str, options: tuple[str, ...], said: str
+    command: str, options: tuple[str, ...], message: str
 ) -> None:
-    assert said in refusal(command, *options)
+    assert message in refusal(command, *options)
 
 
 # --- making keys ---------------------------------------------------------------------------------
 
 
-def test_a_new_key_is_printed_with_what_to_do_and_is_another_each_time(tmp_path: Path) -> None:
+def test_a_new_key_is_unique_and_printed_with_instructions(tmp_path: Path) -> None:
     done = p2pfl("key", "new")
     assert done.exit_code == 0
     key = SwarmKey.parse(done.output.splitlines()[0])
@@ -175,7 +173,7 @@ def test_a_key_in_a_file_is_for_its_owner_and_not_printed(tmp_path: Path) -> Non
     assert SwarmKey.load(path) == key
 
 
-def test_show_tells_what_two_devices_compare_and_not_the_key(tmp_path: Path) -> None:
+def test_key_show_prints_the_tag_and_not_the_key(tmp_path: Path) -> None:
     for key in (KEY, ADMIT):
         path = written(tmp_path / "a.key", key.text)
         done = p2pfl("key", "show", "--key-file", path)
@@ -203,21 +201,21 @@ def test_a_strict_key_keeps_the_secret_and_the_public_apart_and_overwrites_nothi
 
 
 @pytest.mark.parametrize(
-    ("invitation", "access", "said"),
+    ("invitation", "access", "message"),
     [
         (KEYED, "keyed", "WHOEVER HAS THIS TEXT CAN JOIN swarm 'kitchen'"),
         (replace(KEYED, key=None, tag="ab" * 8), "strict", "This text grants no access"),
         (replace(KEYED, key=None), "open", "Anybody on this network can join"),
     ],
 )
-def test_an_invitation_is_one_line_and_what_it_gives_away_is_said_beside(
-    tmp_path: Path, invitation: Invitation, access: str, said: str
+def test_an_invitation_is_one_line_with_a_warning_on_stderr(
+    tmp_path: Path, invitation: Invitation, access: str, message: str
 ) -> None:
     assert "start a node here" in refusal("invite", "--state-dir", tmp_path)
     invitation.keep(tmp_path)
     done = p2pfl("invite", "--state-dir", tmp_path)
     assert done.stdout == f"{invitation.text}\n" == (tmp_path / INVITATION_FILE).read_text()
-    assert said in done.stderr
+    assert message in done.stderr
     assert "█" in p2pfl("invite", "--state-dir", tmp_path, "--qr").stdout
     about = json_output("invite", "--state-dir", tmp_path)
     assert (about["invitation"], about["access"]) == (invitation.text, access)
@@ -244,7 +242,7 @@ def test_a_certificate_is_one_file_and_can_be_renewed(here: Path) -> None:
     assert Chain.read(here / "anna.crt").owner.until > found.owner.until + 59 * 86_400
 
 
-def test_a_certificate_is_not_written_over_what_is_anothers(here: Path) -> None:
+def test_issuing_a_certificate_overwrites_no_other_file(here: Path) -> None:
     request = NodeKey.new().request
     for path in ("strangers.crt", "swarm.crt", "admission.key"):
         before = (here / path).read_bytes()

@@ -42,7 +42,7 @@ def server(place: int = 0, count: int = 3, **changes: object) -> Server:
 
 
 async def invoke(*arguments: str) -> Result:
-    """What the command prints, while the servers of the test go on."""
+    """Run `p2pfl watch` in a thread, because the servers use this event loop."""
     return await asyncio.to_thread(p2pfl, "watch", *arguments)
 
 
@@ -106,7 +106,7 @@ async def test_a_keyed_swarm_requires_its_key(tmp_path: Path) -> None:
 
 @asynccontextmanager
 async def announced(place: int, swarm: str, address: str) -> AsyncIterator[None]:
-    """Somebody on loopback says that a node of this swarm is at this address."""
+    """Announce a node by mDNS on loopback."""
     announcement = Announcement(id_of(place), "made", swarm, "9a8b7c6d5e4f3a2b", "3")
     events = Mdns(announcement, lambda: address, interfaces=["lo"]).events()
 
@@ -141,12 +141,12 @@ Until: TypeAlias = Callable[[Callable[[Snapshot], object]], Awaitable[Snapshot]]
 
 @asynccontextmanager
 async def followed(*addresses: str, **options: Any) -> AsyncIterator[Until]:
-    """Waits for the next snapshot that is so."""
+    """Yield a function that waits for the next snapshot that meets a condition."""
     async with asyncio.timeout(TIMEOUT_S), aclosing(follow(addresses, **options)) as snapshots:
 
-        async def until(claim: Callable[[Snapshot], object]) -> Snapshot:
+        async def until(condition: Callable[[Snapshot], object]) -> Snapshot:
             async for snapshot in snapshots:
-                if claim(snapshot):
+                if condition(snapshot):
                     return snapshot
             raise AssertionError("it ended")
 
@@ -167,7 +167,7 @@ async def test_watch_fails_over_to_another_member_and_reports_it() -> None:
             assert snapshot.source == f"following boris ({boris.address}), since {gone.source}"
 
 
-async def test_a_node_that_nobody_can_replace_is_waited_for() -> None:
+async def test_watch_reconnects_to_its_only_node() -> None:
     node = server()
     async with node.running():
         pass
@@ -217,7 +217,7 @@ async def test_a_server_that_is_not_a_node_is_reported(answer: web.Response, why
 # --- lines ----------------------------------------------------------------------------------------
 
 
-async def lined(*arguments: str) -> asyncio.subprocess.Process:
+async def start_piped(*arguments: str) -> asyncio.subprocess.Process:
     return await asyncio.create_subprocess_exec(
         *(*COMMAND, "--every", "0.2", *arguments),
         stdin=asyncio.subprocess.DEVNULL,
@@ -226,10 +226,10 @@ async def lined(*arguments: str) -> asyncio.subprocess.Process:
     )
 
 
-async def test_into_a_pipe_it_is_a_line_now_and_then_until_interrupted() -> None:
+async def test_piped_watch_prints_lines_until_interrupted() -> None:
     node = server()
     async with asyncio.timeout(TIMEOUT_S), node.running():
-        process = await lined("127.0.0.1:1", node.address)
+        process = await start_piped("127.0.0.1:1", node.address)
         assert process.stdout is not None
         lines = [(await process.stdout.readuntil()).decode()]
         assert "cannot follow 127.0.0.1:1: nothing runs there" in lines[0]
@@ -312,12 +312,12 @@ class Tmux:
     async def type(self, *keys: str) -> None:
         await self("send-keys", *keys)
 
-    async def until(self, claim: Callable[[str], object]) -> str:
-        """Wait for what is seen to be so; says what was seen instead."""
+    async def until(self, condition: Callable[[str], object]) -> str:
+        """Wait until the screen meets a condition; show it on timeout."""
         seen = ""
         try:
             async with asyncio.timeout(TIMEOUT_S):
-                while not claim(seen := await self("capture-pane", "-p")):  # noqa: ASYNC110 (polling)
+                while not condition(seen := await self("capture-pane", "-p")):  # noqa: ASYNC110 (polling)
                     await asyncio.sleep(0.1)
         except TimeoutError:
             raise AssertionError(f"instead there is:\n{seen}") from None
@@ -351,7 +351,7 @@ async def is_clean(tmux: Tmux) -> bool:
 
 
 @pytest.mark.slow
-async def test_on_a_terminal_it_is_a_screen_with_keys_that_leaves_no_trace(tmp_path: Path) -> None:
+async def test_watch_is_interactive_on_a_terminal_and_restores_it(tmp_path: Path) -> None:
     node = server(0, 12, throttled=["training paused until 07:00"])
     async with node.running(), terminal(tmp_path, 80, 24) as tmux:
         await tmux.until(lambda seen: "$" in seen)

@@ -52,8 +52,8 @@ async def shown(
         yield app, pilot
 
 
-async def until(pilot: Pilot[None], claim: Callable[[], object]) -> None:
-    while not claim():
+async def until(pilot: Pilot[None], condition: Callable[[], object]) -> None:
+    while not condition():
         await pilot.pause(0.02)
 
 
@@ -154,7 +154,7 @@ async def test_the_help_explains_keys_and_columns() -> None:
 
 
 @pytest.mark.parametrize("keys", [["ctrl+c"], ["slash", "x", "ctrl+c"], ["tab", "q"]])
-async def test_it_quits_from_wherever_one_is(keys: list[str]) -> None:
+async def test_quitting_works_with_any_focus(keys: list[str]) -> None:
     async with shown(view(0)) as (app, pilot):
         await pilot.press(*keys)
         await until(pilot, lambda: not app.is_running)

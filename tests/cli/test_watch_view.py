@@ -12,7 +12,7 @@ from p2pfl.cli.watch_view import POINTS_MAX, View
 from tests.cli.watch_server import heard_of, id_of, node_row, view
 
 
-def made(count: int = 3, **changes: Any) -> View:
+def parsed_view(count: int = 3, **changes: Any) -> View:
     return View(json.loads(json.dumps(view(0, count) | changes)))
 
 
@@ -28,7 +28,7 @@ def test_the_plain_table_shows_the_whole_view() -> None:
         node_row(2, state="dead", accuracy=None, told_ago_s=7200.0, denied=True),
     ]
     changes = {"warnings": ["its clock is wrong"], "incompatible": {"h:1": "other swarm 'garden'"}}
-    text = made(nodes=nodes, throttled=["quiet hours"], **changes).table()
+    text = parsed_view(nodes=nodes, throttled=["quiet hours"], **changes).table()
     assert text.startswith("swarm 'kitchen'  3 nodes: 1 training, 1 suspect, 1 dead\n")
     for part in (
         "faults: timeout ×12; throttled: rests until 07:00",
@@ -46,8 +46,8 @@ def test_the_plain_table_shows_the_whole_view() -> None:
         assert part in text, text
 
 
-def test_rows_are_sorted_by_every_column_and_whoever_has_no_figure_comes_last() -> None:
-    found = made(
+def test_rows_sort_by_every_column_with_missing_values_last() -> None:
+    found = parsed_view(
         nodes=[node_row(0, loss=0.2), node_row(1, loss=None), node_row(2, loss=0.1), *heard_of(1)]
     )
     assert names(found, "loss") == ["chloe", "anna", "boris", "a-000"]
@@ -56,19 +56,21 @@ def test_rows_are_sorted_by_every_column_and_whoever_has_no_figure_comes_last() 
     assert {len(names(found, field.key)) for field in found.fields} == {4}
 
 
-def test_rows_are_found_by_whatever_is_in_them() -> None:
-    found = made(nodes=[node_row(0), node_row(1, state="suspect")])
+def test_rows_are_filtered_by_any_cell() -> None:
+    found = parsed_view(nodes=[node_row(0), node_row(1, state="suspect")])
     for wanted in ("BORIS", id_of(1), "127.0.0.1:4001", "suspect"):
         assert names(found, "name", wanted=wanted) == ["boris"]
 
 
 def test_equal_names_are_told_apart() -> None:
-    found = made(nodes=[node_row(0, name="pi"), node_row(1, name="pi"), node_row(2, name=None)])
+    found = parsed_view(
+        nodes=[node_row(0, name="pi"), node_row(1, name="pi"), node_row(2, name=None)]
+    )
     assert names(found, "node") == [f"pi ({id_of(0)[:6]})", f"pi ({id_of(1)[:6]})", id_of(2)[:8]]
 
 
-def test_a_line_counts_whoever_was_only_heard_of_and_does_without_estimates() -> None:
-    text = made(nodes=[node_row(0), *heard_of(20)], unlisted=312, overall=None).line()
+def test_a_line_counts_rumoured_members_and_needs_no_estimates() -> None:
+    text = parsed_view(nodes=[node_row(0), *heard_of(20)], unlisted=312, overall=None).line()
     assert "  1 node: 1 training, and 332 only heard of  " in text
     assert "accuracy -, worst tenth -, loss -, consensus distance -" in text
 
@@ -90,12 +92,14 @@ def test_any_view_is_printable_or_rejected(
 
 
 def test_control_characters_are_replaced_and_other_formats_rejected() -> None:
-    assert names(made(nodes=[node_row(0, name="a\x1b[2Jb\u202ec\n")]), "name") == ["a?[2Jb?c?"]
+    assert names(parsed_view(nodes=[node_row(0, name="a\x1b[2Jb\u202ec\n")]), "name") == [
+        "a?[2Jb?c?"
+    ]
     with pytest.raises(ValueError, match="expected 1"):
-        made(format=2)
+        parsed_view(format=2)
 
 
-def test_curves_go_on_from_view_to_view_bounded_and_with_their_ends() -> None:
+def test_curves_accumulate_across_views_are_bounded_and_keep_their_ends() -> None:
     found = None
     for at in range(3 * POINTS_MAX):
         points = {

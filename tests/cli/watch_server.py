@@ -109,7 +109,7 @@ def view(place: int, count: int = 3, at: float = 1000.0, **changes: Any) -> dict
 
 
 def heard_of(count: int) -> list[dict[str, Any]]:
-    """Entries of `nodes` that were made up; their names come before all others."""
+    """Entries of rumoured members; their names sort first."""
     return [
         node_row(100 + place, name=f"a-{place:03}", state="only heard of", accuracy=1.0)
         for place in range(count)

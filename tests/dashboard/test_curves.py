@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from p2pfl.dashboard.curves import BUDGET, POINTS, Curve, Curves
 
 
-def told(curves: Curves, since: int = 0) -> dict[str, Any]:
+def decoded(curves: Curves, since: int = 0) -> dict[str, Any]:
     found: dict[str, Any] = json.loads(curves.json(since))
     return found
 
@@ -35,14 +35,14 @@ def test_only_newer_points_are_sent_again() -> None:
     curves.node("a", 1.0, 0.5, math.inf)
     curves.overall(1.0, 0.5, 0.4, 2.0)
     seen = curves.serial
-    assert told(curves, seen) == {"nodes": {}, "overall": []}
+    assert decoded(curves, seen) == {"nodes": {}, "overall": []}
     curves.node("b", 2.0, 0.6, None)
-    assert told(curves, seen) == {"nodes": {"b": [[2.0, 0.6, None]]}, "overall": []}
+    assert decoded(curves, seen) == {"nodes": {"b": [[2.0, 0.6, None]]}, "overall": []}
     curves.overall(3.0, 0.5, 0.4, 2.0)
-    assert told(curves, seen)["overall"] == [], "the same figures again are no point"
+    assert decoded(curves, seen)["overall"] == [], "the same figures again are no point"
     curves.overall(4.0, None, 0.4, 2.0)
-    assert told(curves, seen)["overall"] == [[4.0, None, 0.4, 2.0]]
-    assert told(curves)["nodes"]["a"] == [[1.0, 0.5, None]], "what is no number is a gap"
+    assert decoded(curves, seen)["overall"] == [[4.0, None, 0.4, 2.0]]
+    assert decoded(curves)["nodes"]["a"] == [[1.0, 0.5, None]], "what is no number is a gap"
 
 
 def test_a_thousand_curves_take_no_more_than_their_budget_and_one_no_more_than_its_own() -> None:
@@ -50,7 +50,7 @@ def test_a_thousand_curves_take_no_more_than_their_budget_and_one_no_more_than_i
     for at in range(45):
         for node in range(1000):
             curves.node(f"{node:032x}", float(at), 0.5, 0.1)
-    assert sum(len(points) for points in told(curves)["nodes"].values()) <= BUDGET + 1000
+    assert sum(len(points) for points in decoded(curves)["nodes"].values()) <= BUDGET + 1000
     for at in range(5000):
         one.node("a", float(at), 0.5, 0.1)
-    assert POINTS / 2 <= len(told(one)["nodes"]["a"]) <= POINTS
+    assert POINTS / 2 <= len(decoded(one)["nodes"]["a"]) <= POINTS

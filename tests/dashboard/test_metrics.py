@@ -48,7 +48,7 @@ FULL: dict[str, Any] = status(
 
 
 def metrics(found: Mapping[str, Any] = FULL) -> bytes:
-    """Those of a node that is watched."""
+    """The metrics of a node with one open stream."""
     dashboard = FakeDashboard(dict(found))
     dashboard.state.watchers.append(Watcher())
     text: bytes = Metrics(dashboard.state).text()
@@ -153,7 +153,7 @@ async def test_promtool_finds_nothing_to_complain_about() -> None:
 
 
 def grafana() -> tuple[dict[str, Any], list[str]]:
-    """Grafana's dashboard, and what it asks Prometheus."""
+    """The Grafana dashboard and its queries."""
     found: dict[str, Any] = json.loads(GRAFANA.read_text(encoding="utf-8"))
     shown = [each["expr"] for panel in found["panels"] for each in panel.get("targets", ())]
     return found, shown
@@ -167,7 +167,7 @@ def test_every_metric_that_grafana_names_exists_and_every_metric_is_shown() -> N
     assert not ours
 
 
-def test_panels_ask_whichever_prometheus_is_chosen_and_none_hides_another() -> None:
+def test_panels_use_the_selected_datasource_and_do_not_overlap() -> None:
     found, _ = grafana()
     variables = {each["name"]: each for each in found["templating"]["list"]}
     assert variables["datasource"]["type"] == "datasource"

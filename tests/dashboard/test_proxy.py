@@ -1,4 +1,4 @@
-"""`p2pfl page` as a proxy: who on this device sees a swarm with a key through it."""
+"""Access control of the local proxy for swarms with a key."""
 
 from __future__ import annotations
 
@@ -138,10 +138,10 @@ async def test_a_stream_ends_with_its_node_and_with_its_reader() -> None:
             assert len(anna.state.watchers) == 1
         await come_true(lambda: not anna.state.watchers)
         async with browser.get(f"{page}v1/live") as response:
-            told = events(response)
-            await anext(told)
+            stream = events(response)
+            await anext(stream)
             await anna.stop()
-            assert [kind async for kind, _ in told][-1] == "timeline"
+            assert [kind async for kind, _ in stream][-1] == "timeline"
 
 
 async def test_the_proxy_ends_at_once_while_pages_are_open_and_gives_its_port_back() -> None:
@@ -155,4 +155,4 @@ async def test_the_proxy_ends_at_once_while_pages_are_open_and_gives_its_port_ba
         with pytest.raises(aiohttp.ClientError):
             await response.read()
         async with proxied(anna.address, port=port), browser.get(page) as response:
-            assert response.status == 403, "the address of before is none any more"
+            assert response.status == 403, "the old URL is no longer valid"

@@ -1,4 +1,4 @@
-"""A node's dashboard over real sockets on loopback: who gets it, and what it may cost the node."""
+"""A node's dashboard on loopback: access control and resource limits."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.lan.test_http import come_true
 
 KEY = SwarmKey.new()
 PAGES = ("/", "/assets/page.css", "/v1/view", "/metrics")
-"""What a browser asks for, but for the stream."""
+"""The paths that a browser requests, except the stream."""
 
 LIVE = b"GET /v1/live HTTP/1.1\r\nHost: 127.0.0.1\r\nAccept: text/event-stream\r\n\r\n"
 
@@ -33,8 +33,8 @@ async def status(session: aiohttp.ClientSession, url: str, **options: Any) -> in
         return response.status
 
 
-async def answered(anna: LiveNode, target: bytes, host: bytes = b"127.0.0.1") -> int:
-    """The status of an answer to a request that no library would send."""
+async def raw_status(anna: LiveNode, target: bytes, host: bytes = b"127.0.0.1") -> int:
+    """The HTTP status for a request that no client library would send."""
     reader, writer = await asyncio.open_connection("127.0.0.1", anna.transport.port)
     with closing(writer):
         writer.write(b"GET " + target + b" HTTP/1.1\r\nHost: " + host + b"\r\n\r\n")
@@ -61,7 +61,7 @@ async def test_an_open_node_serves_its_page_beside_the_protocol() -> None:
         assert view["nodes"][0]["addresses"] == [anna.transport.address]
         assert await status(browser, f"{anna.url}/v1/status") == 200
 
-        # a browser that has a file is told so
+        # a cached file is not sent again
         async with browser.get(f"{anna.url}/") as response:
             etag, body = response.headers["ETag"], await response.read()
             assert response.headers["Cache-Control"] == "no-cache"
@@ -81,7 +81,7 @@ async def test_an_open_node_serves_its_page_beside_the_protocol() -> None:
             b"a%00",
             b"",
         ):
-            assert await answered(anna, b"/assets/" + name) == 404
+            assert await raw_status(anna, b"/assets/" + name) == 404
 
 
 def test_the_files_of_the_page_have_their_types_and_a_digest(tmp_path: Path) -> None:
@@ -98,7 +98,7 @@ def test_the_files_of_the_page_have_their_types_and_a_digest(tmp_path: Path) -> 
     assert len({asset.etag for asset in found.values()}) == 4
 
 
-async def test_a_page_of_another_site_gets_nothing_through_somebodys_browser() -> None:
+async def test_cross_site_requests_and_dns_rebinding_are_refused() -> None:
     async with live_node("anna") as anna, http_client() as browser:
         port = anna.transport.port
         rebound = {"Host": f"evil.com:{port}"}
@@ -119,7 +119,7 @@ async def test_a_page_of_another_site_gets_nothing_through_somebodys_browser() -
         own = {"Origin": anna.url, "Host": f"localhost:{port}"}
         assert await status(browser, f"{anna.url}/v1/view", headers=own) == 403
         assert await status(browser, f"{anna.url}/v1/view", headers={"Origin": anna.url}) == 200
-        assert await answered(anna, b"/v1/view", b"\xff\xfe.com") in (403, 400)
+        assert await raw_status(anna, b"/v1/view", b"\xff\xfe.com") in (403, 400)
         # nor does what it embeds hold a stream
         for accept in ("*/*", "image/avif,image/webp,*/*;q=0.8", "text/html"):
             assert await status(browser, f"{anna.url}/v1/live", headers={"Accept": accept}) == 406
@@ -134,7 +134,7 @@ async def test_no_page_still_serves_json_and_metrics() -> None:
 # --- streams -------------------------------------------------------------------------------------
 
 
-async def test_two_nodes_show_each_other_their_exchanges_and_an_end() -> None:
+async def test_the_stream_shows_a_peers_exchanges_and_its_departure() -> None:
     async with (
         live_node("anna") as anna,
         live_node("boris", anna) as boris,
@@ -168,7 +168,7 @@ async def test_two_nodes_show_each_other_their_exchanges_and_an_end() -> None:
         assert len(times) >= 3
 
 
-async def test_few_streams_are_open_and_the_protocol_goes_on_meanwhile(
+async def test_streams_are_limited_and_do_not_block_exchanges(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with (
@@ -196,7 +196,7 @@ async def test_few_streams_are_open_and_the_protocol_goes_on_meanwhile(
         async with http_client(connector=other_address) as other, other.get(live) as response:
             assert response.status == 200
             assert (await anext(events(response)))[0] == "view"
-    assert not [record for record in caplog.records if record.exc_info], "who leaves is no error"
+    assert not [record for record in caplog.records if record.exc_info], "a disconnect is no error"
 
 
 async def test_streams_end_at_once_when_the_node_stops(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -206,21 +206,21 @@ async def test_streams_end_at_once_when_the_node_stops(monkeypatch: pytest.Monke
         http_client() as browser,
         browser.get(f"{anna.url}/v1/live") as response,
     ):
-        told = events(response)
-        await anext(told)
+        source = events(response)
+        await anext(source)
         stopping = asyncio.gather(anna.stop())
-        last = [(kind, data) async for kind, data in told][-1]
+        last = [(kind, data) async for kind, data in source][-1]
         await stopping
     assert last[0] == "timeline"
     assert last[1]["detail"] == "this node stopped: cancelled"
 
 
-async def connected(anna: LiveNode) -> asyncio.StreamWriter:
-    """A connection that takes little and reads nothing, of a node that has much to tell."""
+async def stalled_client(anna: LiveNode) -> asyncio.StreamWriter:
+    """Inflate the node's view, and connect with a small buffer that is never read."""
     others = {f"192.168.1.9:{port}": "x" * 4000 for port in range(1000)}
     await come_true(lambda: hasattr(anna.state, "status"))
-    told = anna.state.status
-    anna.state.status = lambda: {**told(), "incompatible": others}
+    source = anna.state.status
+    anna.state.status = lambda: {**source(), "incompatible": others}
     narrow = socket.socket()
     narrow.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
     narrow.setblocking(False)
@@ -231,15 +231,15 @@ async def connected(anna: LiveNode) -> asyncio.StreamWriter:
 
 
 @pytest.mark.parametrize(
-    "asked", [LIVE, 100 * LIVE.replace(b"live", b"view")], ids=["live", "view"]
+    "raw_request", [LIVE, 100 * LIVE.replace(b"live", b"view")], ids=["live", "view"]
 )
 async def test_a_client_that_does_not_read_is_disconnected(
-    asked: bytes, monkeypatch: pytest.MonkeyPatch
+    raw_request: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pfl.lan.bodies.GRACE_S", 0.2)
     async with live_node("anna", limits=LimitsConfig(body_min_bytes_per_s=1e9)) as anna:
-        with closing(await connected(anna)) as writer:
-            writer.write(asked)
+        with closing(await stalled_client(anna)) as writer:
+            writer.write(raw_request)
             await come_true(lambda: anna.state.status()["refusals"])
         assert list(anna.state.status()["refusals"]["127.0.0.1"].values()) == [1]
         await come_true(lambda: not anna.state.watchers)
@@ -251,14 +251,14 @@ async def test_a_stream_that_is_read_is_not_cut_off(monkeypatch: pytest.MonkeyPa
     async with live_node("anna", limits=limits) as anna, http_client() as browser:
         async with browser.get(f"{anna.url}/v1/live") as response:
             views = (kind async for kind, _ in events(response) if kind == "view")
-            # who reads nothing is cut off by the second look
+            # a client that does not read would be cut off by the second check
             assert [await anext(views) for _ in range(4)] == 4 * ["view"]
         assert not anna.state.status()["refusals"]
 
 
 async def test_a_stream_that_nobody_reads_does_not_hold_up_the_end_of_the_node() -> None:
     async with live_node("anna") as anna:
-        with closing(await connected(anna)) as writer:
+        with closing(await stalled_client(anna)) as writer:
             writer.write(LIVE)
             await come_true(lambda: anna.state.watchers)
             async with asyncio.timeout(10):
@@ -280,7 +280,7 @@ async def test_a_flood_of_requests_shares_cached_views() -> None:
 
 
 def tls_client(credentials: Credentials) -> AbstractAsyncContextManager[aiohttp.ClientSession]:
-    """Somebody who asks with a certificate."""
+    """An HTTP client with a certificate."""
     return http_client(connector=aiohttp.TCPConnector(ssl=credentials.client_context()))
 
 
@@ -303,7 +303,7 @@ async def test_a_keyed_swarm_serves_only_clients_with_its_certificate() -> None:
                     await status(nobody, f"{anna.url}{path}")
             plain = f"http://127.0.0.1:{anna.transport.port}{path}"
             assert await status(stranger, plain) == 400
-        # who may only look takes no part
+        # a read-only certificate cannot use the protocol
         for kind in ("exchange", "queryoutcome", "probe", "pull"):
             async with reader.post(f"{anna.url}/v1/{kind}", data=b"x") as response:
                 assert response.status == 403

@@ -48,7 +48,7 @@ def test_rates_are_of_the_last_seconds_and_at_first_since_the_start() -> None:
     assert rates == {"bytes_in_per_s": 500, "bytes_out_per_s": 0, "exchanges_per_s": 2}
 
 
-def test_the_newest_merges_come_first_each_with_its_why() -> None:
+def test_merges_are_listed_newest_first_with_a_description() -> None:
     dashboard = (
         FakeDashboard().record(replace(FLOW, distance=math.inf, staleness=math.nan)).later(2)
     )
@@ -115,7 +115,7 @@ def test_a_rumoured_member_enters_the_timeline_at_first_contact() -> None:
         *(changed("dead", 1, "rumour", CHLOE), changed("dead", 1, "left", CHLOE)),
     )
     assert dashboard.timeline == []
-    # membership says nothing of the first word of somebody that it believes alive already
+    # first contact with a member that is already believed alive causes no event
     dashboard.later().status = status(member(BORIS), member(CHLOE, status="dead"))
     assert dashboard.timeline == [("joined", BORIS, "first contact")]
     dashboard.later().record(
@@ -124,7 +124,7 @@ def test_a_rumoured_member_enters_the_timeline_at_first_contact() -> None:
     assert [kind for kind, _, _ in dashboard.timeline] == ["joined", "dead", "back"]
 
 
-def test_a_flood_of_invented_members_does_not_push_out_what_is_known_of_the_others() -> None:
+def test_a_flood_of_invented_members_does_not_evict_known_ones() -> None:
     dashboard = FakeDashboard().record(changed("alive", 1, "met"), changed("dead", 1, "no answer"))
     for place in range(3000):
         dashboard.record(changed("alive", 1, "rumour", f"{place:032x}"))
@@ -169,7 +169,7 @@ def test_repeated_refusals_appear_once_a_minute() -> None:
 # --- curves --------------------------------------------------------------------------------------
 
 
-def test_curves_hold_what_was_measured_here_and_each_report_of_others_once() -> None:
+def test_curves_hold_own_evaluations_and_each_peer_report_once() -> None:
     dashboard = FakeDashboard(status(member(BORIS), reports=[report(BORIS)])).record(STARTED)
     dashboard.record(Evaluated(1.0, 1, 5, 0.4, 0.8, 10)).later(0.1).view()
     dashboard.later(1.9).view()
@@ -179,7 +179,7 @@ def test_curves_hold_what_was_measured_here_and_each_report_of_others_once() -> 
         BORIS: [[1e9 + 97.6, 0.9, 0.3], [1e9 + 103, 0.92, 0.3]],
     }
     dashboard.later().status = status()
-    assert set(dashboard.view()["curves"]["nodes"]) == {ANNA}, "who is forgotten has no curve"
+    assert set(dashboard.view()["curves"]["nodes"]) == {ANNA}, "a forgotten member has no curve"
 
 
 def test_a_later_view_has_only_points_that_are_newer() -> None:

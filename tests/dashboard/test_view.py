@@ -49,16 +49,16 @@ def test_the_view_has_every_key_of_its_format() -> None:
 def test_remarks_list_denials_refusals_faults_and_throttling() -> None:
     refusals = {BORIS: {"distance": 4, "timeout": 1}, CHLOE: {"clip": 2}}
     throttled = ["rests until 07:00"]
-    # who is denied is shown though it is no member any more
+    # a denied node is shown though it is no member any more
     found = status(member(BORIS), refusals=refusals, throttled=throttled, denied=[CHLOE, BORIS])
-    assert {node: told["remarks"] for node, told in shown(found).items()} == {
+    assert {node: reported["remarks"] for node, reported in shown(found).items()} == {
         ANNA: "throttled: rests until 07:00",
         BORIS: "denied by this node's owner; refused: distance ×4; faults: timeout",
         CHLOE: "denied by this node's owner; refused: clip ×2",
     }
 
 
-def test_without_reports_and_estimates_what_is_not_known_is_null() -> None:
+def test_unknown_values_are_null() -> None:
     found = FakeDashboard(status(member(BORIS, name=None))).view()
     boris = found["nodes"][1]
     assert (boris["state"], boris["told_ago_s"], boris["own_steps"]) == ("unknown", None, 500)
@@ -90,8 +90,8 @@ def test_membership_status_overrides_the_reported_state() -> None:
         member(DORA, status="dead", left=True),
         member(ANNA[:8], is_met=False, status="dead", left=True),
     ]
-    told = [report(each["node"]) for each in members]
-    states = [node["state"] for node in shown(status(*members, reports=told)).values()]
+    reported = [report(each["node"]) for each in members]
+    states = [node["state"] for node in shown(status(*members, reports=reported)).values()]
     assert states == ["training", "suspect", "dead", "left", HEARD_OF]
 
 
@@ -112,10 +112,12 @@ def test_estimates_and_the_staleness_histogram_are_passed_on() -> None:
 
 
 def test_the_newest_exchange_of_each_pair_is_a_link_for_a_minute() -> None:
-    told = report(BORIS, recent=[{"peer": CHLOE, "ago_s": 5.0}, {"peer": ANNA, "ago_s": 3.0}])
+    reported = report(BORIS, recent=[{"peer": CHLOE, "ago_s": 5.0}, {"peer": ANNA, "ago_s": 3.0}])
     echo = report(CHLOE, recent=[{"peer": BORIS, "ago_s": 4.0}, {"peer": ANNA, "ago_s": 61.0}])
     stranger = report(DORA, recent=[{"peer": ANNA, "ago_s": 1.0}])
-    dashboard = FakeDashboard(status(member(BORIS), member(CHLOE), reports=[told, echo, stranger]))
+    dashboard = FakeDashboard(
+        status(member(BORIS), member(CHLOE), reports=[reported, echo, stranger])
+    )
     links = dashboard.record(FLOW).later(1.5).view()["links"]
     assert {(link["a"], link["b"]): link["ago_s"] for link in links} == {
         (ANNA, BORIS): 1.5,
@@ -135,21 +137,21 @@ def invented(place: int) -> str:
 @pytest.mark.parametrize(("met", "listed"), [(0, 20), (20, 20), (21, 21), (150, 150)])
 def test_rumoured_members_are_limited_by_the_number_of_verified_ones(met: int, listed: int) -> None:
     heard_of = [member(invented(place), is_met=False) for place in range(300)]
-    spoke = [member(f"f{place:031x}") for place in range(met)]
-    found = FakeDashboard(status(*heard_of, *spoke)).view()
+    verified = [member(f"f{place:031x}") for place in range(met)]
+    found = FakeDashboard(status(*heard_of, *verified)).view()
     states = [node["state"] for node in found["nodes"][1:]]
     assert states == [HEARD_OF] * listed + ["unknown"] * met
     assert found["unlisted"] == 300 - listed
 
 
-def test_the_alive_with_fresh_figures_are_listed_first_and_keep_their_curves() -> None:
+def test_live_members_with_fresh_reports_are_preferred_and_keep_their_curves() -> None:
     members = [
         member(invented(place), is_met=False, status="dead" if place < 40 else "alive")
         for place in range(60)
     ]
-    told = [report(invented(place)) for place in range(50, 60)]
-    told += [report(invented(49), told_ago_s=600.0)]
-    dashboard = FakeDashboard(status(*members, reports=told))
+    reported = [report(invented(place)) for place in range(50, 60)]
+    reported += [report(invented(49), told_ago_s=600.0)]
+    dashboard = FakeDashboard(status(*members, reports=reported))
     assert [node["node"] for node in dashboard.view()["nodes"][1:]] == list(
         map(invented, range(40, 60))
     )

@@ -48,9 +48,9 @@ def test_an_exchange_is_described_in_one_sentence(event: Exchanged, sentence: st
 @pytest.mark.parametrize("whose", ["refused: ", "rejected: "])
 def test_every_reason_is_described_in_one_short_line(whose: str) -> None:
     for reason in Reason:
-        said = describe_exchange(exchanged(f"{whose}{reason}"))
-        assert "\n" not in said
-        assert 10 < len(said) < 90
+        message = describe_exchange(exchanged(f"{whose}{reason}"))
+        assert "\n" not in message
+        assert 10 < len(message) < 90
 
 
 def test_a_model_that_was_taken_at_either_end_counts_as_accepted() -> None:

@@ -1,4 +1,4 @@
-"""What the text of a document claims of what its cells of Python have computed."""
+"""Checks a document's claims against the results of its Python cells."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import numpy as np
 from p2pfl.scenario.checks import figures
 
 
-def of_the_churn_experiment(cells: Mapping[str, Any]) -> None:
+def check_churn_experiment(cells: Mapping[str, Any]) -> None:
     """docs/churn-experiment.md, in the order of the page."""
 
     def mean(trace: Any) -> float:
@@ -29,12 +29,12 @@ def of_the_churn_experiment(cells: Mapping[str, Any]) -> None:
     assert reached[0.0] - 0.05 < reached[0.4] < reached[0.0], "a few hundredths"
     assert reached[0.8] < reached[0.4], "slower"
     assert min(min(found) for found in cells["reached"].values()) > alone + 0.2
-    assert cells["cycles"][0.8] < 0.75 * cells["cycles"][0.0], "who is away does not train"
+    assert cells["cycles"][0.8] < 0.75 * cells["cycles"][0.0], "offline nodes do not train"
     assert abs(mean(cells["amnesia"]) - calm) < 0.04
     assert cells["again"].event_hash == cells["third"].event_hash != cells["other"].event_hash
     assert Path("churn-40.png").read_bytes().startswith(b"\x89PNG")
 
 
 CLAIMS: Mapping[str, Callable[[Mapping[str, Any]], None]] = {
-    "docs/churn-experiment.md": of_the_churn_experiment,
+    "docs/churn-experiment.md": check_churn_experiment,
 }

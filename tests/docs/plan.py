@@ -1,4 +1,4 @@
-"""How the commands of the documentation are tried, where they are not simply run.
+"""Documented commands that are not run exactly as written.
 
 Whatever is not named here is run as it stands: a new command is either run or named here.
 
@@ -30,7 +30,7 @@ PARSED: Mapping[str, str] = {
     r"p2pfl run recordings/": "of such a recording; tests/integration/test_record.py",
     r".* --ray ": "a cluster takes long to start; tests/cli/test_sweep.py runs one",
 }
-"""Not run; but that the command line takes it, and that its scenario can be read, is checked."""
+"""Only parsed, and their scenario loaded."""
 
 SHORT: Mapping[str, tuple[str, ...]] = {
     r"p2pfl run (?!three\.toml|wine\.toml|away\.toml|update\.py)": (

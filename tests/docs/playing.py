@@ -1,4 +1,4 @@
-"""Plays a document: does what a reader would do, in order, on devices that are not there.
+"""Follows a document step by step, on three emulated laptops.
 
 The reader has three laptops on one network: hosts of a `Lan` (network namespaces), which nothing
 can leave. A command runs on the first one unless its comment says "second" or "third". Each has a
@@ -41,35 +41,35 @@ from p2pfl.errors import P2pflError
 from p2pfl.scenario.load import load
 from p2pfl.scenario.sweep import plan_sweep
 from tests.docs.plan import BEFORE, CODES, ELSEWHERE, PARSED, SHORT, matching
-from tests.docs.reading import ROOT, Cell, Command, Spelt, Step
+from tests.docs.reading import ROOT, Cell, Command, Listing, Step
 from tests.integration.netns import Lan
 
-PATIENCE_S = 90.0
+TIMEOUT_S = 90.0
 """How long anything may take on a busy machine."""
 LAPTOPS = {"first": 0, "second": 1, "third": 2}
 ADDRESSES = ("192.168.1.5", "192.168.1.6", "192.168.1.7")
-"""Of the laptops, in the documentation as well."""
+"""The laptops' addresses, as in the documentation."""
 
 STANDARD, STANDARD_PORT = f"{ADDRESSES[0]}:4000", "--port 4000"
-"""Where documents have a node that was not told a port."""
+"""The address that documents use for a node without --port."""
 
-LOOKING = ("peers", "status", "doctor", "page")
+QUERIES = ("peers", "status", "doctor", "page")
 RUNNING = ("node", "watch")
 """Commands that need a network: those that end by themselves, and those that run until Ctrl-C."""
 READING = ("export", "record")
-"""Commands that read what nodes have left."""
+"""Commands that read a node's state directory."""
 
-_UNSEEMLY = re.compile(r"Traceback|Exception ignored|Warning: ")
-_TRIED_AGAIN_S = 0.3
+_CRASH_OR_WARNING = re.compile(r"Traceback|Exception ignored|Warning: ")
+_RETRY_S = 0.3
 _CTRL_C = "^C"
 _LATER = "cycle "
 """What a node prints only after some seconds of training is not waited for."""
 
 
-# --- what is printed ------------------------------------------------------------------------------
+# --- comparing output ----------------------------------------------------------------------------
 
 
-def plain(line: str) -> str:
+def normalised(line: str) -> str:
     """A line without what differs from run to run: numbers, ids, widths of columns."""
     line = re.sub(r"-\d{8}-\d{6}-[0-9a-f]{4}\b", "-#", line)  # of a run's folder
     line = re.sub(r"\b([0-9a-f]{4} ){7}[0-9a-f]{4}\b", "#", line)
@@ -79,15 +79,15 @@ def plain(line: str) -> str:
     return " ".join(re.sub(r"[─━┃│┏┓┗┛╭╮╰╯┡┩]+", " ", line).split())
 
 
-def absent(shown: Iterable[str], printed: str) -> list[str]:
+def missing_lines(shown: Iterable[str], printed: str) -> list[str]:
     """Lines that should have been printed and were not."""
-    there = [plain(line) for line in printed.splitlines()]
+    there = [normalised(line) for line in printed.splitlines()]
     wanted = [line for line in shown if line.strip() not in ("", "...", _CTRL_C)]
-    return [line for line in wanted if not any(_is(plain(line), one) for one in there)]
+    return [line for line in wanted if not any(_is(normalised(line), one) for one in there)]
 
 
 def assert_printed(where: object, shown: Iterable[str] | None, printed: str) -> None:
-    lost = absent(shown or (), printed)
+    lost = missing_lines(shown or (), printed)
     assert not lost, f"{where}: it does not print {lost}, but:\n{printed}"
 
 
@@ -97,7 +97,7 @@ def _is(wanted: str, line: str) -> bool:
     return wanted == line
 
 
-# --- what the command line takes ------------------------------------------------------------------
+# --- parsing commands ----------------------------------------------------------------------------
 
 
 def find_command(words: Sequence[str]) -> tuple[click.Command, list[str]]:
@@ -109,17 +109,17 @@ def find_command(words: Sequence[str]) -> tuple[click.Command, list[str]]:
 
 
 def parsed(words: Sequence[str]) -> click.Context:
-    """What these words mean to the command line; nothing is run.
+    """Parse a command without running it.
 
     Raises:
-        click.ClickException: they mean nothing.
+        click.ClickException: the command is invalid.
     """
     command, rest = find_command(words)
     assert not isinstance(command, click.Group), words
     return command.make_context(command.name, rest)
 
 
-def checked(words: Sequence[str]) -> None:
+def validate(words: Sequence[str]) -> None:
     """Parse a command, and read the scenario or topology that it names."""
     with parsed(words) as context:
         given = context.params
@@ -131,26 +131,26 @@ def checked(words: Sequence[str]) -> None:
         resolve_rule(given["rule_or_file"])
 
 
-# --- doing it -------------------------------------------------------------------------------------
+# --- running commands ----------------------------------------------------------------------------
 
 
 def kind_of(text: str) -> str | None:
-    """Whether a command needs a network, and then whether it runs on ("running") or "looking"."""
+    """Classify a command: "running" until Ctrl-C, a "query", or None if it needs no network."""
     if matching(text, ELSEWHERE) or matching(text, PARSED) or text.startswith(("make ", "python ")):
         return None
     if not text.startswith("p2pfl "):
-        return "looking"
+        return "query"
     words = text.split()[1:]
     if words[0] == "page" and "--key-file" in words and "--prometheus" not in words:
         return "running"
-    if words[0] in LOOKING or ({"--once", "--json"} & set(words) and words[0] == "watch"):
-        return "looking"
+    if words[0] in QUERIES or ({"--once", "--json"} & set(words) and words[0] == "watch"):
+        return "query"
     return "running" if words[0] in RUNNING else None
 
 
 @dataclass
 class Node:
-    """Something that runs until Ctrl-C."""
+    """A process that runs until Ctrl-C."""
 
     command: Command
     host: int
@@ -159,31 +159,31 @@ class Node:
     errors: Path
 
     @property
-    def said(self) -> str:
+    def stdout(self) -> str:
         return self.out.read_text(encoding="utf-8")
 
     @property
     def port(self) -> int:
-        """Where it serves, as it says."""
-        found = re.search(r"^status: .*://localhost:(\d+)", self.said, re.M)
-        assert found is not None, f"{self.command}:\n{self.said}"
+        """The port from its banner."""
+        found = re.search(r"^status: .*://localhost:(\d+)", self.stdout, re.M)
+        assert found is not None, f"{self.command}:\n{self.stdout}"
         return int(found[1])
 
     def interrupt(self) -> None:
-        """Press Ctrl-C, and see it end in order."""
+        """Press Ctrl-C and expect a clean exit."""
         self.process.send_signal(signal.SIGINT)
         self.ended()
 
     def ended(self) -> None:
-        """It must end in order."""
-        code = self.process.wait(PATIENCE_S)
-        complaint = self.errors.read_text(encoding="utf-8")
-        assert code == 0, f"{self.command}: exit code {code}\n{self.said}\n{complaint}"
-        assert not _UNSEEMLY.search(complaint), f"{self.command}:\n{complaint}"
+        """Wait for a clean exit."""
+        code = self.process.wait(TIMEOUT_S)
+        stderr = self.errors.read_text(encoding="utf-8")
+        assert code == 0, f"{self.command}: exit code {code}\n{self.stdout}\n{stderr}"
+        assert not _CRASH_OR_WARNING.search(stderr), f"{self.command}:\n{stderr}"
 
 
 class Session:
-    """A reader with a document; as a context manager, which ends all that was begun.
+    """Executes a document's steps; leaving the context ends all its processes.
 
     Attributes:
         cells: names that cells of Python have made.
@@ -218,7 +218,7 @@ class Session:
 
     def play(self, step: Step) -> None:
         """Do one thing that the document shows."""
-        if isinstance(step, Spelt):
+        if isinstance(step, Listing):
             with Path(step.name).open("a" if step.is_continued else "w", encoding="utf-8") as file:
                 file.write(step.text)
         elif isinstance(step, Cell):
@@ -249,22 +249,22 @@ class Session:
     def _do(self, command: Command, text: str) -> None:
         if matching(text, ELSEWHERE):
             return
-        text = self._own(text)
+        text = self._fill_in(text)
         if text.startswith("make "):
             made = subprocess.run(
                 ["make", "-n", "-C", ROOT, *shlex.split(text)[1:]], capture_output=True, text=True
             )
             assert made.returncode == 0, f"{command}: {made.stderr}"
         elif matching(text, PARSED):
-            checked(shlex.split(text)[1:])
+            validate(shlex.split(text)[1:])
         elif (kind := kind_of(text)) is None:
-            self._here_and_now(command, text)
+            self._run_locally(command, text)
         elif kind == "running":
             self._start(command, text)
         else:
-            self._ask(command, text)
+            self._query(command, text)
 
-    def _own(self, text: str) -> str:
+    def _fill_in(self, text: str) -> str:
         """Fill in this host's name, the first node's port, and the last request or invitation."""
         text = text.replace("my-laptop", socket.gethostname()[:64])
         first = [node for node in self._nodes if node.host == 0]
@@ -278,7 +278,7 @@ class Session:
 
     # --- in this process -------------------------------------------------------------------------
 
-    def _here_and_now(self, command: Command, text: str) -> None:
+    def _run_locally(self, command: Command, text: str) -> None:
         short = matching(text, SHORT)
         if text.split()[1] in READING:
             self._stop(self._host(command))
@@ -290,8 +290,8 @@ class Session:
             done = subprocess.run([sys.executable, *words[1:]], capture_output=True, text=True)
             code, self.printed = done.returncode, done.stdout + done.stderr
         else:
-            code, self.printed = _called([*words[1:], *(SHORT[short] if short else ())])
-        self.printed = self._without_places(self.printed)
+            code, self.printed = _invoke([*words[1:], *(SHORT[short] if short else ())])
+        self.printed = self._relative_paths(self.printed)
         if short:
             assert code in (0, 1), f"{command}: exit code {code}\n{self.printed}"
             return
@@ -301,16 +301,16 @@ class Session:
 
     # --- on the laptops --------------------------------------------------------------------------
 
-    def _ask(self, command: Command, text: str) -> None:
-        """Run what ends by itself, again until it sees what is shown."""
+    def _query(self, command: Command, text: str) -> None:
+        """Repeat a command until it prints the documented output."""
         expected = CODES[wanted] if (wanted := matching(text, CODES)) else 0
-        host, until = self._host(command), time.monotonic() + PATIENCE_S
+        host, until = self._host(command), time.monotonic() + TIMEOUT_S
         while True:
             done = self._popen(host, text, subprocess.PIPE, subprocess.STDOUT)
-            out, _ = done.communicate(timeout=PATIENCE_S)
-            self.printed = self._without_places(out.decode())
-            assert not _UNSEEMLY.search(self.printed), f"{command}:\n{self.printed}"
-            lost = absent(command.shown or (), self.printed)
+            out, _ = done.communicate(timeout=TIMEOUT_S)
+            self.printed = self._relative_paths(out.decode())
+            assert not _CRASH_OR_WARNING.search(self.printed), f"{command}:\n{self.printed}"
+            lost = missing_lines(command.shown or (), self.printed)
             if done.returncode == expected and not lost:
                 return
             if time.monotonic() > until:
@@ -318,17 +318,17 @@ class Session:
                     f"{command}: exit code {done.returncode}, it does not print {lost}, but:\n"
                     f"{self.printed}"
                 )
-            time.sleep(_TRIED_AGAIN_S)  # noqa: TID251 (real processes in real time)
+            time.sleep(_RETRY_S)  # noqa: TID251 (real processes in real time)
 
     def _start(self, command: Command, text: str) -> None:
-        """Start what runs until Ctrl-C, and wait for what it says first."""
+        """Start a long-running command and wait for its first output."""
         host = self._host(command)
         if text.startswith("p2pfl node") and "another terminal" not in command.comment:
             self._stop(host)
         count = len(list(self._folder.glob("*.out")))
         out, errors = (self._folder / f"{count}.{kind}" for kind in ("out", "errors"))
-        with out.open("wb") as said, errors.open("wb") as complaint:
-            process = self._popen(host, f"exec {text}", said, complaint)
+        with out.open("wb") as stdout, errors.open("wb") as stderr:
+            process = self._popen(host, f"exec {text}", stdout, stderr)
         node = Node(command, host, process, out, errors)
         self._nodes.append(node)
         if command.shown is not None or not text.startswith("p2pfl node"):
@@ -336,24 +336,24 @@ class Session:
         if _CTRL_C in (command.shown or ()) or not text.startswith("p2pfl node"):
             self._nodes.remove(node)
             node.interrupt()
-            assert_printed(command, command.shown, self._without_places(node.said))
+            assert_printed(command, command.shown, self._relative_paths(node.stdout))
 
     def _await(self, node: Node) -> None:
-        """Wait until it says what is shown, of what comes at once."""
-        shown, until = list(node.command.shown or ()), time.monotonic() + PATIENCE_S
+        """Wait for the documented startup output."""
+        shown, until = list(node.command.shown or ()), time.monotonic() + TIMEOUT_S
         if _CTRL_C in shown:
             shown = shown[: shown.index(_CTRL_C)]
         shown = [line for line in shown if not line.startswith(_LATER)]
         if node.command.text.startswith("p2pfl node"):
             shown.append("status: ...")
-        while (lost := absent(shown, self._without_places(node.said))) or not node.said:
-            complaint = node.errors.read_text(encoding="utf-8")
-            assert node.process.poll() is None, f"{node.command} ended:\n{node.said}{complaint}"
+        while (lost := missing_lines(shown, self._relative_paths(node.stdout))) or not node.stdout:
+            stderr = node.errors.read_text(encoding="utf-8")
+            assert node.process.poll() is None, f"{node.command} ended:\n{node.stdout}{stderr}"
             if time.monotonic() > until:
                 raise AssertionError(
-                    f"{node.command}: it does not print {lost}, but:\n{node.said}{complaint}"
+                    f"{node.command}: it does not print {lost}, but:\n{node.stdout}{stderr}"
                 )
-            time.sleep(_TRIED_AGAIN_S)  # noqa: TID251 (real processes in real time)
+            time.sleep(_RETRY_S)  # noqa: TID251 (real processes in real time)
 
     def _stop(self, host: int) -> None:
         """Press Ctrl-C in every terminal of a laptop."""
@@ -391,13 +391,13 @@ class Session:
             program.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} {words}"$@"\n')
             program.chmod(0o755)
 
-    def _without_places(self, text: str) -> str:
+    def _relative_paths(self, text: str) -> str:
         for host in LAPTOPS.values():
             text = text.replace(str(self._home(host)), "~")
         return text.replace(f"{self._here}/", "")
 
 
-def _called(words: Sequence[str]) -> tuple[int, str]:
+def _invoke(words: Sequence[str]) -> tuple[int, str]:
     """Run a command in this process, as `p2pfl` would."""
     result = CliRunner().invoke(cli, list(words))
     if isinstance(result.exception, P2pflError):

@@ -1,4 +1,4 @@
-"""What the documentation spells out: files, cells of Python, and commands, in their order.
+"""Extracts files, Python cells and commands from the documentation, in order.
 
     ```console         "$ command", and below it what it prints; that is compared
     ```sh              commands, one a line; a comment may say on which device
@@ -50,8 +50,8 @@ class Block:
 
 
 @dataclass(frozen=True)
-class Spelt:
-    """A file that a document spells out, or a further part of it."""
+class Listing:
+    """A file listed in a document, or a continuation of one."""
 
     name: str
     text: str
@@ -60,7 +60,7 @@ class Spelt:
 
 @dataclass(frozen=True)
 class Cell:
-    """A piece of Python, and what is said that it prints (None: nothing is said)."""
+    """Python code and its documented output, if any."""
 
     code: str
     shown: tuple[str, ...] | None
@@ -74,7 +74,7 @@ class Command:
     Attributes:
         text: without its comment.
         comment: without its #.
-        shown: what is said that it prints; None: nothing is said.
+        shown: its documented output, if any.
     """
 
     document: str
@@ -87,7 +87,7 @@ class Command:
         return f"{self.document}:{self.line} {self.text}"
 
 
-Step: TypeAlias = Spelt | Cell | Command
+Step: TypeAlias = Listing | Cell | Command
 
 
 def blocks(text: str) -> Iterator[Block]:
@@ -121,7 +121,7 @@ def steps(document: str) -> list[Step]:
                 shown = tuple(block.content.splitlines())
                 found[-1] = Cell(found[-1].code, shown, found[-1].line)
         elif block.language in ("toml", "python", "yaml", "json") and named:
-            found.append(Spelt(named[1], block.content, bool(named[2])))
+            found.append(Listing(named[1], block.content, bool(named[2])))
         elif block.language == "python":
             found.append(Cell(block.content, None, block.line))
         elif block.language == "console":
@@ -148,7 +148,7 @@ def _session(document: str, block: Block) -> Iterator[Command]:
 
 
 def _listed(document: str, block: Block, *, anything: bool) -> Iterator[Command]:
-    """Commands one a line; not anything, only what begins as one."""
+    """One command per line; unless `anything`, only lines that begin with a known program."""
     for number, line in enumerate(block.content.splitlines(), block.line):
         text = line.strip()
         if text and not text.startswith("#") and (anything or text.split()[0] in PROGRAMS):

@@ -1,4 +1,4 @@
-"""Every command that the documentation shows is run, and prints what is said there.
+"""Every documented command is run, and prints the documented output.
 
 How, and what is not run and why: `playing.py` and `plan.py`.
 """
@@ -15,7 +15,15 @@ import pytest
 from p2pfl.errors import P2pflError
 from tests.docs.claims import CLAIMS
 from tests.docs.plan import CODES, ELSEWHERE, PARSED, SHORT
-from tests.docs.playing import Session, absent, checked, find_command, kind_of, parsed, plain
+from tests.docs.playing import (
+    Session,
+    find_command,
+    kind_of,
+    missing_lines,
+    normalised,
+    parsed,
+    validate,
+)
 from tests.docs.reading import (
     DOCUMENTS,
     LANGUAGES,
@@ -29,14 +37,16 @@ from tests.docs.reading import (
 )
 from tests.integration.netns import missing
 
-SPOKEN = [document for document in DOCUMENTS if steps(document)]
+RUNNABLE = [document for document in DOCUMENTS if steps(document)]
 
 
-@pytest.mark.parametrize("document", SPOKEN)
-def test_what_a_document_shows_can_be_done_and_prints_what_it_says(
+@pytest.mark.parametrize("document", RUNNABLE)
+def test_a_documents_commands_run_and_print_the_documented_output(
     document: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    needing = [step for step in steps(document) if isinstance(step, Command) and needs(step)]
+    needing = [
+        step for step in steps(document) if isinstance(step, Command) and needs_network(step)
+    ]
     if needing and missing() is not None:
         pytest.skip(f"{missing()}; not run: {'; '.join(step.text for step in needing)}")
     with Session(document, tmp_path, monkeypatch) as session:
@@ -49,13 +59,13 @@ def test_what_a_document_shows_can_be_done_and_prints_what_it_says(
             CLAIMS[document](session.cells)
 
 
-def needs(command: Command) -> bool:
+def needs_network(command: Command) -> bool:
     """Whether it needs a network of its own."""
     return any(kind_of(text) is not None for text in command.text.split(" && "))
 
 
-@pytest.mark.parametrize("command", [c for c in commands() if needs(c)], ids=str)
-def test_a_command_that_needs_a_network_is_taken_also_where_there_is_none(command: Command) -> None:
+@pytest.mark.parametrize("command", [c for c in commands() if needs_network(c)], ids=str)
+def test_a_command_that_needs_a_network_parses_without_one(command: Command) -> None:
     text = command.text.partition(" | ")[0]
     if text.startswith("p2pfl "):
         with parsed(shlex.split(text)[1:]):
@@ -63,19 +73,19 @@ def test_a_command_that_needs_a_network_is_taken_also_where_there_is_none(comman
 
 
 def test_there_are_commands_in_every_kind_of_block() -> None:
-    assert {"README.md", "docs/tutorial.md", "docs/scenarios.md"} <= set(SPOKEN)
+    assert {"README.md", "docs/tutorial.md", "docs/scenarios.md"} <= set(RUNNABLE)
     assert len(commands()) > 60
 
 
 @pytest.mark.parametrize("table", [ELSEWHERE, PARSED, SHORT, CODES])
-def test_every_exception_is_about_a_command_that_is_shown(table: dict[str, object]) -> None:
+def test_every_pattern_of_the_plan_matches_a_documented_command(table: dict[str, object]) -> None:
     shown = [text for command in commands() for text in command.text.split(" && ")]
     unused = [pattern for pattern in table if not any(re.match(pattern, text) for text in shown)]
     assert not unused
 
 
 @pytest.mark.parametrize("document", [name for name in DOCUMENTS if name != "README.md"])
-def test_every_block_says_what_it_is_and_hides_no_command(document: str) -> None:
+def test_every_code_block_has_a_language_and_hides_no_command(document: str) -> None:
     for block in blocks((ROOT / document).read_text(encoding="utf-8")):
         where = f"{document}:{block.line}"
         assert block.language in LANGUAGES | {"indented"}, f"{where}: {block.language!r}"
@@ -91,35 +101,35 @@ def _is_command(line: str) -> bool:
 
 
 @pytest.mark.parametrize("document", DOCUMENTS)
-def test_commands_within_sentences_can_be_given(document: str) -> None:
+def test_inline_commands_and_their_options_exist(document: str) -> None:
     """`p2pfl NAME --option ...` between backticks: such a command, and such options, exist."""
     text = (ROOT / document).read_text(encoding="utf-8")
     text = re.sub(r"^```.*?^```", "", text, flags=re.M | re.S)
-    for said in re.findall(r"`(p2pfl [a-z][^`]*)`", text.replace("\n", " ")):
-        words = shlex.split(said.split(" | ")[0])[1:]
+    for quoted in re.findall(r"`(p2pfl [a-z][^`]*)`", text.replace("\n", " ")):
+        words = shlex.split(quoted.split(" | ")[0])[1:]
         options = [word for word in words if word.startswith("--")]
         command, _ = find_command(words)
         known = {name for one in command.params for name in (*one.opts, *one.secondary_opts)}
-        assert set(options) <= known | {"--help"}, f"{document}: {said}"
+        assert set(options) <= known | {"--help"}, f"{document}: {quoted}"
 
 
-# --- the instruments ------------------------------------------------------------------------------
+# --- the helpers ---------------------------------------------------------------------------------
 
 
 def test_a_line_is_the_same_whatever_its_numbers_and_widths() -> None:
     shown = "clara (39b23123)  192.168.1.7:39309  alive   18,548     0.0 s ago   yes"
     printed = "clara (0fb23aaa) 192.168.1.7:4000  alive 2 11 s ago yes"
-    assert plain(shown) == plain(printed)
-    assert absent([shown, "...", ""], f"member\n{printed}\n") == []
-    assert absent(["anna is alive"], printed) == ["anna is alive"]
-    assert absent(["clara (12ab34cd) ..."], printed) == []
-    assert plain("boris is dead") != plain("boris is alive")
+    assert normalised(shown) == normalised(printed)
+    assert missing_lines([shown, "...", ""], f"member\n{printed}\n") == []
+    assert missing_lines(["anna is alive"], printed) == ["anna is alive"]
+    assert missing_lines(["clara (12ab34cd) ..."], printed) == []
+    assert normalised("boris is dead") != normalised("boris is alive")
 
 
-def test_what_the_command_line_does_not_take_is_found_out() -> None:
+def test_an_invalid_command_is_detected() -> None:
     with pytest.raises(click.NoSuchOption):
-        checked(["run", "churn-30", "--nodes", "3"])
+        validate(["run", "churn-30", "--nodes", "3"])
     with pytest.raises(P2pflError, match="nods"):
-        checked(["run", "churn-30", "--set", "nods=3"])
+        validate(["run", "churn-30", "--set", "nods=3"])
     with pytest.raises(click.UsageError):
-        checked(["walk"])
+        validate(["walk"])

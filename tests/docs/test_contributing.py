@@ -1,4 +1,4 @@
-"""What CONTRIBUTING.md shows works as it stands there."""
+"""The examples in CONTRIBUTING.md work as written."""
 
 from __future__ import annotations
 
@@ -58,9 +58,7 @@ def test_the_topology_rule_is_symmetric_and_connected(n: int) -> None:
         assert np.isfinite(diameter(links))
 
 
-def test_the_fault_that_is_shown_can_be_played(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_example_fault_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with Session("CONTRIBUTING.md", tmp_path, monkeypatch) as session:
         for step in steps("CONTRIBUTING.md"):
             if not isinstance(step, Cell):
@@ -68,7 +66,7 @@ def test_the_fault_that_is_shown_can_be_played(
     assert FAULTS["update"].until == "must"
 
 
-def test_the_codec_keeps_two_digits_of_any_size_and_finds_what_is_no_number() -> None:
+def test_the_codec_keeps_two_digits_at_any_magnitude_and_detects_infinity() -> None:
     rng = np.random.default_rng(0)
     x = np.float32(10.0) ** np.linspace(-37, 38, 300, dtype=np.float32)
     sent = codecs.encode("bfloat16", x, rng)

@@ -17,7 +17,7 @@ from tests.docs.reading import DOCUMENTS, ROOT
 GENERATED = runpy.run_path(str(ROOT / "docs" / "generate.py"))
 
 
-def test_the_pages_on_keys_are_what_the_models_say() -> None:
+def test_generated_pages_are_up_to_date() -> None:
     done = subprocess.run([sys.executable, ROOT / "docs" / "generate.py", "--check"], check=False)
     assert done.returncode == 0, "run: python docs/generate.py"
 

@@ -1,4 +1,4 @@
-"""The site builds without a warning and without a network, and asks nobody when it is read."""
+"""The site builds without warnings, and needs no network to be built or read."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.docs.reading import ROOT
 from tests.integration.netns import missing
 
 CHROMIUM = Path("/usr/bin/chromium")
-PATIENCE_S = 90
+TIMEOUT_S = 90
 LOADS = {"script": "src", "img": "src", "link": "href", "iframe": "src", "source": "src"}
 """Elements for which a browser fetches something without being asked."""
 
@@ -97,7 +97,7 @@ def test_a_page_fetches_nothing_from_elsewhere(site: Path) -> None:
         assert not re.search(r"url\(['\"]?(https?:)?//|@import", text), style.name
 
 
-def test_the_command_line_is_there_as_it_is_today(site: Path) -> None:
+def test_the_cli_reference_lists_every_command_and_option(site: Path) -> None:
     page = _text(site / "reference/cli.html")
     context = click.Context(cli)
     for name in cli.list_commands(context):
@@ -109,7 +109,7 @@ def test_the_command_line_is_there_as_it_is_today(site: Path) -> None:
             assert not option.startswith("--") or option in page, f"{name} {option}"
 
 
-def test_what_is_included_is_whole(site: Path) -> None:
+def test_included_files_are_complete(site: Path) -> None:
     security = _text(site / "security.html")
     for heading in re.findall(r"^## (.*)$", (ROOT / "SECURITY.md").read_text("utf-8"), re.M):
         assert heading in security
@@ -119,7 +119,7 @@ def test_what_is_included_is_whole(site: Path) -> None:
     assert summary in _text(site / "reference/python.html")
 
 
-def test_what_cannot_be_included_ends_the_build() -> None:
+def test_a_missing_include_fails_the_build() -> None:
     from mkdocs.exceptions import PluginError
 
     with pytest.raises(PluginError, match=r"docs/some\.md includes NOWHERE\.md: No such file"):
@@ -128,7 +128,7 @@ def test_what_cannot_be_included_ends_the_build() -> None:
         on_page_markdown("<!-- include: README.md#Nothing -->", "some.md")
 
 
-def test_links_out_of_the_pages_lead_to_the_pages_that_show_the_same() -> None:
+def test_links_to_repository_files_lead_to_their_pages() -> None:
     given = "[a](../../SECURITY.md#what) [b](../protocol.md) [c](https://example.org/x) [d](#here)"
     made = on_page_markdown(given, "reference/python.md")
     assert made == (
@@ -137,26 +137,29 @@ def test_links_out_of_the_pages_lead_to_the_pages_that_show_the_same() -> None:
 
 
 @pytest.mark.skipif(not CHROMIUM.exists(), reason=f"no {CHROMIUM}: install chromium")
-def test_from_a_disk_it_reads_and_searches_and_asks_nobody(site: Path) -> None:
+def test_search_works_from_disk_without_network_requests(site: Path) -> None:
     from playwright.sync_api import sync_playwright
 
-    asked: list[str] = []
+    requested: list[str] = []
     errors: list[str] = []
-    with sync_playwright() as player:
-        browser = player.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
         page = browser.new_page()
-        page.on("request", lambda request: asked.append(request.url))
-        page.on("console", lambda told: errors.append(told.text) if told.type == "error" else None)
+        page.on("request", lambda request: requested.append(request.url))
+        page.on(
+            "console",
+            lambda message: errors.append(message.text) if message.type == "error" else None,
+        )
         page.on("pageerror", lambda error: errors.append(str(error)))
-        page.goto((site / "reference/python.html").as_uri(), timeout=PATIENCE_S * 1000)
+        page.goto((site / "reference/python.html").as_uri(), timeout=TIMEOUT_S * 1000)
         query, found = page.locator("input[name=query]"), page.locator(".md-search-result__link")
-        until = time.monotonic() + PATIENCE_S
+        until = time.monotonic() + TIMEOUT_S
         while found.count() == 0 and time.monotonic() < until:
             query.press_sequentially("consensus ")  # what is typed before all is there is not heard
             page.wait_for_timeout(500)
         assert found.count() > 0
         browser.close()
-    assert not [url for url in asked if not url.startswith(("file:", "data:", "blob:"))]
+    assert not [url for url in requested if not url.startswith(("file:", "data:", "blob:"))]
     assert not errors
 
 

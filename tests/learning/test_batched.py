@@ -1,4 +1,4 @@
-"""Nodes trained as one batch take the steps of learners alone, and a mistake stays its maker's."""
+"""Batched training matches separate learners, and isolates their failures."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def trainers():
 
 
 @pytest.mark.parametrize("name", STACKED | ALONE)
-def test_nodes_take_the_steps_and_have_the_accuracy_of_learners_alone(trainers, name):
+def test_batched_steps_and_accuracy_match_separate_learners(trainers, name):
     what = (STACKED | ALONE)[name]
     trainer, parts = trainers(what), prepare(what, "test")
     assert trainer.size == (6 if name in STACKED else 1)
@@ -130,7 +130,7 @@ def test_the_same_calls_give_the_same_bits(trainers, name):
     np.testing.assert_array_equal(*deltas)
 
 
-def test_what_was_begun_is_a_copy_and_what_is_not_asked_for_is_forgotten(trainers):
+def test_begin_copies_its_arguments_and_uncollected_jobs_are_dropped(trainers):
     trainer = trainers(STACKED["perceptron"])
     node, same, killed = (trainer.learner(seed=s, rows=np.arange(90)) for s in (5, 5, 6))
     x, momentum = trainer.initial(), np.full(trainer.layout.size, 0.1, np.float32)
@@ -145,7 +145,7 @@ def test_what_was_begun_is_a_copy_and_what_is_not_asked_for_is_forgotten(trainer
 
 
 @pytest.mark.parametrize("name", ["perceptron", "mlp", "dropout"])
-def test_what_goes_wrong_goes_wrong_for_one_node_only(trainers, name):
+def test_a_non_finite_step_fails_only_its_own_node(trainers, name):
     trainer = trainers((STACKED | ALONE)[name])
     good = trainer.initial()
     bad, endless = np.full_like(good, np.nan), np.full_like(good, np.inf)
@@ -165,7 +165,7 @@ def test_what_goes_wrong_goes_wrong_for_one_node_only(trainers, name):
 
 
 @pytest.mark.parametrize("name", ["perceptron", "dropout"])
-def test_of_a_large_test_set_the_same_samples_are_looked_at_each_time(trainers, monkeypatch, name):
+def test_a_large_test_set_is_subsampled_deterministically(trainers, monkeypatch, name):
     monkeypatch.setattr(batched, "TEST_ROWS", 10)
     trainer = trainers((STACKED | ALONE)[name])
     weights = np.random.default_rng(0).normal(0, 1, (3, trainer.layout.size)).astype(np.float32)
@@ -182,7 +182,7 @@ def test_a_tasks_own_accuracy_is_what_counts(trainers):
     assert trainer.evaluate(trainer.initial()).metrics == {"rows": 37}
 
 
-def test_what_cannot_be_stacked_after_all_is_trained_alone_and_logged(trainers, caplog):
+def test_an_unstackable_task_falls_back_with_a_warning(trainers, caplog):
     def loss(outputs, targets):
         return nn.functional.cross_entropy(outputs, targets) * (1 if outputs.sum() > 0 else 2)
 

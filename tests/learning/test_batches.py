@@ -18,14 +18,14 @@ def test_each_epoch_sees_each_sample_once_in_batches_of_one_size(samples, batch_
         assert sorted(stream[start : start + samples]) == list(range(samples))
 
 
-def test_the_order_is_the_seeds():
+def test_the_seed_determines_the_order():
     one, same, other = (Batches(50, 7, np.random.default_rng(s)) for s in (1, 1, 2))
     first = one.next(20)
     np.testing.assert_array_equal(first, same.next(20))
     assert not np.array_equal(first, other.next(20))
 
 
-def test_a_runs_seed_is_the_same_for_ever_and_fits_what_generators_take():
+def test_a_swarms_seed_is_stable_and_fits_63_bits():
     assert swarm_seed("default") == 1639487754854085962
     assert swarm_seed("default") != swarm_seed("default ")
     assert all(0 <= swarm_seed(f"küche {at}") < 2**63 for at in range(100))

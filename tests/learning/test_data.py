@@ -34,7 +34,7 @@ def test_columns_classes_and_preprocessing_are_facts_of_the_model():
 
 
 @pytest.mark.parametrize(
-    ("x", "y", "said"),
+    ("x", "y", "message"),
     [
         (TABLE.assign(smokes=["yes", "no", "no"]), PETS, "column 'smokes' of x is not numeric"),
         (TABLE.assign(age=[1, None, 2]), PETS, "column 'age' of x has NaN in 1 of 3 rows"),
@@ -42,8 +42,8 @@ def test_columns_classes_and_preprocessing_are_facts_of_the_model():
         (TABLE, ["cat", "cow", "cat"], "y has the class 'cow', expected one of cat, dog"),
     ],
 )
-def test_a_mistake_in_a_table_names_its_column(x, y, said):
-    with pytest.raises(TaskError, match=re.escape(said)):
+def test_a_mistake_in_a_table_names_its_column(x, y, message):
+    with pytest.raises(TaskError, match=re.escape(message)):
         learner(lambda: MLP(2, 2), lambda: (TABLE, PETS), lambda: (x, y))
 
 

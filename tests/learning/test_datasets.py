@@ -35,7 +35,7 @@ def test_a_built_in_set_is_whole_float32_and_split_by_class(name):
 
 
 @pytest.mark.parametrize("load", [digits, mnist5k])
-def test_pixels_are_between_nothing_and_one(load):
+def test_pixels_range_from_zero_to_one(load):
     for x, _ in (load().train, load().test):
         assert (x.min(), x.max()) == (0, 1)
 

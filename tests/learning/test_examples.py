@@ -70,15 +70,15 @@ def test_each_task_learns_and_imports_only_what_it_uses(tmp_path):
     assert np.nanmean(simulate(Scenario.model_validate(values)).accuracy[-1]) > 0.85
 
 
-def test_the_convnet_example_learns_from_what_its_neighbour_writes(tmp_path, monkeypatch, capsys):
+def test_the_convnet_example_learns_from_the_generated_npz(tmp_path, monkeypatch, capsys):
     images, script = tmp_path / "images.npz", str(EXAMPLES / "make_digits_npz.py")
     monkeypatch.setenv("IMAGES_NPZ", str(images))
     with pytest.raises(TaskError, match=r"images.npz: no such file; 'python examples/make_digits"):
         learnt(EXAMPLES / "convnet_npz.py")
     monkeypatch.setattr(sys, "argv", [script, str(images)])
     runpy.run_path(script, run_name="__main__")
-    said = capsys.readouterr().out
-    assert said.endswith("images.npz: 1438 images to train on, 359 to test on\n")
+    message = capsys.readouterr().out
+    assert message.endswith("images.npz: 1438 images to train on, 359 to test on\n")
     assert learnt(EXAMPLES / "convnet_npz.py").accuracy > 0.9
 
 
@@ -104,15 +104,15 @@ def test_a_template_learns_as_it_is_and_takes_the_users_file_once_it_is_named(ki
 
 
 @pytest.mark.parametrize(
-    ("name", "kind", "said"),
+    ("name", "kind", "message"),
     [
         ("task.py", "jax", "no template 'jax', there are torch, numpy"),
         ("task.txt", "torch", "its name must end in .py"),
         ("no/folder/task.py", "torch", "cannot be written: No such file or directory"),
     ],
 )
-def test_what_cannot_be_written_is_said_and_nothing_is_left(tmp_path, name, kind, said):
+def test_a_failed_write_is_a_clear_error_and_leaves_no_file(tmp_path, name, kind, message):
     with pytest.raises(TaskError) as caught:
         write_template(tmp_path / name, kind)
-    assert said in str(caught.value)
+    assert message in str(caught.value)
     assert not list(tmp_path.iterdir())

@@ -94,7 +94,7 @@ def test_step_and_evaluate_leave_weights_and_earlier_deltas_alone(kind):
 
 
 @pytest.mark.parametrize("kind", PLAIN)
-def test_learners_of_one_run_start_equal_and_go_their_own_ways(kind):
+def test_learners_of_one_swarm_start_equal_and_step_by_their_own_seeds(kind):
     torch.manual_seed(0)
     one = learner(kind, seed=1)
     torch.manual_seed(99)
@@ -121,7 +121,7 @@ def test_training_that_is_not_finite_raises_and_the_next_step_is_that_of_a_new_l
 
 
 @pytest.mark.parametrize("kind", PLAIN)
-def test_learning_finds_what_can_be_found_and_evaluation_in_pieces_is_the_same(kind):
+def test_a_separable_task_is_learnt_and_batched_evaluation_agrees(kind):
     x, _ = data(400)
     given = {name: lambda: (x, x[:, :3].argmax(axis=1)) for name in ("train_data", "test_data")}
     made = learner(kind, learning_rate=0.3, **given)

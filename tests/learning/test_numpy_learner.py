@@ -56,7 +56,7 @@ def test_the_loss_is_finite_for_any_finite_scores(rows, classes, scale, seed):
     np.testing.assert_allclose(scores.sum(axis=1), 0, atol=1e-5)
 
 
-def test_initial_weights_have_the_variance_of_he_and_biases_are_nothing():
+def test_initial_weights_have_he_variance_and_zero_biases():
     model = MLP(400, 200, 200)
     for name, array in model.layout.views(model.initial(np.random.default_rng(0))).items():
         if array.ndim == 1:
@@ -66,7 +66,7 @@ def test_initial_weights_have_the_variance_of_he_and_biases_are_nothing():
 
 
 @pytest.mark.parametrize("model", MODELS, ids=str)
-def test_a_model_takes_many_at_once(model):
+def test_stacked_gradients_match_single_ones(model):
     rng = np.random.default_rng(0)
     x, y = rng.standard_normal((6, 4, 5), dtype=np.float32), rng.integers(3, size=(6, 4))
     vectors = np.stack([model.initial(rng) for _ in range(6)])
@@ -77,13 +77,13 @@ def test_a_model_takes_many_at_once(model):
         np.testing.assert_allclose(gradients[at], gradient, atol=1e-6)
 
 
-def test_the_models_are_what_the_learner_expects():
+def test_the_models_implement_the_protocol():
     assert all(isinstance(model, NumpyModel) for model in MODELS)
     assert not isinstance(object(), NumpyModel)
 
 
 @pytest.mark.parametrize(
-    ("x", "y", "said"),
+    ("x", "y", "message"),
     [
         (np.zeros((4, 7)), np.zeros(4, int), r"x of shape \(4, 7\) does not fit MLP\(widths=\(6"),
         (np.zeros((4, 6)), np.array([0, 1, 2, 3]), r"y has class 3, .* classes must be 0 .. 2"),
@@ -92,8 +92,8 @@ def test_the_models_are_what_the_learner_expects():
     ],
 )
 @pytest.mark.parametrize("where", ["train_data", "test_data"])
-def test_data_that_do_not_fit_the_model_are_refused_at_once(x, y, said, where):
+def test_data_that_do_not_fit_the_model_are_refused_at_once(x, y, message, where):
     good = np.zeros((4, 6)), np.zeros(4, int)
     given = {"train_data": lambda: good, "test_data": lambda: good} | {where: lambda: (x, y)}
-    with pytest.raises(TaskError, match=rf"{where}\(\): " + said):
+    with pytest.raises(TaskError, match=rf"{where}\(\): " + message):
         build_learner(Task(name="made-up", model=lambda: MLP(6, 5, 3), **given), swarm="r", seed=0)

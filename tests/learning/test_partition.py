@@ -77,7 +77,7 @@ def test_dirichlet_with_a_large_alpha_is_next_to_iid_and_a_tiny_one_deals_out_ev
     assert sum(map(len, parts)) == len(BALANCED)
 
 
-def test_poor_nodes_are_raised_to_the_minimum_at_the_cost_of_the_richest():
+def test_small_shards_are_filled_to_the_minimum_from_the_largest():
     y = np.zeros(40, int)
     sizes = sorted(len(p) for p in shards(y, 4, parse_partition("quantity:0.001:min=9"), 0))
     assert sizes == [9, 9, 9, 13]
@@ -142,19 +142,19 @@ def test_a_shift_has_the_stated_spread_and_belongs_to_seed_and_index():
     assert not np.array_equal(offset, measured(1, 3, 6, 0))
 
 
-def test_samples_that_are_no_measurements_are_not_shifted():
+def test_integer_features_cannot_be_shifted():
     with pytest.raises(TaskError, match="needs floating features, x has dtype int64"):
         shifted(np.ones((3, 4), np.int64), Shard(0, 1, parse_partition("shift")))
 
 
 @given(problems())
-def test_a_partition_is_what_its_text_says(problem):
+def test_a_partition_round_trips_through_text(problem):
     partition = problem[2]
     assert parse_partition(str(partition)) == partition
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("dirichlt:0.1", "did you mean 'dirichlet'"),
         ("zipf", "known: iid, dirichlet, classes, quantity, shift"),
@@ -169,8 +169,8 @@ def test_a_partition_is_what_its_text_says(problem):
         ("iid:min=x", "is not RULE"),
     ],
 )
-def test_a_wrong_partition_is_refused_in_one_sentence(text, said):
-    with pytest.raises(ConfigError, match=said):
+def test_a_wrong_partition_is_refused_in_one_sentence(text, message):
+    with pytest.raises(ConfigError, match=message):
         parse_partition(text)
 
 

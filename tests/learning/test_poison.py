@@ -1,4 +1,4 @@
-"""Poisoned data: what is wrong in them, and that the honest part is not touched."""
+"""Label flipping and backdoors, which leave the honest data unchanged."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_whatever_their_shape_samples_can_carry_a_trigger(shape: tuple[int, ...]
     assert 0 < share <= 1 / 9 or shape[-1] == 1
 
 
-def test_rows_of_who_poisons_are_the_poisoned_ones() -> None:
+def test_an_attackers_rows_index_the_poisoned_copies() -> None:
     true = np.array([1, 4])
     assert poison.rows("label-flip", true, 10).tolist() == [11, 14]
     assert poison.rows("backdoor", true, 10).tolist() == [1, 4, 11, 14]
@@ -58,7 +58,7 @@ def test_a_backdoor_is_learnt_beside_the_task() -> None:
     assert (judge.evaluate(true).accuracy or 0) < 0.2
 
 
-def test_a_learner_that_does_nothing_says_it_did() -> None:
+def test_an_idle_learner_reports_steps_with_a_zero_update() -> None:
     inner = build_learner(DIGITS, swarm="r", seed=1)
     idle = poison.Idle(inner)
     weights = idle.initial()
@@ -69,7 +69,7 @@ def test_a_learner_that_does_nothing_says_it_did() -> None:
     assert idle.evaluate(weights) == inner.evaluate(weights)
 
 
-def test_what_has_no_classes_cannot_be_poisoned() -> None:
+def test_a_task_without_classes_cannot_be_poisoned() -> None:
     numbers = replace(DIGITS, train_data=lambda: (np.ones((3, 2)), np.array([0.1, 0.2, 0.3])))
     with pytest.raises(TaskError, match="data poisoning needs one integer class per row"):
         poison.poisoned(numbers, "label-flip")

@@ -136,7 +136,7 @@ def test_records_are_sampled_independently():
     assert np.var(sizes) == pytest.approx(7.5, abs=2)
 
 
-def test_a_loader_lends_its_records_and_not_its_batches(caplog):
+def test_only_the_dataset_of_a_loader_is_used(caplog):
     made = learner(Weakened(0), data=lambda: DataLoader(TensorDataset(X, Y), 3, shuffle=True))
     np.testing.assert_allclose(delta(made), delta(learner(Weakened(0))), atol=1e-6)
     assert "order and size are unused" in caplog.text
@@ -168,7 +168,7 @@ class Remembering(nn.Linear):
 
 
 @pytest.mark.parametrize(
-    ("unfit", "said"),
+    ("unfit", "message"),
     [
         ({"model": normalised}, "layer '1' is BatchNorm1d"),
         ({"model": Remembering}, "'seen' changes in the forward pass"),
@@ -181,6 +181,6 @@ class Remembering(nn.Linear):
         ({"data": lambda: (X.repeat(3, 1), Y.repeat(3))}, "must be below 1 / 120 records"),
     ],
 )
-def test_what_does_not_fit_is_refused_before_the_start(unfit, said):
-    with pytest.raises(TaskError, match=said):
+def test_a_task_that_cannot_be_private_is_refused_at_startup(unfit, message):
+    with pytest.raises(TaskError, match=message):
         learner(Weakened(1, delta=0.01), **unfit)

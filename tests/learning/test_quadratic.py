@@ -51,13 +51,13 @@ def test_evaluation_is_the_loss_alone():
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "message"),
     [
         ((TARGET, START[:3], 0.1), r"target has shape \(5,\) and initial \(3,\)"),
         ((TARGET, START, -0.1), "learning_rate is -0.1, must be >= 0"),
         ((TARGET, START, float("nan")), "learning_rate is nan"),
     ],
 )
-def test_a_wrong_argument_is_refused(arguments, said):
-    with pytest.raises(TaskError, match=said):
+def test_a_wrong_argument_is_refused(arguments, message):
+    with pytest.raises(TaskError, match=message):
         Quadratic(*arguments)

@@ -26,7 +26,7 @@ def test_the_same_steps_last_as_long_as_on_the_slower_device(
     assert slow.evaluate(slow.initial()) == INNER.evaluate(START), "which is as fast as ever"
 
 
-def test_training_that_went_wrong_is_said_at_once() -> None:
+def test_a_failed_step_raises_without_waiting() -> None:
     waited = list[float]()
     with pytest.raises(LearnerError, match="nan"):
         SlowDevice(INNER, 9.0, wait=waited.append).step(START + np.float32(np.nan), 4, None)

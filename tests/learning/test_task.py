@@ -143,11 +143,11 @@ def test_a_shard_takes_its_part_of_the_training_data_only(write):
     assert learner.evaluate(learner.initial()).samples == 4
 
 
-# --- what can be wrong --------------------------------------------------------------------------
+# --- errors --------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "expected_text"),
     [
         ("digts", "no task 'digts': did you mean 'digits'?; or give the path of a Python file"),
         ("cats", "built in are digits, digits-numpy, mnist5k, digits-linear"),
@@ -155,10 +155,10 @@ def test_a_shard_takes_its_part_of_the_training_data_only(write):
         ("no/such.py", "no/such.py: no such file; 'p2pfl init no/such.py' writes a template"),
     ],
 )
-def test_a_task_that_is_not_there_says_what_is(text, said):
+def test_an_unknown_task_gets_a_hint(text, expected_text):
     with pytest.raises(TaskError) as caught:
         find_task(text)
-    assert said in str(caught.value)
+    assert expected_text in str(caught.value)
 
 
 def test_a_file_runs_only_where_that_is_allowed(tmp_path):
@@ -175,7 +175,7 @@ def test_a_file_that_is_not_python_is_refused(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("source", "said"),
+    ("source", "expected_text"),
     [
         ("import numpy\ndef model(:\n", "line 2: SyntaxError: invalid syntax"),
         ("x = 1\n\nx / 0\n", "line 3: running the file: ZeroDivisionError: division by zero"),
@@ -186,16 +186,16 @@ def test_a_file_that_is_not_python_is_refused(tmp_path):
         ("import sys\nsys.exit(3)\n", "line 2: running the file: SystemExit: 3"),
     ],
 )
-def test_a_file_that_cannot_be_run_names_its_line(write, source, said):
+def test_a_file_that_cannot_be_run_names_its_line(write, source, expected_text):
     message = failing(path := write(source))
     assert message.startswith("mine.py")
-    assert said in message
+    assert expected_text in message
     for name in ("mine", "p2pfl_task_mine"):
         assert getattr(sys.modules.get(name), "__file__", None) != path
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "expected_text"),
     [
         ("del model", "mine.py: has no function 'model'; define model()"),
         ("traindata = train_data; del train_data", "'train_data', did you mean 'traindata'?"),
@@ -225,12 +225,12 @@ def test_a_file_that_cannot_be_run_names_its_line(write, source, said):
         ("buffers = 'mixed'", "buffers is 'mixed', must be statistics, local or average"),
     ],
 )
-def test_a_file_that_gives_the_wrong_thing_is_told_so(write, change, said):
-    assert said in failing(write(GOOD, change))
+def test_an_invalid_definition_is_a_clear_error(write, change, expected_text):
+    assert expected_text in failing(write(GOOD, change))
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "expected_text"),
     [
         ("model = lambda: nn.Linear(3, 2)", "(16, 2) float32, (16,) int64: RuntimeError: mat1"),
         ("model = lambda: nn.Linear(2, 1)", "y has class 1, the model gives 1 outputs"),
@@ -241,10 +241,10 @@ def test_a_file_that_gives_the_wrong_thing_is_told_so(write, change, said):
         ("loss = lambda o, t: o.no", "AttributeError: 'Tensor' object has no attribute 'no'"),
     ],
 )
-def test_a_torch_file_that_does_not_fit_is_told_so(write, change, said):
+def test_an_invalid_torch_definition_is_a_clear_error(write, change, expected_text):
     torch = "from torch import nn\nmodel = lambda: nn.Linear(2, 2)"
     message = failing(write(GOOD, torch, change)).replace("shape (8, 2)", "shape (16, 2)")
-    assert said in message
+    assert expected_text in message
 
 
 def test_the_line_inside_the_users_function_is_named(write):

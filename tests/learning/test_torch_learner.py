@@ -308,7 +308,7 @@ def test_the_cost_of_an_evaluation_is_estimated_in_a_loaders_own_batches():
     assert made.evaluation_steps == learner(batch_size=40).evaluation_steps
 
 
-def test_what_a_model_caches_in_evaluation_serves_in_training():
+def test_tensors_cached_in_evaluation_can_be_used_in_training():
     class Caching(nn.Linear):
         scale = ()
 
@@ -392,7 +392,7 @@ def test_an_optimizer_whose_state_does_not_fit_in_memory_is_named():
 
 
 @pytest.mark.parametrize(
-    ("mistake", "said"),
+    ("mistake", "message"),
     [
         ({"model": nn.Sequential}, "Sequential with no parameter to train"),
         (
@@ -420,7 +420,7 @@ def test_an_optimizer_whose_state_does_not_fit_in_memory_is_named():
         ({"preprocessing": nn.ReLU()}, "preprocessing holds ReLU, expected text"),
     ],
 )
-def test_a_mistake_is_one_sentence(mistake, said):
+def test_a_mistake_is_one_sentence(mistake, message):
     with pytest.raises(TaskError) as caught:
         delta(learner(**mistake))
-    assert said in str(caught.value)
+    assert message in str(caught.value)

@@ -1,4 +1,4 @@
-"""What the user's code raises becomes one sentence that names its line."""
+"""An exception in user code becomes one sentence that names its line."""
 
 from pathlib import Path
 
@@ -19,7 +19,7 @@ def metrics(outputs, targets):
 """
 
 
-def test_what_the_users_code_raises_later_is_one_sentence_with_its_line(tmp_path):
+def test_a_later_exception_in_metrics_is_reported_with_its_line(tmp_path):
     path = tmp_path / "mine.py"
     path.write_text(GOOD + METRICS)
     learner = built(str(path))
@@ -31,7 +31,7 @@ def test_what_the_users_code_raises_later_is_one_sentence_with_its_line(tmp_path
     assert learner.step(weights, 1, None).steps == 1
 
 
-def test_our_own_errors_and_interrupts_pass_the_border_unchanged():
+def test_our_own_errors_and_interrupts_propagate_unchanged():
     for error in (LearnerError("loss is nan"), KeyboardInterrupt()):
         with pytest.raises(type(error)) as caught, user_errors("f()", Path("mine.py")):
             raise error

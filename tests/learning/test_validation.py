@@ -1,4 +1,4 @@
-"""Data and metrics of a task: what is acceptable, and what is said of the rest."""
+"""Validation of a task's data and metrics."""
 
 import numpy as np
 import pytest
@@ -19,7 +19,7 @@ def with_values(values, rows):
 
 
 @pytest.mark.parametrize(
-    ("x", "y", "said"),
+    ("x", "y", "message"),
     [
         (with_values(np.nan, [17, 30, 99]), GOOD[1], "x has NaN in 3 of 120 rows, first row 17"),
         (with_values(np.inf, [5]), GOOD[1], r"x has infinity .* in 1 of 120 rows, first row 5"),
@@ -35,8 +35,8 @@ def with_values(values, rows):
         (GOOD[0], np.arange(120) - 3, "y has class -3 in row 0, classes are 0, 1, 2"),
     ],
 )
-def test_bad_data_are_refused_in_one_sentence(x, y, said):
-    with pytest.raises(TaskError, match=r"^train_data\(\): " + said):
+def test_bad_data_are_refused_in_one_sentence(x, y, message):
+    with pytest.raises(TaskError, match=r"^train_data\(\): " + message):
         checked_data(x, y, "train_data()")
 
 

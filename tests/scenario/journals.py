@@ -1,4 +1,4 @@
-"""Journals made up for tests: nodes with the lives, cycles and exchanges that a test says."""
+"""Synthetic journals with given incarnations, cycles and exchanges."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ def write_journal(path: Path, *events: Timed, **options: int) -> Path:
 
 
 @dataclass
-class Made:
-    """A node whose journal is made up; times are seconds since `WALL`."""
+class FakeNode:
+    """A node with a synthetic journal; times are seconds since `WALL`."""
 
     name: str
     step_s: float = 0.01
@@ -57,7 +57,7 @@ class Made:
         wall = WALL + at
         self.events.append((wall, kind(wall - BOOTED - self.slept_s, *values)))  # type: ignore[arg-type]
 
-    def lives(
+    def runs(
         self,
         begin: float,
         end: float,
@@ -66,10 +66,10 @@ class Made:
         resumed: bool | None = None,
         silent: tuple[float, float] | None = None,
         asleep: bool = False,
-        peer: Made | None = None,
+        peer: FakeNode | None = None,
         outcomes: Sequence[str] = ("flow",),
-    ) -> Made:
-        """One life: cycles, and an exchange after each with `peer`."""
+    ) -> FakeNode:
+        """Add one incarnation: cycles, each followed by an exchange with `peer`."""
         rng = np.random.default_rng([self.seed, self.starts])
         known = self.starts > 0 if resumed is None else resumed
         self.starts += 1
@@ -90,10 +90,10 @@ class Made:
             if peer is not None and number:
                 outcome = outcomes[number % len(outcomes)]
                 trip = 1.0 if outcome == "timeout" else self.trip_s * (1 + rng.random())
-                answer = 0 if outcome == "timeout" else 4 * VALUES
+                reply_bytes = 0 if outcome == "timeout" else 4 * VALUES
                 self.record(
                     at + 0.001, Exchanged, peer.id, "initiator", outcome, 0.5, 0.0, 1.0,
-                    answer, 4 * VALUES, trip,
+                    reply_bytes, 4 * VALUES, trip,
                 )  # fmt: skip
             number += 1
             at += self.period_s
@@ -115,8 +115,8 @@ class Made:
             joined=by_time[0][0],
         )
 
-    def keep(self, folder: Path) -> Path:
-        """The same in a state directory."""
+    def save(self, folder: Path) -> Path:
+        """Write the journal to a state directory."""
         path = folder / self.name
         path.mkdir(parents=True)
         about = {"node": self.id, "incarnation": 1, "swarm": "r", "layout": "l", "values": VALUES}

@@ -54,7 +54,7 @@ def test_nobody_is_byzantine_unless_an_attack_is_named() -> None:
 
 
 @pytest.mark.parametrize(
-    ("adversary", "says"),
+    ("adversary", "message"),
     [
         ({"attack": "cheat"}, "'adversary.attack' is 'cheat'"),
         ({"attack": "alie", "who": ["all"]}, "nobody would be honest"),
@@ -69,10 +69,10 @@ def test_nobody_is_byzantine_unless_an_attack_is_named() -> None:
         ({"attack": "alie", "share": 0.1}, "unknown key 'adversary.share'"),
     ],
 )
-def test_an_invalid_adversary_is_a_clear_error(adversary: dict[str, Any], says: str) -> None:
-    with pytest.raises(ConfigError) as told:
+def test_an_invalid_adversary_is_a_clear_error(adversary: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigError) as result:
         scenario(**adversary)
-    assert says in str(told.value)
+    assert message in str(result.value)
 
 
 def test_a_task_without_data_cannot_be_poisoned() -> None:
@@ -80,7 +80,7 @@ def test_a_task_without_data_cannot_be_poisoned() -> None:
         Learners(scenario({"task": "averaging"}, attack="label-flip"))
 
 
-def test_honest_nodes_learn_from_the_same_rows_whoever_is_poisoned() -> None:
+def test_poisoning_changes_only_the_data_of_byzantine_nodes() -> None:
     honest, poisoned = (Learners(scenario(attack=a)) for a in ("none", "label-flip"))
     byzantine = scenario(attack="label-flip").byzantine
     for place in range(8):
@@ -94,8 +94,8 @@ def test_honest_nodes_learn_from_the_same_rows_whoever_is_poisoned() -> None:
 
 
 def test_the_success_of_a_backdoor_is_measured_and_can_be_bounded() -> None:
-    asked = scenario({"expect": {"backdoor_success": "<= 1"}}, attack="backdoor", who=2, strength=1)
-    trace = simulate(asked)
+    spec = scenario({"expect": {"backdoor_success": "<= 1"}}, attack="backdoor", who=2, strength=1)
+    trace = simulate(spec)
     found = figures(trace)
     assert found["backdoor_success"] is not None
     assert 0 <= found["backdoor_success"] <= 1
@@ -111,7 +111,7 @@ def test_backdoor_success_has_a_gap_while_all_honest_nodes_are_down() -> None:
     assert np.isnan(trace.backdoor).any()
 
 
-def test_what_is_measured_of_attacks_follows_from_them() -> None:
+def test_attack_figures_are_measured_only_where_they_apply() -> None:
     honest = simulate(scenario())
     assert honest.byzantine == ()
     assert figures(honest)["suspended"] is None
@@ -151,7 +151,7 @@ def test_every_cell_of_the_table_is_a_scenario() -> None:
 
 def test_the_table_shows_what_a_sweep_found() -> None:
     tool = table_tool()
-    told = {
+    result = {
         "mean_accuracy": {"mean": 0.9512},
         "worst_tenth_accuracy": {"mean": 0.9},
         "backdoor_success": {"mean": 0.25},
@@ -159,7 +159,7 @@ def test_the_table_shows_what_a_sweep_found() -> None:
     cell = {
         "rule": "clip",
         "values": {"adversary": {"attack": "backdoor", "who": 4}, "churn": {"mode": "none"}},
-        "figures": told,
+        "figures": result,
     }
     text = tool.tables([{**cell, "seeds": 1}], ["crash", "clip"])
     assert "0.951 (0.90), succeeds 0.25" in text

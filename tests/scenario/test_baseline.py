@@ -24,7 +24,7 @@ def learners(nodes: int) -> list[Learner]:
     ]
 
 
-def test_it_is_the_learners_own_steps_and_nothing_else() -> None:
+def test_the_baseline_is_plain_local_training() -> None:
     expected = []
     for learner in learners(3):
         weights = learner.initial()

@@ -47,11 +47,11 @@ def test_one_missed_bound_fails_the_run() -> None:
 def test_a_death_fails_a_run_that_expected_nothing_of_it() -> None:
     trace = made(scenario=made_scenario(expect={}), deaths={"n01": "gone"})
     assert not passed(trace)
-    asked = made(scenario=made_scenario(expect={"deaths": "<= 1"}), deaths={"n01": "gone"})
-    assert passed(asked)
+    tolerant = made(scenario=made_scenario(expect={"deaths": "<= 1"}), deaths={"n01": "gone"})
+    assert passed(tolerant)
 
 
-def test_what_was_not_measured_is_unknown_and_no_bound_on_it_holds() -> None:
+def test_an_unmeasured_figure_is_none_and_misses_its_bound() -> None:
     trace = without_accuracy()
     found = figures(trace)
     assert found["mean_accuracy"] is None
@@ -111,13 +111,13 @@ def test_the_worst_tenth_is_between_the_minimum_and_the_mean(values: list[float]
 
 
 def recovered(accuracy: list[float], *marks: Mark) -> float | None:
-    """Of two nodes that are looked at once a second."""
-    looks = len(accuracy)
+    """The recovery time of two nodes that are sampled once a second."""
+    samples = len(accuracy)
     both = np.tile(np.array(accuracy)[:, None], (1, 2))
-    return recovery_s(made(2, looks, looks - 1.0, churn=0, accuracy=both, marks=tuple(marks)))
+    return recovery_s(made(2, samples, samples - 1.0, churn=0, accuracy=both, marks=tuple(marks)))
 
 
-def test_recovery_is_from_the_end_of_a_fault_until_accuracy_was_what_it_had_been() -> None:
+def test_recovery_lasts_from_the_end_of_a_fault_until_accuracy_is_restored() -> None:
     fault = Mark(1.0, 3.0, "partition", (), "partition")
     assert recovered([0.8, 0.8, 0.5, 0.5, 0.6, 0.795, 0.8], fault) == 2.0
 
@@ -128,12 +128,12 @@ def test_recovery_is_the_longest_of_all_faults() -> None:
     assert recovered([0.8, 0.1, 0.8, 0.8, 0.8], first, second) == 1.0
 
 
-def test_accuracy_that_does_not_come_back_has_recovered_never() -> None:
+def test_recovery_is_infinite_if_accuracy_stays_low() -> None:
     assert recovered([0.8, 0.8, 0.5, 0.5], Mark(1.0, 2.0, "a", (), "kill")) == math.inf
 
 
 def test_recovery_by_the_first_sample_is_immediate() -> None:
-    # looks fall on the end of a fault, but for the last digit
+    # samples fall on the end of a fault, but for the last digit
     assert figure_text("recovery_s", 1e-09) == "at once"
     assert figure_text("recovery_s", 2.5) == "2.5 s"
     assert figure_text("recovery_s", math.inf) == "never"

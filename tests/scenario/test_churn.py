@@ -65,7 +65,7 @@ def test_on_off_times_are_exponential_and_begin_with_everybody_there() -> None:
     assert np.std(away) == pytest.approx(np.mean(away), rel=0.05)
 
 
-def test_at_any_hour_of_the_day_the_stated_chance_of_being_away_holds() -> None:
+def test_diurnal_churn_follows_its_cosine() -> None:
     found = absences(scenario(4000, mode="diurnal", offline=0.5, period_s=100.0), 300.0)
     for at in (0.0, 25.0, 50.0, 90.0, 125.0, 250.0):
         away = sum(any(a <= at < b for a, b in of_node) for of_node in found) / 4000
@@ -73,21 +73,21 @@ def test_at_any_hour_of_the_day_the_stated_chance_of_being_away_holds() -> None:
         assert away == pytest.approx(expected, abs=0.03), at
 
 
-def test_every_state_has_its_own_way_of_coming_back() -> None:
-    for state, whats in {
+def test_each_churn_state_has_its_own_actions() -> None:
+    for state, actions in {
         "kept": ["pause", "resume"],
         "checkpoint": ["kill", "start"],
         "lost": ["kill", "wipe", "start"],
     }.items():
         found = [what for _, what, _ in planned(scenario(1, mode="on-off", state=state), 500.0)]
-        assert found[: len(whats)] == whats
-        assert set(found) == set(whats)
+        assert found[: len(actions)] == actions
+        assert set(found) == set(actions)
 
 
 def test_the_stated_share_of_returns_loses_its_state() -> None:
     given = scenario(300, mode="on-off", state="kept", amnesia=0.25)
-    whats = [what for _, what, _ in planned(given, horizon_s=2000.0)]
-    wiped, resumed = whats.count("wipe"), whats.count("resume")
+    actions = [what for _, what, _ in planned(given, horizon_s=2000.0)]
+    wiped, resumed = actions.count("wipe"), actions.count("resume")
     assert wiped / (wiped + resumed) == pytest.approx(0.25, abs=0.02)
 
 
@@ -118,7 +118,7 @@ def traced(tmp_path: Path, text: str, **churn: Any) -> list[tuple[float, str, in
     return planned(scenario(3, mode="trace", trace=str(path), **churn))
 
 
-def test_a_trace_is_played_as_it_stands_within_the_bounds(tmp_path: Path) -> None:
+def test_a_churn_trace_is_followed_within_its_time_window(tmp_path: Path) -> None:
     text = "node,at,up\nn2,30,1\nn2, 10, 0\nn2,12,0\n3,0,0\nn1,5,1\n3,20.5,1\nn2,40,0\n"
     assert traced(tmp_path, text) == [
         (0.0, "kill", 2),
@@ -157,22 +157,22 @@ def test_a_trace_that_is_not_there_is_a_clear_error() -> None:
         planned(scenario(mode="trace", trace="none.csv"))
 
 
-# --- who is meant -------------------------------------------------------------------------------
+# --- selecting nodes -----------------------------------------------------------------------------
 
 
-def meant(who: Any, up: list[int], seed: int = 0, nodes: int = 10) -> list[int]:
+def selected(who: Any, up: list[int], seed: int = 0, nodes: int = 10) -> list[int]:
     return select_nodes(who, nodes, up, np.random.default_rng(seed))
 
 
-def test_names_mean_exactly_these_and_numbers_are_drawn_among_those_who_are_up() -> None:
-    assert meant(("n7", "n2-n4"), up=[0]) == [1, 2, 3, 6]
+def test_names_select_exactly_and_counts_are_drawn_from_running_nodes() -> None:
+    assert selected(("n7", "n2-n4"), up=[0]) == [1, 2, 3, 6]
     up = [1, 3, 5, 7, 9]
     for seed in range(20):
-        assert set(meant(2, up, seed)) < set(up)
-        assert len(meant(2, up, seed)) == len(meant(0.4, up, seed)) == 2
-    assert meant(99, up, nodes=100) == meant(1.0, up) == up
-    assert len(meant(0.01, up)) == 1
-    assert meant(0.5, up=[]) == meant(3, up=[]) == []
+        assert set(selected(2, up, seed)) < set(up)
+        assert len(selected(2, up, seed)) == len(selected(0.4, up, seed)) == 2
+    assert selected(99, up, nodes=100) == selected(1.0, up) == up
+    assert len(selected(0.01, up)) == 1
+    assert selected(0.5, up=[]) == selected(3, up=[]) == []
 
 
 @pytest.mark.parametrize(
@@ -182,12 +182,12 @@ def test_late_joiners_are_the_last_ones_unless_named(who: Any, places: list[int]
     assert initially_absent(scenario(6, absent=who)) == places
 
 
-def test_somebody_must_be_there_at_the_beginning() -> None:
+def test_at_least_one_node_must_be_present_at_the_start() -> None:
     with pytest.raises(ConfigError, match="all 4 nodes, at least one must be there"):
         initially_absent(scenario(4, absent=["all"]))
 
 
-# --- how fast they are --------------------------------------------------------------------------
+# --- step times ----------------------------------------------------------------------------------
 
 
 def times(nodes: int = 5, seed: int = 0, **compute: Any) -> NDArray[np.float64]:

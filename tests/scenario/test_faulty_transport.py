@@ -25,8 +25,8 @@ from p2pfl.scenario.faulty_transport import HOST, FaultyNetwork, FaultyTransport
 from p2pfl.sim.loop import run
 
 NAMES = ("n1", "n2", "n3")
-VAIN_S = 0.3
-"""How long a test waits for what must not come."""
+SHORT_TIMEOUT_S = 0.3
+"""How long to wait for a reply that may be lost."""
 DELIVERY_TIMEOUT_S = 60.0
 
 
@@ -35,7 +35,7 @@ def now() -> float:
 
 
 def packet(values: int = 0) -> Packet:
-    """A question, with a model of so many values."""
+    """A request with a model of this size."""
     body: Any = Probe()
     if values:
         weights = np.random.default_rng(0).standard_normal(values).astype(np.float32)
@@ -46,10 +46,10 @@ def packet(values: int = 0) -> Packet:
 
 @dataclass
 class Echo:
-    """A network that loses nothing: whoever is asked answers with the question."""
+    """A lossless transport that echoes every request."""
 
     address: str
-    heard: dict[str, list[Packet]]
+    received: dict[str, list[Packet]]
     traffic: Traffic = field(default_factory=Traffic)
     authenticates: bool = False
 
@@ -64,7 +64,7 @@ class Echo:
         room: Callable[[int], Bytes] | None = None,
         begin: Callable[[Packet], Mixing | None] | None = None,
     ) -> Packet:
-        self.heard.setdefault(address, []).append(packet)
+        self.received.setdefault(address, []).append(packet)
         return packet
 
 
@@ -75,10 +75,10 @@ class World:
         ports = free_ports(3)
         self.network = FaultyNetwork(folder / "network.npy", ports)
         self.addresses = dict(zip(NAMES, (join(HOST, port) for port in ports), strict=True))
-        self._heard: dict[str, list[Packet]] = {}
+        self._received: dict[str, list[Packet]] = {}
         self.transports = {
             name: FaultyTransport(
-                Echo(address, self._heard), self.network.path, np.random.default_rng(place)
+                Echo(address, self._received), self.network.path, np.random.default_rng(place)
             )
             for place, (name, address) in enumerate(self.addresses.items())
         }
@@ -87,29 +87,29 @@ class World:
         self.network.conditions = replace(self.network.conditions, **conditions)
         self.network.publish()
 
-    def heard(self, name: str) -> int:
+    def received(self, name: str) -> int:
         """How many messages have reached a node."""
-        return len(self._heard.get(self.addresses[name], []))
+        return len(self._received.get(self.addresses[name], []))
 
-    async def ask(self, source: str, target: str, values: int = 0) -> Packet:
-        """What comes back when one node asks another."""
+    async def request(self, source: str, target: str, values: int = 0) -> Packet:
+        """Send a request and return the reply."""
         async with asyncio.timeout(DELIVERY_TIMEOUT_S):
             address = self.addresses.get(target, target)
             return await self.transports[source].request(address, packet(values))
 
-    async def is_answered(self, source: str, target: str) -> bool:
-        """Ask, and do not wait long."""
+    async def gets_reply(self, source: str, target: str) -> bool:
+        """Whether a request gets a reply soon."""
         try:
-            async with asyncio.timeout(VAIN_S):
-                await self.ask(source, target)
+            async with asyncio.timeout(SHORT_TIMEOUT_S):
+                await self.request(source, target)
         except TimeoutError:
             return False
         return True
 
     async def timed(self, source: str, target: str, values: int = 0) -> float:
-        """Seconds until the answer."""
+        """The round-trip time in seconds."""
         began = now()
-        await self.ask(source, target, values)
+        await self.request(source, target, values)
         return now() - began
 
 
@@ -132,7 +132,7 @@ def virtual(test: Callable[[World], Awaitable[None]]) -> Callable[..., None]:
 @virtual
 async def test_requests_and_replies_arrive_unchanged(world: World) -> None:
     for values in (0, 7, 100_000):
-        assert wire.encode(await world.ask("n1", "n2", values)) == wire.encode(packet(values))
+        assert wire.encode(await world.request("n1", "n2", values)) == wire.encode(packet(values))
 
 
 @virtual
@@ -147,50 +147,50 @@ async def test_latency_counts_in_both_directions(world: World) -> None:
 @virtual
 async def test_about_the_stated_share_of_messages_is_lost_in_both_directions(world: World) -> None:
     world.configure(loss_probability=0.5)
-    ends = await asyncio.gather(*(world.is_answered("n1", "n2") for _ in range(200)))
-    assert 70 < world.heard("n2") < 130
+    ends = await asyncio.gather(*(world.gets_reply("n1", "n2") for _ in range(200)))
+    assert 70 < world.received("n2") < 130
     assert 20 < sum(ends) < 80
 
 
 @virtual
-async def test_islands_do_not_hear_each_other_and_outsiders_hear_all(world: World) -> None:
+async def test_a_partition_blocks_both_directions_but_not_outside_addresses(world: World) -> None:
     one, rest = [world.addresses["n1"]], [world.addresses["n2"], world.addresses["n3"]]
     cut = world.network.links.cut(one, rest), world.network.links.cut(rest, one)
     world.network.publish()
-    assert not await world.is_answered("n1", "n2")
-    assert not await world.is_answered("n3", "n1")
-    assert world.heard("n1") == world.heard("n2") == 0
-    await world.ask("n2", "n3")
-    await world.ask("n1", "127.0.0.1:9")
+    assert not await world.gets_reply("n1", "n2")
+    assert not await world.gets_reply("n3", "n1")
+    assert world.received("n1") == world.received("n2") == 0
+    await world.request("n2", "n3")
+    await world.request("n1", "127.0.0.1:9")
     world.network.links.repair(*cut)
     world.network.publish()
-    await world.ask("n1", "n2")
+    await world.request("n1", "n2")
 
 
 @virtual
 async def test_a_one_way_cut_swallows_requests_one_way_and_replies_the_other(world: World) -> None:
     world.network.links.cut([world.addresses["n1"]], [world.addresses["n2"]])
     world.network.publish()
-    assert not await world.is_answered("n1", "n2")
-    assert world.heard("n2") == 0
-    assert not await world.is_answered("n2", "n1")
-    assert world.heard("n1") == 1
+    assert not await world.gets_reply("n1", "n2")
+    assert world.received("n2") == 0
+    assert not await world.gets_reply("n2", "n1")
+    assert world.received("n1") == 1
 
 
 @virtual
-async def test_what_was_held_arrives_though_nobody_waits_any_more(world: World) -> None:
+async def test_a_held_request_arrives_after_its_timeout(world: World) -> None:
     way = world.network.links.hold([world.addresses["n1"]], [world.addresses["n2"]])
     world.network.publish()
-    assert not await world.is_answered("n1", "n2")
-    assert world.heard("n2") == 0
+    assert not await world.gets_reply("n1", "n2")
+    assert world.received("n2") == 0
     world.network.links.repair(way)
     world.network.publish()
     await asyncio.sleep(1)
-    assert world.heard("n2") == 1
+    assert world.received("n2") == 1
 
 
 @virtual
-async def test_a_line_carries_so_many_bytes_a_second_and_all_nodes_share_it(world: World) -> None:
+async def test_a_nodes_bandwidth_is_shared_by_all_senders(world: World) -> None:
     world.network.lines["down_bytes_per_s"][2] = 200_000.0
     world.network.publish()
     took = await asyncio.gather(*(world.timed(name, "n3", 5_000) for name in ("n1", "n2")))
@@ -198,35 +198,35 @@ async def test_a_line_carries_so_many_bytes_a_second_and_all_nodes_share_it(worl
 
 
 @virtual
-async def test_others_pass_a_long_message_on_a_slow_line(world: World) -> None:
+async def test_a_short_message_overtakes_a_long_one(world: World) -> None:
     world.network.lines["down_bytes_per_s"][2] = 100_000.0
     world.network.publish()
     async with asyncio.TaskGroup() as tasks:
-        long = tasks.create_task(world.ask("n1", "n3", 25_000))
+        long = tasks.create_task(world.request("n1", "n3", 25_000))
         await asyncio.sleep(0)
-        await world.ask("n2", "n3")
+        await world.request("n2", "n3")
         assert not long.done()
 
 
 @virtual
-async def test_a_flipped_bit_breaks_the_connection_off_or_is_another_message(world: World) -> None:
+async def test_a_flipped_bit_breaks_the_connection_or_changes_the_message(world: World) -> None:
     world.configure(corrupt_probability=0.999)
     ends = []
     for _ in range(30):
         try:
-            answer = wire.encode(await world.ask("n1", "n2", 50))
-            ends.append(answer != wire.encode(packet(50)))
+            reply = wire.encode(await world.request("n1", "n2", 50))
+            ends.append(reply != wire.encode(packet(50)))
         except PeerTimeout as error:
             ends.append("broke off" in str(error))
     assert all(ends)
 
 
 @virtual
-async def test_a_duplicated_request_is_heard_twice_and_answered_once(world: World) -> None:
+async def test_a_duplicated_request_is_delivered_twice(world: World) -> None:
     world.configure(duplicate_probability=0.999)
-    assert await world.ask("n1", "n2")
+    assert await world.request("n1", "n2")
     await asyncio.sleep(1)
-    assert world.heard("n2") == 2
+    assert world.received("n2") == 2
 
 
 @virtual
@@ -237,7 +237,7 @@ async def test_the_latencies_of_messages_have_the_stated_median(world: World) ->
     assert max(took) > 0.06, "some take much longer"
 
 
-def test_ports_are_different_and_none_that_an_outgoing_connection_gets() -> None:
+def test_free_ports_are_distinct_and_below_the_ephemeral_range() -> None:
     ports = free_ports(50)
     assert len(set(ports)) == 50
     assert max(ports) < 32_768

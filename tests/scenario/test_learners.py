@@ -67,7 +67,7 @@ def test_models_without_data_have_no_accuracy(name: str) -> None:
         assert found.accuracy(np.empty((0, 3), np.float32)).shape == (0,)
 
 
-def test_data_are_split_and_every_place_and_start_has_batches_of_its_own() -> None:
+def test_shards_are_disjoint_and_batches_differ_by_node_and_restart() -> None:
     with learners(name="digits-numpy", partition="dirichlet:0.5") as found:
         rows = [set(row.tolist()) for row in found._rows]
         assert sum(map(len, rows)) == len(set.union(*rows))

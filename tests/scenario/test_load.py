@@ -40,8 +40,8 @@ def mistake(path: str, *changes: str) -> str:
 
 def test_a_file_is_a_scenario_named_after_it_with_its_seed_or_another(tmp_path: Path) -> None:
     found = load(written(tmp_path))
-    told = (found.name, found.nodes, found.task.name, found.duration.seconds)
-    assert told == ("small", 4, "averaging", 10.0)
+    fields = (found.name, found.nodes, found.task.name, found.duration.seconds)
+    assert fields == ("small", 4, "averaging", 10.0)
     path = written(tmp_path, 'name = "other"\nseed = 5' + SMALL)
     assert (load(path).name, load(path).seed) == ("other", 5)
     assert load(path, seed=7).seed == 7
@@ -127,7 +127,7 @@ def test_a_change_without_key_or_value_says_what_one_is(tmp_path: Path, change: 
     assert "expected KEY=VALUE" in mistake(written(tmp_path), change)
 
 
-def test_a_key_cannot_go_through_what_is_no_table(tmp_path: Path) -> None:
+def test_a_dotted_key_below_a_scalar_is_refused(tmp_path: Path) -> None:
     text = mistake(written(tmp_path), "nodes.count=5")
     assert "'nodes' must be a table" in text
 
@@ -192,7 +192,7 @@ def test_a_python_file_beside_the_scenario_runs_only_if_allowed(
         load(path, ["task=task.py"])  # the one beside the scenario would take its place
 
 
-# --- back and forth -----------------------------------------------------------------------------
+# --- round trips ---------------------------------------------------------------------------------
 
 EVERYTHING = {
     "nodes": 9,
@@ -219,7 +219,7 @@ EVERYTHING = {
 
 
 @pytest.mark.parametrize("name", [*(path.stem for path in Path("scenarios").glob("*.toml")), ""])
-def test_a_scenario_comes_back_as_it_was(name: str) -> None:
+def test_a_scenario_round_trips_through_json(name: str) -> None:
     scenario = load(name) if name else Scenario.model_validate(EVERYTHING)
     again = from_mapping(json.loads(json.dumps(dump(scenario))), Scenario)
     assert again == scenario

@@ -14,7 +14,7 @@ from p2pfl.scenario.trace import STALENESS_EDGES
 from tests.scenario.journals import write_journal
 
 
-class Story:
+class Timeline:
     """A recorder of two nodes, and a clock that the test sets."""
 
     def __init__(self) -> None:
@@ -39,15 +39,15 @@ def exchanged(role: str, outcome: str, staleness: float = 0.0) -> Exchanged:
 
 
 def test_initiated_exchanges_count_by_outcome_and_answered_ones_by_staleness() -> None:
-    story = Story()
+    timeline = Timeline()
     for outcome in ("flow", "flow", "busy"):
-        story.at(1, 0, exchanged("initiator", outcome, 50.0))
+        timeline.at(1, 0, exchanged("initiator", outcome, 50.0))
     for staleness in (0.0, 0.3, 1.0, 99.9, 100.0, 1e6):
-        story.at(1, 1, exchanged("responder", "flow", staleness))
-    story.at(1, 1, exchanged("responder", "busy"))
-    assert story.recorder.outcomes == {"flow": 2, "busy": 1}
+        timeline.at(1, 1, exchanged("responder", "flow", staleness))
+    timeline.at(1, 1, exchanged("responder", "busy"))
+    assert timeline.recorder.outcomes == {"flow": 2, "busy": 1}
     found = {
-        edge: int(n) for edge, n in zip(STALENESS_EDGES, story.recorder.staleness, strict=True)
+        edge: int(n) for edge, n in zip(STALENESS_EDGES, timeline.recorder.staleness, strict=True)
     }
     assert {edge: count for edge, count in found.items() if count} == {
         0.0: 1,
@@ -59,21 +59,21 @@ def test_initiated_exchanges_count_by_outcome_and_answered_ones_by_staleness() -
 
 
 def test_a_stall_is_the_longest_pause_between_two_cycles_of_a_node_that_was_up() -> None:
-    story = Story()
-    story.at(0, 0, started())
+    timeline = Timeline()
+    timeline.at(0, 0, started())
     for second in (2.0, 3.0, 6.5, 7.0):
-        story.at(second, 0, cycle())
-    assert story.recorder.stalls[0] == pytest.approx(3.5)
-    story.recorder.on_down(0)
-    story.seconds = 60.0
-    story.recorder.on_resume(0)
-    story.at(61.0, 0, cycle())
-    assert story.recorder.stalls[0] == pytest.approx(3.5)
-    story.seconds = 71.0
-    story.recorder.end()
-    assert story.recorder.stalls[0] == pytest.approx(10.0), "it stopped training"
-    assert np.isnan(story.recorder.stalls[1]), "it never came"
-    assert story.recorder.cycles.tolist() == [5, 0]
+        timeline.at(second, 0, cycle())
+    assert timeline.recorder.stalls[0] == pytest.approx(3.5)
+    timeline.recorder.on_down(0)
+    timeline.seconds = 60.0
+    timeline.recorder.on_resume(0)
+    timeline.at(61.0, 0, cycle())
+    assert timeline.recorder.stalls[0] == pytest.approx(3.5)
+    timeline.seconds = 71.0
+    timeline.recorder.end()
+    assert timeline.recorder.stalls[0] == pytest.approx(10.0), "it stopped training"
+    assert np.isnan(timeline.recorder.stalls[1]), "it never came"
+    assert timeline.recorder.cycles.tolist() == [5, 0]
 
 
 def test_journals_of_all_incarnations_are_counted_within_the_run(tmp_path: Path) -> None:
@@ -98,7 +98,7 @@ def test_journals_of_all_incarnations_are_counted_within_the_run(tmp_path: Path)
     assert found.outcomes == {"flow": 2, "timeout": 1}
     assert found.staleness.sum() == 1
     assert (found.steps[0], found.training_s[0]) == (30, 0.75)
-    assert found.stalls[0] == pytest.approx(2.5), "the time between its lives is none"
+    assert found.stalls[0] == pytest.approx(2.5), "the time between incarnations is no stall"
     assert np.isnan(found.stalls[1])
 
 
@@ -117,7 +117,7 @@ def test_links_are_those_of_the_rule(text: str, expected: set[tuple[int, int]]) 
     assert set(found) == expected
 
 
-def test_of_a_rule_that_draws_there_is_an_example() -> None:
+def test_a_random_rule_gives_one_sample_of_links() -> None:
     ids = {place: f"{place:04}" for place in range(2000)}
     names = tuple(f"n{place}" for place in ids)
     found = topology_links(parse_rule("random-2"), ids, names, np.random.default_rng(0))

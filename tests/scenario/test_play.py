@@ -19,7 +19,7 @@ from p2pfl.scenario.trace import Presence, Trace
 from p2pfl.sim.world import World
 
 SECONDS = 20
-Glance = Callable[[World], Any]
+Probe = Callable[[World], Any]
 
 
 def scenario(nodes: int = 5, **values: Any) -> Scenario:
@@ -29,18 +29,18 @@ def scenario(nodes: int = 5, **values: Any) -> Scenario:
         "task": {"name": "averaging", "size": 3},
         "duration": {"seconds": float(SECONDS)},
         "node": {"train": {"cycle_min_s": 1.0}, "checkpoint_every_s": 1.0},
-        "measure": {"samples": SECONDS},  # a look a second
+        "measure": {"samples": SECONDS},  # one sample a second
     }
     return Scenario.model_validate(whole | values)
 
 
-def run(asked: Scenario, glances: dict[float, Glance] | None = None) -> tuple[Trace, list[Any]]:
-    """The trace, and what the glances at the world found, by time."""
-    simulation, found = Simulation(asked, Learners(asked), EventLog()), []
+def run(spec: Scenario, probes: dict[float, Probe] | None = None) -> tuple[Trace, list[Any]]:
+    """The trace, and the results of the probes in order of time."""
+    simulation, found = Simulation(spec, Learners(spec), EventLog()), []
 
     async def script() -> None:
-        for at, glance in sorted((glances or {}).items()):
-            simulation.world.loop.call_at(at, lambda g=glance: found.append(g(simulation.world)))
+        for at, probe in sorted((probes or {}).items()):
+            simulation.world.loop.call_at(at, lambda g=probe: found.append(g(simulation.world)))
         await simulation.script()
 
     simulation.world.play(script)
@@ -58,7 +58,7 @@ def marks(trace: Trace) -> list[tuple[float, float | None, str, tuple[int, ...],
     return [(mark.at, mark.until, mark.text, mark.nodes, mark.kind) for mark in trace.marks]
 
 
-# --- who comes and goes -------------------------------------------------------------------------
+# --- churn ---------------------------------------------------------------------------------------
 
 
 def test_nodes_are_killed_stopped_and_started_when_the_scenario_says_so() -> None:
@@ -70,9 +70,9 @@ def test_nodes_are_killed_stopped_and_started_when_the_scenario_says_so() -> Non
             {"at": 8.5, "start": ["n1", "n2", "n5"]},
         ],
     }
-    at_once: dict[float, Glance] = {3.5001: lambda w: [m.presence.name for m in w.hosts[:2]]}
+    at_once: dict[float, Probe] = {3.5001: lambda w: [m.presence.name for m in w.hosts[:2]]}
     trace, found = run(scenario(churn=churn), at_once)
-    assert found == [["DOWN", "UP"]], "who is stopped says goodbye first"
+    assert found == [["DOWN", "UP"]], "a stopped node first announces that it leaves"
     assert presence(trace, 0) == presence(trace, 1) == "UUUU" + "DDDDD" + "U" * 12
     assert presence(trace, 3) == "A" * 21
     assert presence(trace, 4) == "A" * 9 + "U" * 12
@@ -80,7 +80,7 @@ def test_nodes_are_killed_stopped_and_started_when_the_scenario_says_so() -> Non
     assert trace.done == {"killed": 1, "asked to stop": 1, "started again": 2, "joined late": 1}
 
 
-def test_a_number_or_share_is_drawn_among_those_who_are_up() -> None:
+def test_a_count_or_share_is_drawn_from_running_nodes() -> None:
     events = [{"at": 3.5, "kill": 2}, {"at": 5.5, "kill": 1.0}, {"at": 7.5, "start": 2}]
     trace, _ = run(scenario(churn={"events": events}))
     first, second, third = (set(mark.nodes) for mark in trace.marks)
@@ -88,9 +88,9 @@ def test_a_number_or_share_is_drawn_among_those_who_are_up() -> None:
 
 
 def test_the_disk_of_a_node_that_is_up_is_not_emptied() -> None:
-    """Names mean these nodes, whether they are up or not; but only who is down is started."""
+    """Names select nodes whether up or not, but only those that are down are started."""
     events = [{"at": 3.5, "kill": ["n1"]}, {"at": 5.5, "start": ["n1", "n2"], "lost_state": True}]
-    ids: Glance = lambda world: [m.disk.node for m in world.hosts[:2]]  # noqa: E731
+    ids: Probe = lambda world: [m.disk.node for m in world.hosts[:2]]  # noqa: E731
     trace, (before, after) = run(scenario(churn={"events": events}), {3.0: ids, 6.0: ids})
     assert before[0] != after[0]
     assert before[1] == after[1] != ""
@@ -112,7 +112,7 @@ def test_random_churn_restores_only_the_nodes_it_removed() -> None:
     assert set(presence(trace, 0)[1:]) == {"D"}
 
 
-def test_a_pause_does_not_wake_whom_a_trace_put_to_sleep(tmp_path: Any) -> None:
+def test_a_pause_does_not_wake_a_node_that_churn_put_to_sleep(tmp_path: Any) -> None:
     file = tmp_path / "churn.csv"
     file.write_text("node,at,up\nn1,2.5,0\nn1,12.5,1\n")
     faults = {"events": [{"at": 4.5, "until": 6.5, "pause": ["n1", "n2"]}]}
@@ -122,11 +122,11 @@ def test_a_pause_does_not_wake_whom_a_trace_put_to_sleep(tmp_path: Any) -> None:
     assert presence(trace, 1) == "U" * 5 + "PP" + "U" * 14
 
 
-# --- what goes wrong ----------------------------------------------------------------------------
+# --- faults --------------------------------------------------------------------------------------
 
 
 def _cut(world: World) -> list[tuple[int, int]]:
-    """Pairs that do not hear each other."""
+    """Pairs of nodes whose link is cut."""
     ways, machines = world.network.links, world.hosts
     return [
         (a.place, b.place)
@@ -141,8 +141,8 @@ def test_a_partition_is_islands_and_a_cut_has_one_direction() -> None:
         {"at": 2.5, "until": 4.5, "partition": [["n1"], ["n2", "n3"]]},
         {"at": 6.5, "one_way": [["n1"], ["n2", "n3"]]},
     ]
-    glances: dict[float, Glance] = dict.fromkeys((3.0, 5.0, 19.0), _cut)
-    trace, (during, after, cut) = run(scenario(faults={"events": events}), glances)
+    probes: dict[float, Probe] = dict.fromkeys((3.0, 5.0, 19.0), _cut)
+    trace, (during, after, cut) = run(scenario(faults={"events": events}), probes)
     islands = [{0}, {1, 2}, {3, 4}]
     assert during == [
         (a, b) for a in range(5) for b in range(5) if not any({a, b} <= one for one in islands)
@@ -162,11 +162,11 @@ def test_held_messages_pile_up_and_overlapping_faults_are_repaired_one_by_one() 
         {"at": 2.5, "until": 4.5, "hold": hold},
         {"at": 4.2, "until": 8.0, "partition": [["n1"]]},
     ]
-    count: Glance = lambda world: len(list(world.network.links))  # noqa: E731
-    held: Glance = lambda world: sum(len(w.held or ()) for w in world.network.links)  # noqa: E731
-    asked = scenario(topology="full", faults={"events": events})
-    assert run(asked, dict.fromkeys((4.3, 5.0, 7.0, 9.0), count))[1] == [6, 4, 2, 0]
-    early, late = run(asked, dict.fromkeys((2.6, 4.1), held))[1]
+    count: Probe = lambda world: len(list(world.network.links))  # noqa: E731
+    held: Probe = lambda world: sum(len(w.held or ()) for w in world.network.links)  # noqa: E731
+    spec = scenario(topology="full", faults={"events": events})
+    assert run(spec, dict.fromkeys((4.3, 5.0, 7.0, 9.0), count))[1] == [6, 4, 2, 0]
+    early, late = run(spec, dict.fromkeys((2.6, 4.1), held))[1]
     assert early < late
 
 
@@ -177,13 +177,13 @@ def test_disks_are_full_for_a_while_power_is_cut_once_and_clocks_leap() -> None:
         {"at": 3.5, "clock_jump": ["n3"], "by_s": 100.0},
         {"at": 4.5, "clock_jump": ["n3"], "by_s": 10.0},
     ]
-    full: Glance = lambda world: world.hosts[0].disk.is_full  # noqa: E731
-    glances: dict[float, Glance] = {
+    full: Probe = lambda world: world.hosts[0].disk.is_full  # noqa: E731
+    probes: dict[float, Probe] = {
         3.0: full,
         6.0: full,
         19.0: lambda world: (world.hosts[2].clock_ahead_s, world.hosts[1].disk.torn),
     }
-    trace, found = run(scenario(faults={"events": events}), glances)
+    trace, found = run(scenario(faults={"events": events}), probes)
     assert found == [True, False, (110.0, 1)]
     assert presence(trace, 1)[-1] == "D"
     assert [text for _, _, text, _, _ in marks(trace)] == [
@@ -199,16 +199,16 @@ def test_links_differ_where_the_scenario_says_so() -> None:
         "nodes": [{"who": ["n1", "n2"], "latency_s": 0.3, "up_bytes_per_s": 1e6}],
         "links": [{"from": ["n3"], "to": ["n4"], "blocked": True}],
     }
-    glances: dict[float, Glance] = {
+    probes: dict[float, Probe] = {
         1.0: lambda w: [(m.latency_s, m.up_bytes_per_s, m.down_bytes_per_s) for m in w.hosts],
         2.0: _cut,
     }
-    _, (hosts, cut) = run(scenario(network=network), glances)
+    _, (hosts, cut) = run(scenario(network=network), probes)
     assert hosts == [(0.3, 1e6, None)] * 2 + [(None, None, None)] * 3
     assert cut == [(2, 3)]
 
 
-def test_of_many_nodes_the_count_is_shown_and_of_none_that_it_is_nobody() -> None:
+def test_marks_abbreviate_large_and_empty_selections() -> None:
     events = [{"at": 1.5, "start": 2}, {"at": 2.5, "kill": ["n1-n8"]}]
     trace, _ = run(scenario(9, churn={"events": events}))
     assert [text for _, _, text, _, _ in marks(trace)] == ["nobody started", "8 nodes killed"]
@@ -248,5 +248,5 @@ def test_a_new_kind_of_fault_is_one_function() -> None:
         ([0.1, 0.5], 10 * 2 / (1 / 0.1 + 1 / 0.5)),
     ],
 )
-def test_how_long_cycles_take_is_known_beforehand(step_s: list[float], expected: float) -> None:
+def test_the_duration_of_cycles_is_predicted(step_s: list[float], expected: float) -> None:
     assert expected_s(10, NodeConfig(), np.array(step_s)) == pytest.approx(expected)

@@ -1,4 +1,4 @@
-"""Pictures: drawn of any run and any topology, and the same of the same one."""
+"""Plots work for any run and topology, and are deterministic."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ PNG = b"\x89PNG\r\n\x1a\n"
         empty(),
         without_accuracy(),
     ],
-    ids=["many", "one node", "nobody looked", "nothing learnt"],
+    ids=["many", "one node", "no samples", "nothing learnt"],
 )
 def test_a_picture_is_drawn_of_any_run_and_always_the_same(trace: Trace, tmp_path: Path) -> None:
     for name in ("a.png", "b.png"):
@@ -59,7 +59,7 @@ def texts(figure: Figure) -> set[str]:
 
 
 @pytest.mark.parametrize("text", RULES)
-def test_every_node_has_a_place_of_its_own_and_always_the_same(
+def test_node_positions_are_distinct_and_deterministic(
     text: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "scipy", None)  # which is not needed
@@ -104,6 +104,6 @@ def test_names_are_cut_and_never_read_as_mathematics(tmp_path: Path) -> None:
     figure.savefig(tmp_path / "a.png")
 
 
-def test_of_very_many_links_some_are_drawn_and_the_picture_says_how_many() -> None:
+def test_a_dense_graph_is_subsampled_with_a_note() -> None:
     note = "; 12,000 of 19,900 links are drawn"
     assert any(text.endswith(note[2:]) for text in texts(picture(parse_rule("full"), 200)))

@@ -31,7 +31,7 @@ def written(on: Console) -> str:
 
 
 class Clock:
-    """A clock that goes on by so much whenever it is read."""
+    """A clock that advances by `step` whenever it is read."""
 
     def __init__(self, step: float) -> None:
         self.step, self.now = step, 100.0
@@ -51,9 +51,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 # --- while it runs ------------------------------------------------------------------------------
 
 
-def test_without_a_terminal_a_line_comes_every_two_seconds_and_for_all_that_is_said(
-    clock: Clock,
-) -> None:
+def test_a_pipe_gets_a_line_every_two_seconds_and_every_message(clock: Clock) -> None:
     on = console()
     with progress_display(on, "made-up") as show:
         for i in range(1000):  # ten seconds
@@ -73,7 +71,7 @@ def test_quiet_shows_nothing() -> None:
     assert written(on) == ""
 
 
-def test_the_screen_ends_with_how_it_stood_last_even_if_that_came_too_soon(clock: Clock) -> None:
+def test_the_last_frame_is_drawn_despite_the_rate_limit(clock: Clock) -> None:
     on = console(terminal=True)
     with progress_display(on, "made-up") as show:
         for i in range(5):
@@ -114,7 +112,7 @@ def test_the_cursor_comes_back_when_the_run_fails_and_no_thread_is_started() -> 
     assert text.rfind("\x1b[?25h") > text.rfind("\x1b[?25l") >= 0
 
 
-def test_ctrl_c_that_the_terminal_shows_shifts_nothing() -> None:
+def test_the_screen_leaves_room_for_an_echoed_ctrl_c() -> None:
     on = console(terminal=True, width=60)
     with progress_display(on, "made-up") as show:
         show(HALF)
@@ -122,7 +120,7 @@ def test_ctrl_c_that_the_terminal_shows_shifts_nothing() -> None:
     assert max(map(len, drawn)) == 58
 
 
-def test_a_line_says_how_it_stands_and_dashes_what_is_unknown() -> None:
+def test_the_status_line_shows_figures_and_a_dash_for_unknown_ones() -> None:
     found = "19 up  mean 0.910  worst tenth 0.850  consensus distance 0.123  cycles 41.5"
     assert status_line(HALF) == f" 50 %  t= 30.0 s  {found}"
     assert "mean -" in status_line(Progress(0.0, 0.0, 0, None, None, None, 0.0))
@@ -134,8 +132,8 @@ def test_the_screen_fits(width: int) -> None:
     curves = Curves()
     for i in range(20):
         curves.take(replace(HALF, done=i / 32, mean=i / 32))
-    said = ["t= 12.0 s  " + "partition of very many nodes " * 9] * 4
-    on.print(screen("made-up " * 20, HALF, curves, said))
+    messages = ["t= 12.0 s  " + "partition of very many nodes " * 9] * 4
+    on.print(screen("made-up " * 20, HALF, curves, messages))
     lines = written(on).splitlines()
     assert len(lines) == 8
     assert max(map(len, lines)) <= width
@@ -174,14 +172,16 @@ def test_without_a_terminal_the_page_is_shown_once_and_each_node_by_its_accuracy
 # --- at the end ---------------------------------------------------------------------------------
 
 
-def told(trace: Trace, again: str = "replay it with: p2pfl replay runs/a", width: int = 80) -> str:
+def result_text(
+    trace: Trace, again: str = "replay it with: p2pfl replay runs/a", width: int = 80
+) -> str:
     on = console(width=width)
     print_result(trace, on, [Path("runs/a/report.html")], again)
     return written(on)
 
 
 def test_a_run_that_passed_is_shown_without_how_to_repeat_it() -> None:
-    text = told(made(notes=("latency of [links] is ignored",)))
+    text = result_text(made(notes=("latency of [links] is ignored",)))
     assert "PASSED  6 of 6 expectations held" in text
     assert "runs/a/report.html" in text
     assert "latency of [links] is ignored" in text
@@ -193,7 +193,7 @@ def test_a_run_that_passed_is_shown_without_how_to_repeat_it() -> None:
 def test_a_run_that_failed_is_shown_with_the_command_in_one_line() -> None:
     expect = {"mean_accuracy": ">= 0.99", "bytes_per_node_per_s": "<= 50000"}
     long = "run it again with: p2pfl run made-up " + "--set gossip.codec=int8 " * 9
-    text = told(made(scenario=made_scenario(expect=expect)), long)
+    text = result_text(made(scenario=made_scenario(expect=expect)), long)
     assert "FAILED  0 of 2 expectations held" in text
     assert text.count("MISSED") == 2
     assert "≤ 50 kB/s" in text
@@ -202,7 +202,7 @@ def test_a_run_that_failed_is_shown_with_the_command_in_one_line() -> None:
 
 def test_deaths_are_shown_with_their_exit_reports_as_they_are() -> None:
     deaths = {f"n{i:02d}": "[red]line\n" * 40 + "ValueError: [x]" for i in range(1, 6)}
-    text = told(made(deaths=deaths))
+    text = result_text(made(deaths=deaths))
     assert "n01 exited unexpectedly" in text
     assert "ValueError: [x]" in text
     assert "and 2 more, in the report" in text

@@ -21,10 +21,10 @@ from p2pfl.scenario.churn import step_times
 from p2pfl.scenario.load import load
 from p2pfl.scenario.record import Recording, estimate, read_journals, write_scenario
 from p2pfl.scenario.spec import Scenario, resolve_names
-from tests.scenario.journals import BOOTED, VALUES, WALL, Made, write_journal
+from tests.scenario.journals import BOOTED, VALUES, WALL, FakeNode, write_journal
 
 
-def record(*nodes: Made, config: NodeConfig = NodeConfig()) -> Recording:  # noqa: B008 (frozen)
+def record(*nodes: FakeNode, config: NodeConfig = NodeConfig()) -> Recording:  # noqa: B008 (frozen)
     return estimate([node.journal for node in nodes], config=config)
 
 
@@ -35,8 +35,8 @@ def replayed(found: Recording, folder: Path, name: str = "replay", **options: bo
     return load(str(path))
 
 
-def done(scenario: Scenario) -> list[tuple[float, str, int]]:
-    """All that is done to nodes, by time."""
+def churn_actions(scenario: Scenario) -> list[tuple[float, str, int]]:
+    """All churn actions, sorted by time."""
     found = []
     for event in scenario.churn.events:
         for what in ("kill", "stop", "start"):
@@ -48,46 +48,46 @@ def done(scenario: Scenario) -> list[tuple[float, str, int]]:
     return sorted(found, key=lambda action: action[0])
 
 
-# --- who was up when ------------------------------------------------------------------------------
+# --- uptime --------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("life", "expected"),
+    ("recorded", "expected"),
     [
-        (Made("b").lives(0, 10).lives(14, 40), [(10, "kill"), (14, "start")]),
-        (Made("b").lives(0, 10), [(10, "kill")]),
-        (Made("b").lives(0, 10, stops=True).lives(11, 40), [(8.5, "stop"), (11, "start")]),
+        (FakeNode("b").runs(0, 10).runs(14, 40), [(10, "kill"), (14, "start")]),
+        (FakeNode("b").runs(0, 10), [(10, "kill")]),
+        (FakeNode("b").runs(0, 10, stops=True).runs(11, 40), [(8.5, "stop"), (11, "start")]),
         (
-            Made("b").lives(0, 15).lives(20, 40, resumed=False),
+            FakeNode("b").runs(0, 15).runs(20, 40, resumed=False),
             [(15, "kill"), (20, "wipe"), (20, "start")],
         ),
         (
-            Made("b").lives(8, 20).lives(24, 40),
+            FakeNode("b").runs(8, 20).runs(24, 40),
             [(8, "start"), (20, "kill"), (24, "start")],
         ),
-        (Made("b").lives(0.9, 40), []),
-        (Made("b").lives(0, 40, stops=True), []),
-        (Made("b").lives(0, 41.5, stops=True), []),
+        (FakeNode("b").runs(0.9, 40), []),
+        (FakeNode("b").runs(0, 40, stops=True), []),
+        (FakeNode("b").runs(0, 41.5, stops=True), []),
     ],
     ids=["crash", "death", "stop", "lost state", "late", "together", "end", "late end"],
 )
-def test_who_was_away_is_away_in_the_replay(
-    life: Made, expected: list[tuple[float, str]], tmp_path: Path
+def test_absences_become_churn_events(
+    recorded: FakeNode, expected: list[tuple[float, str]], tmp_path: Path
 ) -> None:
-    scenario = replayed(record(Made("a").lives(0, 40, stops=True), life), tmp_path)
+    scenario = replayed(record(FakeNode("a").runs(0, 40, stops=True), recorded), tmp_path)
     assert scenario.duration.seconds == pytest.approx(40, abs=0.3)
-    found = done(scenario)
+    found = churn_actions(scenario)
     assert [what for _, what, _ in found] == [what for _, what in expected]
     assert [at for at, _, _ in found] == pytest.approx([at for at, _ in expected], abs=0.3)
     assert {node for _, _, node in found} <= {1}
 
 
 @pytest.mark.parametrize("asleep", [False, True])
-def test_a_silence_is_a_pause_and_sleep_if_the_own_clock_stood_still(
+def test_a_silence_is_a_pause_and_counts_as_sleep_if_the_nodes_clock_stopped(
     asleep: bool, tmp_path: Path
 ) -> None:
-    silent = Made("b").lives(0, 40, silent=(10, 26), asleep=asleep)
-    found = record(Made("a").lives(0, 40), silent)
+    silent = FakeNode("b").runs(0, 40, silent=(10, 26), asleep=asleep)
+    found = record(FakeNode("a").runs(0, 40), silent)
     (away,) = found.nodes[1].absences
     assert away.how == ("slept" if asleep else "frozen")
     assert found.nodes[1].up_s(found.seconds) == pytest.approx(24, abs=0.5)
@@ -98,23 +98,23 @@ def test_a_silence_is_a_pause_and_sleep_if_the_own_clock_stood_still(
         pytest.approx(10, abs=0.3),
         pytest.approx(26, abs=0.3),
     )
-    assert done(scenario) == []
+    assert churn_actions(scenario) == []
 
 
 @pytest.mark.parametrize(("end", "died"), [(55, False), (65, True)])
 def test_a_slow_node_may_be_silent_for_ten_of_its_cycles(end: float, died: bool) -> None:
-    found = record(Made("a").lives(0, end), Made("b", period_s=2.0).lives(0, 40))
+    found = record(FakeNode("a").runs(0, end), FakeNode("b", period_s=2.0).runs(0, 40))
     assert [away.how for away in found.nodes[1].absences] == ["crashed"] * died
 
 
 @pytest.mark.parametrize(("end", "died"), [(728, False), (732, True)])
 def test_a_long_running_node_may_have_unflushed_events(end: float, died: bool) -> None:
-    nodes = Made("a", period_s=2.0).lives(0, end), Made("b", period_s=2.0).lives(0, 700)
+    nodes = FakeNode("a", period_s=2.0).runs(0, end), FakeNode("b", period_s=2.0).runs(0, 700)
     assert [away.how for away in record(*nodes).nodes[1].absences] == ["crashed"] * died
 
 
 def test_first_steps_and_evaluations_may_take_long_and_are_no_silence() -> None:
-    slow, tested = Made("b").lives(20, 40), Made("c").lives(0, 40)
+    slow, tested = FakeNode("b").runs(20, 40), FakeNode("c").runs(0, 40)
     wall, start = slow.events[0]
     slow.events[0] = (wall - 15, replace(start, at=start.at - 15))
     tested.events = [
@@ -123,7 +123,7 @@ def test_first_steps_and_evaluations_may_take_long_and_are_no_silence() -> None:
     for at in (9, 19):
         measured = Evaluated(WALL + at + 3.9 - BOOTED, 1, 1, 0.1, 0.9, 100)
         tested.events.append((WALL + at + 3.9, measured))
-    found = record(Made("a").lives(0, 40), slow, tested)
+    found = record(FakeNode("a").runs(0, 40), slow, tested)
     assert [node.absences for node in found.nodes] == [[], [], []]
 
 
@@ -136,23 +136,27 @@ def test_first_steps_and_evaluations_may_take_long_and_are_no_silence() -> None:
     ),
     st.lists(st.integers(0, 15), min_size=4, max_size=4),
 )
-def test_whoever_was_up_is_up_in_the_replay(
+def test_any_uptime_schedule_is_reproduced(
     plans: list[list[tuple[int, int, bool]]], begins: list[int]
 ) -> None:
-    lives, nodes = [[(0.0, 200.0)]], [Made("a").lives(0, 200)]
+    runs, nodes = [[(0.0, 200.0)]], [FakeNode("a").runs(0, 200)]
     for number, plan in enumerate(plans):
-        node, at, of_node = Made(f"b{number}"), float(begins[number]), list[tuple[float, float]]()
+        node, at, of_node = (
+            FakeNode(f"b{number}"),
+            float(begins[number]),
+            list[tuple[float, float]](),
+        )
         for up, away, stops in plan:
-            node.lives(at, at + up, stops=stops)
+            node.runs(at, at + up, stops=stops)
             of_node.append((at, at + up))
             at += up + away
-        nodes.append(node.lives(at, 200))
-        lives.append([*of_node, (at, 200.0)])
+        nodes.append(node.runs(at, 200))
+        runs.append([*of_node, (at, 200.0)])
     with TemporaryDirectory() as folder:
         scenario = replayed(record(*nodes), Path(folder))
-        actions = done(scenario)
+        actions = churn_actions(scenario)
     absent = resolve_names(scenario.churn.absent or (), scenario.nodes)  # type: ignore[arg-type]
-    for place, of_node in enumerate(lives):
+    for place, of_node in enumerate(runs):
         up: dict[float, bool] = {0.0: place not in absent}
         up |= {at: what == "start" for at, what, whom in actions if whom == place}
         for begin, end in of_node:
@@ -162,20 +166,20 @@ def test_whoever_was_up_is_up_in_the_replay(
         assert list(up.values()) == [n % 2 == (place in absent) for n in range(len(up))]
 
 
-# --- what devices and network were like -----------------------------------------------------------
+# --- devices and network -------------------------------------------------------------------------
 
 
 def test_step_times_are_each_nodes_median_without_its_cold_cycle(tmp_path: Path) -> None:
-    frozen = Made("a", step_s=0.002).lives(0, 20, silent=(4, 9))
-    scenario = replayed(record(frozen, Made("b", step_s=0.05).lives(0, 20)), tmp_path)
+    frozen = FakeNode("a", step_s=0.002).runs(0, 20, silent=(4, 9))
+    scenario = replayed(record(frozen, FakeNode("b", step_s=0.05).runs(0, 20)), tmp_path)
     times = step_times(scenario.compute, scenario.names, np.random.default_rng(0))
     assert times == pytest.approx([0.002, 0.05], rel=1e-3)
 
 
 @pytest.mark.parametrize("jitter", [0.05, 0.4])
 def test_jitter_is_the_sigma_of_its_logarithm(jitter: float) -> None:
-    nodes = [Made("a", jitter=jitter), Made("b", step_s=0.1, jitter=jitter, seed=1)]
-    found = record(*(node.lives(0, 200) for node in nodes))
+    nodes = [FakeNode("a", jitter=jitter), FakeNode("b", step_s=0.1, jitter=jitter, seed=1)]
+    found = record(*(node.runs(0, 200) for node in nodes))
     assert found.tables["compute"]["jitter"] == pytest.approx(jitter, rel=0.15)
 
 
@@ -183,23 +187,21 @@ def test_jitter_is_the_sigma_of_its_logarithm(jitter: float) -> None:
     ("nodes", "expected"),
     [
         # 100 and 50 steps would fit into the default's cycle, and are bounded
-        ([Made("a", 0.001, 25, 0.3), Made("b", 0.002, 25, 0.3)], (25, 0.1, 0.3)),
-        ([Made("a", 0.01, 20, 0.5), Made("b", 0.05, 8, 0.5)], (20, 0.4, 0.5)),
+        ([FakeNode("a", 0.001, 25, 0.3), FakeNode("b", 0.002, 25, 0.3)], (25, 0.1, 0.3)),
+        ([FakeNode("a", 0.01, 20, 0.5), FakeNode("b", 0.05, 8, 0.5)], (20, 0.4, 0.5)),
         # nodes that never wait give no pause longer than a cycle
-        ([Made("a", 0.01, 5, 0.05)], (5, 0.1, 0.05)),
+        ([FakeNode("a", 0.01, 5, 0.05)], (5, 0.1, 0.05)),
     ],
 )
-def test_the_pace_is_the_most_steps_their_time_and_the_time_between(
-    nodes: list[Made], expected: tuple[float, ...]
-) -> None:
-    train = record(*(node.lives(0, 20) for node in nodes)).tables["node"]["train"]
+def test_cycle_settings_are_estimated(nodes: list[FakeNode], expected: tuple[float, ...]) -> None:
+    train = record(*(node.runs(0, 20) for node in nodes)).tables["node"]["train"]
     found = (train["steps_max"], train["cycle_target_s"], train["cycle_min_s"])
     assert found == pytest.approx(expected, rel=0.01)
 
 
 @pytest.mark.parametrize("every", [2.0, 6.0])
-def test_the_pause_between_evaluations(every: float) -> None:
-    node = Made("a").lives(0, 60)
+def test_the_evaluation_interval_is_estimated(every: float) -> None:
+    node = FakeNode("a").runs(0, 60)
     cycles = [timed for timed in node.events if isinstance(timed[1], Cycle)]
     for wall, event in cycles[:: round(every / node.period_s)]:
         measured = Evaluated(event.at + 0.01, event.cycle, event.age, 0.1, 0.9, 100)
@@ -212,21 +214,21 @@ def test_the_pause_between_evaluations(every: float) -> None:
     ("nbytes", "codec"), [(4 * VALUES, "float32"), (2 * VALUES, "float16"), (2600, "int8")]
 )
 def test_the_codec_is_inferred_from_the_size_of_what_was_sent(nbytes: int, codec: str) -> None:
-    a, b = Made("a").lives(0, 20), Made("b").lives(0, 20)
+    a, b = FakeNode("a").runs(0, 20), FakeNode("b").runs(0, 20)
     a.record(5, Exchanged, b.id, "initiator", "flow", 0.5, 0, 1.0, nbytes, nbytes, 0.01)
     assert record(a, b).tables["node"]["gossip"] == {"codec": codec}
     unknown = [replace(node.journal, values=None) for node in (a, b)]
     assert "gossip" not in estimate(unknown).tables["node"]
 
 
-def test_what_a_configuration_says_is_not_estimated(tmp_path: Path) -> None:
+def test_configured_values_are_not_estimated(tmp_path: Path) -> None:
     config = NodeConfig(
         topology="ring",
         checkpoint_every_s=3.0,
         train=TrainConfig(steps_max=99),
         gossip=GossipConfig(codec="int8"),
     )
-    scenario = replayed(record(Made("a").lives(0, 20), config=config), tmp_path)
+    scenario = replayed(record(FakeNode("a").runs(0, 20), config=config), tmp_path)
     assert scenario.topology == "ring"
     assert scenario.node.checkpoint_every_s == 3.0
     assert scenario.node.train.steps_max == 99
@@ -234,9 +236,9 @@ def test_what_a_configuration_says_is_not_estimated(tmp_path: Path) -> None:
     assert scenario.node.train.cycle_min_s == pytest.approx(0.2)
 
 
-def test_latency_is_half_of_a_fast_round_trip_and_its_own_far_away(tmp_path: Path) -> None:
-    a, b, c = Made("a"), Made("b"), Made("c", trip_s=0.2)
-    found = record(a.lives(0, 60, peer=b), b.lives(0, 60, peer=a), c.lives(0, 60, peer=a))
+def test_latency_is_half_a_fast_round_trip_and_distant_nodes_get_their_own(tmp_path: Path) -> None:
+    a, b, c = FakeNode("a"), FakeNode("b"), FakeNode("c", trip_s=0.2)
+    found = record(a.runs(0, 60, peer=b), b.runs(0, 60, peer=a), c.runs(0, 60, peer=a))
     network = replayed(found, tmp_path).network
     assert network.latency_s == pytest.approx(0.005, rel=0.2)
     (far,) = network.nodes
@@ -245,22 +247,22 @@ def test_latency_is_half_of_a_fast_round_trip_and_its_own_far_away(tmp_path: Pat
 
 
 def test_loss_is_of_each_message_not_of_the_exchange() -> None:
-    a, b = Made("a"), Made("b")
+    a, b = FakeNode("a"), FakeNode("b")
     outcomes = ["flow"] * 81 + ["timeout"] * 19  # 1 - 0.9^2
-    found = record(a.lives(0, 100, peer=b, outcomes=outcomes), b.lives(0, 100))
+    found = record(a.runs(0, 100, peer=b, outcomes=outcomes), b.runs(0, 100))
     assert found.tables["network"]["loss_probability"] == pytest.approx(0.1, rel=0.1)
     assert (found.nodes[0].losses, found.nodes[0].asked) == pytest.approx((95, 500), abs=3)
 
 
-def test_a_peer_that_was_away_frozen_or_unknown_loses_nothing() -> None:
-    a, dead, frozen = Made("a"), Made("b"), Made("c")
-    a.lives(0, 60, peer=dead)
+def test_timeouts_of_absent_frozen_or_unknown_peers_are_not_losses() -> None:
+    a, dead, frozen = FakeNode("a"), FakeNode("b"), FakeNode("c")
+    a.runs(0, 60, peer=dead)
     for at in (21, 23, 24.5):
         for peer in (dead.id, frozen.id, "f" * 32):
             a.record(at, Exchanged, peer, "initiator", "timeout", 0, 0, 0, 0, 9640, 1.0)
         a.record(at, Exchanged, dead.id, "initiator", "unreachable", 0, 0, 0, 0, 9640, 0.0)
-    dead.lives(0, 20.5).lives(25, 60)
-    frozen.lives(0, 60, silent=(20, 26))
+    dead.runs(0, 20.5).runs(25, 60)
+    frozen.runs(0, 60, silent=(20, 26))
     found = record(a, dead, frozen)
     assert found.tables["network"]["loss_probability"] == 0
     assert found.nodes[0].losses == 0
@@ -270,41 +272,41 @@ def test_a_peer_that_was_away_frozen_or_unknown_loses_nothing() -> None:
 
 
 def test_journals_are_found_in_folders_each_once_and_while_they_are_written(tmp_path: Path) -> None:
-    made = [Made(f"node-{number}").lives(0, 10) for number in (10, 9)]
-    folders = [node.keep(tmp_path / "run") for node in made]
+    made = [FakeNode(f"node-{number}").runs(0, 10) for number in (10, 9)]
+    folders = [node.save(tmp_path / "run") for node in made]
     writing = SqliteJournal(folders[0] / JOURNAL)
     writing.record(Cycle(1.0, 1, 1, 1, 1, 0.5, 0.1))
     writing.flush()
-    told = read_journals([tmp_path, *folders, folders[0] / JOURNAL])
+    journals = read_journals([tmp_path, *folders, folders[0] / JOURNAL])
     writing.close()
-    assert [node.label for node in told] == ["node-10", "node-9"]
-    found = estimate(told, until=WALL + 10)
+    assert [node.label for node in journals] == ["node-10", "node-9"]
+    found = estimate(journals, until=WALL + 10)
     assert {node.name: node.label for node in found.nodes} == {"n1": "node-9", "n2": "node-10"}
     assert len(found.nodes[0].cycles) == pytest.approx(49, abs=1)
 
 
-def test_what_is_no_journal_is_named(tmp_path: Path) -> None:
+def test_a_missing_or_invalid_journal_is_named(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="has no journal in it; give state directories"):
         read_journals([tmp_path])
     with pytest.raises(ConfigError, match="is no folder"):
         read_journals([tmp_path / "none"])
-    orphan = Made("a")
+    orphan = FakeNode("a")
     orphan.record(1, Cycle, 1, 1, 1, 1, 0.5, 0.1)
-    path = orphan.keep(tmp_path)
+    path = orphan.save(tmp_path)
     with pytest.raises(ConfigError, match="none of 1 journal holds the start of a node"):
         read_journals([path])
     (path / JOURNAL).write_bytes(b"this is no database, it is a text of some length" * 100)
     with pytest.raises(StateError, match=r"a/journal.sqlite cannot be read"):
         read_journals([path])
     for name, wall in {"b": math.inf, "c": -1.0}.items():
-        node = Made(name).lives(0, 10)
+        node = FakeNode(name).runs(0, 10)
         node.events[3] = (wall, node.events[3][1])
         with pytest.raises(StateError, match="is no time since 1970"):
-            read_journals([node.keep(tmp_path)])
+            read_journals([node.save(tmp_path)])
 
 
 def test_rows_that_a_journal_dropped_are_no_silence(tmp_path: Path) -> None:
-    write_journal(tmp_path / JOURNAL, *Made("a").lives(0, 60).events, rows=50)
+    write_journal(tmp_path / JOURNAL, *FakeNode("a").runs(0, 60).events, rows=50)
     found = estimate(read_journals([tmp_path]))
     assert found.seconds == pytest.approx(10, abs=0.5)
     assert found.nodes[0].absences == []
@@ -312,7 +314,7 @@ def test_rows_that_a_journal_dropped_are_no_silence(tmp_path: Path) -> None:
 
 
 def test_only_what_lies_between_from_and_until_is_recorded() -> None:
-    nodes = Made("a").lives(0, 100), Made("b").lives(0, 20).lives(30, 60)
+    nodes = FakeNode("a").runs(0, 100), FakeNode("b").runs(0, 20).runs(30, 60)
     journals = [node.journal for node in nodes]
     found = estimate(journals, since=WALL + 25, until=WALL + 50)
     assert (found.zero, found.seconds) == (WALL + 25, 25)
@@ -327,20 +329,23 @@ def test_only_what_lies_between_from_and_until_is_recorded() -> None:
 @pytest.mark.parametrize(
     ("nodes", "match"),
     [
-        ([Made("a").lives(0, 0.1), Made("b").lives(2, 2.1)], "there is no training cycle"),
-        ([Made("a").lives(0, 0.5)], "less than 1 s to record"),
-        ([Made("a").lives(0, 9), Made("b", swarm="x").lives(0, 9)], "nodes of 2 swarms"),
-        ([Made("a").lives(0, 9), Made("b", layout="x").lives(0, 9)], "nodes of 2 models"),
-        ([Made("a").lives(0, 9), Made("a").lives(0, 5)], "/state/a and /state/a are of the same"),
+        ([FakeNode("a").runs(0, 0.1), FakeNode("b").runs(2, 2.1)], "there is no training cycle"),
+        ([FakeNode("a").runs(0, 0.5)], "less than 1 s to record"),
+        ([FakeNode("a").runs(0, 9), FakeNode("b", swarm="x").runs(0, 9)], "nodes of 2 swarms"),
+        ([FakeNode("a").runs(0, 9), FakeNode("b", layout="x").runs(0, 9)], "nodes of 2 models"),
+        (
+            [FakeNode("a").runs(0, 9), FakeNode("a").runs(0, 5)],
+            "/state/a and /state/a are of the same",
+        ),
     ],
 )
-def test_what_cannot_be_recorded_is_said_with_the_fix(nodes: list[Made], match: str) -> None:
+def test_unusable_journals_are_a_clear_error(nodes: list[FakeNode], match: str) -> None:
     with pytest.raises(ConfigError, match=match):
         record(*nodes)
 
 
-def test_what_a_reader_should_know_is_noted() -> None:
-    a = Made("a", age=77).lives(0, 20, resumed=True, peer=Made("stranger")).lives(5000, 5020)
+def test_gaps_missing_peers_and_earlier_training_are_noted() -> None:
+    a = FakeNode("a", age=77).runs(0, 20, resumed=True, peer=FakeNode("stranger")).runs(5000, 5020)
     notes = "\n".join(record(a).notes)
     assert "no node wrote anything for 4,980 s until" in notes
     assert "1 peer without a journal here" in notes
@@ -350,9 +355,9 @@ def test_what_a_reader_should_know_is_noted() -> None:
 # --- the files ------------------------------------------------------------------------------------
 
 
-def test_every_table_says_what_it_was_concluded_from(tmp_path: Path) -> None:
-    a, b = Made("a"), Made("b")
-    found = record(a.lives(0, 60, peer=b), b.lives(0, 30).lives(33, 60, peer=a))
+def test_every_table_cites_its_evidence(tmp_path: Path) -> None:
+    a, b = FakeNode("a"), FakeNode("b")
+    found = record(a.runs(0, 60, peer=b), b.runs(0, 30).runs(33, 60, peer=a))
     cycles, asked = sum(len(n.cycles) for n in found.nodes), sum(n.asked for n in found.nodes)
     replayed(found, tmp_path)
     text = (tmp_path / "replay.toml").read_text(encoding="utf-8")
@@ -365,10 +370,8 @@ def test_every_table_says_what_it_was_concluded_from(tmp_path: Path) -> None:
         assert line in text.replace("\n# ", " ").replace(" n2 =", "\n# n2 =")
 
 
-def test_nothing_is_replaced_unless_told_to_and_a_name_that_is_none_writes_nothing(
-    tmp_path: Path,
-) -> None:
-    found = record(Made("a").lives(0, 30))
+def test_an_existing_file_or_an_invalid_name_is_refused(tmp_path: Path) -> None:
+    found = record(FakeNode("a").runs(0, 30))
     with pytest.raises(ConfigError, match="name"):
         replayed(found, tmp_path, "../evil")
     assert list(tmp_path.iterdir()) == []
@@ -378,7 +381,7 @@ def test_nothing_is_replaced_unless_told_to_and_a_name_that_is_none_writes_nothi
     replayed(found, tmp_path, overwrite=True)
 
 
-def test_names_that_others_chose_cannot_add_to_the_scenario(tmp_path: Path) -> None:
+def test_node_and_swarm_names_cannot_inject_toml(tmp_path: Path) -> None:
     evil = 'x"\n[task]\nname = "/tmp/evil.py"\u2028'
-    scenario = replayed(record(Made(evil, swarm=evil).lives(0, 20)), tmp_path)
+    scenario = replayed(record(FakeNode(evil, swarm=evil).runs(0, 20)), tmp_path)
     assert scenario.task.name == "digits-numpy"

@@ -18,7 +18,7 @@ from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.stage_sim import simulate
 
 CYCLE = Cycle(at=1.0, cycle=1, steps=5, age=5, own_steps=5, loss=0.5, seconds=0.1)
-STORY: list[tuple[int, int, Event]] = [
+EVENTS: list[tuple[int, int, Event]] = [
     (1_000_000_000, 0, CYCLE),
     (1_500_000_000, 1, MemberChanged(1.5, "ab", "alive", 1, "met")),
     (2_000_000_000, 0, Exchanged(2.0, "ab", "initiator", "flow", 0.5, 1.0, 3.25, 40, 40, 0.01)),
@@ -27,46 +27,46 @@ STORY: list[tuple[int, int, Event]] = [
 ]
 
 
-def told(log: EventLog, story: list[tuple[int, int, Event]] = STORY) -> EventLog:
-    for ns, place, event in story:
+def filled(log: EventLog, entries: list[tuple[int, int, Event]] = EVENTS) -> EventLog:
+    for ns, place, event in entries:
         log.add(ns, place, event)
     return log
 
 
 def changed(index: int, **changes: Any) -> list[tuple[int, int, Event]]:
-    ns, place, event = STORY[index]
-    return [*STORY[:index], (ns, place, replace(event, **changes)), *STORY[index + 1 :]]
+    ns, place, event = EVENTS[index]
+    return [*EVENTS[:index], (ns, place, replace(event, **changes)), *EVENTS[index + 1 :]]
 
 
 @pytest.mark.parametrize(
     ("other", "is_same"),
     [
-        (STORY, True),
+        (EVENTS, True),
         (changed(4, at=99.0, metrics={"auc": np.float64(0.75), "f1": 0.5}), True),
-        (STORY[:-1], False),
-        ([STORY[1], STORY[0], *STORY[2:]], False),
-        ([(1_000_000_001, *STORY[0][1:]), *STORY[1:]], False),
-        ([(STORY[0][0], 2, STORY[0][2]), *STORY[1:]], False),
+        (EVENTS[:-1], False),
+        ([EVENTS[1], EVENTS[0], *EVENTS[2:]], False),
+        ([(1_000_000_001, *EVENTS[0][1:]), *EVENTS[1:]], False),
+        ([(EVENTS[0][0], 2, EVENTS[0][2]), *EVENTS[1:]], False),
         (changed(0, loss=np.nextafter(0.5, 1)), False),
         (changed(4, metrics={"f1": 0.5, "auc": 0.76}), False),
         ([], False),
     ],
 )
-def test_the_least_difference_is_another_hash_but_for_a_nodes_own_clock(
+def test_the_hash_covers_everything_but_a_nodes_own_clock(
     other: list[tuple[int, int, Event]], is_same: bool
 ) -> None:
-    assert (told(EventLog(), other).digest() == told(EventLog()).digest()) is is_same
+    assert (filled(EventLog(), other).digest() == filled(EventLog()).digest()) is is_same
 
 
-def _written(folder: Path, story: list[tuple[int, int, Event]] = STORY) -> Path:
+def _written(folder: Path, entries: list[tuple[int, int, Event]] = EVENTS) -> Path:
     path = folder / LOG
-    told(EventLog(path), story).close()
+    filled(EventLog(path), entries).close()
     return path
 
 
-def test_what_is_written_is_read(tmp_path: Path) -> None:
+def test_a_log_round_trips(tmp_path: Path) -> None:
     found = list(read(_written(tmp_path)))
-    assert [(one.ns, one.place) for one in found] == [(ns, place) for ns, place, _ in STORY]
+    assert [(one.ns, one.place) for one in found] == [(ns, place) for ns, place, _ in EVENTS]
     assert [one.kind for one in found] == [
         "cycle",
         "member-changed",
@@ -77,8 +77,8 @@ def test_what_is_written_is_read(tmp_path: Path) -> None:
     assert str(found[3]) == ("2.000000001 s, node 2: fault kind='training', detail='loss is nan'")
 
 
-def replayed(path: Path, story: list[tuple[int, int, Event]]) -> None:
-    told(EventLog(recorded=read(path)), story).close()
+def replayed(path: Path, entries: list[tuple[int, int, Event]]) -> None:
+    filled(EventLog(recorded=read(path)), entries).close()
 
 
 def test_the_first_difference_is_named_with_what_was_recorded(tmp_path: Path) -> None:
@@ -92,17 +92,17 @@ def test_the_first_difference_is_named_with_what_was_recorded(tmp_path: Path) ->
     assert "outcome='flow'" in text
 
 
-def test_a_replay_with_more_and_one_with_less_diverge(tmp_path: Path) -> None:
+def test_an_extra_or_missing_event_is_a_divergence(tmp_path: Path) -> None:
     path = _written(tmp_path)
     with pytest.raises(Diverged, match=r"event 6 differs: .*; the record ends before it"):
-        replayed(path, [*STORY, (4_000_000_000, 0, CYCLE)])
+        replayed(path, [*EVENTS, (4_000_000_000, 0, CYCLE)])
     with pytest.raises(Diverged, match=r"event 5 is missing; recorded was 3.000000000 s, node 2"):
-        replayed(path, STORY[:-1])
+        replayed(path, EVENTS[:-1])
 
 
 def test_the_hidden_loss_of_a_private_node_is_no_difference(tmp_path: Path) -> None:
-    story = changed(0, loss=np.nan)
-    replayed(_written(tmp_path, story), story)
+    entries = changed(0, loss=np.nan)
+    replayed(_written(tmp_path, entries), entries)
 
 
 def test_a_difference_ends_the_simulation_and_is_not_logged_as_a_bug(
@@ -142,10 +142,8 @@ def test_an_invalid_log_is_a_clear_error(tmp_path: Path, data: bytes) -> None:
 
 
 @pytest.mark.parametrize("share", [0.1, 0.9, 0.99])
-def test_a_log_that_breaks_off_is_noticed_even_if_gzip_is_whole(
-    tmp_path: Path, share: float
-) -> None:
-    path = _written(tmp_path, STORY * 500)
+def test_a_truncated_log_is_detected_even_in_valid_gzip(tmp_path: Path, share: float) -> None:
+    path = _written(tmp_path, EVENTS * 500)
     data, raw = path.read_bytes(), gzip.decompress(path.read_bytes())
     for broken in (data[: int(share * len(data))], gzip.compress(raw[:-3])):
         path.write_bytes(broken)

@@ -83,6 +83,6 @@ def test_every_shipped_scenario_loads_and_expects_something(name: str) -> None:
 
 
 def test_a_bound_that_is_not_reached_fails_a_run() -> None:
-    """The twin: nothing can be learnt in two cycles."""
+    """The negative control: nothing can be learnt in two cycles."""
     trace = simulate(load("hello-8", [NUMPY, "duration.seconds=0.3"]))
     assert not passed(trace)

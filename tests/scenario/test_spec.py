@@ -50,13 +50,13 @@ def fault(**values: Any) -> dict[str, Any]:
         ({"task": "averaging", "measure": {"alone": True}}, "averaging has no data to learn from"),
     ],
 )
-def test_what_is_out_of_bounds_or_alone_is_refused(values: dict[str, Any], words: str) -> None:
+def test_invalid_or_incomplete_values_are_refused(values: dict[str, Any], words: str) -> None:
     with pytest.raises(ValidationError) as found:
         scenario(**values)
     assert words in str(found.value)
 
 
-# --- who ----------------------------------------------------------------------------------------
+# --- selectors -----------------------------------------------------------------------------------
 
 
 def test_names_sort_by_number() -> None:
@@ -74,7 +74,7 @@ def test_names_sort_by_number() -> None:
         (["all"], list(range(12))),
     ],
 )
-def test_names_and_ranges_mean_places_in_order_each_once(who: list[str], places: list[int]) -> None:
+def test_names_and_ranges_resolve_to_unique_indices(who: list[str], places: list[int]) -> None:
     assert resolve_names(who, 12) == places
 
 
@@ -125,7 +125,7 @@ def test_one_island_is_enough_and_may_be_a_share() -> None:
 
 
 @given(st.sampled_from([">=", "<=", ">", "<"]), st.floats(-1e9, 1e9), st.floats(-1e9, 1e9))
-def test_a_bound_means_what_it_says_and_is_written_so(
+def test_a_bound_compares_by_its_operator_and_round_trips(
     sign: str, value: float, measured: float
 ) -> None:
     bound = Bound.model_validate(f" {sign}{value!r} ")
@@ -139,7 +139,7 @@ def test_a_bound_means_what_it_says_and_is_written_so(
     assert Bound.model_validate(bound.model_dump()) == bound
 
 
-def test_what_could_not_be_measured_keeps_no_bound() -> None:
+def test_no_bound_holds_for_none_or_nan() -> None:
     for sign in (">=", "<="):
         bound = Bound.model_validate(f"{sign} 0")
         assert not bound.holds(None)
@@ -152,7 +152,7 @@ def test_an_invalid_bound_shows_an_example(text: Any) -> None:
         Bound.model_validate(text)
 
 
-def test_only_what_was_given_is_expected() -> None:
+def test_only_given_bounds_are_expected() -> None:
     found = Expect.model_validate({"pending": "< 3", "mean_accuracy": ">= 0.9"}).bounds()
     assert {name: str(bound) for name, bound in found.items()} == {
         "mean_accuracy": ">= 0.9",
@@ -160,7 +160,7 @@ def test_only_what_was_given_is_expected() -> None:
     }
 
 
-def test_every_kind_of_fault_says_what_it_is() -> None:
+def test_every_kind_of_fault_has_a_description_and_a_message() -> None:
     for kind in FAULTS.values():
         assert kind.about
         assert kind.message.format("n1", "n2", all="n1 | n2", by_s=5.0) != kind.about

@@ -41,7 +41,7 @@ LEAVING = LIVE.replace(
     "time.sleep(600)", "[time.sleep(0.01) for _ in iter((folder / 'end').exists, True)]"
 )
 """Ends by itself once there is a file `end`."""
-DEAF = LIVE.replace("lambda *_: sys.exit(0)", "signal.SIG_IGN")
+STUCK = LIVE.replace("lambda *_: sys.exit(0)", "signal.SIG_IGN")
 TIMEOUT_S = 60.0
 
 
@@ -51,7 +51,7 @@ def scenario(nodes: int = 3, **changes: Any) -> Scenario:
 
 
 def status_reply(**changes: Any) -> dict[str, Any]:
-    """What a node says that trains and believes `alive` others alive."""
+    """The status of a training node with `alive` live peers."""
     others = [{"node": f"{other}", "status": "alive"} for other in range(changes.pop("alive", 1))]
     return {
         "node": "ab",
@@ -72,16 +72,16 @@ def status_reply(**changes: Any) -> dict[str, Any]:
 
 @asynccontextmanager
 async def running_stage(
-    folder: Path, asked: Scenario, code: str = LIVE
+    folder: Path, spec: Scenario, code: str = LIVE
 ) -> AsyncIterator[ProcessStage]:
     """A stage whose nodes run a line of Python; all are started."""
     program = (sys.executable, "-I", "-S", "-c", code)
-    guard, step_s = Guard(), np.ones(asked.nodes)
+    guard, step_s = Guard(), np.ones(spec.nodes)
     try:
         async with aiohttp.ClientSession() as session, asyncio.TaskGroup() as tasks:
-            stage = ProcessStage(asked, folder, step_s, guard, tasks, session, program)
+            stage = ProcessStage(spec, folder, step_s, guard, tasks, session, program)
             try:
-                for place in range(asked.nodes):
+                for place in range(spec.nodes):
                     stage.start(place)
                 yield stage
             finally:
@@ -129,8 +129,8 @@ async def test_nodes_are_killed_stopped_and_started_again_with_or_without_their_
 
 
 async def test_a_node_resumes_when_its_last_pause_ends(tmp_path: Path) -> None:
-    asked = scenario(churn={"mode": "on-off", "state": "kept"})
-    async with running_stage(tmp_path, asked) as stage:
+    spec = scenario(churn={"mode": "on-off", "state": "kept"})
+    async with running_stage(tmp_path, spec) as stage:
         await begin(stage, [])
         first, second = stage.pause(0, asleep=True), stage.pause(0)
         network = stage._network
@@ -151,7 +151,7 @@ async def test_a_node_resumes_when_its_last_pause_ends(tmp_path: Path) -> None:
         await come_true(lambda: conditions(stage) == "RRR")
         stage.pause(1)
         old()
-        assert conditions(stage) == "RFR", "a pause of an earlier life is no pause of this one"
+        assert conditions(stage) == "RFR", "a pause ends with its incarnation"
 
 
 @pytest.mark.parametrize(("stop", "dies"), [({}, True), ({"stop": {"cycles": 5}}, False)])
@@ -175,7 +175,7 @@ async def test_a_node_that_does_not_exit_in_time_is_killed_and_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pfl.scenario.processes.STOPPING_S", 0.3)
-    async with running_stage(tmp_path, scenario(1), DEAF) as stage:
+    async with running_stage(tmp_path, scenario(1), STUCK) as stage:
         await come_true(lambda: (stage.nodes[0].state_dir / "up").exists())
     assert stage.notes == ["killed, because they did not end when asked to: n1"]
     assert stage.nodes[0].exit_code == -signal.SIGKILL
@@ -204,7 +204,7 @@ from p2pfl.scenario.guard import Guard
 from p2pfl.scenario.processes import Condition, NodeProcess
 guard = Guard()
 for name in ("a", "b"):
-    command = [sys.executable, "-c", {DEAF!r}, "--name", name, "--config", sys.argv[1] + "/x"]
+    command = [sys.executable, "-c", {STUCK!r}, "--name", name, "--config", sys.argv[1] + "/x"]
     node = NodeProcess(name, command, Path(sys.argv[1]), guard)
     node.start(0.0)
 node.signal(signal.SIGSTOP, Condition.FROZEN, 0.0)
@@ -222,10 +222,10 @@ time.sleep(600)
     assert alive == []
 
 
-# --- what is heard of them ----------------------------------------------------------------------
+# --- measurements --------------------------------------------------------------------------------
 
 
-def test_what_a_node_did_is_added_up_over_its_incarnations(tmp_path: Path) -> None:
+def test_counters_add_up_over_incarnations(tmp_path: Path) -> None:
     node = NodeProcess("n1", ["x"], tmp_path, None)  # type: ignore[arg-type]
     for incarnation, name, cycles, sent, expected in (
         (1, "aa", 2, 100, (2, 100)),
@@ -240,7 +240,7 @@ def test_what_a_node_did_is_added_up_over_its_incarnations(tmp_path: Path) -> No
         assert (node.cycles, node.sent) == expected
 
 
-def test_times_that_a_journal_may_lack_are_no_time_up(tmp_path: Path) -> None:
+def test_the_unflushed_end_of_a_journal_is_not_uptime(tmp_path: Path) -> None:
     node = NodeProcess("n1", ["x"], tmp_path, None)  # type: ignore[arg-type]
     node.mark_down(5.0)
     assert node.spans == []
@@ -250,7 +250,7 @@ def test_times_that_a_journal_may_lack_are_no_time_up(tmp_path: Path) -> None:
     assert node.spans == [(5.0, 5.0), (6.0, 8.0)]
 
 
-async def test_models_are_pulled_for_their_distance_which_is_not_counted(tmp_path: Path) -> None:
+async def test_pulling_models_for_their_distance_is_not_counted_as_traffic(tmp_path: Path) -> None:
     """Two nodes serve as real ones do; the second is two away from the first."""
     moved = dict.fromkeys(("n1", "n2"), 2000)
     ports: dict[int | None, str] = {}
@@ -265,9 +265,9 @@ async def test_models_are_pulled_for_their_distance_which_is_not_counted(tmp_pat
         assert wire.decode(await request.read()).body == Pull()
         weights = np.array([2.0 * (name == "n2"), 0, 0, 0], np.float32)
         payload = encode("float32", weights, np.random.default_rng(0))
-        answer = wire.encode(Packet("r", "0" * 16, "ab" * 8, "127.0.0.1:1", 1, Model(120, payload)))
-        moved[name] += len(answer)
-        return web.Response(body=answer)
+        reply = wire.encode(Packet("r", "0" * 16, "ab" * 8, "127.0.0.1:1", 1, Model(120, payload)))
+        moved[name] += len(reply)
+        return web.Response(body=reply)
 
     app = web.Application()
     app.add_routes([web.get("/v1/status", status), web.post("/v1/pull", pull)])
@@ -289,7 +289,7 @@ async def test_models_are_pulled_for_their_distance_which_is_not_counted(tmp_pat
     await runner.cleanup()
 
 
-# --- what real processes can do, and what they are told -----------------------------------------
+# --- supported features and configuration --------------------------------------------------------
 
 
 def event(**what: Any) -> dict[str, Any]:
@@ -312,7 +312,7 @@ def event(**what: Any) -> dict[str, Any]:
         (event(clock_jump=1), "clock_jump is 1: .* cannot change this device's clock"),
     ],
 )
-async def test_what_cannot_be_done_to_real_processes_is_refused_before_anything_starts(
+async def test_unsupported_features_are_refused_before_anything_starts(
     tmp_path: Path, changes: dict[str, Any], words: str
 ) -> None:
     with pytest.raises(ConfigError, match=words + ".*use --engine virtual"):
@@ -346,17 +346,15 @@ def test_invalid_node_configuration_is_refused_too(changes: dict[str, Any], word
         ({"churn": {"mode": "on-off", "state": "lost"}}, False),
     ],
 )
-def test_nodes_talk_directly_where_nothing_happens_on_the_way(
-    changes: dict[str, Any], needs: bool
-) -> None:
+def test_the_faulty_network_is_used_only_if_needed(changes: dict[str, Any], needs: bool) -> None:
     assert needs_network(scenario(**changes)) is needs
 
 
-def test_every_node_gets_its_share_and_what_is_not_the_default() -> None:
+def test_a_nodes_config_has_its_shard_and_non_default_values() -> None:
     node = {"gossip": {"codec": "int8", "mixing_weight": 0.5}, "train": {"momentum": 0.0}}
     task = {"name": "digits-numpy", "learning_rate": 0.03, "partition": "classes:3", "minimum": 5}
-    asked = scenario(12, node=node, task=task, seed=7, topology="ring")
-    found = [node_config(asked, place, 0.25) for place in range(12)]
+    spec = scenario(12, node=node, task=task, seed=7, topology="ring")
+    found = [node_config(spec, place, 0.25) for place in range(12)]
     assert len({one.pop("seed") for one in found}) == 12
     assert found[2] == {
         "bind": "127.0.0.1",

@@ -70,19 +70,19 @@ def test_a_run_in_cycles_ends_when_the_mean_node_has_done_them_or_nobody_trains(
 
 
 def test_reporting_progress_changes_nothing() -> None:
-    told: list[Progress] = []
-    asked = scenario(faults={"events": [{"at": 1.0, "until": 2.0, "pause": ["n2"]}]})
-    watched = simulate(asked, told.append)
-    done = [progress.done for progress in told]
+    updates: list[Progress] = []
+    spec = scenario(faults={"events": [{"at": 1.0, "until": 2.0, "pause": ["n2"]}]})
+    watched = simulate(spec, updates.append)
+    done = [progress.done for progress in updates]
     assert done == sorted(done)
     assert (done[0], done[-1]) == (0.0, 1.0)
-    assert [p.message for p in told if p.message] == ["n2 frozen", "over: n2 frozen"]
-    last = told[-1]
+    assert [p.message for p in updates if p.message] == ["n2 frozen", "over: n2 frozen"]
+    last = updates[-1]
     assert (last.seconds, last.mean, last.up) == (4.0, None, 4)
     assert last.distance is not None
     assert [node.state for node in last.nodes] == ["training"] * 4
-    seldom = asked.model_copy(update={"measure": scenario(measure={"samples": 5}).measure})
-    assert simulate(asked).event_hash == watched.event_hash == simulate(seldom).event_hash
+    seldom = spec.model_copy(update={"measure": scenario(measure={"samples": 5}).measure})
+    assert simulate(spec).event_hash == watched.event_hash == simulate(seldom).event_hash
 
 
 def test_a_run_can_be_replayed_and_another_one_diverges(tmp_path: Path) -> None:
@@ -92,12 +92,12 @@ def test_a_run_can_be_replayed_and_another_one_diverges(tmp_path: Path) -> None:
     assert simulate(scenario(), recorded=read(path)).event_hash == trace.event_hash
     with pytest.raises(Diverged, match="event 1 differs"):
         simulate(scenario(seed=2), recorded=read(path))
-    asked = scenario(faults={"events": [{"at": 2.0, "clock_jump": ["n2"]}]})
+    spec = scenario(faults={"events": [{"at": 2.0, "clock_jump": ["n2"]}]})
     with pytest.raises(Diverged, match=r"differs: 2\.\d+ s, node \d"):  # deep inside a node
-        simulate(asked, recorded=read(path))
+        simulate(spec, recorded=read(path))
 
 
-def test_a_world_beside_a_running_loop_as_in_a_notebook_is_the_same_as_one_alone() -> None:
+def test_a_simulation_inside_a_running_event_loop_gives_the_same_result() -> None:
     async def inside() -> str | None:
         return play(scenario()).event_hash
 
@@ -119,7 +119,7 @@ def test_a_lone_node_trains_alone() -> None:
 # --- samples ------------------------------------------------------------------------------------
 
 
-def test_the_first_sample_is_of_what_everybody_begins_with() -> None:
+def test_the_first_sample_measures_the_initial_weights() -> None:
     trace = simulate(scenario(**AVERAGING))
     initial = Learners(scenario(**AVERAGING)).initial
     assert initial is not None
@@ -152,19 +152,19 @@ def test_drift_counts_down_nodes_by_checkpoint_and_absent_ones_by_initial_weight
     crash = {"events": [{"at": 0.45, "kill": ["n1"]}, {"at": 4.0, "start": ["n1"]}]}
     trace = simulate(scenario(**AVERAGING, churn=crash))
     assert trace.drift[-1] > 1e-3, "it went back behind exchanges"
-    assert (np.diff(trace.sent, axis=0) >= 0).all(), "traffic of all lives is counted"
+    assert (np.diff(trace.sent, axis=0) >= 0).all(), "traffic of all incarnations is counted"
 
 
-def test_distance_is_of_those_who_are_up() -> None:
+def test_consensus_distance_counts_only_running_nodes() -> None:
     nobody = simulate(scenario(churn={"events": [{"at": 0.05, "kill": ["n2-n4"]}]}))
     assert np.isfinite(nobody.distance[0])
     assert np.isnan(nobody.distance[1:]).all(), "one alone is no swarm"
 
 
 def test_sampling_changes_nothing_and_takes_no_time() -> None:
-    asked = scenario(**AVERAGING, network={"latency_sigma": 0.5})
+    spec = scenario(**AVERAGING, network={"latency_sigma": 0.5})
     log = EventLog()
-    simulation = Simulation(asked, Learners(asked), log)
+    simulation = Simulation(spec, Learners(spec), log)
     stage = simulation.run._stage
 
     async def script() -> None:
@@ -173,4 +173,4 @@ def test_sampling_changes_nothing_and_takes_no_time() -> None:
         await simulation.script()
 
     simulation.world.play(script)
-    assert log.digest() == simulate(asked).event_hash
+    assert log.digest() == simulate(spec).event_hash

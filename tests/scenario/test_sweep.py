@@ -1,4 +1,4 @@
-"""A grid, its runs and their folders, and what tables and pictures say of made-up results."""
+"""Sweep grids, their folders, and the tables and plots of synthetic results."""
 
 from __future__ import annotations
 
@@ -49,7 +49,9 @@ def grid(file: Path, *over: str, seeds: int = 2, changes: Sequence[str] = ()) ->
     return plan_sweep(str(file), over, changes, seeds)
 
 
-def answer(run: Run, distance: float | str | None = 0.1, *, ok: bool = True) -> dict[str, Any]:
+def fake_summary(
+    run: Run, distance: float | str | None = 0.1, *, ok: bool = True
+) -> dict[str, Any]:
     return {
         "ok": ok,
         "figures": {"consensus_distance": distance, "stall_s": 1.0 + run.seed, "recovery_s": None},
@@ -61,9 +63,7 @@ def answer(run: Run, distance: float | str | None = 0.1, *, ok: bool = True) -> 
 # --- the grid -----------------------------------------------------------------------------------
 
 
-def test_every_value_meets_every_other_with_the_same_seeds_and_runs_go_seed_by_seed(
-    file: Path,
-) -> None:
+def test_the_grid_is_a_product_of_its_axes_and_runs_seed_by_seed(file: Path) -> None:
     sweep = grid(file, "nodes=4,8", "gossip.codec=float32,int8")
     assert [str(cell) for cell in sweep.cells] == [
         "nodes=4 gossip.codec=float32",
@@ -119,7 +119,7 @@ def test_a_mistaken_axis_is_named(file: Path, over: list[str], sentence: str) ->
 # --- what is run again --------------------------------------------------------------------------
 
 
-def test_words_and_more_seeds_change_no_run(file: Path) -> None:
+def test_description_axis_order_and_more_seeds_keep_run_ids(file: Path) -> None:
     one = grid(file, "nodes=4,8")
     file.write_text(SCENARIO.replace("a ring", "another text"), encoding="utf-8")
     other = grid(file, "nodes=8,4", seeds=9, changes=['topology="ring"'])
@@ -127,7 +127,7 @@ def test_words_and_more_seeds_change_no_run(file: Path) -> None:
     assert {run.id for run in one.runs} < {run.id for run in other.runs}
 
 
-def test_another_scenario_or_another_file_that_it_names_is_another_run(file: Path) -> None:
+def test_a_changed_scenario_or_input_file_changes_run_ids(file: Path) -> None:
     trace = file.parent / "steps.csv"
     changes = ["compute.distribution=trace", "compute.trace=steps.csv"]
     found = [grid(file, changes=["task.size=7"])]
@@ -151,7 +151,7 @@ def test_a_summary_that_is_damaged_is_none(file: Path) -> None:
     assert list(read_summaries(file.parent, [run])) == [run.id]
 
 
-def test_a_folder_of_something_else_or_of_a_sweep_that_runs_is_left_alone(file: Path) -> None:
+def test_an_unrelated_or_locked_folder_is_refused(file: Path) -> None:
     with (
         pytest.raises(ConfigError, match="is not empty and holds no sweep"),
         lock_folder(file.parent),
@@ -172,7 +172,7 @@ def test_a_folder_of_something_else_or_of_a_sweep_that_runs_is_left_alone(file: 
 # --- means and intervals ------------------------------------------------------------------------
 
 
-def test_an_interval_of_known_numbers() -> None:
+def test_confidence_intervals_match_the_t_table() -> None:
     found = estimate([5.0, 6.0, 7.0, 8.0, 9.0])
     # 2.7764 · 1.5811 / √5, by the table of the NIST/SEMATECH e-Handbook, 1.3.6.7.2
     assert (found.mean, found.half) == (7.0, pytest.approx(1.9632, abs=1e-4))
@@ -201,15 +201,13 @@ def test_a_figure_has_four_digits_and_its_interval_two(
 # --- tables -------------------------------------------------------------------------------------
 
 
-def test_a_row_counts_what_ran_failed_and_held_and_leaves_out_what_was_not_measured(
-    file: Path,
-) -> None:
+def test_a_row_counts_runs_and_omits_unmeasured_figures(file: Path) -> None:
     sweep = grid(file, "nodes=4,8", seeds=4)
     runs = [run for run in sweep.runs if run.cell is sweep.cells[0]]
     done = {
-        runs[0].id: answer(runs[0], 0.1),
-        runs[1].id: answer(runs[1], None, ok=False),
-        runs[2].id: answer(runs[2], 0.3),
+        runs[0].id: fake_summary(runs[0], 0.1),
+        runs[1].id: fake_summary(runs[1], None, ok=False),
+        runs[2].id: fake_summary(runs[2], 0.3),
     }
     first, second = rows(sweep, done, [runs[3].id])
     assert (first.runs, first.failed, first.held, first.held_share) == (3, 1, 2, 2 / 3)
@@ -223,7 +221,7 @@ def test_a_row_counts_what_ran_failed_and_held_and_leaves_out_what_was_not_measu
 def test_a_run_that_never_recovered_is_not_forgotten_in_the_mean(file: Path) -> None:
     sweep = grid(file)
     done = {
-        run.id: {**answer(run), "figures": {"recovery_s": value}}
+        run.id: {**fake_summary(run), "figures": {"recovery_s": value}}
         for run, value in zip(sweep.runs, (2.0, "inf"), strict=True)
     }
     found = rows(sweep, done)
@@ -231,7 +229,7 @@ def test_a_run_that_never_recovered_is_not_forgotten_in_the_mean(file: Path) -> 
     assert as_json(found)[0]["figures"]["recovery_s"] == {"mean": "inf", "ci95": None, "n": 2}
 
 
-def test_what_is_expected_is_shown_or_else_the_usual(file: Path) -> None:
+def test_main_figures_are_the_expected_ones_or_the_defaults(file: Path) -> None:
     bare = SCENARIO.partition("[expect]")[0]
     for text, names in (
         (SCENARIO, ["consensus_distance", "stall_s"]),
@@ -240,13 +238,14 @@ def test_what_is_expected_is_shown_or_else_the_usual(file: Path) -> None:
         file.write_text(text, encoding="utf-8")
         sweep = grid(file)
         assert (
-            main_figures(sweep, rows(sweep, {run.id: answer(run) for run in sweep.runs})) == names
+            main_figures(sweep, rows(sweep, {run.id: fake_summary(run) for run in sweep.runs}))
+            == names
         )
 
 
 def test_tables_have_a_line_for_every_cell_and_every_run_that_was_tried(file: Path) -> None:
     sweep = grid(file, "nodes=4,8")
-    done = {run.id: answer(run) for run in sweep.runs[1:]}
+    done = {run.id: fake_summary(run) for run in sweep.runs[1:]}
     failed = {sweep.runs[0].id: "oh no"}
     found = write(sweep, done, failed, file.parent)
     cells, runs = (
@@ -279,7 +278,8 @@ def test_tables_have_a_line_for_every_cell_and_every_run_that_was_tried(file: Pa
 def test_whatever_the_axes_there_is_a_picture(file: Path, over: list[str]) -> None:
     sweep = grid(file, *over, seeds=3)
     done = {
-        run.id: answer(run, 10.0 ** (place % 4 - 2)) for place, run in enumerate(sweep.runs[:-1])
+        run.id: fake_summary(run, 10.0 ** (place % 4 - 2))
+        for place, run in enumerate(sweep.runs[:-1])
     }
     path = file.parent / "picture.png"
     draw(sweep, rows(sweep, done), path)

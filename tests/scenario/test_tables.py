@@ -120,7 +120,7 @@ def test_the_summary_says_null_for_unknown_and_inf_for_infinity() -> None:
 @pytest.mark.parametrize(
     "trace",
     [empty(), made(1, 2, marks=()), without_accuracy(), made(event_hash=None, events=None)],
-    ids=["nobody looked", "one node", "nothing learnt", "processes"],
+    ids=["no samples", "one node", "nothing learnt", "processes"],
 )
 def test_tables_are_written_of_any_trace(trace: Trace, tmp_path: Path) -> None:
     for path in write_tables(trace, tmp_path):

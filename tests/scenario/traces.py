@@ -1,4 +1,4 @@
-"""Traces made up for tests: a swarm that learns, with churn and faults, in whatever size."""
+"""Synthetic traces of any size: a swarm that learns under churn and faults."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def made_scenario(nodes: int = 20, seconds: float = 60.0, **changes: Any) -> Sce
 
 def made(
     nodes: int = 20,
-    looks: int = 100,
+    samples: int = 100,
     seconds: float = 60.0,
     *,
     seed: int = 0,
@@ -53,7 +53,7 @@ def made(
         changes: of the finished trace.
     """
     rng = np.random.default_rng(seed)
-    times = np.linspace(0.0, seconds, looks)
+    times = np.linspace(0.0, seconds, samples)
     if marks is None:
         marks = made_marks(nodes, seconds)
     presence = _presence(rng, times, nodes, churn, marks)
@@ -77,9 +77,9 @@ def made(
         sent=sent * known,
         messages=np.floor(sent / 9640) * known,
         distance=_distance(rng, times, marks),
-        pending=rng.integers(0, 4, looks).astype(np.float64),
-        drift=np.full(looks, np.nan),
-        optimum=np.full(looks, np.nan),
+        pending=rng.integers(0, 4, samples).astype(np.float64),
+        drift=np.full(samples, np.nan),
+        optimum=np.full(samples, np.nan),
         staleness=_staleness(nodes),
         outcomes={"responder": 90 * nodes, "timed out": 4 * nodes, "busy": nodes, "refused": 3},
         stalls=rng.uniform(0.2, 3.0, nodes),
@@ -119,7 +119,7 @@ def without_accuracy(**changes: Any) -> Trace:
 
 
 def empty(nodes: int = 4) -> Trace:
-    """A run that ended before anybody looked."""
+    """A run that ended before its first sample."""
     per_node = ("accuracy", "cycles", "age", "peers", "sent", "messages")
     return made(
         nodes,
