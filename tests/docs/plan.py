@@ -43,7 +43,7 @@ SHORT: Mapping[str, tuple[str, ...]] = {
         "--set",
         "measure.samples=10",
     ),
-    r"p2pfl sweep (?!away\.toml)": ("--set", "duration={seconds=1}", "--jobs", "2", "--seeds", "1"),
+    r"p2pfl sweep (?!away\.toml)": ("--set", "duration={seconds=1}", "--jobs", "1", "--seeds", "1"),
 }
 """Run with these further options: shorter, so that bounds need not hold and nothing is compared."""
 
@@ -51,6 +51,11 @@ CODES: Mapping[str, int] = {
     r"p2pfl run three\.toml --set 'expect\.mean_accuracy=>= 0\.99'": 1,
 }
 """Exit codes that are meant to be other than 0."""
+
+STOP_NODES_AFTER: Mapping[str, str] = {
+    r"p2pfl watch 192\.168\.1\.5:4000 --once": "the README's last query of its three laptops",
+}
+"""No later command needs the running nodes, which would only use CPU."""
 
 BEFORE: Mapping[str, str] = {
     "README.md": "from p2pfl.learning.task import find_task\n"

@@ -14,7 +14,7 @@ import pytest
 
 from p2pfl.errors import P2pflError
 from tests.docs.claims import CLAIMS
-from tests.docs.plan import CODES, ELSEWHERE, PARSED, SHORT
+from tests.docs.plan import CODES, ELSEWHERE, PARSED, SHORT, STOP_NODES_AFTER, matching
 from tests.docs.playing import (
     Session,
     find_command,
@@ -52,7 +52,7 @@ def test_a_documents_commands_run_and_print_the_documented_output(
     with Session(document, tmp_path, monkeypatch) as session:
         for step in steps(document):
             session.play(step)
-            if [step] == needing[-1:]:
+            if step in needing and (step == needing[-1] or matching(step.text, STOP_NODES_AFTER)):
                 session.end()  # the nodes would only slow down what follows
         session.end()
         if document in CLAIMS:
@@ -77,7 +77,7 @@ def test_there_are_commands_in_every_kind_of_block() -> None:
     assert len(commands()) > 60
 
 
-@pytest.mark.parametrize("table", [ELSEWHERE, PARSED, SHORT, CODES])
+@pytest.mark.parametrize("table", [ELSEWHERE, PARSED, SHORT, CODES, STOP_NODES_AFTER])
 def test_every_pattern_of_the_plan_matches_a_documented_command(table: dict[str, object]) -> None:
     shown = [text for command in commands() for text in command.text.split(" && ")]
     unused = [pattern for pattern in table if not any(re.match(pattern, text) for text in shown)]
