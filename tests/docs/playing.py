@@ -208,6 +208,7 @@ class Session:
         monkeypatch.setenv("HOME", str(self._home(0)))
         monkeypatch.setenv("PATH", f"{folder / 'bin'}:{os.environ['PATH']}")
         monkeypatch.delenv("XDG_STATE_HOME", raising=False)
+        monkeypatch.setenv("COLUMNS", "80")  # documents show output wrapped as on a terminal
         monkeypatch.chdir(self._here)
 
     def __enter__(self) -> Session:
