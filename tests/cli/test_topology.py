@@ -140,7 +140,7 @@ def test_an_unknown_rule_or_file_is_refused() -> None:
 
 @pytest.mark.parametrize("command", [["show", "ring"], ["list"]])
 def test_too_many_nodes_for_a_dense_matrix_are_refused(command: list[str]) -> None:
-    assert refused(*command, "--nodes", 3001) == (
+    assert refused(*command, "--nodes", 3001, "--quiet") == (
         "3,001 nodes are too many to measure: their eigenvalues come from a dense matrix, "
         "which is bounded to 3,000 nodes"
     )
