@@ -49,7 +49,7 @@ def test_defaults_are_those_of_the_protocol():
 
 
 @pytest.mark.parametrize("part", PARTS)
-def test_every_field_says_what_it_is(part):
+def test_every_field_has_a_description(part):
     undocumented = [
         name
         for name, field in part.model_fields.items()
@@ -69,7 +69,7 @@ def test_every_codec_can_be_configured_and_nothing_else():
 
 
 @pytest.mark.parametrize("part", PARTS)
-def test_nothing_can_be_changed_afterwards(part):
+def test_every_field_is_frozen(part):
     config = part()
     for name in part.model_fields:
         with pytest.raises(ValidationError, match="frozen"):
@@ -80,7 +80,7 @@ def test_nothing_can_be_changed_afterwards(part):
 
 
 @given(st.floats(0.01, 1), st.integers(1, 200))
-def test_weight_times_outstanding_never_exceeds_one(weight, max_in_flight):
+def test_mixing_weight_times_max_in_flight_never_exceeds_one(weight, max_in_flight):
     values = {"mixing_weight": weight, "max_in_flight": max_in_flight}
     if weight * max_in_flight <= 1:
         assert from_mapping(values, GossipConfig).max_in_flight == max_in_flight
@@ -88,33 +88,31 @@ def test_weight_times_outstanding_never_exceeds_one(weight, max_in_flight):
         assert "must be <= 1" in mistake(values, GossipConfig)
 
 
-def test_too_much_outstanding_is_told_with_the_product_and_the_bound():
-    text = mistake({"gossip": {"max_in_flight": 16}})
-    assert text == (
-        "node.toml: gossip: mixing_weight x max_in_flight is 8, must be <= 1 (more diverges); "
-        "lower one of them"
-    )
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        (
+            {"gossip": {"max_in_flight": 16}},
+            "gossip: mixing_weight x max_in_flight is 8, must be <= 1 (more diverges); "
+            "lower one of them",
+        ),
+        (
+            {"membership": {"probe_timeout_s": 2.0}},
+            "membership: probe_timeout_s is 2, must be below probe_interval_s = 1",
+        ),
+        (
+            {"limits": {"max_unresolved": 1}},
+            "limits.max_unresolved is 1, must be at least gossip.max_in_flight = 2",
+        ),
+    ],
+)
+def test_conflicting_keys_are_named_with_the_value_and_the_bound(values, message):
+    assert mistake(values) == f"node.toml: {message}"
 
 
-def test_a_probe_must_time_out_before_the_next_one():
-    text = mistake({"membership": {"probe_timeout_s": 2.0}})
-    assert "probe_timeout_s is 2, must be below probe_interval_s = 1" in text
-    assert (
-        from_mapping(
-            {"probe_timeout_s": 2.0, "probe_interval_s": 2.1}, MembershipConfig
-        ).probe_timeout_s
-        == 2.0
-    )
-
-
-def test_what_is_in_flight_must_fit_what_is_remembered():
-    text = mistake({"limits": {"max_unresolved": 1}})
-    assert (
-        text == "node.toml: limits.max_unresolved is 1, must be at least gossip.max_in_flight = 2"
-    )
-    config = from_mapping(
-        {"limits": {"max_unresolved": 1}, "gossip": {"max_in_flight": 1}}, NodeConfig
-    )
+def test_related_keys_can_be_changed_together():
+    assert MembershipConfig(probe_timeout_s=2.0, probe_interval_s=2.1).probe_timeout_s == 2.0
+    config = NodeConfig(limits={"max_unresolved": 1}, gossip={"max_in_flight": 1})
     assert config.limits.max_unresolved == 1
 
 
@@ -141,16 +139,16 @@ def test_what_is_in_flight_must_fit_what_is_remembered():
         ("stop.cycles", 0),
         ("swarm", ""),
         ("swarm", "x" * 65),
+        ("train", 5),
+        ("train.steps_max", "many"),
+        ("train.steps_max", 2.5),
+        ("gossip.codec", ["int8"]),
+        ("stop.cycles", []),
     ],
 )
-def test_a_value_out_of_bounds_is_named_with_its_value(key, value):
-    values: dict = {}
-    *parents, leaf = key.split(".")
-    inner = values
-    for parent in parents:
-        inner = inner.setdefault(parent, {})
-    inner[leaf] = value
-    text = mistake(values)
+def test_a_value_out_of_bounds_or_of_a_wrong_type_is_named_with_its_key(key, value):
+    table, _, leaf = key.rpartition(".")
+    text = mistake({table: {leaf: value}} if table else {key: value})
     assert text.startswith(f"node.toml: '{key}' is {value!r}: ")
 
 
@@ -158,20 +156,6 @@ def test_a_value_out_of_bounds_is_named_with_its_value(key, value):
 def test_infinite_and_undefined_numbers_are_refused(value):
     assert "'train.cycle_target_s'" in mistake({"train": {"cycle_target_s": value}})
     assert "'gossip.staleness_exponent'" in mistake({"gossip": {"staleness_exponent": value}})
-
-
-@pytest.mark.parametrize(
-    ("values", "words"),
-    [
-        ({"train": {"steps_max": "many"}}, "'train.steps_max' is 'many'"),
-        ({"train": {"steps_max": 2.5}}, "'train.steps_max' is 2.5"),
-        ({"train": 5}, "'train' is 5"),
-        ({"gossip": {"codec": ["int8"]}}, "'gossip.codec' is ['int8']"),
-        ({"stop": {"cycles": []}}, "'stop.cycles' is []"),
-    ],
-)
-def test_a_wrong_type_is_named_with_its_key_and_value(values, words):
-    assert words in mistake(values)
 
 
 # --- unknown keys and whole sentences -----------------------------------------------------------
@@ -189,11 +173,11 @@ def test_a_wrong_type_is_named_with_its_key_and_value(values, words):
         ({"stop": {"zzz": 1}}, "unknown key 'stop.zzz'; known: cycles, minutes, target_accuracy"),
     ],
 )
-def test_an_unknown_key_is_told_with_the_nearest_known_one(values, sentence):
+def test_an_unknown_key_suggests_the_nearest_one(values, sentence):
     assert mistake(values) == f"node.toml: {sentence}"
 
 
-def test_every_mistake_is_told_in_one_go():
+def test_all_mistakes_are_reported_together():
     text = mistake({"gossip": {"max_in_flight": 0}, "trian": {}, "limits": {"max_peers": -1}})
     assert text.count("node.toml: ") == 3
     assert "'gossip.max_in_flight' is 0" in text
@@ -205,7 +189,7 @@ def test_a_missing_task_is_named():
     assert mistake({}, DeviceConfig) == "node.toml: 'task' is missing"
 
 
-def test_what_is_no_table_at_all_is_one_sentence_too():
+def test_a_value_that_is_not_a_table_is_a_config_error():
     with pytest.raises(ConfigError, match=r"^node\.toml: "):
         from_mapping(["swarm"], NodeConfig, where="node.toml")
 
@@ -226,7 +210,7 @@ NAMES = st.sampled_from([*NodeConfig.model_fields, *GossipConfig.model_fields, "
 
 
 @given(st.dictionaries(NAMES | KEYS, JSON | st.dictionaries(NAMES | KEYS, JSON)))
-def test_whatever_stands_in_the_file_gives_a_configuration_or_a_sentence(values):
+def test_any_input_gives_a_configuration_or_a_config_error(values):
     try:
         config = from_mapping(values, NodeConfig)
     except ConfigError as error:
@@ -235,10 +219,10 @@ def test_whatever_stands_in_the_file_gives_a_configuration_or_a_sentence(values)
         assert config.gossip.mixing_weight * config.gossip.max_in_flight <= 1
 
 
-def test_names_are_equal_however_a_keyboard_or_file_system_writes_them():
+def test_names_are_unicode_normalised():
     composed, apart = "k\u00fcche", "ku\u0308che"
     assert NodeConfig(swarm=apart, name=apart) == NodeConfig(swarm=composed, name=composed)
 
 
-def test_of_a_value_that_is_far_too_long_the_beginning_is_shown():
+def test_a_very_long_value_is_truncated_in_the_error():
     assert len(mistake({"name": "x" * 10**6})) < 300

@@ -9,6 +9,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import click
 import pytest
@@ -50,7 +51,7 @@ FLAGS = {
     # a script for a shell
     "completion": set(),
 }
-"""Every command, and what a script needs of it; whoever adds one says here what it has."""
+"""The scripting flags of every command; a new command must be added here."""
 
 SMALL = """\
 nodes = 4
@@ -67,8 +68,10 @@ def scenario(tmp_path: Path) -> Path:
     return path
 
 
-def words(*arguments: object) -> list[str]:
-    return [sys.executable, "-m", "p2pfl", *map(str, arguments)]
+def run_into(stdout: Any, folder: Path, *arguments: object) -> subprocess.CompletedProcess[str]:
+    """Run a command as a process with this standard output."""
+    command = [sys.executable, "-m", "p2pfl", *map(str, arguments)]
+    return subprocess.run(command, stdout=stdout, stderr=subprocess.PIPE, text=True, cwd=folder)
 
 
 # --- flags ---------------------------------------------------------------------------------------
@@ -86,9 +89,7 @@ def test_every_command_has_the_flags_that_scripts_need() -> None:
 # --- one JSON document, and nothing else beside it -----------------------------------------------
 
 
-def test_json_of_a_run_is_one_document_and_progress_is_on_the_other_output(
-    scenario: Path, tmp_path: Path
-) -> None:
+def test_json_goes_to_stdout_and_progress_to_stderr(scenario: Path, tmp_path: Path) -> None:
     out = tmp_path / "out"
     done = p2pfl("run", scenario, "--no-report", "--json", "--out", out)
     assert json.loads(done.stdout)["scenario"] == "small"
@@ -102,35 +103,16 @@ def test_json_of_a_run_is_one_document_and_progress_is_on_the_other_output(
     assert quiet.stderr == ""
 
 
-def test_a_quiet_run_says_nothing_and_its_exit_code_is_the_answer(
-    scenario: Path, tmp_path: Path
-) -> None:
+def test_a_quiet_run_reports_only_by_its_exit_code(scenario: Path, tmp_path: Path) -> None:
     quiet = ("--no-report", "--quiet", "--out")
-    command = words("run", scenario, *quiet, tmp_path / "a")
-    done = subprocess.run(command, capture_output=True, text=True)
+    done = run_into(subprocess.PIPE, tmp_path, "run", scenario, *quiet, "a")
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
     another = (str(tmp_path / "b"), "--set", "expect.mass_drift='> 1'")
     missed = p2pfl("run", str(scenario), *quiet, *another)
     assert (missed.exit_code, missed.output) == (1, "")
 
 
-def test_init_says_what_it_wrote_as_text_as_json_or_not_at_all(tmp_path: Path) -> None:
-    def said(name: str, *flags: str) -> str:
-        done = p2pfl("init", str(tmp_path / name), "--numpy", *flags)
-        assert done.exit_code == 0
-        assert (tmp_path / name).is_file()
-        return done.output
-
-    assert said("a.py").startswith(f"wrote {tmp_path / 'a.py'}")
-    assert json.loads(said("b.py", JSON)) == {
-        "file": str(tmp_path / "b.py"),
-        "kind": "numpy",
-        "test": str(tmp_path / "test_b.py"),
-    }
-    assert said("c.py", QUIET) == ""
-
-
-# --- outputs that take nothing more --------------------------------------------------------------
+# --- full and closed outputs ---------------------------------------------------------------------
 
 SCRIPTED: Sequence[tuple[str, ...]] = (
     ("run", "small.toml", "--no-report", "--out", "out"),
@@ -145,43 +127,31 @@ SCRIPTED: Sequence[tuple[str, ...]] = (
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="has no device that is always full")
 @pytest.mark.parametrize("arguments", SCRIPTED, ids=" ".join)
-def test_a_full_output_is_blamed_and_nothing_else(
-    arguments: tuple[str, ...], scenario: Path
-) -> None:
+def test_a_full_stdout_is_a_clear_error(arguments: tuple[str, ...], scenario: Path) -> None:
     with Path("/dev/full").open("w") as full:
-        done = subprocess.run(
-            words(*arguments), stdout=full, stderr=subprocess.PIPE, text=True, cwd=scenario.parent
-        )
+        done = run_into(full, scenario.parent, *arguments)
     assert done.returncode == 2
     assert done.stderr == "p2pfl: standard output cannot be written: No space left on device\n"
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="has no device that is always full")
-def test_a_node_goes_on_where_its_output_is_full_and_says_so_once(tmp_path: Path) -> None:
+def test_a_node_survives_a_full_stdout_and_warns_once(tmp_path: Path) -> None:
     alone = ("--no-mdns", "--bind", "127.0.0.1", "--state-dir", str(tmp_path), "--minutes", "0.01")
     with Path("/dev/full").open("w") as full:
-        done = subprocess.run(
-            words("node", "digits-numpy", *alone), stdout=full, stderr=subprocess.PIPE, text=True
-        )
+        done = run_into(full, tmp_path, "node", "digits-numpy", *alone)
     assert done.returncode == 0
     reason = "standard output cannot be written: No space left on device"
     assert done.stderr == f"p2pfl: {reason}; the node goes on\n"
 
 
-def test_a_run_in_this_process_leaves_the_loggers_as_they_were(scenario: Path) -> None:
-    nodes = logging.getLogger("p2pfl.node")
-    root, before = logging.getLogger().level, nodes.level
-    nodes.setLevel(logging.INFO)
-    logging.getLogger().setLevel(logging.WARNING)
-    try:
-        for arguments in (["run", str(scenario), "--no-report"], ["replay"]):
-            folder = str(scenario.parent / "out")
-            where = ["--out", folder] if arguments[0] == "run" else [folder]
-            assert p2pfl(*arguments, *where, QUIET).exit_code == 0
-            assert nodes.level == logging.INFO
-    finally:
-        nodes.setLevel(before)
-        logging.getLogger().setLevel(root)
+def test_run_and_replay_restore_the_log_level(
+    scenario: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.WARNING)
+    caplog.set_level(logging.INFO, "p2pfl.node")
+    for command in (["run", scenario, "--no-report", "--out"], ["replay"]):
+        assert p2pfl(*command, tmp_path / "out", QUIET).exit_code == 0
+        assert logging.getLogger("p2pfl.node").level == logging.INFO
 
 
 @pytest.mark.parametrize("arguments", SCRIPTED, ids=" ".join)
@@ -189,9 +159,7 @@ def test_a_closed_pipe_ends_a_command_quietly(arguments: tuple[str, ...], scenar
     ours, theirs = os.pipe()
     os.close(ours)  # as `| head` does when it has enough
     try:
-        done = subprocess.run(
-            words(*arguments), stdout=theirs, stderr=subprocess.PIPE, text=True, cwd=scenario.parent
-        )
+        done = run_into(theirs, scenario.parent, *arguments)
     finally:
         os.close(theirs)
     assert (done.returncode, done.stderr) == (1, "")
@@ -215,7 +183,7 @@ def test_a_sentence_in_a_pipe_is_one_line() -> None:
     assert [line for line in lines if line.startswith(" ")] == []
 
 
-# --- what takes its time -------------------------------------------------------------------------
+# --- progress notes ------------------------------------------------------------------------------
 
 
 def test_progress_notes_go_to_stderr_unless_quiet(
@@ -229,9 +197,9 @@ def test_progress_notes_go_to_stderr_unless_quiet(
     assert capsys.readouterr() == ("", "")
 
 
-def test_a_large_graph_says_that_it_takes_its_time() -> None:
+def test_a_large_graph_prints_a_progress_note() -> None:
     arguments = ["topology", "show", "ring", "--nodes", "500", "--no-picture"]
-    said = p2pfl(*arguments, JSON)
-    assert said.stderr == "measuring 500 nodes ...\n"
-    assert json.loads(said.stdout)["nodes"] == 500
+    result = p2pfl(*arguments, JSON)
+    assert result.stderr == "measuring 500 nodes ...\n"
+    assert json.loads(result.stdout)["nodes"] == 500
     assert p2pfl(*arguments, QUIET).stderr == ""

@@ -1,13 +1,12 @@
-"""Keys and certificates on the command line: who gave one, or meant to, never runs without it."""
+"""Keys and certificates on the command line; invalid ones never fall back to open access."""
 
 from __future__ import annotations
 
-import json
 import stat
 import time
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -19,18 +18,12 @@ from p2pfl.lan.identity import node_key
 from p2pfl.lan.invitation import INVITATION_FILE, Invitation
 from p2pfl.lan.keys import ADMISSION, NodeKey, SwarmKey, group_digits, is_signature
 from p2pfl.lan.revocations import EVIDENCE, EvidenceFiles
-from tests.cli.commands import p2pfl, refusal, written
+from tests.cli.commands import json_output, output, p2pfl, refusal, written
 from tests.lan.test_revocations import LIAR, caught
 
 ADMIT = SwarmKey.new(ADMISSION)
 KEY = SwarmKey.new()
 KEYED = Invitation("kitchen", "ab" * 8, 7, KEY)
-
-
-def told(*arguments: object) -> Any:
-    done = p2pfl(*arguments, "--json")
-    assert done.exit_code == 0, done.output
-    return json.loads(done.output)
 
 
 def certificate(path: Path, key: NodeKey, since: float = -3600, until: float = 3600) -> Path:
@@ -57,7 +50,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "message"),
     [
         (("--key", ""), "does not begin with 'p2pfl-run-'"),
         (("--key", "secret"), "does not begin with 'p2pfl-run-'"),
@@ -98,23 +91,21 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         (("--deny-list", "swarm.key"), "deny list swarm.key, line 1"),
     ],
 )
-def test_what_is_wrong_with_a_key_ends_a_node_before_anything_is_written(
-    here: Path, options: tuple[str, ...], said: str
+def test_invalid_credentials_stop_a_node_before_anything_is_written(
+    here: Path, options: tuple[str, ...], message: str
 ) -> None:
-    refused(said, *options)
+    refused(message, *options)
     assert not (here / "state").exists()
 
 
-def refused(said: str, *options: str) -> None:
+def refused(message: str, *options: str) -> None:
     error = refusal("node", "digits-numpy", "--no-mdns", "--state-dir", "state", *options)
-    assert said in error
+    assert message in error
     assert KEY.text not in error
     assert ADMIT.text not in error
 
 
-def test_a_certificate_that_is_anothers_or_over_and_a_key_that_is_not_ours_end_a_node(
-    here: Path,
-) -> None:
+def test_a_foreign_or_expired_certificate_or_an_unusable_node_key_is_refused(here: Path) -> None:
     refused("is for node ", "--cert", "strangers.crt")
     own = node_key(here / "state", swarm="default")
     certificate(here / "me.crt", own, -9e5, -1e5)
@@ -136,7 +127,7 @@ def test_a_revocation_from_another_swarm_ends_a_node(here: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("command", "options", "said"),
+    ("command", "options", "message"),
     [
         ("status", ("--key", ""), "does not begin with"),
         ("peers", ("--key-file", "nowhere"), "No such file"),
@@ -150,23 +141,23 @@ def test_a_revocation_from_another_swarm_ends_a_node(here: Path) -> None:
 )
 @pytest.mark.usefixtures("here")
 def test_a_bad_key_never_falls_back_to_open_access(
-    command: str, options: tuple[str, ...], said: str
+    command: str, options: tuple[str, ...], message: str
 ) -> None:
-    assert said in refusal(command, *options)
+    assert message in refusal(command, *options)
 
 
 # --- making keys ---------------------------------------------------------------------------------
 
 
-def test_a_new_key_is_printed_with_what_to_do_and_is_another_each_time(tmp_path: Path) -> None:
+def test_a_new_key_is_unique_and_printed_with_instructions(tmp_path: Path) -> None:
     done = p2pfl("key", "new")
     assert done.exit_code == 0
     key = SwarmKey.parse(done.output.splitlines()[0])
     assert f"  p2pfl node TASK --key {key.text}" in done.output
     assert key.tag in done.output
-    assert "ps" in done.output
+    assert "`ps`" in done.output
     assert "█" not in done.output
-    assert told("key", "new")["key"] != key.text
+    assert json_output("key", "new")["key"] != key.text
 
 
 def test_a_key_in_a_file_is_for_its_owner_and_not_printed(tmp_path: Path) -> None:
@@ -182,13 +173,13 @@ def test_a_key_in_a_file_is_for_its_owner_and_not_printed(tmp_path: Path) -> Non
     assert SwarmKey.load(path) == key
 
 
-def test_show_tells_what_two_devices_compare_and_not_the_key(tmp_path: Path) -> None:
+def test_key_show_prints_the_tag_and_not_the_key(tmp_path: Path) -> None:
     for key in (KEY, ADMIT):
         path = written(tmp_path / "a.key", key.text)
         done = p2pfl("key", "show", "--key-file", path)
         assert key.tag in done.output
         assert key.text not in done.output
-        about = told("key", "show", "--key-file", path)
+        about = json_output("key", "show", "--key-file", path)
         assert about["tag"] == key.tag
     assert "give either --key" in refusal("key", "show")
 
@@ -197,7 +188,7 @@ def test_a_strict_key_keeps_the_secret_and_the_public_apart_and_overwrites_nothi
     tmp_path: Path,
 ) -> None:
     out = tmp_path / "kitchen"
-    about = told("key", "new", "--strict", "--out", out)
+    about = json_output("key", "new", "--strict", "--out", out)
     key = SwarmKey.load(out / "admission.key", ADMISSION)
     assert stat.S_IMODE((out / "admission.key").stat().st_mode) == 0o600
     assert (out / "swarm.crt").read_bytes() == pem(authority_certificate(key))
@@ -210,23 +201,23 @@ def test_a_strict_key_keeps_the_secret_and_the_public_apart_and_overwrites_nothi
 
 
 @pytest.mark.parametrize(
-    ("invitation", "access", "said"),
+    ("invitation", "access", "message"),
     [
         (KEYED, "keyed", "WHOEVER HAS THIS TEXT CAN JOIN swarm 'kitchen'"),
         (replace(KEYED, key=None, tag="ab" * 8), "strict", "This text grants no access"),
         (replace(KEYED, key=None), "open", "Anybody on this network can join"),
     ],
 )
-def test_an_invitation_is_one_line_and_what_it_gives_away_is_said_beside(
-    tmp_path: Path, invitation: Invitation, access: str, said: str
+def test_an_invitation_is_one_line_with_a_warning_on_stderr(
+    tmp_path: Path, invitation: Invitation, access: str, message: str
 ) -> None:
     assert "start a node here" in refusal("invite", "--state-dir", tmp_path)
     invitation.keep(tmp_path)
     done = p2pfl("invite", "--state-dir", tmp_path)
     assert done.stdout == f"{invitation.text}\n" == (tmp_path / INVITATION_FILE).read_text()
-    assert said in done.stderr
+    assert message in done.stderr
     assert "█" in p2pfl("invite", "--state-dir", tmp_path, "--qr").stdout
-    about = told("invite", "--state-dir", tmp_path)
+    about = json_output("invite", "--state-dir", tmp_path)
     assert (about["invitation"], about["access"]) == (invitation.text, access)
 
 
@@ -235,7 +226,7 @@ def test_an_invitation_is_one_line_and_what_it_gives_away_is_said_beside(
 
 def test_a_certificate_is_one_file_and_can_be_renewed(here: Path) -> None:
     state = here / "anna"
-    about = told("id", "--swarm", "kitchen", "--state-dir", state)
+    about = json_output("id", "--swarm", "kitchen", "--state-dir", state)
     done = p2pfl("id", "--swarm", "kitchen", "--state-dir", state)
     assert group_digits(about["node"]) in done.output
     assert about["request"] in done.output
@@ -247,11 +238,11 @@ def test_a_certificate_is_one_file_and_can_be_renewed(here: Path) -> None:
     found = Chain.read(here / "anna.crt")
     assert (found.owner.node, found.tag) == (about["node"], ADMIT.tag)
     assert found.owner.until == pytest.approx(time.time() + 30 * 86_400, abs=600)
-    told(*issue, "--days", "90")
+    json_output(*issue, "--days", "90")
     assert Chain.read(here / "anna.crt").owner.until > found.owner.until + 59 * 86_400
 
 
-def test_a_certificate_is_not_written_over_what_is_anothers(here: Path) -> None:
+def test_issuing_a_certificate_overwrites_no_other_file(here: Path) -> None:
     request = NodeKey.new().request
     for path in ("strangers.crt", "swarm.crt", "admission.key"):
         before = (here / path).read_bytes()
@@ -262,20 +253,16 @@ def test_a_certificate_is_not_written_over_what_is_anothers(here: Path) -> None:
 
 @pytest.mark.usefixtures("here")
 def test_only_a_request_is_admitted_and_only_by_an_admission_key() -> None:
-    key = NodeKey.new()
-    done = p2pfl("cert", "issue", group_digits(key.node), "--key-file", "admission.key")
-    assert "only the fingerprint" in str(done.exception)
-    done = p2pfl("cert", "issue", key.request[:-1], "--key-file", "admission.key")
-    assert "a letter is wrong, swapped or missing" in str(done.exception)
-    done = p2pfl("cert", "issue", key.request, "--key-file", "swarm.key")
-    assert "expected: admission key" in str(done.exception)
+    key, issue = NodeKey.new(), partial(refusal, "cert", "issue", "--key-file")
+    assert "only the fingerprint" in issue("admission.key", group_digits(key.node))
+    assert "a letter is wrong, swapped or missing" in issue("admission.key", key.request[:-1])
+    assert "expected: admission key" in issue("swarm.key", key.request)
 
 
 def test_revocations_accumulate_in_a_deny_list(here: Path) -> None:
     anna, boris = NodeKey.new().node, NodeKey.new().node
     for text in (group_digits(anna), boris.upper(), anna):
-        done = p2pfl("cert", "revoke", text, "--key-file", "admission.key")
-        assert done.exit_code == 0, done.output
+        output("cert", "revoke", text, "--key-file", "admission.key")
     found = revocations.read(here / "denied.jsonl")
     assert set(found) == {anna, boris}
     public = ADMIT.authority.public_key().public_bytes_raw()
@@ -296,7 +283,7 @@ def test_evidence_is_listed_and_verified(tmp_path: Path) -> None:
     assert done.output.startswith(
         f"{group_digits(LIAR.node)} signed, in swarm 'kitchen', for exchange 7"
     )
-    (row,) = told("evidence", tmp_path)
+    (row,) = json_output("evidence", tmp_path)
     assert (row["node"], row["incarnation"], row["seq"]) == (LIAR.node, 3, 7)
 
     file = Path(row["file"])

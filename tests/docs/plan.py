@@ -1,4 +1,4 @@
-"""How the commands of the documentation are tried, where they are not simply run.
+"""Documented commands that are not run exactly as written.
 
 Whatever is not named here is run as it stands: a new command is either run or named here.
 
@@ -30,7 +30,7 @@ PARSED: Mapping[str, str] = {
     r"p2pfl run recordings/": "of such a recording; tests/integration/test_record.py",
     r".* --ray ": "a cluster takes long to start; tests/cli/test_sweep.py runs one",
 }
-"""Not run; but that the command line takes it, and that its scenario can be read, is checked."""
+"""Only parsed, and their scenario loaded."""
 
 SHORT: Mapping[str, tuple[str, ...]] = {
     r"p2pfl run (?!three\.toml|wine\.toml|away\.toml|update\.py)": (
@@ -43,7 +43,7 @@ SHORT: Mapping[str, tuple[str, ...]] = {
         "--set",
         "measure.samples=10",
     ),
-    r"p2pfl sweep (?!away\.toml)": ("--set", "duration={seconds=1}", "--jobs", "2", "--seeds", "1"),
+    r"p2pfl sweep (?!away\.toml)": ("--set", "duration={seconds=1}", "--jobs", "1", "--seeds", "1"),
 }
 """Run with these further options: shorter, so that bounds need not hold and nothing is compared."""
 
@@ -52,19 +52,16 @@ CODES: Mapping[str, int] = {
 }
 """Exit codes that are meant to be other than 0."""
 
+STOP_NODES_AFTER: Mapping[str, str] = {
+    r"p2pfl watch 192\.168\.1\.5:4000 --once": "the README's last query of its three laptops",
+}
+"""No later command needs the running nodes, which would only use CPU."""
+
 BEFORE: Mapping[str, str] = {
     "README.md": "from p2pfl.learning.task import find_task\n"
     "module = find_task('my_task.py', allow_code=True).model()",
 }
 """Python that a document takes for granted."""
-
-NAMES: Mapping[str, str] = {
-    "my-laptop": "this device's host name",
-    "p2pfl-request-...": "what `p2pfl id` printed last",
-    "p2pfl-invite-...": "what `p2pfl invite` printed last",
-    "192.168.1.5:4000": "where the first laptop's node serves, if it was not told a port",
-}
-"""Words that stand for what every reader has of their own."""
 
 
 def matching(text: str, table: Mapping[str, object]) -> str | None:
