@@ -73,6 +73,15 @@ def fed(target: Target, data: bytes, scratch: Path, *, seconds: float = SECONDS)
 
 
 @contextmanager
+def may_raise(kind: type[Exception]) -> Iterator[None]:
+    """Allow a documented error, if it has a message."""
+    try:
+        yield
+    except kind as error:
+        assert str(error)
+
+
+@contextmanager
 def scratch() -> Iterator[Path]:
     """An empty directory, in memory where there is such a place: readers sync what they write."""
     where = _MEMORY if os.access(_MEMORY, os.W_OK) else None

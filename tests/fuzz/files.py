@@ -12,7 +12,7 @@ import io
 import json
 import sqlite3
 import zipfile
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -41,7 +41,7 @@ from p2pfl.scenario.record import estimate, read_journals
 from p2pfl.scenario.replay import read as read_events
 from p2pfl.scenario.replay import read_manifest
 from p2pfl.scenario.spec import Scenario
-from tests.fuzz.feeding import Target, emptied, scratch
+from tests.fuzz.feeding import Target, emptied, may_raise, scratch
 
 HERE = Path(__file__).parents[2]
 LAYOUT = Layout((Entry("w", (3, 2)), Entry("b", (2,))))
@@ -67,10 +67,8 @@ def _words(data: bytes, _: Path) -> None:
     """Short texts of the command line, each to whoever reads such texts."""
     text = data.decode("utf-8", "surrogateescape")
     for read in (parse_rule, parse, parse_partition, parse_shard, _set):
-        try:
+        with may_raise(ConfigError):
             read(text)
-        except ConfigError as error:
-            assert str(error)
 
 
 def _set(text: str) -> None:
@@ -115,10 +113,8 @@ def _trace(data: bytes, folder: Path) -> None:
         lambda rng: schedule(found, 60.0, rng),
         lambda rng: step_times(found.compute, found.names, rng),
     ):
-        try:
+        with may_raise(ConfigError):
             read(np.random.default_rng(0))
-        except ConfigError as error:
-            assert str(error)
 
 
 def _traces() -> list[bytes]:
@@ -146,11 +142,9 @@ def _events(data: bytes, folder: Path) -> None:
     # as it came, and as what a right compression holds
     for whole in (data, gzip.compress(data, 1, mtime=0)):
         path.write_bytes(whole)
-        try:
+        with may_raise(ConfigError):
             for happened in read_events(path):
                 str(happened)
-        except ConfigError as error:
-            assert str(error)
 
 
 def _event_logs() -> list[bytes]:
@@ -168,10 +162,8 @@ def _event_logs() -> list[bytes]:
 def _topology(data: bytes, folder: Path, name: str = "t.toml") -> None:
     path = folder / name
     path.write_bytes(data)
-    try:
+    with may_raise(ConfigError):
         description(path)
-    except ConfigError as error:
-        assert str(error)
     found = read_topology(path)
     found.neighbours("a", tuple("abcdefgh"), {})
 
@@ -297,14 +289,10 @@ def _journal(data: bytes, folder: Path) -> None:
     path = folder / JOURNAL
     path.write_bytes(data)
     for table in TABLES.values():
-        try:
+        with may_raise(StateError):
             read_journal(path, table.name)
-        except StateError as error:
-            assert str(error)
-    try:
+    with may_raise(ConfigError):
         estimate(read_journals([folder]))
-    except ConfigError as error:
-        assert str(error)
     writer = SqliteJournal(path)
     writer.record(Cycle(1.0, 1, 1, 1, 1, 0.5, 0.1))
     writer.close()
@@ -344,18 +332,13 @@ def _journal_values(data: bytes, folder: Path) -> None:
                         if isinstance(at, int) and type(value) in _CELLS
                     }
                     names, marks = ", ".join(named) or "id", ", ".join("?" for _ in named) or "NULL"
-                    _put(db, f"INSERT INTO {table.name} ({names}) VALUES ({marks})", named)
+                    insert = f"INSERT INTO {table.name} ({names}) VALUES ({marks})"
+                    with suppress(sqlite3.Error, OverflowError, UnicodeEncodeError):
+                        db.execute(insert, tuple(named.values()))
     _journal(path.read_bytes(), folder)
 
 
 _CELLS = {type(None), int, float, str, bytes}
-
-
-def _put(db: sqlite3.Connection, insert: str, cells: dict[str, Any]) -> None:
-    try:
-        db.execute(insert, tuple(cells.values()))
-    except (sqlite3.Error, OverflowError, UnicodeEncodeError):
-        return
 
 
 def _rows() -> list[bytes]:

@@ -17,7 +17,7 @@ from p2pfl.lan.certificates import Credentials, issue, peer_node, pem
 from p2pfl.lan.invitation import Access, Invitation
 from p2pfl.lan.keys import ADMISSION, NodeKey, SwarmKey, parse_node, parse_request
 from p2pfl.lan.revocations import EvidenceFiles, verify_evidence
-from tests.fuzz.feeding import Target, scratch
+from tests.fuzz.feeding import Target, may_raise, scratch
 
 NOW = 1.7e9
 
@@ -42,10 +42,8 @@ def _typed(data: bytes, folder: Path) -> None:
         lambda _: SwarmKey.load(path),
         Invitation.parse,
     ):
-        try:
+        with may_raise(ConfigError):
             read(text)
-        except ConfigError as error:
-            assert str(error)
 
 
 def _texts() -> list[bytes]:
@@ -62,10 +60,8 @@ def _certificate(data: bytes, folder: Path) -> None:
     for whole in (data, wrapped, wrapped + pem(_run()[3].chain.authority)):
         (folder / "me.crt").write_bytes(whole)
         for swarm_cert in (None, str(folder / "me.crt")):
-            try:
+            with may_raise(ConfigError):
                 Access.of(cert=str(folder / "me.crt"), swarm_cert=swarm_cert)
-            except ConfigError as error:
-                assert str(error)
 
 
 class _Shown:

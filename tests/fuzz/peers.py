@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import math
-from collections.abc import AsyncGenerator
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -45,9 +44,10 @@ from p2pfl.core.messages import (
 from p2pfl.core.mixing import finish
 from p2pfl.core.parameters import Entry, Layout
 from p2pfl.errors import NetworkError, PeerUnreachable, WireError
+from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.mdns import SERVICE, Announcement, incompatibility, parse_record
 from p2pfl.node import Node
-from p2pfl.ports import Evaluation, Learner, PeerAnnouncement, Response, Traffic, Update
+from p2pfl.ports import Evaluation, Learner, Response, Traffic, Update
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.loop import run
 from p2pfl.sim.network import Network
@@ -159,14 +159,6 @@ class _Learner(Learner):
         raise AssertionError
 
 
-class _Nowhere:
-    """Finds nobody."""
-
-    async def events(self) -> AsyncGenerator[PeerAnnouncement, None]:
-        return
-        yield
-
-
 class _Unread:
     """A journal that forgets."""
 
@@ -184,7 +176,7 @@ def _node(fault_model: str, transport: Any = None, clock: Any = None) -> Node:
         ),
         learner=_Learner(),
         transport=transport or network.attach("10.0.0.1:4000"),
-        discovery=_Nowhere(),
+        discovery=StaticPeers([]),
         journal=_Unread(),
         store=None,
         clock=clock or iter(range(10**9)).__next__,

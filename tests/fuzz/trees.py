@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from copy import deepcopy
 from typing import Any
 
 import msgpack
@@ -28,7 +29,8 @@ _ODD: tuple[Any, ...] = (
     0.0, -0.5, 1e-320, 1e38, 1e308, float("nan"), float("inf"), "", "A", "\x1b[2J", "\ud800",
     "a" * 32, "b" * 32, "a" * 64, "é" * 64, "0.0.0.0:0", "[::]:1", "exchange",
     "queryoutcome", "pull",
-    "int8", "float16", "alive", "dead", b"", b"p" * 96, b"d" * 32, [], {}, [[]] * 65,
+    "int8", "float16", "alive", "dead", b"", b"p" * 96, b"d" * 32, [], {},
+    [[] for _ in range(65)],
 )  # fmt: skip
 
 
@@ -99,13 +101,13 @@ def _twisted(root: list[Any], rng: np.random.Generator, *, grows: bool = True) -
         other, theirs = places[int(rng.integers(len(places)))]
         match int(rng.integers(6)):
             case 0 | 1:
-                inside[key] = _copied(_ODD[int(rng.integers(len(_ODD)))])
+                inside[key] = deepcopy(_ODD[int(rng.integers(len(_ODD)))])
             case 2:
                 inside[key] = _near(inside[key], rng)
             case 3:
-                inside[key] = _copied(other[theirs])
+                inside[key] = deepcopy(other[theirs])
             case 4 if isinstance(inside, list) and (grows or inside is not root):
-                inside.insert(key, _copied(inside[key]))
+                inside.insert(key, deepcopy(inside[key]))
             case 5 if grows or inside is not root:
                 del inside[key]
             case _:
@@ -113,15 +115,6 @@ def _twisted(root: list[Any], rng: np.random.Generator, *, grows: bool = True) -
         if not root:
             return [None]
     return root
-
-
-def _copied(value: Any) -> Any:
-    """A copy of a tree, so that a tree does not hold itself."""
-    if isinstance(value, list):
-        return [_copied(item) for item in value]
-    if isinstance(value, dict):
-        return {key: _copied(item) for key, item in value.items()}
-    return value
 
 
 def _near(value: Any, rng: np.random.Generator) -> Any:

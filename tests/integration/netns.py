@@ -32,7 +32,6 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from ipaddress import IPv6Address
 from pathlib import Path
-from types import TracebackType
 from typing import Any, TypeVar
 
 import pytest
@@ -108,12 +107,7 @@ class Lan:
             failed.pop_all()
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._cleanup.close()
 
     # --- hosts -----------------------------------------------------------------------------------
@@ -163,26 +157,16 @@ class Lan:
         """Plug it in again."""
         self._ip(self._switch, "link", "set", f"port{host}", "up")
 
-    def limit(self, host: int, rate: str | None) -> None:
-        """Limit the host's link in both directions (token bucket), or lift the limit with None."""
+    def limit(self, host: int, rate: str) -> None:
+        """Limit the host's link in both directions (token bucket)."""
+        bucket = ["tbf", "rate", rate, "burst", BURST, "latency", "400ms"]
         for namespace, device in ((self._host(host), "eth0"), (self._switch, f"port{host}")):
-            tc = ["tc", "-n", namespace, "qdisc"]
-            if rate is None:
-                subprocess.run([*tc, "del", "dev", device, "root"], capture_output=True, timeout=30)
-            else:
-                bucket = ["tbf", "rate", rate, "burst", BURST, "latency", "400ms"]
-                _run([*tc, "replace", "dev", device, "root", *bucket])
+            _run(["tc", "-n", namespace, "qdisc", "replace", "dev", device, "root", *bucket])
 
     def lose(self, host: int, percent: int) -> None:
         """Drop so many of the packets that arrive at the host; needs `nft`."""
         rule = f"type filter hook input priority 0; iif eth0 numgen random mod 100 < {percent} drop"
         self.run(host, ["nft", f"table inet lossy {{ chain input {{ {rule}; }}; }}"])
-
-    def traffic_bytes(self, host: int) -> tuple[int, int]:
-        """What the host's interface has sent and received, all headers included."""
-        files = [f"/sys/class/net/eth0/statistics/{way}_bytes" for way in ("tx", "rx")]
-        sent, received = map(int, self.run(host, ["cat", *files]).split())
-        return sent, received
 
     # --- making it -------------------------------------------------------------------------------
 

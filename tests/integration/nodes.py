@@ -26,6 +26,7 @@ import os
 import re
 import secrets
 import signal
+import ssl
 import subprocess
 import sys
 import time
@@ -40,6 +41,7 @@ from typing import IO, Any, TypeVar
 from urllib.request import urlopen
 
 from p2pfl.core.events import Event
+from p2pfl.lan.certificates import Credentials
 from p2pfl.lan.identity import JOURNAL
 from p2pfl.lan.journal import events
 from p2pfl.scenario.guard import Guard
@@ -52,7 +54,7 @@ PROGRAM = (sys.executable, "-W", "error", "-m", "p2pfl")
 
 _LOOK_S = 0.1
 _ANSWER_S = 5.0
-_STATUS = re.compile(r"^status: http://(\S+)/v1/status", re.MULTILINE)
+_STATUS = re.compile(r"^status: (?:http|p2pfl status https)://([^\s/]+)[/ ]", re.MULTILINE)
 _UNSEEMLY = re.compile(r"Traceback|Exception ignored|Warning: ")
 _CLONE_NEWNET = 0x40000000
 
@@ -116,6 +118,7 @@ class NodeProcess:
         address: where it serves, `host:port`; known once `ready` returned.
         id: its node id; known once `ready` returned.
         last: the status it gave last.
+        tls: the client context that its status is fetched with, in a swarm with a key.
     """
 
     def __init__(self, name: str, command: list[str], folder: Path, guard: Guard) -> None:
@@ -123,6 +126,7 @@ class NodeProcess:
         self.state_dir = folder / name
         self.address = self.id = ""
         self.last: Status = {}
+        self.tls: ssl.SSLContext | None = None
         self._command = command
         self._out, self._errors = folder / f"{name}.out", folder / f"{name}.err"
         self._guard = guard
@@ -224,7 +228,7 @@ class NodeProcess:
     async def _read_status(self) -> Status:
         assert self._window is not None
         loop = asyncio.get_running_loop()
-        self.last = await loop.run_in_executor(self._window, _asked, self.address)
+        self.last = await loop.run_in_executor(self._window, _asked, self.address, self.tls)
         return self.last
 
     async def until(
@@ -287,17 +291,9 @@ class Nodes:
         self._guard = Guard()
         self._nodes: list[NodeProcess] = []
 
-    def start(
-        self,
-        name: str,
-        *options: str,
-        task: str = TASK,
-        swarm: str | None = None,
-        lan: Lan | None = None,
-        host: int = 0,
-    ) -> NodeProcess:
-        """Start a node on loopback, or on a host of the LAN; `options` are its own."""
-        node = self.planned(name, *options, task=task, swarm=swarm, lan=lan, host=host)
+    def start(self, name: str, *options: str, **where: Any) -> NodeProcess:
+        """Start a node; the arguments are those of `planned`."""
+        node = self.planned(name, *options, **where)
         node.start()
         return node
 
@@ -309,21 +305,17 @@ class Nodes:
         swarm: str | None = None,
         lan: Lan | None = None,
         host: int = 0,
+        observer: Credentials | None = None,
     ) -> NodeProcess:
-        """The same, not started."""
+        """A node on loopback or on a host of the LAN, not yet started; `options` are its own."""
         where = () if lan is not None else ("--bind", "127.0.0.1", "--interface", "lo")
-        who = (
-            "--swarm",
-            swarm or self.swarm,
-            "--name",
-            name,
-            "--state-dir",
-            str(self._folder / name),
-        )
-        command = [*PROGRAM, "-v", "node", task, *who, *where, *options]
+        who = ("--swarm", swarm or self.swarm, "--name", name)
+        state = ("--state-dir", str(self._folder / name))
+        command = [*PROGRAM, "-v", "node", task, *who, *state, *where, *options]
         if lan is not None:
             command = lan.command(host, command)
         node = NodeProcess(name, command, self._folder, self._guard)
+        node.tls = observer.client_context() if observer else None
         self._nodes.append(node)
         return node
 
@@ -403,15 +395,11 @@ def mean_accuracy(nodes: Collection[NodeProcess]) -> float:
     return sum(accuracy(node.last) for node in nodes) / len(nodes)
 
 
-async def until_all(
-    nodes: Collection[NodeProcess],
-    claim: Callable[[Status], object],
-    patience_s: float = PATIENCE_S,
-) -> None:
+async def until_all(nodes: Collection[NodeProcess], claim: Callable[[Status], object]) -> None:
     """Wait until `claim` was true of each of them."""
     async with asyncio.TaskGroup() as tasks:
         for node in nodes:
-            tasks.create_task(node.until(claim, patience_s))
+            tasks.create_task(node.until(claim))
 
 
 async def until_together(
@@ -430,17 +418,14 @@ async def until_together(
         await asyncio.sleep(_LOOK_S)
 
 
-async def until_mean(
-    nodes: Collection[NodeProcess], least: float, patience_s: float = PATIENCE_S
-) -> None:
+async def until_mean(nodes: Collection[NodeProcess], least: float) -> None:
     """Wait until the mean accuracy of the nodes is at least that."""
-    await until_together(
-        nodes, lambda found: sum(map(accuracy, found)) / len(found) >= least, patience_s
-    )
+    await until_together(nodes, lambda found: sum(map(accuracy, found)) / len(found) >= least)
 
 
-def _asked(address: str) -> Status:
-    with urlopen(f"http://{address}/v1/status", timeout=_ANSWER_S) as answer:
+def _asked(address: str, tls: ssl.SSLContext | None) -> Status:
+    url = f"{'https' if tls else 'http'}://{address}/v1/status"
+    with urlopen(url, timeout=_ANSWER_S, context=tls) as answer:
         found: Status = json.load(answer)
     return found
 

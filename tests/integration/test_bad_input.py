@@ -188,7 +188,7 @@ async def test_a_state_directory_of_a_running_node_is_left_alone(nodes: Nodes) -
     done = await p2pfl(
         "node", TASK, *LOOPBACK, "--swarm", nodes.swarm, "--state-dir", str(anna.state_dir)
     )
-    assert done.code == 2
+    assert (done.code, done.out) == (2, "")
     assert done.errors == (
         f"p2pfl: state directory {anna.state_dir} is in use by process {anna.pid}; "
         "stop it, or give this node another --name or --state-dir\n"
@@ -197,14 +197,6 @@ async def test_a_state_directory_of_a_running_node_is_left_alone(nodes: Nodes) -
     assert identity["incarnation"] == before
     cycles = (await anna.status())["cycles"]
     await anna.until(lambda now: now["cycles"] > cycles)
-
-
-async def test_a_process_ends_with_the_sentence_and_exit_code_two(tmp_path: Path) -> None:
-    state = tmp_path / "state"
-    done = await p2pfl("node", "digit", *LOOPBACK, "--state-dir", str(state))
-    assert (done.code, done.out) == (2, "")
-    assert done.errors.startswith("p2pfl: no task 'digit': did you mean 'digits'?")
-    assert not state.exists()
 
 
 def test_torch_is_named_where_it_is_missing(tmp_path: Path) -> None:

@@ -50,18 +50,12 @@ class Run:
 
     def nodes(self) -> list[str]:
         """Names of the nodes among the processes that were seen."""
-        return sorted({words[words.index("--name") + 1] for words in self._commands()})
-
-    def _commands(self) -> list[list[str]]:
-        found = []
+        names = set()
         for one in self.family:
-            try:
-                words = one.cmdline()
-            except psutil.Error:
-                continue
-            if "--name" in words:
-                found.append(words)
-        return found
+            with suppress(psutil.Error):
+                if "--name" in (words := one.cmdline()):
+                    names.add(words[words.index("--name") + 1])
+        return sorted(names)
 
     def left(self) -> list[psutil.Process]:
         """Those that still live, after the time the system needs to sweep up."""

@@ -26,6 +26,7 @@ from p2pfl.errors import NetworkError
 from p2pfl.lan.addresses import join
 from p2pfl.lan.diagnostics import diagnose, exit_code, render
 from p2pfl.lan.mdns import SERVICE, Announcement, Mdns, browse
+from p2pfl.lan.worker import background
 from p2pfl.ports import PeerAnnouncement
 from tests.integration.netns import Lan, needs_netns
 
@@ -80,12 +81,8 @@ async def here(
         async for seen in mdns.events():
             sightings.note(seen)
 
-    async with asyncio.TaskGroup() as tasks:
-        following = tasks.create_task(follow())
-        try:
-            yield sightings
-        finally:
-            following.cancel()
+    async with background(mdns=follow()):
+        yield sightings
 
 
 @asynccontextmanager

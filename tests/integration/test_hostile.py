@@ -20,6 +20,7 @@ import aiohttp
 import numpy as np
 import pytest
 from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 
 from p2pfl.core import wire
 from p2pfl.core.codecs import Encoded
@@ -48,6 +49,7 @@ from tests.integration.nodes import (
     mixed,
     refusals,
 )
+from tests.lan.test_http import post
 
 MIB = 2**20
 MEMORY_MAX = 48 * MIB
@@ -153,12 +155,6 @@ def counted(node: NodeProcess, who: str) -> dict[str, int]:
 
 
 # --- what is no message --------------------------------------------------------------------------
-
-
-def post(body: bytes, kind: str = "exchange", length: int | None = None) -> bytes:
-    size = len(body) if length is None else length
-    head = b"POST /v1/%s HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n"
-    return head % (kind.encode(), size) + body
 
 
 async def test_what_is_no_message_is_refused_and_counted(nodes: Nodes) -> None:
@@ -395,19 +391,8 @@ async def serving(
     handler: Callable[[web.Request], Any],
 ) -> AsyncIterator[str]:
     """A server on loopback, whatever is asked of it; its address."""
-    app = web.Application(client_max_size=MIB)
-    app.router.add_route("*", "/{path:.*}", handler)
-    runner = web.AppRunner(app, access_log=None)
-    await runner.setup()
-    try:
-        await web.TCPSite(runner, "127.0.0.1", 0).start()
-        host, port = runner.addresses[0][:2]
-        yield f"{host}:{port}"
-    finally:
-        await runner.cleanup()
-
-
-Lie = Callable[[Stranger, Packet], web.StreamResponse | bytes | Body]
+    async with RawTestServer(handler) as server:
+        yield f"{HOST}:{server.port}"
 
 
 def lies(stranger: Stranger, asked: Packet) -> list[web.StreamResponse | bytes | Body]:

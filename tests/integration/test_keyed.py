@@ -11,8 +11,7 @@ import json
 import re
 import signal
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AbstractContextManager, asynccontextmanager
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
@@ -21,78 +20,24 @@ import pytest
 from click.testing import CliRunner
 
 from p2pfl.cli import cli
-from p2pfl.config import LimitsConfig
-from p2pfl.core.codecs import Bytes
-from p2pfl.core.messages import Packet
 from p2pfl.lan.certificates import Credentials, issue
 from p2pfl.lan.diagnostics import peer_findings
-from p2pfl.lan.http import HttpTransport
 from p2pfl.lan.identity import node_key
 from p2pfl.lan.keys import NodeKey, SwarmKey
 from p2pfl.lan.mdns import keyed_name
 from p2pfl.lan.status_request import request_statuses
-from p2pfl.ports import HandlerResult, PeerAnnouncement
+from p2pfl.ports import PeerAnnouncement
 from tests.integration.nodes import (
-    PATIENCE_S,
-    NodeProcess,
     Nodes,
     Said,
-    Status,
     alive,
     belief,
     mixed,
     p2pfl,
 )
+from tests.lan.test_http import Someone, serving
 
-_ADDRESS = re.compile(r"^status: p2pfl status https://(\S+) ", re.MULTILINE)
 _PROBES = ("--set", "membership.probe_interval_s=0.5", "--set", "membership.probe_timeout_s=0.3")
-
-
-class Eye:
-    """Looks at nodes of a swarm with a key."""
-
-    def __init__(self, credentials: Credentials) -> None:
-        self._context = credentials.client_context()
-
-    async def status(self, node: NodeProcess) -> Status:
-        """What it tells now.
-
-        Raises:
-            OSError: it does not answer, or not us.
-        """
-        address = (await located(node)).replace("localhost", "127.0.0.1")
-        url = f"https://{address}/v1/status"
-        loop = asyncio.get_running_loop()
-
-        def asked() -> Any:
-            with urlopen(url, timeout=5.0, context=self._context) as answer:
-                return json.load(answer)
-
-        node.last = await loop.run_in_executor(None, asked)
-        return node.last
-
-    async def until(self, node: NodeProcess, claim: Callable[[Status], object]) -> Status:
-        """The first status of which `claim` is true."""
-        until = time.monotonic() + PATIENCE_S
-        while not claim(now := await self.status(node)):
-            if time.monotonic() > until:
-                raise AssertionError(f"it never came true\n{node.report()}")
-            await asyncio.sleep(0.1)
-        return now
-
-
-async def located(node: NodeProcess) -> str:
-    """Where it serves, once it says so."""
-    until = time.monotonic() + PATIENCE_S
-    while (told := _ADDRESS.search(node.said, node._said_before)) is None:
-        if time.monotonic() > until or node._process is None or node._process.poll() is not None:
-            raise AssertionError(f"{node.name} does not come up\n{node.report()}")
-        await asyncio.sleep(0.05)
-    return told[1]
-
-
-def said_nothing_open(node: NodeProcess) -> bool:
-    return "OPEN" not in node.said
 
 
 @pytest.fixture
@@ -108,21 +53,32 @@ async def test_who_has_the_key_meets_and_mixes_and_a_stranger_gets_nothing(
     nodes: Nodes, key: tuple[SwarmKey, str]
 ) -> None:
     drawn, file = key
-    anna = nodes.start("anna", "--key-file", file, "--shard", "1/2")
-    address = await located(anna)
+    observer = Credentials.observer(drawn)
+    anna = nodes.start("anna", "--key-file", file, "--shard", "1/2", observer=observer)
+    await anna.ready()
+    address = anna.address
     # the text of `p2pfl invite` is all that boris needs
     invited = await p2pfl("invite", "--state-dir", str(anna.state_dir))
     invitation = re.findall(r"p2pfl-invite-[-\w]{20,}", invited.out)[0]
-    boris = nodes.start("boris", "--join", invitation, "--no-mdns", "--shard", "2/2")
-    eye = Eye(Credentials.observer(drawn))
-    now = await eye.until(anna, lambda now: mixed(now) >= 5 and len(alive(now)) == 1)
-    assert alive(now) == {(await eye.status(boris))["node"]}
-    assert said_nothing_open(anna)
+    boris = nodes.start(
+        "boris", "--join", invitation, "--no-mdns", "--shard", "2/2", observer=observer
+    )
+    now = await anna.until(lambda now: mixed(now) >= 5 and len(alive(now)) == 1)
+    assert alive(now) == {(await boris.ready())["node"]}
+    assert "OPEN" not in anna.said
     assert now["node"] == NodeKey.load(anna.state_dir / "node.key").node
     assert nodes.swarm not in await announced_swarms()
 
     stranger = nodes.start("stranger", "--peer", address)
-    other = nodes.start("other", "--key", SwarmKey.new().text, "--peer", address)
+    other_key = SwarmKey.new()
+    other = nodes.start(
+        "other",
+        "--key",
+        other_key.text,
+        "--peer",
+        address,
+        observer=Credentials.observer(other_key),
+    )
     await stranger.until(lambda now: f"key-{drawn.tag}" in json.dumps(now["incompatible"]))
     assert "OPEN: anybody on this network can read" in stranger.said
     for node, whose in (
@@ -130,12 +86,12 @@ async def test_who_has_the_key_meets_and_mixes_and_a_stranger_gets_nothing(
         (anna, "every member of this swarm"),
     ):
         assert f"can read training data out of the models that they receive; {whose}" in node.said
-    await eye.until(anna, lambda now: len(now["refusals"]) > 0)
-    cycles = (await eye.status(anna))["cycles"]
-    now = await eye.until(anna, lambda now: now["cycles"] > cycles + 20 and alive(now))
+    await anna.until(lambda now: len(now["refusals"]) > 0)
+    cycles = (await anna.status())["cycles"]
+    now = await anna.until(lambda now: now["cycles"] > cycles + 20 and alive(now))
     assert alive(now) == {boris.last["node"]}
     assert not alive(await stranger.status())
-    await located(other)
+    await other.ready()
     for node in (anna, boris, stranger, other):
         node.send(signal.SIGTERM)
     for node in (anna, boris, stranger, other):
@@ -151,8 +107,9 @@ async def announced_swarms() -> set[str]:
 
 async def test_looking_needs_the_key_and_says_so(nodes: Nodes, key: tuple[SwarmKey, str]) -> None:
     drawn, file = key
-    anna = nodes.start("anna", "--key-file", file)
-    address = await located(anna)
+    anna = nodes.start("anna", "--key-file", file, observer=Credentials.observer(drawn))
+    await anna.ready()
+    address = anna.address
     loopback = ("--interface", "lo")
 
     found, without, other, open_nodes = await asyncio.gather(
@@ -192,34 +149,11 @@ def peer(done: Said, key: SwarmKey) -> dict[str, str]:
     return found
 
 
-@asynccontextmanager
-async def serving(credentials: Credentials | None) -> AsyncIterator[str]:
-    """A node, as far as the doctor sees one; its address."""
-    service = _Served()
-    transport = HttpTransport("127.0.0.1", 0, LimitsConfig(), credentials=credentials)
-    async with transport.serve(service):
-        yield transport.address
-
-
-class _Served:
-    """Answers questions for a status, and nothing else."""
+class StatusOnly(Someone):
+    """A node, as far as the doctor sees one."""
 
     def status(self) -> dict[str, Any]:
         return {"node": "ab" * 16}
-
-    needs_whole_payload = False
-
-    def on_malformed(self, address: str, error: Exception, sender: str = "") -> None:
-        pass
-
-    def admit(self, packet: Packet) -> Packet | None:
-        raise NotImplementedError
-
-    def handle(self, packet: Packet) -> HandlerResult:
-        raise NotImplementedError
-
-    def room(self, nbytes: int, sender: str = "") -> AbstractContextManager[Bytes]:
-        raise NotImplementedError
 
 
 DAY_S = 86_400.0
@@ -242,7 +176,8 @@ async def test_the_doctor_tells_a_wrong_clock_another_key_and_none_apart(
     mine = Credentials.observer(SwarmKey.new() if ours == "another" else key)
     mine = None if ours == "none" else mine
     theirs = Credentials(key=own, chain=issue(key, own.public, begins, begins + 2 * DAY_S))
-    async with serving(theirs) as address:
+    async with serving(StatusOnly(), credentials=theirs) as transport:
+        address = transport.address
         (answer,) = await request_statuses([address], mine)
         assert answer.outcome == outcome
         swarm = keyed_name(key.tag)
@@ -254,7 +189,8 @@ async def test_the_doctor_tells_a_wrong_clock_another_key_and_none_apart(
 
 async def test_an_open_node_is_told_from_one_with_a_key() -> None:
     mine = Credentials.observer(SwarmKey.new())
-    async with serving(None) as address:
+    async with serving(StatusOnly()) as transport:
+        address = transport.address
         (answer,) = await request_statuses([address], mine)
         assert answer.outcome == "foreign"
         assert (await request_statuses([address]))[0].outcome == "node"
@@ -303,28 +239,29 @@ async def test_a_strict_swarm_takes_whom_it_admitted_and_cuts_off_whom_it_denies
     boris = nodes.start("boris", "--cert", str(tmp_path / "boris.crt"), *swarm_cert)
     carla = nodes.start("carla", "--cert", str(tmp_path / "carla.crt"), *swarm_cert)
     own = node_key(anna.state_dir, swarm=nodes.swarm)
-    eye = Eye(Credentials.issued(own, tmp_path / "anna.crt", time.time()))
     for node in (anna, boris, carla):
-        now = await eye.until(node, lambda now: mixed(now) >= 3 and len(alive(now)) == 2)
+        node.tls = Credentials.issued(own, tmp_path / "anna.crt", time.time()).client_context()
+        now = await node.until(lambda now: mixed(now) >= 3 and len(alive(now)) == 2)
         assert now["node"] == ids[node.name]
 
+    foreign = Credentials.observer(SwarmKey.new()).client_context()
     with pytest.raises(OSError, match="certificate verify failed"):
-        await Eye(Credentials.observer(SwarmKey.new())).status(anna)
+        await asyncio.to_thread(urlopen, f"https://{anna.address}/v1/status", context=foreign)
 
     secret = str(tmp_path / "kitchen" / "admission.key")
     grouped = " ".join(re.findall("....", ids["carla"]))
     told("cert", "revoke", grouped, "--key-file", secret, "--out", denied)
     for node in (anna, boris):
         # boris has no list: a peer told him
-        now = await eye.until(node, lambda now: now["denied"])
+        now = await node.until(lambda now: now["denied"])
         assert now["denied"] == [ids["carla"]]
         assert belief(now, ids["carla"]) != "alive"
-    before = (await eye.status(anna))["cycles"]
-    now = await eye.until(anna, lambda now: now["cycles"] > before + 20 and alive(now))
+    before = (await anna.status())["cycles"]
+    now = await anna.until(lambda now: now["cycles"] > before + 20 and alive(now))
     assert alive(now) == {ids["boris"]}
 
     # he remembers, though nobody is there who could tell him again
     for node in (boris, anna, carla):
         assert await node.stop() == 0
     boris.start()
-    assert (await eye.until(boris, lambda now: now["cycles"] > 0))["denied"] == [ids["carla"]]
+    assert (await boris.until(lambda now: now["cycles"] > 0))["denied"] == [ids["carla"]]

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import AsyncIterator, Callable
-from contextlib import ExitStack, asynccontextmanager, closing, suppress
+from collections.abc import Callable
+from contextlib import (
+    AbstractAsyncContextManager,
+)
 from dataclasses import replace
 from typing import Any
 
 import numpy as np
 import pytest
 
-from p2pfl.config import LimitsConfig, NodeConfig
 from p2pfl.core.codecs import Encoded, encode
 from p2pfl.core.messages import (
     Ack,
@@ -30,22 +30,19 @@ from p2pfl.core.messages import (
 from p2pfl.core.parameters import Vector
 from p2pfl.core.trust import new_digest, statement_bytes
 from p2pfl.errors import PeerTimeout
-from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.certificates import Credentials
 from p2pfl.lan.http import HttpTransport
 from p2pfl.lan.keys import NodeKey, SwarmKey
-from p2pfl.lan.worker import Worker
 from p2pfl.node import Node
 from p2pfl.ports import Checkpoint, HandlerResult, Response
-from tests.lan.test_http import Someone
-from tests.node.swarm import Memory, Quadratic
+from tests.lan.live import running
+from tests.lan.test_http import Someone, serving
+from tests.node.swarm import Quadratic
 
 SWARM = SwarmKey.new()
-PATIENCE_S = 90.0
 LARGE = 40_000
 """Values of a model that is not sent as a whole: 160 kB."""
 
-ROBUST = {"fault_model": "byzantine"}
 GHOST = Rumour("9" * 32, ("127.0.0.1:9",), Status.ALIVE, 1)
 
 
@@ -57,53 +54,25 @@ def model(size: int, seed: int = 1) -> Vector:
     return np.random.default_rng(seed).normal(size=size).astype(np.float32)
 
 
-@asynccontextmanager
-async def living(x: Vector, who: Credentials | None = None, **config: Any) -> AsyncIterator[Node]:
+def living(x: Vector, **config: Any) -> AbstractAsyncContextManager[Node]:
     """A node of the swarm that learns nothing, so that only mixing changes its model `x`."""
-    who = who or member()
-    settings = {"name": "x", "train": {"cycle_min_s": 60, "momentum": 0}, **config}
-    with ExitStack() as closed:
-        transport = HttpTransport("127.0.0.1", 0, LimitsConfig(), credentials=who)
-        closed.enter_context(closing(transport))
-        node = Node(
-            node_id=who.node,
-            incarnation=1,
-            config=NodeConfig.model_validate(settings),
-            learner=Quadratic(np.zeros_like(x), learning_rate=0.0),
-            transport=transport,
-            discovery=StaticPeers([]),
-            journal=Memory(),
-            store=None,
-            clock=time.monotonic,
-            executor=closed.enter_context(closing(Worker())),
-            rng=np.random.default_rng(2),
-            saved=Checkpoint(x.copy(), None, None, 100, 100, 10),
-            signer=who,
-        )
-        async with asyncio.TaskGroup() as tasks, asyncio.timeout(PATIENCE_S):
-            life = tasks.create_task(node.run())
-            while node.trainer.cycles == 10:  # noqa: ASYNC110 (nobody tells)
-                await asyncio.sleep(0.02)
-            yield node
-            assert not life.done()
-            life.cancel()
-            with suppress(asyncio.CancelledError):
-                await life
+    return running(
+        {"name": "x", "train": {"cycle_min_s": 60, "momentum": 0}, **config},
+        member(),
+        learner=Quadratic(np.zeros_like(x), learning_rate=0.0),
+        saved=Checkpoint(x.copy(), None, None, 100, 100, 10),
+    )
 
 
-@asynccontextmanager
-async def stranger(
+def stranger(
     who: Credentials, says: Callable[[Packet], HandlerResult] | None = None, port: int = 0
-) -> AsyncIterator[HttpTransport]:
+) -> AbstractAsyncContextManager[HttpTransport]:
     """A member that is no node: it says what it likes, and answers with what `says` makes."""
 
     def lives(heard: Packet) -> HandlerResult:
         return Response(replace(heard, sender=who.node, recipient="", body=Ack(100, 100)))
 
-    transport = HttpTransport("127.0.0.1", port, LimitsConfig(), credentials=who)
-    with closing(transport):
-        async with transport.serve(Someone(says or lives)):
-            yield transport
+    return serving(Someone(says or lives), port=port, credentials=who)
 
 
 def words(node: Node, who: Credentials, home: HttpTransport, body: Body) -> Packet:
@@ -139,22 +108,21 @@ async def test_members_mix_a_large_model_and_their_sum_stays(fault_model: str) -
         living(x, fault_model=fault_model) as anna,
         living(x + apart, fault_model=fault_model) as boris,
     ):
-        ours, theirs = anna, boris
-        ours.members.on_message(theirs.id, (theirs.transport.address,), 1, 0, 100, ours.clock())
-        before = ours.state.x.astype(np.float64) + theirs.state.x
+        anna.members.on_message(boris.id, (boris.transport.address,), 1, 0, 100, anna.clock())
+        before = anna.state.x.astype(np.float64) + boris.state.x
         for _ in range(5):
-            if ours.state.can_initiate():
-                await anna.initiator.exchange(theirs.id)
-        assert ours.recorder.counters.initiator["flow"] > 0, ours.recorder.counters
-        assert theirs.recorder.counters.responder["flow"] > 0, theirs.recorder.counters
-        assert np.allclose(ours.state.x.astype(np.float64) + theirs.state.x, before, atol=1e-6)
-        left = np.linalg.norm(ours.state.x - theirs.state.x)
+            if anna.state.can_initiate():
+                await anna.initiator.exchange(boris.id)
+        assert anna.recorder.counters.initiator["flow"] > 0, anna.recorder.counters
+        assert boris.recorder.counters.responder["flow"] > 0, boris.recorder.counters
+        assert np.allclose(anna.state.x.astype(np.float64) + boris.state.x, before, atol=1e-6)
+        left = np.linalg.norm(anna.state.x - boris.state.x)
         assert left < 0.6 * np.linalg.norm(apart)
         # every piece of it was mixed
-        moved = ours.state.x != x
+        moved = anna.state.x != x
         assert moved[:10].any()
         assert moved[-10:].any()
-        for node in (ours, theirs):
+        for node in (anna, boris):
             assert not node.trust.reputation
             assert node.state.reply_cache.arriving_bytes == 0
 
@@ -171,19 +139,18 @@ async def test_who_lives_where_a_member_lived_is_not_believed_and_not_blamed() -
         return Response(replace(told, body=flow if isinstance(heard.body, Exchange) else Ack(9, 9)))
 
     async with living(x) as anna:
-        node = anna
         async with stranger(boris) as home:
             await meet(anna, boris, home)
             port = home.port
         async with stranger(carla, lies, port):
             assert not await anna.initiator.exchange(boris.node)
-            assert node.recorder.counters.by_peer[boris.node]["unreachable"] >= 1
-            assert carla.node not in node.recorder.counters.by_peer
-            assert np.array_equal(node.state.x, x)
-            assert node.members.status_of(GHOST.node) is None
-            (belief,) = node.members.members()
+            assert anna.recorder.counters.by_peer[boris.node]["unreachable"] >= 1
+            assert carla.node not in anna.recorder.counters.by_peer
+            assert np.array_equal(anna.state.x, x)
+            assert anna.members.status_of(GHOST.node) is None
+            (belief,) = anna.members.members()
             assert (belief.node, belief.direct_version) == (boris.node, (1, 0))
-            assert not node.trust.reputation
+            assert not anna.trust.reputation
 
 
 # --- what is no number ---------------------------------------------------------------------------
@@ -202,7 +169,7 @@ async def test_a_member_that_sends_what_is_no_number_is_charged_by_name(
 ) -> None:
     x, boris = model(size), member()
     async with living(x, fault_model=fault_model) as anna, stranger(boris) as home:
-        node, address = anna, anna.transport.address
+        address = anna.transport.address
         await meet(anna, boris, home)
         for seq in range(9):
             said = question(anna, boris, poisoned(x), seq)
@@ -211,12 +178,12 @@ async def test_a_member_that_sends_what_is_no_number_is_charged_by_name(
             if seq == 0:
                 status = anna.responder.status()
                 assert status["refusals"][boris.node] == {Reason.MALFORMED: 1}
-                assert 0 < node.trust.reputation.points(boris.node, node.clock()) <= 1
+                assert 0 < anna.trust.reputation.points(boris.node, anna.clock()) <= 1
                 assert status["suspended"] == {}
         assert set(anna.responder.status()["suspended"]) == {boris.node}
         # all but what came before the bad piece: that flowed, at this end
-        assert np.isfinite(node.state.x).all()
-        assert np.allclose(node.state.x, x, atol=1e-6)
+        assert np.isfinite(anna.state.x).all()
+        assert np.allclose(anna.state.x, x, atol=1e-6)
 
 
 async def test_a_member_that_answers_with_what_is_no_number_is_charged_by_name() -> None:

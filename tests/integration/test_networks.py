@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 import shutil
-import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -155,22 +154,18 @@ def networks() -> Iterator[tuple[Lan, Lan]]:
     """Two LANs whose hosts 0 are routers, joined by a cable; multicast does not pass a router."""
     with ExitStack() as stack:
         lans = [stack.enter_context(Lan(hosts=3)) for _ in range(2)]
-        names = [lan.command(0, [])[3] for lan in lans]
-        cable = ["type", "veth", "peer", "name", "wan0", "netns", names[1]]
-        ip(names[0], "link", "add", "wan0", *cable)
+        far_router = lans[1].command(0, [])[3]
+        cable = ["type", "veth", "peer", "name", "wan0", "netns", far_router]
+        lans[0].run(0, ["ip", "link", "add", "wan0", *cable])
         for at, (lan, other) in enumerate(((lans[0], lans[1]), (lans[1], lans[0]))):
-            ip(names[at], "addr", "add", f"10.76.0.{at + 1}/30", "dev", "wan0")
-            ip(names[at], "link", "set", "wan0", "up")
+            lan.run(0, ["ip", "addr", "add", f"10.76.0.{at + 1}/30", "dev", "wan0"])
+            lan.run(0, ["ip", "link", "set", "wan0", "up"])
             lan.run(0, ["sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward"])
             theirs = f"{other.address(0).rpartition('.')[0]}.0/24"
             lan.run(0, ["ip", "route", "add", theirs, "via", f"10.76.0.{2 - at}"])
             for host in range(1, lan.hosts):
                 lan.run(host, ["ip", "route", "add", theirs, "via", lan.address(0)])
         yield lans[0], lans[1]
-
-
-def ip(namespace: str, *argv: str) -> None:
-    subprocess.run(["ip", "-n", namespace, *argv], check=True, timeout=30)
 
 
 @pytest.mark.slow

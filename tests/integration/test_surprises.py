@@ -2,30 +2,26 @@
 
 from __future__ import annotations
 
-import asyncio
-import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Any
 
 import numpy as np
 import pytest
 
-from p2pfl.config import LimitsConfig, NodeConfig
+from p2pfl.config import LimitsConfig
 from p2pfl.core.codecs import encode
 from p2pfl.core.messages import Ack, Body, Exchange, Flow, Packet, Probe, QueryOutcome
 from p2pfl.core.parameters import CHUNK
 from p2pfl.errors import PeerTimeout
-from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.http import HttpTransport
-from p2pfl.lan.worker import Worker
 from p2pfl.node import Node
-from p2pfl.ports import Service
+from tests.lan.live import running
+from tests.lan.test_http import serving
 from tests.node.swarm import Memory, Quadratic
 
 ASKER = "f" * 32
-PATIENCE_S = 90.0
 
 
 class Buggy:
@@ -63,48 +59,22 @@ class Chance:
         return self._true.random(*args, **options)
 
 
-class Silent:
-    """A service that nobody asks."""
-
-    needs_whole_payload = False
-
-    def __getattr__(self, name: str) -> Any:
-        raise AssertionError(name)
-
-
 @asynccontextmanager
 async def living(
     size: int, chance: Any = None, **config: Any
 ) -> AsyncIterator[tuple[Node, Buggy, HttpTransport]]:
     """A node, its transport, and another's to ask it with."""
     model = np.random.default_rng(1).normal(size=size).astype(np.float32)
-    memory = Memory(awaits_bugs=True)
-    ours, theirs = (HttpTransport("127.0.0.1", 0, LimitsConfig()) for _ in range(2))
-    buggy, silent = Buggy(ours), Silent()
-    service: Service = silent  # type: ignore[assignment]
-    with closing(Worker()) as worker, closing(ours), closing(theirs):
-        node = Node(
-            node_id="a" * 32,
-            incarnation=1,
-            config=NodeConfig.model_validate({"name": "a", "train": {"cycle_min_s": 60}, **config}),
-            learner=Quadratic(model),
-            transport=buggy,  # type: ignore[arg-type]
-            discovery=StaticPeers([]),
-            journal=memory,
-            store=None,
-            clock=time.monotonic,
-            executor=worker,
-            rng=chance or np.random.default_rng(2),
-        )
-        async with theirs.serve(service), asyncio.TaskGroup() as tasks, asyncio.timeout(PATIENCE_S):
-            life = tasks.create_task(node.run())
-            while node.trainer.cycles < 1:  # noqa: ASYNC110 (nobody tells)
-                await asyncio.sleep(0.02)
-            yield node, buggy, theirs
-            assert not life.done()
-            life.cancel()
-            with suppress(asyncio.CancelledError):
-                await life
+    buggy = Buggy(HttpTransport("127.0.0.1", 0, LimitsConfig()))
+    starting = running(
+        {"name": "a", "train": {"cycle_min_s": 60}, **config},
+        learner=Quadratic(model),
+        transport=buggy,
+        journal=Memory(awaits_bugs=True),
+        rng=chance or np.random.default_rng(2),
+    )
+    async with serving() as theirs, starting as node:
+        yield node, buggy, theirs
 
 
 @pytest.mark.parametrize("size", [100, 400_000])

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
-import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager
 from ipaddress import ip_interface
 from typing import Any
 
@@ -30,6 +29,7 @@ from p2pfl.lan.diagnostics import (
 from p2pfl.lan.interfaces import Interface, Verdict
 from p2pfl.lan.status_request import StatusReply
 from p2pfl.ports import PeerAnnouncement
+from tests.lan.test_http import closed_port
 
 NODE, LAYOUT = "0123456789abcdef" * 2, "9a8b7c6d5e4f3a2b"
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -51,14 +51,6 @@ async def answering(handler: Handler) -> AsyncIterator[str]:
     app.router.add_get("/v1/status", handler)
     async with TestServer(app) as server:
         yield f"127.0.0.1:{server.port}"
-
-
-@asynccontextmanager
-async def deaf() -> AsyncIterator[str]:
-    """An address at which nobody listens."""
-    with closing(socket.socket()) as bound:
-        bound.bind(("127.0.0.1", 0))
-        yield f"127.0.0.1:{bound.getsockname()[1]}"
 
 
 async def is_node(_: web.Request) -> web.StreamResponse:
@@ -135,7 +127,7 @@ async def test_the_node_at_the_given_port_is_asked_and_its_swarm_compared_with()
         findings = await diagnose(interfaces=["lo"], port=port, seconds=0.1)
     (found,) = [finding for finding in findings if finding.topic == "this device's node"]
     assert found.text.startswith(f"'unnamed' (node 01234567) answers at {address}")
-    async with deaf() as address:
+    with closed_port() as address:
         port = int(address.split(":")[1])
         findings = await diagnose(interfaces=["lo"], port=port, seconds=0.1)
     (wrong,) = [finding for finding in findings if finding.verdict == "wrong"]
@@ -202,14 +194,15 @@ async def test_nobody_nearby_is_no_mistake_but_comes_with_what_to_try() -> None:
 
 
 async def test_a_peer_is_fine_if_it_answers_at_one_of_its_addresses() -> None:
-    async with deaf() as shut, answering(is_node) as address:
-        (finding,) = await examined(peer(shut, address))
+    with closed_port() as shut:
+        async with answering(is_node) as address:
+            (finding,) = await examined(peer(shut, address))
     text = f"'pi' (node 01234567) answers at {address} ({shut} refuses the connection)"
     assert finding == Finding("peer", "ok", text)
 
 
 async def test_a_visible_peer_that_refuses_is_wrong_and_the_firewall_is_named() -> None:
-    async with deaf() as address:
+    with closed_port() as address:
         (finding,) = await examined(peer(address))
     port = address.split(":")[1]
     assert finding.verdict == "wrong"

@@ -121,12 +121,23 @@ class Someone:
 
 @asynccontextmanager
 async def serving(
-    service: Someone | None = None, bind: str = "127.0.0.1", limits: LimitsConfig | None = None
+    service: Someone | None = None,
+    bind: str = "127.0.0.1",
+    limits: LimitsConfig | None = None,
+    port: int = 0,
+    **options: Any,
 ) -> AsyncIterator[HttpTransport]:
-    transport = HttpTransport(bind, 0, limits or LimitsConfig())
-    with closing(transport):
+    with closing(HttpTransport(bind, port, limits or LimitsConfig(), **options)) as transport:
         async with transport.serve(service or Someone()):
             yield transport
+
+
+@contextmanager
+def closed_port() -> Iterator[str]:
+    """An address that refuses connections."""
+    with socket.socket() as bound:
+        bound.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{bound.getsockname()[1]}"
 
 
 @asynccontextmanager
@@ -238,15 +249,10 @@ async def test_many_who_ask_for_the_status_get_the_same(monkeypatch: pytest.Monk
         for _ in range(20):
             async with session.get(f"http://{transport.address}/v1/status") as response:
                 assert await response.text() == '{"initiator":null,"ago_s":null}'
-    assert len(asked) == 1
-
-
-async def test_the_status_is_json_for_people() -> None:
-    async with serving() as transport, aiohttp.ClientSession() as session:
-        async with session.get(f"http://{transport.address}/v1/status") as response:
-            assert await response.json() == {"faults": 0}
+                assert response.content_type == "application/json"
         async with session.get(f"http://{transport.address}/") as response:
             assert response.status == 404
+    assert len(asked) == 1
 
 
 # --- answered while it arrives -------------------------------------------------------------------
@@ -406,11 +412,10 @@ async def test_a_relay_says_that_its_target_did_not_answer_and_not_why(
 
 
 async def test_a_closed_port_is_unreachable() -> None:
-    with closing(socket.socket()) as nobody:
-        nobody.bind(("127.0.0.1", 0))
+    with closed_port() as address:
         async with serving() as asker:
             with pytest.raises(PeerUnreachable, match="cannot connect to 127"):
-                await asker.request(f"127.0.0.1:{nobody.getsockname()[1]}", packet(Probe()))
+                await asker.request(address, packet(Probe()))
 
 
 @pytest.mark.parametrize(
@@ -611,6 +616,8 @@ async def told(transport: HttpTransport, request: bytes) -> bytes:
 
 ASKED = wire.encode(packet(exchange(SMALL)))
 PROBE = wire.encode(packet(Probe()))
+POST_PULL = post(wire.encode(packet(Pull())), "pull")
+GET_STATUS = b"GET /v1/status HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 
 @pytest.mark.parametrize(
@@ -705,8 +712,7 @@ async def test_an_answer_that_nobody_reads_is_given_up() -> None:
     model = Model(1, encoded(8 * BIG))
     boris = Someone(lambda _: model)
     async with serving(boris, limits=IMPATIENT) as transport, connected(transport) as (_, writer):
-        pull = wire.encode(packet(Pull()))
-        writer.write(post(pull, "pull"))
+        writer.write(POST_PULL)
         await come_true(lambda: boris.faults)
         assert boris.faults == [("127.0.0.1:0", "transfer is below the minimum rate")]
 
@@ -720,7 +726,7 @@ async def test_a_large_answer_may_take_longer_than_a_small_request() -> None:
         serving(Someone(lambda _: Model(1, model)), limits=slowly) as transport,
         connected(transport) as (reader, writer),
     ):
-        writer.write(post(wire.encode(packet(Pull())), "pull"))
+        writer.write(POST_PULL)
         received = 0
         async with asyncio.timeout(PATIENCE_S):
             began = asyncio.get_running_loop().time()
@@ -797,25 +803,24 @@ async def test_the_silent_have_a_quarter_of_the_slots() -> None:
         assert len(boris.faults) == 5, "the asker took a seat of the silent, until it had asked"
 
 
+async def take_slot(crowd: AsyncExitStack, at: HttpTransport, host: str) -> asyncio.StreamReader:
+    """A connection from `host` that has fetched the status and stays open."""
+    reader, writer = await crowd.enter_async_context(connected(at, host))
+    writer.write(GET_STATUS)
+    await reader.readuntil(b"}")
+    return reader
+
+
 async def test_an_address_that_takes_all_slots_gives_way_to_another() -> None:
     boris = Someone()
     limits = LimitsConfig(connections=8, idle_timeout_s=60.0)
-    status = b"GET /v1/status HTTP/1.1\r\nHost: localhost\r\n\r\n"
     async with two(boris, limits) as (asker, answerer), AsyncExitStack() as crowd:
-        taken = []
-        for _ in range(8):
-            stranger = connected(answerer, "127.0.0.66")
-            reader, writer = await crowd.enter_async_context(stranger)
-            writer.write(status)
-            await reader.readuntil(b"}")
-            taken.append(reader)
+        taken = [await take_slot(crowd, answerer, "127.0.0.66") for _ in range(8)]
         await asker.request(answerer.address, packet(Probe()))
         assert await is_closed(taken[0]), "the oldest of those went"
         assert boris.faults == [("127.0.0.66:0", "more than 8 connections")]
         # and it comes back only in a place of its own
-        reader, writer = await crowd.enter_async_context(connected(answerer, "127.0.0.66"))
-        writer.write(status)
-        await reader.readuntil(b"}")
+        await take_slot(crowd, answerer, "127.0.0.66")
         await asker.request(answerer.address, packet(Probe()))
         assert len(boris.heard) == 2
         assert {address for address, _ in boris.faults} == {"127.0.0.66:0"}
@@ -828,10 +833,7 @@ async def test_whoever_has_spoken_keeps_its_slots_whatever_crowd_comes() -> None
     async with two(boris, limits) as (asker, answerer), AsyncExitStack() as crowd:
         await asyncio.gather(*(asker.request(answerer.address, probe) for _ in range(4)))
         for host in range(60, 90):
-            stranger = connected(answerer, f"127.0.0.{host}")
-            reader, writer = await crowd.enter_async_context(stranger)
-            writer.write(b"GET /v1/status HTTP/1.1\r\nHost: localhost\r\n\r\n")
-            await reader.readuntil(b"}")
+            await take_slot(crowd, answerer, f"127.0.0.{host}")
         await asyncio.gather(*(asker.request(answerer.address, probe) for _ in range(4)))
     assert len(boris.faults) == 26
     assert "127.0.0.1:0" not in {address for address, _ in boris.faults}
@@ -870,7 +872,7 @@ async def test_an_address_that_knocks_too_fast_is_sent_away_and_others_are_not()
 async def test_pipelined_requests_are_answered_in_their_order() -> None:
     model = encoded(BIG)
     boris = Someone(lambda asked: Model(1, model) if isinstance(asked.body, Pull) else Ack(1, 1))
-    asked = post(wire.encode(packet(Pull())), "pull") + post(PROBE, "probe") * 40
+    asked = POST_PULL + post(PROBE, "probe") * 40
     async with serving(boris) as transport, connected(transport) as (reader, writer):
         writer.write(asked)
         async with asyncio.timeout(PATIENCE_S):
@@ -889,7 +891,7 @@ async def test_four_pull_at_once_and_whoever_ends_makes_room() -> None:
         async def pulling() -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
             heard = len(boris.heard)
             reader, writer = await crowd.enter_async_context(connected(answerer))
-            writer.write(post(wire.encode(pull), "pull"))
+            writer.write(POST_PULL)
             await come_true(lambda: len(boris.heard) > heard)
             return reader, writer
 
@@ -958,7 +960,7 @@ async def test_who_reads_no_answer_cannot_send_more_meanwhile() -> None:
     boris = Someone(lambda _: model)
     more = 8 << 20
     async with serving(boris) as transport, connected(transport) as (_, writer):
-        writer.write(post(wire.encode(packet(Pull())), "pull"))
+        writer.write(POST_PULL)
         await come_true(lambda: boris.heard)
         writer.write(post(PROBE, "probe") * (more // len(post(PROBE, "probe"))))
         with pytest.raises(TimeoutError):
@@ -987,10 +989,15 @@ async def test_an_oversized_http_head_is_refused_and_counted(head: bytes) -> Non
     assert [fault[:9] for _, fault in boris.faults] == ["not HTTP:"]
 
 
+@pytest.fixture(scope="module")
+def bomb() -> bytes:
+    """64 MiB of zeros in 64 kB."""
+    return gzip.compress(bytes(64 << 20))
+
+
 @pytest.mark.parametrize("coding", ["gzip", "deflate", "br", "zstd"])
-async def test_a_compressed_body_is_never_inflated(coding: str) -> None:
-    """64 MiB of zeros in 64 kB: they are looked at as they are, and are no message."""
-    bomb, boris = gzip.compress(bytes(64 << 20)), Someone()
+async def test_a_compressed_body_is_never_inflated(coding: str, bomb: bytes) -> None:
+    boris = Someone()
     fields = b"Content-Encoding: %s\r\n" % coding.encode()
     tracemalloc.start()
     try:

@@ -10,10 +10,17 @@ import ssl
 import time
 from asyncio.sslproto import SSLProtocol
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from contextlib import (
+    AbstractAsyncContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    closing,
+    suppress,
+)
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -31,6 +38,7 @@ from p2pfl.lan.keys import NodeKey, SwarmKey
 from p2pfl.ports import HandlerResult, Relay, Response
 from tests.lan.test_http import (
     BIG,
+    GET_STATUS,
     PATIENCE_S,
     Someone,
     come_true,
@@ -68,6 +76,10 @@ def said(words: Packet, sender: str = ANNA) -> Packet:
     return replace(words, sender=sender)
 
 
+def probe_from(sender: str) -> Packet:
+    return said(packet(Probe()), sender)
+
+
 def speaking(who: Credentials, says: Callable[[Packet], HandlerResult] | None = None) -> Someone:
     """A service that speaks for `who`."""
 
@@ -77,18 +89,10 @@ def speaking(who: Credentials, says: Callable[[Packet], HandlerResult] | None = 
     return Someone(says or answer)
 
 
-@asynccontextmanager
-async def keyed(
-    who: Credentials,
-    service: Someone | None = None,
-    limits: LimitsConfig | None = None,
-    wall: Callable[[], float] = time.time,
-) -> AsyncIterator[HttpTransport]:
-    limits = limits or LimitsConfig()
-    transport = HttpTransport("127.0.0.1", 0, limits, credentials=who, wall=wall)
-    with closing(transport):
-        async with transport.serve(service or speaking(who)):
-            yield transport
+def keyed(
+    who: Credentials, service: Someone | None = None, **options: Any
+) -> AbstractAsyncContextManager[HttpTransport]:
+    return serving(service or speaking(who), credentials=who, **options)
 
 
 @asynccontextmanager
@@ -98,9 +102,14 @@ async def anna_and_boris(
     boris = boris or speaking(member("boris"))
     async with (
         keyed(member("anna")) as asker,
-        keyed(member("boris"), boris, limits) as answerer,
+        keyed(member("boris"), boris, limits=limits) as answerer,
     ):
         yield asker, answerer, boris
+
+
+@pytest.fixture
+def boris() -> Someone:
+    return speaking(member("boris"))
 
 
 @pytest.fixture(autouse=True)
@@ -135,7 +144,7 @@ async def test_many_requests_share_few_handshakes() -> None:
     async with anna_and_boris() as (asker, answerer, boris):
         for _ in range(5):
             await asyncio.gather(
-                *(asker.request(answerer.address, said(packet(Probe()))) for _ in range(8))
+                *(asker.request(answerer.address, probe_from(ANNA)) for _ in range(8))
             )
         assert len(boris.heard) == 40
         assert len(answerer_connections(asker)) <= 8
@@ -170,11 +179,11 @@ async def test_whoever_asks_under_a_certificate_that_has_ended_is_not_answered()
     async with keyed(carla) as asker, keyed(member("boris"), boris, wall=wall) as answerer:
         for ahead_s in (0.0, SHORT_S + CLOCK_ERROR_S - 10.0):
             wall.ahead_s = ahead_s
-            await asker.request(answerer.address, said(packet(Probe()), carla.node))
+            await asker.request(answerer.address, probe_from(carla.node))
         assert len(answerer_connections(asker)) == 1
         wall.ahead_s = SHORT_S + CLOCK_ERROR_S + 10.0
         with pytest.raises(PeerTimeout, match=r"broke off|Server disconnected"):
-            await asker.request(answerer.address, said(packet(Probe()), carla.node))
+            await asker.request(answerer.address, probe_from(carla.node))
     assert boris.faults == [("127.0.0.1:0", "its certificate expired after it connected")]
     assert boris.charged == [], "a wrong clock is no malice"
     assert len(boris.heard) == 2
@@ -186,7 +195,7 @@ async def test_an_idle_connection_does_not_outlive_its_certificate() -> None:
         reader, writer = await asyncio.open_connection(
             "127.0.0.1", transport.port, ssl=carla.client_context()
         )
-        writer.write(b"GET /v1/status HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        writer.write(GET_STATUS)
         async with asyncio.timeout(PATIENCE_S):
             await reader.readuntil(b"}")
             wall.ahead_s = SHORT_S + CLOCK_ERROR_S + 10.0
@@ -203,10 +212,10 @@ async def test_a_connection_to_a_peer_whose_certificate_has_ended_is_not_used_ag
     service = speaking(carla)
     async with keyed(member("anna"), wall=wall) as asker, keyed(carla, service) as answerer:
         for _ in range(2):
-            await asker.request(answerer.address, said(packet(Probe())))
+            await asker.request(answerer.address, probe_from(ANNA))
         (first,) = answerer_connections(asker)
         wall.ahead_s = SHORT_S + CLOCK_ERROR_S + 10.0
-        await asker.request(answerer.address, said(packet(Probe())))
+        await asker.request(answerer.address, probe_from(ANNA))
         (second,) = answerer_connections(asker)
     assert second is not first
     assert len(service.heard) == 3
@@ -223,7 +232,7 @@ async def test_after_a_renewal_connections_begin_anew_and_nobody_is_refused(
     async with keyed(anna) as asker, keyed(member("boris"), boris) as answerer:
         for days in (1, 2):
             for _ in range(3):
-                await asker.request(answerer.address, said(packet(Probe()), anna.node))
+                await asker.request(answerer.address, probe_from(anna.node))
                 used |= answerer_connections(asker)
             file.write_bytes(issue(OURS, key.public, now - SHORT_S, now + days * 86_400).pem)
             assert anna.renew(now)
@@ -245,7 +254,7 @@ async def test_a_certificate_is_read_once_for_each_end_of_a_connection(
     monkeypatch.setattr(x509, "load_der_x509_certificate", counted)
     async with anna_and_boris() as (asker, answerer, _):
         for _ in range(5):
-            await asker.request(answerer.address, said(packet(Probe())))
+            await asker.request(answerer.address, probe_from(ANNA))
     assert len(read) == 2
 
 
@@ -256,13 +265,13 @@ async def test_a_member_that_speaks_for_another_is_refused_counted_and_cut_off()
     async with anna_and_boris() as (asker, answerer, boris):
         complaint = f"sender is {'c' * 32}, but the certificate is for {ANNA}"
         with pytest.raises(PeerTimeout, match=f"answered 400: {complaint}"):
-            await asker.request(answerer.address, said(packet(Probe()), "c" * 32))
+            await asker.request(answerer.address, probe_from("c" * 32))
         assert boris.faults == [("127.0.0.1:0", complaint)]
         assert boris.charged == [ANNA], "and never the innocent one it spoke for"
         assert boris.heard == boris.rooms == []
         await come_true(lambda: not answerer_connections(asker))
         # and may speak for itself
-        assert (await asker.request(answerer.address, said(packet(Probe())))).sender == BORIS
+        assert (await asker.request(answerer.address, probe_from(ANNA))).sender == BORIS
 
 
 async def test_a_request_in_anothers_name_does_not_get_room_for_its_payload() -> None:
@@ -279,7 +288,7 @@ async def test_an_answer_in_anothers_name_is_not_believed() -> None:
         with pytest.raises(
             WireError, match=f"reply is from {ANNA}, but the certificate is for {BORIS}"
         ):
-            await asker.request(answerer.address, said(packet(Probe())))
+            await asker.request(answerer.address, probe_from(ANNA))
 
 
 async def test_a_certificate_in_anothers_name_ends_a_connection_at_either_end(
@@ -295,10 +304,10 @@ async def test_a_certificate_in_anothers_name_ends_a_connection_at_either_end(
     async with keyed(member("anna"), anna) as honest, keyed(liar, boris) as there:
         for _ in range(2):
             with pytest.raises(PeerError, match=complaint):
-                await honest.request(there.address, replace(said(packet(Probe())), recipient=BORIS))
+                await honest.request(there.address, replace(probe_from(ANNA), recipient=BORIS))
         assert answerer_connections(honest) == set()
         with suppress(PeerError):
-            await there.request(honest.address, said(packet(Probe()), BORIS))
+            await there.request(honest.address, probe_from(BORIS))
         await come_true(lambda: anna.faults)
     assert re.search(complaint, anna.faults[0][1])
     assert anna.heard == anna.charged == boris.heard == []
@@ -326,7 +335,7 @@ async def test_nobody_answers_for_the_member_that_was_meant() -> None:
 async def test_a_relay_may_pass_on_what_its_target_says_and_nothing_else() -> None:
     carla = member("carla")
     async with keyed(carla, speaking(carla)) as there:
-        asked = replace(said(packet(Probe()), BORIS), recipient=carla.node)
+        asked = replace(probe_from(BORIS), recipient=carla.node)
         onward = Relay(there.address, asked)
         relay = speaking(member("boris"), lambda _: onward)
         async with anna_and_boris(relay) as (asker, answerer, _):
@@ -339,15 +348,13 @@ async def test_a_relay_may_pass_on_what_its_target_says_and_nothing_else() -> No
 # --- strangers -----------------------------------------------------------------------------------
 
 
-def stranger(certificate: Credentials | None = None) -> ssl.SSLContext:
-    """Somebody who believes everybody, and shows a certificate or none."""
+def stranger(*, has_certificate: bool = False) -> ssl.SSLContext:
+    """A client that verifies nothing, and shows a certificate of another swarm or none."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    if has_certificate:
+        context = Credentials.member(NodeKey.new(), THEIRS).client_context()
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
-    if certificate is not None:
-        # the context of a member, with its certificate in it, that checks nothing
-        context = Credentials.member(certificate.key, THEIRS).client_context()
-        context.verify_mode = ssl.CERT_NONE
     return context
 
 
@@ -356,7 +363,7 @@ async def shut_out(transport: HttpTransport, context: ssl.SSLContext) -> bool:
     with suppress(OSError):
         reader, writer = await asyncio.open_connection("127.0.0.1", transport.port, ssl=context)
         try:
-            writer.write(b"GET /v1/status HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            writer.write(GET_STATUS)
             async with asyncio.timeout(PATIENCE_S):
                 return await reader.read() == b""
         finally:
@@ -374,15 +381,14 @@ def old_tls() -> ssl.SSLContext:
     ("context", "complaint"),
     [
         (stranger, "showed no certificate of this swarm"),
-        (lambda: stranger(member("eve", THEIRS)), "its certificate is of another swarm's key"),
+        (lambda: stranger(has_certificate=True), "its certificate is of another swarm's key"),
         (old_tls, "no TLS 1.3 handshake: unsupported protocol"),
     ],
     ids=["no certificate", "another swarm's", "TLS 1.2"],
 )
 async def test_who_is_no_member_gets_no_answer_and_is_counted(
-    context: Callable[[], ssl.SSLContext], complaint: str
+    boris: Someone, context: Callable[[], ssl.SSLContext], complaint: str
 ) -> None:
-    boris = speaking(member("boris"))
     async with keyed(member("boris"), boris) as transport:
         assert await shut_out(transport, context())
         await come_true(lambda: boris.faults)
@@ -390,8 +396,9 @@ async def test_who_is_no_member_gets_no_answer_and_is_counted(
     assert boris.heard == []
 
 
-async def test_nothing_is_said_to_whoever_shows_the_certificate_of_a_banned_node() -> None:
-    boris = speaking(member("boris"))
+async def test_nothing_is_said_to_whoever_shows_the_certificate_of_a_banned_node(
+    boris: Someone,
+) -> None:
     asker = HttpTransport("127.0.0.1", 0, LimitsConfig(), credentials=member("anna"))
     asker.is_banned = lambda node: node == BORIS
     async with keyed(member("boris"), boris) as answerer:
@@ -399,16 +406,15 @@ async def test_nothing_is_said_to_whoever_shows_the_certificate_of_a_banned_node
             async with asker.serve(speaking(member("anna"))):
                 for _ in range(2):
                     with pytest.raises(PeerUnreachable, match="may not take part in this swarm"):
-                        await asker.request(answerer.address, said(packet(Probe())))
+                        await asker.request(answerer.address, probe_from(ANNA))
     assert boris.heard == []
 
 
-async def test_a_node_of_another_swarm_is_told_so_when_it_connects() -> None:
-    boris = speaking(member("boris"))
+async def test_a_node_of_another_swarm_is_told_so_when_it_connects(boris: Someone) -> None:
     eve = member("eve", THEIRS)
     async with keyed(eve) as asker, keyed(member("boris"), boris) as answerer:
         with pytest.raises(PeerUnreachable, match="certificate is of another swarm's key"):
-            await asker.request(answerer.address, said(packet(Probe()), eve.node))
+            await asker.request(answerer.address, probe_from(eve.node))
         await come_true(lambda: boris.faults)
     assert boris.faults == [("127.0.0.1:0", "broke off its handshake")]
 
@@ -426,16 +432,15 @@ async def test_a_certificate_that_is_not_valid_now_is_named(
     late, boris = dated(since, until), speaking(member("boris"))
     async with keyed(late) as asker, keyed(member("boris"), boris) as answerer:
         with pytest.raises(PeerUnreachable, match=f"its certificate is {complaint}"):
-            await answerer.request(asker.address, said(packet(Probe()), BORIS))
+            await answerer.request(asker.address, probe_from(BORIS))
         with suppress(Exception):
-            await asker.request(answerer.address, said(packet(Probe()), late.node))
+            await asker.request(answerer.address, probe_from(late.node))
         await come_true(lambda: boris.faults)
     assert boris.heard == []
     assert boris.faults[0][1].startswith(f"its certificate is {complaint}")
 
 
-async def test_an_open_node_that_asks_a_keyed_one_is_told_what_it_lacks() -> None:
-    boris = speaking(member("boris"))
+async def test_an_open_node_that_asks_a_keyed_one_is_told_what_it_lacks(boris: Someone) -> None:
     async with serving() as asker, keyed(member("boris"), boris) as answerer:
         with pytest.raises(
             PeerTimeout, match="400: this node is in a swarm with a key: start yours"
@@ -450,16 +455,13 @@ async def test_a_keyed_node_that_asks_an_open_one_is_told_so() -> None:
     open_one = Someone()
     async with keyed(member("anna")) as asker, serving(open_one) as answerer:
         with pytest.raises(PeerUnreachable, match="it is not in a swarm with a key"):
-            await asker.request(answerer.address, said(packet(Probe())))
+            await asker.request(answerer.address, probe_from(ANNA))
         await come_true(lambda: open_one.faults)
     assert open_one.heard == []
 
 
-@pytest.mark.parametrize(
-    "words", [b"GET /v1/status HTTP/1.1\r\nHost: localhost\r\n\r\n", b"\0" * 64]
-)
-async def test_nothing_is_served_in_plain_text(words: bytes) -> None:
-    boris = speaking(member("boris"))
+@pytest.mark.parametrize("words", [GET_STATUS, b"\0" * 64])
+async def test_nothing_is_served_in_plain_text(boris: Someone, words: bytes) -> None:
     async with keyed(member("boris"), boris) as transport:
         answer = await told(transport, words)
         await come_true(lambda: boris.faults)
@@ -489,14 +491,13 @@ async def test_a_handshake_that_does_not_go_on_is_given_up(
     assert complaint == "no handshake within 0.5 s"
 
 
-async def test_half_open_connections_do_not_keep_a_member_out() -> None:
-    boris = speaking(member("boris"))
+async def test_half_open_connections_do_not_keep_a_member_out(boris: Someone) -> None:
     limits = LimitsConfig(connections=64, idle_timeout_s=60.0)
     async with anna_and_boris(boris, limits) as (asker, answerer, _), AsyncExitStack() as crowd:
         for _ in range(100):
             _, writer = await crowd.enter_async_context(connected(answerer, "127.0.0.66"))
             writer.write(HELLO)
-        got = await asker.request(answerer.address, said(packet(Probe())))
+        got = await asker.request(answerer.address, probe_from(ANNA))
         assert got.body == Ack(1, 1)
         await come_true(lambda: len(boris.faults) >= 100 - 16)
     assert {address for address, _ in boris.faults} == {"127.0.0.66:0"}
@@ -506,8 +507,7 @@ async def test_half_open_connections_do_not_keep_a_member_out() -> None:
     }
 
 
-async def test_what_a_half_open_handshake_held_is_free_once_it_is_closed() -> None:
-    boris = speaking(member("boris"))
+async def test_what_a_half_open_handshake_held_is_free_once_it_is_closed(boris: Someone) -> None:
     limits = LimitsConfig(connections=8, idle_timeout_s=60.0)
     async with anna_and_boris(boris, limits) as (_, answerer, _), AsyncExitStack() as crowd:
         gc.collect()
@@ -532,9 +532,8 @@ async def test_a_transport_closes_in_the_middle_of_handshakes() -> None:
 # --- a member gone bad ---------------------------------------------------------------------------
 
 
-async def test_bytes_that_are_no_message_are_counted_under_tls_too() -> None:
-    boris = speaking(member("boris"))
-    probe = wire.encode(said(packet(Probe())))
+async def test_bytes_that_are_no_message_are_counted_under_tls_too(boris: Someone) -> None:
+    probe = wire.encode(probe_from(ANNA))
     async with keyed(member("boris"), boris) as transport:
         for words in (post(probe[:-1], "probe"), post(probe), b"GET\r\n\r\n"):
             reader, writer = await asyncio.open_connection(

@@ -10,6 +10,8 @@ from typing import Any
 
 import pytest
 import pytest_asyncio
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 from click.testing import CliRunner
 
 from p2pfl.cli import cli
@@ -23,14 +25,12 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
 class Tab:
-    """A tab that notes what is asked in it, and what the browser complains of."""
+    """A tab that collects the browser's errors."""
 
     def __init__(self, page: Any) -> None:
         self.page = page
-        self.asked: list[str] = []
         self.errors: list[str] = []
         page.set_default_timeout(TIMEOUT_MS)
-        page.on("request", lambda request: self.asked.append(f"{request.method} {request.url}"))
         page.on("pageerror", lambda error: self.errors.append(str(error)))
         page.on("console", lambda said: self.errors.append(said.text))
 
@@ -54,33 +54,20 @@ async def browser(chromium: str) -> AsyncIterator[Any]:
         yield await playwright.chromium.connect_over_cdp(chromium)
 
 
-@asynccontextmanager
-async def window(browser: Any) -> AsyncIterator[Any]:
-    """Windows of a browser that knows nothing; gives their common memory."""
-    context = await browser.new_context()
-    yield context
-    await context.close()
-
-
 async def tab(context: Any) -> Tab:
     return Tab(await context.new_page())
 
 
 @asynccontextmanager
-async def site(host: str, body: str) -> AsyncIterator[tuple[str, list[str]]]:
-    """A page of somebody else, and the heads of what it is asked."""
-    heads: list[str] = []
+async def site(host: str, body: str) -> AsyncIterator[str]:
+    """Serve a page of another site; gives its URL."""
 
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        heads.append((await reader.readuntil(b"\r\n\r\n")).decode().lower())
-        page = f"<!doctype html><link rel=icon href=data:,>{body}".encode()
-        head = f"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nContent-Length: {len(page)}\r\n\r\n"
-        writer.write(head.encode() + page)
-        writer.close()
+    async def answer(_: web.BaseRequest) -> web.Response:
+        page = f"<!doctype html><link rel=icon href=data:,>{body}"
+        return web.Response(text=page, content_type="text/html")
 
-    server = await asyncio.start_server(answer, "127.0.0.1", 0)
-    async with server:
-        yield f"http://{host}:{server.sockets[0].getsockname()[1]}/", heads
+    async with RawTestServer(answer) as server:
+        yield f"http://{host}:{server.port}/"
 
 
 async def test_a_new_status_field_takes_two_entries_and_appears_everywhere(
@@ -92,7 +79,11 @@ async def test_a_new_status_field_takes_two_entries_and_appears_everywhere(
     field = view.Field("battery", "battery", "state of charge", "ratio")
     monkeypatch.setattr(view, "FIELDS", (*view.FIELDS[:2], field, *view.FIELDS[2:]))
 
-    async with live_node("anna") as anna, live_node("boris", anna), window(browser) as context:
+    async with (
+        live_node("anna") as anna,
+        live_node("boris", anna),
+        await browser.new_context() as context,
+    ):
 
         async def p2pfl(*arguments: str) -> str:
             return (await asyncio.to_thread(CliRunner().invoke, cli, [*arguments, anna.url])).stdout
@@ -113,12 +104,12 @@ async def test_a_new_status_field_takes_two_entries_and_appears_everywhere(
 
 async def test_the_page_lives_and_outlives_a_restart_of_its_node(browser: Any) -> None:
     """From a link at `localhost`, which is another site than `127.0.0.1`."""
-    async with window(browser) as context:
+    async with await browser.new_context() as context:
         async with live_node("anna", swarm_key=KEY) as anna:
             at, port = anna.transport.address, anna.transport.port
             async with proxied(at) as (proxy, (page,)):
                 link = f'<a href="{proxy.once(page)}">the swarm</a>'
-                async with site("localhost", link) as (start, _):
+                async with site("localhost", link) as start:
                     seen = await tab(context)
                     await seen.page.goto(start)
                     await seen.page.click("a")
@@ -144,8 +135,8 @@ async def test_a_page_at_another_port_of_this_device_gets_nothing(browser: Any) 
     async with (
         live_node("anna", swarm_key=KEY) as anna,
         proxied(anna.transport.address) as (_, (page,)),
-        window(browser) as context,
-        site("127.0.0.1", "another program") as (other, _),
+        await browser.new_context() as context,
+        site("127.0.0.1", "another program") as other,
     ):
         theirs = await tab(context)
         await theirs.page.goto(other)

@@ -17,7 +17,7 @@ from p2pfl.scenario.report import recording, write_report
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.trace import Mark, Trace
 from tests.page.node import EVIL
-from tests.page.test_page import WRONG
+from tests.page.test_page import ASSETS, WRONG
 from tests.page.visit import CONTRASTS, visit
 from tests.scenario.traces import empty, made, made_marks, made_scenario, without_accuracy
 
@@ -120,8 +120,6 @@ def test_nothing_that_comes_from_outside_is_markup_or_runs(browser: Any, tmp_pat
 
 def test_the_parts_of_the_script_have_no_name_in_common() -> None:
     """They are one script in a report."""
-    from tests.page.test_page import ASSETS
-
     named = r"^(?:export )?(?:async )?(?:const|let|function|class) (\w+)"
     names = [
         name for path in ASSETS.glob("*.js") for name in re.findall(named, path.read_text(), re.M)
