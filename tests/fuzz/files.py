@@ -59,7 +59,8 @@ def _configs() -> list[bytes]:
         b'swarm = "kitchen"\nport = 4000\npeers = ["10.0.0.2:4000"]\nshard = "1/3"\nseed = 3\n',
         b'fault_model = "byzantine"\n[gossip]\ncodec = "int8"\nmixing_weight = '
         b"0.5\n[train]\nsteps_max = 5\n"
-        b"[membership]\nprobe_timeout_s = 1.0\n[stop]\nminutes = 1.5\n[limits]\npeers = 100\n",
+        b"[membership]\nprobe_timeout_s = 1.0\n[stop]\nminutes = 1.5\n"
+        b"[limits]\nmax_peers = 100\n",
     ]
 
 

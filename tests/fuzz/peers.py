@@ -47,6 +47,7 @@ from p2pfl.errors import NetworkError, PeerUnreachable, WireError
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.mdns import SERVICE, Announcement, incompatibility, parse_record
 from p2pfl.node import Node
+from p2pfl.node.recorder import BUG
 from p2pfl.ports import Evaluation, Learner, Response, Traffic, Update
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.loop import run
@@ -288,6 +289,7 @@ async def _asked(fault_model: str, answers: _Answers) -> None:
                 await asking.resolve(pending)
             await meeting._hello("10.0.0.2:4000", PEER, PEER, 1.0)
             await meeting.resync()
+    assert not node.recorder.counters.faults[BUG], "a task swallowed an exception"
     weights = node.state.x
     assert np.isfinite(weights).all(), "weights are not finite"
     json.dumps(node.responder.status(), allow_nan=False)

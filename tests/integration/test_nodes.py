@@ -172,7 +172,7 @@ async def test_other_models_and_other_swarms_are_left_out_and_named_by_both_side
     assert now["incompatible"][swarm.address].startswith(f"other swarm '{nodes.swarm}-other'")
     assert {belief(now, stranger.id) for stranger in strangers} == {"unknown"}
     await anna.until(lambda now: belief(now, boris.id) == "alive")
-    assert not alive(torch.last)
+    assert not alive(await torch.status())
 
 
 async def test_static_peers_in_a_chain_learn_of_each_other(nodes: Nodes) -> None:
@@ -255,7 +255,8 @@ from p2pfl.learning.numpy_learner import MLP
 class Sleepy(MLP):
     def gradient(self, weights, x, y, out):
         if len(x) == batch_size:
-            time.sleep(60)
+            print("in a step", flush=True)
+            time.sleep(3600)
         return MLP.gradient(self, weights, x, y, out)
 
 def model():
@@ -273,7 +274,7 @@ async def test_a_long_training_step_does_not_hold_the_exit_up(nodes: Nodes, tmp_
     task = tmp_path / "sleepy.py"
     task.write_text(SLEEPY_TASK, encoding="utf-8")
     anna = nodes.start("anna", "--no-mdns", task=str(task))
-    now = await anna.ready()
+    now = await anna.until(lambda _: "in a step" in anna.said)
     assert now["cycles"] == 0
     assert await anna.stop() == 0
     assert newest(anna.state_dir) is not None

@@ -10,7 +10,6 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import (
     AsyncExitStack,
-    ExitStack,
     asynccontextmanager,
     closing,
     contextmanager,
@@ -720,19 +719,16 @@ async def test_an_answer_that_nobody_reads_is_given_up() -> None:
 @pytest.mark.usefixtures("short_grace")
 async def test_a_large_answer_may_take_longer_than_a_small_request() -> None:
     """The grace is one second here; what counts beyond it is the rate, of either direction."""
-    model = encoded(BIG)
-    slowly = LimitsConfig(body_min_bytes_per_s=model.nbytes / 60)
-    async with (
-        serving(Someone(lambda _: Model(1, model)), limits=slowly) as transport,
-        connected(transport) as (reader, writer),
-    ):
+    model = Model(1, encoded(8 * BIG))  # more than sockets hold
+    boris = Someone(lambda _: model)
+    async with serving(boris) as transport, connected(transport) as (reader, writer):
         writer.write(POST_PULL)
-        received = 0
+        await come_true(lambda: boris.heard)
+        await asyncio.sleep(1.5)
+        assert transport.traffic.bytes_out < model.payload.nbytes, "the reply did not have to wait"
         async with asyncio.timeout(PATIENCE_S):
-            began = asyncio.get_running_loop().time()
-            while received < model.nbytes // 8 or asyncio.get_running_loop().time() < began + 2:
-                received += len(await reader.read(model.nbytes // 64))
-                await asyncio.sleep(0.1)
+            assert isinstance((await answer_from(reader)).body, Model)
+    assert boris.faults == []
 
 
 # --- how many, and how long silent ---------------------------------------------------------------
@@ -853,15 +849,11 @@ def test_the_addresses_that_one_device_may_take_count_as_one() -> None:
 async def test_an_address_that_knocks_too_fast_is_sent_away_and_others_are_not() -> None:
     boris = Someone()
     async with two(boris, LimitsConfig(connections=1000, idle_timeout_s=60.0)) as (asker, answerer):
-        with ExitStack() as knocking:
-            for _ in range(3 * int(ACCEPTS_PER_S)):
-                knock = socket.create_connection(
-                    ("127.0.0.1", answerer.port), source_address=("127.0.0.66", 0)
-                )
-                knocking.enter_context(closing(knock))
-                await asyncio.sleep(0)
-            await come_true(lambda: len(boris.faults) >= ACCEPTS_PER_S / 2)
-            await asker.request(answerer.address, packet(Probe()))
+        async with asyncio.timeout(PATIENCE_S):
+            while len(boris.faults) < ACCEPTS_PER_S / 2:
+                async with connected(answerer, "127.0.0.66"):
+                    pass
+        await asker.request(answerer.address, packet(Probe()))
         assert set(boris.faults) == {("127.0.0.66:0", "more than 64 connections a second")}
         assert len(boris.heard) == 1
 

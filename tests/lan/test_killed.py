@@ -217,11 +217,10 @@ for _ in range(rounds):
     os.close(into)
     with os.fdopen(out) as said:
         # after so many flushes, and then anywhere in the next ones
-        for _ in range(int(rng.integers(0, 4))):
-            said.readline()
+        flushed = [said.readline() for _ in range(int(rng.integers(0, 4)))]
         time.sleep(rng.uniform(0, 0.01))
         os.kill(child, signal.SIGKILL)
-        told = [done, *map(int, said.read().split())][-1]
+        told = [done, *map(int, flushed + said.read().split())][-1]
     os.waitpid(child, 0)
     kept = [event.cycle for event in events(path, Cycle)] if path.exists() else []
     print(json.dumps([told, kept[-1] if kept else 0, kept == sorted(set(kept))]))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from dataclasses import replace
 from ipaddress import IPv6Interface
 
@@ -15,7 +15,9 @@ from zeroconf.asyncio import AsyncServiceInfo
 from p2pfl.errors import ConfigError
 from p2pfl.lan.interfaces import Interface, Verdict
 from p2pfl.lan.mdns import SERVICE, Announcement, Mdns, _shared_last, incompatibility, parse_record
+from p2pfl.lan.worker import background
 from p2pfl.ports import PeerAnnouncement
+from tests.lan.test_http import come_true
 
 NODE = "0123456789abcdef0123456789abcdef"
 LAYOUT = "9a8b7c6d5e4f3a2b"
@@ -138,12 +140,10 @@ def test_our_own_address_on_a_link_is_nobody_elses() -> None:
 async def test_an_interface_that_does_not_exist_yet_is_waited_for_and_told_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    with suppress(TimeoutError):
-        async with (
-            asyncio.timeout(0.1),
-            aclosing(Mdns(None, interfaces=["w0"], poll_s=0.01).events()) as seen,
-        ):
-            await anext(seen)
+    events = Mdns(None, interfaces=["w0"], poll_s=0.01).events()
+    async with aclosing(events), background(mdns=anext(events)):
+        await come_true(lambda: caplog.messages)
+        await asyncio.sleep(0.1)  # further polls log nothing
     (said,) = caplog.messages
     assert "mDNS waits for an interface: unknown interface 'w0', known: lo" in said
 

@@ -12,7 +12,7 @@ import pytest
 from p2pfl.core.events import Cycle, Evaluated, Event, Exchanged, Fault
 from p2pfl.errors import ConfigError
 from p2pfl.lan import tensorboard
-from p2pfl.lan.tensorboard import WAITING, Scalars, check, folder_of
+from p2pfl.lan.tensorboard import Scalars, check, folder_of
 from tests.node.swarm import Memory
 
 pytest.importorskip("torch", reason="torch is missing")
@@ -84,32 +84,31 @@ async def test_scalars_are_in_the_file_once_flushed_and_events_go_on_to_the_jour
 
 
 FULL = """
-import logging, resource, signal, sys, tempfile
+import logging, resource, signal, sys
 from pathlib import Path
 from p2pfl.core.events import Cycle
 from p2pfl.lan.tensorboard import Scalars, WAITING
 from tests.node.swarm import Memory
 logging.basicConfig(format='%(levelname)s %(message)s')
 signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
-scalars = Scalars(Memory(), Path(tempfile.mkdtemp()))
+scalars = Scalars(Memory(), Path(sys.argv[1]))
 resource.setrlimit(resource.RLIMIT_FSIZE, (200, 200))
 for count in range(2 * WAITING):
     scalars.record(Cycle(1.0, count, 5, 5, 5, 0.5, 0.1))
-assert len(scalars._rows) == WAITING
+assert len(scalars._rows) == WAITING > 0
 for _ in range(3):
     scalars.record(Cycle(1.0, 1, 5, 5, 5, 0.5, 0.1))
     scalars.flush()
 scalars.close()
-print('lives')
+print('survived')
 """
 
 
-def test_a_disk_that_is_full_costs_one_warning_and_bounded_memory() -> None:
-    assert WAITING > 0
+def test_a_disk_that_is_full_costs_one_warning_and_bounded_memory(tmp_path: Path) -> None:
     done = subprocess.run(
-        [sys.executable, "-c", FULL], capture_output=True, text=True, timeout=120, check=False
+        [sys.executable, "-c", FULL, tmp_path], capture_output=True, text=True, timeout=120
     )
-    assert done.stdout == "lives\n", done.stderr
+    assert done.stdout == "survived\n", done.stderr
     assert done.stderr.count("WARNING scalars in ") == 1
 
 

@@ -116,7 +116,8 @@ def boris() -> Someone:
 def nothing_is_logged(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
     """Whatever strangers do, it is counted and not told to the log."""
     yield
-    assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
+    records = caplog.get_records("call")  # `caplog.records` holds only those of the teardown
+    assert [record for record in records if record.levelno >= logging.WARNING] == []
 
 
 # --- among members -------------------------------------------------------------------------------
@@ -433,7 +434,7 @@ async def test_a_certificate_that_is_not_valid_now_is_named(
     async with keyed(late) as asker, keyed(member("boris"), boris) as answerer:
         with pytest.raises(PeerUnreachable, match=f"its certificate is {complaint}"):
             await answerer.request(asker.address, probe_from(BORIS))
-        with suppress(Exception):
+        with suppress(PeerError):
             await asker.request(answerer.address, probe_from(late.node))
         await come_true(lambda: boris.faults)
     assert boris.heard == []

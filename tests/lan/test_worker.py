@@ -27,8 +27,14 @@ async def test_two_functions_run_beside_the_event_loop_and_their_ends_are_awaite
 
 
 async def test_closed_it_takes_nothing_new_and_drops_what_waits() -> None:
-    worker, over = Worker(), threading.Event()
-    running = [worker(over.wait, PATIENCE_S) for _ in range(2)]
+    worker, started, over = Worker(), threading.Barrier(3), threading.Event()
+
+    def work() -> bool:
+        started.wait(PATIENCE_S)
+        return over.wait(PATIENCE_S)
+
+    running = [worker(work) for _ in range(2)]
+    started.wait(PATIENCE_S)
     waiting = worker(over.wait, PATIENCE_S)
     worker.close()
     over.set()

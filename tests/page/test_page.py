@@ -118,12 +118,8 @@ def test_the_page_survives_a_restart_of_its_node_with_all_it_knew(browser: Any) 
         wait(page, "facts", "incarnation 2")
         assert "incarnation 1" in page.text_content("#timeline")
         # the curve goes back to before the restart
-        page.focus("#figure-accuracy input")
-        page.keyboard.press("Home")
-        first, last = (
-            page.text_content(f"#figure-accuracy .plot text:nth-of-type({at})") for at in (1, 2)
-        )
-        assert first != last
+        slider = page.wait_for_selector(f'#figure-accuracy input[max="{NOW + 9:.0f}"]')
+        assert float(slider.get_attribute("min")) < NOW - 100
 
 
 def test_timeouts_refusals_and_overload_are_distinguished(browser: Any) -> None:

@@ -151,4 +151,5 @@ async def test_a_page_at_another_port_of_this_device_gets_nothing(browser: Any) 
             document.body.append(frame);
         }})""")
         framed = theirs.page.frames[1]
+        assert await framed.locator("#state").count() == 0
         assert "anna" not in await framed.evaluate("document.documentElement.textContent")
