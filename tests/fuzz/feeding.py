@@ -48,11 +48,11 @@ class Finding:
 
     Attributes:
         where: the same for inputs that find the same mistake.
-        told: for people.
+        detail: for people.
     """
 
     where: str
-    told: str
+    detail: str
 
 
 def fed(target: Target, data: bytes, scratch: Path, *, seconds: float = SECONDS) -> Finding | None:
@@ -63,7 +63,7 @@ def fed(target: Target, data: bytes, scratch: Path, *, seconds: float = SECONDS)
             target.feed(data, scratch)
     except target.documented as error:
         if not str(error).strip():
-            return Finding(f"{type(error).__name__}, empty", "an error without a word")
+            return Finding(f"{type(error).__name__}, empty", "an error without a message")
     except Exception as error:  # whatever it is, it is what was sought
         return Finding(_place(error), "".join(traceback.format_exception(error, limit=-6)))
     took = time.thread_time() - began

@@ -46,7 +46,7 @@ from tests.fuzz.feeding import Target, emptied, may_raise, scratch
 HERE = Path(__file__).parents[2]
 LAYOUT = Layout((Entry("w", (3, 2)), Entry("b", (2,))))
 
-# --- the user's words ---------------------------------------------------------------------------
+# --- configuration and options -------------------------------------------------------------------
 
 
 def _config(data: bytes, folder: Path) -> None:
@@ -65,7 +65,7 @@ def _configs() -> list[bytes]:
 
 
 def _words(data: bytes, _: Path) -> None:
-    """Short texts of the command line, each to whoever reads such texts."""
+    """Give a command-line value to each parser of such values."""
     text = data.decode("utf-8", "surrogateescape")
     for read in (parse_rule, parse, parse_partition, parse_shard, _set):
         with may_raise(ConfigError):

@@ -42,7 +42,7 @@ def main(name: str, seconds: str, folder: str) -> None:
     logging.disable(logging.CRITICAL)
     warnings.simplefilter("ignore")
     shortest: dict[str, tuple[int, Path]] = {}
-    runs, said = 0, time.monotonic()
+    runs, reported_at = 0, time.monotonic()
     places = ExitStack()
     place = places.enter_context(scratch())
 
@@ -59,14 +59,14 @@ def main(name: str, seconds: str, folder: str) -> None:
         shortest[finding.where] = (len(data), path)
 
     def one(data: bytes) -> None:
-        nonlocal runs, said
+        nonlocal runs, reported_at
         finding = fed(target, data, place, seconds=_SLOW_S)
         if finding is not None:
             keep(data, finding)
         runs += 1
         now = time.monotonic()
-        if now - said > _EVERY_S:
-            said = now
+        if now - reported_at > _EVERY_S:
+            reported_at = now
             print(f"{name}: {runs:,} inputs, {len(shortest)} findings", flush=True)
 
     def mutated(data: bytes, longest: int, seed: int) -> bytes:
@@ -84,7 +84,7 @@ def main(name: str, seconds: str, folder: str) -> None:
     for number, seed in enumerate(seeds):
         (corpus / f"seed-{number}").write_bytes(seed)
     longest = min(LONGEST, max(4096, 2 * max(map(len, seeds))))
-    words = [
+    argv = [
         sys.argv[0],
         str(corpus),
         f"-max_total_time={seconds}",
@@ -98,7 +98,7 @@ def main(name: str, seconds: str, folder: str) -> None:
     ]
     # a hunt that sticks outside of an input's own time tells where
     faulthandler.dump_traceback_later(float(seconds) + _LATE_S, exit=True)
-    atheris.Setup(words, one, custom_mutator=mutated)
+    atheris.Setup(argv, one, custom_mutator=mutated)
     atheris.Fuzz()
 
 

@@ -23,7 +23,7 @@ NOW = 1.7e9
 
 
 @cache
-def _run() -> tuple[SwarmKey, SwarmKey, NodeKey, Credentials]:
+def _keys() -> tuple[SwarmKey, SwarmKey, NodeKey, Credentials]:
     key = NodeKey.new()
     swarm, admission = SwarmKey(b"k" * 16), SwarmKey(b"a" * 16, ADMISSION)
     return swarm, admission, key, Credentials.member(key, swarm)
@@ -47,7 +47,7 @@ def _typed(data: bytes, folder: Path) -> None:
 
 
 def _texts() -> list[bytes]:
-    swarm, admission, key, _ = _run()
+    swarm, admission, key, _ = _keys()
     invitation = Invitation("digits", "ab" * 8, 7, swarm, None, ("10.0.0.1:4000",))
     found = [swarm.text, admission.text, key.request, key.node, f"# mine\n\n{swarm.text}\n"]
     found.append(invitation.text)
@@ -57,7 +57,7 @@ def _texts() -> list[bytes]:
 def _certificate(data: bytes, folder: Path) -> None:
     body = base64.encodebytes(data)
     wrapped = b"-----BEGIN CERTIFICATE-----\n" + body + b"-----END CERTIFICATE-----\n"
-    for whole in (data, wrapped, wrapped + pem(_run()[3].chain.authority)):
+    for whole in (data, wrapped, wrapped + pem(_keys()[3].chain.authority)):
         (folder / "me.crt").write_bytes(whole)
         for swarm_cert in (None, str(folder / "me.crt")):
             with may_raise(ConfigError):
@@ -80,7 +80,7 @@ def _peer(data: bytes, _: Path) -> None:
 
 
 def _ders() -> list[bytes]:
-    _, admission, key, ours = _run()
+    _, admission, key, ours = _keys()
     return [
         ours.chain.leaf.public_bytes(Encoding.DER),
         ours.chain.authority.public_bytes(Encoding.DER),
@@ -106,7 +106,7 @@ def _deny_list(data: bytes, folder: Path) -> None:
 
 
 def _deny_lists() -> list[bytes]:
-    _, admission, key, _ = _run()
+    _, admission, key, _ = _keys()
     lines = map(
         revocations.line,
         (revocations.sign(admission, key.node, int(NOW)), Revocation("c" * 32, 0, b"")),
@@ -120,9 +120,9 @@ def _evidence(data: bytes, folder: Path) -> None:
 
 
 def _cases() -> list[bytes]:
-    key = _run()[2]
-    said = [SignedDigest(key.node, 1, 7, 30, digest * 32, b"") for digest in (b"a", b"b")]
-    signed = [replace(each, proof=key.sign(statement_bytes("digits", each))) for each in said]
+    key = _keys()[2]
+    statements = [SignedDigest(key.node, 1, 7, 30, digest * 32, b"") for digest in (b"a", b"b")]
+    signed = [replace(each, proof=key.sign(statement_bytes("digits", each))) for each in statements]
     with scratch() as folder:
         EvidenceFiles(folder / "evidence", "digits")(EquivocationProof(*signed))
         return [path.read_bytes() for path in (folder / "evidence").iterdir()]
@@ -132,9 +132,9 @@ KEYS: dict[str, Target] = {
     "deny-list": Target(_deny_list, _deny_lists, (ConfigError,)),
     "evidence": Target(_evidence, _cases, (ConfigError,), is_tree="json"),
     "swarm-key": Target(_typed, _texts, (ConfigError,)),
-    "certificate": Target(_certificate, lambda: [*_ders(), _run()[3].chain.pem], (ConfigError,)),
+    "certificate": Target(_certificate, lambda: [*_ders(), _keys()[3].chain.pem], (ConfigError,)),
     "peer-certificate": Target(_peer, _ders, (PeerError,)),
     "node-key": Target(
-        _node_key, lambda: [_run()[2].pem(), _run()[2].pem(b"sealed")], (StateError,)
+        _node_key, lambda: [_keys()[2].pem(), _keys()[2].pem(b"sealed")], (StateError,)
     ),
 }

@@ -56,8 +56,8 @@ from tests.fuzz.feeding import Target
 
 SWARM, LAYOUT = "digits", Layout((Entry("w", (300,)),))
 NODE, PEER, THIRD = "a" * 32, "b" * 32, "c" * 32
-SAID_MOST = 400
-"""Characters of an error that is built of a stranger's words."""
+ERROR_CHARS_MAX = 400
+"""Bound on the length of an error that quotes a peer's input."""
 
 # --- one message --------------------------------------------------------------------------------
 
@@ -120,8 +120,8 @@ def conversation() -> list[Packet]:
 def _status(node: str) -> NodeStatus:
     recent = {"recent": [THIRD, NODE], "recent_ago_s": [1.5, 2.5]}
     sketch = {"moment": 7, "sketch": [0.5] * 32, "clock_ms": 28_000}
-    said = {"name": "bob", "state": "throttled", "age": 100, "loss": 1.5, "accuracy": 0.9}
-    return NodeStatus(node, 3, 7, 0.5, wire.pack_values({**said, **recent, **sketch}))
+    content = {"name": "bob", "state": "throttled", "age": 100, "loss": 1.5, "accuracy": 0.9}
+    return NodeStatus(node, 3, 7, 0.5, wire.pack_values({**content, **recent, **sketch}))
 
 
 def _messages() -> list[bytes]:
@@ -133,7 +133,7 @@ def _message(data: bytes, _: Path) -> None:
         try:
             found = wire.decode(message)
         except WireError as error:
-            assert len(str(error)) < SAID_MOST
+            assert len(str(error)) < ERROR_CHARS_MAX
             continue
         again = wire.encode(found)
         assert wire.encode(wire.decode(again)) == again
@@ -160,7 +160,7 @@ class _Learner(Learner):
         raise AssertionError
 
 
-class _Unread:
+class _NullJournal:
     """A journal that forgets."""
 
     def record(self, event: object) -> None:
@@ -178,7 +178,7 @@ def _node(fault_model: str, transport: Any = None, clock: Any = None) -> Node:
         learner=_Learner(),
         transport=transport or network.attach("10.0.0.1:4000"),
         discovery=StaticPeers([]),
-        journal=_Unread(),
+        journal=_NullJournal(),
         store=None,
         clock=clock or iter(range(10**9)).__next__,
         executor=None,  # type: ignore[arg-type]  # nothing runs but the handler
@@ -237,8 +237,8 @@ def _conversations() -> list[bytes]:
 # --- a peer that answers ------------------------------------------------------------------------
 
 
-class _Answers:
-    """A transport whose every peer says what stands in the bytes, message by message."""
+class _Replies:
+    """A transport that takes its replies from the input, message by message."""
 
     address = "10.0.0.1:4000"
     authenticates = False
@@ -275,20 +275,20 @@ class _Answers:
         return reply
 
 
-async def _asked(fault_model: str, answers: _Answers) -> None:
-    """A life in small: hello, exchanges, what became of them, and a newcomer's pull."""
-    node = _node(fault_model, answers, asyncio.get_running_loop().time)
-    asking, meeting = node.initiator, node.peering
+async def _initiate(fault_model: str, replies: _Replies) -> None:
+    """A node's requests in brief: hello, exchanges, outcome queries and a pull."""
+    node = _node(fault_model, replies, asyncio.get_running_loop().time)
+    initiator, peering = node.initiator, node.peering
     async with asyncio.TaskGroup() as node._tasks:
-        await meeting._hello("10.0.0.2:4000", None, None, 1.0)
+        await peering._hello("10.0.0.2:4000", None, None, 1.0)
         node.rpc.on_message(packet(Ack(100, 90), rumours=()), ("10.0.0.2:4000",))
-        while not answers.is_over:
+        while not replies.is_over:
             if node.state.can_initiate() and node.members.addresses(PEER):
-                await asking.exchange(PEER)
+                await initiator.exchange(PEER)
             for pending in list(node.state.open_exchanges.in_flight)[:2]:
-                await asking.resolve(pending)
-            await meeting._hello("10.0.0.2:4000", PEER, PEER, 1.0)
-            await meeting.resync()
+                await initiator.resolve(pending)
+            await peering._hello("10.0.0.2:4000", PEER, PEER, 1.0)
+            await peering.resync()
     assert not node.recorder.counters.faults[BUG], "a task swallowed an exception"
     weights = node.state.x
     assert np.isfinite(weights).all(), "weights are not finite"
@@ -298,16 +298,16 @@ async def _asked(fault_model: str, answers: _Answers) -> None:
 def _answered(data: bytes, _: Path) -> None:
     for fault_model in ("crash", "byzantine"):
         # virtual time: nobody really waits, and to wait for ever is an error
-        run(_asked(fault_model, _Answers(data)))
+        run(_initiate(fault_model, _Replies(data)))
 
 
 def _answers() -> list[bytes]:
-    said = [
+    content = [
         each for each in conversation() if not isinstance(each.body, Exchange | QueryOutcome | Pull)
     ]
-    ack, rest = packet(Ack(100, 90)), [packet(Ack(100, 90)), *said]
+    ack, rest = packet(Ack(100, 90)), [packet(Ack(100, 90)), *content]
     return [
-        *(wire.encode(ack) + wire.encode(each) for each in said),
+        *(wire.encode(ack) + wire.encode(each) for each in content),
         b"".join(map(wire.encode, rest)),
     ]
 
@@ -316,8 +316,8 @@ def _answers() -> list[bytes]:
 
 
 def _announced(data: bytes, _: Path) -> None:
-    heard = AsyncServiceInfo(SERVICE, f"stranger.{SERVICE}", properties=data)
-    seen = parse_record(heard.decoded_properties, ["10.0.0.2:4000"])
+    received = AsyncServiceInfo(SERVICE, f"stranger.{SERVICE}", properties=data)
+    seen = parse_record(received.decoded_properties, ["10.0.0.2:4000"])
     if seen is not None:
         assert all(text.isprintable() for text in (seen.node, seen.swarm or "", seen.name or ""))
         incompatibility(seen, SWARM, LAYOUT.digest, str(wire.VERSION))

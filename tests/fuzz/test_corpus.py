@@ -19,7 +19,7 @@ from tests.fuzz.trees import changed
 CORPUS = Path(__file__).parent / "corpus"
 FOUND = sorted(path for path in CORPUS.glob("*/*") if path.is_file())
 CUTS = 12
-TWISTS = 40
+MUTATIONS = 40
 
 
 @pytest.fixture
@@ -33,16 +33,16 @@ def fails(name: str, data: bytes, place: Path) -> str:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # about odd data, as a user would see them
         finding = fed(TARGETS[name], data, place)
-    return "" if finding is None else f"{finding.where}\n{finding.told}"
+    return "" if finding is None else f"{finding.where}\n{finding.detail}"
 
 
 @pytest.mark.parametrize("path", FOUND, ids=lambda path: f"{path.parent.name}-{path.name[:12]}")
-def test_what_was_found_once_is_handled(path: Path, place: Path) -> None:
+def test_every_past_finding_is_handled(path: Path, place: Path) -> None:
     assert not fails(path.parent.name, path.read_bytes(), place)
 
 
 @pytest.mark.parametrize("name", TARGETS)
-def test_what_a_reader_takes_is_handled_whole_and_cut_anywhere(name: str, place: Path) -> None:
+def test_whole_and_truncated_seeds_are_handled(name: str, place: Path) -> None:
     for seed in TARGETS[name].seeds():
         step = max(len(seed) // CUTS, 1)
         for end in (*range(0, len(seed), step), len(seed)):
@@ -50,12 +50,12 @@ def test_what_a_reader_takes_is_handled_whole_and_cut_anywhere(name: str, place:
 
 
 @pytest.mark.parametrize("name", [name for name, target in TARGETS.items() if target.is_tree])
-def test_what_a_reader_takes_is_handled_with_values_changed(name: str, place: Path) -> None:
+def test_seeds_with_mutated_values_are_handled(name: str, place: Path) -> None:
     rng, kind = np.random.default_rng(7), TARGETS[name].is_tree or ""
     seeds = TARGETS[name].seeds()
-    for number in range(TWISTS):
-        twisted = changed(kind, seeds[number % len(seeds)], rng)
-        assert not (twisted is not None and fails(name, twisted, place)), twisted
+    for number in range(MUTATIONS):
+        mutated = changed(kind, seeds[number % len(seeds)], rng)
+        assert not (mutated is not None and fails(name, mutated, place)), mutated
 
 
 def test_findings_belong_to_targets_and_are_small() -> None:

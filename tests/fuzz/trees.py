@@ -49,12 +49,12 @@ def changed(kind: str, data: bytes, rng: np.random.Generator) -> bytes | None:
 def _msgpack(data: bytes, rng: np.random.Generator) -> bytes:
     unpacker = msgpack.Unpacker(strict_map_key=False, unicode_errors="surrogatepass")
     unpacker.feed(data)
-    values = _twisted(list(unpacker), rng)
+    values = _mutated(list(unpacker), rng)
     return b"".join(_packed(value) for value in values)
 
 
 def _json(data: bytes, rng: np.random.Generator) -> bytes:
-    (value,) = _twisted([json.loads(data)], rng, grows=False)
+    (value,) = _mutated([json.loads(data)], rng, grows=False)
     return json.dumps(value, default=str).encode()
 
 
@@ -73,7 +73,7 @@ def _wire(data: bytes, rng: np.random.Generator) -> bytes:
     if rng.random() < 0.2:
         messages.insert(int(rng.integers(len(messages) + 1)), (packed, payload))
     else:
-        (head,) = _twisted([msgpack.unpackb(packed)], rng, grows=False)
+        (head,) = _mutated([msgpack.unpackb(packed)], rng, grows=False)
         messages[chosen] = _packed(head), payload
     return b"".join(wire.LENGTH.pack(len(head)) + head + rest for head, rest in messages)
 
@@ -92,7 +92,7 @@ _KINDS: dict[str, Callable[[bytes, np.random.Generator], bytes]] = {
 }
 
 
-def _twisted(root: list[Any], rng: np.random.Generator, *, grows: bool = True) -> list[Any]:
+def _mutated(root: list[Any], rng: np.random.Generator, *, grows: bool = True) -> list[Any]:
     for _ in range(int(rng.integers(1, 4))):
         places = [*_places(root)]
         if not grows:

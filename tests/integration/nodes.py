@@ -52,10 +52,10 @@ PATIENCE_S = 90.0
 TASK = "digits-numpy"
 PROGRAM = (sys.executable, "-W", "error", "-m", "p2pfl")
 
-_LOOK_S = 0.1
+_POLL_S = 0.1
 _ANSWER_S = 5.0
 _STATUS = re.compile(r"^status: (?:http|p2pfl status https)://([^\s/]+)[/ ]", re.MULTILINE)
-_UNSEEMLY = re.compile(r"Traceback|Exception ignored|Warning: ")
+_TRACEBACK = re.compile(r"Traceback|Exception ignored|Warning: ")
 _CLONE_NEWNET = 0x40000000
 
 Status = Mapping[str, Any]
@@ -131,8 +131,8 @@ class NodeProcess:
         self._out, self._errors = folder / f"{name}.out", folder / f"{name}.err"
         self._guard = guard
         self._process: subprocess.Popen[bytes] | Forked | None = None
-        self._window: ThreadPoolExecutor | None = None
-        self._said_before = 0
+        self._poller: ThreadPoolExecutor | None = None
+        self._output_offset = 0
 
     # --- its process -----------------------------------------------------------------------------
 
@@ -141,17 +141,17 @@ class NodeProcess:
 
         With `out`, what it says goes there, and `address` is for the caller to find out.
         """
-        self._said_before, self.address = len(self.said), ""
+        self._output_offset, self.address = len(self.output), ""
         command = [*self._command, *options]
         if out is None and tuple(command[: len(PROGRAM)]) == PROGRAM:
             arguments = command[len(PROGRAM) :]
             self._process = Forked(arguments, self._out, self._errors, self._guard.group)
         else:
-            with self._out.open("ab") as said, self._errors.open("ab") as errors:
-                self._process = self._guard.start(command, out=out or said, errors=errors)
-        self._shut_window()
+            with self._out.open("ab") as output, self._errors.open("ab") as errors:
+                self._process = self._guard.start(command, out=out or output, errors=errors)
+        self._close_poller()
         # its one thread lives in the network that the process lives in
-        self._window = ThreadPoolExecutor(1, initializer=_enter, initargs=(self._process.pid,))
+        self._poller = ThreadPoolExecutor(1, initializer=_enter, initargs=(self._process.pid,))
 
     def send(self, number: signal.Signals) -> None:
         """Send a signal."""
@@ -178,7 +178,7 @@ class NodeProcess:
 
     def destroy(self) -> None:
         """End it whatever its condition."""
-        self._shut_window()
+        self._close_poller()
         if self._process is not None and self._process.poll() is None:
             self._process.kill()
             self._process.wait()
@@ -201,16 +201,16 @@ class NodeProcess:
         assert kilobytes is not None
         return int(kilobytes[1]) * 1024
 
-    # --- what it says ----------------------------------------------------------------------------
+    # --- status and output -----------------------------------------------------------------------
 
     async def ready(self, patience_s: float = PATIENCE_S) -> Status:
-        """Its first status, once this start has said where it serves and has begun to answer."""
+        """Its first status, once this start has printed its address and replies."""
         until = time.monotonic() + patience_s
-        while (told := _STATUS.search(self.said, self._said_before)) is None:
+        while (match := _STATUS.search(self.output, self._output_offset)) is None:
             if self._running.poll() is not None or time.monotonic() > until:
                 raise AssertionError(f"{self.name} does not come up\n{self.report()}")
-            await asyncio.sleep(_LOOK_S / 2)
-        self.address = told[1].replace("localhost", "127.0.0.1")
+            await asyncio.sleep(_POLL_S / 2)
+        self.address = match[1].replace("localhost", "127.0.0.1")
         now = await self.until(bool, until - time.monotonic())
         self.id = now["node"]
         return now
@@ -226,9 +226,9 @@ class NodeProcess:
         return await self.until(lambda now: now["uptime_s"] != cached["uptime_s"])
 
     async def _read_status(self) -> Status:
-        assert self._window is not None
+        assert self._poller is not None
         loop = asyncio.get_running_loop()
-        self.last = await loop.run_in_executor(self._window, _asked, self.address, self.tls)
+        self.last = await loop.run_in_executor(self._poller, _fetch_status, self.address, self.tls)
         return self.last
 
     async def until(
@@ -245,19 +245,19 @@ class NodeProcess:
                     return now
             if self._running.poll() is not None or time.monotonic() > until:
                 raise AssertionError(f"{self.name}: it never came true\n{self.report()}")
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
 
     def events(self, kind: type[E]) -> list[E]:
         """What its journal holds of one kind, oldest first; all its starts."""
         return events(self.state_dir / JOURNAL, kind)
 
     @property
-    def said(self) -> str:
+    def output(self) -> str:
         """Its standard output."""
         return self._out.read_text() if self._out.exists() else ""
 
     @property
-    def complained(self) -> str:
+    def errors(self) -> str:
         """Its standard error."""
         return self._errors.read_text() if self._errors.exists() else ""
 
@@ -268,14 +268,14 @@ class NodeProcess:
             (
                 f"--- {self.name}, exit code {code}: {' '.join(self._command)}",
                 f"--- last status: {json.dumps(self.last, indent=1)}",
-                f"--- said: {self.said[-2000:]}",
-                f"--- complained: {self.complained[-4000:]}",
+                f"--- output: {self.output[-2000:]}",
+                f"--- errors: {self.errors[-4000:]}",
             )
         )
 
-    def _shut_window(self) -> None:
-        if self._window is not None:
-            self._window.shutdown(wait=False, cancel_futures=True)
+    def _close_poller(self) -> None:
+        if self._poller is not None:
+            self._poller.shutdown(wait=False, cancel_futures=True)
 
 
 class Nodes:
@@ -330,38 +330,38 @@ class Nodes:
             node.destroy()
         self._guard.close()
         for node in self._nodes:
-            assert not _UNSEEMLY.search(node.complained), node.report()
+            assert not _TRACEBACK.search(node.errors), node.report()
 
 
 @dataclass(frozen=True)
-class Said:
-    """How a command ended, and what it said."""
+class Result:
+    """The exit code and output of a command."""
 
     code: int
     out: str
     errors: str
 
 
-async def p2pfl(*arguments: str) -> Said:
+async def p2pfl(*arguments: str) -> Result:
     """Run a command that ends by itself."""
     return await asyncio.to_thread(_ended, arguments)
 
 
-def _ended(arguments: Sequence[str]) -> Said:
+def _ended(arguments: Sequence[str]) -> Result:
     with TemporaryDirectory() as folder:
         out, errors = Path(folder, "out"), Path(folder, "errors")
         process = Forked(arguments, out, errors)
         code = process.wait(PATIENCE_S)
         process.kill()
         assert code is not None, f"{arguments} runs after {PATIENCE_S} s"
-        return Said(code, out.read_text(), errors.read_text())
+        return Result(code, out.read_text(), errors.read_text())
 
 
 # --- claims about a status -----------------------------------------------------------------------
 
 
 def alive(now: Status) -> set[str]:
-    """Ids of the members it believes alive, itself not among them."""
+    """Ids of the other members that it considers alive."""
     return {m["node"] for m in now["members"] if m["status"] == "alive"}
 
 
@@ -376,12 +376,12 @@ def accuracy(now: Status) -> float:
 
 
 def mixed(now: Status) -> int:
-    """Exchanges that took effect here, asked and answered."""
+    """Exchanges that took effect, as initiator and as responder."""
     return sum(role.get("flow", 0) for role in now["exchanges"].values())
 
 
 def refusals(now: Status, reason: str) -> int:
-    """How often it held `reason` (a part of it) against anybody."""
+    """The number of refusals whose reason contains `reason`."""
     return sum(
         count
         for reasons in now["refusals"].values()
@@ -391,7 +391,7 @@ def refusals(now: Status, reason: str) -> int:
 
 
 def mean_accuracy(nodes: Collection[NodeProcess]) -> float:
-    """Over what the nodes said last."""
+    """The mean over the nodes' latest statuses."""
     return sum(accuracy(node.last) for node in nodes) / len(nodes)
 
 
@@ -415,7 +415,7 @@ async def until_together(
                 return
         if time.monotonic() > until:
             raise AssertionError("\n".join(node.report() for node in nodes))
-        await asyncio.sleep(_LOOK_S)
+        await asyncio.sleep(_POLL_S)
 
 
 async def until_mean(nodes: Collection[NodeProcess], least: float) -> None:
@@ -423,10 +423,10 @@ async def until_mean(nodes: Collection[NodeProcess], least: float) -> None:
     await until_together(nodes, lambda found: sum(map(accuracy, found)) / len(found) >= least)
 
 
-def _asked(address: str, tls: ssl.SSLContext | None) -> Status:
+def _fetch_status(address: str, tls: ssl.SSLContext | None) -> Status:
     url = f"{'https' if tls else 'http'}://{address}/v1/status"
-    with urlopen(url, timeout=_ANSWER_S, context=tls) as answer:
-        found: Status = json.load(answer)
+    with urlopen(url, timeout=_ANSWER_S, context=tls) as reply:
+        found: Status = json.load(reply)
     return found
 
 

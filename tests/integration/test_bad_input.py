@@ -74,7 +74,7 @@ Refused = Callable[..., str]
 def refused(
     folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> Refused:
-    """What `p2pfl node` says of some options, having checked how it says it."""
+    """The error of `p2pfl node` with these options; checks its form, and that no file changes."""
     monkeypatch.chdir(folder)
     monkeypatch.setenv("XDG_STATE_HOME", str(folder / "home"))
 
@@ -82,10 +82,10 @@ def refused(
         before = tree(folder)
         with pytest.raises(SystemExit) as ended:
             main(["node", *options, "--state-dir", state])
-        said = capsys.readouterr()
+        message = capsys.readouterr()
         assert ended.value.code == 2
-        assert said.out == ""
-        (sentence,) = said.err.splitlines()
+        assert message.out == ""
+        (sentence,) = message.err.splitlines()
         assert sentence.startswith("p2pfl: ")
         assert tree(folder) == before
         return sentence
@@ -94,7 +94,7 @@ def refused(
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "message"),
     [
         (
             "--config unknown.toml",
@@ -130,12 +130,12 @@ def refused(
         ("--name a\tb", "name is 'a\\tb', expected 1 to 64 printable characters"),
     ],
 )
-def test_a_wrong_option_is_one_sentence(refused: Refused, options: str, said: str) -> None:
-    assert said in refused(TASK, *LOOPBACK, *options.split(" "))
+def test_a_wrong_option_is_one_sentence(refused: Refused, options: str, message: str) -> None:
+    assert message in refused(TASK, *LOOPBACK, *options.split(" "))
 
 
 @pytest.mark.parametrize(
-    ("task", "said"),
+    ("task", "message"),
     [
         ("digit", "no task 'digit': did you mean 'digits'?"),
         ("gone.py", "gone.py: no such file; 'p2pfl init gone.py' writes a template"),
@@ -150,8 +150,10 @@ def test_a_wrong_option_is_one_sentence(refused: Refused, options: str, said: st
         ("not-a-model.py", "model() gives list of 3, expected a torch.nn.Module, a scikit-learn"),
     ],
 )
-def test_a_task_that_cannot_be_used_is_one_sentence(refused: Refused, task: str, said: str) -> None:
-    assert said in refused(task, *LOOPBACK)
+def test_a_task_that_cannot_be_used_is_one_sentence(
+    refused: Refused, task: str, message: str
+) -> None:
+    assert message in refused(task, *LOOPBACK)
 
 
 def test_without_a_task_the_sentence_names_one(refused: Refused) -> None:
@@ -161,14 +163,16 @@ def test_without_a_task_the_sentence_names_one(refused: Refused) -> None:
 def test_a_port_in_use_is_one_sentence(refused: Refused) -> None:
     with closing(socket.create_server(("127.0.0.1", 0))) as taken:
         port = taken.getsockname()[1]
-        said = refused(TASK, *LOOPBACK, "--port", str(port))
-    assert f"port {port} is in use; give another --port, or 0 for any free one" in said
+        message = refused(TASK, *LOOPBACK, "--port", str(port))
+    assert f"port {port} is in use; give another --port, or 0 for any free one" in message
 
 
 @pytest.mark.parametrize("state", ["a-file", "a-file/below"])
 def test_a_state_directory_that_is_a_file_is_one_sentence(refused: Refused, state: str) -> None:
-    said = refused(TASK, *LOOPBACK, state=state)
-    assert f"state directory {state} cannot be used: it, or a directory above it, is a file" in said
+    message = refused(TASK, *LOOPBACK, state=state)
+    assert (
+        f"state directory {state} cannot be used: it, or a directory above it, is a file" in message
+    )
 
 
 def test_a_state_directory_of_another_model_or_swarm_is_left_alone(
@@ -176,9 +180,9 @@ def test_a_state_directory_of_another_model_or_swarm_is_left_alone(
 ) -> None:
     mine = [*PROGRAM, "node", TASK, "--no-mdns", *LOOPBACK, "--state-dir", "state"]
     subprocess.run([*mine, "--cycles", "1", "--quiet"], cwd=folder, check=True, timeout=PATIENCE_S)
-    said = refused("breast-cancer", *LOOPBACK)
-    assert "the checkpoints in state do not fit this node (other model: only you share" in said
-    assert "start anew with another --state-dir" in said
+    message = refused("breast-cancer", *LOOPBACK)
+    assert "the checkpoints in state do not fit this node (other model: only you share" in message
+    assert "start anew with another --state-dir" in message
     assert "but this node has swarm 'other'" in refused(TASK, *LOOPBACK, "--swarm", "other")
 
 

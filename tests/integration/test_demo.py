@@ -28,22 +28,22 @@ pytestmark = pytest.mark.slow
 class Run:
     """A demo on its way; `family` is every process it was ever seen to have."""
 
-    def __init__(self, process: subprocess.Popen[bytes], said: Iterator[str]) -> None:
+    def __init__(self, process: subprocess.Popen[bytes], output: Iterator[str]) -> None:
         self.process = process
         self.family: set[psutil.Process] = set()
         self.lines: list[str] = []
-        self._said = said
+        self._output = output
 
     def until(self, words: str) -> None:
         """Read what it says until these words come."""
-        for line in self._said:
+        for line in self._output:
             self.lines.append(line)
-            self.look()
+            self.track_children()
             if words in line:
                 return
         pytest.fail(f"it never said '{words}', but:\n{''.join(self.lines)}")
 
-    def look(self) -> None:
+    def track_children(self) -> None:
         """Note the processes it has now."""
         if self.process.poll() is None:
             self.family |= set(psutil.Process(self.process.pid).children(recursive=True))
@@ -75,7 +75,7 @@ def demo(folder: Path, *options: str) -> Iterator[Run]:
         try:
             yield run
         finally:
-            run.look()
+            run.track_children()
             process.kill()
             for one in run.left():
                 one.kill()
@@ -90,8 +90,8 @@ def test_a_short_demo_shows_learning_faults_and_recovery(tmp_path: Path) -> None
         text = "".join(run.lines)
         assert "Traceback" not in text
 
-    for said in ("n2 killed", "n2 started", "n4 started", "n3 frozen"):
-        assert said in text
+    for output in ("n2 killed", "n2 started", "n4 started", "n3 frozen"):
+        assert output in text
     assert "watch it: http://127.0.0.1:" in text
     summary = json.loads((folder / SUMMARY).read_text())
     assert code == (0 if summary["ok"] else 1), summary["expectations"]
@@ -116,7 +116,7 @@ def test_a_signal_ends_all_nodes_in_order(tmp_path: Path) -> None:
     folder = tmp_path / "run"
     with demo(folder, "--seconds", "60") as run:
         run.until("3 nodes train and know each other")
-        run.look()
+        run.track_children()
         assert run.nodes() == list(NAMES[:3])
         run.process.send_signal(signal.SIGTERM)
         run.until("interrupted")
@@ -147,7 +147,7 @@ def test_on_a_terminal_the_table_is_redrawn_and_ctrl_c_gives_it_back(tmp_path: P
         run = Run(process, iter(()))
         try:
             while process.poll() is None and b"consensus distance" not in b"".join(shown):
-                run.look()
+                run.track_children()
                 with suppress(subprocess.TimeoutExpired):
                     process.wait(0.1)
             process.send_signal(signal.SIGINT)

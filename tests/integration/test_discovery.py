@@ -1,6 +1,6 @@
 """Real mDNS: between nodes on loopback, and between hosts that are network namespaces.
 
-Run as a program, this file is a node on such a host, which prints what it sights.
+Run as a program, this file is a node on such a host, which prints what it discovers.
 """
 
 from __future__ import annotations
@@ -37,32 +37,32 @@ SWARM = f"discovery-{os.getpid()}"
 ANNA, BORIS, CHLOE = (f"{letter * 4}{os.getpid():08x}".ljust(32, "0") for letter in "abc")
 
 
-class Sightings:
-    """What one node sights."""
+class Announcements:
+    """The announcements that one node receives."""
 
     def __init__(self) -> None:
-        self.heard: list[PeerAnnouncement] = []
+        self.received: list[PeerAnnouncement] = []
         self._awaited = 0
         self._has_more = asyncio.Event()
 
     def note(self, seen: PeerAnnouncement) -> None:
-        self.heard.append(seen)
+        self.received.append(seen)
         self._has_more.set()
 
     async def until(self, wanted: Callable[[PeerAnnouncement], bool]) -> PeerAnnouncement:
-        """The next sighting that is wanted."""
+        """The next announcement that is wanted."""
         async with asyncio.timeout(PATIENCE_S):
             while True:
-                while self._awaited < len(self.heard):
+                while self._awaited < len(self.received):
                     self._awaited += 1
-                    if wanted(self.heard[self._awaited - 1]):
-                        return self.heard[self._awaited - 1]
+                    if wanted(self.received[self._awaited - 1]):
+                        return self.received[self._awaited - 1]
                 self._has_more.clear()
                 await self._has_more.wait()
 
     async def sees(self, node: str) -> PeerAnnouncement:
-        """The latest sighting of a node that is there; waits for one if need be."""
-        latest = next((seen for seen in reversed(self.heard) if seen.node == node), None)
+        """The latest announcement of a node that is there; waits for one if need be."""
+        latest = next((seen for seen in reversed(self.received) if seen.node == node), None)
         if latest is not None and not latest.gone:
             return latest
         return await self.until(lambda seen: seen.node == node and not seen.gone)
@@ -71,37 +71,39 @@ class Sightings:
 @asynccontextmanager
 async def here(
     node: str, port: int = 4000, *, swarm: str = SWARM, host: str = "0.0.0.0"
-) -> AsyncIterator[Sightings]:
+) -> AsyncIterator[Announcements]:
     """A node on loopback."""
-    sightings = Sightings()
+    announcements = Announcements()
     announcement = Announcement(node, "laptop", swarm, LAYOUT, "1")
     mdns = Mdns(announcement, lambda: f"{host}:{port}", interfaces=["lo"], poll_s=0.2)
 
     async def follow() -> None:
         async for seen in mdns.events():
-            sightings.note(seen)
+            announcements.note(seen)
 
     async with background(mdns=follow()):
-        yield sightings
+        yield announcements
 
 
 @asynccontextmanager
-async def on(lan: Lan, host: int, node: str, *options: str) -> AsyncIterator[Sightings]:
+async def on(lan: Lan, host: int, node: str, *options: str) -> AsyncIterator[Announcements]:
     """A node on a host of a LAN."""
     argv = lan.command(host, [sys.executable, "-W", "error", __file__, node, *options])
     process = await asyncio.create_subprocess_exec(*argv, stdout=asyncio.subprocess.PIPE)
-    sightings, out = Sightings(), process.stdout
+    announcements, out = Announcements(), process.stdout
     assert out is not None
 
     async def read() -> None:
         while line := await out.readline():
-            told = json.loads(line)
-            sightings.note(PeerAnnouncement(**told | {"addresses": tuple(told["addresses"])}))
+            fields = json.loads(line)
+            announcements.note(
+                PeerAnnouncement(**fields | {"addresses": tuple(fields["addresses"])})
+            )
 
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(read())
         try:
-            yield sightings
+            yield announcements
         finally:
             process.send_signal(signal.SIGTERM)
             assert await process.wait() == 0
@@ -122,10 +124,10 @@ async def test_nodes_come_go_with_a_goodbye_and_come_again() -> None:
         assert left.addresses == ("127.0.0.1:4002",)
         async with here(BORIS, 4003):
             assert (await anna.sees(BORIS)).addresses == ("127.0.0.1:4003",)
-    assert all(seen.node != ANNA for seen in anna.heard), "it sighted itself"
+    assert all(seen.node != ANNA for seen in anna.received), "it discovered itself"
 
 
-async def test_browsing_lists_who_is_there_and_who_serves_elsewhere_is_not_announced() -> None:
+async def test_browsing_lists_only_nodes_that_serve_on_the_interface() -> None:
     async with here(ANNA), here(BORIS, host="192.0.2.77") as boris, here(CHLOE) as chloe:
         await chloe.sees(ANNA)
         await boris.sees(CHLOE)
@@ -159,7 +161,7 @@ async def test_garbage_on_the_wire_disturbs_nothing() -> None:
                     raw.sendto(packet, ("224.0.0.251", 5353))
         async with here(BORIS):
             await anna.sees(BORIS)
-    assert CHLOE not in {seen.node for seen in anna.heard}
+    assert CHLOE not in {seen.node for seen in anna.received}
 
 
 # --- between hosts -------------------------------------------------------------------------------
@@ -170,9 +172,9 @@ async def doctor(lan: Lan, host: int) -> tuple[int, str]:
     argv = lan.command(host, [sys.executable, "-W", "error", __file__, "doctor"])
     process = await asyncio.create_subprocess_exec(*argv, stdout=asyncio.subprocess.PIPE)
     async with asyncio.timeout(PATIENCE_S):
-        said, _ = await process.communicate()
+        output, _ = await process.communicate()
     assert process.returncode is not None
-    return process.returncode, said.decode()
+    return process.returncode, output.decode()
 
 
 @needs_netns
@@ -182,18 +184,18 @@ async def test_the_doctor_finds_a_healthy_lan_healthy_over_both_families() -> No
         async with on(lan, 0, ANNA, *both) as anna, on(lan, 1, BORIS, *both):
             seen = await anna.sees(BORIS)
             assert seen.addresses == (f"{lan.address(1)}:4000", f"[{lan.address6(1)}]:4000")
-            code, said = await doctor(lan, 0)
-    assert code == 0, said
-    assert "ok    multicast: eth0 joins 224.0.0.251" in said
-    assert "ok    multicast: eth0 joins ff02::fb" in said
-    assert f"own announcement on eth0 ({lan.address(0)}) is heard back" in said
-    assert "lo (127.0.0.1, ::1) is skipped: loopback" in said
-    assert f"this device's node: 'laptop' (node {ANNA[:8]}) answers at {lan.address(0)}" in said
-    assert f"(node {BORIS[:8]}) answers at {seen.addresses[0]}" in said
+            code, output = await doctor(lan, 0)
+    assert code == 0, output
+    assert "ok    multicast: eth0 joins 224.0.0.251" in output
+    assert "ok    multicast: eth0 joins ff02::fb" in output
+    assert f"own announcement on eth0 ({lan.address(0)}) is heard back" in output
+    assert "lo (127.0.0.1, ::1) is skipped: loopback" in output
+    assert f"this device's node: 'laptop' (node {ANNA[:8]}) answers at {lan.address(0)}" in output
+    assert f"(node {BORIS[:8]}) answers at {seen.addresses[0]}" in output
 
 
 @needs_netns
-async def test_the_doctor_tells_why_each_of_several_others_does_not_mix() -> None:
+async def test_the_doctor_diagnoses_each_unusable_peer() -> None:
     with Lan(hosts=5, ipv4=False) as lan:
         async with AsyncExitStack() as stack:
             anna = await stack.enter_async_context(on(lan, 0, ANNA, "--host", "::", "--serve"))
@@ -204,9 +206,9 @@ async def test_the_doctor_tells_why_each_of_several_others_does_not_mix() -> Non
                 )
             for host in "1234":
                 await anna.sees(host * 32)
-            code, said = await doctor(lan, 0)
+            code, output = await doctor(lan, 0)
     assert code == 1
-    lines = said.splitlines()
+    lines = output.splitlines()
     found = {who: [line for line in lines if f"(node {who * 8})" in line] for who in "1234"}
     assert "does not answer in time" in found["1"][0]
     assert f"[{lan.address6(2)}]:4001 refuses the connection" in found["2"][0]
@@ -237,11 +239,11 @@ async def test_a_changed_address_is_announced_again_without_a_goodbye() -> None:
             fresh = lan.address(1).rsplit(".", 1)[0] + ".99"
             lan.readdress(1, fresh)
             await anna.until(lambda seen: seen.addresses == (f"{fresh}:4000",))
-            assert not any(seen.gone for seen in anna.heard)
+            assert not any(seen.gone for seen in anna.received)
 
 
 @needs_netns
-async def test_a_pulled_cable_says_no_goodbye_and_plugged_in_all_go_on() -> None:
+async def test_a_pulled_cable_sends_no_goodbye_and_discovery_resumes() -> None:
     with Lan(hosts=2) as lan:
         async with on(lan, 0, ANNA) as anna:
             async with on(lan, 1, BORIS) as boris:
@@ -252,7 +254,7 @@ async def test_a_pulled_cable_says_no_goodbye_and_plugged_in_all_go_on() -> None
                 async with on(lan, 0, CHLOE):
                     await boris.sees(CHLOE)
             await anna.until(lambda seen: seen.node == BORIS and seen.gone)
-        assert [seen.gone for seen in anna.heard if seen.node == BORIS] == [False, True]
+        assert [seen.gone for seen in anna.received if seen.node == BORIS] == [False, True]
 
 
 # --- the process ---------------------------------------------------------------------------------
@@ -266,10 +268,10 @@ async def serve(options: argparse.Namespace, stack: AsyncExitStack) -> int:
     if options.mute:
         sock.listen()
     if options.serve:
-        says = {"node": options.node, "swarm": options.swarm, "layout": options.layout}
+        fields = {"node": options.node, "swarm": options.swarm, "layout": options.layout}
 
         async def status(_: web.Request) -> web.Response:
-            return web.json_response(says)
+            return web.json_response(fields)
 
         app = web.Application()
         app.router.add_get("/v1/status", status)
@@ -280,7 +282,7 @@ async def serve(options: argparse.Namespace, stack: AsyncExitStack) -> int:
     return int(sock.getsockname()[1])
 
 
-async def shine(options: argparse.Namespace) -> None:
+async def announce(options: argparse.Namespace) -> None:
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
@@ -288,11 +290,11 @@ async def shine(options: argparse.Namespace) -> None:
         port = await serve(options, stack)
         node = Announcement(options.node, "laptop", options.swarm, options.layout, "1")
         async for seen in Mdns(node, lambda: join(options.host, port)).events():
-            say(asdict(seen))
+            write(asdict(seen))
 
 
-def say(told: Any) -> None:
-    sys.stdout.write(told if isinstance(told, str) else json.dumps(told) + "\n")
+def write(fields: Any) -> None:
+    sys.stdout.write(fields if isinstance(fields, str) else json.dumps(fields) + "\n")
     sys.stdout.flush()
 
 
@@ -308,19 +310,19 @@ def main() -> int:
     options = parser.parse_args()
     if options.node == "doctor":
         findings = asyncio.run(diagnose(version="1", seconds=1.5))
-        say(render(findings))
+        write(render(findings))
         return exit_code(findings)
-    logging.getLogger("p2pfl").addHandler(Complaint())
+    logging.getLogger("p2pfl").addHandler(WarningPrinter())
     with suppress(asyncio.CancelledError):
-        asyncio.run(shine(options))
+        asyncio.run(announce(options))
     return 0
 
 
-class Complaint(logging.Handler):
-    """Prints a warning as if it were a sighting, so that the test can wait for it."""
+class WarningPrinter(logging.Handler):
+    """Prints a warning as if it were an announcement, so that the test can wait for it."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        say(asdict(PeerAnnouncement((record.getMessage(),), name="waits")))
+        write(asdict(PeerAnnouncement((record.getMessage(),), name="waits")))
 
 
 if __name__ == "__main__":

@@ -63,27 +63,27 @@ class Stranger:
 
     Attributes:
         victim: the node.
-        knows: its status when the stranger came.
+        status: its status when the stranger came.
         id: the id it gives itself.
         address: where it claims to serve.
     """
 
     victim: NodeProcess
-    knows: dict[str, Any]
+    status: dict[str, Any]
     session: aiohttp.ClientSession
     id: str
     address: str = "127.0.0.1:1"
 
     def packet(self, body: Body, **changes: Any) -> Packet:
-        packet = Packet(self.knows["swarm"], self.knows["layout"], self.id, self.address, 1, body)
+        packet = Packet(self.status["swarm"], self.status["layout"], self.id, self.address, 1, body)
         return replace(packet, **changes)
 
     def exchange(self, scale: float = 0.1, **changes: Any) -> Exchange:
         """A model of noise: nothing is known in it, but it can be trained."""
-        size = self.knows["parameters"]
+        size = self.status["parameters"]
         noise = np.random.default_rng(0).standard_normal(size, np.float32) * np.float32(scale)
         payload = Encoded("float32", size, noise.view(np.uint8))
-        age = self.knows["age"]
+        age = self.status["age"]
         return replace(Exchange(0, age, age, 10, 0.0, 0.0, 0.5, payload), **changes)
 
     async def send(self, packet: Packet) -> bytes:
@@ -104,10 +104,10 @@ class Stranger:
                 exchange = replace(exchange, seq=exchange.seq + 1)
         return exchange, reply
 
-    async def say(self, words: bytes) -> bytes:
+    async def send_raw(self, data: bytes) -> bytes:
         """Write these bytes on a connection of their own, and read until it is closed."""
         async with asyncio.timeout(PATIENCE_S), self.connection() as (reader, writer):
-            writer.write(words)
+            writer.write(data)
             return await reader.read()
 
     @asynccontextmanager
@@ -123,7 +123,7 @@ class Stranger:
 
 
 @asynccontextmanager
-async def besieged(
+async def under_attack(
     nodes: Nodes, *options: str, least_accuracy: float = 0.9
 ) -> AsyncIterator[tuple[Stranger, NodeProcess]]:
     """A node and an honest peer that exchange, before, during and after what a stranger does."""
@@ -149,29 +149,29 @@ async def besieged(
 
 
 def counted(node: NodeProcess, who: str) -> dict[str, int]:
-    """What the node's last status holds against somebody."""
+    """The refusals of one peer or host in the node's latest status."""
     found: dict[str, int] = node.last["refusals"].get(who, {})
     return found
 
 
-# --- what is no message --------------------------------------------------------------------------
+# --- malformed requests --------------------------------------------------------------------------
 
 
-async def test_what_is_no_message_is_refused_and_counted(nodes: Nodes) -> None:
-    async with besieged(nodes) as (stranger, _):
-        asked = wire.encode(stranger.packet(stranger.exchange()))
+async def test_malformed_requests_are_refused_and_counted(nodes: Nodes) -> None:
+    async with under_attack(nodes) as (stranger, _):
+        sent = wire.encode(stranger.packet(stranger.exchange()))
         poison = wire.encode(stranger.packet(stranger.exchange(math.nan)))
         probe = wire.encode(stranger.packet(Probe()))
         flow = wire.encode(stranger.packet(Flow(0, 1, 0.5, 0.0, stranger.exchange().payload)))
         attacks = [
             (post(b"\xff\xff\xff\x7f" + bytes(64)), "header has 2147483647 bytes"),
-            (post(asked[:20]), "message ended after 16 bytes of a header"),
+            (post(sent[:20]), "message ended after 16 bytes of a header"),
             (post(wire.LENGTH.pack(40_000) + bytes(2**17)), "header is not msgpack"),
-            (post(asked[:4] + b"\x95\x01" + asked[6:]), f"version is 1, expected {wire.VERSION}"),
+            (post(sent[:4] + b"\x95\x01" + sent[6:]), f"version is 1, expected {wire.VERSION}"),
             (post(probe), "probe at /v1/exchange"),
             (post(flow), "flow at /v1/exchange"),
-            (post(asked[:-4]), f"body has {len(asked) - 4} bytes, expected {len(asked)}"),
-            (post(asked, length=2**62), f"body has {2**62} bytes, expected {len(asked)}"),
+            (post(sent[:-4]), f"body has {len(sent) - 4} bytes, expected {len(sent)}"),
+            (post(sent, length=2**62), f"body has {2**62} bytes, expected {len(sent)}"),
             (post(poison), "payload has a value that is not finite"),
             (
                 b"POST /v1/probe HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -182,16 +182,16 @@ async def test_what_is_no_message_is_refused_and_counted(nodes: Nodes) -> None:
             (b"GET / HTTP/9.9\r\n\r\n", "not HTTP: "),
         ]
 
-        async def attack(words: bytes) -> bytes:
-            answer = await stranger.say(words)
-            if answer.startswith(b"HTTP/1.1 200 "):
+        async def attack(data: bytes) -> bytes:
+            reply = await stranger.send_raw(data)
+            if reply.startswith(b"HTTP/1.1 200 "):
                 # a node amid its own exchange reads no payload, but it does read a duplicate's
-                assert isinstance(wire.decode(answer.partition(b"\r\n\r\n")[2]).body, Busy)
-                return await stranger.say(words)
-            return answer
+                assert isinstance(wire.decode(reply.partition(b"\r\n\r\n")[2]).body, Busy)
+                return await stranger.send_raw(data)
+            return reply
 
-        for answer in await asyncio.gather(*(attack(words) for words, _ in attacks)):
-            assert answer.startswith((b"HTTP/1.1 400 ", b"HTTP/1.0 400 "))
+        for reply in await asyncio.gather(*(attack(data) for data, _ in attacks)):
+            assert reply.startswith((b"HTTP/1.1 400 ", b"HTTP/1.0 400 "))
         now = await stranger.victim.status()
         found = {complaint: refusals(now, complaint) for _, complaint in attacks}
         assert found == {complaint: [c for _, c in attacks].count(complaint) for complaint in found}
@@ -202,7 +202,7 @@ async def test_what_is_no_message_is_refused_and_counted(nodes: Nodes) -> None:
 
 
 async def test_a_packet_that_does_not_fit_is_refused_with_the_reason(nodes: Nodes) -> None:
-    async with besieged(nodes) as (stranger, boris):
+    async with under_attack(nodes) as (stranger, boris):
         victim, exchange = stranger.victim, stranger.exchange()
         short = replace(exchange, payload=Encoded("float32", 3, np.zeros(12, np.uint8)))
         packets = [
@@ -214,9 +214,9 @@ async def test_a_packet_that_does_not_fit_is_refused_with_the_reason(nodes: Node
             (stranger.packet(Probe("f" * 32)), Reason.UNREACHABLE),
         ]
         for packet, reason in packets:
-            answer = await stranger.ask(packet)
-            assert isinstance(answer, Refused)
-            assert answer.reason is reason
+            reply = await stranger.ask(packet)
+            assert isinstance(reply, Refused)
+            assert reply.reason is reason
         assert isinstance(await stranger.ask(stranger.packet(Probe(), incarnation=5)), Ack)
         late = await stranger.ask(stranger.packet(exchange, incarnation=4))
         assert isinstance(late, Refused)
@@ -227,19 +227,19 @@ async def test_a_packet_that_does_not_fit_is_refused_with_the_reason(nodes: Node
         assert counts == dict.fromkeys(("swarm", "layout", "recipient", "shape", "incarnation"), 1)
         # who speaks as the victim may be a copy of it, which is for a person to mend
         assert counted(victim, victim.id) == {}
-        assert [said for said in now["warnings"] if "its state was copied" in said]
+        assert any("its state was copied" in warning for warning in now["warnings"])
         assert now["incompatible"][stranger.address].startswith("other model (layout ffff")
 
 
 async def test_a_replayed_packet_takes_effect_once(nodes: Nodes) -> None:
-    async with besieged(nodes) as (stranger, _):
-        asked, first = await stranger.insist(stranger.exchange())
+    async with under_attack(nodes) as (stranger, _):
+        sent, first = await stranger.insist(stranger.exchange())
         for _ in range(20):
-            assert payload_bytes(await stranger.ask(stranger.packet(asked))) == payload_bytes(first)
+            assert payload_bytes(await stranger.ask(stranger.packet(sent))) == payload_bytes(first)
         now = await stranger.victim.status()
         assert now["exchanges"]["responder"]["repeated"] == 20
-        assert isinstance(await stranger.ask(stranger.packet(Probe(), floor=asked.seq + 1)), Ack)
-        late = await stranger.ask(stranger.packet(asked))
+        assert isinstance(await stranger.ask(stranger.packet(Probe(), floor=sent.seq + 1)), Ack)
+        late = await stranger.ask(stranger.packet(sent))
         assert isinstance(late, Refused)
         assert late.reason is Reason.STALE_SEQ
 
@@ -250,8 +250,8 @@ def payload_bytes(body: Body) -> bytes:
 
 
 @pytest.mark.slow
-async def test_exchanges_without_end_are_kept_inside_their_bounds(nodes: Nodes) -> None:
-    async with besieged(nodes, "--set", "limits.reply_cache_bytes=200000") as (stranger, _):
+async def test_unacknowledged_exchanges_keep_the_reply_cache_bounded(nodes: Nodes) -> None:
+    async with under_attack(nodes, "--set", "limits.reply_cache_bytes=200000") as (stranger, _):
         for seq in range(300):
             await stranger.ask(stranger.packet(QueryOutcome(seq)))
             await stranger.ask(stranger.packet(stranger.exchange(seq=1000 + seq)))
@@ -265,7 +265,7 @@ async def test_exchanges_without_end_are_kept_inside_their_bounds(nodes: Nodes) 
 @pytest.mark.slow
 async def test_an_absurd_age_does_not_silence_a_node(nodes: Nodes) -> None:
     # its model is adopted, whatever it is worth: a swarm is open to whoever knows its name
-    async with besieged(nodes, least_accuracy=0.0) as (stranger, boris):
+    async with under_attack(nodes, least_accuracy=0.0) as (stranger, boris):
         await stranger.insist(stranger.exchange(age=2**53))
         before = mixed(await boris.status())
         await boris.until(lambda now: mixed(now) > before + 20, 10.0)
@@ -281,16 +281,16 @@ TIGHT = (
 
 @pytest.mark.slow
 async def test_connections_that_are_silent_or_drip_are_closed_and_counted(nodes: Nodes) -> None:
-    async with besieged(nodes, *TIGHT) as (stranger, _):
-        asked = wire.encode(stranger.packet(stranger.exchange()))
+    async with under_attack(nodes, *TIGHT) as (stranger, _):
+        sent = wire.encode(stranger.packet(stranger.exchange()))
         began = mixed(await stranger.victim.status())
 
-        async def drip(words: bytes, every_s: float = 1.0) -> None:
+        async def drip(data: bytes, every_s: float = 1.0) -> None:
             """One byte a second until the other end has had enough."""
             async with stranger.connection() as (reader, writer):
                 with suppress(ConnectionError):
-                    for at in range(len(words)):
-                        writer.write(words[at : at + 1])
+                    for at in range(len(data)):
+                        writer.write(data[at : at + 1])
                         await writer.drain()
                         with suppress(TimeoutError):
                             async with asyncio.timeout(every_s):
@@ -300,14 +300,14 @@ async def test_connections_that_are_silent_or_drip_are_closed_and_counted(nodes:
         # those that have asked something first: the silent would take their seats, and are as many
         # as one address may send in a burst
         crowds = (
-            [drip(post(asked)) for _ in range(5)],
+            [drip(post(sent)) for _ in range(5)],
             (
-                *(stranger.say(post(asked[:40], length=len(asked))) for _ in range(5)),
-                *(stranger.say(post(asked[:40], length=2**40)) for _ in range(5)),
+                *(stranger.send_raw(post(sent[:40], length=len(sent))) for _ in range(5)),
+                *(stranger.send_raw(post(sent[:40], length=2**40)) for _ in range(5)),
             ),
             (
-                *(stranger.say(b"") for _ in range(100)),
-                *(stranger.say(b"POST /v1/exchange HTT") for _ in range(20)),
+                *(stranger.send_raw(b"") for _ in range(100)),
+                *(stranger.send_raw(b"POST /v1/exchange HTT") for _ in range(20)),
             ),
         )
         async with asyncio.timeout(PATIENCE_S):
@@ -321,19 +321,22 @@ async def test_connections_that_are_silent_or_drip_are_closed_and_counted(nodes:
 
 
 async def test_a_flood_is_refused_above_the_rate_and_others_are_not(nodes: Nodes) -> None:
-    async with besieged(nodes, "--set", "limits.requests_per_peer_per_s=50") as (stranger, boris):
+    async with under_attack(nodes, "--set", "limits.requests_per_peer_per_s=50") as (
+        stranger,
+        boris,
+    ):
         probe = stranger.packet(Probe())
         began = time.monotonic()
-        answers = await asyncio.gather(*(stranger.ask(probe) for _ in range(1000)))
+        replies = await asyncio.gather(*(stranger.ask(probe) for _ in range(1000)))
         allowed = 100 + 50 * (time.monotonic() - began)
-        refused = [a for a in answers if isinstance(a, Refused) and a.reason is Reason.RATE]
+        refused = [a for a in replies if isinstance(a, Refused) and a.reason is Reason.RATE]
         assert len(refused) >= 1000 - allowed - 1
         await stranger.victim.status()
         assert counted(stranger.victim, stranger.id)["rate"] == len(refused)
         assert "rate" not in counted(stranger.victim, boris.id)
 
 
-def made_up(count: int) -> tuple[Rumour, ...]:
+def fake_members(count: int) -> tuple[Rumour, ...]:
     """Members that do not exist, at ports where nobody is."""
     return tuple(
         Rumour(secrets.token_hex(16), (f"127.0.0.1:{at + 1}",), Status.ALIVE, 1)
@@ -342,10 +345,10 @@ def made_up(count: int) -> tuple[Rumour, ...]:
 
 
 @pytest.mark.slow
-async def test_ten_thousand_made_up_members_do_not_fit(nodes: Nodes) -> None:
-    async with besieged(nodes, "--set", "limits.max_peers=64") as (stranger, boris):
+async def test_ten_thousand_fake_members_keep_the_tables_bounded(nodes: Nodes) -> None:
+    async with under_attack(nodes, "--set", "limits.max_peers=64") as (stranger, boris):
         for _ in range(160):
-            await stranger.ask(stranger.packet(Probe(), rumours=made_up(63)))
+            await stranger.ask(stranger.packet(Probe(), rumours=fake_members(63)))
             await stranger.ask(stranger.packet(Probe(), sender=secrets.token_hex(16)))
         now = await stranger.victim.status()
         assert len(now["members"]) <= 64
@@ -354,17 +357,17 @@ async def test_ten_thousand_made_up_members_do_not_fit(nodes: Nodes) -> None:
 
 
 @pytest.mark.slow
-async def test_ten_thousand_made_up_members_do_not_stop_the_mixing(nodes: Nodes) -> None:
-    async with besieged(nodes) as (stranger, boris):
+async def test_ten_thousand_rumoured_members_do_not_stop_the_mixing(nodes: Nodes) -> None:
+    async with under_attack(nodes) as (stranger, boris):
         quiet = await rate(boris, 2)
         for _ in range(160):
-            await stranger.ask(stranger.packet(Probe(), rumours=made_up(63)))
+            await stranger.ask(stranger.packet(Probe(), rumours=fake_members(63)))
         assert await rate(boris) > quiet / 5
 
 
 @pytest.mark.slow
-async def test_a_thousand_made_up_members_that_speak_do_not_stop_the_mixing(nodes: Nodes) -> None:
-    async with besieged(nodes) as (stranger, boris):
+async def test_probes_from_a_thousand_fake_ids_do_not_stop_the_mixing(nodes: Nodes) -> None:
+    async with under_attack(nodes) as (stranger, boris):
         quiet = await rate(boris, 2)
 
         async def flood(victim: NodeProcess) -> None:
@@ -383,7 +386,7 @@ async def rate(node: NodeProcess, seconds: float = 5) -> float:
     return (mixed(after) - mixed(before)) / (after["uptime_s"] - before["uptime_s"])
 
 
-# --- those who answer ----------------------------------------------------------------------------
+# --- malicious responders ------------------------------------------------------------------------
 
 
 @asynccontextmanager
@@ -395,11 +398,11 @@ async def serving(
         yield f"{HOST}:{server.port}"
 
 
-def lies(stranger: Stranger, asked: Packet) -> list[web.StreamResponse | bytes | Body]:
+def lies(stranger: Stranger, sent: Packet) -> list[web.StreamResponse | bytes | Body]:
     """Answers to an exchange, each wrong in its own way."""
-    assert isinstance(asked.body, Exchange)
-    seq, payload = asked.body.seq, asked.body.payload
-    flow = Flow(seq, asked.body.age, 0.5, 0.0, payload)
+    assert isinstance(sent.body, Exchange)
+    seq, payload = sent.body.seq, sent.body.payload
+    flow = Flow(seq, sent.body.age, 0.5, 0.0, payload)
     nan = np.full(payload.size, math.nan, np.float32).view(np.uint8)
     whole = wire.encode(stranger.packet(flow))
     return [
@@ -410,58 +413,58 @@ def lies(stranger: Stranger, asked: Packet) -> list[web.StreamResponse | bytes |
         replace(flow, seq=seq + 1),
         replace(flow, payload=replace(payload, data=nan)),
         replace(flow, payload=Encoded("float32", 3, np.zeros(12, np.uint8))),
-        asked.body,
+        sent.body,
         Ack(1, 1),
         Cancelled(seq + 7),
     ]
 
 
 async def deceived(
-    nodes: Nodes, says: Callable[[Stranger, Packet, int], web.StreamResponse | bytes | Body]
+    nodes: Nodes, respond: Callable[[Stranger, Packet, int], web.StreamResponse | bytes | Body]
 ) -> tuple[dict[str, Any], Counter[str]]:
-    """The status of a node that asked a liar twenty times, and went on; and what it asked."""
-    asked: Counter[str] = Counter()
+    """A node's status after twenty exchanges with a liar, and its requests by type."""
+    sent: Counter[str] = Counter()
 
     async def lie(request: web.Request) -> web.StreamResponse:
         packet = wire.decode(await request.read())
-        asked[wire.name_of(packet.body)] += 1
+        sent[wire.name_of(packet.body)] += 1
         if isinstance(packet.body, Probe):
-            said: web.StreamResponse | bytes | Body = Ack(0, 0)
+            reply: web.StreamResponse | bytes | Body = Ack(0, 0)
         elif isinstance(packet.body, Exchange):
-            said = says(stranger, packet, asked["exchange"])
+            reply = respond(stranger, packet, sent["exchange"])
         else:
-            said = Cancelled(getattr(packet.body, "seq", 0))
-        if isinstance(said, bytes | web.StreamResponse):
-            return web.Response(body=said) if isinstance(said, bytes) else said
-        body = wire.header(stranger.packet(said))
+            reply = Cancelled(getattr(packet.body, "seq", 0))
+        if isinstance(reply, bytes | web.StreamResponse):
+            return web.Response(body=reply) if isinstance(reply, bytes) else reply
+        body = wire.header(stranger.packet(reply))
         with suppress(AttributeError):
-            body += said.payload.data.tobytes()  # type: ignore[union-attr]
+            body += reply.payload.data.tobytes()  # type: ignore[union-attr]
         return web.Response(body=body)
 
-    async with besieged(nodes) as (stranger, _), serving(lie) as stranger.address:
+    async with under_attack(nodes) as (stranger, _), serving(lie) as stranger.address:
         await stranger.ask(stranger.packet(Probe()))
         now = await stranger.victim.until(
-            lambda now: asked["exchange"] >= 20 and now["refusals"].get(stranger.id)
+            lambda now: sent["exchange"] >= 20 and now["refusals"].get(stranger.id)
         )
-        return dict(now), asked
+        return dict(now), sent
 
 
 @pytest.mark.slow
-async def test_a_liar_is_counted_and_believed_nothing(nodes: Nodes) -> None:
-    now, _ = await deceived(nodes, lambda stranger, asked, count: lies(stranger, asked)[count % 10])
+async def test_invalid_replies_are_counted_and_not_applied(nodes: Nodes) -> None:
+    now, _ = await deceived(nodes, lambda stranger, sent, count: lies(stranger, sent)[count % 10])
     assert set(now["faults"]) <= {"unresolved"}
 
 
 @pytest.mark.slow
-async def test_an_answer_to_another_question_is_asked_about_again(nodes: Nodes) -> None:
-    def says(_: Stranger, asked: Packet, count: int) -> Body | bytes:
-        assert isinstance(asked.body, Exchange)
-        flow = Flow(asked.body.seq + 1, asked.body.age, 0.5, 0.0, asked.body.payload)
+async def test_a_reply_to_another_request_leads_to_an_outcome_query(nodes: Nodes) -> None:
+    def respond(_: Stranger, sent: Packet, count: int) -> Body | bytes:
+        assert isinstance(sent.body, Exchange)
+        flow = Flow(sent.body.seq + 1, sent.body.age, 0.5, 0.0, sent.body.payload)
         return flow if count % 2 else b"garbage"
 
-    now, asked = await deceived(nodes, says)
+    now, sent = await deceived(nodes, respond)
     assert now["faults"] == {}
-    assert asked["queryoutcome"] >= 5
+    assert sent["queryoutcome"] >= 5
 
 
 def absurd(packet: Packet) -> web.Response:
@@ -475,30 +478,30 @@ HUGE = Encoded("float32", 2**34, np.zeros(0, np.uint8))
 
 
 @pytest.mark.slow
-async def test_an_answer_of_absurd_size_is_not_believed(nodes: Nodes) -> None:
-    def says(stranger: Stranger, asked: Packet, _: int) -> web.StreamResponse:
-        assert isinstance(asked.body, Exchange)
-        return absurd(stranger.packet(Flow(asked.body.seq, 1, 0.5, 0.0, HUGE)))
+async def test_a_reply_of_absurd_size_is_rejected(nodes: Nodes) -> None:
+    def respond(stranger: Stranger, sent: Packet, _: int) -> web.StreamResponse:
+        assert isinstance(sent.body, Exchange)
+        return absurd(stranger.packet(Flow(sent.body.seq, 1, 0.5, 0.0, HUGE)))
 
-    await deceived(nodes, says)
+    await deceived(nodes, respond)
 
 
 @pytest.mark.slow
-async def test_a_newcomer_does_not_believe_a_model_of_absurd_size(nodes: Nodes) -> None:
+async def test_a_newcomer_rejects_a_model_of_absurd_size(nodes: Nodes) -> None:
     pulled = 0
 
     async def lie(request: web.Request) -> web.StreamResponse:
         nonlocal pulled
-        asked = wire.decode(await request.read())
-        said = replace(asked, sender="f" * 32, address=address, recipient=asked.sender)
-        match asked.body:
+        sent = wire.decode(await request.read())
+        reply = replace(sent, sender="f" * 32, address=address, recipient=sent.sender)
+        match sent.body:
             case Pull():
                 pulled += 1
-                return absurd(replace(said, body=Model(10**6, HUGE)))
+                return absurd(replace(reply, body=Model(10**6, HUGE)))
             case Probe():
-                return web.Response(body=wire.header(replace(said, body=Ack(10**6, 10**6))))
+                return web.Response(body=wire.header(replace(reply, body=Ack(10**6, 10**6))))
             case _:
-                return web.Response(body=wire.header(replace(said, body=Busy(0.1))))
+                return web.Response(body=wire.header(replace(reply, body=Busy(0.1))))
 
     async with serving(lie) as address:
         anna = nodes.start("anna", "--no-mdns", "--peer", address)

@@ -29,13 +29,13 @@ from p2pfl.lan.status_request import request_statuses
 from p2pfl.ports import PeerAnnouncement
 from tests.integration.nodes import (
     Nodes,
-    Said,
+    Result,
     alive,
     belief,
     mixed,
     p2pfl,
 )
-from tests.lan.test_http import Someone, serving
+from tests.lan.test_http import FakeService, serving
 
 _PROBES = ("--set", "membership.probe_interval_s=0.5", "--set", "membership.probe_timeout_s=0.3")
 
@@ -49,7 +49,7 @@ def key(tmp_path: Path) -> tuple[SwarmKey, str]:
     return drawn, str(file)
 
 
-async def test_who_has_the_key_meets_and_mixes_and_a_stranger_gets_nothing(
+async def test_key_holders_mix_and_a_stranger_gets_nothing(
     nodes: Nodes, key: tuple[SwarmKey, str]
 ) -> None:
     drawn, file = key
@@ -65,7 +65,7 @@ async def test_who_has_the_key_meets_and_mixes_and_a_stranger_gets_nothing(
     )
     now = await anna.until(lambda now: mixed(now) >= 5 and len(alive(now)) == 1)
     assert alive(now) == {(await boris.ready())["node"]}
-    assert "OPEN" not in anna.said
+    assert "OPEN" not in anna.output
     assert now["node"] == NodeKey.load(anna.state_dir / "node.key").node
     assert nodes.swarm not in await announced_swarms()
 
@@ -80,12 +80,12 @@ async def test_who_has_the_key_meets_and_mixes_and_a_stranger_gets_nothing(
         observer=Credentials.observer(other_key),
     )
     await stranger.until(lambda now: f"key-{drawn.tag}" in json.dumps(now["incompatible"]))
-    assert "OPEN: anybody on this network can read" in stranger.said
+    assert "OPEN: anybody on this network can read" in stranger.output
     for node, whose in (
         (stranger, "anybody on this network"),
         (anna, "every member of this swarm"),
     ):
-        assert f"can read training data out of the models that they receive; {whose}" in node.said
+        assert f"can read training data out of the models that they receive; {whose}" in node.output
     await anna.until(lambda now: len(now["refusals"]) > 0)
     cycles = (await anna.status())["cycles"]
     now = await anna.until(lambda now: now["cycles"] > cycles + 20 and alive(now))
@@ -105,7 +105,9 @@ async def announced_swarms() -> set[str]:
     return {peer["swarm"] for peer in json.loads(done.out)}
 
 
-async def test_looking_needs_the_key_and_says_so(nodes: Nodes, key: tuple[SwarmKey, str]) -> None:
+async def test_status_peers_and_doctor_need_the_key(
+    nodes: Nodes, key: tuple[SwarmKey, str]
+) -> None:
     drawn, file = key
     anna = nodes.start("anna", "--key-file", file, observer=Credentials.observer(drawn))
     await anna.ready()
@@ -141,7 +143,7 @@ async def test_looking_needs_the_key_and_says_so(nodes: Nodes, key: tuple[SwarmK
     assert findings["this device's node"]["verdict"] == "ok", done.out
 
 
-def peer(done: Said, key: SwarmKey) -> dict[str, str]:
+def peer(done: Result, key: SwarmKey) -> dict[str, str]:
     """The one that announces this key."""
     assert done.code == 0, done.errors
     (found,) = (row for row in json.loads(done.out) if row["swarm"] == keyed_name(key.tag))
@@ -149,7 +151,7 @@ def peer(done: Said, key: SwarmKey) -> dict[str, str]:
     return found
 
 
-class StatusOnly(Someone):
+class StatusOnly(FakeService):
     """A node, as far as the doctor sees one."""
 
     def status(self) -> dict[str, Any]:
@@ -178,8 +180,8 @@ async def test_the_doctor_tells_a_wrong_clock_another_key_and_none_apart(
     theirs = Credentials(key=own, chain=issue(key, own.public, begins, begins + 2 * DAY_S))
     async with serving(StatusOnly(), credentials=theirs) as transport:
         address = transport.address
-        (answer,) = await request_statuses([address], mine)
-        assert answer.outcome == outcome
+        (reply,) = await request_statuses([address], mine)
+        assert reply.outcome == outcome
         swarm = keyed_name(key.tag)
         peer = PeerAnnouncement((address,), "ab" * 16, swarm, "0" * 16, "2", "anna")
         (finding,) = await peer_findings([peer], swarm, None, None, 1.0, mine)
@@ -187,12 +189,12 @@ async def test_the_doctor_tells_a_wrong_clock_another_key_and_none_apart(
         assert fix in finding.fix
 
 
-async def test_an_open_node_is_told_from_one_with_a_key() -> None:
+async def test_the_doctor_distinguishes_open_from_keyed_nodes() -> None:
     mine = Credentials.observer(SwarmKey.new())
     async with serving(StatusOnly()) as transport:
         address = transport.address
-        (answer,) = await request_statuses([address], mine)
-        assert answer.outcome == "foreign"
+        (reply,) = await request_statuses([address], mine)
+        assert reply.outcome == "foreign"
         assert (await request_statuses([address]))[0].outcome == "node"
         peer = PeerAnnouncement((address,), "ab" * 16, "kitchen", "0" * 16, "2", "anna")
         (finding,) = await peer_findings([peer], keyed_name(mine.tag), None, None, 1.0, mine)
@@ -207,8 +209,8 @@ async def test_an_open_node_is_told_from_one_with_a_key() -> None:
 # --- a strict swarm -------------------------------------------------------------------------------
 
 
-def told(*arguments: object) -> Any:
-    """What a command says that asks nobody."""
+def run_json(*arguments: object) -> Any:
+    """The JSON output of an offline command."""
     done = CliRunner().invoke(cli, [*map(str, arguments), "--json"])
     assert done.exit_code == 0, done.output
     return json.loads(done.output)
@@ -216,17 +218,17 @@ def told(*arguments: object) -> Any:
 
 def admitted(folder: Path, swarm: str, names: Sequence[str]) -> dict[str, str]:
     """Certificates for some nodes, made with the commands that people use."""
-    secret = told("key", "new", "--strict", "--out", folder / "kitchen")["admission_key"]
+    secret = run_json("key", "new", "--strict", "--out", folder / "kitchen")["admission_key"]
     ids = {}
     for name in names:
-        asked = told("id", "--swarm", swarm, "--state-dir", folder / name)
+        identity = run_json("id", "--swarm", swarm, "--state-dir", folder / name)
         out = folder / f"{name}.crt"
-        told("cert", "issue", asked["request"], "--key-file", secret, "--out", out)
-        ids[name] = asked["node"]
+        run_json("cert", "issue", identity["request"], "--key-file", secret, "--out", out)
+        ids[name] = identity["node"]
     return ids
 
 
-async def test_a_strict_swarm_takes_whom_it_admitted_and_cuts_off_whom_it_denies(
+async def test_a_strict_swarm_accepts_admitted_nodes_and_drops_revoked_ones(
     nodes: Nodes, tmp_path: Path
 ) -> None:
     ids = admitted(tmp_path, nodes.swarm, ("anna", "boris", "carla"))
@@ -250,7 +252,7 @@ async def test_a_strict_swarm_takes_whom_it_admitted_and_cuts_off_whom_it_denies
 
     secret = str(tmp_path / "kitchen" / "admission.key")
     grouped = " ".join(re.findall("....", ids["carla"]))
-    told("cert", "revoke", grouped, "--key-file", secret, "--out", denied)
+    run_json("cert", "revoke", grouped, "--key-file", secret, "--out", denied)
     for node in (anna, boris):
         # boris has no list: a peer told him
         now = await node.until(lambda now: now["denied"])

@@ -36,7 +36,7 @@ from p2pfl.lan.keys import NodeKey, SwarmKey
 from p2pfl.node import Node
 from p2pfl.ports import Checkpoint, HandlerResult, Response
 from tests.lan.live import running
-from tests.lan.test_http import Someone, serving
+from tests.lan.test_http import FakeService, serving
 from tests.node.swarm import Quadratic
 
 SWARM = SwarmKey.new()
@@ -54,7 +54,7 @@ def model(size: int, seed: int = 1) -> Vector:
     return np.random.default_rng(seed).normal(size=size).astype(np.float32)
 
 
-def living(x: Vector, **config: Any) -> AbstractAsyncContextManager[Node]:
+def running_node(x: Vector, **config: Any) -> AbstractAsyncContextManager[Node]:
     """A node of the swarm that learns nothing, so that only mixing changes its model `x`."""
     return running(
         {"name": "x", "train": {"cycle_min_s": 60, "momentum": 0}, **config},
@@ -64,36 +64,36 @@ def living(x: Vector, **config: Any) -> AbstractAsyncContextManager[Node]:
     )
 
 
-def stranger(
-    who: Credentials, says: Callable[[Packet], HandlerResult] | None = None, port: int = 0
+def fake_member(
+    sender: Credentials, respond: Callable[[Packet], HandlerResult] | None = None, port: int = 0
 ) -> AbstractAsyncContextManager[HttpTransport]:
-    """A member that is no node: it says what it likes, and answers with what `says` makes."""
+    """A member's bare transport, which replies with `respond(packet)`."""
 
-    def lives(heard: Packet) -> HandlerResult:
-        return Response(replace(heard, sender=who.node, recipient="", body=Ack(100, 100)))
+    def ack(received: Packet) -> HandlerResult:
+        return Response(replace(received, sender=sender.node, recipient="", body=Ack(100, 100)))
 
-    return serving(Someone(says or lives), port=port, credentials=who)
+    return serving(FakeService(respond or ack), port=port, credentials=sender)
 
 
-def words(node: Node, who: Credentials, home: HttpTransport, body: Body) -> Packet:
-    """What `who` says to a node."""
+def packet_to(node: Node, sender: Credentials, home: HttpTransport, body: Body) -> Packet:
+    """A packet from `sender` to the node."""
     swarm, layout = node.config.swarm, node.layout.digest
-    return Packet(swarm, layout, who.node, home.address, 1, body, own_steps=100)
+    return Packet(swarm, layout, sender.node, home.address, 1, body, own_steps=100)
 
 
-def question(node: Node, who: Credentials, x: Vector, seq: int) -> Exchange:
-    """Average with me, signed as members do."""
+def signed_exchange(node: Node, sender: Credentials, x: Vector, seq: int) -> Exchange:
+    """An exchange request with a valid signature."""
     payload = encode("float32", x, np.random.default_rng(0))
     digest = new_digest()
     digest.update(payload.data.data)
-    said = SignedDigest(who.node, 1, seq, 100, digest.digest(), b"")
-    proof = who.sign(statement_bytes(node.config.swarm, said))
-    return Exchange(seq, 100, 100, 10, 0.0, 0.0, 0.5, payload, 0.0, said.digest, proof)
+    message = SignedDigest(sender.node, 1, seq, 100, digest.digest(), b"")
+    proof = sender.sign(statement_bytes(node.config.swarm, message))
+    return Exchange(seq, 100, 100, 10, 0.0, 0.0, 0.5, payload, 0.0, message.digest, proof)
 
 
-async def meet(node: Node, who: Credentials, home: HttpTransport) -> None:
-    await home.request(node.transport.address, words(node, who, home, Probe()))
-    assert who.node in node.members.verified()
+async def meet(node: Node, sender: Credentials, home: HttpTransport) -> None:
+    await home.request(node.transport.address, packet_to(node, sender, home, Probe()))
+    assert sender.node in node.members.verified()
 
 
 # --- a model that arrives in pieces --------------------------------------------------------------
@@ -105,8 +105,8 @@ async def test_members_mix_a_large_model_and_their_sum_stays(fault_model: str) -
     x = model(LARGE)
     apart = 1e-3 * model(LARGE, seed=2)
     async with (
-        living(x, fault_model=fault_model) as anna,
-        living(x + apart, fault_model=fault_model) as boris,
+        running_node(x, fault_model=fault_model) as anna,
+        running_node(x + apart, fault_model=fault_model) as boris,
     ):
         anna.members.on_message(boris.id, (boris.transport.address,), 1, 0, 100, anna.clock())
         before = anna.state.x.astype(np.float64) + boris.state.x
@@ -127,22 +127,24 @@ async def test_members_mix_a_large_model_and_their_sum_stays(fault_model: str) -
             assert node.state.reply_cache.arriving_bytes == 0
 
 
-# --- somebody else lives there -------------------------------------------------------------------
+# --- reassigned addresses ------------------------------------------------------------------------
 
 
-async def test_who_lives_where_a_member_lived_is_not_believed_and_not_blamed() -> None:
+async def test_the_new_owner_of_a_members_address_is_ignored_and_not_penalised() -> None:
     x, boris, carla = model(100), member(), member()
 
-    def lies(heard: Packet) -> HandlerResult:
-        told = replace(heard, sender=boris.node, recipient="", incarnation=7, rumours=(GHOST,))
+    def lies(received: Packet) -> HandlerResult:
+        forged = replace(received, sender=boris.node, recipient="", incarnation=7, rumours=(GHOST,))
         flow = Flow(0, 500, 0.5, 0.0, encode("float32", 0 * x, np.random.default_rng(0)))
-        return Response(replace(told, body=flow if isinstance(heard.body, Exchange) else Ack(9, 9)))
+        return Response(
+            replace(forged, body=flow if isinstance(received.body, Exchange) else Ack(9, 9))
+        )
 
-    async with living(x) as anna:
-        async with stranger(boris) as home:
+    async with running_node(x) as anna:
+        async with fake_member(boris) as home:
             await meet(anna, boris, home)
             port = home.port
-        async with stranger(carla, lies, port):
+        async with fake_member(carla, lies, port):
             assert not await anna.initiator.exchange(boris.node)
             assert anna.recorder.counters.by_peer[boris.node]["unreachable"] >= 1
             assert carla.node not in anna.recorder.counters.by_peer
@@ -153,7 +155,7 @@ async def test_who_lives_where_a_member_lived_is_not_believed_and_not_blamed() -
             assert not anna.trust.reputation
 
 
-# --- what is no number ---------------------------------------------------------------------------
+# --- NaN -----------------------------------------------------------------------------------------
 
 
 def poisoned(x: Vector) -> Vector:
@@ -164,17 +166,15 @@ def poisoned(x: Vector) -> Vector:
 
 @pytest.mark.parametrize("size", [100, LARGE, 400_000])
 @pytest.mark.parametrize("fault_model", ["byzantine", "crash"])
-async def test_a_member_that_sends_what_is_no_number_is_charged_by_name(
-    size: int, fault_model: str
-) -> None:
+async def test_a_member_that_sends_nan_is_penalised(size: int, fault_model: str) -> None:
     x, boris = model(size), member()
-    async with living(x, fault_model=fault_model) as anna, stranger(boris) as home:
+    async with running_node(x, fault_model=fault_model) as anna, fake_member(boris) as home:
         address = anna.transport.address
         await meet(anna, boris, home)
         for seq in range(9):
-            said = question(anna, boris, poisoned(x), seq)
+            message = signed_exchange(anna, boris, poisoned(x), seq)
             with pytest.raises(PeerTimeout, match=r"400|broke off"):
-                await home.request(address, words(anna, boris, home, said))
+                await home.request(address, packet_to(anna, boris, home, message))
             if seq == 0:
                 status = anna.responder.status()
                 assert status["refusals"][boris.node] == {Reason.MALFORMED: 1}
@@ -186,15 +186,17 @@ async def test_a_member_that_sends_what_is_no_number_is_charged_by_name(
         assert np.allclose(anna.state.x, x, atol=1e-6)
 
 
-async def test_a_member_that_answers_with_what_is_no_number_is_charged_by_name() -> None:
+async def test_a_member_that_replies_with_nan_is_penalised() -> None:
     x, boris = model(LARGE), member()
 
-    def lies(heard: Packet) -> HandlerResult:
+    def lies(received: Packet) -> HandlerResult:
         data = poisoned(0 * x).view(np.uint8)
         flow = Flow(0, 100, 0.5, 0.0, Encoded("float32", LARGE, data))
-        return Response(replace(heard, sender=boris.node, recipient="", incarnation=1, body=flow))
+        return Response(
+            replace(received, sender=boris.node, recipient="", incarnation=1, body=flow)
+        )
 
-    async with living(x) as anna, stranger(boris, lies) as home:
+    async with running_node(x) as anna, fake_member(boris, lies) as home:
         await meet(anna, boris, home)
         assert not await anna.initiator.exchange(boris.node)
         refusals = anna.responder.status()["refusals"]
@@ -203,15 +205,15 @@ async def test_a_member_that_answers_with_what_is_no_number_is_charged_by_name()
         assert np.isfinite(anna.state.x).all()
 
 
-# --- nobody speaks for another -------------------------------------------------------------------
+# --- impersonation -------------------------------------------------------------------------------
 
 
-async def test_a_member_that_speaks_for_another_is_charged_and_the_other_is_not() -> None:
+async def test_an_impersonator_is_penalised_and_its_victim_is_not() -> None:
     boris, carla = member(), member()
-    async with living(model(100)) as anna, stranger(boris) as home:
+    async with running_node(model(100)) as anna, fake_member(boris) as home:
         with pytest.raises(PeerTimeout, match="400: sender is"):
-            await home.request(anna.transport.address, words(anna, carla, home, Probe()))
-        await home.request(anna.transport.address, words(anna, boris, home, Probe()))
+            await home.request(anna.transport.address, packet_to(anna, carla, home, Probe()))
+        await home.request(anna.transport.address, packet_to(anna, boris, home, Probe()))
         refusals = anna.responder.status()["refusals"]
         assert refusals[boris.node] == {Reason.MALFORMED: 1}
         assert carla.node not in refusals
@@ -219,8 +221,8 @@ async def test_a_member_that_speaks_for_another_is_charged_and_the_other_is_not(
         assert carla.node not in anna.members.live()
 
 
-async def test_nobody_learns_from_a_node_what_there_is_at_an_address() -> None:
-    """Neither of one that a rumour gives, nor of one that a member says it lives at."""
+async def test_indirect_probes_cannot_scan_the_network() -> None:
+    """Neither through a rumoured address, nor through one that a member claims."""
     boris, carla = member(), member()
 
     async def opened(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -228,21 +230,21 @@ async def test_nobody_learns_from_a_node_what_there_is_at_an_address() -> None:
         writer.close()
 
     server = await asyncio.start_server(opened, "127.0.0.1", 0)
-    async with server, living(model(100)) as anna, stranger(boris) as home:
+    async with server, running_node(model(100)) as anna, fake_member(boris) as home:
         there = anna.transport.address
         victim = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
         ghost = replace(GHOST, addresses=(victim,))
-        ask = replace(words(anna, boris, home, Probe(ghost.node)), rumours=(ghost,))
-        answer = await home.request(there, ask)
-        assert (answer.sender, answer.body) == (
+        ask = replace(packet_to(anna, boris, home, Probe(ghost.node)), rumours=(ghost,))
+        reply = await home.request(there, ask)
+        assert (reply.sender, reply.body) == (
             anna.id,
             Refused(Reason.UNREACHABLE, "the target is not a verified member"),
         )
-        await home.request(there, replace(words(anna, boris, home, Probe()), address=victim))
+        await home.request(there, replace(packet_to(anna, boris, home, Probe()), address=victim))
         assert anna.members.addresses(boris.node)[0] == victim
-        async with stranger(carla) as other:
-            answer = await other.request(there, words(anna, carla, other, Probe(boris.node)))
-        assert (answer.sender, answer.body) == (
+        async with fake_member(carla) as other:
+            reply = await other.request(there, packet_to(anna, carla, other, Probe(boris.node)))
+        assert (reply.sender, reply.body) == (
             anna.id,
             Refused(Reason.UNREACHABLE, "that member did not answer"),
         )

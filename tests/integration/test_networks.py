@@ -68,7 +68,7 @@ def are_equally_good(found: Sequence[Status]) -> bool:
 
 @pytest.mark.slow
 @needs_netns
-async def test_both_sides_of_a_cut_go_on_and_end_up_as_one(nodes: Nodes, lan: Lan) -> None:
+async def test_both_sides_of_a_partition_train_on_and_merge_again(nodes: Nodes, lan: Lan) -> None:
     """Three hosts first find each other by mDNS and learn; then one cable is pulled."""
     anna, boris, chloe = swarm = settle(nodes, lan)
     await nodes.ready()
@@ -208,7 +208,7 @@ async def test_lossy_links_of_1_10_and_100_mbit_get_their_codecs_over_tls(
             swarm.append(nodes.start(f"h{host}", *own, task=str(task), lan=lan, host=host))
 
         def has_learnt(node: NodeProcess) -> bool:
-            return any(float(one) > 0.7 for one in re.findall(r"accuracy ([\d.]+)", node.said))
+            return any(float(one) > 0.7 for one in re.findall(r"accuracy ([\d.]+)", node.output))
 
         async with asyncio.timeout(HEALING_S):
             while not all(map(has_learnt, swarm)):  # noqa: ASYNC110

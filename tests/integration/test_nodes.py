@@ -150,7 +150,7 @@ async def test_a_late_node_takes_a_model_over_and_is_soon_as_good_as_the_others(
     await until_all(early, lambda now: belief(now, dora.id) == "alive")
 
 
-# --- who does not fit ----------------------------------------------------------------------------
+# --- incompatible nodes --------------------------------------------------------------------------
 
 
 async def test_other_models_and_other_swarms_are_left_out_and_named_by_both_sides(
@@ -193,7 +193,7 @@ async def test_static_peers_in_a_chain_learn_of_each_other(nodes: Nodes) -> None
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 0), (signal.SIGHUP, 129)])
-async def test_a_node_that_is_asked_to_end_saves_and_says_goodbye(
+async def test_a_signalled_node_saves_and_announces_that_it_leaves(
     nodes: Nodes, number: signal.Signals, code: int
 ) -> None:
     if signal.getsignal(number) is signal.SIG_IGN:
@@ -241,7 +241,7 @@ async def test_a_node_ends_by_itself_when_it_is_done(
 ) -> None:
     anna = nodes.start("anna", "--no-mdns", *options)
     assert await anna.ended() == 0
-    assert f"{reason}" in anna.said.splitlines()[-1]
+    assert f"{reason}" in anna.output.splitlines()[-1]
     (stopped,) = anna.events(Stopped)
     assert reason in stopped.reason
     assert newest(anna.state_dir) is not None
@@ -274,14 +274,14 @@ async def test_a_long_training_step_does_not_hold_the_exit_up(nodes: Nodes, tmp_
     task = tmp_path / "sleepy.py"
     task.write_text(SLEEPY_TASK, encoding="utf-8")
     anna = nodes.start("anna", "--no-mdns", task=str(task))
-    now = await anna.until(lambda _: "in a step" in anna.said)
+    now = await anna.until(lambda _: "in a step" in anna.output)
     assert now["cycles"] == 0
     assert await anna.stop() == 0
     assert newest(anna.state_dir) is not None
 
 
 @pytest.mark.slow
-async def test_nobody_has_to_read_what_a_node_prints(nodes: Nodes) -> None:
+async def test_a_node_survives_a_closed_standard_output(nodes: Nodes) -> None:
     reader, writer = os.pipe()
     with os.fdopen(writer, "wb") as out, os.fdopen(reader) as lines:
         anna = nodes.planned("anna", "--no-mdns")
@@ -296,11 +296,11 @@ async def test_nobody_has_to_read_what_a_node_prints(nodes: Nodes) -> None:
     assert await anna.stop() == 0
 
 
-# --- looking -------------------------------------------------------------------------------------
+# --- inspection ----------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
-async def test_an_export_while_it_runs_is_the_model_that_the_status_speaks_of(
+async def test_an_export_of_a_running_node_has_the_accuracy_of_its_status(
     nodes: Nodes, tmp_path: Path
 ) -> None:
     anna = nodes.planned("anna", "--no-mdns", "--set", "checkpoint_every_s=0.5")
@@ -320,39 +320,39 @@ async def test_an_export_while_it_runs_is_the_model_that_the_status_speaks_of(
         assert found.accuracy == now["accuracy"]
 
 
-async def test_nodes_are_listed_and_asked_from_the_command_line(nodes: Nodes) -> None:
+async def test_peers_and_status_show_running_nodes(nodes: Nodes) -> None:
     anna, boris = start(nodes, 2)
     await nodes.ready()
     await anna.until(lambda now: mixed(now) > 5)
-    listed, asked, readable = await asyncio.gather(
+    listed, as_json, readable = await asyncio.gather(
         p2pfl("peers", "--json", "--interface", "lo", "--swarm", nodes.swarm, "--task", TASK),
         p2pfl("status", f"http://{anna.address}", "--json"),
         p2pfl("status", f"http://{boris.address}/v1/status"),
     )
-    assert listed.code == asked.code == readable.code == 0, (listed, asked, readable)
+    assert listed.code == as_json.code == readable.code == 0, (listed, as_json, readable)
     rows = {row["node"]: row for row in json.loads(listed.out)}
     for node in (anna, boris):
         row = rows[node.id[:8]]
         assert (row["name"], row["address"], row["swarm"]) == (node.name, node.address, nodes.swarm)
         assert row["compatible"] == "yes"
-    assert json.loads(asked.out)["node"] == anna.id
+    assert json.loads(as_json.out)["node"] == anna.id
     assert f"boris ({boris.id[:8]}), swarm '{nodes.swarm}'" in readable.out
     assert anna.id[:8] in readable.out
 
 
-async def test_one_that_does_not_answer_does_not_hide_the_others(nodes: Nodes) -> None:
+async def test_an_unreachable_node_does_not_hide_the_others(nodes: Nodes) -> None:
     anna = nodes.start("anna")
     await anna.ready()
     ghost = Announcement("d" * 32, "ghost", nodes.swarm, "9a8b7c6d5e4f3a2b", "1")
-    sightings = Mdns(ghost, lambda: "127.0.0.1:1", interfaces=("lo",)).events()
-    async with aclosing(sightings), asyncio.TaskGroup() as tasks:
-        announcing = tasks.create_task(anext(sightings))  # type: ignore[arg-type]
+    announcements = Mdns(ghost, lambda: "127.0.0.1:1", interfaces=("lo",)).events()
+    async with aclosing(announcements), asyncio.TaskGroup() as tasks:
+        announcing = tasks.create_task(anext(announcements))  # type: ignore[arg-type]
         await anna.until(lambda now: "127.0.0.1:1" in now["incompatible"])
-        told = await p2pfl("status", "--interface", "lo")
+        done = await p2pfl("status", "--interface", "lo")
         announcing.cancel()
-    assert told.code == 0, told
-    assert f"anna ({anna.id[:8]})" in told.out
-    assert "p2pfl: 127.0.0.1:1 refuses the connection" in told.errors
+    assert done.code == 0, done
+    assert f"anna ({anna.id[:8]})" in done.out
+    assert "p2pfl: 127.0.0.1:1 refuses the connection" in done.errors
 
 
 async def test_ctrl_c_while_the_task_is_being_loaded_ends_it_at_once(tmp_path: Path) -> None:

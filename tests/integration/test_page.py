@@ -12,7 +12,7 @@ async_api = pytest.importorskip("playwright.async_api", reason="playwright is no
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
 TIMEOUT_MS = 90_000
-SAYS = """([name, state]) => [...document.querySelectorAll("tbody tr")].some(
+HAS_ROW = """([name, state]) => [...document.querySelectorAll("tbody tr")].some(
   (row) => row.textContent.includes(name) && row.textContent.includes(state))"""
 
 
@@ -31,13 +31,13 @@ async def test_a_browser_sees_a_node_die_come_back_and_leave(nodes: Nodes) -> No
         page = await browser.new_page()
         page.set_default_timeout(TIMEOUT_MS)
         page.on("pageerror", lambda error: errors.append(str(error)))
-        page.on("console", lambda said: errors.append(said.text))
+        page.on("console", lambda message: errors.append(message.text))
         await page.goto(f"http://{anna.address}/")
-        await page.wait_for_function(SAYS, arg=["boris", "training"])
+        await page.wait_for_function(HAS_ROW, arg=["boris", "training"])
         await boris.kill()
-        await page.wait_for_function(SAYS, arg=["boris", "dead"])
+        await page.wait_for_function(HAS_ROW, arg=["boris", "dead"])
         boris.start()
-        await page.wait_for_function(SAYS, arg=["boris", "training"])
+        await page.wait_for_function(HAS_ROW, arg=["boris", "training"])
         assert errors == []
 
         # the page outlives its node, which comes back at the same address
@@ -48,7 +48,7 @@ async def test_a_browser_sees_a_node_die_come_back_and_leave(nodes: Nodes) -> No
         await anna.ready()
         assert anna.address == at
         await page.get_by_text("live", exact=True).first.wait_for()
-        await page.wait_for_function(SAYS, arg=["boris", "training"])
+        await page.wait_for_function(HAS_ROW, arg=["boris", "training"])
         await browser.close()
     while_gone = [text for text in errors if "ERR_" not in text]
     assert while_gone == []

@@ -1,4 +1,4 @@
-"""A scenario with real nodes: what is done is done and seen, and the simulator says the same."""
+"""A scenario with real nodes: faults take effect, and the simulator predicts the result."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def never_falls(values: Floats) -> bool:
 
 
 @pytest.mark.slow
-def test_what_is_done_to_real_nodes_is_done_and_seen(tmp_path: Path) -> None:
+def test_faults_reach_real_nodes_and_appear_in_the_trace(tmp_path: Path) -> None:
     shown: list[Progress] = []
     trace = asyncio.run(run_processes(SCENARIO, tmp_path, shown.append))
 
@@ -98,11 +98,11 @@ def test_what_is_done_to_real_nodes_is_done_and_seen(tmp_path: Path) -> None:
     assert [row["resumed"] for row in read(tmp_path / "n4" / JOURNAL, "started")] == [False]
     assert identity(tmp_path / "n4") != identity(tmp_path / "n4.lost-1")
     # what was shown
-    said = [one.message for one in shown if one.message]
-    assert said[0] == "4 nodes start and look for each other"
-    assert said.index("n3 frozen") < said.index("over: n3 frozen")
-    assert any(one.startswith("n2 is back from its checkpoint") for one in said), said
-    assert any(one.startswith("n4 began with an empty model") for one in said), said
+    output = [one.message for one in shown if one.message]
+    assert output[0] == "4 nodes start and look for each other"
+    assert output.index("n3 frozen") < output.index("over: n3 frozen")
+    assert any(one.startswith("n2 is back from its checkpoint") for one in output), output
+    assert any(one.startswith("n4 began with an empty model") for one in output), output
     assert shown[-1].page.startswith("http://127.0.0.1:")
     assert shown[-1].done > 0.95
     nothing_crossed_while_they_were_apart(tmp_path)

@@ -25,9 +25,7 @@ LIVE_S, AWAY_S = 3.0, 1.5
 
 
 @pytest.mark.slow
-async def test_a_recorded_scenario_says_what_happened_to_real_nodes(
-    nodes: Nodes, tmp_path: Path
-) -> None:
+async def test_a_recorded_scenario_matches_the_real_run(nodes: Nodes, tmp_path: Path) -> None:
     options = ("--partition", "dirichlet:0.1", "--set", "checkpoint_every_s=1")
     options += ("--set", f"step_s={STEP_S}", "--set", "train.steps_max=8", "--codec", "float16")
     three = [
@@ -36,7 +34,7 @@ async def test_a_recorded_scenario_says_what_happened_to_real_nodes(
     ]
     boris = three[1]
     await until_all(three, lambda now: mixed(now) > 5)
-    lived = time.time()
+    running_at = time.time()
     await boris.until(lambda _: (boris.state_dir / JOURNAL).exists())
     for _ in range(2):  # what is written first may have happened before
         known = len(boris.events(Cycle))
@@ -55,18 +53,18 @@ async def test_a_recorded_scenario_says_what_happened_to_real_nodes(
     arguments += ["--out", str(tmp_path), "--name", "again", "--partition", "dirichlet:0.1"]
     result = CliRunner().invoke(record, [*arguments, "--json"])
     assert result.exception is None, result.output
-    told = json.loads(result.output)
+    summary = json.loads(result.output)
     scenario = load(str(tmp_path / "again.toml"))
     starts = [event.resumed for event in boris.events(Started)]
     assert starts == [False, True]
 
-    zero = told["zero"]
+    zero = summary["zero"]
     assert scenario.nodes == 3
     assert scenario.task.name == "digits-numpy"
     assert written - zero - 0.01 < (scenario.duration.seconds or 0.0) <= time.time() - zero
     death, birth = scenario.churn.events
     assert (death.kill, birth.start) == (("n2",), ("n2",))
-    assert lived - zero < death.at <= killed - zero
+    assert running_at - zero < death.at <= killed - zero
     assert birth.at > killed + AWAY_S - zero
     assert scenario.faults.events == ()
 
@@ -79,13 +77,13 @@ async def test_a_recorded_scenario_says_what_happened_to_real_nodes(
     assert scenario.node.train.steps_max == max(c.steps for of in cycles for c in of) <= 8
     assert scenario.node.train.cycle_min_s > 0.09
     assert scenario.node.gossip.codec == "float16"
-    asked = [e for node in three for e in node.events(Exchanged) if e.role == "initiator"]
-    trips = [e.seconds for e in asked if e.outcome == "flow"]
+    initiated = [e for node in three for e in node.events(Exchanged) if e.role == "initiator"]
+    trips = [e.seconds for e in initiated if e.outcome == "flow"]
     assert 0 < scenario.network.latency_s < np.median(trips) / 2
-    for node, seen, least in zip(three, told["nodes"], before, strict=True):
+    for node, seen, least in zip(three, summary["nodes"], before, strict=True):
         assert seen["node"] == [node.id]
         assert least <= seen["cycles"] <= len(node.events(Cycle))
         outcomes = Counter(e.outcome for e in node.events(Exchanged) if e.role == "initiator")
         assert 5 < seen["exchanges"] <= outcomes.total()
         assert seen["losses"] <= outcomes["timeout"]
-    assert [away["how"] for away in told["nodes"][1]["absences"]] == ["crashed"]
+    assert [away["how"] for away in summary["nodes"][1]["absences"]] == ["crashed"]

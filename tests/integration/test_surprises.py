@@ -1,4 +1,4 @@
-"""A bug while a question is answered, over real HTTP: the asker is told, the node goes on."""
+"""A bug in a request handler, over real HTTP: the initiator gets an error, the node goes on."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.lan.live import running
 from tests.lan.test_http import serving
 from tests.node.swarm import Memory, Quadratic
 
-ASKER = "f" * 32
+INITIATOR = "f" * 32
 
 
 class Buggy:
@@ -41,7 +41,7 @@ class Buggy:
         return self._true.address
 
 
-class Chance:
+class FailingRng:
     """A generator that fails after it has rounded so many pieces; None is never."""
 
     def __init__(self) -> None:
@@ -60,8 +60,8 @@ class Chance:
 
 
 @asynccontextmanager
-async def living(
-    size: int, chance: Any = None, **config: Any
+async def running_node(
+    size: int, rng: Any = None, **config: Any
 ) -> AsyncIterator[tuple[Node, Buggy, HttpTransport]]:
     """A node, its transport, and another's to ask it with."""
     model = np.random.default_rng(1).normal(size=size).astype(np.float32)
@@ -71,7 +71,7 @@ async def living(
         learner=Quadratic(model),
         transport=buggy,
         journal=Memory(awaits_bugs=True),
-        rng=chance or np.random.default_rng(2),
+        rng=rng or np.random.default_rng(2),
     )
     async with serving() as theirs, starting as node:
         yield node, buggy, theirs
@@ -79,56 +79,56 @@ async def living(
 
 @pytest.mark.parametrize("size", [100, 400_000])
 @pytest.mark.parametrize("fault_model", ["crash", "byzantine"])
-async def test_a_bug_in_an_answer_is_told_counted_and_holds_no_place(
+async def test_a_bug_in_a_reply_is_reported_and_counted_and_leaks_no_buffer(
     size: int, fault_model: str
 ) -> None:
-    async with living(size, fault_model=fault_model) as (node, buggy, asker):
+    async with running_node(size, fault_model=fault_model) as (node, buggy, client):
 
         def packet(body: Body, floor: int = 0) -> Packet:
             layout = node.layout.digest
-            return Packet("default", layout, ASKER, asker.address, 1, body, floor=floor)
+            return Packet("default", layout, INITIATOR, client.address, 1, body, floor=floor)
 
-        async def asked(body: Body, floor: int = 0) -> Any:
-            return (await asker.request(home, packet(body, floor))).body
+        async def send(body: Body, floor: int = 0) -> Any:
+            return (await client.request(home, packet(body, floor))).body
 
         home = node.transport.address
         near = node.state.x + np.float32(1e-4)
         payload = encode("float32", near, np.random.default_rng(0))
-        ask = Exchange(3, node.state.age, 5, 5, 0.0, 0.0, 0.5, payload)
+        exchange = Exchange(3, node.state.age, 5, 5, 0.0, 0.0, 0.5, payload)
         buggy.is_armed = True
         with pytest.raises(PeerTimeout, match=r"500|broke off"):
-            await asked(ask)
+            await send(exchange)
         buggy.is_armed = False
         assert node.recorder.counters.faults["bug"] == 1
         inbox = node.state.reply_cache
         assert inbox.arriving_bytes == 0
-        kept = inbox.find(ASKER, 3)
+        kept = inbox.find(INITIATOR, 3)
         assert kept is not None
         assert not kept.is_mixing
         # both ends agree that nothing flowed
-        flow = await asked(QueryOutcome(3))
+        flow = await send(QueryOutcome(3))
         assert isinstance(flow, Flow)
         assert not flow.payload.values().any()
-        assert isinstance(await asked(Probe(), floor=4), Ack)
-        assert inbox.find(ASKER, 3) is None
+        assert isinstance(await send(Probe(), floor=4), Ack)
+        assert inbox.find(INITIATOR, 3) is None
         assert inbox.nbytes == 0
 
 
-async def test_a_bug_in_the_work_behind_an_answer_is_counted_and_the_rest_does_not_flow() -> None:
-    chance = Chance()
-    async with living(400_000, chance, gossip={"codec": "int8"}) as (node, _, asker):
+async def test_a_bug_while_mixing_is_counted_and_the_rest_of_the_flow_is_zero() -> None:
+    rng = FailingRng()
+    async with running_node(400_000, rng, gossip={"codec": "int8"}) as (node, _, client):
         home = node.transport.address
         near = node.state.x + np.float32(1e-4)
         payload = encode("int8", near, np.random.default_rng(0))
-        ask = Exchange(3, node.state.age, 5, 5, 0.0, 0.0, 0.5, payload)
-        packet = Packet("default", node.layout.digest, ASKER, asker.address, 1, ask)
+        exchange = Exchange(3, node.state.age, 5, 5, 0.0, 0.0, 0.5, payload)
+        packet = Packet("default", node.layout.digest, INITIATOR, client.address, 1, exchange)
         before = node.state.x.copy()
-        chance.left = 2
+        rng.left = 2
         with pytest.raises(PeerTimeout):
-            await asker.request(home, packet)
+            await client.request(home, packet)
         assert node.recorder.counters.faults["bug"] == 1
         assert node.state.reply_cache.arriving_bytes == 0
-        reply = await asker.request(home, replace(packet, body=QueryOutcome(3)))
+        reply = await client.request(home, replace(packet, body=QueryOutcome(3)))
         assert isinstance(reply.body, Flow)
         flow = reply.body.payload.values()
         assert flow[: 2 * CHUNK].any()

@@ -25,7 +25,7 @@ def test_a_wheel_runs_a_node_far_from_any_clone(tmp_path: Path) -> None:
         files.extractall(tmp_path / "site")
     (tmp_path / "here").mkdir()
 
-    def said(*command: str) -> str:
+    def output(*command: str) -> str:
         done = subprocess.run(
             [sys.executable, "-P", "-m", "p2pfl", *command],
             cwd=tmp_path / "here",
@@ -37,6 +37,6 @@ def test_a_wheel_runs_a_node_far_from_any_clone(tmp_path: Path) -> None:
         assert done.returncode == 0, done.stderr
         return done.stdout + done.stderr
 
-    assert "petersen" in said("topology", "show", "petersen", "--no-picture"), "a file of ours"
+    assert "petersen" in output("topology", "show", "petersen", "--no-picture"), "a file of ours"
     alone = ("--no-mdns", "--bind", "127.0.0.1", "--state-dir", "state")
-    assert "3 cycles are done" in said("node", "digits-numpy", "--cycles", "3", *alone)
+    assert "3 cycles are done" in output("node", "digits-numpy", "--cycles", "3", *alone)

@@ -1,4 +1,4 @@
-"""Addresses as people write them, as peers tell them, and peers that are known by theirs."""
+"""Address parsing, addresses received from peers, and static peers."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_an_address_is_split_into_host_and_port(text: str, expected: tuple[str, 
         f"[::1%{'x' * 60}]:80",
     ],
 )
-def test_what_is_no_address_is_an_error_that_names_it_and_shows_one(text: str) -> None:
+def test_an_invalid_address_is_an_error_with_an_example(text: str) -> None:
     with pytest.raises(ConfigError) as caught:
         StaticPeers(["10.0.0.1:4000", text])
     assert str(caught.value).startswith(
@@ -60,7 +60,7 @@ def test_any_text_is_an_address_or_a_config_error(text: str) -> None:
     assert parse(join(host, port)) == (host, port)
 
 
-async def test_named_peers_are_sighted_once_in_the_users_order_and_then_others() -> None:
+async def test_static_peers_are_announced_once_in_order_before_discovered_ones() -> None:
     class Others:
         is_closed = False
 
@@ -82,7 +82,7 @@ async def test_named_peers_are_sighted_once_in_the_users_order_and_then_others()
             await asyncio.wait_for(anext(events), 0.01)
 
 
-# --- what peers tell ----------------------------------------------------------------------------
+# --- addresses from peers ------------------------------------------------------------------------
 
 
 LAN, LINK = Endpoints(ip_address("10.0.0.7"), False), Endpoints(ip_address("fe80::7%eth0"), False)
@@ -93,8 +93,8 @@ HERE, HERE_BY_LAN = (
 )
 
 
-def told(ends: Endpoints, address: str) -> tuple[str, tuple[str, ...]]:
-    """Where the speaker is, and another of which it says the same."""
+def as_received(ends: Endpoints, address: str) -> tuple[str, tuple[str, ...]]:
+    """The address after translation, as the sender's own and in a rumour."""
     rumour = Rumour("b" * 8, (address,), Status.ALIVE, 1)
     packet = Packet("kitchen", "9a8b7c6d5e4f3a2b", "a" * 8, address, 1, Probe(), rumours=(rumour,))
     seen = ends.packet(packet)
@@ -114,16 +114,16 @@ def told(ends: Endpoints, address: str) -> tuple[str, tuple[str, ...]]:
         (OLD_LINK, "169.254.0.9:4000", "169.254.0.9:4000"),
     ],
 )
-def test_what_means_the_speakers_device_or_link_is_there_and_not_here(
+def test_loopback_and_link_local_addresses_are_resolved_relative_to_the_sender(
     ends: Endpoints, address: str, seen: str
 ) -> None:
-    assert told(ends, address) == (seen, (seen,))
+    assert as_received(ends, address) == (seen, (seen,))
 
 
 @pytest.mark.parametrize("address", ["169.254.169.254:80", "[fe80::9]:4000"])
-def test_nobody_beyond_a_link_sends_us_to_addresses_on_it(address: str) -> None:
+def test_link_local_addresses_from_another_link_are_dropped(address: str) -> None:
     port = address.rpartition(":")[2]
-    assert told(LAN, address) == (f"10.0.0.7:{port}", ())
+    assert as_received(LAN, address) == (f"10.0.0.7:{port}", ())
 
 
 def test_addresses_are_written_as_peers_accept_them() -> None:

@@ -25,10 +25,10 @@ print(faults(), faults())
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="it is glibc that has to be taught")
-def test_pieces_that_come_and_go_stay_in_memory() -> None:
-    """In a process of its own: what a process freed before, it has learnt from."""
-    said = subprocess.run([sys.executable, "-c", _FAULTS], capture_output=True, check=True)
-    first, then = map(int, said.stdout.split())
+def test_freed_receive_buffers_are_reused_without_page_faults() -> None:
+    """In a fresh process: glibc adapts its threshold to earlier frees."""
+    done = subprocess.run([sys.executable, "-c", _FAULTS], capture_output=True, check=True)
+    first, then = map(int, done.stdout.split())
     pages = 100 * 4 * (256 << 10) // 4096
     assert first < pages / 20
     assert then < pages / 100

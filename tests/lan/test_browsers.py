@@ -9,7 +9,7 @@ OWN = (
     *("[fe80::1%eth0]:4000", "localhost", "LOCALHOST:4000", "localhost.", "laptop.local:4000"),
     *("laptop:4000", "x.localhost:4000", "Laptop.Local.", "NAS.example.org:4000"),
 )
-ANYBODYS = (
+FOREIGN = (
     *("", "evil.com", "evil.com:4000", "127.0.0.1.evil.com", "localhost.evil.com", "local"),
     *("evil.com:localhost", "192.168.1.7.nip.io:4000", "[evil.com]:4000", "xlocalhost"),
     *("example.org", "x.nas.example.org", "127.0.0.1@evil.com", "evil.com%127.0.0.1", "\udcff"),
@@ -20,10 +20,10 @@ ANYBODYS = (
 
 def test_only_this_devices_addresses_and_names_are_its_own() -> None:
     ours = ("nas.example.org", "laptop", "laptop.local")
-    assert [host for host in (*OWN, *ANYBODYS) if is_own_host(host, ours)] == list(OWN)
+    assert [host for host in (*OWN, *FOREIGN) if is_own_host(host, ours)] == list(OWN)
 
 
-def test_a_device_is_asked_by_its_plain_name_wherever_that_ends(
+def test_the_short_host_name_is_accepted_whatever_the_domain(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for name in ("Laptop1", "laptop1.lan", "laptop1.local"):

@@ -45,7 +45,7 @@ def test_dying_at_any_operation_of_a_write_never_under_counts(tmp_path, monkeypa
     assert 0 < taken < 300
 
 
-def test_runs_add_up_in_the_evidence(tmp_path):
+def test_runs_add_up_in_the_privacy_report(tmp_path):
     for _ in range(2):
         with opened(tmp_path) as budget:
             for _ in range(30):
@@ -58,7 +58,7 @@ def test_runs_add_up_in_the_evidence(tmp_path):
 
 
 @pytest.mark.parametrize("damage", [os.unlink, lambda path: os.truncate(path, 200)])
-def test_a_damaged_or_missing_ledger_stops_training(tmp_path, damage):
+def test_a_damaged_or_missing_budget_file_stops_training(tmp_path, damage):
     with opened(tmp_path):
         pass
     damage(tmp_path / "ward.3.ledger")

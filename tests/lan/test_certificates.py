@@ -54,7 +54,7 @@ def admitted(tmp_path: Path) -> Credentials:
 
 
 def handshake(*ends: ssl.SSLContext) -> list[ssl.SSLObject]:
-    """Both ends of a connection, the asker's first.
+    """Both ends of a connection, the client's first.
 
     Raises:
         ssl.SSLError: one refuses the other.
@@ -68,24 +68,24 @@ def handshake(*ends: ssl.SSLContext) -> list[ssl.SSLObject]:
     return found
 
 
-def know_each_other(asker: Credentials, answerer: Credentials) -> bool:
-    """Whether each takes the other for who it is.
+def authenticate(client: Credentials, server: Credentials) -> bool:
+    """Whether each end identifies the other correctly.
 
     Raises:
         ssl.SSLError: one refuses the other.
     """
-    ends = handshake(asker.client_context(), answerer.server_context())
+    ends = handshake(client.client_context(), server.server_context())
     assert {end.version() for end in ends} == {"TLSv1.3"}
-    return [peer_node(end).node for end in ends] == [answerer.node, asker.node]
+    return [peer_node(end).node for end in ends] == [server.node, client.node]
 
 
-# --- who gets in ---------------------------------------------------------------------------------
+# --- authentication ------------------------------------------------------------------------------
 
 
-def test_who_has_the_key_gets_in_at_any_time_and_nobody_else_at_either_end(
+def test_only_key_holders_complete_a_handshake_whatever_their_clock(
     admitted: Credentials,
 ) -> None:
-    assert know_each_other(Credentials.observer(SwarmKey.parse(KEY.text)), MEMBER)
+    assert authenticate(Credentials.observer(SwarmKey.parse(KEY.text)), MEMBER)
     for made in (MEMBER.chain.leaf, MEMBER.chain.authority):
         valid = made.not_valid_before_utc, made.not_valid_after_utc
         assert tuple(moment.timestamp() for moment in valid) == ALWAYS, (
@@ -94,12 +94,14 @@ def test_who_has_the_key_gets_in_at_any_time_and_nobody_else_at_either_end(
     for stranger in (Credentials.observer(SwarmKey.new()), admitted):
         for pair in ((MEMBER, stranger), (stranger, MEMBER)):
             with pytest.raises(ssl.SSLCertVerificationError):
-                know_each_other(*pair)
+                authenticate(*pair)
 
 
-def test_who_is_admitted_gets_in_and_admits_nobody(tmp_path: Path, admitted: Credentials) -> None:
+def test_an_admitted_node_connects_but_cannot_issue_certificates(
+    tmp_path: Path, admitted: Credentials
+) -> None:
     ours = Credentials.issued(OWN, issued(tmp_path / "own.crt"), time.time())
-    assert know_each_other(ours, admitted)
+    assert authenticate(ours, admitted)
     assert ours.is_strict
     assert ours.tag == admitted.tag == ADMIT.tag
     # its own key and certificate in place of the authority's
@@ -109,33 +111,33 @@ def test_who_is_admitted_gets_in_and_admits_nobody(tmp_path: Path, admitted: Cre
     with pytest.raises(ConfigError, match="not issued by the authority"):
         Chain.of(forged.leaf, ours.chain.leaf)
     with pytest.raises(ssl.SSLCertVerificationError):
-        know_each_other(admitted, Credentials(key=OWN, chain=issue(liar, OWN.public)))
+        authenticate(admitted, Credentials(key=OWN, chain=issue(liar, OWN.public)))
 
 
 def test_a_swarm_key_does_not_open_the_strict_swarm_of_the_same_secret(tmp_path: Path) -> None:
     secret = os.urandom(16)
     file = issued(tmp_path / "me.crt", by=SwarmKey(secret, ADMISSION))
     with pytest.raises(ssl.SSLCertVerificationError):
-        know_each_other(
+        authenticate(
             Credentials.observer(SwarmKey(secret)), Credentials.issued(OWN, file, time.time())
         )
     with pytest.raises(ConfigError, match="stays offline"):
         Credentials.observer(SwarmKey(secret, ADMISSION))
 
 
-def test_only_the_swarms_authority_is_trusted_and_the_private_key_never_lies_unsealed(
+def test_only_the_swarms_authority_is_trusted_and_the_temporary_key_is_encrypted(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     seen: list[bytes] = []
     load = ssl.SSLContext.load_cert_chain
 
-    def looked(context: ssl.SSLContext, leaf: Path, key: Path, password: str) -> None:
+    def inspected(context: ssl.SSLContext, leaf: Path, key: Path, password: str) -> None:
         assert stat.S_IMODE(key.parent.stat().st_mode) == 0o700
         seen.append(key.read_bytes())
         load(context, leaf, key, password)
 
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    monkeypatch.setattr(ssl.SSLContext, "load_cert_chain", looked)
+    monkeypatch.setattr(ssl.SSLContext, "load_cert_chain", inspected)
     anna = Credentials.observer(KEY)
     for context in (anna.server_context(), anna.client_context()):
         assert context.cert_store_stats() == {"x509": 1, "crl": 0, "x509_ca": 1}
@@ -148,20 +150,20 @@ def test_only_the_swarms_authority_is_trusted_and_the_private_key_never_lies_uns
         Credentials.observer(KEY)
 
 
-def test_only_the_admission_key_denies_and_only_in_a_strict_swarm(admitted: Credentials) -> None:
-    said = revocation_bytes(Revocation("ab" * 16, 1, b""))
-    proof, keyed = ADMIT.authority.sign(said), KEY.authority.sign(said)
-    assert admitted.is_signed_by_admission_key(said, proof)
-    for message, forged in ((said + b"x", proof), (said, keyed), (said, proof[:-1])):
+def test_only_the_admission_key_of_a_strict_swarm_revokes(admitted: Credentials) -> None:
+    text = revocation_bytes(Revocation("ab" * 16, 1, b""))
+    proof, keyed = ADMIT.authority.sign(text), KEY.authority.sign(text)
+    assert admitted.is_signed_by_admission_key(text, proof)
+    for message, forged in ((text + b"x", proof), (text, keyed), (text, proof[:-1])):
         assert not admitted.is_signed_by_admission_key(message, forged)
-    assert not MEMBER.is_signed_by_admission_key(said, keyed)
+    assert not MEMBER.is_signed_by_admission_key(text, keyed)
 
 
 # --- certificates on the disk --------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("since", "days"), [(-10 * DAY_S, -1), (DAY_S, 9)])
-def test_a_certificate_that_is_not_valid_now_is_refused_and_the_error_speaks_of_the_clock(
+def test_a_certificate_outside_its_validity_is_refused_with_a_clock_hint(
     tmp_path: Path, since: float, days: float, admitted: Credentials
 ) -> None:
     file = issued(tmp_path / "me.crt", OWN, days, since)
@@ -169,7 +171,7 @@ def test_a_certificate_that_is_not_valid_now_is_refused_and_the_error_speaks_of_
         Credentials.issued(OWN, file, time.time())
     wrong = Credentials.issued(OWN, file, time.time() + (since + days * DAY_S) / 2)
     with pytest.raises(ssl.SSLCertVerificationError, match=r"expired|not yet valid"):
-        know_each_other(admitted, wrong)
+        authenticate(admitted, wrong)
 
 
 def test_a_certificate_is_of_one_node_and_one_swarm_and_one_purpose(tmp_path: Path) -> None:
@@ -193,7 +195,7 @@ def test_a_certificate_is_of_one_node_and_one_swarm_and_one_purpose(tmp_path: Pa
         Chain.read(file)
 
 
-def test_a_certificate_that_is_replaced_is_picked_up_and_one_of_no_use_is_said_once(
+def test_a_replaced_certificate_is_loaded_and_an_unusable_one_logged_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, admitted: Credentials
 ) -> None:
     now, file = time.time(), issued(tmp_path / "me.crt", days=9)
@@ -219,16 +221,15 @@ def test_a_certificate_that_is_replaced_is_picked_up_and_one_of_no_use_is_said_o
     assert peer_node(shown) == anna.chain.owner
 
 
-def test_a_certificate_that_is_about_to_end_is_said_in_time_and_not_every_minute(
+def test_an_expiring_certificate_is_logged_early_and_rarely(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     now = time.time()
     anna = Credentials.issued(OWN, issued(tmp_path / "me.crt", days=5), now)
     for hour in range(6 * 24):
         assert not anna.renew(now + 3600 * hour)
-    said = [record.getMessage() for record in caplog.records]
-    assert 3 <= len(said) <= 7
-    assert all("p2pfl cert issue" in text for text in said)
-    assert ["is refused by peers, it expired" in text for text in said] == [False] * (
-        len(said) - 1
-    ) + [True]
+    *early, last = logged = caplog.messages
+    assert 3 <= len(logged) <= 7
+    assert all("p2pfl cert issue" in text for text in logged)
+    assert not any("is refused by peers, it expired" in text for text in early)
+    assert "is refused by peers, it expired" in last

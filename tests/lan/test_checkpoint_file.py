@@ -104,7 +104,7 @@ def test_load_gives_bit_for_bit_what_was_saved_and_so_does_safetensors(
         assert arrays[name].tobytes() == array.tobytes()
 
 
-def test_the_metadata_tell_whose_model_it_is(tmp_path: Path) -> None:
+def test_the_metadata_identify_the_node_and_the_model(tmp_path: Path) -> None:
     store(tmp_path).save(state(7))
     with safe_open(tmp_path / NEWEST, framework="np") as file:
         metadata = file.metadata()
@@ -156,8 +156,8 @@ def test_a_checkpoint_of_another_swarm_or_model_is_refused_and_names_both(
     store(tmp_path).save(state(1))
     with pytest.raises(StateError) as caught:
         store(tmp_path, layout, swarm).load()
-    said = ("do not fit this node (other ",) if swarm == "digits" else ("'digits'", f"'{swarm}'")
-    for part in (str(tmp_path), *said, "--state-dir"):
+    parts = ("do not fit this node (other ",) if swarm == "digits" else ("'digits'", f"'{swarm}'")
+    for part in (str(tmp_path), *parts, "--state-dir"):
         assert part in str(caught.value)
 
 
@@ -204,7 +204,7 @@ def resealed(data: bytes) -> bytes:
 @example(b'},"a":{"dtype":"F32","shape":[1e400],"data_offsets":[0,0]}}', True, b"")
 @example(b'},"a":null}', True, b"")
 @example(b',"x":' + b"[" * 5000, True, b"")
-def test_no_header_however_odd_is_more_than_damage(tail: bytes, known: bool, data: bytes) -> None:
+def test_any_malformed_header_is_reported_as_damage(tail: bytes, known: bool, data: bytes) -> None:
     text = (OPENING if known else b"") + tail
     with TemporaryDirectory() as directory:
         path = Path(directory) / NEWEST
@@ -214,7 +214,7 @@ def test_no_header_however_odd_is_more_than_damage(tail: bytes, known: bool, dat
 
 
 @pytest.mark.parametrize(
-    ("said", "instead", "told"),
+    ("original", "instead", "expected"),
     [
         (b'"age":"1"', b'"age":"x"', "its age is 'x', expected a number"),
         (b'"age":"1"', b'"old":"1"', "its header lacks age"),
@@ -225,8 +225,8 @@ def test_no_header_however_odd_is_more_than_damage(tail: bytes, known: bool, dat
         (b"checkpoint-1", b"checkpoint-2", "its format is 'p2pfl-checkpoint-2', expected 'p2pfl-c"),
     ],
 )
-def test_what_no_node_writes_is_damage_even_under_a_right_checksum(
-    tmp_path: Path, said: bytes, instead: bytes, told: str
+def test_invalid_content_is_damage_even_with_a_valid_checksum(
+    tmp_path: Path, original: bytes, instead: bytes, expected: str
 ) -> None:
     store(tmp_path).save(state(1))
     path = tmp_path / NEWEST
@@ -234,10 +234,10 @@ def test_what_no_node_writes_is_damage_even_under_a_right_checksum(
     path.write_bytes(resealed(good))
     assert value_of(read(path).saved) == 1
     header, data = good[: -4 * 27], good[-4 * 27 :]
-    text = header[8:].rstrip(b" ").replace(said, instead)
-    data = data.replace(said, instead)
+    text = header[8:].rstrip(b" ").replace(original, instead)
+    data = data.replace(original, instead)
     path.write_bytes(resealed(header[:8] + text + b" " * (-len(text) % 8) + data))
-    with pytest.raises(StateError, match=told):
+    with pytest.raises(StateError, match=expected):
         read(path)
 
 
@@ -402,8 +402,8 @@ def test_any_model_is_exported_with_its_names_shapes_and_metadata_and_nothing_el
     for name, view in layout.views(saved.weights).items():
         assert arrays[name].dtype == np.float32
         assert np.array_equal(arrays[name], view)
-    told = {"swarm": "digits", "layout": layout.digest, "age": str(saved.age)}
-    assert told.items() <= about.items()
+    expected = {"swarm": "digits", "layout": layout.digest, "age": str(saved.age)}
+    assert expected.items() <= about.items()
     assert not {"peers", "is_last"} & about.keys()
 
 
@@ -467,7 +467,7 @@ def test_a_nodes_own_checkpoints_are_never_overwritten(two: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["m.safetensors", "m.npz"])
-def test_an_output_that_cannot_be_written_leaves_the_old_one_and_no_rest(
+def test_a_failed_export_keeps_the_old_file_and_leaves_no_other(
     tmp_path: Path, small_disk: Path, name: str
 ) -> None:
     layout = Layout((Entry("w", (300_000,)),))

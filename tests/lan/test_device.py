@@ -1,4 +1,4 @@
-"""What a device is like: its clock, battery, load and energy."""
+"""Sampling of the device's clock, battery, load and energy."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_energy_is_what_all_packages_and_their_memory_took_or_else_the_platform(
     assert energy.joules() == 3
 
 
-def test_a_machine_that_does_not_tell_or_no_more_has_no_energy(tmp_path: Path) -> None:
+def test_energy_is_unknown_without_readable_counters(tmp_path: Path) -> None:
     assert Energy(tmp_path / "nowhere").joules() is None
     path = counter(tmp_path, "intel-rapl:0", "package-0", 0)
     energy = Energy(tmp_path)
@@ -84,7 +84,7 @@ def test_a_machine_that_does_not_tell_or_no_more_has_no_energy(tmp_path: Path) -
         (SimpleNamespace(power_plugged=False), True),
     ],
 )
-def test_only_who_runs_down_a_battery_is_on_it(
+def test_only_an_unplugged_device_is_on_battery(
     battery: object, is_on_battery: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(psutil, "sensors_battery", lambda: battery, raising=False)
@@ -94,7 +94,7 @@ def test_only_who_runs_down_a_battery_is_on_it(
     assert not device.sample().is_on_battery, "a system without batteries is on AC"
 
 
-def test_load_is_that_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_load_excludes_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
     device = Device(ThrottleConfig(only_when_load_below=0.5))
     load = device.sample().load
     assert load is not None

@@ -35,13 +35,13 @@ NODE, LAYOUT = "0123456789abcdef" * 2, "9a8b7c6d5e4f3a2b"
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
-def made(name: str, verdict: Verdict, *addresses: str) -> Interface:
+def interface(name: str, verdict: Verdict, *addresses: str) -> Interface:
     return Interface(name, 1, tuple(ip_interface(a) for a in addresses), verdict)
 
 
-def peer(*addresses: str, **says: str) -> PeerAnnouncement:
-    told = {"node": NODE, "swarm": "kitchen", "layout": LAYOUT, "version": "1", "name": "pi"}
-    return PeerAnnouncement(addresses, **(told | says))
+def peer(*addresses: str, **fields: str) -> PeerAnnouncement:
+    defaults = {"node": NODE, "swarm": "kitchen", "layout": LAYOUT, "version": "1", "name": "pi"}
+    return PeerAnnouncement(addresses, **(defaults | fields))
 
 
 @asynccontextmanager
@@ -61,7 +61,7 @@ async def examined(other: PeerAnnouncement, swarm: str | None = "kitchen") -> li
     return await peer_findings([other], swarm, LAYOUT, "1", 3.0)
 
 
-def test_a_fix_stands_under_its_finding_and_only_what_is_wrong_makes_the_exit_code_one() -> None:
+def test_fixes_follow_their_findings_and_only_problems_give_exit_code_one() -> None:
     findings = [Finding("mdns", "ok", "fine"), Finding("port", "info", "it is shut", "open it")]
     assert render(findings).splitlines() == [
         "ok    mdns: fine",
@@ -77,9 +77,9 @@ def test_a_fix_stands_under_its_finding_and_only_what_is_wrong_makes_the_exit_co
 
 def test_every_interface_is_found_with_its_reason() -> None:
     found = [
-        made("lo", Verdict.LOOPBACK, "127.0.0.1/8"),
-        made("eth0", Verdict.USED, "192.168.1.5/24"),
-        made("wlan0", Verdict.DOWN),
+        interface("lo", Verdict.LOOPBACK, "127.0.0.1/8"),
+        interface("eth0", Verdict.USED, "192.168.1.5/24"),
+        interface("wlan0", Verdict.DOWN),
     ]
     assert interface_findings(found) == [
         Finding(
@@ -103,14 +103,14 @@ def test_every_interface_is_found_with_its_reason() -> None:
         (["fe80::5/64"], "info", "only link-local"),
     ],
 )
-def test_the_address_families_are_told(addresses: list[str], verdict: str, text: str) -> None:
-    finding = family_finding([made("eth0", Verdict.USED, *addresses)])
+def test_the_address_families_are_reported(addresses: list[str], verdict: str, text: str) -> None:
+    finding = family_finding([interface("eth0", Verdict.USED, *addresses)])
     assert finding.verdict == verdict
     assert finding.text.startswith(text)
 
 
 async def test_an_address_that_is_not_here_joins_no_group_and_takes_no_connections() -> None:
-    elsewhere = made("eth7", Verdict.USED, "192.0.2.77/24")
+    elsewhere = interface("eth7", Verdict.USED, "192.0.2.77/24")
     finding = multicast_finding(elsewhere, "192.0.2.77")
     assert finding.verdict == "wrong"
     assert finding.text.startswith("eth7 cannot join 224.0.0.251: ")
@@ -121,7 +121,7 @@ async def test_an_address_that_is_not_here_joins_no_group_and_takes_no_connectio
     assert (await listener_finding("127.0.0.1")).verdict == "ok"
 
 
-async def test_the_node_at_the_given_port_is_asked_and_its_swarm_compared_with() -> None:
+async def test_the_node_at_the_given_port_is_checked() -> None:
     async with answering(is_node) as address:
         port = int(address.split(":")[1])
         findings = await diagnose(interfaces=["lo"], port=port, seconds=0.1)
@@ -138,7 +138,7 @@ async def test_the_node_at_the_given_port_is_asked_and_its_swarm_compared_with()
 async def test_a_port_is_checked_on_a_device_with_only_a_link_local_address(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    cable = made("eth7", Verdict.USED, "fe80::5%1/64")
+    cable = interface("eth7", Verdict.USED, "fe80::5%1/64")
     monkeypatch.setattr("p2pfl.lan.diagnostics.survey", lambda _: [cable])
     monkeypatch.setattr("p2pfl.lan.diagnostics.multicast_addresses", lambda _: [])
     findings = await diagnose(interfaces=["eth7"], port=9, seconds=0.1)
@@ -151,8 +151,8 @@ async def test_a_connection_that_times_out_has_a_reason(monkeypatch: pytest.Monk
     assert (await listener_finding("127.0.0.1")).text.endswith("connections: no answer")
 
 
-def status(address: str, **says: object) -> StatusReply:
-    return StatusReply(address, "node", {"node": NODE, "uptime_s": 60.0, **says})
+def status(address: str, **fields: object) -> StatusReply:
+    return StatusReply(address, "node", {"node": NODE, "uptime_s": 60.0, **fields})
 
 
 @pytest.mark.parametrize(
@@ -186,7 +186,7 @@ async def test_a_copied_identity_is_found_though_nobody_else_is_seen() -> None:
 # --- the others ----------------------------------------------------------------------------------
 
 
-async def test_nobody_nearby_is_no_mistake_but_comes_with_what_to_try() -> None:
+async def test_finding_no_peers_is_no_error_but_gives_hints() -> None:
     (finding,) = await peer_findings([], "kitchen", LAYOUT, "1", 3.0)
     assert finding.verdict == "info"
     assert "client isolation" in finding.fix
@@ -211,23 +211,23 @@ async def test_a_visible_peer_that_refuses_is_wrong_and_the_firewall_is_named() 
 
 
 @pytest.mark.parametrize(
-    ("says_little", "fix"), [(False, "client isolation"), (True, "lower the MTU")]
+    ("has_small_mtu", "fix"), [(False, "client isolation"), (True, "lower the MTU")]
 )
-async def test_a_visible_peer_that_never_answers_is_told_from_one_behind_a_small_mtu(
-    says_little: bool, fix: str, monkeypatch: pytest.MonkeyPatch
+async def test_a_silent_peer_is_distinguished_from_a_small_mtu(
+    has_small_mtu: bool, fix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(status_request, "STATUS_S", 0.2)
 
-    asked = []
+    writers = []
 
-    async def answered(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        asked.append(writer)
-        if says_little and b"/v1/status" not in await reader.readline():
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writers.append(writer)
+        if has_small_mtu and b"/v1/status" not in await reader.readline():
             writer.write(b"HTTP/1.1 404 Not Found\r\n\r\n")
 
-    async with await asyncio.start_server(answered, "127.0.0.1", 0) as server:
+    async with await asyncio.start_server(handle, "127.0.0.1", 0) as server:
         (finding,) = await examined(peer(f"127.0.0.1:{server.sockets[0].getsockname()[1]}"))
-        for writer in asked:
+        for writer in writers:
             writer.close()
             await writer.wait_closed()
     assert finding.verdict == "wrong"
@@ -245,10 +245,10 @@ STRANGERS: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("answer", STRANGERS.values(), ids=STRANGERS)
-async def test_whatever_else_answers_there_is_not_the_peer(answer: dict[str, Any]) -> None:
+@pytest.mark.parametrize("reply", STRANGERS.values(), ids=STRANGERS)
+async def test_another_server_is_not_taken_for_the_peer(reply: dict[str, Any]) -> None:
     async def is_stranger(_: web.Request) -> web.StreamResponse:
-        return web.Response(**answer)
+        return web.Response(**reply)
 
     async with answering(is_stranger) as address:
         (finding,) = await examined(peer(address))
@@ -257,7 +257,7 @@ async def test_whatever_else_answers_there_is_not_the_peer(answer: dict[str, Any
 
 
 @pytest.mark.parametrize(
-    ("says", "verdict", "text", "fix"),
+    ("fields", "verdict", "text", "fix"),
     [
         (
             {"swarm": "garage"},
@@ -271,10 +271,10 @@ async def test_whatever_else_answers_there_is_not_the_peer(answer: dict[str, Any
     ],
 )
 async def test_a_peer_that_does_not_fit_is_reported_with_the_fix(
-    says: dict[str, str], verdict: str, text: str, fix: str
+    fields: dict[str, str], verdict: str, text: str, fix: str
 ) -> None:
     async with answering(is_node) as address:
-        finding = (await examined(peer(address, **says)))[0]
+        finding = (await examined(peer(address, **fields)))[0]
     assert finding.verdict == verdict
     assert text in finding.text
     assert fix in finding.fix

@@ -77,12 +77,12 @@ def exchange(payload: Encoded) -> Exchange:
 
 
 @dataclass
-class Someone:
-    """A service that answers with what `says` makes of a packet."""
+class FakeService:
+    """A service that records packets and replies with `respond(packet)`."""
 
-    says: Callable[[Packet], Body | HandlerResult] = lambda _: Ack(1, 1)
+    respond: Callable[[Packet], Body | HandlerResult] = lambda _: Ack(1, 1)
     refuses: Refused | None = None
-    heard: list[Packet] = field(default_factory=list)
+    received: list[Packet] = field(default_factory=list)
     faults: list[tuple[str, str]] = field(default_factory=list)
     charged: list[str] = field(default_factory=list)
     rooms: list[Bytes] = field(default_factory=list)
@@ -101,11 +101,11 @@ class Someone:
             self.arriving -= nbytes
 
     def handle(self, packet: Packet) -> HandlerResult:
-        self.heard.append(packet)
-        said = self.says(packet)
-        if isinstance(said, Relay | Response):
-            return said
-        return Response(replace(packet, body=said))
+        self.received.append(packet)
+        result = self.respond(packet)
+        if isinstance(result, Relay | Response):
+            return result
+        return Response(replace(packet, body=result))
 
     needs_whole_payload = False
 
@@ -120,14 +120,14 @@ class Someone:
 
 @asynccontextmanager
 async def serving(
-    service: Someone | None = None,
+    service: FakeService | None = None,
     bind: str = "127.0.0.1",
     limits: LimitsConfig | None = None,
     port: int = 0,
     **options: Any,
 ) -> AsyncIterator[HttpTransport]:
     with closing(HttpTransport(bind, port, limits or LimitsConfig(), **options)) as transport:
-        async with transport.serve(service or Someone()):
+        async with transport.serve(service or FakeService()):
             yield transport
 
 
@@ -141,26 +141,26 @@ def closed_port() -> Iterator[str]:
 
 @asynccontextmanager
 async def two(
-    service: Someone, limits: LimitsConfig | None = None
+    service: FakeService, limits: LimitsConfig | None = None
 ) -> AsyncIterator[tuple[HttpTransport, HttpTransport]]:
-    """One who asks, and one who answers with `service`."""
-    async with serving() as asker, serving(service, limits=limits) as answerer:
-        yield asker, answerer
+    """A client, and a server with `service`."""
+    async with serving() as client, serving(service, limits=limits) as server:
+        yield client, server
 
 
 async def come_true(claim: Callable[[], object]) -> None:
     async with asyncio.timeout(PATIENCE_S):
-        while not claim():  # noqa: ASYNC110 (what is counted tells nobody)
+        while not claim():  # noqa: ASYNC110 (counters have no event)
             await asyncio.sleep(0.02)
 
 
-# --- there and back ------------------------------------------------------------------------------
+# --- round trips ---------------------------------------------------------------------------------
 
 SMALL = encoded(1000)
 
 
 @pytest.mark.parametrize(
-    ("question", "answer"),
+    ("body", "reply"),
     [
         (exchange(SMALL), Flow(11, 510, 0.5, 0.75, encoded(1000, seed=1))),
         (exchange(SMALL), CatchUp(11, 9000, encoded(1000, seed=2))),
@@ -176,21 +176,19 @@ SMALL = encoded(1000)
     ],
     ids=lambda body: type(body).__name__,
 )
-async def test_every_request_and_answer_arrives_as_it_was_sent(
-    question: Body, answer: Body
-) -> None:
-    boris = Someone(lambda _: answer)
-    async with two(boris) as (asker, answerer):
-        sent, where = packet(question, "10.0.0.1:4000"), answerer.address
-        got = await asker.request(where, sent)
-    (heard,) = boris.heard
-    assert wire.encode(heard) == wire.encode(sent)
-    assert wire.encode(got) == wire.encode(replace(sent, body=answer, address=where))
+async def test_every_request_and_reply_arrives_as_it_was_sent(body: Body, reply: Body) -> None:
+    boris = FakeService(lambda _: reply)
+    async with two(boris) as (client, server):
+        sent, where = packet(body, "10.0.0.1:4000"), server.address
+        got = await client.request(where, sent)
+    (received,) = boris.received
+    assert wire.encode(received) == wire.encode(sent)
+    assert wire.encode(got) == wire.encode(replace(sent, body=reply, address=where))
     assert boris.faults == []
 
 
 @pytest.mark.parametrize("codec", CODECS)
-async def test_a_large_payload_arrives_bit_for_bit_in_the_room_given_and_is_counted(
+async def test_a_large_payload_arrives_intact_in_the_given_buffer_and_is_counted(
     codec: str,
 ) -> None:
     mine: list[Bytes] = []
@@ -200,15 +198,18 @@ async def test_a_large_payload_arrives_bit_for_bit_in_the_room_given_and_is_coun
         return mine[-1]
 
     there, back = encoded(BIG, codec, seed=1), encoded(BIG, codec, seed=2)
-    question, answer = packet(exchange(there)), Flow(11, 1, 0.5, 0.0, back)
-    boris = Someone(lambda _: answer)
-    async with two(boris) as (asker, answerer):
-        got = await asker.request(answerer.address, question, room)
-        (heard,) = boris.heard
-        asked, answered = len(wire.encode(question)), len(wire.encode(replace(heard, body=answer)))
-        for end, moved in ((asker, (asked, answered)), (answerer, (answered, asked))):
+    request, reply = packet(exchange(there)), Flow(11, 1, 0.5, 0.0, back)
+    boris = FakeService(lambda _: reply)
+    async with two(boris) as (client, server):
+        got = await client.request(server.address, request, room)
+        (received,) = boris.received
+        up, down = (
+            len(wire.encode(request)),
+            len(wire.encode(replace(received, body=reply))),
+        )
+        for end, moved in ((client, (up, down)), (server, (down, up))):
             assert (end.traffic.bytes_out, end.traffic.bytes_in) == moved
-    for body, sent, given in ((heard.body, there, boris.rooms), (got.body, back, mine)):
+    for body, sent, given in ((received.body, there, boris.rooms), (got.body, back, mine)):
         payload = payload_of(body)
         assert payload is not None
         assert payload.data.tobytes() == sent.data.tobytes()
@@ -217,33 +218,35 @@ async def test_a_large_payload_arrives_bit_for_bit_in_the_room_given_and_is_coun
 
 
 async def test_a_refusal_comes_before_the_payload_is_read() -> None:
-    boris = Someone(refuses=Refused(Reason.LAYOUT, "other model"))
-    async with two(boris) as (asker, answerer):
-        got = await asker.request(answerer.address, packet(exchange(SMALL)))
+    boris = FakeService(refuses=Refused(Reason.LAYOUT, "other model"))
+    async with two(boris) as (client, server):
+        got = await client.request(server.address, packet(exchange(SMALL)))
     assert got.body == boris.refuses
-    assert boris.heard == boris.rooms == []
+    assert boris.received == boris.rooms == []
 
 
-async def test_many_requests_at_once_do_not_mix_up_their_answers() -> None:
-    def echo(heard: Packet) -> Body:
-        assert isinstance(heard.body, Exchange)
-        return Flow(heard.body.seq, 1, 0.5, 0.0, heard.body.payload)
+async def test_many_requests_at_once_do_not_mix_up_their_replies() -> None:
+    def echo(received: Packet) -> Body:
+        assert isinstance(received.body, Exchange)
+        return Flow(received.body.seq, 1, 0.5, 0.0, received.body.payload)
 
-    async with two(Someone(echo)) as (asker, answerer):
+    async with two(FakeService(echo)) as (client, server):
 
         async def ask(seq: int) -> bool:
             sent = replace(exchange(encoded(1000 + seq, seed=seq)), seq=seq)
-            got = (await asker.request(answerer.address, packet(sent))).body
+            got = (await client.request(server.address, packet(sent))).body
             assert isinstance(got, Flow)
             return got.seq == seq and bool((got.payload.data == sent.payload.data).all())
 
         assert all(await asyncio.gather(*map(ask, range(50))))
 
 
-async def test_many_who_ask_for_the_status_get_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_status_is_cached_json_and_other_paths_are_404(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(cache, "TTL_FACTOR", 1e9)
-    boris, asked = Someone(), []
-    boris.status = lambda: {"initiator": asked.append(1), "ago_s": float("inf")}  # type: ignore[method-assign]
+    boris, request = FakeService(), []
+    boris.status = lambda: {"initiator": request.append(1), "ago_s": float("inf")}  # type: ignore[method-assign]
     async with serving(boris) as transport, aiohttp.ClientSession() as session:
         for _ in range(20):
             async with session.get(f"http://{transport.address}/v1/status") as response:
@@ -251,10 +254,10 @@ async def test_many_who_ask_for_the_status_get_the_same(monkeypatch: pytest.Monk
                 assert response.content_type == "application/json"
         async with session.get(f"http://{transport.address}/") as response:
             assert response.status == 404
-    assert len(asked) == 1
+    assert len(request) == 1
 
 
-# --- answered while it arrives -------------------------------------------------------------------
+# --- streaming -----------------------------------------------------------------------------------
 
 
 @dataclass
@@ -276,31 +279,31 @@ class Work:
         self.is_expired = True
 
 
-def streamed(work: Work) -> Someone:
+def streamed(work: Work) -> FakeService:
     """Answers an exchange with its own payload, as it comes."""
 
-    def says(heard: Packet) -> HandlerResult:
-        payload = payload_of(heard.body)
+    def respond(received: Packet) -> HandlerResult:
+        payload = payload_of(received.body)
         assert payload is not None
-        return Response(replace(heard, body=Flow(11, 1, 0.5, 0.0, payload)), work(heard))
+        return Response(replace(received, body=Flow(11, 1, 0.5, 0.0, payload)), work(received))
 
-    return Someone(says)
+    return FakeService(respond)
 
 
-async def test_an_answer_begins_before_its_request_has_ended() -> None:
-    work, asked = Work(), wire.encode(packet(exchange(encoded(BIG))))
-    half = len(asked) - 2 * 4 * CHUNK
+async def test_a_reply_begins_before_its_request_has_ended() -> None:
+    work, request = Work(), wire.encode(packet(exchange(encoded(BIG))))
+    half = len(request) - 2 * 4 * CHUNK
     boris = streamed(work)
     async with serving(boris) as transport, connected(transport) as (reader, writer):
-        writer.write(post(asked[:half], length=len(asked)))
+        writer.write(post(request[:half], length=len(request)))
         async with asyncio.timeout(PATIENCE_S):
             assert (await reader.readline()).startswith(b"HTTP/1.1 200 ")
             head = await reader.readuntil(b"\r\n\r\n")
             await come_true(lambda: work.steps == 1)
-            writer.write(asked[half:])
+            writer.write(request[half:])
             length = int(head.lower().split(b"content-length: ")[1].split(b"\r")[0])
-            answer = wire.decode(await reader.readexactly(length))
-    returned = payload_of(answer.body)
+            reply = wire.decode(await reader.readexactly(length))
+    returned = payload_of(reply.body)
     assert returned is not None
     assert returned.data.tobytes() == encoded(BIG).data.tobytes()
     assert work.is_expired
@@ -308,34 +311,34 @@ async def test_an_answer_begins_before_its_request_has_ended() -> None:
 
 
 async def test_mixing_ends_where_the_request_breaks_off() -> None:
-    work, asked = Work(), wire.encode(packet(exchange(encoded(BIG))))
+    work, request = Work(), wire.encode(packet(exchange(encoded(BIG))))
     boris = streamed(work)
     async with serving(boris) as transport:
         async with connected(transport) as (_, writer):
-            writer.write(post(asked[: -2 * 4 * CHUNK], length=len(asked)))
+            writer.write(post(request[: -2 * 4 * CHUNK], length=len(request)))
             await come_true(lambda: work.steps == 1)
         await come_true(lambda: boris.faults)
         assert (work.steps, work.is_expired, boris.arriving) == (1, True, 0)
 
 
-async def test_an_answer_is_mixed_while_it_arrives() -> None:
+async def test_a_reply_is_mixed_while_it_arrives() -> None:
     work = Work()
-    async with two(streamed(Work())) as (asker, answerer):
-        asked = packet(exchange(encoded(BIG)))
-        await asker.request(answerer.address, asked, begin=work)
+    async with two(streamed(Work())) as (client, server):
+        request = packet(exchange(encoded(BIG)))
+        await client.request(server.address, request, begin=work)
     assert (work.steps, work.is_expired) == (4, True)
 
 
-async def test_mixing_ends_where_the_answer_breaks_off() -> None:
-    work, answer = Work(), wire.encode(packet(Flow(11, 1, 0.5, 0.0, encoded(BIG))))
-    broken = http(answer[: -2 * 4 * CHUNK], length=len(answer))
-    async with serving() as asker, saying(broken) as address:
+async def test_mixing_ends_where_the_reply_breaks_off() -> None:
+    work, reply = Work(), wire.encode(packet(Flow(11, 1, 0.5, 0.0, encoded(BIG))))
+    broken = http(reply[: -2 * 4 * CHUNK], length=len(reply))
+    async with serving() as client, raw_server(broken) as address:
         with pytest.raises(PeerTimeout, match="broke off"):
-            await asker.request(address, packet(Probe()), begin=work)
+            await client.request(address, packet(Probe()), begin=work)
     assert (work.steps, work.is_expired) == (1, True)
 
 
-# --- probes on behalf of others ------------------------------------------------------------------
+# --- indirect probes -----------------------------------------------------------------------------
 
 
 CARLA = "cccc" * 4
@@ -343,24 +346,24 @@ ONWARD = replace(packet(Probe()), sender=BORIS, recipient=CARLA)
 NOT_REACHED = Refused(Reason.UNREACHABLE, "that member did not answer")
 
 
-def speaking_as(node: str, body: Body) -> Someone:
-    """A service that says this in the name of `node`."""
-    return Someone(lambda heard: Response(replace(heard, sender=node, body=body)))
+def replying_as(node: str, body: Body) -> FakeService:
+    """A service that replies with `body` as `node`."""
+    return FakeService(lambda received: Response(replace(received, sender=node, body=body)))
 
 
-async def relayed(target: Someone) -> Packet:
-    """What Anna is told when Boris asks Carla for her, and `target` lives where she should."""
+async def relayed(target: FakeService) -> Packet:
+    """Anna's reply when Boris probes Carla for her, and `target` serves at Carla's address."""
     async with serving(target) as there:
-        relay_says = Someone(lambda _: Relay(there.address, ONWARD))
-        async with two(relay_says) as (asker, relay):
-            return await asker.request(relay.address, packet(Probe(CARLA)))
+        relay_service = FakeService(lambda _: Relay(there.address, ONWARD))
+        async with two(relay_service) as (client, relay):
+            return await client.request(relay.address, packet(Probe(CARLA)))
 
 
-async def test_a_forwarded_probe_gives_the_answer_of_its_target() -> None:
-    target = speaking_as(CARLA, Ack(77, 7))
+async def test_a_forwarded_probe_gives_the_reply_of_its_target() -> None:
+    target = replying_as(CARLA, Ack(77, 7))
     got = await relayed(target)
     assert (got.sender, got.body) == (CARLA, Ack(77, 7))
-    assert target.heard[0].sender == BORIS
+    assert target.received[0].sender == BORIS
 
 
 @pytest.mark.parametrize(
@@ -373,16 +376,16 @@ async def test_a_forwarded_probe_gives_the_answer_of_its_target() -> None:
     ],
     ids=["another", "another refuses", "refuses", "no answer to a probe"],
 )
-async def test_a_relay_does_not_tell_what_others_say_where_its_target_should_be(
+async def test_a_relay_forwards_nothing_but_its_targets_ack(
     node: str, body: Body, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pfl.lan.http._NOT_REACHED_S", 0.0)
-    got = await relayed(speaking_as(node, body))
+    got = await relayed(replying_as(node, body))
     assert (got.sender, got.recipient, got.body) == (BORIS, ANNA, NOT_REACHED)
 
 
 @pytest.mark.parametrize("listens", ["to nobody", "in silence", "and speaks no HTTP"])
-async def test_a_relay_says_that_its_target_did_not_answer_and_not_why(
+async def test_a_relay_hides_why_its_target_was_unreachable(
     listens: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pfl.lan.http._FORWARD_S", 0.05)
@@ -390,31 +393,31 @@ async def test_a_relay_says_that_its_target_did_not_answer_and_not_why(
     clock = asyncio.get_running_loop().time
     async with AsyncExitStack() as there:
         if listens == "and speaks no HTTP":
-            address = await there.enter_async_context(saying(b"SSH-2.0-OpenSSH_9.9\r\n"))
+            address = await there.enter_async_context(raw_server(b"SSH-2.0-OpenSSH_9.9\r\n"))
         else:
             nobody = there.enter_context(closing(socket.socket()))
             nobody.bind(("127.0.0.1", 0))
             if listens == "in silence":
                 nobody.listen()
             address = f"127.0.0.1:{nobody.getsockname()[1]}"
-        relay_says = Someone(lambda _: Relay(address, ONWARD))
-        async with two(relay_says) as (asker, relay):
+        relay_service = FakeService(lambda _: Relay(address, ONWARD))
+        async with two(relay_service) as (client, relay):
             began = clock()
-            got = await asker.request(relay.address, packet(Probe(CARLA)))
+            got = await client.request(relay.address, packet(Probe(CARLA)))
             assert clock() - began >= 0.1, "the time tells why"
     assert got.body == NOT_REACHED
     assert (got.sender, got.recipient, got.floor, got.rumours) == (BORIS, ANNA, 0, ())
-    assert relay_says.faults == [], "it was held against whoever asked"
+    assert relay_service.faults == [], "it was counted against the client"
 
 
-# --- those that cannot be reached, or break off --------------------------------------------------
+# --- unreachable peers and broken replies --------------------------------------------------------
 
 
 async def test_a_closed_port_is_unreachable() -> None:
     with closed_port() as address:
-        async with serving() as asker:
+        async with serving() as client:
             with pytest.raises(PeerUnreachable, match="cannot connect to 127"):
-                await asker.request(address, packet(Probe()))
+                await client.request(address, packet(Probe()))
 
 
 @pytest.mark.parametrize(
@@ -422,32 +425,32 @@ async def test_a_closed_port_is_unreachable() -> None:
     ["", "127.0.0.1", "127.0.0.1:0", "127.0.0.1:port", "fd00::1:4000", "127.0.0.1:80/admin?x="],
 )
 async def test_what_is_not_host_and_port_is_unreachable(address: str) -> None:
-    async with serving() as asker:
+    async with serving() as client:
         with pytest.raises(PeerUnreachable, match="is not host:port"):
-            await asker.request(address, packet(Probe()))
+            await client.request(address, packet(Probe()))
 
 
-async def test_a_transport_that_does_not_serve_any_more_asks_nobody() -> None:
+async def test_a_stopped_transport_sends_no_requests() -> None:
     async with serving() as other:
-        async with serving() as asker:
+        async with serving() as client:
             pass
         with pytest.raises(PeerUnreachable, match="not serving"):
-            await asker.request(other.address, packet(Probe()))
+            await client.request(other.address, packet(Probe()))
 
 
 @asynccontextmanager
-async def saying(answer: bytes, *, stays: bool = False) -> AsyncIterator[str]:
-    """A stranger that gives these bytes for an answer and goes; its address."""
+async def raw_server(reply: bytes, *, stays: bool = False) -> AsyncIterator[str]:
+    """A server that replies with these bytes; gives its address."""
 
-    async def answered(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(64)
-        writer.write(answer)
+        writer.write(reply)
         await writer.drain()
         if stays:
             await reader.read()
         writer.close()
 
-    server = await asyncio.start_server(answered, "127.0.0.1", 0)
+    server = await asyncio.start_server(handle, "127.0.0.1", 0)
     async with server:
         yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
 
@@ -461,7 +464,7 @@ WHOLE = wire.encode(packet(Flow(11, 1, 0.5, 0.0, SMALL)))
 
 
 @pytest.mark.parametrize(
-    "answer",
+    "reply",
     [
         b"",
         b"HTTP/1.1 200",
@@ -471,10 +474,10 @@ WHOLE = wire.encode(packet(Flow(11, 1, 0.5, 0.0, SMALL)))
         http(WHOLE[:-1], length=len(WHOLE)),
     ],
 )
-async def test_an_answer_that_breaks_off_leaves_its_end_open(answer: bytes) -> None:
-    async with serving() as asker, saying(answer) as address:
+async def test_a_truncated_reply_is_a_timeout(reply: bytes) -> None:
+    async with serving() as client, raw_server(reply) as address:
         with pytest.raises(PeerTimeout, match=r"broke off|Server disconnected"):
-            await asker.request(address, packet(Probe()))
+            await client.request(address, packet(Probe()))
 
 
 POISON = wire.encode(
@@ -483,7 +486,7 @@ POISON = wire.encode(
 
 
 @pytest.mark.parametrize(
-    ("answer", "complaint"),
+    ("reply", "complaint"),
     [
         (http(b"garbage, and quite a lot of it"), "header has 1651663207 bytes"),
         (http(b"\xff\xff\xff\xff" + WHOLE), "header has 4294967295 bytes, expected 1 to 65536"),
@@ -495,42 +498,40 @@ POISON = wire.encode(
         (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n", "body has no length"),
     ],
 )
-async def test_an_answer_that_is_no_message_is_the_peers_fault(
-    answer: bytes, complaint: str
-) -> None:
-    async with serving() as asker, saying(answer, stays=True) as address:
+async def test_a_malformed_reply_is_a_wire_error(reply: bytes, complaint: str) -> None:
+    async with serving() as client, raw_server(reply, stays=True) as address:
         with pytest.raises(WireError) as error:
-            await asker.request(address, packet(Probe()))
+            await client.request(address, packet(Probe()))
     assert complaint in str(error.value)
 
 
-async def test_another_status_is_no_answer_and_nobodys_malice() -> None:
-    answer = b"HTTP/1.1 400 Bad Request\r\nContent-Length: 9\r\n\r\nno thanks"
-    async with serving() as asker, saying(answer, stays=True) as address:
+async def test_an_http_error_status_is_a_timeout_and_no_wire_error() -> None:
+    reply = b"HTTP/1.1 400 Bad Request\r\nContent-Length: 9\r\n\r\nno thanks"
+    async with serving() as client, raw_server(reply, stays=True) as address:
         with pytest.raises(PeerTimeout, match="400: no thanks"):
-            await asker.request(address, packet(Probe()))
+            await client.request(address, packet(Probe()))
 
 
 async def test_no_redirection_is_followed() -> None:
-    victim = Someone()
+    victim = FakeService()
     async with serving(victim) as there:
         target = b"http://%s/v1/probe" % there.address.encode()
-        answer = b"HTTP/1.1 307 Go\r\nLocation: %s\r\nContent-Length: 0\r\n\r\n" % target
-        async with serving() as asker, saying(answer, stays=True) as address:
+        reply = b"HTTP/1.1 307 Go\r\nLocation: %s\r\nContent-Length: 0\r\n\r\n" % target
+        async with serving() as client, raw_server(reply, stays=True) as address:
             with pytest.raises(PeerTimeout, match="answered 307"):
-                await asker.request(address, packet(Probe()))
-    assert victim.heard == []
+                await client.request(address, packet(Probe()))
+    assert victim.received == []
 
 
 # --- addresses -----------------------------------------------------------------------------------
 
 
 async def reach(bind: str, host: str, declared: str) -> str:
-    """What a node that listens on `bind` makes of an address declared by who came over `host`."""
-    boris = Someone()
-    async with serving(boris, bind) as answerer, serving() as asker:
-        await asker.request(f"{host}:{answerer.port}", packet(Probe(), declared))
-    return boris.heard[0].address
+    """The sender's address as seen by a node on `bind` that is reached over `host`."""
+    boris = FakeService()
+    async with serving(boris, bind) as server, serving() as client:
+        await client.request(f"{host}:{server.port}", packet(Probe(), declared))
+    return boris.received[0].address
 
 
 needs_ipv6 = pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this device has no IPv6")
@@ -554,20 +555,20 @@ async def test_without_an_address_it_listens_to_ipv4_and_ipv6() -> None:
 
 @needs_ipv6
 async def test_an_ipv6_address_is_written_in_brackets() -> None:
-    async with serving(bind="::1") as transport, serving() as asker:
+    async with serving(bind="::1") as transport, serving() as client:
         assert transport.address == f"[::1]:{transport.port}"
-        assert (await asker.request(transport.address, packet(Probe()))).body == Ack(1, 1)
+        assert (await client.request(transport.address, packet(Probe()))).body == Ack(1, 1)
 
 
 @pytest.mark.parametrize(
     "declared", ["nonsense", "10.0.0.5", "10.0.0.5:0", "example.org:80", "[fe80::1%\r\x1b[2K]:80"]
 )
-async def test_an_address_that_is_none_is_refused_and_counted(declared: str) -> None:
-    boris = Someone()
-    async with two(boris) as (asker, answerer):
+async def test_an_invalid_sender_address_is_refused_and_counted(declared: str) -> None:
+    boris = FakeService()
+    async with two(boris) as (client, server):
         with pytest.raises(PeerTimeout, match=r"400: packet\.address is"):
-            await asker.request(answerer.address, packet(Probe(), declared))
-    assert boris.heard == []
+            await client.request(server.address, packet(Probe(), declared))
+    assert boris.received == []
     assert [address for address, _ in boris.faults] == ["127.0.0.1:0"]
 
 
@@ -606,14 +607,14 @@ def post(body: bytes, kind: str = "exchange", *, more: bytes = b"", length: int 
     return head % (kind.encode(), size, more) + body
 
 
-async def told(transport: HttpTransport, request: bytes) -> bytes:
-    """All that a server says to these bytes until it closes the connection."""
+async def raw_reply(transport: HttpTransport, request: bytes) -> bytes:
+    """Send these bytes, and read until the server closes the connection."""
     async with asyncio.timeout(PATIENCE_S), connected(transport) as (reader, writer):
         writer.write(request)
         return await reader.read()
 
 
-ASKED = wire.encode(packet(exchange(SMALL)))
+EXCHANGE = wire.encode(packet(exchange(SMALL)))
 PROBE = wire.encode(packet(Probe()))
 POST_PULL = post(wire.encode(packet(Pull())), "pull")
 GET_STATUS = b"GET /v1/status HTTP/1.1\r\nHost: localhost\r\n\r\n"
@@ -630,10 +631,10 @@ GET_STATUS = b"GET /v1/status HTTP/1.1\r\nHost: localhost\r\n\r\n"
             "version is 99",
         ),
         (post(PROBE), "probe at /v1/exchange"),
-        (post(ASKED, "probe"), "exchange at /v1/probe"),
-        (post(ASKED[:-4]), f"body has {len(ASKED) - 4} bytes, expected {len(ASKED)}"),
-        (post(ASKED, length=2**60), f"body has {2**60} bytes, expected {len(ASKED)}"),
-        (post(ASKED[:-4] + b"\0\0\xc0\x7f"), "payload has a value that is not finite"),
+        (post(EXCHANGE, "probe"), "exchange at /v1/probe"),
+        (post(EXCHANGE[:-4]), f"body has {len(EXCHANGE) - 4} bytes, expected {len(EXCHANGE)}"),
+        (post(EXCHANGE, length=2**60), f"body has {2**60} bytes, expected {len(EXCHANGE)}"),
+        (post(EXCHANGE[:-4] + b"\0\0\xc0\x7f"), "payload has a value that is not finite"),
         (
             b"POST /v1/probe HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
             "body has no length, expected Content-Length",
@@ -644,15 +645,13 @@ GET_STATUS = b"GET /v1/status HTTP/1.1\r\nHost: localhost\r\n\r\n"
         ),
     ],
 )
-async def test_a_request_that_is_no_message_is_answered_with_400_and_counted(
-    request_: bytes, complaint: str
-) -> None:
-    boris = Someone()
+async def test_a_malformed_request_gets_400_and_is_counted(request_: bytes, complaint: str) -> None:
+    boris = FakeService()
     async with serving(boris) as transport:
-        answer = await told(transport, request_)
-    assert answer.startswith(b"HTTP/1.1 400 ")
-    assert complaint in answer.decode()
-    assert boris.heard == []
+        reply = await raw_reply(transport, request_)
+    assert reply.startswith(b"HTTP/1.1 400 ")
+    assert complaint in reply.decode()
+    assert boris.received == []
     ((address, fault),) = boris.faults
     assert address == "127.0.0.1:0"
     assert complaint in fault
@@ -660,12 +659,12 @@ async def test_a_request_that_is_no_message_is_answered_with_400_and_counted(
 
 
 @pytest.mark.parametrize("garbage", [b"\x16\x03\x01\x02\0\x01\0", b"GET\r\n\r\n", b"\0" * 9000])
-async def test_what_is_not_even_http_is_counted_and_not_logged(
+async def test_invalid_http_is_counted_and_not_logged(
     garbage: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    boris = Someone()
+    boris = FakeService()
     async with serving(boris) as transport:
-        await told(transport, garbage + b"\r\n\r\n")
+        await raw_reply(transport, garbage + b"\r\n\r\n")
     assert [fault[:9] for _, fault in boris.faults] == ["not HTTP:"]
     assert [record for record in caplog.records if record.levelname == "ERROR"] == []
 
@@ -673,10 +672,10 @@ async def test_what_is_not_even_http_is_counted_and_not_logged(
 async def test_a_request_that_breaks_off_is_counted_and_not_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    boris = Someone()
+    boris = FakeService()
     async with serving(boris) as transport:
         async with connected(transport) as (_, writer):
-            writer.write(post(ASKED[:-4], length=len(ASKED)))
+            writer.write(post(EXCHANGE[:-4], length=len(EXCHANGE)))
             await writer.drain()
             await come_true(lambda: boris.arriving)
         await come_true(lambda: boris.faults)
@@ -692,24 +691,24 @@ def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("short_grace")
-async def test_what_drips_is_cut_off_whatever_length_it_claims() -> None:
-    boris = Someone()
+async def test_a_stalled_request_times_out_whatever_length_it_claims() -> None:
+    boris = FakeService()
     drips = (
-        post(ASKED[:30], length=len(ASKED)),
-        post(ASKED[:30], length=2**60),
-        post(ASKED[:-4], length=len(ASKED)),
+        post(EXCHANGE[:30], length=len(EXCHANGE)),
+        post(EXCHANGE[:30], length=2**60),
+        post(EXCHANGE[:-4], length=len(EXCHANGE)),
     )
     async with serving(boris, limits=IMPATIENT) as transport:
-        answers = await asyncio.gather(*(told(transport, drip) for drip in drips))
-    assert all(answer.startswith(b"HTTP/1.1 408 ") for answer in answers)
+        replies = await asyncio.gather(*(raw_reply(transport, drip) for drip in drips))
+    assert all(reply.startswith(b"HTTP/1.1 408 ") for reply in replies)
     assert boris.faults == [("127.0.0.1:0", "transfer is below the minimum rate")] * 3
     assert boris.arriving == 0
 
 
 @pytest.mark.usefixtures("short_grace")
-async def test_an_answer_that_nobody_reads_is_given_up() -> None:
+async def test_a_reply_that_nobody_reads_is_given_up() -> None:
     model = Model(1, encoded(8 * BIG))
-    boris = Someone(lambda _: model)
+    boris = FakeService(lambda _: model)
     async with serving(boris, limits=IMPATIENT) as transport, connected(transport) as (_, writer):
         writer.write(POST_PULL)
         await come_true(lambda: boris.faults)
@@ -717,21 +716,21 @@ async def test_an_answer_that_nobody_reads_is_given_up() -> None:
 
 
 @pytest.mark.usefixtures("short_grace")
-async def test_a_large_answer_may_take_longer_than_a_small_request() -> None:
+async def test_a_large_reply_may_take_longer_than_a_small_request() -> None:
     """The grace is one second here; what counts beyond it is the rate, of either direction."""
     model = Model(1, encoded(8 * BIG))  # more than sockets hold
-    boris = Someone(lambda _: model)
+    boris = FakeService(lambda _: model)
     async with serving(boris) as transport, connected(transport) as (reader, writer):
         writer.write(POST_PULL)
-        await come_true(lambda: boris.heard)
+        await come_true(lambda: boris.received)
         await asyncio.sleep(1.5)
         assert transport.traffic.bytes_out < model.payload.nbytes, "the reply did not have to wait"
         async with asyncio.timeout(PATIENCE_S):
-            assert isinstance((await answer_from(reader)).body, Model)
+            assert isinstance((await read_reply(reader)).body, Model)
     assert boris.faults == []
 
 
-# --- how many, and how long silent ---------------------------------------------------------------
+# --- connection limits ---------------------------------------------------------------------------
 
 
 async def is_closed(reader: asyncio.StreamReader) -> bool:
@@ -742,8 +741,8 @@ async def is_closed(reader: asyncio.StreamReader) -> bool:
         return True
 
 
-async def test_a_connection_that_asks_nothing_is_closed_and_counted() -> None:
-    boris = Someone()
+async def test_a_connection_without_a_request_is_closed_and_counted() -> None:
+    boris = FakeService()
     async with (
         serving(boris, limits=IMPATIENT) as transport,
         connected(transport) as (mute, _),
@@ -754,22 +753,22 @@ async def test_a_connection_that_asks_nothing_is_closed_and_counted() -> None:
     assert boris.faults == [("127.0.0.1:0", "sent no request for 0.3 s")] * 2
 
 
-async def test_beyond_the_limit_the_silent_go_first_and_the_longest_silent_of_them() -> None:
-    boris = Someone()
+async def test_the_oldest_silent_connections_are_evicted_first() -> None:
+    boris = FakeService()
     limits = LimitsConfig(connections=4, idle_timeout_s=60.0)
-    async with two(boris, limits) as (asker, answerer), AsyncExitStack() as crowd:
+    async with two(boris, limits) as (client, server), AsyncExitStack() as crowd:
 
         async def silent(count: int) -> list[asyncio.StreamReader]:
-            return [(await crowd.enter_async_context(connected(answerer)))[0] for _ in range(count)]
+            return [(await crowd.enter_async_context(connected(server)))[0] for _ in range(count)]
 
         early = await silent(3)
         # one who came late and has asked keeps its connection
-        await asker.request(answerer.address, packet(Probe()))
+        await client.request(server.address, packet(Probe()))
         late = await silent(10)
         assert all(await asyncio.gather(*map(is_closed, early + late[:7])))
-        await asker.request(answerer.address, packet(Probe()))
+        await client.request(server.address, packet(Probe()))
         assert Counter(fault for _, fault in boris.faults) == {"more than 4 connections": 10}
-        assert len(boris.heard) == 2
+        assert len(boris.received) == 2
         assert not any(reader.at_eof() for reader in late[7:])
 
 
@@ -777,26 +776,26 @@ async def test_beyond_the_limit_the_silent_go_first_and_the_longest_silent_of_th
 async def test_a_connection_that_is_closed_under_its_request_is_not_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    boris = Someone()
+    boris = FakeService()
     limits = LimitsConfig(connections=1, idle_timeout_s=60.0)
     async with serving(boris, limits=limits) as transport, AsyncExitStack() as crowd:
         for _ in range(6):
             _, writer = await crowd.enter_async_context(connected(transport))
-            writer.write(post(ASKED[:30], length=len(ASKED)))
+            writer.write(post(EXCHANGE[:30], length=len(EXCHANGE)))
         await come_true(lambda: len(boris.faults) >= 6)
     assert [record for record in caplog.records if record.levelname == "ERROR"] == []
 
 
-async def test_the_silent_have_a_quarter_of_the_slots() -> None:
-    boris = Someone()
+async def test_silent_connections_get_a_quarter_of_the_slots() -> None:
+    boris = FakeService()
     limits = LimitsConfig(connections=64, idle_timeout_s=60.0)
-    async with two(boris, limits) as (asker, answerer), AsyncExitStack() as crowd:
-        silent = [(await crowd.enter_async_context(connected(answerer)))[0] for _ in range(20)]
+    async with two(boris, limits) as (client, server), AsyncExitStack() as crowd:
+        silent = [(await crowd.enter_async_context(connected(server)))[0] for _ in range(20)]
         assert all(await asyncio.gather(*map(is_closed, silent[:4])))
-        await asker.request(answerer.address, packet(Probe()))
+        await client.request(server.address, packet(Probe()))
         complaint = "more than 16 silent connections"
         assert set(boris.faults) == {("127.0.0.1:0", complaint)}
-        assert len(boris.faults) == 5, "the asker took a seat of the silent, until it had asked"
+        assert len(boris.faults) == 5, "the client counts as silent until its first request"
 
 
 async def take_slot(crowd: AsyncExitStack, at: HttpTransport, host: str) -> asyncio.StreamReader:
@@ -808,29 +807,29 @@ async def take_slot(crowd: AsyncExitStack, at: HttpTransport, host: str) -> asyn
 
 
 async def test_an_address_that_takes_all_slots_gives_way_to_another() -> None:
-    boris = Someone()
+    boris = FakeService()
     limits = LimitsConfig(connections=8, idle_timeout_s=60.0)
-    async with two(boris, limits) as (asker, answerer), AsyncExitStack() as crowd:
-        taken = [await take_slot(crowd, answerer, "127.0.0.66") for _ in range(8)]
-        await asker.request(answerer.address, packet(Probe()))
+    async with two(boris, limits) as (client, server), AsyncExitStack() as crowd:
+        taken = [await take_slot(crowd, server, "127.0.0.66") for _ in range(8)]
+        await client.request(server.address, packet(Probe()))
         assert await is_closed(taken[0]), "the oldest of those went"
         assert boris.faults == [("127.0.0.66:0", "more than 8 connections")]
         # and it comes back only in a place of its own
-        await take_slot(crowd, answerer, "127.0.0.66")
-        await asker.request(answerer.address, packet(Probe()))
-        assert len(boris.heard) == 2
+        await take_slot(crowd, server, "127.0.0.66")
+        await client.request(server.address, packet(Probe()))
+        assert len(boris.received) == 2
         assert {address for address, _ in boris.faults} == {"127.0.0.66:0"}
 
 
-async def test_whoever_has_spoken_keeps_its_slots_whatever_crowd_comes() -> None:
-    boris = Someone()
+async def test_a_known_address_keeps_its_slots_under_a_flood() -> None:
+    boris = FakeService()
     limits = LimitsConfig(connections=8, idle_timeout_s=60.0)
     probe = packet(Probe())
-    async with two(boris, limits) as (asker, answerer), AsyncExitStack() as crowd:
-        await asyncio.gather(*(asker.request(answerer.address, probe) for _ in range(4)))
+    async with two(boris, limits) as (client, server), AsyncExitStack() as crowd:
+        await asyncio.gather(*(client.request(server.address, probe) for _ in range(4)))
         for host in range(60, 90):
-            await take_slot(crowd, answerer, f"127.0.0.{host}")
-        await asyncio.gather(*(asker.request(answerer.address, probe) for _ in range(4)))
+            await take_slot(crowd, server, f"127.0.0.{host}")
+        await asyncio.gather(*(client.request(server.address, probe) for _ in range(4)))
     assert len(boris.faults) == 26
     assert "127.0.0.1:0" not in {address for address, _ in boris.faults}
 
@@ -846,61 +845,65 @@ def test_the_addresses_that_one_device_may_take_count_as_one() -> None:
     assert address_group("10.0.0.1") != address_group("10.0.0.2")
 
 
-async def test_an_address_that_knocks_too_fast_is_sent_away_and_others_are_not() -> None:
-    boris = Someone()
-    async with two(boris, LimitsConfig(connections=1000, idle_timeout_s=60.0)) as (asker, answerer):
+async def test_the_connection_rate_is_limited_per_address() -> None:
+    boris = FakeService()
+    async with two(boris, LimitsConfig(connections=1000, idle_timeout_s=60.0)) as (client, server):
         async with asyncio.timeout(PATIENCE_S):
             while len(boris.faults) < ACCEPTS_PER_S / 2:
-                async with connected(answerer, "127.0.0.66"):
+                async with connected(server, "127.0.0.66"):
                     pass
-        await asker.request(answerer.address, packet(Probe()))
+        await client.request(server.address, packet(Probe()))
         assert set(boris.faults) == {("127.0.0.66:0", "more than 64 connections a second")}
-        assert len(boris.heard) == 1
+        assert len(boris.received) == 1
 
 
-# --- more at once than anybody honest asks -------------------------------------------------------
+# --- pipelining, pulls and oversized requests ----------------------------------------------------
 
 
 async def test_pipelined_requests_are_answered_in_their_order() -> None:
     model = encoded(BIG)
-    boris = Someone(lambda asked: Model(1, model) if isinstance(asked.body, Pull) else Ack(1, 1))
-    asked = POST_PULL + post(PROBE, "probe") * 40
+    boris = FakeService(
+        lambda request: Model(1, model) if isinstance(request.body, Pull) else Ack(1, 1)
+    )
+    request = POST_PULL + post(PROBE, "probe") * 40
     async with serving(boris) as transport, connected(transport) as (reader, writer):
-        writer.write(asked)
+        writer.write(request)
         async with asyncio.timeout(PATIENCE_S):
-            answers = [(await answer_from(reader)).body for _ in range(41)]
-    assert [type(answer) for answer in answers] == [Model] + 40 * [Ack]
-    assert len(boris.heard) == 41
+            replies = [(await read_reply(reader)).body for _ in range(41)]
+    assert [type(reply) for reply in replies] == [Model] + 40 * [Ack]
+    assert len(boris.received) == 41
     assert boris.faults == []
 
 
-async def test_four_pull_at_once_and_whoever_ends_makes_room() -> None:
+async def test_four_pulls_run_at_once_and_each_frees_its_slot() -> None:
     model = encoded(16 * BIG)  # more than sockets hold
-    boris = Someone(lambda asked: Model(1, model) if isinstance(asked.body, Pull) else Ack(1, 1))
+    boris = FakeService(
+        lambda request: Model(1, model) if isinstance(request.body, Pull) else Ack(1, 1)
+    )
     pull = packet(Pull())
-    async with two(boris) as (asker, answerer), AsyncExitStack() as crowd:
+    async with two(boris) as (client, server), AsyncExitStack() as crowd:
 
         async def pulling() -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-            heard = len(boris.heard)
-            reader, writer = await crowd.enter_async_context(connected(answerer))
+            received = len(boris.received)
+            reader, writer = await crowd.enter_async_context(connected(server))
             writer.write(POST_PULL)
-            await come_true(lambda: len(boris.heard) > heard)
+            await come_true(lambda: len(boris.received) > received)
             return reader, writer
 
         async def is_refused() -> bool:
-            heard = len(boris.heard)
+            received = len(boris.received)
             try:
-                return not isinstance((await asker.request(answerer.address, pull)).body, Model)
+                return not isinstance((await client.request(server.address, pull)).body, Model)
             except PeerTimeout as error:
                 assert "answered 503: too many pulls" in str(error)
-                assert len(boris.heard) == heard
+                assert len(boris.received) == received
                 return True
 
         (reads, _), (_, breaks_off), *others = [await pulling() for _ in range(4)]
         assert await is_refused()
-        assert (await asker.request(answerer.address, packet(Probe()))).body == Ack(1, 1)
+        assert (await client.request(server.address, packet(Probe()))).body == Ack(1, 1)
         async with asyncio.timeout(PATIENCE_S):
-            assert isinstance((await answer_from(reads)).body, Model)
+            assert isinstance((await read_reply(reads)).body, Model)
         assert not await is_refused()
         # it was one place, and the fifth has left it again
         others.append(await pulling())
@@ -913,53 +916,53 @@ async def test_four_pull_at_once_and_whoever_ends_makes_room() -> None:
             writer.transport.abort()
 
 
-async def test_pulls_that_were_not_said_take_no_place() -> None:
-    boris = Someone(lambda _: Model(1, encoded(9)))
+async def test_incomplete_pull_requests_take_no_slot() -> None:
+    boris = FakeService(lambda _: Model(1, encoded(9)))
     pull = wire.encode(packet(Pull()))
-    async with two(boris) as (asker, answerer), AsyncExitStack() as crowd:
+    async with two(boris) as (client, server), AsyncExitStack() as crowd:
         for _ in range(6):
-            _, writer = await crowd.enter_async_context(connected(answerer))
+            _, writer = await crowd.enter_async_context(connected(server))
             writer.write(post(pull[:-1], "pull", length=len(pull)))
             await writer.drain()
         for _ in range(3):
-            assert isinstance((await asker.request(answerer.address, packet(Pull()))).body, Model)
+            assert isinstance((await client.request(server.address, packet(Pull()))).body, Model)
 
 
 @pytest.mark.parametrize(("host", "sender"), [("127.0.0.66", ANNA), ("127.0.0.1", "cccc" * 4)])
-async def test_whoever_pulls_most_gives_way_to_another(host: str, sender: str) -> None:
+async def test_the_holder_of_most_pull_slots_is_evicted(host: str, sender: str) -> None:
     model = encoded(16 * BIG)  # more than sockets hold
-    boris = Someone(lambda _: Model(1, model))
+    boris = FakeService(lambda _: Model(1, model))
     pull = wire.encode(replace(packet(Pull()), sender=sender))
-    async with two(boris) as (asker, answerer), AsyncExitStack() as crowd:
+    async with two(boris) as (client, server), AsyncExitStack() as crowd:
         for place in range(4):
-            _, writer = await crowd.enter_async_context(connected(answerer, host))
+            _, writer = await crowd.enter_async_context(connected(server, host))
             writer.write(post(pull, "pull"))
-            await come_true(lambda place=place: len(boris.heard) > place)
-        assert isinstance((await asker.request(answerer.address, packet(Pull()))).body, Model)
+            await come_true(lambda place=place: len(boris.received) > place)
+        assert isinstance((await client.request(server.address, packet(Pull()))).body, Model)
         await come_true(lambda: boris.faults)
     assert boris.faults[0][0] == f"{host}:0"
 
 
-async def answer_from(reader: asyncio.StreamReader) -> Packet:
+async def read_reply(reader: asyncio.StreamReader) -> Packet:
     head = await reader.readuntil(b"\r\n\r\n")
     length = int(head.lower().split(b"content-length: ")[1].split(b"\r")[0])
     return wire.decode(await reader.readexactly(length))
 
 
 @pytest.mark.slow
-async def test_who_reads_no_answer_cannot_send_more_meanwhile() -> None:
+async def test_a_client_that_reads_no_reply_gets_backpressure() -> None:
     model = Model(1, encoded(32 * BIG))
-    boris = Someone(lambda _: model)
+    boris = FakeService(lambda _: model)
     more = 8 << 20
     async with serving(boris) as transport, connected(transport) as (_, writer):
         writer.write(POST_PULL)
-        await come_true(lambda: boris.heard)
+        await come_true(lambda: boris.received)
         writer.write(post(PROBE, "probe") * (more // len(post(PROBE, "probe"))))
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(1.0):
                 await writer.drain()
         writer.transport.abort()
-        assert len(boris.heard) == 1
+        assert len(boris.received) == 1
 
 
 @pytest.mark.parametrize(
@@ -973,10 +976,10 @@ async def test_who_reads_no_answer_cannot_send_more_meanwhile() -> None:
     ids=["line", "field", "fields", "endless"],
 )
 async def test_an_oversized_http_head_is_refused_and_counted(head: bytes) -> None:
-    boris = Someone()
+    boris = FakeService()
     async with serving(boris) as transport:
         with suppress(ConnectionError):  # it is not read to its end
-            assert not (await told(transport, head)).startswith(b"HTTP/1.1 200")
+            assert not (await raw_reply(transport, head)).startswith(b"HTTP/1.1 200")
         await come_true(lambda: boris.faults)
     assert [fault[:9] for _, fault in boris.faults] == ["not HTTP:"]
 
@@ -989,34 +992,34 @@ def bomb() -> bytes:
 
 @pytest.mark.parametrize("coding", ["gzip", "deflate", "br", "zstd"])
 async def test_a_compressed_body_is_never_inflated(coding: str, bomb: bytes) -> None:
-    boris = Someone()
+    boris = FakeService()
     fields = b"Content-Encoding: %s\r\n" % coding.encode()
     tracemalloc.start()
     try:
         async with serving(boris) as transport:
-            answer = await told(transport, post(bomb, "probe", more=fields))
+            reply = await raw_reply(transport, post(bomb, "probe", more=fields))
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert answer.startswith(b"HTTP/1.1 400 ")
+    assert reply.startswith(b"HTTP/1.1 400 ")
     assert boris.faults[0][1].startswith("header has ")
     assert peak < 4 << 20
 
 
-async def test_a_page_of_another_site_can_neither_read_a_node_nor_speak_to_it():
-    boris = Someone()
+async def test_cross_site_browser_requests_are_forbidden():
+    boris = FakeService()
     async with serving(boris) as transport, aiohttp.ClientSession() as browser:
         home = f"http://127.0.0.1:{transport.port}/v1"
-        async with browser.get(f"{home}/status", headers={"Host": "evil.example"}) as answer:
-            assert answer.status == 403
-            assert "use its IP address" in await answer.text()
+        async with browser.get(f"{home}/status", headers={"Host": "evil.example"}) as reply:
+            assert reply.status == 403
+            assert "use its IP address" in await reply.text()
         async with browser.get(
             f"{home}/status", headers={"Origin": "http://evil.example"}
-        ) as answer:
-            assert answer.status == 403
-        async with browser.get(f"{home}/status") as answer:
-            assert answer.status == 200
-        said = {"Origin": "http://evil.example", "Content-Type": "text/plain"}
-        async with browser.post(f"{home}/probe", data=PROBE, headers=said) as answer:
-            assert answer.status == 403
-    assert boris.heard == []
+        ) as reply:
+            assert reply.status == 403
+        async with browser.get(f"{home}/status") as reply:
+            assert reply.status == 200
+        result = {"Origin": "http://evil.example", "Content-Type": "text/plain"}
+        async with browser.post(f"{home}/probe", data=PROBE, headers=result) as reply:
+            assert reply.status == 403
+    assert boris.received == []

@@ -42,7 +42,7 @@ def opened(path: Path, swarm: str = "digits", layout: Layout = SMALL) -> tuple[s
 
 
 def contents(path: Path) -> dict[str, bytes]:
-    """What lies there; the lock may change hands."""
+    """All files but the lock, whose owner may change."""
     return {file.name: file.read_bytes() for file in path.iterdir() if file.name != LOCK}
 
 
@@ -75,7 +75,7 @@ def test_a_crash_before_the_identity_names_the_key_costs_nothing(
 
 
 @pytest.mark.parametrize(
-    ("data", "said"),
+    ("data", "message"),
     [
         (b"", "is damaged"),
         (b"null", "is damaged"),
@@ -86,12 +86,12 @@ def test_a_crash_before_the_identity_names_the_key_costs_nothing(
     ],
 )
 def test_an_identity_that_is_nonsense_or_of_another_format_is_an_error_with_the_fix_and_stays(
-    tmp_path: Path, data: bytes, said: str
+    tmp_path: Path, data: bytes, message: str
 ) -> None:
     opened(tmp_path)
     (tmp_path / IDENTITY).write_bytes(data)
     before = contents(tmp_path)
-    with pytest.raises(StateError, match=rf"identity\.json.*{said}.*delete it"):
+    with pytest.raises(StateError, match=rf"identity\.json.*{message}.*delete it"):
         opened(tmp_path)
     assert contents(tmp_path) == before
 
@@ -110,7 +110,7 @@ def test_any_changed_byte_of_the_identity_is_noticed(tmp_path: Path) -> None:
 # --- the node's key ------------------------------------------------------------------------------
 
 
-def test_what_an_earlier_start_left_readable_is_not_and_a_crash_leaves_no_file(
+def test_opening_restricts_permissions_and_removes_temporary_files(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "made-by-hand"
@@ -142,7 +142,7 @@ def other_kind(file: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("spoil", "said"),
+    ("spoil", "message"),
     [
         (lambda file: file.chmod(0o640), r"has mode 0640.*chmod 600"),
         (lambda file: file.chmod(0o604), r"has mode 0604.*chmod 600"),
@@ -156,17 +156,17 @@ def other_kind(file: Path) -> None:
     ],
 )
 def test_a_key_that_cannot_be_used_is_refused_with_the_fix_and_no_new_one_is_made(
-    tmp_path: Path, spoil: Callable[[Path], object], said: str
+    tmp_path: Path, spoil: Callable[[Path], object], message: str
 ) -> None:
     opened(tmp_path)
     spoil(tmp_path / NODE_KEY)
     before = contents(tmp_path)
-    with pytest.raises(StateError, match=rf"node\.key {said}"):
+    with pytest.raises(StateError, match=rf"node\.key {message}"):
         opened(tmp_path)
     assert contents(tmp_path) == before
 
 
-def test_without_its_count_of_starts_a_key_is_kept_beside_and_not_used(tmp_path: Path) -> None:
+def test_a_key_without_its_identity_file_is_moved_aside(tmp_path: Path) -> None:
     node, _ = opened(tmp_path)
     (tmp_path / IDENTITY).unlink()
     new, incarnation = opened(tmp_path)
@@ -213,8 +213,8 @@ def test_a_directory_in_use_is_refused_names_the_process_and_is_free_once_closed
     (tmp_path / LOCK).write_text("4194304999\n")  # of a process that died
     state = StateDir.open(tmp_path, swarm="digits", layout=SMALL)
     before = contents(tmp_path)
-    said = rf"in use by process {os.getpid()}; stop it"
-    with pytest.raises(StateError, match=said):
+    message = rf"in use by process {os.getpid()}; stop it"
+    with pytest.raises(StateError, match=message):
         opened(tmp_path)
     assert contents(tmp_path) == before
     state.close()
@@ -269,7 +269,7 @@ def test_a_directory_that_cannot_grow_keeps_its_incarnation(tmp_path: Path) -> N
 # --- paths ---------------------------------------------------------------------------------------
 
 
-def test_a_user_without_a_home_directory_is_reported_of_the_option(
+def test_a_missing_home_directory_is_an_error_that_names_the_option(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for name in ("HOME", "XDG_STATE_HOME"):
@@ -307,18 +307,18 @@ def test_a_device_that_changed_its_host_name_continues_its_only_node(
     assert device_path("r", "mac.local", SMALL) == (mac, "")
     with StateDir.open(mac, swarm="r", layout=SMALL):
         assert device_path("r", "mac.local", SMALL) == (mac, "")
-        path, said = device_path("r", "dhcp-10", SMALL)
+        path, message = device_path("r", "dhcp-10", SMALL)
         assert path == dhcp, "that one runs"
-        assert "a new node; 'mac.local' had" in said
+        assert "a new node; 'mac.local' had" in message
         assert device_path("r", "dhcp-10")[0] == mac, "who asks for its id gets no new node"
-    path, said = device_path("r", "dhcp-10", SMALL)
+    path, message = device_path("r", "dhcp-10", SMALL)
     assert path == mac
-    assert "under another host name" in said
+    assert "under another host name" in message
     assert device_path("r", "dhcp-10", OTHER)[0] == dhcp, "that one has another model"
     StateDir.open(default_path("r", "second"), swarm="r", layout=SMALL).close()
-    path, said = device_path("r", "dhcp-10", SMALL)
+    path, message = device_path("r", "dhcp-10", SMALL)
     assert path == dhcp
-    assert "'mac.local', 'second' had this swarm before: --state-dir or --name" in said
+    assert "'mac.local', 'second' had this swarm before: --state-dir or --name" in message
 
 
 # --- files that are replaced ---------------------------------------------------------------------
@@ -333,7 +333,7 @@ def test_a_write_that_fails_leaves_the_old_file_and_no_other(tmp_path: Path) -> 
     assert contents(tmp_path) == {"x": b"old"}
 
 
-def test_a_file_has_its_name_only_after_its_bytes_are_on_the_disk_and_is_never_readable(
+def test_a_private_file_is_synced_before_its_rename_and_has_mode_600(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     synced: list[tuple[bool, bytes | None]] = []

@@ -57,7 +57,7 @@ def test_the_name_of_an_interface_decides_its_kind(names: str, expected: Verdict
         (["10.0.0.5/24"], {Verdict.VIRTUAL, Verdict.DOWN}, Verdict.VIRTUAL),
     ],
 )
-def test_addresses_and_the_kernel_decide_where_the_name_says_nothing(
+def test_addresses_and_kernel_flags_decide_for_an_unknown_name(
     addresses: list[str], kernel: set[Verdict], expected: Verdict
 ) -> None:
     assert verdict("x0", [ip_interface(a) for a in addresses], kernel) is expected
@@ -99,7 +99,7 @@ def test_without_a_usable_interface_the_error_gives_reasons_and_the_fix() -> Non
     assert "--interface lo for nodes on this device only" in str(caught.value)
 
 
-def test_multicast_is_spoken_from_one_address_of_each_family() -> None:
+def test_multicast_uses_one_address_of_each_family() -> None:
     assert multicast_addresses(ETH0) == ["192.168.1.5", "fd00::5"]
     assert multicast_addresses(LO) == ["127.0.0.1"]
     assert multicast_addresses(made("eth0", "fe80::1%2/64")) == ["fe80::1"]

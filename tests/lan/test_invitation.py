@@ -24,9 +24,7 @@ def to(access: Access, *addresses: str) -> Invitation:
 
 
 @pytest.mark.parametrize("access", [OPEN, KEYED, STRICT])
-def test_what_a_node_invites_to_is_read_again_and_lies_there_for_its_owner_alone(
-    access: Access, tmp_path: Path
-) -> None:
+def test_an_invitation_round_trips_and_its_file_is_private(access: Access, tmp_path: Path) -> None:
     made = to(access, "[::1]:1", *(f"10.0.0.{n}:4000" for n in range(9)))
     assert made.addresses == ("[::1]:1", "10.0.0.0:4000", "10.0.0.1:4000"), "three suffice"
     made.keep(tmp_path)
@@ -38,7 +36,7 @@ def test_what_a_node_invites_to_is_read_again_and_lies_there_for_its_owner_alone
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         (to(KEYED).text[:-6], "a letter is wrong, swapped or missing"),
         (to(KEYED).text.replace("p2pfl-invite", "p2pfl-invit"), "does not begin with"),
@@ -47,8 +45,8 @@ def test_what_a_node_invites_to_is_read_again_and_lies_there_for_its_owner_alone
         (encode(INVITATION, b"\x95\xa1x\xa1x\x01\xc4\x00\x90"), "another version of p2pfl"),
     ],
 )
-def test_a_broken_text_is_reported_in_one_sentence(text: str, said: str) -> None:
-    with pytest.raises(ConfigError, match=said):
+def test_a_broken_text_is_reported_in_one_sentence(text: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
         Invitation.parse(text)
 
 
@@ -63,7 +61,7 @@ def test_a_node_that_joins_gets_the_swarms_name_key_and_addresses() -> None:
         invitation.apply_to(DeviceConfig(task="digits", swarm="attic"))
 
 
-def test_a_strict_swarm_still_asks_for_a_certificate_and_for_one_of_its_own() -> None:
+def test_an_invitation_to_a_strict_swarm_needs_its_certificate() -> None:
     assert to(STRICT).access(STRICT) is STRICT
     with pytest.raises(ConfigError, match=r"`p2pfl id --swarm küche`.*`p2pfl cert issue`.*--cert"):
         to(STRICT).access(OPEN)
@@ -73,7 +71,7 @@ def test_a_strict_swarm_still_asks_for_a_certificate_and_for_one_of_its_own() ->
             invitation.access(foreign)
 
 
-def test_another_model_than_the_swarms_is_reported_in_words() -> None:
+def test_a_model_mismatch_is_reported_with_both_sizes() -> None:
     to(OPEN).check_model(LAYOUT)
     with pytest.raises(ConfigError, match=r"another model, of 6 values .*, than this task, of 9"):
         to(OPEN).check_model(Layout((Entry("w", (3, 3)),)))

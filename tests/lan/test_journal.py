@@ -45,10 +45,10 @@ def cycle(number: int) -> Cycle:
 
 
 def written(path: Path, *recorded: Event, **options: Any) -> None:
-    keeper = journal(path, **options)
+    writer = journal(path, **options)
     for event in recorded:
-        keeper.record(event)
-    keeper.close()
+        writer.record(event)
+    writer.close()
 
 
 def cycles(path: Path) -> list[int]:
@@ -57,7 +57,7 @@ def cycles(path: Path) -> list[int]:
 
 @pytest.fixture
 def db(path: Path) -> Iterator[sqlite3.Connection]:
-    """Somebody who changes a journal of a cycle, a measurement and two faults."""
+    """A connection to a journal with a cycle, an evaluation and two faults."""
     happened = cycle(1), Evaluated(0.0, 1, 1, 0.5, None, 7, {"f1": 0.5})
     written(path, *happened, Fault(1.0, "x", "y"), Fault(2.0, "x", "y"))
     with closing(sqlite3.connect(path, isolation_level=None)) as db:
@@ -104,31 +104,31 @@ def test_every_event_comes_back_as_it_was_recorded_in_order(recorded: list[Event
 
 
 def test_rows_have_an_id_the_wall_time_and_the_fields_and_can_be_followed(path: Path) -> None:
-    keeper = journal(path)
-    keeper.record(Evaluated(2.5, 7, 35, 0.5, None, 100, {"f1": 0.25}))
+    writer = journal(path)
+    writer.record(Evaluated(2.5, 7, 35, 0.5, None, 100, {"f1": 0.25}))
     assert not path.exists(), "nothing touches the disk before the first flush"
-    keeper.flush()
+    writer.flush()
     row = {"at": 2.5, "cycle": 7, "age": 35, "loss": 0.5, "accuracy": None, "samples": 100}
     row = {"id": 1, "wall": WALL} | row | {"metrics": {"f1": 0.25}}
     assert read(path, "evaluated") == [row]
-    keeper.record(Evaluated(3.5, 8, 35, 0.5, None, 100))
-    keeper.close()
+    writer.record(Evaluated(3.5, 8, 35, 0.5, None, 100))
+    writer.close()
     assert [row["cycle"] for row in read(path, "evaluated", after=1)] == [8]
     written(path, Evaluated(4.5, 9, 35, 0.5, None, 100))
     assert [row["id"] for row in read(path, "evaluated")] == [1, 2, 3], "a restarted node appends"
 
 
 def test_tables_have_types_that_people_can_query_and_nobody_else_can_read_them(path: Path) -> None:
-    keeper = journal(path)
-    keeper.record(cycle(1))
-    keeper.flush()
+    writer = journal(path)
+    writer.record(cycle(1))
+    writer.flush()
     assert {file.stat().st_mode & 0o777 for file in path.parent.iterdir()} == {0o600}
     assert len(list(path.parent.iterdir())) == 3
     with closing(sqlite3.connect(path)) as db:
         tables = {name for (name,) in db.execute("SELECT name FROM sqlite_master")}
         columns = {row[1]: row[2] for row in db.execute("PRAGMA table_info(notice)")}
         assert db.execute("PRAGMA user_version").fetchone() == (SCHEMA,)
-    keeper.close()
+    writer.close()
     assert tables == {table.name for table in TABLES.values()} >= {"member_changed", "exchanged"}
     texts = dict.fromkeys(("kind", "detail", "peer"), "TEXT")
     assert columns == {"id": "INTEGER", "wall": "REAL", "at": "REAL", **texts}
@@ -155,62 +155,62 @@ def test_values_sqlite_does_not_know_are_stored_as_what_they_mean(path: Path) ->
 async def test_run_flushes_by_itself_until_it_is_cancelled_and_close_writes_the_rest(
     path: Path,
 ) -> None:
-    keeper = journal(path, every_s=0.001)
-    async with background(journal=keeper.run()):
-        keeper.record(cycle(1))
+    writer = journal(path, every_s=0.001)
+    async with background(journal=writer.run()):
+        writer.record(cycle(1))
         await come_true(lambda: path.exists() and cycles(path) == [1])
-    keeper.record(cycle(2))
-    keeper.close()
-    keeper.close()
-    keeper.record(cycle(3))
-    keeper.flush()
+    writer.record(cycle(2))
+    writer.close()
+    writer.close()
+    writer.record(cycle(3))
+    writer.flush()
     assert cycles(path) == [1, 2]
 
 
 def test_recording_while_another_thread_flushes_loses_and_doubles_nothing(path: Path) -> None:
-    keeper = journal(path, buffered=100_000)
+    writer = journal(path, buffered=100_000)
     done = threading.Event()
 
     def flush() -> None:
         while not done.is_set():
-            keeper.flush()
+            writer.flush()
 
     threads = [threading.Thread(target=flush) for _ in range(2)]
     for thread in threads:
         thread.start()
     for number in range(3_000):
-        keeper.record(cycle(number))
+        writer.record(cycle(number))
     done.set()
     for thread in threads:
         thread.join()
-    keeper.close()
+    writer.close()
     assert cycles(path) == list(range(3_000))
 
 
 def test_each_table_keeps_its_newest_rows_and_no_more(path: Path) -> None:
-    keeper = journal(path, rows=10)
-    keeper.record(Stopped(0.0, "alone in its table"))
+    writer = journal(path, rows=10)
+    writer.record(Stopped(0.0, "alone in its table"))
     for number in range(95):
-        keeper.record(cycle(number))
+        writer.record(cycle(number))
         if number % 7 == 0:
-            keeper.flush()
-    keeper.close()
+            writer.flush()
+    writer.close()
     assert cycles(path) == list(range(85, 95))
     assert len(read(path, "stopped")) == 1
 
 
-def test_a_place_that_cannot_be_written_costs_one_warning_and_only_what_did_not_fit(
+def test_an_unwritable_journal_warns_once_and_drops_only_the_overflow(
     path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     path.mkdir()
-    keeper = journal(path, buffered=5)
+    writer = journal(path, buffered=5)
     for number in range(9):
-        keeper.record(cycle(number))
-        keeper.flush()
+        writer.record(cycle(number))
+        writer.flush()
     path.rmdir()
-    keeper.flush()
-    keeper.record(cycle(9))
-    keeper.close()
+    writer.flush()
+    writer.record(cycle(9))
+    writer.close()
     assert cycles(path) == [0, 1, 2, 3, 4, 9]
     assert events(path, Fault) == [
         Fault(2.0, "journal", "4 events were not kept: 5 waited already")
@@ -222,19 +222,19 @@ def test_a_place_that_cannot_be_written_costs_one_warning_and_only_what_did_not_
 
 def test_a_full_disk_costs_one_warning(small_disk: Path, caplog: pytest.LogCaptureFixture) -> None:
     path = small_disk / "journal.sqlite"
-    keeper = journal(path)
-    keeper.record(cycle(0))
-    keeper.flush()
+    writer = journal(path)
+    writer.record(cycle(0))
+    writer.flush()
     with (small_disk / "ballast").open("wb", buffering=0) as ballast:
         while ballast.write(b"0" * 65_536) == 65_536:
             pass
     for number in range(1, 1001):
-        keeper.record(cycle(number))
+        writer.record(cycle(number))
         if number % 100 == 0:
-            keeper.flush()
+            writer.flush()
     assert ["full" in message for message in caplog.messages] == [True]
     (small_disk / "ballast").unlink()
-    keeper.close()
+    writer.close()
     assert cycles(path) == list(range(1001))
 
 
@@ -262,24 +262,24 @@ def test_garbage_is_noticed_at_the_start_and_moved_aside(
 
 
 def test_damage_while_the_node_runs_costs_no_event_that_was_not_flushed_yet(path: Path) -> None:
-    keeper = journal(path)
+    writer = journal(path)
     for number in range(2000):
-        keeper.record(cycle(number))
-    keeper.flush()
+        writer.record(cycle(number))
+    writer.flush()
     with closing(sqlite3.connect(path)) as db:
         db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     with path.open("r+b") as file:
         file.truncate(4096)
     for number in (2, 3):
-        keeper.record(cycle(number))
-        keeper.flush()
-    keeper.close()
+        writer.record(cycle(number))
+        writer.flush()
+    writer.close()
     assert cycles(path) == [2, 3]
 
 
 @settings(max_examples=15)
 @given(st.binary(min_size=1, max_size=3000), st.booleans())
-def test_a_journal_begins_whatever_lies_in_its_place(data: bytes, like: bool) -> None:
+def test_a_journal_replaces_any_invalid_file(data: bytes, like: bool) -> None:
     with TemporaryDirectory() as directory:
         path = Path(directory) / "journal.sqlite"
         path.write_bytes((b"SQLite format 3\0" if like else b"") + data)
@@ -308,7 +308,7 @@ def test_a_file_of_a_later_schema_is_moved_aside_and_one_without_a_new_field_con
 # --- reading what others wrote ------------------------------------------------------------------
 
 
-def test_what_is_not_there_is_reported_and_not_made(path: Path) -> None:
+def test_a_missing_table_or_journal_is_reported_and_not_created(path: Path) -> None:
     with pytest.raises(ConfigError, match=r"no table 'cycles'; it has cycle, evaluated"):
         read(path, "cycles")
     with pytest.raises(StateError, match="there is no journal"):
@@ -320,7 +320,7 @@ def test_what_is_not_there_is_reported_and_not_made(path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "told"),
+    ("change", "message"),
     [
         ("UPDATE cycle SET cycle = 'seven'", "its column 'cycle' holds 'seven', which no node"),
         ("UPDATE cycle SET cycle = x'0001'", r"its column 'cycle' holds b'\\x00\\x01'"),
@@ -333,11 +333,11 @@ def test_what_is_not_there_is_reported_and_not_made(path: Path) -> None:
     ],
     ids=lambda text: text[:40],
 )
-def test_a_cell_that_no_node_writes_is_an_error_and_no_value_of_another_type(
-    path: Path, db: sqlite3.Connection, change: str, told: str
+def test_a_cell_of_the_wrong_type_is_an_error(
+    path: Path, db: sqlite3.Connection, change: str, message: str
 ) -> None:
     db.execute(change)
-    with pytest.raises(StateError, match=f"cannot be read: {told}"):
+    with pytest.raises(StateError, match=f"cannot be read: {message}"):
         read(path, change.split()[1])
 
 
@@ -346,7 +346,7 @@ ENDLESS = "WITH RECURSIVE n(id) AS (SELECT 1 UNION ALL SELECT id + 1 FROM n) SEL
 
 
 @pytest.mark.parametrize(
-    ("changes", "told"),
+    ("changes", "message"),
     [
         (["DROP TABLE fault", f"CREATE VIEW fault AS {ENDLESS}"], "interrupted"),
         (
@@ -364,12 +364,12 @@ def test_a_small_journal_of_a_stranger_cannot_cost_endless_time_or_memory(
     path: Path,
     db: sqlite3.Connection,
     changes: list[str],
-    told: str,
+    message: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(module, "READ_S", 0.2)
     monkeypatch.setattr(module, "TEXT_MAX", 1500)
     for change in changes:
         db.execute(change)
-    with pytest.raises(StateError, match=told):
+    with pytest.raises(StateError, match=message):
         read(path, "fault")

@@ -65,9 +65,9 @@ def test_a_wrong_swapped_or_missing_letter_is_found_and_the_text_not_repeated(
         body[: at + 1],
     ):
         if wrong != body:
-            with pytest.raises(ConfigError, match="a letter is wrong, swapped or missing") as said:
+            with pytest.raises(ConfigError, match="a letter is wrong, swapped or missing") as error:
                 keys.decode(kind, f"{kind.prefix}-{wrong}")
-            assert body[:8] not in str(said.value).replace("-", "")
+            assert body[:8] not in str(error.value).replace("-", "")
 
 
 def test_keys_of_different_kinds_are_not_taken_for_each_other() -> None:
@@ -82,7 +82,7 @@ def test_keys_of_different_kinds_are_not_taken_for_each_other() -> None:
         SwarmKey.parse(admission.text.replace("admit", "run"))
 
 
-def test_a_key_of_known_bytes_has_this_text_and_tag_for_ever_and_does_not_show_itself() -> None:
+def test_key_text_and_tag_are_stable_and_repr_hides_the_secret() -> None:
     # a changed derivation would keep old and new versions of p2pfl apart
     key = SwarmKey(bytes(range(16)))
     assert key.text == "p2pfl-run-000G-40R4-0M30-E209-185G-R38E-1YKM-QC9V"
@@ -105,7 +105,7 @@ def test_a_key_file_may_have_comments_and_is_warned_of_if_others_can_read_it(
 
 
 @pytest.mark.parametrize(
-    ("data", "said"),
+    ("data", "error"),
     [
         (b"# only this\n", "holds no key"),
         (b"\xff\xfe", "is not text"),
@@ -113,14 +113,14 @@ def test_a_key_file_may_have_comments_and_is_warned_of_if_others_can_read_it(
         (None, "No such file"),
     ],
 )
-def test_a_key_file_that_holds_none_names_itself(
-    tmp_path: Path, data: bytes | None, said: str
+def test_an_invalid_key_file_is_named_in_the_error(
+    tmp_path: Path, data: bytes | None, error: str
 ) -> None:
     file = tmp_path / "swarm.key"
     if data is not None:
         file.write_bytes(data)
         file.chmod(0o600)
-    with pytest.raises(ConfigError, match=f"key file {file}.*{said}"):
+    with pytest.raises(ConfigError, match=f"key file {file}.*{error}"):
         SwarmKey.load(file)
 
 

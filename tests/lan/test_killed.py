@@ -1,9 +1,9 @@
 """SIGKILL at every line that touches a state directory: what a node finds when it is started again.
 
-A *life* is what a node does with its directory: open it, load, record, save twice, flush. It is
-lived in a child that kills itself before the k-th line of `p2pfl.lan` that it comes to, for every
-k up to the life's end; what was done is told through a pipe before the next line begins. SQLite
-writes far below the lines of ours: there the kill comes from outside, at any time.
+A session opens the directory, loads, records, saves twice and flushes. It runs in a child that
+kills itself before the k-th line of `p2pfl.lan` that it executes, for k up to the session's end.
+Each completed step is acknowledged through a pipe. SQLite writes below our lines, so the journal's
+writer is also killed from outside, at random times.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ FILES = {
 
 ENVIRONMENT = os.environ | {"OPENBLAS_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join(sys.path)}
 
-LIVES = """
+SESSIONS = """
 import json, os, shutil, signal, sys, warnings
 from contextlib import ExitStack
 from pathlib import Path
@@ -52,17 +52,17 @@ from p2pfl.ports import Checkpoint
 LAN = str(Path(p2pfl.lan.__file__).parent)
 LAYOUT = Layout((Entry("w", (300,)),))
 
-def life(path, tell):
+def session(path, ack):
     with ExitStack() as closing:
         state = closing.enter_context(StateDir.open(path, swarm="digits", layout=LAYOUT))
-        tell("opened", state.node, state.incarnation)
+        ack("opened", state.node, state.incarnation)
         store = Checkpoints(
             path, LAYOUT, swarm="digits", node=state.node, incarnation=state.incarnation
         )
         saved = store.load()
         age = 0 if saved is None else saved.age
         assert saved is None or set(saved.weights.tolist()) == {age}
-        tell("loaded", age)
+        ack("loaded", age)
         journal = SqliteJournal(path / "journal.sqlite")
         closing.callback(journal.close)
         who = (state.node, "us", "digits", LAYOUT.digest, "10.0.0.1:1", state.incarnation)
@@ -71,13 +71,13 @@ def life(path, tell):
             age += 1
             journal.record(Cycle(0.0, age, 1, age, age, 0.5, 0.1))
             journal.flush()
-            tell("flushed", age)
+            ack("flushed", age)
             x = np.full(LAYOUT.size, age, np.float32)
             store.save(Checkpoint(x, x, None, age, age, age))
-            tell("saved", age)
+            ack("saved", age)
 
 def killed(path, at):
-    # what a child told before it died at that line; whether it lived to the end
+    # what a child acked before it died at that line; whether it ran to the end
     out, into = os.pipe()
     child = os.fork()
     if child == 0:
@@ -92,38 +92,38 @@ def killed(path, at):
                 if lines == at:
                     os.kill(os.getpid(), signal.SIGKILL)
             return traced
-        def tell(*words):
-            os.write(into, json.dumps(words).encode() + b"\\n")
+        def ack(*values):
+            os.write(into, json.dumps(values).encode() + b"\\n")
         sys.settrace(traced)
-        life(path, tell)
+        session(path, ack)
         sys.settrace(None)
         os._exit(0)
     os.close(into)
-    with os.fdopen(out) as said:
-        told = [json.loads(line) for line in said]
+    with os.fdopen(out) as pipe:
+        acked = [json.loads(line) for line in pipe]
     status = os.waitpid(child, 0)[1]
-    assert os.WIFSIGNALED(status) or os.waitstatus_to_exitcode(status) == 0, told
-    return told, not os.WIFSIGNALED(status)
+    assert os.WIFSIGNALED(status) or os.waitstatus_to_exitcode(status) == 0, acked
+    return acked, not os.WIFSIGNALED(status)
 
-root, lives_before, step = Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3])
+root, sessions_before, step = Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3])
 before = root / "before"
-for _ in range(lives_before):
+for _ in range(sessions_before):
     assert killed(before, 0)[1]
 at, ended = 1, False
 while not ended:
     path = root / "now"
     shutil.rmtree(path, ignore_errors=True)
-    if lives_before:
+    if sessions_before:
         shutil.copytree(before, path)
     first, ended = killed(path, at)
     left = sorted(file.name for file in path.iterdir()) if path.exists() else []
-    # killed again, elsewhere, before a life that is whole
+    # killed again, elsewhere, before a session that is whole
     second, _ = killed(path, 1 + (at * 7) % 400)
     third, whole = killed(path, 0)
     assert whole
     journal = path / "journal.sqlite"
     print(json.dumps({
-        "told": [first, second, third],
+        "acked": [first, second, third],
         "left": left,
         "kept": sorted(file.name for file in path.iterdir()),
         "cycles": [event.cycle for event in events(journal, Cycle)],
@@ -134,39 +134,37 @@ while not ended:
 """
 
 
-def script(text: str, *words: object) -> list[Any]:
+def script(text: str, *values: object) -> list[Any]:
     """What a script printed, line by line; its directory lies in memory where there is one.
 
     A killed process leaves what it wrote to the system, so no disk is needed.
     """
     where = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
     with TemporaryDirectory(prefix="p2pfl-killed-", dir=where) as folder:
-        answer = subprocess.run(
-            [sys.executable, "-W", "error", "-c", text, folder, *map(str, words)],
+        done = subprocess.run(
+            [sys.executable, "-W", "error", "-c", text, folder, *map(str, values)],
             capture_output=True,
             text=True,
             check=False,
             timeout=300,
             env=ENVIRONMENT,
         )
-    assert answer.returncode == 0, answer.stderr[-3000:]
-    return [json.loads(line) for line in answer.stdout.splitlines()]
+    assert done.returncode == 0, done.stderr[-3000:]
+    return [json.loads(line) for line in done.stdout.splitlines()]
 
 
-@pytest.mark.parametrize(("lives_before", "step"), [(0, 17), (2, 47)])
-def test_whatever_line_a_node_is_killed_at_its_directory_opens_and_nothing_told_is_lost(
-    lives_before: int, step: int
-) -> None:
-    places = script(LIVES, lives_before, step)
+@pytest.mark.parametrize(("sessions_before", "step"), [(0, 17), (2, 47)])
+def test_a_kill_at_any_line_loses_no_acknowledged_state(sessions_before: int, step: int) -> None:
+    places = script(SESSIONS, sessions_before, step)
     assert len(places) * step > 300
     for found in places:
-        node, incarnation, saved = None, lives_before, 2 * lives_before
+        node, incarnation, saved = None, sessions_before, 2 * sessions_before
         flushed = list(range(1, saved + 1))
-        for told in found["told"]:
-            for word, *values in told:
-                match word:
+        for acked in found["acked"]:
+            for action, *values in acked:
+                match action:
                     case "opened":
-                        # an id or an incarnation that was told of is never given again, and with
+                        # an id or an incarnation that was acked is never given again, and with
                         # a new incarnation every number of an exchange is new
                         assert node in (None, values[0]), found
                         assert values[1] > incarnation, found
@@ -215,15 +213,15 @@ for _ in range(rounds):
             journal.flush()
             os.write(into, b"%d\\n" % number)
     os.close(into)
-    with os.fdopen(out) as said:
+    with os.fdopen(out) as pipe:
         # after so many flushes, and then anywhere in the next ones
-        flushed = [said.readline() for _ in range(int(rng.integers(0, 4)))]
+        flushed = [pipe.readline() for _ in range(int(rng.integers(0, 4)))]
         time.sleep(rng.uniform(0, 0.01))
         os.kill(child, signal.SIGKILL)
-        told = [done, *map(int, flushed + said.read().split())][-1]
+        acked = [done, *map(int, flushed + pipe.read().split())][-1]
     os.waitpid(child, 0)
     kept = [event.cycle for event in events(path, Cycle)] if path.exists() else []
-    print(json.dumps([told, kept[-1] if kept else 0, kept == sorted(set(kept))]))
+    print(json.dumps([acked, kept[-1] if kept else 0, kept == sorted(set(kept))]))
     done = kept[-1] if kept else 0
 print(json.dumps(sorted(file.name for file in path.parent.glob("*damaged*"))))
 """
@@ -231,8 +229,8 @@ print(json.dumps(sorted(file.name for file in path.parent.glob("*damaged*"))))
 
 def test_a_journal_whose_writer_is_killed_at_any_time_keeps_what_was_flushed() -> None:
     *rounds, damaged = script(JOURNALS, 40, 1)
-    for told, newest, is_in_order in rounds:
-        assert newest >= told, "a flush that was told of is lost"
+    for acked, newest, is_in_order in rounds:
+        assert newest >= acked, "a flush that was acked is lost"
         assert is_in_order, "a row is there twice"
     assert rounds[-1][1] > 500, "no row was ever forgotten"
     assert damaged == []

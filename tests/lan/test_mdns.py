@@ -40,8 +40,8 @@ def test_what_a_node_announces_is_what_others_read(ours: Announcement) -> None:
     assert label.endswith(ours.node), "two nodes of one name are two services"
     assert len(label.encode()) <= 63
     # What zeroconf itself checks of a name, and makes of a record, that it receives.
-    heard = AsyncServiceInfo(SERVICE, service.name, properties=service.text)
-    seen = parse_record(heard.decoded_properties, ["10.0.0.5:4000"])
+    received = AsyncServiceInfo(SERVICE, service.name, properties=service.text)
+    seen = parse_record(received.decoded_properties, ["10.0.0.5:4000"])
     assert seen == PeerAnnouncement(
         ("10.0.0.5:4000",), ours.node, ours.swarm, ours.layout, ours.version, ours.name
     )
@@ -51,15 +51,15 @@ keys = st.sampled_from(["v", "node", "swarm", "layout", "name", "V", "", "x"])
 
 
 @given(st.dictionaries(keys, st.none() | st.text(max_size=80)), st.booleans())
-def test_any_record_is_a_sound_parsed_record_or_nothing(
+def test_any_record_is_parsed_to_valid_fields_or_ignored(
     record: dict[str, str | None], is_node: bool
 ) -> None:
     seen = parse_record(record | ({"v": "1", "node": NODE} if is_node else {}), ["a:1"])
     if seen is not None:
-        told = [
+        fields = [
             text for text in (seen.swarm, seen.name, seen.layout, seen.node) if text is not None
         ]
-        assert all(text.isprintable() and 0 < len(text) <= 64 for text in told)
+        assert all(text.isprintable() and 0 < len(text) <= 64 for text in fields)
 
 
 @pytest.mark.parametrize(
@@ -71,14 +71,14 @@ def test_any_record_is_a_sound_parsed_record_or_nothing(
     ],
     ids=str,
 )
-def test_an_unsound_record_is_ignored_and_none_is_announced(changes: dict[str, str | None]) -> None:
+def test_an_invalid_record_is_neither_parsed_nor_announced(changes: dict[str, str | None]) -> None:
     assert parse_record(ANNOUNCEMENT.record() | changes, ["a:1"]) is None
     ours = {{"v": "version"}.get(key, key): value or "" for key, value in changes.items()}
     with pytest.raises(ConfigError, match="expected "):
         replace(ANNOUNCEMENT, **ours)
 
 
-def test_a_record_of_another_version_may_say_less_and_more() -> None:
+def test_a_record_of_another_version_may_have_other_fields() -> None:
     seen = parse_record({"v": "7", "node": NODE, "colour": "blue", "flag": None}, ["a:1"])
     assert seen == PeerAnnouncement(("a:1",), NODE, version="7")
 
@@ -94,7 +94,7 @@ def test_a_record_of_another_version_may_say_less_and_more() -> None:
         (SEEN, "garage", "3f" * 8, "2", "other protocol version 1 (this is 2)"),
     ],
 )
-def test_a_peer_that_cannot_be_mixed_with_is_told_why(
+def test_an_incompatible_peer_has_a_reason(
     seen: PeerAnnouncement,
     swarm: str | None,
     layout: str | None,
@@ -111,7 +111,7 @@ def at(host: str, name: str = "laptop", node: str = NODE) -> AsyncServiceInfo:
     return replace(ANNOUNCEMENT, name=name, node=node).service([host], 4000)
 
 
-def test_a_crowd_of_made_up_nodes_takes_bounded_room_and_hides_no_latecomer() -> None:
+def test_fake_announcements_take_bounded_memory_and_hide_no_later_node() -> None:
     mdns = Mdns(None, known=5)
     for number in range(12):
         assert mdns._on_record(at("192.168.1.8", node=f"{number:032x}"))
@@ -128,7 +128,7 @@ def test_a_node_that_is_announced_under_two_names_is_gone_with_the_last() -> Non
     assert mdns._on_removed(renamed.name) == replace(second, gone=True)
 
 
-def test_our_own_address_on_a_link_is_nobody_elses() -> None:
+def test_our_id_is_reported_only_at_a_foreign_address() -> None:
     mdns = Mdns(ANNOUNCEMENT, lambda: "[::]:4000")
     mdns._used = (Interface("eth0", 2, (IPv6Interface("fd00::1/64"),), Verdict.USED),)
     assert mdns._on_record(at("fd00::1")) is None
@@ -137,15 +137,15 @@ def test_our_own_address_on_a_link_is_nobody_elses() -> None:
     assert copied.addresses == ("[fd00::9]:4000",)
 
 
-async def test_an_interface_that_does_not_exist_yet_is_waited_for_and_told_once(
+async def test_a_missing_interface_is_awaited_and_logged_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     events = Mdns(None, interfaces=["w0"], poll_s=0.01).events()
     async with aclosing(events), background(mdns=anext(events)):
         await come_true(lambda: caplog.messages)
         await asyncio.sleep(0.1)  # further polls log nothing
-    (said,) = caplog.messages
-    assert "mDNS waits for an interface: unknown interface 'w0', known: lo" in said
+    (message,) = caplog.messages
+    assert "mDNS waits for an interface: unknown interface 'w0', known: lo" in message
 
 
 def test_an_address_that_two_devices_have_is_shown_last() -> None:

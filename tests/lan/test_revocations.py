@@ -99,7 +99,9 @@ def test_a_missing_or_endless_list_is_an_error(tmp_path: Path) -> None:
             read(tmp_path / name)
 
 
-def test_all_are_fresh_at_first_and_then_only_what_came(tmp_path: Path, opened: Opened) -> None:
+def test_fresh_gives_all_revocations_first_and_then_only_new_ones(
+    tmp_path: Path, opened: Opened
+) -> None:
     boris = sign(KEY, BORIS, 7)
     shared = listed(tmp_path / "x", boris)
     deny = opened(own=(ANNA,), shared=shared)
@@ -109,12 +111,12 @@ def test_all_are_fresh_at_first_and_then_only_what_came(tmp_path: Path, opened: 
     assert deny.fresh() == (Revocation(CARLA, 0, b""),)
     anna = sign(KEY, ANNA, 7)
     listed(shared, anna)
-    assert deny.fresh() == (anna,), "an own opinion that turns out to be signed is told again"
+    assert deny.fresh() == (anna,), "a local ban is fresh again once it is signed"
     listed(shared, ANNA)
     assert deny.fresh() == ()
 
 
-def test_a_damaged_foreign_or_vanished_list_is_said_once_and_the_last_good_one_stays(
+def test_an_unusable_list_is_logged_once_and_the_last_good_one_stays(
     tmp_path: Path, opened: Opened, caplog: pytest.LogCaptureFixture
 ) -> None:
     shared = listed(tmp_path / "x", ANNA)
@@ -145,7 +147,7 @@ def test_a_revocation_that_this_swarms_admission_key_did_not_sign_is_refused(
         RevocationFiles(tmp_path / DENIALS, lambda *_: False, shared=shared)
 
 
-def test_what_a_peer_told_is_obeyed_after_a_restart_and_a_full_disk_costs_the_memory_alone(
+def test_received_revocations_survive_a_restart_and_a_failed_write_is_logged(
     tmp_path: Path, opened: Opened, caplog: pytest.LogCaptureFixture
 ) -> None:
     first = opened()
@@ -167,13 +169,13 @@ def test_what_a_peer_told_is_obeyed_after_a_restart_and_a_full_disk_costs_the_me
 # --- evidence ------------------------------------------------------------------------------------
 
 
-def said(key: NodeKey, digest: bytes, seq: int = 7) -> SignedDigest:
+def statement(key: NodeKey, digest: bytes, seq: int = 7) -> SignedDigest:
     bare = SignedDigest(key.node, 3, seq, 100, digest, b"")
     return replace(bare, proof=key.sign(statement_bytes("kitchen", bare)))
 
 
 def caught(key: NodeKey = LIAR, seq: int = 7) -> EquivocationProof:
-    return EquivocationProof(said(key, b"a" * 32, seq), said(key, b"b" * 32, seq))
+    return EquivocationProof(statement(key, b"a" * 32, seq), statement(key, b"b" * 32, seq))
 
 
 @pytest.fixture
@@ -183,9 +185,7 @@ def case(tmp_path: Path) -> Path:
     return found
 
 
-def test_what_was_kept_is_verified_from_its_file_alone_wherever_it_lies(
-    case: Path, tmp_path: Path
-) -> None:
+def test_evidence_is_verified_from_its_file_alone(case: Path, tmp_path: Path) -> None:
     found = verify_evidence(case)
     assert (found.swarm, EquivocationProof(*found.statements)) == ("kitchen", caught())
     for path in (tmp_path, tmp_path / EVIDENCE, case):
@@ -205,16 +205,16 @@ def test_an_offender_stays_banned_in_its_swarm_until_its_file_is_deleted(case: P
     assert list(EvidenceFiles(case.parent, "kitchen").offenders()) == []
 
 
-def test_nobody_is_convicted_by_what_agrees_another_signed_or_was_said_elsewhere(
+def test_consistent_forged_or_foreign_statements_prove_nothing(
     case: Path,
 ) -> None:
     good: dict[str, Any] = json.loads(case.read_text())
     once, again = good["statements"]
     forged = [
-        {**one, "proof": said(FORGER, bytes.fromhex(one["digest"])).proof.hex()}
+        {**one, "proof": statement(FORGER, bytes.fromhex(one["digest"])).proof.hex()}
         for one in (once, again)
     ]
-    later = said(LIAR, b"b" * 32, seq=8)
+    later = statement(LIAR, b"b" * 32, seq=8)
     later_one = {**again, "seq": 8, "proof": later.proof.hex()}
     for fields, complaint in (
         ({"statements": forged}, "statement 1 is not signed by the key"),
@@ -229,7 +229,7 @@ def test_nobody_is_convicted_by_what_agrees_another_signed_or_was_said_elsewhere
             verify_evidence(case)
 
 
-def test_many_who_convict_themselves_again_and_again_do_not_fill_the_disk(
+def test_evidence_files_are_bounded_per_offender_and_in_total(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(revocations, "CASES_MAX", 3)
@@ -243,7 +243,7 @@ def test_many_who_convict_themselves_again_and_again_do_not_fill_the_disk(
     assert "no more are kept" in caplog.text
 
 
-def test_one_case_written_by_two_threads_at_once_is_whole_and_a_full_disk_costs_the_proof_alone(
+def test_concurrent_evidence_writes_are_atomic_and_a_failed_one_is_logged(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     keep = EvidenceFiles(tmp_path / EVIDENCE, "kitchen")

@@ -40,15 +40,15 @@ from tests.lan.test_http import (
     BIG,
     GET_STATUS,
     PATIENCE_S,
-    Someone,
+    FakeService,
     come_true,
     connected,
     encoded,
     exchange,
     packet,
     post,
+    raw_reply,
     serving,
-    told,
 )
 
 HOUR_S = 3600.0
@@ -72,49 +72,51 @@ def dated(since: float, until: float) -> Credentials:
 ANNA, BORIS = member("anna").node, member("boris").node
 
 
-def said(words: Packet, sender: str = ANNA) -> Packet:
-    return replace(words, sender=sender)
+def sent_by(data: Packet, sender: str = ANNA) -> Packet:
+    return replace(data, sender=sender)
 
 
 def probe_from(sender: str) -> Packet:
-    return said(packet(Probe()), sender)
+    return sent_by(packet(Probe()), sender)
 
 
-def speaking(who: Credentials, says: Callable[[Packet], HandlerResult] | None = None) -> Someone:
-    """A service that speaks for `who`."""
+def service_of(
+    owner: Credentials, respond: Callable[[Packet], HandlerResult] | None = None
+) -> FakeService:
+    """A service that replies as `owner`."""
 
-    def answer(heard: Packet) -> HandlerResult:
-        return Response(replace(heard, sender=who.node, body=Ack(1, 1)))
+    def reply(received: Packet) -> HandlerResult:
+        return Response(replace(received, sender=owner.node, body=Ack(1, 1)))
 
-    return Someone(says or answer)
+    return FakeService(respond or reply)
 
 
 def keyed(
-    who: Credentials, service: Someone | None = None, **options: Any
+    owner: Credentials, service: FakeService | None = None, **options: Any
 ) -> AbstractAsyncContextManager[HttpTransport]:
-    return serving(service or speaking(who), credentials=who, **options)
+    return serving(service or service_of(owner), credentials=owner, **options)
 
 
 @asynccontextmanager
 async def anna_and_boris(
-    boris: Someone | None = None, limits: LimitsConfig | None = None
-) -> AsyncIterator[tuple[HttpTransport, HttpTransport, Someone]]:
-    boris = boris or speaking(member("boris"))
+    boris: FakeService | None = None, limits: LimitsConfig | None = None
+) -> AsyncIterator[tuple[HttpTransport, HttpTransport, FakeService]]:
+    boris = boris or service_of(member("boris"))
     async with (
-        keyed(member("anna")) as asker,
-        keyed(member("boris"), boris, limits=limits) as answerer,
+        keyed(member("anna")) as client,
+        keyed(member("boris"), boris, limits=limits) as server,
     ):
-        yield asker, answerer, boris
+        yield client, server, boris
 
 
 @pytest.fixture
-def boris() -> Someone:
-    return speaking(member("boris"))
+def boris() -> FakeService:
+    return service_of(member("boris"))
 
 
 @pytest.fixture(autouse=True)
 def nothing_is_logged(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
-    """Whatever strangers do, it is counted and not told to the log."""
+    """Faults of peers are counted, never logged."""
     yield
     records = caplog.get_records("call")  # `caplog.records` holds only those of the teardown
     assert [record for record in records if record.levelno >= logging.WARNING] == []
@@ -126,14 +128,14 @@ def nothing_is_logged(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
 async def test_a_large_exchange_between_members_arrives_bit_for_bit() -> None:
     there, back = encoded(BIG, seed=1), encoded(BIG, seed=2)
 
-    def says(heard: Packet) -> HandlerResult:
+    def respond(received: Packet) -> HandlerResult:
         flow = Flow(11, 1, 0.5, 0.0, back)
-        return Response(replace(heard, sender=BORIS, body=flow))
+        return Response(replace(received, sender=BORIS, body=flow))
 
-    async with anna_and_boris(speaking(member("boris"), says)) as (asker, answerer, boris):
-        assert asker.authenticates
-        got = await asker.request(answerer.address, said(packet(exchange(there))))
-    arrived, returned = payload_of(boris.heard[0].body), payload_of(got.body)
+    async with anna_and_boris(service_of(member("boris"), respond)) as (client, server, boris):
+        assert client.authenticates
+        got = await client.request(server.address, sent_by(packet(exchange(there))))
+    arrived, returned = payload_of(boris.received[0].body), payload_of(got.body)
     assert arrived is not None
     assert returned is not None
     assert arrived.data.tobytes() == there.data.tobytes()
@@ -142,18 +144,18 @@ async def test_a_large_exchange_between_members_arrives_bit_for_bit() -> None:
 
 
 async def test_many_requests_share_few_handshakes() -> None:
-    async with anna_and_boris() as (asker, answerer, boris):
+    async with anna_and_boris() as (client, server, boris):
         for _ in range(5):
             await asyncio.gather(
-                *(asker.request(answerer.address, probe_from(ANNA)) for _ in range(8))
+                *(client.request(server.address, probe_from(ANNA)) for _ in range(8))
             )
-        assert len(boris.heard) == 40
-        assert len(answerer_connections(asker)) <= 8
+        assert len(boris.received) == 40
+        assert len(pooled_connections(client)) <= 8
 
 
-def answerer_connections(asker: HttpTransport) -> set[object]:
+def pooled_connections(client: HttpTransport) -> set[object]:
     """The connections that a transport keeps."""
-    session = asker._session
+    session = client._session
     assert session is not None
     assert session.connector is not None
     return {handler for pool in session.connector._conns.values() for handler, *_ in pool}
@@ -175,23 +177,23 @@ class Wall:
 SHORT_S = 60.0
 
 
-async def test_whoever_asks_under_a_certificate_that_has_ended_is_not_answered() -> None:
-    carla, boris, wall = dated(-SHORT_S, SHORT_S), speaking(member("boris")), Wall()
-    async with keyed(carla) as asker, keyed(member("boris"), boris, wall=wall) as answerer:
+async def test_a_request_under_an_expired_certificate_gets_no_reply() -> None:
+    carla, boris, wall = dated(-SHORT_S, SHORT_S), service_of(member("boris")), Wall()
+    async with keyed(carla) as client, keyed(member("boris"), boris, wall=wall) as server:
         for ahead_s in (0.0, SHORT_S + CLOCK_ERROR_S - 10.0):
             wall.ahead_s = ahead_s
-            await asker.request(answerer.address, probe_from(carla.node))
-        assert len(answerer_connections(asker)) == 1
+            await client.request(server.address, probe_from(carla.node))
+        assert len(pooled_connections(client)) == 1
         wall.ahead_s = SHORT_S + CLOCK_ERROR_S + 10.0
         with pytest.raises(PeerTimeout, match=r"broke off|Server disconnected"):
-            await asker.request(answerer.address, probe_from(carla.node))
+            await client.request(server.address, probe_from(carla.node))
     assert boris.faults == [("127.0.0.1:0", "its certificate expired after it connected")]
     assert boris.charged == [], "a wrong clock is no malice"
-    assert len(boris.heard) == 2
+    assert len(boris.received) == 2
 
 
 async def test_an_idle_connection_does_not_outlive_its_certificate() -> None:
-    carla, boris, wall = dated(-SHORT_S, SHORT_S), speaking(member("boris")), Wall()
+    carla, boris, wall = dated(-SHORT_S, SHORT_S), service_of(member("boris")), Wall()
     async with keyed(member("boris"), boris, wall=wall) as transport:
         reader, writer = await asyncio.open_connection(
             "127.0.0.1", transport.port, ssl=carla.client_context()
@@ -208,18 +210,18 @@ async def test_an_idle_connection_does_not_outlive_its_certificate() -> None:
     ]
 
 
-async def test_a_connection_to_a_peer_whose_certificate_has_ended_is_not_used_again() -> None:
+async def test_a_connection_to_a_peer_with_an_expired_certificate_is_not_reused() -> None:
     carla, wall = dated(-SHORT_S, SHORT_S), Wall()
-    service = speaking(carla)
-    async with keyed(member("anna"), wall=wall) as asker, keyed(carla, service) as answerer:
+    service = service_of(carla)
+    async with keyed(member("anna"), wall=wall) as client, keyed(carla, service) as server:
         for _ in range(2):
-            await asker.request(answerer.address, probe_from(ANNA))
-        (first,) = answerer_connections(asker)
+            await client.request(server.address, probe_from(ANNA))
+        (first,) = pooled_connections(client)
         wall.ahead_s = SHORT_S + CLOCK_ERROR_S + 10.0
-        await asker.request(answerer.address, probe_from(ANNA))
-        (second,) = answerer_connections(asker)
+        await client.request(server.address, probe_from(ANNA))
+        (second,) = pooled_connections(client)
     assert second is not first
-    assert len(service.heard) == 3
+    assert len(service.received) == 3
     assert service.faults == []
 
 
@@ -228,17 +230,17 @@ async def test_after_a_renewal_connections_begin_anew_and_nobody_is_refused(
 ) -> None:
     key, now, file = NodeKey.new(), time.time(), tmp_path / "anna.crt"
     file.write_bytes(issue(OURS, key.public, now - SHORT_S, now + SHORT_S).pem)
-    anna, boris = Credentials.issued(key, file, now), speaking(member("boris"))
+    anna, boris = Credentials.issued(key, file, now), service_of(member("boris"))
     used: set[object] = set()
-    async with keyed(anna) as asker, keyed(member("boris"), boris) as answerer:
+    async with keyed(anna) as client, keyed(member("boris"), boris) as server:
         for days in (1, 2):
             for _ in range(3):
-                await asker.request(answerer.address, probe_from(anna.node))
-                used |= answerer_connections(asker)
+                await client.request(server.address, probe_from(anna.node))
+                used |= pooled_connections(client)
             file.write_bytes(issue(OURS, key.public, now - SHORT_S, now + days * 86_400).pem)
             assert anna.renew(now)
     assert boris.faults == []
-    assert len(boris.heard) == 6
+    assert len(boris.received) == 6
     assert len(used) == 2
 
 
@@ -253,46 +255,46 @@ async def test_a_certificate_is_read_once_for_each_end_of_a_connection(
         return load(der)
 
     monkeypatch.setattr(x509, "load_der_x509_certificate", counted)
-    async with anna_and_boris() as (asker, answerer, _):
+    async with anna_and_boris() as (client, server, _):
         for _ in range(5):
-            await asker.request(answerer.address, probe_from(ANNA))
+            await client.request(server.address, probe_from(ANNA))
     assert len(read) == 2
 
 
-# --- nobody speaks for another -------------------------------------------------------------------
+# --- impersonation -------------------------------------------------------------------------------
 
 
-async def test_a_member_that_speaks_for_another_is_refused_counted_and_cut_off() -> None:
-    async with anna_and_boris() as (asker, answerer, boris):
+async def test_an_impersonator_is_refused_counted_and_disconnected() -> None:
+    async with anna_and_boris() as (client, server, boris):
         complaint = f"sender is {'c' * 32}, but the certificate is for {ANNA}"
         with pytest.raises(PeerTimeout, match=f"answered 400: {complaint}"):
-            await asker.request(answerer.address, probe_from("c" * 32))
+            await client.request(server.address, probe_from("c" * 32))
         assert boris.faults == [("127.0.0.1:0", complaint)]
         assert boris.charged == [ANNA], "and never the innocent one it spoke for"
-        assert boris.heard == boris.rooms == []
-        await come_true(lambda: not answerer_connections(asker))
+        assert boris.received == boris.rooms == []
+        await come_true(lambda: not pooled_connections(client))
         # and may speak for itself
-        assert (await asker.request(answerer.address, probe_from(ANNA))).sender == BORIS
+        assert (await client.request(server.address, probe_from(ANNA))).sender == BORIS
 
 
-async def test_a_request_in_anothers_name_does_not_get_room_for_its_payload() -> None:
-    async with anna_and_boris() as (asker, answerer, boris):
-        asked = said(packet(exchange(encoded(BIG))), "c" * 32)
+async def test_a_request_with_a_forged_sender_gets_no_buffer() -> None:
+    async with anna_and_boris() as (client, server, boris):
+        request = sent_by(packet(exchange(encoded(BIG))), "c" * 32)
         with pytest.raises(PeerTimeout, match=r"400: sender is|broke off"):
-            await asker.request(answerer.address, asked)
+            await client.request(server.address, request)
         assert boris.rooms == []
 
 
-async def test_an_answer_in_anothers_name_is_not_believed() -> None:
-    liar = speaking(member("boris"), lambda heard: Response(replace(heard, body=Ack(9, 9))))
-    async with anna_and_boris(liar) as (asker, answerer, _):
+async def test_a_reply_with_a_forged_sender_is_rejected() -> None:
+    liar = service_of(member("boris"), lambda received: Response(replace(received, body=Ack(9, 9))))
+    async with anna_and_boris(liar) as (client, server, _):
         with pytest.raises(
             WireError, match=f"reply is from {ANNA}, but the certificate is for {BORIS}"
         ):
-            await asker.request(answerer.address, probe_from(ANNA))
+            await client.request(server.address, probe_from(ANNA))
 
 
-async def test_a_certificate_in_anothers_name_ends_a_connection_at_either_end(
+async def test_a_certificate_with_a_forged_id_is_rejected_at_either_end(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Whoever has the swarm key can make one; its key is not the one of that name."""
@@ -300,50 +302,50 @@ async def test_a_certificate_in_anothers_name_ends_a_connection_at_either_end(
     monkeypatch.setattr(certificates, "fingerprint", lambda _: BORIS)
     liar = Credentials(key=key, chain=issue(OURS, key.public, 0, 4e9))
     monkeypatch.undo()
-    anna, boris = speaking(member("anna")), speaking(member("boris"))
+    anna, boris = service_of(member("anna")), service_of(member("boris"))
     complaint = f"certificate for .*{BORIS}.* holds the key of {key.node}"
     async with keyed(member("anna"), anna) as honest, keyed(liar, boris) as there:
         for _ in range(2):
             with pytest.raises(PeerError, match=complaint):
                 await honest.request(there.address, replace(probe_from(ANNA), recipient=BORIS))
-        assert answerer_connections(honest) == set()
+        assert pooled_connections(honest) == set()
         with suppress(PeerError):
             await there.request(honest.address, probe_from(BORIS))
         await come_true(lambda: anna.faults)
     assert re.search(complaint, anna.faults[0][1])
-    assert anna.heard == anna.charged == boris.heard == []
+    assert anna.received == anna.charged == boris.received == []
 
 
-async def test_nobody_answers_for_the_member_that_was_meant() -> None:
-    """Addresses change hands; what the new one says is not even read."""
+async def test_a_reply_from_another_member_than_the_recipient_is_rejected() -> None:
+    """The payload from the new owner of an address is not even read."""
     carla, rooms = member("carla"), []
 
     def room(nbytes: int) -> Bytes:
         rooms.append(nbytes)
         return np.empty(nbytes, np.uint8)
 
-    def says(heard: Packet) -> HandlerResult:
+    def respond(received: Packet) -> HandlerResult:
         flow = Flow(11, 1, 0.5, 0.0, encoded(BIG))
-        return Response(replace(heard, sender=BORIS, body=flow))
+        return Response(replace(received, sender=BORIS, body=flow))
 
-    async with keyed(member("anna")) as asker, keyed(carla, speaking(carla, says)) as there:
-        asked = replace(said(packet(exchange(encoded(BIG)))), recipient=BORIS)
+    async with keyed(member("anna")) as client, keyed(carla, service_of(carla, respond)) as there:
+        request = replace(sent_by(packet(exchange(encoded(BIG)))), recipient=BORIS)
         with pytest.raises(PeerUnreachable, match=f"{carla.node} is at that address, not {BORIS}"):
-            await asker.request(there.address, asked, room)
+            await client.request(there.address, request, room)
     assert rooms == []
 
 
-async def test_a_relay_may_pass_on_what_its_target_says_and_nothing_else() -> None:
+async def test_a_relayed_reply_must_come_from_the_probes_target() -> None:
     carla = member("carla")
-    async with keyed(carla, speaking(carla)) as there:
-        asked = replace(probe_from(BORIS), recipient=carla.node)
-        onward = Relay(there.address, asked)
-        relay = speaking(member("boris"), lambda _: onward)
-        async with anna_and_boris(relay) as (asker, answerer, _):
-            got = await asker.request(answerer.address, said(packet(Probe(carla.node))))
+    async with keyed(carla, service_of(carla)) as there:
+        request = replace(probe_from(BORIS), recipient=carla.node)
+        onward = Relay(there.address, request)
+        relay = service_of(member("boris"), lambda _: onward)
+        async with anna_and_boris(relay) as (client, server, _):
+            got = await client.request(server.address, sent_by(packet(Probe(carla.node))))
             assert (got.sender, got.body) == (carla.node, Ack(1, 1))
             with pytest.raises(WireError, match=f"reply is from {carla.node}"):
-                await asker.request(answerer.address, said(packet(Probe("d" * 32))))
+                await client.request(server.address, sent_by(packet(Probe("d" * 32))))
 
 
 # --- strangers -----------------------------------------------------------------------------------
@@ -360,7 +362,7 @@ def stranger(*, has_certificate: bool = False) -> ssl.SSLContext:
 
 
 async def shut_out(transport: HttpTransport, context: ssl.SSLContext) -> bool:
-    """Whether nothing comes back to a question that was asked with this context."""
+    """Whether a request with this context gets no reply."""
     with suppress(OSError):
         reader, writer = await asyncio.open_connection("127.0.0.1", transport.port, ssl=context)
         try:
@@ -387,35 +389,35 @@ def old_tls() -> ssl.SSLContext:
     ],
     ids=["no certificate", "another swarm's", "TLS 1.2"],
 )
-async def test_who_is_no_member_gets_no_answer_and_is_counted(
-    boris: Someone, context: Callable[[], ssl.SSLContext], complaint: str
+async def test_a_non_member_gets_no_reply_and_is_counted(
+    boris: FakeService, context: Callable[[], ssl.SSLContext], complaint: str
 ) -> None:
     async with keyed(member("boris"), boris) as transport:
         assert await shut_out(transport, context())
         await come_true(lambda: boris.faults)
     assert boris.faults == [("127.0.0.1:0", complaint)]
-    assert boris.heard == []
+    assert boris.received == []
 
 
-async def test_nothing_is_said_to_whoever_shows_the_certificate_of_a_banned_node(
-    boris: Someone,
+async def test_nothing_is_sent_to_a_banned_node(
+    boris: FakeService,
 ) -> None:
-    asker = HttpTransport("127.0.0.1", 0, LimitsConfig(), credentials=member("anna"))
-    asker.is_banned = lambda node: node == BORIS
-    async with keyed(member("boris"), boris) as answerer:
-        with closing(asker):
-            async with asker.serve(speaking(member("anna"))):
+    client = HttpTransport("127.0.0.1", 0, LimitsConfig(), credentials=member("anna"))
+    client.is_banned = lambda node: node == BORIS
+    async with keyed(member("boris"), boris) as server:
+        with closing(client):
+            async with client.serve(service_of(member("anna"))):
                 for _ in range(2):
                     with pytest.raises(PeerUnreachable, match="may not take part in this swarm"):
-                        await asker.request(answerer.address, probe_from(ANNA))
-    assert boris.heard == []
+                        await client.request(server.address, probe_from(ANNA))
+    assert boris.received == []
 
 
-async def test_a_node_of_another_swarm_is_told_so_when_it_connects(boris: Someone) -> None:
+async def test_connecting_to_another_swarm_fails_with_the_reason(boris: FakeService) -> None:
     eve = member("eve", THEIRS)
-    async with keyed(eve) as asker, keyed(member("boris"), boris) as answerer:
+    async with keyed(eve) as client, keyed(member("boris"), boris) as server:
         with pytest.raises(PeerUnreachable, match="certificate is of another swarm's key"):
-            await asker.request(answerer.address, probe_from(eve.node))
+            await client.request(server.address, probe_from(eve.node))
         await come_true(lambda: boris.faults)
     assert boris.faults == [("127.0.0.1:0", "broke off its handshake")]
 
@@ -430,45 +432,45 @@ async def test_a_node_of_another_swarm_is_told_so_when_it_connects(boris: Someon
 async def test_a_certificate_that_is_not_valid_now_is_named(
     since: float, until: float, complaint: str
 ) -> None:
-    late, boris = dated(since, until), speaking(member("boris"))
-    async with keyed(late) as asker, keyed(member("boris"), boris) as answerer:
+    late, boris = dated(since, until), service_of(member("boris"))
+    async with keyed(late) as client, keyed(member("boris"), boris) as server:
         with pytest.raises(PeerUnreachable, match=f"its certificate is {complaint}"):
-            await answerer.request(asker.address, probe_from(BORIS))
+            await server.request(client.address, probe_from(BORIS))
         with suppress(PeerError):
-            await asker.request(answerer.address, probe_from(late.node))
+            await client.request(server.address, probe_from(late.node))
         await come_true(lambda: boris.faults)
-    assert boris.heard == []
+    assert boris.received == []
     assert boris.faults[0][1].startswith(f"its certificate is {complaint}")
 
 
-async def test_an_open_node_that_asks_a_keyed_one_is_told_what_it_lacks(boris: Someone) -> None:
-    async with serving() as asker, keyed(member("boris"), boris) as answerer:
+async def test_an_open_node_learns_that_its_peer_needs_a_key(boris: FakeService) -> None:
+    async with serving() as client, keyed(member("boris"), boris) as server:
         with pytest.raises(
             PeerTimeout, match="400: this node is in a swarm with a key: start yours"
         ):
-            await asker.request(answerer.address, packet(Probe()))
+            await client.request(server.address, packet(Probe()))
         await come_true(lambda: boris.faults)
     assert boris.faults == [("127.0.0.1:0", "spoke no TLS to a node that has a key")]
-    assert boris.heard == []
+    assert boris.received == []
 
 
-async def test_a_keyed_node_that_asks_an_open_one_is_told_so() -> None:
-    open_one = Someone()
-    async with keyed(member("anna")) as asker, serving(open_one) as answerer:
+async def test_a_keyed_node_learns_that_its_peer_is_open() -> None:
+    open_one = FakeService()
+    async with keyed(member("anna")) as client, serving(open_one) as server:
         with pytest.raises(PeerUnreachable, match="it is not in a swarm with a key"):
-            await asker.request(answerer.address, probe_from(ANNA))
+            await client.request(server.address, probe_from(ANNA))
         await come_true(lambda: open_one.faults)
-    assert open_one.heard == []
+    assert open_one.received == []
 
 
-@pytest.mark.parametrize("words", [GET_STATUS, b"\0" * 64])
-async def test_nothing_is_served_in_plain_text(boris: Someone, words: bytes) -> None:
+@pytest.mark.parametrize("data", [GET_STATUS, b"\0" * 64])
+async def test_nothing_is_served_in_plain_text(boris: FakeService, data: bytes) -> None:
     async with keyed(member("boris"), boris) as transport:
-        answer = await told(transport, words)
+        reply = await raw_reply(transport, data)
         await come_true(lambda: boris.faults)
-    assert answer.startswith(b"HTTP/1.1 400 ")
-    assert b"--key" in answer
-    assert BORIS.encode() not in answer
+    assert reply.startswith(b"HTTP/1.1 400 ")
+    assert b"--key" in reply
+    assert BORIS.encode() not in reply
 
 
 # --- handshakes that do not end ------------------------------------------------------------------
@@ -477,14 +479,12 @@ HELLO = b"\x16\x03\x01\x02\0\x01\0\x01\xfc\x03\x03" + bytes(99)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("words", [b"", HELLO[:1], HELLO])
-async def test_a_handshake_that_does_not_go_on_is_given_up(
-    words: bytes, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize("data", [b"", HELLO[:1], HELLO])
+async def test_a_stalled_handshake_times_out(data: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener, "HANDSHAKE_S", 0.5)
-    boris = speaking(member("boris"))
+    boris = service_of(member("boris"))
     async with keyed(member("boris"), boris) as transport, connected(transport) as (reader, writer):
-        writer.write(words)
+        writer.write(data)
         async with asyncio.timeout(PATIENCE_S):
             assert await reader.read() == b""
         await come_true(lambda: boris.faults)
@@ -492,13 +492,13 @@ async def test_a_handshake_that_does_not_go_on_is_given_up(
     assert complaint == "no handshake within 0.5 s"
 
 
-async def test_half_open_connections_do_not_keep_a_member_out(boris: Someone) -> None:
+async def test_half_open_connections_do_not_keep_a_member_out(boris: FakeService) -> None:
     limits = LimitsConfig(connections=64, idle_timeout_s=60.0)
-    async with anna_and_boris(boris, limits) as (asker, answerer, _), AsyncExitStack() as crowd:
+    async with anna_and_boris(boris, limits) as (client, server, _), AsyncExitStack() as crowd:
         for _ in range(100):
-            _, writer = await crowd.enter_async_context(connected(answerer, "127.0.0.66"))
+            _, writer = await crowd.enter_async_context(connected(server, "127.0.0.66"))
             writer.write(HELLO)
-        got = await asker.request(answerer.address, probe_from(ANNA))
+        got = await client.request(server.address, probe_from(ANNA))
         assert got.body == Ack(1, 1)
         await come_true(lambda: len(boris.faults) >= 100 - 16)
     assert {address for address, _ in boris.faults} == {"127.0.0.66:0"}
@@ -508,14 +508,14 @@ async def test_half_open_connections_do_not_keep_a_member_out(boris: Someone) ->
     }
 
 
-async def test_what_a_half_open_handshake_held_is_free_once_it_is_closed(boris: Someone) -> None:
+async def test_a_closed_half_open_handshake_is_freed_without_gc(boris: FakeService) -> None:
     limits = LimitsConfig(connections=8, idle_timeout_s=60.0)
-    async with anna_and_boris(boris, limits) as (_, answerer, _), AsyncExitStack() as crowd:
+    async with anna_and_boris(boris, limits) as (_, server, _), AsyncExitStack() as crowd:
         gc.collect()
         gc.disable()
         crowd.callback(gc.enable)
         for host in range(60, 90):
-            _, writer = await crowd.enter_async_context(connected(answerer, f"127.0.0.{host}"))
+            _, writer = await crowd.enter_async_context(connected(server, f"127.0.0.{host}"))
             writer.write(HELLO)
         await come_true(lambda: len(boris.faults) >= 22)
         await come_true(lambda: sum(type(one) is SSLProtocol for one in gc.get_objects()) <= 8)
@@ -523,9 +523,9 @@ async def test_what_a_half_open_handshake_held_is_free_once_it_is_closed(boris: 
 
 async def test_a_transport_closes_in_the_middle_of_handshakes() -> None:
     async with AsyncExitStack() as crowd, keyed(member("boris")) as transport:
-        for words in (b"", HELLO):
+        for data in (b"", HELLO):
             _, writer = await crowd.enter_async_context(connected(transport))
-            writer.write(words)
+            writer.write(data)
         await asyncio.sleep(0)
     # that nothing was left open is checked by whoever runs this: warnings are errors
 
@@ -533,14 +533,14 @@ async def test_a_transport_closes_in_the_middle_of_handshakes() -> None:
 # --- a member gone bad ---------------------------------------------------------------------------
 
 
-async def test_bytes_that_are_no_message_are_counted_under_tls_too(boris: Someone) -> None:
+async def test_malformed_requests_are_counted_under_tls_too(boris: FakeService) -> None:
     probe = wire.encode(probe_from(ANNA))
     async with keyed(member("boris"), boris) as transport:
-        for words in (post(probe[:-1], "probe"), post(probe), b"GET\r\n\r\n"):
+        for data in (post(probe[:-1], "probe"), post(probe), b"GET\r\n\r\n"):
             reader, writer = await asyncio.open_connection(
                 "127.0.0.1", transport.port, ssl=member("anna").client_context()
             )
-            writer.write(words)
+            writer.write(data)
             async with asyncio.timeout(PATIENCE_S):
                 assert (await reader.readline()).startswith((b"HTTP/1.1 400 ", b"HTTP/1.0 400 "))
             writer.transport.abort()
@@ -549,4 +549,4 @@ async def test_bytes_that_are_no_message_are_counted_under_tls_too(boris: Someon
         "probe at ",
         "not HTTP:",
     ]
-    assert boris.heard == []
+    assert boris.received == []

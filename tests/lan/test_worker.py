@@ -26,7 +26,7 @@ async def test_two_functions_run_beside_the_event_loop_and_their_ends_are_awaite
             await worker(divmod, 1, 0)
 
 
-async def test_closed_it_takes_nothing_new_and_drops_what_waits() -> None:
+async def test_a_closed_worker_rejects_new_work_and_cancels_queued_work() -> None:
     worker, started, over = Worker(), threading.Barrier(3), threading.Event()
 
     def work() -> bool:

@@ -31,7 +31,7 @@ def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     port = Path(profile, "DevToolsActivePort")
     while not port.exists() or "\n" not in port.read_text():
         assert started.poll() is None, "Chromium did not start"
-        time.sleep(0.05)  # noqa: TID251 (it tells nobody)
+        time.sleep(0.05)  # noqa: TID251 (a file has no event)
     yield f"http://127.0.0.1:{port.read_text().split()[0]}"
     started.terminate()
     started.wait()

@@ -22,7 +22,7 @@ def names(page: Any) -> list[str]:
     return texts(page, "#nodes-body button")
 
 
-# --- it shows what is ---------------------------------------------------------------------------
+# --- content -------------------------------------------------------------------------------------
 
 
 def test_the_page_shows_nodes_exchanges_and_unknown_fields(browser: Any) -> None:
@@ -42,7 +42,7 @@ def test_the_page_shows_nodes_exchanges_and_unknown_fields(browser: Any) -> None
         assert texts(page, "#staleness tr")[-1] == "2 or more1"
 
 
-def test_what_happens_is_shown_at_once_and_an_edge_lights_up_and_fades(browser: Any) -> None:
+def test_events_appear_at_once_and_an_edge_lights_up_and_fades(browser: Any) -> None:
     with Node(view(3)) as node, visit(browser, node.url) as page:
         peer = node.view["nodes"][1]["node"]
         for is_accepted, kind in ((True, "good"), (False, "bad")):
@@ -81,7 +81,7 @@ def test_details_follow_the_pointer_and_stay_with_the_chosen(browser: Any) -> No
         assert page.text_content("#details-name") == "n2"
 
 
-def test_the_table_sorts_by_every_column_and_what_is_not_known_stands_last(browser: Any) -> None:
+def test_the_table_sorts_by_every_column_with_unknown_values_last(browser: Any) -> None:
     invented = [member(at, name=f"a{at}", state="only heard of", accuracy=0.01) for at in (5, 6)]
     silent = dict.fromkeys(("accuracy", "loss", "age", "told_ago_s", "heard_ago_s"))
     nodes = [member(0), member(1, **silent), member(2, throttled="quiet hours"), *invented]
@@ -102,7 +102,7 @@ def test_the_table_sorts_by_every_column_and_what_is_not_known_stands_last(brows
         assert page.text_content("#found") == "1 of 5"
 
 
-# --- it goes on ---------------------------------------------------------------------------------
+# --- reconnection --------------------------------------------------------------------------------
 
 
 def test_the_page_survives_a_restart_of_its_node_with_all_it_knew(browser: Any) -> None:
@@ -127,11 +127,11 @@ def test_timeouts_refusals_and_overload_are_distinguished(browser: Any) -> None:
         node.is_silent = True
         page.clock.fast_forward(5000)
         wait(page, "why", "timed out")
-        for status, said, told in ((403, EVIL, EVIL), (500, "", "it answers 500")):
-            node.refusal = status, said
+        for status, body, shown in ((403, EVIL, EVIL), (500, "", "it answers 500")):
+            node.refusal = status, body
             page.clock.fast_forward(11_000)
             wait(page, "state", "the node refuses this page")
-            wait(page, "why", told)
+            wait(page, "why", shown)
         # without a free stream the page asks for views
         node.refusal, node.view["swarm"] = (503, "too many"), "attic"
         page.clock.fast_forward(1000)
@@ -170,11 +170,11 @@ def test_missing_data_has_placeholders(browser: Any) -> None:
         assert not WRONG.search(page.inner_text("body"))
 
 
-# --- who can use it -----------------------------------------------------------------------------
+# --- accessibility -------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("count", [1, 20, 300])
-def test_everybody_can_read_it_at_every_width(browser: Any, count: int) -> None:
+def test_the_page_has_enough_contrast_and_fits_every_width(browser: Any, count: int) -> None:
     long = member(count, name="a" * 64, throttled="b" * 160, state="throttled")
     nodes = [*(member(at) for at in range(count)), long, member(count + 1, state="suspect")]
     seen = view(
@@ -241,8 +241,8 @@ def test_the_page_works_with_keyboards_and_screen_readers(browser: Any) -> None:
 
 def test_untrusted_text_is_never_markup(browser: Any) -> None:
     evil = member(1, name=EVIL, state=EVIL, throttled=EVIL, refusals={EVIL: 2, "__proto__": 1})
-    told = {"incompatible": {EVIL: EVIL}, "timeline": [happened(EVIL, evil["node"], EVIL)]}
-    seen = view(nodes=[member(0), evil], throttled=[EVIL], swarm=EVIL, fault_model=EVIL, **told)
+    shown = {"incompatible": {EVIL: EVIL}, "timeline": [happened(EVIL, evil["node"], EVIL)]}
+    seen = view(nodes=[member(0), evil], throttled=[EVIL], swarm=EVIL, fault_model=EVIL, **shown)
     with Node(seen) as node, visit(browser, node.url) as page:
         page.click(f'.node[data-node="{evil["node"]}"] path')
         wait(page, "details-name", EVIL)
@@ -252,7 +252,7 @@ def test_untrusted_text_is_never_markup(browser: Any) -> None:
         assert page.locator("script").count() == 1
 
 
-def test_the_page_has_no_inline_code_and_asks_nobody_else() -> None:
+def test_the_page_has_no_inline_code_and_no_external_resources() -> None:
     html = (ASSETS / "index.html").read_text()
     assert not re.findall(r"<script(?![^>]*\bsrc=)|\bstyle=|\bon[a-z]+=|javascript:", html)
     for path in ASSETS.iterdir():
@@ -297,7 +297,7 @@ def test_curves_events_and_links_are_bounded(browser: Any) -> None:
     assert called == ["pi aaaa", "x", "dddddddd"]
 
 
-def test_ticks_are_few_and_nodes_stand_inside_and_apart(browser: Any) -> None:
+def test_ticks_are_few_and_nodes_are_placed_inside_and_apart(browser: Any) -> None:
     code = """async ([ranges, sizes]) => {
       const [chart, graph, format] = await Promise.all(
         ["chart", "graph", "format"].map((name) => import(`/assets/${name}.js`)));

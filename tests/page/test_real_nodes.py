@@ -32,9 +32,9 @@ class Tab:
         self.errors: list[str] = []
         page.set_default_timeout(TIMEOUT_MS)
         page.on("pageerror", lambda error: self.errors.append(str(error)))
-        page.on("console", lambda said: self.errors.append(said.text))
+        page.on("console", lambda message: self.errors.append(message.text))
 
-    async def says(self, element: str, text: str) -> None:
+    async def shows(self, element: str, text: str) -> None:
         """Until the element with this id has the text somewhere in it."""
         await self.page.wait_for_function(
             "([id, text]) => document.getElementById(id)?.textContent.includes(text)",
@@ -43,7 +43,7 @@ class Tab:
 
     async def opens(self, link: str) -> None:
         await self.page.goto(link)
-        await self.says("state", "live")
+        await self.shows("state", "live")
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -62,11 +62,11 @@ async def tab(context: Any) -> Tab:
 async def site(host: str, body: str) -> AsyncIterator[str]:
     """Serve a page of another site; gives its URL."""
 
-    async def answer(_: web.BaseRequest) -> web.Response:
+    async def reply(_: web.BaseRequest) -> web.Response:
         page = f"<!doctype html><link rel=icon href=data:,>{body}"
         return web.Response(text=page, content_type="text/html")
 
-    async with RawTestServer(answer) as server:
+    async with RawTestServer(reply) as server:
         yield f"http://{host}:{server.port}/"
 
 
@@ -102,7 +102,7 @@ async def test_a_new_status_field_takes_two_entries_and_appears_everywhere(
         assert json.loads(await p2pfl("status", "--json"))["battery"] == 0.125
 
 
-async def test_the_page_lives_and_outlives_a_restart_of_its_node(browser: Any) -> None:
+async def test_a_proxied_page_survives_a_restart_of_its_node(browser: Any) -> None:
     """From a link at `localhost`, which is another site than `127.0.0.1`."""
     async with await browser.new_context() as context:
         async with live_node("anna", swarm_key=KEY) as anna:
@@ -114,18 +114,18 @@ async def test_the_page_lives_and_outlives_a_restart_of_its_node(browser: Any) -
                     await seen.page.goto(start)
                     await seen.page.click("a")
                     await seen.page.wait_for_url(page)
-                await seen.says("state", "live")
-                await seen.says("swarm", "kitchen")
+                await seen.shows("state", "live")
+                await seen.shows("swarm", "kitchen")
                 assert "anna" in await seen.page.title()
                 second = await tab(context)
                 await second.opens(page)
                 assert seen.errors == second.errors == []
                 await anna.stop()
-                await seen.says("state", "the node is gone: trying again")
+                await seen.shows("state", "the node is gone: trying again")
                 async with live_node("anna", swarm_key=KEY, port=port, incarnation=2):
-                    await seen.says("state", "live")
-                    await seen.says("facts", "incarnation 2")
-        await seen.says("state", "the node is gone: trying again")
+                    await seen.shows("state", "live")
+                    await seen.shows("facts", "incarnation 2")
+        await seen.shows("state", "the node is gone: trying again")
         assert [text for text in seen.errors if REFUSED not in text] == []
         assert await context.cookies() == []
 

@@ -47,7 +47,7 @@ def test_the_configuration_is_toml_that_gives_the_scenario_again() -> None:
     assert from_mapping(tomllib.loads(found), Scenario) == scenario
 
 
-def test_thousands_of_nodes_and_looks_are_thinned_and_stay_below_three_megabytes() -> None:
+def test_thousands_of_nodes_and_samples_are_thinned_below_three_megabytes() -> None:
     trace = made(1500, 1200)
     found = recorded(trace)
     assert len(json.dumps(found, allow_nan=False)) < 3e6
@@ -57,7 +57,7 @@ def test_thousands_of_nodes_and_looks_are_thinned_and_stay_below_three_megabytes
     assert (found["times"][0], found["times"][-1]) == (0, trace.seconds)
 
 
-def test_it_says_what_became_of_the_run_and_plays_it(browser: Any, tmp_path: Path) -> None:
+def test_the_report_shows_the_result_and_replays_the_run(browser: Any, tmp_path: Path) -> None:
     trace = made(churn=0, notes=("a note",), deaths={"n07": "last words"})
     with opened(browser, trace, tmp_path) as page:
         text = page.inner_text("body").lower()
@@ -98,7 +98,7 @@ def test_every_run_can_be_read_on_a_phone(browser: Any, trace: Trace, tmp_path: 
         assert not WRONG.search(page.inner_text("body"))
 
 
-def test_nothing_that_comes_from_outside_is_markup_or_runs(browser: Any, tmp_path: Path) -> None:
+def test_untrusted_text_in_a_report_is_never_markup_or_code(browser: Any, tmp_path: Path) -> None:
     evil = f"{EVIL}</script><script>throw 1</script>"
     scenario = made_scenario(description=evil, topology=evil, task={"name": evil})
     marks = (*made_marks(20, 60.0), Mark(50.0, None, evil, (), "kill"))

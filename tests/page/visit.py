@@ -73,7 +73,7 @@ def visit(browser: Any, url: str, *, ignore: str = "", **context: Any) -> Iterat
     """
     window = browser.new_context(**{"viewport": {"width": 1440, "height": 900}} | context)
     errors: list[str] = []
-    asked: list[str] = []
+    requested: list[str] = []
     try:
         page = window.new_page()
         page.set_default_timeout(TIMEOUT_MS)
@@ -81,13 +81,13 @@ def visit(browser: Any, url: str, *, ignore: str = "", **context: Any) -> Iterat
         page.clock.install()
         page.on("console", lambda message: errors.append(message.text))
         page.on("pageerror", lambda error: errors.append(str(error)))
-        page.on("request", lambda request: asked.append(request.url))
+        page.on("request", lambda request: requested.append(request.url))
         page.goto(url)
         page.wait_for_selector("#glance div")
         yield page
         errors += page.evaluate("window.violations")
         assert [text for text in errors if not ignore or ignore not in text] == []
-        assert [one for one in asked if not one.startswith(url)] == []
+        assert [one for one in requested if not one.startswith(url)] == []
     finally:
         window.close()
 
