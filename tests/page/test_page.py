@@ -118,8 +118,9 @@ def test_the_page_survives_a_restart_of_its_node_with_all_it_knew(browser: Any) 
         wait(page, "facts", "incarnation 2")
         assert "incarnation 1" in page.text_content("#timeline")
         # the curve goes back to before the restart
-        slider = page.wait_for_selector(f'#figure-accuracy input[max="{NOW + 9:.0f}"]')
-        assert float(slider.get_attribute("min")) < NOW - 100
+        wait(page, "figure-accuracy", "mean 0.500")
+        page.press("#figure-accuracy input", "Home")
+        wait(page, "figure-accuracy", "mean 0.150")
 
 
 def test_timeouts_refusals_and_overload_are_distinguished(browser: Any) -> None:
