@@ -13,14 +13,14 @@ import pytest
 
 from p2pfl.lan.identity import IDENTITY, JOURNAL
 from p2pfl.lan.journal import read
-from p2pfl.scenario.checks import figures, mean_accuracy, passed
+from p2pfl.scenario.checks import figures, passed
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.stage_processes import run_processes
 from p2pfl.scenario.stage_sim import simulate
 from p2pfl.scenario.trace import Floats, Presence, Progress, Trace
 
 UP, PAUSED, DOWN = Presence.UP, Presence.PAUSED, Presence.DOWN
-APART = 7.0, 10.0
+APART = 1.0, 4.0
 
 SCENARIO = Scenario.model_validate(
     {
@@ -31,16 +31,17 @@ SCENARIO = Scenario.model_validate(
         "duration": {"seconds": 12.0},
         "node": {"checkpoint_every_s": 0.5},
         "measure": {"samples": 1000},
+        # last, because a restart takes as long as the machine needs; the run waits for it
         "churn": {
             "events": [
-                {"at": 1.0, "kill": ["n2", "n4"]},
-                {"at": 2.0, "start": ["n2"]},
-                {"at": 2.0, "start": ["n4"], "lost_state": True},
+                {"at": 8.0, "kill": ["n2", "n4"]},
+                {"at": 9.0, "start": ["n2"]},
+                {"at": 9.0, "start": ["n4"], "lost_state": True},
             ]
         },
         "faults": {
             "events": [
-                {"at": 4.0, "until": 6.0, "pause": ["n3"]},
+                {"at": 5.0, "until": 7.0, "pause": ["n3"]},
                 {"at": APART[0], "until": APART[1], "partition": [["n1-n2"]]},
             ]
         },
@@ -67,15 +68,16 @@ def test_faults_reach_real_nodes_and_appear_in_the_trace(tmp_path: Path) -> None
     def between(begin: float, end: float) -> Any:
         return (trace.times > begin) & (trace.times < end)
 
-    # who was there
-    away, asleep = between(1.1, 2.0), between(4.1, 5.9)
+    # presence
+    away, asleep = between(8.1, 9.0), between(5.1, 6.9)
     assert away.any()
+    assert asleep.any()
     assert (trace.presence[away][:, [1, 3]] == DOWN).all()
     assert (trace.presence[asleep][:, 2] == PAUSED).all()
     assert (trace.presence[:, 0] == UP).all()
     assert (trace.presence[-1] == UP).all()
     assert np.isnan(trace.accuracy[trace.presence != UP]).all()
-    # what they did
+    # measurements
     assert never_falls(trace.cycles)
     assert never_falls(trace.sent)
     assert (trace.cycles[0] <= 2).all(), "counted from time zero"
@@ -86,18 +88,18 @@ def test_faults_reach_real_nodes_and_appear_in_the_trace(tmp_path: Path) -> None
     assert np.isfinite(trace.distance[-1])
     assert sorted(trace.links) == [(0, 1), (0, 2), (0, 3), (1, 2), (1, 3), (2, 3)]
     assert [(mark.at, mark.kind, mark.nodes) for mark in trace.marks] == [
-        (1.0, "kill", (1, 3)),
-        (2.0, "start", (1,)),
-        (2.0, "start", (3,)),
-        (4.0, "pause", (2,)),
         (APART[0], "partition", ()),
+        (5.0, "pause", (2,)),
+        (8.0, "kill", (1, 3)),
+        (9.0, "start", (1,)),
+        (9.0, "start", (3,)),
     ]
     assert passed(trace), figures(trace)
-    # what they came back with
+    # state after the restarts
     assert [row["resumed"] for row in read(tmp_path / "n2" / JOURNAL, "started")] == [False, True]
     assert [row["resumed"] for row in read(tmp_path / "n4" / JOURNAL, "started")] == [False]
     assert identity(tmp_path / "n4") != identity(tmp_path / "n4.lost-1")
-    # what was shown
+    # progress messages
     output = [one.message for one in shown if one.message]
     assert output[0] == "4 nodes start and look for each other"
     assert output.index("n3 frozen") < output.index("over: n3 frozen")
@@ -110,9 +112,9 @@ def test_faults_reach_real_nodes_and_appear_in_the_trace(tmp_path: Path) -> None
 
 
 def nothing_crossed_while_they_were_apart(folder: Path) -> None:
-    names = {identity(folder / name): name for name in SCENARIO.names}
+    names = {identity(folder / name): name for name in (*SCENARIO.names, "n4.lost-1")}
     across, within = [], []
-    for name in SCENARIO.names:
+    for name in names.values():
         for row in read(folder / name / JOURNAL, "exchanged"):
             if row["role"] == "responder" and row["outcome"] == "flow" and row["peer"] in names:
                 is_same = (names[row["peer"]] < "n3") == (name < "n3")
@@ -120,7 +122,7 @@ def nothing_crossed_while_they_were_apart(folder: Path) -> None:
     gap, begin = max((later - earlier, earlier) for earlier, later in pairwise(sorted(across)))
     lasted = APART[1] - APART[0]
     assert lasted - 0.5 < gap < lasted + 2.0
-    assert sum(begin < at < begin + gap for at in within) > 10, "on the islands life went on"
+    assert sum(begin < at < begin + gap for at in within) > 10, "mixing stopped within the sides"
 
 
 def as_simulated(real: Trace, virtual: Trace) -> None:
@@ -129,8 +131,9 @@ def as_simulated(real: Trace, virtual: Trace) -> None:
     both = min(done[0][-1], done[1][-1])
     assert both > 30, "even a busy machine does a third of the cycles"
     late = [(cycles <= both) & (cycles >= 0.8 * both) for cycles in done]
+    # without n4, which may still show its empty model; the caller checks that it catches up
     found = [
-        np.nanmean(mean_accuracy(trace)[when])
+        np.nanmean(trace.accuracy[when][:, :3])
         for trace, when in zip((real, virtual), late, strict=True)
     ]
     assert found[0] == pytest.approx(found[1], abs=0.04)
