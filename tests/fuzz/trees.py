@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from copy import deepcopy
 from typing import Any
 
 import msgpack
@@ -28,7 +29,8 @@ _ODD: tuple[Any, ...] = (
     0.0, -0.5, 1e-320, 1e38, 1e308, float("nan"), float("inf"), "", "A", "\x1b[2J", "\ud800",
     "a" * 32, "b" * 32, "a" * 64, "é" * 64, "0.0.0.0:0", "[::]:1", "exchange",
     "queryoutcome", "pull",
-    "int8", "float16", "alive", "dead", b"", b"p" * 96, b"d" * 32, [], {}, [[]] * 65,
+    "int8", "float16", "alive", "dead", b"", b"p" * 96, b"d" * 32, [], {},
+    [[] for _ in range(65)],
 )  # fmt: skip
 
 
@@ -47,12 +49,12 @@ def changed(kind: str, data: bytes, rng: np.random.Generator) -> bytes | None:
 def _msgpack(data: bytes, rng: np.random.Generator) -> bytes:
     unpacker = msgpack.Unpacker(strict_map_key=False, unicode_errors="surrogatepass")
     unpacker.feed(data)
-    values = _twisted(list(unpacker), rng)
+    values = _mutated(list(unpacker), rng)
     return b"".join(_packed(value) for value in values)
 
 
 def _json(data: bytes, rng: np.random.Generator) -> bytes:
-    (value,) = _twisted([json.loads(data)], rng, grows=False)
+    (value,) = _mutated([json.loads(data)], rng, grows=False)
     return json.dumps(value, default=str).encode()
 
 
@@ -71,7 +73,7 @@ def _wire(data: bytes, rng: np.random.Generator) -> bytes:
     if rng.random() < 0.2:
         messages.insert(int(rng.integers(len(messages) + 1)), (packed, payload))
     else:
-        (head,) = _twisted([msgpack.unpackb(packed)], rng, grows=False)
+        (head,) = _mutated([msgpack.unpackb(packed)], rng, grows=False)
         messages[chosen] = _packed(head), payload
     return b"".join(wire.LENGTH.pack(len(head)) + head + rest for head, rest in messages)
 
@@ -90,7 +92,7 @@ _KINDS: dict[str, Callable[[bytes, np.random.Generator], bytes]] = {
 }
 
 
-def _twisted(root: list[Any], rng: np.random.Generator, *, grows: bool = True) -> list[Any]:
+def _mutated(root: list[Any], rng: np.random.Generator, *, grows: bool = True) -> list[Any]:
     for _ in range(int(rng.integers(1, 4))):
         places = [*_places(root)]
         if not grows:
@@ -99,13 +101,13 @@ def _twisted(root: list[Any], rng: np.random.Generator, *, grows: bool = True) -
         other, theirs = places[int(rng.integers(len(places)))]
         match int(rng.integers(6)):
             case 0 | 1:
-                inside[key] = _copied(_ODD[int(rng.integers(len(_ODD)))])
+                inside[key] = deepcopy(_ODD[int(rng.integers(len(_ODD)))])
             case 2:
                 inside[key] = _near(inside[key], rng)
             case 3:
-                inside[key] = _copied(other[theirs])
+                inside[key] = deepcopy(other[theirs])
             case 4 if isinstance(inside, list) and (grows or inside is not root):
-                inside.insert(key, _copied(inside[key]))
+                inside.insert(key, deepcopy(inside[key]))
             case 5 if grows or inside is not root:
                 del inside[key]
             case _:
@@ -113,15 +115,6 @@ def _twisted(root: list[Any], rng: np.random.Generator, *, grows: bool = True) -
         if not root:
             return [None]
     return root
-
-
-def _copied(value: Any) -> Any:
-    """A copy of a tree, so that a tree does not hold itself."""
-    if isinstance(value, list):
-        return [_copied(item) for item in value]
-    if isinstance(value, dict):
-        return {key: _copied(item) for key, item in value.items()}
-    return value
 
 
 def _near(value: Any, rng: np.random.Generator) -> Any:
