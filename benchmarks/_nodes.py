@@ -1,4 +1,4 @@
-"""Real nodes on loopback for benchmarks: started, asked, and never left behind."""
+"""Starts, queries and stops real node processes on loopback, for benchmarks."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Running:
     observer: ssl.SSLContext | None = None
 
     def status(self) -> Mapping[str, Any]:
-        """What it says of itself; raises OSError while it does not answer."""
+        """Fetch the node's status; raises OSError if it does not respond."""
         scheme = "http" if self.observer is None else "https"
         url = f"{scheme}://127.0.0.1:{self.port}/v1/status"
         with urlopen(url, timeout=5, context=self.observer) as answer:
@@ -45,17 +45,17 @@ class Running:
             return found
 
     def until(self, holds: Callable[[Mapping[str, Any]], bool], timeout_s: float = 60) -> float:
-        """Seconds from the start of the process until its status fits."""
+        """Wait until the status satisfies `holds`; return the seconds since the process started."""
         while time.monotonic() - self.started < timeout_s:
             if self.process.poll() is not None:
-                raise RuntimeError(f"node ended with {self.process.returncode}")
+                raise RuntimeError(f"node exited with code {self.process.returncode}")
             try:
                 if holds(self.status()):
                     return time.monotonic() - self.started
             except (URLError, OSError):
                 pass
             _pause(0.01)
-        raise TimeoutError("the node's status did not become what was waited for")
+        raise TimeoutError(f"the node did not reach the expected status within {timeout_s:g} s")
 
     def rss_bytes(self) -> int:
         """Resident memory now."""
@@ -63,15 +63,15 @@ class Running:
         return int(pages) * os.sysconf("SC_PAGESIZE")
 
     def cpu_s(self) -> float:
-        """Processor seconds used so far."""
+        """CPU seconds used so far."""
         fields = Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 class Nodes:
-    """Starts nodes; `prefix` goes in front of their command (`ip netns exec ...`).
+    """Starts nodes; `prefix` is prepended to their command (`ip netns exec ...`).
 
-    With `key` they are in a swarm that has one, and so are we.
+    With `key`, the nodes and our status requests use that swarm key.
     """
 
     def __init__(
@@ -113,7 +113,7 @@ class Nodes:
 
 @contextmanager
 def nodes(prefix: Sequence[str] = (), key: SwarmKey | None = None) -> Iterator[Nodes]:
-    """Nodes in a folder of their own; all gone when the context is left."""
+    """Yield a group of nodes in a temporary folder; stop them and remove it on exit."""
     with tempfile.TemporaryDirectory(prefix="p2pfl-bench-") as folder:
         group = Nodes(Path(folder), prefix, key)
         try:

@@ -1,21 +1,20 @@
-"""One exchange of 1M, 10M and 100M float32 weights between two processes on loopback.
+"""Throughput of an exchange of 1M, 10M and 100M weights between two processes on loopback.
 
-The reference is a plain-socket echo of the same bytes, measured in the same run, exchange by
-exchange in turn: send the model, get as many bytes back. `ratio` compares with an echo that
-receives into memory of its own for each message, as a program does that cannot know what comes;
-`ratio_warm` with one whose buffers exist already and are never read or written otherwise, which is
-as fast as the loopback goes. Both ends of the exchange are whole nodes (HTTP, checks, arithmetic,
-bookkeeping).
+Both ends are complete nodes (HTTP, validation, arithmetic, bookkeeping). The reference is a
+plain-socket echo of the float32 model, timed after each exchange.
 
-Reported: MB/s (both directions added), the two ratios, peak extra memory of both processes as
-multiples of the model, from before the first exchange on, and the longest time the event loop of
-either process was blocked.
+    mb_per_s      throughput in float32 bytes, both directions added
+    ratio         relative to an echo that allocates a receive buffer for each message
+    ratio_warm    relative to an echo that reuses its buffers, which is the limit of loopback
+    *_extra       peak memory growth since before the first exchange, in multiples of the model
+    *_lag_ms      the longest delay of a timer on the event loop
 
-With --tls the same two processes hold a second pair of nodes, of a swarm with a key: mutual TLS
-1.3, and every snapshot signed and checked. Open exchange, keyed exchange and a bare echo of the
-same bytes through aiohttp under the same TLS (read into a buffer that exists, answered from it in
-pieces of 1 MiB; no node, no arithmetic, no signature) are measured in turn: `of_open` is the keyed
-rate over the open one, `of_bare` over that of the echo.
+With --tls the two processes also run a pair of nodes with a swarm key: mutual TLS 1.3, with every
+snapshot signed and verified. The reference is then a bare aiohttp echo over the same TLS, which
+reuses its buffer and writes chunks of 1 MiB.
+
+    of_open       throughput with a key, relative to that without
+    of_bare       throughput with a key, relative to the TLS echo
 """
 
 from __future__ import annotations
@@ -55,8 +54,8 @@ REPEATS = {"1M": 60, "10M": 20, "100M": 6}
 _PIECE_BYTES = 1 << 20
 
 
-class Resting(Learner):
-    """A learner that never trains: what is measured is the exchange."""
+class IdleLearner(Learner):
+    """A learner that never trains, so that only the exchange is measured."""
 
     def __init__(self, size: int, seed: int) -> None:
         self.layout = Layout((Entry("w", (size,)),))
@@ -66,7 +65,7 @@ class Resting(Learner):
         rng = np.random.default_rng(self._seed)
         return rng.random(self.layout.size, dtype=np.float32)
 
-    def step(self, weights: np.ndarray, steps: int, drift: np.ndarray | None) -> Update:
+    def step(self, weights: np.ndarray, steps: int, momentum: np.ndarray | None) -> Update:
         threading.Event().wait()
         raise AssertionError
 
@@ -74,8 +73,8 @@ class Resting(Learner):
         return Evaluation(0.0, None, 0)
 
 
-class Silent:
-    """A journal that keeps nothing."""
+class NullJournal:
+    """A journal that discards all events."""
 
     def record(self, event: object) -> None:
         pass
@@ -90,12 +89,12 @@ class Process:
 
     async def watch(self) -> None:
         while True:
-            asked = time.perf_counter()
+            started = time.perf_counter()
             await asyncio.sleep(0.002)
-            self.longest_s = max(self.longest_s, time.perf_counter() - asked - 0.002)
+            self.longest_s = max(self.longest_s, time.perf_counter() - started - 0.002)
 
     def reset(self) -> None:
-        """Begin to measure; memory counts from the first time on."""
+        """Start a measurement; the memory baseline is that of the first call."""
         Path("/proc/self/clear_refs").write_text("5")
         self.before_bytes = self.before_bytes or _status("VmRSS")
         self.longest_s = 0.0
@@ -126,10 +125,10 @@ def _node(
         node_id=f"{seed:032x}" if credentials is None else credentials.node,
         incarnation=1,
         config=config,
-        learner=Resting(size, seed),
+        learner=IdleLearner(size, seed),
         transport=HttpTransport("127.0.0.1", 0, LimitsConfig(), credentials=credentials),
         discovery=StaticPeers(peers),
-        journal=Silent(),
+        journal=NullJournal(),
         store=None,
         clock=time.monotonic,
         executor=Worker(),
@@ -138,27 +137,27 @@ def _node(
     )
 
 
-async def answerer(size: int, codec: str) -> None:
-    """One process: a node, a socket that echoes, and a pipe that asks for figures."""
+async def responder(size: int, codec: str) -> None:
+    """Run a node and an echo socket, and print measurements on request from stdin."""
     node, process = _node(size, 2, codec, ()), Process()
     listener = socket.create_server(("127.0.0.1", 0))
     threading.Thread(target=_echo, args=(listener, 4 * size), daemon=True).start()
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(node.run())
         tasks.create_task(process.watch())
-        _tell({"address": node.transport.address, "echo": listener.getsockname()[1]})
+        _print_json({"address": node.transport.address, "echo": listener.getsockname()[1]})
         loop = asyncio.get_running_loop()
         while line := await loop.run_in_executor(None, sys.stdin.readline):
             if line.strip() == "reset":
                 process.reset()
-            _tell(process.read())
+            _print_json(process.read())
         _exit()
 
 
-async def asker(size: int, codec: str, repeats: int) -> None:
-    """The other process: starts the answerer, and measures exchanges and echoes in turn."""
+async def initiator(size: int, codec: str, repeats: int) -> None:
+    """Start the responder's process, then time exchanges and echoes alternately."""
     other = subprocess.Popen(
-        [sys.executable, __file__, "--role=answerer", f"--size={size}", f"--codec={codec}"],
+        [sys.executable, __file__, "--role=responder", f"--size={size}", f"--codec={codec}"],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -166,8 +165,8 @@ async def asker(size: int, codec: str, repeats: int) -> None:
     assert other.stdin is not None and other.stdout is not None
     hello = json.loads(other.stdout.readline())
 
-    async def ask(word: str) -> dict[str, float]:
-        print(word, file=other.stdin, flush=True)
+    async def ask(command: str) -> dict[str, float]:
+        print(command, file=other.stdin, flush=True)
         answer: dict[str, float] = json.loads(await asyncio.to_thread(other.stdout.readline))
         return answer
 
@@ -181,7 +180,7 @@ async def asker(size: int, codec: str, repeats: int) -> None:
         tasks.create_task(process.watch())
         while peer not in node.members.alive():
             await asyncio.sleep(0.01)
-        # the node's own snapshot for training is not the exchange's
+        # let the node take its training snapshot first, so that it is not measured
         await asyncio.sleep(2)
         exchanges, fresh, warm, mine, theirs = [], [], [], [], []
         for _ in range(1 + repeats):
@@ -194,7 +193,7 @@ async def asker(size: int, codec: str, repeats: int) -> None:
             theirs.append(await ask("read"))
             fresh.append(await asyncio.to_thread(_round, echo, sent, None))
             warm.append(await asyncio.to_thread(_round, echo, sent, back))
-        _tell(
+        _print_json(
             {
                 "weights": size,
                 "codec": codec,
@@ -202,10 +201,10 @@ async def asker(size: int, codec: str, repeats: int) -> None:
                 "echo_mb_per_s": 2 * model / 1e6 / statistics.median(fresh),
                 "ratio": statistics.median(fresh) / statistics.median(exchanges[1:]),
                 "ratio_warm": statistics.median(warm) / statistics.median(exchanges[1:]),
-                "asker_extra": max(f["extra_bytes"] for f in mine) / model,
-                "answerer_extra": max(f["extra_bytes"] for f in theirs) / model,
-                "asker_lag_ms": max(f["lag_ms"] for f in mine),
-                "answerer_lag_ms": max(f["lag_ms"] for f in theirs),
+                "initiator_extra": max(f["extra_bytes"] for f in mine) / model,
+                "responder_extra": max(f["extra_bytes"] for f in theirs) / model,
+                "initiator_lag_ms": max(f["lag_ms"] for f in mine),
+                "responder_lag_ms": max(f["lag_ms"] for f in theirs),
             }
         )
         other.stdin.close()
@@ -216,25 +215,25 @@ async def asker(size: int, codec: str, repeats: int) -> None:
 # --- the same under TLS --------------------------------------------------------------------------
 
 
-async def keyed_answerer(size: int, codec: str, key: str) -> None:
-    """One process: an open node, a keyed one, and a bare echo under TLS."""
+async def keyed_responder(size: int, codec: str, key: str) -> None:
+    """Run an open node, a node with a key, and a bare TLS echo server."""
     credentials = _member(key)
     nodes = _node(size, 2, codec, ()), _node(size, 2, codec, (), credentials)
     async with asyncio.TaskGroup() as tasks, _bare(4 * size, credentials) as port:
         for node in nodes:
             tasks.create_task(node.run())
         addresses = [node.transport.address for node in nodes]
-        _tell({"addresses": addresses, "id": credentials.node, "bare": port})
+        _print_json({"addresses": addresses, "id": credentials.node, "bare": port})
         await asyncio.get_running_loop().run_in_executor(None, sys.stdin.readline)
         _exit()
 
 
-async def keyed_asker(size: int, codec: str, repeats: int) -> None:
-    """The other process: open and keyed exchanges, and bare echoes, in turn."""
+async def keyed_initiator(size: int, codec: str, repeats: int) -> None:
+    """Start the responder's process, then time open exchanges, keyed ones and TLS echoes."""
     key = SwarmKey.new().text
     other = subprocess.Popen(
         [
-            *(sys.executable, __file__, "--role=answerer", f"--size={size}", f"--codec={codec}"),
+            *(sys.executable, __file__, "--role=responder", f"--size={size}", f"--codec={codec}"),
             f"--key={key}",
         ],
         stdin=subprocess.PIPE,
@@ -255,7 +254,7 @@ async def keyed_asker(size: int, codec: str, repeats: int) -> None:
             tasks.create_task(node.run())
             while peer not in node.members.alive():
                 await asyncio.sleep(0.01)
-        # the nodes' own snapshots for training are not the exchange's
+        # let the nodes take their training snapshots first, so that these are not measured
         await asyncio.sleep(2)
         sent, back = np.ones(4 * size, np.uint8), bytearray(4 * size)
         kinds: dict[str, Callable[[], Awaitable[bool]]] = {
@@ -273,7 +272,7 @@ async def keyed_asker(size: int, codec: str, repeats: int) -> None:
             kind: 2 * 4 * size / 1e6 / statistics.median(taken[1:])
             for kind, taken in seconds.items()
         }
-        _tell(
+        _print_json(
             {
                 "weights": size,
                 "codec": codec,
@@ -295,7 +294,7 @@ def _member(key: str) -> Credentials:
 
 @asynccontextmanager
 async def _bare(nbytes: int, credentials: Credentials) -> AsyncIterator[int]:
-    """An aiohttp server that sends back what it got; its port."""
+    """Run an aiohttp echo server and yield its port."""
     buffer = memoryview(bytearray(nbytes))
 
     async def echo(request: web.Request) -> web.StreamResponse:
@@ -320,7 +319,7 @@ async def _bare(nbytes: int, credentials: Credentials) -> AsyncIterator[int]:
 
 
 class _Pieces(payload.Payload):
-    """A body in pieces, without a copy of it."""
+    """A request body that is written in chunks, without copying."""
 
     def __init__(self, data: np.ndarray) -> None:
         super().__init__(data.data)
@@ -381,12 +380,12 @@ def _receive(connection: socket.socket, buffer: bytearray) -> None:
         view = view[connection.recv_into(view) :]
 
 
-def _tell(figures: dict[str, Any]) -> None:
+def _print_json(figures: dict[str, Any]) -> None:
     print(json.dumps(figures), flush=True)
 
 
 def _exit() -> None:
-    # the resting learners never return, so there is nothing to wait for
+    # the idle learners never return, so a normal exit would hang
     sys.stdout.flush()
     os._exit(0)
 
@@ -395,26 +394,26 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--sizes", nargs="+", choices=SIZES, default=list(SIZES))
     parser.add_argument("--codec", default="float32")
-    parser.add_argument("--tls", action="store_true", help="open, keyed, and a bare TLS echo")
+    parser.add_argument("--tls", action="store_true", help="compare exchanges with and without TLS")
     parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
-    parser.add_argument("--role", choices=["asker", "answerer"], help=argparse.SUPPRESS)
+    parser.add_argument("--role", choices=["initiator", "responder"], help=argparse.SUPPRESS)
     parser.add_argument("--size", type=int, help=argparse.SUPPRESS)
     parser.add_argument("--repeats", type=int, help=argparse.SUPPRESS)
     parser.add_argument("--key", help=argparse.SUPPRESS)
     args = parser.parse_args()
-    if args.role == "answerer":
+    if args.role == "responder":
         if args.key:
-            asyncio.run(keyed_answerer(args.size, args.codec, args.key))
-        asyncio.run(answerer(args.size, args.codec))
-    if args.role == "asker":
-        measure = keyed_asker if args.tls else asker
+            asyncio.run(keyed_responder(args.size, args.codec, args.key))
+        asyncio.run(responder(args.size, args.codec))
+    if args.role == "initiator":
+        measure = keyed_initiator if args.tls else initiator
         asyncio.run(measure(args.size, args.codec, args.repeats))
     rows = []
     for name in args.sizes:
         progress(f"exchanges of {name} weights")
         child = subprocess.run(
             [
-                *(sys.executable, __file__, "--role=asker", f"--size={SIZES[name]}"),
+                *(sys.executable, __file__, "--role=initiator", f"--size={SIZES[name]}"),
                 *(f"--codec={args.codec}", f"--repeats={REPEATS[name]}"),
                 *(["--tls"] if args.tls else []),
             ],

@@ -1,9 +1,8 @@
-"""What a node costs a small device: import, memory, start, and idling with ten neighbours.
+"""Resource use of a node: import time, memory, start-up time, and idling with ten neighbours.
 
-References, measured in the same run: a bare interpreter, `import numpy`, `import torch`, and for
-the start to the first exchange `import torch` alone. Idle nodes train one cycle and then wait, so
-that only membership and discovery remain; their traffic is what crosses loopback in a network
-namespace of their own (TCP, HTTP and multicast DNS included), which needs root.
+The references, measured in the same run, are a bare interpreter, `import numpy` and `import torch`.
+Idle nodes train one cycle and then wait. Their background traffic (TCP, HTTP and mDNS included)
+is counted on the loopback of a separate network namespace, which needs root.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ def imports(code: str, repeats: int = 7) -> dict[str, float]:
 
 
 def start(task: str, repeats: int) -> dict[str, float]:
-    """Seconds from process start to the first exchange with a node that runs, and its memory."""
+    """Seconds from process start to the first exchange with a running peer, and memory use."""
     progress(f"the start of {task} nodes")
     seconds, memory = [], []
     for _ in range(repeats):
@@ -67,7 +66,7 @@ def _has_exchanged(now: Any) -> bool:
 
 
 def idle() -> dict[str, float] | None:
-    """Processor share and bytes a second of nodes that only keep in touch; None without root."""
+    """CPU use and bytes sent per second of an idle node; None without root."""
     if os.geteuid() != 0 or shutil.which("ip") is None:
         return None
     progress(f"idle nodes for {_SETTLE_S + _WATCH_S:g} s")

@@ -1,20 +1,19 @@
-"""Two nodes that exchange, while one of them is attacked over the network.
+"""Exchange rate and memory of a node under attack over the network.
 
-Each attack lasts some seconds, from an address of its own (127.0.0.66: on Linux, all of 127/8 is
-loopback), by up to a hundred workers that together try at most a thousand times a second; the
-attacker's processor time is taken from the same cores. Anna is the victim; the exchanges that took
-effect at boris, who exchanges with nobody but her, are the honest ones. `kept` is their rate during
-an attack over their rate undisturbed, measured in the same run before and after each attack.
+Two nodes exchange only with each other: anna, the victim, and boris. Each attack comes from
+127.0.0.66 (on Linux, all of 127/8 is loopback). Its workers, usually 100, together open at most
+1,000 connections per second, and share the CPU with the nodes.
 
-`extra_mb` is what anna's resident memory grew by at most; it must stay below `budget_mb`, which is
+`ratio` is the rate of exchanges that boris completes during an attack, relative to the mean of the
+rates before and after it. `extra_mb` is the peak growth of anna's resident memory. It should stay
+below `budget_mb`, which is
 
-    limits.connections x lan.http.STALLED_BYTES      whatever connections make her keep
-    + max(limits.reply_cache_bytes, 2 models)       answers kept for QueryOutcome, payloads arriving
-    + limits.max_peers x 8 KiB                            what is known and counted of others
+    limits.connections x lan.http.STALLED_BYTES    connection buffers
+    + max(limits.reply_cache_bytes, 2 models)      cached replies and incoming payloads
+    + limits.max_peers x 8 KiB                     per-peer state
 
-`complaint` is what she counted most often meanwhile, and `counted` how often. With --tls the swarm
-has a key; `stranger` attacks are then those of somebody without it, and `member` attacks those of
-somebody who has it.
+`reason` is anna's most frequent reason for a refusal during the attack, and `refusals` its count.
+With --tls the swarm has a key, which a `member` attacker holds and a `stranger` does not.
 """
 
 from __future__ import annotations
@@ -57,8 +56,8 @@ _pause = Event().wait
 
 
 @dataclass
-class Aim:
-    """Anna, as the attacker knows her."""
+class Target:
+    """What the attacker knows about the victim, and its own id and key."""
 
     host: str
     port: int
@@ -99,142 +98,142 @@ class Aim:
         return wire.encode(packet)
 
     def exchange(self, seq: int) -> bytes:
-        """A valid question: a model of noise, as old as anna's."""
+        """A valid exchange request with a random model of the victim's age."""
         rng = np.random.default_rng(seq)
         noise = rng.standard_normal(self.parameters, np.float32) * np.float32(0.01)
         payload = Encoded("float32", self.parameters, noise.view(np.uint8))
         digest = proof = b""
         if self.credentials is not None:
             digest = hashlib.sha256(payload.data).digest()
-            said = SignedDigest(self.id, 1, seq, self.age, digest, b"")
-            proof = self.credentials.sign(statement_bytes(self.swarm, said))
+            statement = SignedDigest(self.id, 1, seq, self.age, digest, b"")
+            proof = self.credentials.sign(statement_bytes(self.swarm, statement))
         ask = Exchange(seq, self.age, self.age, 10, 0.0, 0.0, 0.5, payload, 0.0, digest, proof)
         return self.packet(ask)
 
 
 def post(body: bytes, kind: str, more: bytes = b"", length: int | None = None) -> bytes:
-    """A request, as text."""
+    """The bytes of an HTTP request."""
     size = len(body) if length is None else length
     head = b"POST /v1/%s HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n%s\r\n"
     return head % (kind.encode(), size, more) + body
 
 
-async def read_answer(reader: asyncio.StreamReader) -> None:
-    """Receive one answer and forget it."""
+async def read_response(reader: asyncio.StreamReader) -> None:
+    """Read and discard one HTTP response."""
     head = await reader.readuntil(b"\r\n\r\n")
     length = int(head.lower().split(b"content-length: ")[1].split(b"\r")[0])
     await reader.readexactly(length)
 
 
 async def ended(reader: asyncio.StreamReader) -> None:
-    """Wait until the other end has had enough, and forget what it says."""
+    """Discard input until the victim closes the connection."""
     while await reader.read(1 << 16):
         pass
 
 
-# --- attacks: what one worker does, again and again ----------------------------------------------
+# --- attacks: each worker repeats one of these ---------------------------------------------------
 
 
-async def half_open(aim: Aim) -> None:
-    """Connect, and say nothing."""
-    async with aim.connected(plain=True) as (reader, _):
+async def half_open(target: Target) -> None:
+    """Connect and send nothing."""
+    async with target.connected(plain=True) as (reader, _):
         await ended(reader)
 
 
-async def hello_only(aim: Aim) -> None:
-    """The first half of a TLS hello."""
-    async with aim.connected(plain=True) as (reader, writer):
+async def hello_only(target: Target) -> None:
+    """Send a truncated TLS ClientHello."""
+    async with target.connected(plain=True) as (reader, writer):
         writer.write(b"\x16\x03\x01\x02\0\x01\0\x01\xfc\x03\x03" + secrets.token_bytes(99))
         await ended(reader)
 
 
-async def garbage(aim: Aim) -> None:
-    """Bytes of chance."""
-    async with aim.connected(plain=True) as (reader, writer):
+async def garbage(target: Target) -> None:
+    """Send random bytes."""
+    async with target.connected(plain=True) as (reader, writer):
         writer.write(secrets.token_bytes(4096) + b"\r\n\r\n")
         await ended(reader)
 
 
-async def drip_head(aim: Aim) -> None:
-    """The head of a request, a byte in half a second."""
-    await _drip(aim, post(b"", "probe"))
+async def drip_head(target: Target) -> None:
+    """Send HTTP headers at two bytes per second."""
+    await _drip(target, post(b"", "probe"))
 
 
-async def drip_body(aim: Aim) -> None:
-    """A valid question, of which a byte comes in half a second after the first hundred."""
-    await _drip(aim, post(aim.exchange(secrets.randbits(40)), "exchange"), start=100)
+async def drip_body(target: Target) -> None:
+    """Send the first 100 bytes of a valid exchange, and the rest at two bytes per second."""
+    await _drip(target, post(target.exchange(secrets.randbits(40)), "exchange"), start=100)
 
 
-async def _drip(aim: Aim, words: bytes, start: int = 0) -> None:
-    async with aim.connected() as (reader, writer):
-        writer.write(words[:start])
-        for at in range(start, len(words)):
-            writer.write(words[at : at + 1])
+async def _drip(target: Target, data: bytes, start: int = 0) -> None:
+    async with target.connected() as (reader, writer):
+        writer.write(data[:start])
+        for at in range(start, len(data)):
+            writer.write(data[at : at + 1])
             with suppress(TimeoutError):
                 async with asyncio.timeout(0.5):
                     await ended(reader)
                     return
 
 
-async def deaf(aim: Aim) -> None:
-    """Ask for the model without end, and read no answer."""
-    pull = post(aim.packet(Pull()), "pull") * 50
-    async with aim.connected() as (_, writer):
+async def deaf(target: Target) -> None:
+    """Keep requesting the model without reading any response."""
+    pull = post(target.packet(Pull()), "pull") * 50
+    async with target.connected() as (_, writer):
         while True:
             writer.write(pull)
             await writer.drain()
 
 
-async def oversized_head(aim: Aim) -> None:
-    """A megabyte of HTTP fields."""
-    async with aim.connected() as (reader, writer):
+async def oversized_head(target: Target) -> None:
+    """Send a megabyte of HTTP headers."""
+    async with target.connected() as (reader, writer):
         writer.write(b"POST /v1/probe HTTP/1.1\r\n" + b"X: %s\r\n" % (b"y" * 3000) * 350)
         await ended(reader)
 
 
-async def oversized_header(aim: Aim) -> None:
-    """A message whose header claims two gigabytes."""
-    async with aim.connected() as (reader, writer):
+async def oversized_header(target: Target) -> None:
+    """Send a message whose header claims two gigabytes."""
+    async with target.connected() as (reader, writer):
         writer.write(post(b"\xff\xff\xff\x7f" + bytes(1 << 16), "exchange"))
         await ended(reader)
 
 
-async def wrong_length(aim: Aim) -> None:
-    """A body as long as no model is."""
-    async with aim.connected() as (reader, writer):
-        writer.write(post(aim.exchange(0), "exchange", length=2**50))
+async def wrong_length(target: Target) -> None:
+    """Declare a Content-Length of 2^50 bytes."""
+    async with target.connected() as (reader, writer):
+        writer.write(post(target.exchange(0), "exchange", length=2**50))
         await ended(reader)
 
 
-async def bomb(aim: Aim) -> None:
-    """64 MiB of zeros in 64 kB."""
-    async with aim.connected() as (reader, writer):
+async def bomb(target: Target) -> None:
+    """Send a gzip bomb: 64 MiB of zeros in 64 kB."""
+    async with target.connected() as (reader, writer):
         writer.write(post(BOMB, "exchange", more=b"Content-Encoding: gzip\r\n"))
         await ended(reader)
 
 
-async def pipelined(aim: Aim) -> None:
-    """A hundred probes in one breath."""
-    async with aim.connected() as (reader, writer):
-        writer.write(post(aim.packet(Probe()), "probe") * 100)
+async def pipelined(target: Target) -> None:
+    """Send a hundred pipelined probes."""
+    async with target.connected() as (reader, writer):
+        writer.write(post(target.packet(Probe()), "probe") * 100)
         for _ in range(100):
-            await read_answer(reader)
+            await read_response(reader)
 
 
-async def crowd(aim: Aim) -> None:
-    """Ask for the status once and stay: a thousand of these at once."""
-    async with aim.connected() as (reader, writer):
+async def crowd(target: Target) -> None:
+    """Request the status once and keep the connection open."""
+    async with target.connected() as (reader, writer):
         writer.write(b"GET /v1/status HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        await read_answer(reader)
+        await read_response(reader)
         await ended(reader)
 
 
-async def flood(aim: Aim) -> None:
-    """Valid exchanges, one after the other, as fast as they are answered."""
-    async with aim.connected() as (reader, writer):
+async def flood(target: Target) -> None:
+    """Send valid exchanges as fast as they are answered."""
+    async with target.connected() as (reader, writer):
         while True:
-            writer.write(post(aim.exchange(secrets.randbits(40)), "exchange"))
-            await read_answer(reader)
+            writer.write(post(target.exchange(secrets.randbits(40)), "exchange"))
+            await read_response(reader)
 
 
 BOMB = gzip.compress(bytes(64 << 20))
@@ -242,14 +241,16 @@ BOMB = gzip.compress(bytes(64 << 20))
 
 @dataclass(frozen=True)
 class Attack:
-    """Attributes:
-    does: what one worker does.
-    who: "stranger" knows what anybody can see, "member" also the swarm's key.
-    workers: at once.
+    """One kind of attack.
+
+    Attributes:
+        attempt: what each worker repeats.
+        attacker: a "member" has the swarm's key, a "stranger" does not.
+        workers: number of concurrent workers.
     """
 
-    does: Callable[[Aim], Awaitable[None]]
-    who: str = "stranger"
+    attempt: Callable[[Target], Awaitable[None]]
+    attacker: str = "stranger"
     workers: int = WORKERS
 
 
@@ -270,15 +271,15 @@ ATTACKS = {
 }
 
 
-async def attack(name: str, aim: Aim) -> None:
-    """What the attacker's process does until it is ended."""
+async def attack(name: str, target: Target) -> None:
+    """Run an attack until this process is killed."""
     what, tries = ATTACKS[name], asyncio.Semaphore(0)
 
     async def worker() -> None:
         while True:
             await tries.acquire()
             with suppress(OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
-                await what.does(aim)
+                await what.attempt(target)
 
     async with asyncio.TaskGroup() as tasks:
         for _ in range(what.workers):
@@ -294,7 +295,7 @@ async def attack(name: str, aim: Aim) -> None:
 
 
 def honest_rate(anna: Running, boris: Running, seconds: float) -> tuple[float, int]:
-    """Exchanges a second that took effect at boris, and the most memory that anna held."""
+    """Return the exchanges per second that boris completed, and anna's peak memory in bytes."""
     before, most = boris.status(), 0
     until = time.monotonic() + seconds
     while time.monotonic() < until:
@@ -308,13 +309,13 @@ def _mixed(now: Mapping[str, Any]) -> int:
     return sum(int(role.get("flow", 0)) for role in now["exchanges"].values())
 
 
-def _counted(now: Mapping[str, Any]) -> Counter[str]:
-    """Everything but the honest ones' own small faults: two nodes hold next to nothing else."""
+def _refusals(now: Mapping[str, Any]) -> Counter[str]:
+    """A node's refusals by reason, summed over all senders."""
     return sum((Counter(reasons) for reasons in now["refusals"].values()), Counter())
 
 
 def budget_bytes(limits: LimitsConfig, parameters: int) -> int:
-    """What an attacked node may grow by."""
+    """The memory growth that the limits allow under attack."""
     return (
         limits.connections * STALLED_BYTES
         + max(limits.reply_cache_bytes, 2 * 4 * parameters)
@@ -322,17 +323,17 @@ def budget_bytes(limits: LimitsConfig, parameters: int) -> int:
     )
 
 
-def besieged(
+def measure(
     name: str, anna: Running, boris: Running, seconds: float, key: SwarmKey | None
 ) -> dict[str, Any]:
-    """One attack, between two quiet times."""
+    """Measure one attack, with a baseline before and after it."""
     quiet, rest = honest_rate(anna, boris, seconds)
     now = anna.status()
-    aim = {key: now[key] for key in ("swarm", "layout", "parameters", "age")}
-    aim |= {"host": "127.0.0.1", "port": anna.port, "id": secrets.token_hex(16)}
-    if key is not None and ATTACKS[name].who == "member":
-        aim["key"] = key.text
-    attacker = subprocess.Popen([sys.executable, __file__, f"--attack={name}", json.dumps(aim)])
+    target = {key: now[key] for key in ("swarm", "layout", "parameters", "age")}
+    target |= {"host": "127.0.0.1", "port": anna.port, "id": secrets.token_hex(16)}
+    if key is not None and ATTACKS[name].attacker == "member":
+        target["key"] = key.text
+    attacker = subprocess.Popen([sys.executable, __file__, f"--attack={name}", json.dumps(target)])
     try:
         _pause(1.0)
         during, most = honest_rate(anna, boris, seconds)
@@ -340,34 +341,34 @@ def besieged(
     finally:
         attacker.kill()
         attacker.wait()
-    counted = _counted(anna.status()) - _counted(now)
+    counted = _refusals(anna.status()) - _refusals(now)
     _pause(1.0)
     again, _ = honest_rate(anna, boris, seconds)
-    ((complaint, count),) = counted.most_common(1) or [("", 0)]
+    ((reason, count),) = counted.most_common(1) or [("", 0)]
     return {
         "attack": name,
-        "who": ATTACKS[name].who,
-        "quiet_per_s": (quiet + again) / 2,
+        "attacker": ATTACKS[name].attacker,
+        "baseline_per_s": (quiet + again) / 2,
         "attacked_per_s": during,
-        "kept": during / ((quiet + again) / 2),
+        "ratio": during / ((quiet + again) / 2),
         "extra_mb": max(most - rest, 0) / 1e6,
         "budget_mb": budget_bytes(LimitsConfig(), now["parameters"]) / 1e6,
-        "counted": count,
-        "complaint": complaint[:48],
+        "refusals": count,
+        "reason": reason[:48],
     }
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--attacks", nargs="+", choices=ATTACKS, default=list(ATTACKS))
-    parser.add_argument("--seconds", type=float, default=10.0, help="of each of the three times")
-    parser.add_argument("--tls", action="store_true", help="the swarm has a key")
+    parser.add_argument("--seconds", type=float, default=10.0, help="duration of each measurement")
+    parser.add_argument("--tls", action="store_true", help="use a swarm with a key")
     parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
     parser.add_argument("--attack", help=argparse.SUPPRESS)
-    parser.add_argument("aim", nargs="?", help=argparse.SUPPRESS)
+    parser.add_argument("target", nargs="?", help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.attack:
-        asyncio.run(attack(args.attack, Aim(**json.loads(args.aim))))
+        asyncio.run(attack(args.attack, Target(**json.loads(args.target))))
     rows = []
     key = SwarmKey.new() if args.tls else None
     with nodes(key=key) as group:
@@ -377,9 +378,9 @@ def main() -> None:
         boris.until(lambda now: _mixed(now) > 20)
         for name in args.attacks:
             _pause(_SETTLE_S)
-            rows.append(besieged(name, anna, boris, args.seconds, key))
+            rows.append(measure(name, anna, boris, args.seconds, key))
             print(table(rows[-1:]), file=sys.stderr)
-        assert all(node.process.poll() is None for node in group.running), "a node has ended"
+        assert all(node.process.poll() is None for node in group.running), "a node has exited"
     print(table(rows))
     finish(
         {"tls": args.tls, "attacks": rows},

@@ -1,10 +1,9 @@
-"""What the shipped scenarios reach, over three seeds: PROTOCOL section 7.7 and the rest.
+"""Accuracy of the built-in scenarios over three seeds.
 
-    python benchmarks/learning.py                 every scenario with bounds (some minutes)
+    python benchmarks/learning.py                 all scenarios except ten-thousand (slow)
     python benchmarks/learning.py churn-30        only this one
 
-The reference is what the data allow: one model on all of them, trained by the same learner for as
-many steps as a node takes (`centralised`).
+The reference, `centralised`, is one model trained on all data by the same learner for 1,500 steps.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from p2pfl.scenario.stage_sim import simulate
 
 SEEDS = (0, 1, 2)
 FOLDER = Path("scenarios")
-SECTION_7_7 = ("clean-20", "churn-30", "churn-50", "amnesia", "mnist-50", "mnist-50-churn")
+REFERENCE_SCENARIOS = ("clean-20", "churn-30", "churn-50", "amnesia", "mnist-50", "mnist-50-churn")
 STEPS = 1500
 
 
@@ -37,7 +36,7 @@ def centralised(task: str) -> float:
 
 
 def row(name: str) -> dict[str, Any]:
-    """One scenario: its figures over the seeds, and how many runs held all bounds."""
+    """Run a scenario with each seed; return its figures and how many runs met all bounds."""
     found, held = [], 0
     for seed in SEEDS:
         trace = simulate(load(name, seed=seed))
@@ -63,13 +62,15 @@ def row(name: str) -> dict[str, Any]:
 def main() -> None:
     """Print a table, or one JSON object as the last line; exit code 1 if a bound was missed."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("scenarios", nargs="*", help="names in scenarios/; default: all")
+    parser.add_argument(
+        "scenarios", nargs="*", help="names in scenarios/; default: all but ten-thousand"
+    )
     parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
     arguments = parser.parse_args()
     shipped = sorted(path.stem for path in FOLDER.glob("*.toml"))
     names = arguments.scenarios or [
-        *SECTION_7_7,
-        *(name for name in shipped if name not in (*SECTION_7_7, "ten-thousand")),
+        *REFERENCE_SCENARIOS,
+        *(name for name in shipped if name not in (*REFERENCE_SCENARIOS, "ten-thousand")),
     ]
     rows = [row(name) for name in names]
     if not arguments.json:

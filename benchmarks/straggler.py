@@ -1,9 +1,8 @@
-"""One node twenty times slower than the others: does it slow them down, and do its data count?
+"""Effect of a node that is twenty times slower on the speed and accuracy of the others.
 
-Six nodes, of which one takes twenty times as long for a training step (a step waits, so that
-processor cores are no limit) and alone holds all samples of two classes. The reference is a run of
-the same five fast nodes without it. Reported: cycles a second of the fast nodes with and without
-the slow one, and how well the fast nodes recognise the classes they never saw.
+One of six nodes takes twenty times as long per training step, and holds all samples of two classes.
+Steps sleep, so the number of cores is not the limit. The reference is a run of the five fast nodes
+alone. Both runs report the fast nodes' cycles per second and their recall on those two classes.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ _pause = Event().wait
 
 
 def measure(*, with_slow: bool, seconds: float) -> dict[str, float]:
-    """Run the swarm for a while and read its nodes."""
+    """Run the swarm for `seconds` and return figures from the nodes' status."""
     with nodes() as group:
         run = ("--mdns", "--interface", "lo", "--swarm", "straggler")
         fast = [
@@ -62,7 +61,7 @@ def _rate(before: Any, after: Any) -> float:
 def main() -> None:
     """Measure both runs and report."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--seconds", type=float, default=30.0)
+    parser.add_argument("--seconds", type=float, default=30.0, help="duration of each run")
     parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
     args = parser.parse_args()
     progress(f"five fast nodes for {args.seconds:g} s")

@@ -1,7 +1,7 @@
-"""The task of straggler.py: digits, on a device of a given speed with classes of its own.
+"""The task of straggler.py: digits, with a configurable step time and data split by class.
 
-Environment: STRAGGLER_NODE 0..5 says whose data, STRAGGLER_STEP_S how long a step takes at least.
-Nodes 0 to 4 share classes 0 to 7; node 5 alone holds 8 and 9.
+The environment variable STRAGGLER_NODE (0 to 5) selects the data, and STRAGGLER_STEP_S sets the
+minimum step time. Nodes 0 to 4 share classes 0 to 7; only node 5 holds 8 and 9.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ UNSEEN = (8, 9)
 
 @dataclass(frozen=True)
 class Device:
-    """A perceptron whose every gradient takes at least STEP_S."""
+    """An MLP that takes, for each gradient, at least STEP_S."""
 
     inner: MLP
     wait: Any = field(default=Event().wait)
