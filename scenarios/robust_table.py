@@ -59,7 +59,7 @@ CHURN: Mapping[str, str] = {
 def main(words: Sequence[str] | None = None) -> int:
     """Run what is not done yet and write the table."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--seeds", type=int, help="of every row")
+    parser.add_argument("--seeds", type=int, help="number of seeds for every row")
     parser.add_argument("--jobs", type=int)
     parser.add_argument("--only", action="append", choices=[COOPERATIVE, *RULES], default=[])
     given = parser.parse_args(words)

@@ -43,7 +43,7 @@ def _parse_time(_: click.Context, param: click.Parameter, text: str | None) -> f
         return datetime.fromisoformat(text).timestamp()
     except ValueError:
         fix = "try '2026-05-01 14:30:00' (this device's time), or seconds since 1970"
-        raise ConfigError(f"{param.opts[0]} is '{text}', which is no time; {fix}") from None
+        raise ConfigError(f"{param.opts[0]} is '{text}', which is not a time; {fix}") from None
 
 
 @click.command(
@@ -161,9 +161,9 @@ def record(
             f"the nodes learned another model than {task}: {recording.layout}, not {ours}"
         )
     if partition is None and "partition" not in device.model_fields_set:
-        caveats.append(f"data are split {split}, as journals do not tell; see --partition")
+        caveats.append(f"partition {split} is assumed (not in journals); see --partition")
     if "topology" not in device.model_fields_set:
-        caveats.append("neighbours are as by default, as journals do not tell; see --config")
+        caveats.append("the default topology is assumed (not in journals); see --config")
     recording = replace(recording, notes=(*recording.notes, *caveats))
     path = write_scenario(
         recording,
@@ -227,7 +227,7 @@ def _row(node: Journal, seconds: float) -> dict[str, str]:
     step_s = node.step_s
     return {
         "node": f"{node.name} = {node.label}",
-        "lives": str(1 + sum(absence.is_restart for absence in node.absences)),
+        "starts": str(1 + sum(absence.is_restart for absence in node.absences)),
         "up": f"{node.up_s(seconds):.1f} s",
         "cycles": f"{len(node.cycles):,}",
         "step": "?" if step_s is None else f"{1000 * step_s:.3g} ms",

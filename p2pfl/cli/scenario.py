@@ -193,7 +193,7 @@ def demo_scenario(
             event[key] = [renamed.get(who, who) for who in event[key]]
     if not with_faults:
         del values["churn"], values["faults"]
-        values["description"] = "Real nodes on one machine, and nothing happens to them."
+        values["description"] = "Real nodes on one machine, without faults."
     if task in _BOUNDS:
         expect["mean_accuracy"] = f">= {_BOUNDS[task]:g}"
         expect["worst_tenth_accuracy"] = f">= {_BOUNDS[task] - 0.03:g}"

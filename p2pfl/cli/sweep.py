@@ -135,7 +135,7 @@ def sweep(
                 _print(
                     console,
                     f"interrupted; {len(done)} of {len(plan.runs)} runs are kept in {path}, "
-                    "the same command goes on from there",
+                    "the same command resumes the sweep",
                 )
                 sys.exit(INTERRUPTED)
             found = sweep_table.write(plan, done, failed, path)

@@ -52,7 +52,7 @@ def topology() -> None:
 Examples:
   p2pfl topology show ring                          16 nodes, with a picture
   p2pfl topology show torus-8 --nodes 64            a grid of 8 columns
-  p2pfl topology show random-2 --nodes 100          drawn anew each time
+  p2pfl topology show random-2 --nodes 100          random peers each cycle
   p2pfl topology show edges:a--b,b--c               your own links
   p2pfl topology show topologies/petersen.graphml   from a file
   p2pfl topology show two-islands                   a named topology file
@@ -222,10 +222,10 @@ def _show_facts(facts: Mapping[str, Any]) -> None:
         f"{_steps(facts['steps_to_1_percent'])} to 1% (synchronous, Metropolis-Hastings)",
     }
     if drawn is not None:
-        lines["mixing"] += ", if all were asked at once"
-        lines["drawn anew"] = (
-            f"the graph is full, but only {drawn['draws']} of {facts['nodes'] - 1} are asked a "
-            "cycle, drawn anew; by expectation one exchange multiplies the squared distance by "
+        lines["mixing"] += ", if all links were used at once"
+        lines["sampling"] = (
+            f"the graph is full, but only {drawn['draws']} of {facts['nodes'] - 1} are picked at "
+            "random each cycle; on average one exchange multiplies the squared distance by "
             f"{drawn['exchange_contraction']:.5f}"
         )
         for words, key in (("to 1/e", "1_e"), ("to 1%", "1_percent")):
@@ -320,7 +320,7 @@ def list_(nodes: int, as_json: bool, quiet: bool) -> None:
     echo(
         "\ngap: 1 - lambda2 of the Metropolis-Hastings matrix\n"
         "to 1/e: synchronous mixing steps until the models are 1/e as far apart; where partners\n"
-        "are drawn, cycles (at most) in which every node asks that many"
+        "are drawn, cycles (at most) in which every node initiates that many exchanges"
     )
 
 

@@ -456,7 +456,7 @@ def evidence(
         for row in rows:
             echo(row["text"] if "error" not in row else f"proves nothing: {one_line(row['error'])}")
         if not rows:
-            echo("nobody was caught")
+            echo("no evidence found")
     ctx.exit(int(any("error" in row for row in rows)))
 
 

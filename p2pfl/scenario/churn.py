@@ -273,7 +273,7 @@ def _read(path: str, kind: type[L], nodes: int) -> list[tuple[int | None, L]]:
         # bytes that are not UTF-8, or a path that no file can have
         raise ConfigError(f"{path}: not CSV: {error}") from None
     if not lines:
-        raise ConfigError(f"{path}: has no line below the first")
+        raise ConfigError(f"{path}: has no data rows")
     found: list[tuple[int | None, L]] = []
     for number, line in lines:
         where = f"{path}, line {number}"

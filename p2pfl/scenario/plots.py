@@ -60,7 +60,7 @@ def plot_run(trace: Trace, path: Path) -> None:
     _distance(columns, distance)
     up.fill_between(trace.times, columns["up"], step="post", color=BLUE, alpha=0.35, lw=0)
     up.set(ylim=(0, scenario.nodes * 1.05), yticks=[0, scenario.nodes], ylabel="nodes up")
-    up.set(xlim=(0, trace.seconds or 1.0), xlabel="seconds of the nodes' time")
+    up.set(xlim=(0, trace.seconds or 1.0), xlabel="seconds")
     for axes in (accuracy, distance, up):
         for mark in trace.marks[:_MARKS]:
             axes.axvspan(mark.at, mark.until or mark.at, color=_SHADE, alpha=0.16, zorder=0)
@@ -84,7 +84,7 @@ def _accuracy(trace: Trace, columns: dict[str, Floats], axes: Axes) -> None:
             nodewise(lambda rows, axis, q=q: np.nanpercentile(rows, q, axis=axis), trace.accuracy)
             for q in (5, 95)
         )
-        axes.fill_between(times, low, high, color=BLUE, alpha=0.25, lw=0, label="nine nodes of ten")
+        axes.fill_between(times, low, high, color=BLUE, alpha=0.25, lw=0, label="90 % of nodes")
     axes.plot(times, columns["worst_tenth_accuracy"], color=ORANGE, lw=1.8, label="worst tenth")
     axes.plot(times, columns["mean_accuracy"], color=_INK, lw=2.6, label="mean")
     if math.isfinite(trace.alone):

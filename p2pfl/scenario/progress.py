@@ -159,7 +159,7 @@ class Curves:
 
 def page_line(page: str) -> str:
     """Format the address of the dashboard."""
-    return f"watch it: {page} (every node has such a page, which shows all)"
+    return f"watch it: {page} (every node's page shows the whole swarm)"
 
 
 def message_line(progress: Progress) -> str:

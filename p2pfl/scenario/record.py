@@ -194,7 +194,7 @@ def read_journals(paths: Iterable[Path]) -> list[Journal]:
         is_journal = path.name == JOURNAL and path.is_file()
         inside = [path] if is_journal else sorted(path.rglob(JOURNAL))
         if not inside:
-            what = "has no journal in it" if path.is_dir() else "is no folder"
+            what = "has no journal in it" if path.is_dir() else "is not a folder"
             raise ConfigError(
                 f"{path} {what}; give state directories of nodes, or a folder of them: the "
                 "--state-dir of `p2pfl node` (else ~/.local/state/p2pfl/SWARM), "

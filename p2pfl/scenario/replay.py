@@ -169,7 +169,7 @@ def read(path: Path) -> Iterator[LoggedEvent]:
             for ns, place, kind, values in unpacker:
                 yield LoggedEvent(int(ns), int(place), str(kind), tuple(values))
             if unpacker.read_bytes(1):
-                raise EOFError("its last event is not whole")
+                raise EOFError("its last event is truncated")
     except FileNotFoundError:
         raise ConfigError(f"{path} is missing; the run was made with --no-events") from None
     except (

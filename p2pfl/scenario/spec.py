@@ -167,7 +167,9 @@ class Duration(Table):
     cycles: Count | None = Field(
         None, description="until the nodes have done so many training cycles on average"
     )
-    seconds: Positive | None = Field(None, le=1e9, description="of the nodes' time")
+    seconds: Positive | None = Field(
+        None, le=1e9, description="virtual time, or real time with processes"
+    )
 
     @model_validator(mode="after")
     def _check_exclusive(self) -> Duration:
@@ -181,7 +183,7 @@ class Compute(Table):
 
     step_s: Positive = Field(0.005, le=1e6, description="median time of a local step")
     distribution: Literal["fixed", "lognormal", "factors", "trace"] = Field(
-        "fixed", description="how nodes differ: not, by `sigma`, by `factors`, or as in `trace`"
+        "fixed", description="step times of nodes: equal, or by `sigma`, `factors` or `trace`"
     )
     sigma: NonNegative = Field(0.8, le=10, description="of the lognormal distribution over nodes")
     factors: tuple[Positive, ...] = Field(
@@ -343,13 +345,13 @@ FAULTS: dict[str, FaultKind] = {
     ),
     "disk_full": FaultKind("checkpoints cannot be written", "disks of {0} full", "some"),
     "torn": FaultKind(
-        "the next checkpoint breaks off: power is cut",
+        "a power cut interrupts the next checkpoint",
         "power of {0} cut in their next checkpoint",
         "some",
         "never",
     ),
     "clock_jump": FaultKind(
-        "their clock leaps by `by_s`", "clocks of {0} leap by {by_s:g} s", "some", "never"
+        "their clock jumps by `by_s`", "clocks of {0} jump by {by_s:g} s", "some", "never"
     ),
 }
 """Every kind of fault by its key; `play.fault` adds one, with the function that plays it."""
@@ -366,7 +368,7 @@ class FaultEvent(Table):
 
     at: NonNegative
     until: Positive | None = Field(None, description="when it is repaired; None: never")
-    by_s: Positive = Field(60.0, description="how far a clock leaps")
+    by_s: Positive = Field(60.0, description="how far a clock jumps")
 
     @model_validator(mode="after")
     def _check_kind(self) -> FaultEvent:
@@ -413,7 +415,7 @@ class Faults(Table):
         0.0, description="a message is late by up to ten latencies and overtaken"
     )
     corrupt_probability: Probability = Field(
-        0.0, description="a byte of a message flips; the receiver may not detect it"
+        0.0, description="a bit of a message flips; the receiver may not detect it"
     )
     events: tuple[FaultEvent, ...] = ()
 

@@ -291,7 +291,7 @@ def lock_folder(path: Path) -> Iterator[None]:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise ConfigError(f"another sweep works in {path} just now") from None
+            raise ConfigError(f"another sweep is running in {path}") from None
         yield
 
 

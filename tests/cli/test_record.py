@@ -42,10 +42,10 @@ def test_a_table_of_nodes_and_the_command_that_replays_them(run: Path, tmp_path:
     lines = well(run, "--out", out).splitlines()
     assert lines[0].startswith("swarm 'kitchen': 2 nodes for 30.0 s")
     assert lines[2].split() == [
-        "node", "lives", "up", "cycles", "step", "exchanges", "losses", "seen",
+        "node", "starts", "up", "cycles", "step", "exchanges", "losses", "seen",
     ]  # fmt: skip
-    assert lines[3].startswith("n1 = anna   1      30.0 s")
-    assert lines[4].startswith("n2 = boris  2      26.0 s")
+    assert lines[3].startswith("n1 = anna   1       30.0 s")
+    assert lines[4].startswith("n2 = boris  2       26.0 s")
     assert lines[4].endswith("10 ms  128        0 of 128  crashed 1 x")
     path = out / "kitchen.toml"
     assert lines[-1] == f"wrote {path}; replay it with: p2pfl run {path}"
@@ -65,7 +65,7 @@ def test_json_holds_absences_estimates_and_their_evidence(run: Path, tmp_path: P
 
 def test_the_task_is_known_by_its_model(run: Path, tmp_path: Path) -> None:
     told = well(run, "--out", tmp_path)
-    assert "note: data are split iid, as journals do not tell; see --partition" in told
+    assert "note: partition iid is assumed (not in journals); see --partition" in told
     scenario = load(str(tmp_path / "kitchen.toml"))
     assert (scenario.task.name, scenario.task.partition) == ("digits-numpy", "iid")
 
@@ -130,6 +130,6 @@ def test_a_part_of_the_time(run: Path, tmp_path: Path) -> None:
     assert "crashed" not in told
     assert load(str(tmp_path / "kitchen.toml")).churn.absent == ("n2",)
     assert "--until must be after --from" in refused(run, "--from", "20", "--until", "10")
-    assert "--from is 'noon', which is no time" in refused(run, "--from", "noon")
+    assert "--from is 'noon', which is not a time" in refused(run, "--from", "noon")
     late = refused(run, "--from", "2033-01-01 12:00")
     assert "less than 1 s to record: the journals cover 2023-11-14" in late

@@ -225,7 +225,7 @@ def test_a_sweep_that_is_stopped_leaves_no_process_and_goes_on_where_it_was(
     if number != signal.SIGKILL:
         assert code == 130
         assert said.splitlines()[-1] == (
-            "interrupted; 2 of 4 runs are kept in out, the same command goes on from there"
+            "interrupted; 2 of 4 runs are kept in out, the same command resumes the sweep"
         )
         assert "Traceback" not in said
         return

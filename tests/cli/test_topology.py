@@ -112,7 +112,7 @@ def test_random_is_said_to_be_drawn_anew_with_what_an_exchange_is_worth() -> Non
     assert (14 / 15) ** (drawn["exchanges_to_1_percent"] / 2) == pytest.approx(0.01)
     assert drawn["cycles_to_1_e"] == pytest.approx(drawn["exchanges_to_1_e"] / 32)
     text = " ".join(invoke("show", "random-2", "--no-picture").output.split())
-    assert "the graph is full, but only 2 of 15 are asked a cycle, drawn anew" in text
+    assert "the graph is full, but only 2 of 15 are picked at random each cycle" in text
     assert "to 1/e 29.0 exchanges, at most 0.906 cycles of all nodes" in text
 
 

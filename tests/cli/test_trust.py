@@ -289,7 +289,7 @@ def test_revocations_accumulate_in_a_deny_list(here: Path) -> None:
 
 def test_evidence_is_listed_and_verified(tmp_path: Path) -> None:
     empty = p2pfl("evidence", tmp_path)
-    assert (empty.exit_code, empty.output) == (0, "nobody was caught\n")
+    assert (empty.exit_code, empty.output) == (0, "no evidence found\n")
     EvidenceFiles(tmp_path / EVIDENCE, "kitchen")(caught())
     done = p2pfl("evidence", "--state-dir", tmp_path)
     assert done.exit_code == 0

@@ -137,7 +137,7 @@ def test_a_trace_is_played_as_it_stands_within_the_bounds(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("", "has no line below the first"),
+        ("", "has no data rows"),
         ("node,at\n1,2\n", "line 2: 'up' is missing"),
         ("node,at,up\nn9,1,0\n", r"line 2: node 'n9' is not within n1 \.\. n3"),
         ("node,at,up\nbob,1,0\n", "line 2: node 'nbob' names no node"),

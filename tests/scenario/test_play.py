@@ -188,8 +188,8 @@ def test_disks_are_full_for_a_while_power_is_cut_once_and_clocks_leap() -> None:
     assert presence(trace, 1)[-1] == "D"
     assert [text for _, _, text, _, _ in marks(trace)] == [
         "disks of n1 full",
-        "clocks of n3 leap by 100 s",
-        "clocks of n3 leap by 10 s",
+        "clocks of n3 jump by 100 s",
+        "clocks of n3 jump by 10 s",
         "power of n2 cut in their next checkpoint",
     ]
 

@@ -287,7 +287,7 @@ def test_journals_are_found_in_folders_each_once_and_while_they_are_written(tmp_
 def test_what_is_no_journal_is_named(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="has no journal in it; give state directories"):
         read_journals([tmp_path])
-    with pytest.raises(ConfigError, match="is no folder"):
+    with pytest.raises(ConfigError, match="is not a folder"):
         read_journals([tmp_path / "none"])
     orphan = Made("a")
     orphan.record(1, Cycle, 1, 1, 1, 1, 0.5, 0.1)

@@ -161,7 +161,7 @@ def test_a_folder_of_something_else_or_of_a_sweep_that_runs_is_left_alone(file: 
     path = file.parent / "out"
     with (
         lock_folder(path),
-        pytest.raises(ConfigError, match="another sweep works in"),
+        pytest.raises(ConfigError, match="another sweep is running in"),
         lock_folder(path),
     ):
         pass
