@@ -27,7 +27,7 @@ from typing import Any, TypeAlias, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.config import OPTIONS_IN_TABLES, DeviceConfig
+from p2pfl.config import OPTION_ALIASES, OPTIONS_IN_TABLES, DeviceConfig
 from p2pfl.configuring import from_mapping, put
 from p2pfl.core import wire
 from p2pfl.core.reply_cache import SEQS_PER_INCARNATION
@@ -417,8 +417,8 @@ async def start_node(
         key: the swarm key as text; use `key_file` for a file.
         join: the output of `p2pfl invite` on another device; supplies swarm, key and peers.
         options: those of `p2pfl node`, with `_` for `-` (`shard="1/3"`, `codec="int8"`), and all
-            keys of its configuration file. `--peer`, `--interface` and `--rate` are called
-            `peers=["192.168.1.5:4000"]`, `interfaces=["wlan0"]` and `rate_bytes_per_s=1e6` here.
+            keys of its configuration file. Tables (`gossip={...}`) replace `--config` and `--set`.
+            `nice` is refused, because it would affect the whole program.
 
     Raises:
         ConfigError: an option, the task or its data cannot be used.
@@ -427,6 +427,8 @@ async def start_node(
     """
     given = {"swarm": swarm, "task": task, **options}
     config = config_from_options(given, where="start_node")
+    if config.nice:
+        raise ConfigError(f"start_node: nice affects a whole program; call os.nice({config.nice})")
     ready = await asyncio.to_thread(prepare, config, key, join=join, allow_code=True)
     async with run_node(ready) as node:
         yield node
@@ -446,6 +448,10 @@ def config_from_options(
         ConfigError: a key or value is wrong.
     """
     found: dict[str, Any] = deepcopy(dict(values or {}))
+    options = {OPTION_ALIASES.get(name, name): value for name, value in options.items()}
+    for name in ("peers", "interfaces", "deny"):  # repeatable options
+        if isinstance(options.get(name), str):
+            options[name] = [options[name]]
     # whole tables first, or privacy={...} would replace the epsilon that was given beside it
     for name, value in sorted(options.items(), key=lambda option: option[0] in OPTIONS_IN_TABLES):
         if value is not None and value != ():

@@ -591,6 +591,8 @@ class DeviceConfig(NodeConfig):
         return self
 
 
+OPTION_ALIASES = {"peer": "peers", "interface": "interfaces", "rate": "rate_bytes_per_s"}
+"""Options of `p2pfl node` and `start_node` whose key has another name."""
 OPTIONS_IN_TABLES: Mapping[str, str] = {
     "cycles": "stop.cycles",
     "minutes": "stop.minutes",

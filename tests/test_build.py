@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import p2pfl
-from p2pfl.build import assemble, prepare
+from p2pfl.build import assemble, config_from_options, prepare
 from p2pfl.config import DeviceConfig, LimitsConfig
 from p2pfl.core.events import Exchanged
 from p2pfl.errors import ConfigError
@@ -51,6 +51,19 @@ async def test_what_goes_wrong_in_the_block_of_a_script_ends_the_node_and_comes_
     assert (tmp_path / "checkpoint.safetensors").exists()
     async with p2pfl.start_node(**HERE, state_dir=str(tmp_path)) as again:
         assert again.id == node.id
+
+
+def test_keywords_may_be_spelled_as_on_the_command_line() -> None:
+    options = {"rate": "1MB/s", "peer": "127.0.0.1:4000", "interface": ["lo"]}
+    config = config_from_options(HERE | options, where="start_node")
+    assert config.throttle.rate_bytes_per_s == 1e6
+    assert (config.peers, config.interfaces) == (("127.0.0.1:4000",), ("lo",))
+
+
+async def test_nice_is_refused_in_a_script_rather_than_ignored(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"call os\.nice\(3\)"):
+        async with p2pfl.start_node(**HERE, state_dir=tmp_path, nice=3):
+            pass
 
 
 @pytest.mark.parametrize("wrong", [{"name": "two\nlines"}, {}], ids=["prepare", "assemble"])

@@ -25,7 +25,7 @@ from p2pfl.cli.options import (
     stop_signals,
 )
 from p2pfl.cli.output import OutputError, echo
-from p2pfl.config import DeviceConfig, field_of
+from p2pfl.config import OPTION_ALIASES, DeviceConfig, field_of
 from p2pfl.configuring import parse_override, put
 from p2pfl.errors import ConfigError
 from p2pfl.units import size_text
@@ -79,7 +79,6 @@ _OPTIONS = (
     ("--step-s", "SECONDS", ""),
     ("--advertise", "HOST:PORT", ""),
 )
-_KEYWORDS = {"peer": "peers", "interface": "interfaces", "rate": "rate_bytes_per_s"}
 _COMPLETE = {"swarm": swarms, "topology": rules, "codec": codecs, "partition": partitions}
 
 
@@ -87,7 +86,7 @@ def _config_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add the node options to a command; help, type and bounds come from the config fields."""
     for option, metavar, more in reversed(_OPTIONS):
         name = option.partition("/")[0].removeprefix("--").replace("-", "_")
-        name = _KEYWORDS.get(name, name)
+        name = OPTION_ALIASES.get(name, name)
         field = field_of(name)
         help_ = f"{_sentence(field.description)} {more}".strip()
         if field.annotation is bool:
