@@ -332,6 +332,7 @@ class Run:
         duration = scenario.duration
         self._seconds = duration.seconds or expected_s(duration.cycles or 1, scenario.node, step_s)
         self._last: Sample | None = None
+        self._starting_at: dict[str, float] = {}  # when each node was last seen starting
         self._has_begun = False
         privacy = scenario.node.privacy
         if privacy.is_on and 3600 * privacy.hours > self._seconds:
@@ -367,7 +368,7 @@ class Run:
         if self._scenario.measure.alone:
             self.announce("training each node alone, for comparison ...")
         asked = self._scenario.measure.samples
-        if samples < asked and wanted is None:
+        if max(samples, len(self.samples) - 1) < asked and wanted is None:
             self.notes.append(
                 f"{len(self.samples)} samples instead of {asked}: real nodes are sampled every "
                 f"{stage.sample_s:g} s at most"
@@ -402,11 +403,24 @@ class Run:
         )
 
     async def _wait_for_starting(self, every_s: float) -> None:
-        """Extend the run while nodes are still starting, so that they are not judged unseen."""
+        """Extend the run until no node was starting in the samples behind the final figures.
+
+        A period of the same length before those samples lets the models settle. Once all nodes have
+        started, the run continues for at most its planned duration.
+        """
         stage, planned_s = self._stage, self._stage.now()
-        if names := ", ".join(stage.starting()):
-            self.announce(f"waiting for {names}, still starting")
-            while stage.starting():
+        share = 2 * self._scenario.measure.last_share
+
+        def unsettled() -> list[str]:
+            return [
+                name
+                for name, at in self._starting_at.items()
+                if stage.now() - at < min(share * stage.now(), planned_s)
+            ]
+
+        if names := ", ".join(stage.starting() or unsettled()):
+            self.announce(f"waiting for {names} to catch up")
+            while stage.starting() or unsettled():
                 await self._sleep_until(stage.now() + every_s)
                 self.samples.append(self._sample())
             self.notes.append(f"ran {stage.now() - planned_s:.0f} s longer, waiting for {names}")
@@ -422,6 +436,7 @@ class Run:
 
     def _sample(self) -> Sample:
         self._last = self._stage.sample()
+        self._starting_at |= dict.fromkeys(self._stage.starting(), self._last.times)
         self._report()
         return self._last
 

@@ -286,8 +286,9 @@ class ProcessStage(Stage):
             if not self._frozen[index] and node.condition is Condition.FROZEN:
                 self._wake(index)
                 node.signal(signal.SIGCONT, Condition.RUNNING, time.monotonic())
-                node.up_since = time.monotonic()
-                self._recovering[index] = node.up_since, "has resumed"
+                if node.status_at > node.began:  # otherwise it is still starting
+                    node.up_since = time.monotonic()
+                    self._recovering[index] = node.up_since, "has resumed"
 
         return resume
 

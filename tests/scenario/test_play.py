@@ -14,7 +14,7 @@ from p2pfl.scenario.play import expected_s, fault
 from p2pfl.scenario.replay import EventLog
 from p2pfl.scenario.spec import FAULTS, FaultEvent, FaultKind, Scenario
 from p2pfl.scenario.stage import Stage, Undo
-from p2pfl.scenario.stage_sim import Simulation
+from p2pfl.scenario.stage_sim import SimulatedStage, Simulation
 from p2pfl.scenario.trace import Presence, Trace
 from p2pfl.sim.world import World
 
@@ -78,6 +78,19 @@ def test_nodes_are_killed_stopped_and_started_when_the_scenario_says_so() -> Non
     assert presence(trace, 4) == "A" * 9 + "U" * 12
     assert marks(trace)[2] == (8.5, None, "n1, n2, n5 started", (0, 1, 4), "start")
     assert trace.done == {"killed": 1, "asked to stop": 1, "started again": 2, "joined late": 1}
+
+
+@pytest.mark.parametrize(
+    ("ready_s", "last_share", "seconds"),
+    [(10.5, 0.1, 20), (19.5, 0.1, 24), (41.5, 0.1, 52), (40.5, 1.0, 60)],
+)
+def test_a_run_is_extended_so_that_a_slow_start_stays_out_of_the_final_figures(
+    monkeypatch: pytest.MonkeyPatch, ready_s: float, last_share: float, seconds: float
+) -> None:
+    monkeypatch.setattr(SimulatedStage, "starting", lambda stage: ["n2"] * (stage.now() < ready_s))
+    trace, _ = run(scenario(measure={"samples": SECONDS, "last_share": last_share}))
+    assert trace.seconds == seconds
+    assert any("waiting for n2" in note for note in trace.notes) == (seconds > SECONDS)
 
 
 def test_a_number_or_share_is_drawn_among_those_who_are_up() -> None:

@@ -386,6 +386,20 @@ async def test_a_restarted_node_is_waited_for_until_it_has_caught_up(tmp_path: P
         assert stage.starting() == []
 
 
+async def test_a_node_that_is_paused_while_it_starts_is_still_starting_afterwards(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stage_processes, "CATCH_UP_S", 0.0)
+    async with running_stage(tmp_path, scenario()) as stage:
+        await begin(stage, [])
+        stage.kill(1)
+        stage.start(1)
+        await come_true(lambda: stage.starting() == ["n2"])
+        resume = stage.pause(1)
+        resume()
+        assert (stage.starting(), stage.state(1)) == (["n2"], "starting")
+
+
 async def test_a_missing_trace_leaves_no_guard_process(tmp_path: Path) -> None:
     before = set(psutil.Process().children())
     with pytest.raises(ConfigError, match="cannot be read"):
