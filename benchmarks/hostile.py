@@ -21,7 +21,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import gzip
-import hashlib
 import json
 import secrets
 import ssl
@@ -43,7 +42,7 @@ from p2pfl.config import LimitsConfig
 from p2pfl.core import wire
 from p2pfl.core.codecs import Encoded
 from p2pfl.core.messages import Body, Exchange, Packet, Probe, Pull, SignedDigest
-from p2pfl.core.trust import statement_bytes
+from p2pfl.core.trust import new_digest, statement_bytes
 from p2pfl.lan.certificates import Credentials
 from p2pfl.lan.http import STALLED_BYTES
 from p2pfl.lan.keys import SwarmKey
@@ -104,7 +103,9 @@ class Target:
         payload = Encoded("float32", self.parameters, noise.view(np.uint8))
         digest = proof = b""
         if self.credentials is not None:
-            digest = hashlib.sha256(payload.data).digest()
+            hasher = new_digest()
+            hasher.update(payload.data.data)
+            digest = hasher.digest()
             statement = SignedDigest(self.id, 1, seq, self.age, digest, b"")
             proof = self.credentials.sign(statement_bytes(self.swarm, statement))
         ask = Exchange(seq, self.age, self.age, 10, 0.0, 0.0, 0.5, payload, 0.0, digest, proof)
