@@ -21,6 +21,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import gzip
+import itertools
 import json
 import secrets
 import ssl
@@ -28,7 +29,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from threading import Event
@@ -66,6 +67,7 @@ class Target:
     age: int
     id: str
     key: str = ""
+    seqs: Iterator[int] = field(init=False, default_factory=lambda: itertools.count(1))
     context: ssl.SSLContext | None = field(init=False, default=None)
     credentials: Credentials | None = field(init=False, default=None)
 
@@ -162,7 +164,7 @@ async def drip_head(target: Target) -> None:
 
 async def drip_body(target: Target) -> None:
     """Send the first 100 bytes of a valid exchange, and the rest at two bytes per second."""
-    await _drip(target, post(target.exchange(secrets.randbits(40)), "exchange"), start=100)
+    await _drip(target, post(target.exchange(next(target.seqs)), "exchange"), start=100)
 
 
 async def _drip(target: Target, data: bytes, start: int = 0) -> None:
@@ -233,7 +235,7 @@ async def flood(target: Target) -> None:
     """Send valid exchanges as fast as they are answered."""
     async with target.connected() as (reader, writer):
         while True:
-            writer.write(post(target.exchange(secrets.randbits(40)), "exchange"))
+            writer.write(post(target.exchange(next(target.seqs)), "exchange"))
             await read_response(reader)
 
 
