@@ -36,10 +36,10 @@ def test_record_prints_the_nodes_and_the_replay_command(states: Path, tmp_path: 
     lines = record(states, "--out", out).splitlines()
     assert lines[0].startswith("swarm 'kitchen': 2 nodes for 30.0 s")
     assert lines[2].split() == [
-        "node", "lives", "up", "cycles", "step", "exchanges", "losses", "seen",
+        "node", "starts", "up", "cycles", "step", "exchanges", "losses", "seen",
     ]  # fmt: skip
-    assert lines[3].startswith("n1 = anna   1      30.0 s")
-    assert lines[4].startswith("n2 = boris  2      26.0 s")
+    assert lines[3].startswith("n1 = anna   1       30.0 s")
+    assert lines[4].startswith("n2 = boris  2       26.0 s")
     assert lines[4].endswith("10 ms  128        0 of 128  crashed 1 x")
     path = out / "kitchen.toml"
     assert lines[-1] == f"wrote {path}; replay it with: p2pfl run {path}"
@@ -59,7 +59,7 @@ def test_json_holds_absences_estimates_and_their_evidence(states: Path, tmp_path
 
 def test_the_task_is_inferred_from_the_layout(states: Path, tmp_path: Path) -> None:
     printed = record(states, "--out", tmp_path)
-    assert "note: data are split iid, as journals do not tell; see --partition" in printed
+    assert "note: partition iid is assumed (not in journals); see --partition" in printed
     scenario = load(str(tmp_path / "kitchen.toml"))
     assert (scenario.task.name, scenario.task.partition) == ("digits-numpy", "iid")
 
@@ -126,6 +126,6 @@ def test_from_and_until_select_a_time_window(states: Path, tmp_path: Path) -> No
     assert "crashed" not in printed
     assert load(str(tmp_path / "kitchen.toml")).churn.absent == ("n2",)
     assert "--until must be after --from" in refused(states, "--from", "20", "--until", "10")
-    assert "--from is 'noon', which is no time" in refused(states, "--from", "noon")
+    assert "--from is 'noon', which is not a time" in refused(states, "--from", "noon")
     late = refused(states, "--from", "2033-01-01 12:00")
     assert "less than 1 s to record: the journals cover 2023-11-14" in late

@@ -231,7 +231,7 @@ def test_an_interrupted_sweep_leaves_no_process_and_resumes(
     if number != signal.SIGKILL:
         assert code == 130
         assert printed.splitlines()[-1] == (
-            "interrupted; 2 of 4 runs are kept in out, the same command goes on from there"
+            "interrupted; 2 of 4 runs are kept in out, the same command resumes the sweep"
         )
         assert "Traceback" not in printed
         return

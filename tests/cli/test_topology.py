@@ -95,7 +95,7 @@ def test_random_reports_its_draws_and_the_contraction_per_exchange() -> None:
     assert (14 / 15) ** (drawn["exchanges_to_1_percent"] / 2) == pytest.approx(0.01)
     assert drawn["cycles_to_1_e"] == pytest.approx(drawn["exchanges_to_1_e"] / 32)
     text = " ".join(topology("show", "random-2", "--no-picture").split())
-    assert "the graph is full, but only 2 of 15 are asked a cycle, drawn anew" in text
+    assert "the graph is full, but only 2 of 15 are picked at random each cycle" in text
     assert "to 1/e 29.0 exchanges, at most 0.906 cycles of all nodes" in text
 
 

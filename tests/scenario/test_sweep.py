@@ -161,7 +161,7 @@ def test_an_unrelated_or_locked_folder_is_refused(file: Path) -> None:
     path = file.parent / "out"
     with (
         lock_folder(path),
-        pytest.raises(ConfigError, match="another sweep works in"),
+        pytest.raises(ConfigError, match="another sweep is running in"),
         lock_folder(path),
     ):
         pass
