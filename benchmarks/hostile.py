@@ -336,14 +336,16 @@ def measure(
     target |= {"host": "127.0.0.1", "port": anna.port, "id": secrets.token_hex(16)}
     if key is not None and ATTACKS[name].attacker == "member":
         target["key"] = key.text
-    attacker = subprocess.Popen([sys.executable, __file__, f"--attack={name}", json.dumps(target)])
+    command = [sys.executable, __file__, f"--attack={name}", json.dumps(target)]
+    attacker = subprocess.Popen(command, stdout=subprocess.PIPE)
     try:
+        attacker.stdout.readline()  # it has finished its imports
         _pause(1.0)
         during, most = honest_rate(anna, boris, seconds)
         assert attacker.poll() is None, f"the attack '{name}' itself failed"
     finally:
         attacker.kill()
-        attacker.wait()
+        attacker.communicate()
     counted = _refusals(anna.status()) - _refusals(now)
     _pause(1.0)
     again, _ = honest_rate(anna, boris, seconds)
@@ -371,6 +373,7 @@ def main() -> None:
     parser.add_argument("target", nargs="?", help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.attack:
+        print("ready", flush=True)
         asyncio.run(attack(args.attack, Target(**json.loads(args.target))))
     rows = []
     key = SwarmKey.new() if args.tls else None

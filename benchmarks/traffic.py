@@ -113,16 +113,18 @@ def slow() -> Rows:
         "task.name=mnist5k",
         "task.partition=dirichlet:0.5",
         "nodes=8",
-        "duration={seconds=8}",
+        "duration={seconds=25}",
+        "measure.samples=250",
+        "gossip.last_mix_s=0",
     ]
     rows = []
-    for seed in range(3):
+    for seed in range(8):
         traces = both("clean-20", [*common, f"seed={seed}"], ['churn.absent=["n8"]'], [line])
         without, with_it = (
             when(replace(t, accuracy=t.accuracy[:, :7]), 0.9, t.times) for t in traces
         )
         row = {"seed": seed, "s without it": without, "s with it": with_it}
-        rows.append(row | {"its own accuracy after 8 s": traces[1].accuracy[-1, 7]})
+        rows.append(row | {"its own accuracy after 25 s": traces[1].accuracy[-1, 7]})
     return rows
 
 
