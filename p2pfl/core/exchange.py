@@ -23,9 +23,19 @@ import numpy as np
 from p2pfl.config import GossipConfig, LimitsConfig, RobustConfig
 from p2pfl.core import near
 from p2pfl.core.byzantine import ROUNDING, ByzantineFilter, DistanceFilter
-from p2pfl.core.codecs import NEAR, TERNARY, Encoded, Snapshot, Snapshots, codec_of, largest_nbytes
+from p2pfl.core.codecs import (
+    AUTO,
+    NEAR,
+    TERNARY,
+    Encoded,
+    Snapshot,
+    Snapshots,
+    codec_of,
+    largest_nbytes,
+)
 from p2pfl.core.events import REFUSED, REJECTED
 from p2pfl.core.limits import PeerTimes, smoothed
+from p2pfl.core.links import slow_bytes_per_s
 from p2pfl.core.messages import (
     AGE_MAX,
     Ack,
@@ -114,7 +124,8 @@ class GossipState:
         self.is_downloading = False
         self.momentum = momentum
         self.snapshots = Snapshots(rng)
-        self.times = PeerTimes(limits.max_peers)
+        is_adaptive = config.codec == AUTO and robust is None
+        self.times = PeerTimes(limits.max_peers, slow_bytes_per_s(weights.size) * is_adaptive)
         self.distances = DistanceFilter(robust or RobustConfig(), limits.max_peers)
         self.robust = ByzantineFilter(robust, self.distances) if robust is not None else None
         self._has_scale = robust is not None or weights.size >= _SCALE_SIZE
@@ -291,10 +302,9 @@ class GossipState:
         """Whether one more exchange may be in flight."""
         if self.is_behind or self.is_downloading:
             return False
-        return (
-            self._request_weight() > 0
-            and len(self.open_exchanges.in_flight) < self._config.max_in_flight
-        )
+        # on a slow line, concurrent exchanges would only divide its rate and their weight
+        most = 1 if self.times.bandwidth < math.inf else self._config.max_in_flight
+        return self._request_weight() > 0 and len(self.open_exchanges.in_flight) < most
 
     def open(self, peer: str, now: float) -> OpenExchange:
         """Open an exchange with `peer` and reserve its weight; requires `can_initiate`."""

@@ -23,7 +23,7 @@ T = TypeVar("T")
 _SMOOTHING = 0.2
 """Share of a new measurement in a moving average: about the last ten count."""
 
-_MISSES_MAX = 4
+_MISSES_MAX, _SLOWNESS_MAX = 4, 400.0
 _MEDIAN_KEPT = 32
 """Calls that reuse the cached median, because sorting all peers is expensive."""
 
@@ -88,6 +88,7 @@ class PeerRtt:
         latency_s: the shortest recent round trip.
         rates: of the latest few exchanges, in payload bytes per second.
         limit: the lower of both ends' rate limits; bursts hide it from `rates`.
+        bandwidth: the peer's `PeerTimes.bandwidth`, as it claims.
         choice: codec and share of the latest exchange; see `links.py`.
     """
 
@@ -97,6 +98,7 @@ class PeerRtt:
     latency_s: float = 0.0
     rates: tuple[float, ...] = ()
     limit: float = math.inf
+    bandwidth: float = math.inf
     choice: tuple[str, float] | None = None
 
     @property
@@ -111,7 +113,7 @@ class PeerRtt:
         # it rises slowly, because our own payloads fill the queues that delay small messages
         self.latency_s = min(seconds, 1.02 * self.latency_s + 0.001) if self.latency_s else seconds
 
-    def on_transfer(self, nbytes: int, seconds: float) -> None:
+    def on_transfer(self, nbytes: float, seconds: float) -> None:
         """Record a round trip, or its timeout; a very short one proves no very high rate."""
         self.latency_s = min(self.latency_s, seconds)
         net_s = seconds - self.latency_s
@@ -119,10 +121,17 @@ class PeerRtt:
 
 
 class PeerTimes:
-    """The round-trip times of up to `limit` peers; the oldest entry is evicted first."""
+    """The round-trip times of up to `limit` peers; the oldest entry is evicted first.
 
-    def __init__(self, limit: int) -> None:
-        self._limit = limit
+    Attributes:
+        bandwidth: the best rate of the last four transfers, if it is below `slow_bytes_per_s`:
+            then this node's own line is the bottleneck. Otherwise infinite.
+    """
+
+    def __init__(self, limit: int, slow_bytes_per_s: float = 0.0) -> None:
+        self.bandwidth = math.inf
+        self._limit, self._slow_bytes_per_s = limit, slow_bytes_per_s
+        self._latest_rates: tuple[float, ...] = ()
         self._peers: dict[str, PeerRtt] = {}
         self._median_s, self._calls = 0.0, 0
 
@@ -138,6 +147,24 @@ class PeerTimes:
         """Return a peer's estimators, if it has some."""
         return self._peers.get(peer)
 
+    def on_transfer(self, peer: str, nbytes: float, seconds: float) -> None:
+        """As `PeerRtt.on_transfer`, and update `bandwidth`."""
+        link = self.of(peer)
+        link.on_transfer(nbytes, seconds)
+        self._latest_rates = (*self._latest_rates[-3:], link.rates[-1])
+        best = max(self._latest_rates)
+        self.bandwidth = best if best < self._slow_bytes_per_s else math.inf
+
+    def on_congestion(self, peer: str, nbytes: int, seconds: float) -> None:
+        """Start again well below the rate that timed out: other peers may share the line."""
+        self.of(peer).rates = ()
+        self.on_transfer(peer, nbytes / 4, seconds)
+
+    def rate(self, peer: str) -> float:
+        """A link's rate, at most `bandwidth`; until it is measured, the peer's claim counts."""
+        link = self.of(peer)
+        return min(link.rate, self.bandwidth, math.inf if link.rates else link.bandwidth)
+
     def median_s(self) -> float:
         """Return the median exchange time over all peers; 0 without measurements."""
         if self._calls == 0 or self._median_s == 0:
@@ -147,11 +174,12 @@ class PeerTimes:
         return self._median_s
 
     def slowness(self, peer: str) -> float:
-        """Return a peer's exchange time relative to the median, at least 1."""
+        """Return how much slower a peer is than the median, or its line than ours; at least 1."""
         known, median_s = self._peers.get(peer), self.median_s()
-        if known is None or known.whole.mean_s == 0 or median_s == 0:
+        if known is None:
             return 1.0
-        return max(known.whole.mean_s / median_s, 1.0)
+        by_line = self.bandwidth / known.bandwidth if known.bandwidth < self.bandwidth else 1.0
+        return max(known.whole.mean_s / (median_s or math.inf), min(by_line, _SLOWNESS_MAX))
 
     def timeout_s(self, peer: str, *, whole: bool) -> float:
         """Return the timeout for `peer`, based on other peers if it is new; 0 if all are."""
@@ -162,7 +190,7 @@ class PeerTimes:
             return max(mine.timeout_s(), known.small.timeout_s())
         all_known = [one.whole if whole else one.small for one in self._peers.values()]
         longest_s = max([rtt.timeout_s() for rtt in all_known if rtt.mean_s], default=0.0)
-        return longest_s * 2.0**mine.misses
+        return max(longest_s * 2.0**mine.misses, known.small.timeout_s())
 
 
 # --- rates ----------------------------------------------------------------------------------------

@@ -1,7 +1,10 @@
 """`codec = "auto"`: measures each link, and picks the codec and the share of the model that fit.
 
-A link's rate is the median of its last three exchanges, less its latency, so that one busy moment,
-burst or lost message changes nothing.
+A link's rate is the median of its last three exchanges, less its latency, so that one busy moment
+or burst changes nothing. Timeouts that indicate congestion lower it at once.
+
+Many peers that each filled one slow line would all time out. So a node whose links are all slow
+tells its bandwidth and runs one exchange at a time, and faster peers rarely pick it.
 """
 
 from __future__ import annotations
@@ -39,3 +42,9 @@ def choose(size: int, budget_bytes: float, rate_bytes_per_s: float) -> Choice:
         if share >= 1 or rate_bytes_per_s >= from_rate:
             break
     return Choice(codec, min(share, 1.0))
+
+
+def slow_bytes_per_s(size: int) -> float:
+    """The rate below which a model of `size` values needs the near codec, in short cycles."""
+    nbytes = round_trip_nbytes("int8", size)
+    return min(nbytes / SHORTEST_S, MEDIUM_BYTES_PER_S) if nbytes > LEAST_BYTES else 0.0

@@ -333,6 +333,7 @@ class Packet:
         quiet_s: since any node was last known to be learning; see `rest.py`.
         is_metered: the sender has a data plan, and wants to be contacted rarely.
         rate_limit: the bytes per second that the sender allows itself; 0 without a limit.
+        bandwidth: the bytes per second of the sender's line if it is slow, else 0; see `links.py`.
         rumours: membership updates.
         digests: recently signed by other nodes, to detect equivocation.
         revocations: of nodes excluded from the swarm.
@@ -355,6 +356,7 @@ class Packet:
     quiet_s: Count = 0
     is_metered: Annotated[bool, flag] = False
     rate_limit: Count = 0
+    bandwidth: Count = 0
     rumours: Annotated[tuple[Rumour, ...], many(parsed(Rumour), 64)] = ()
     digests: Annotated[tuple[SignedDigest, ...], many(parsed(SignedDigest), 16)] = ()
     revocations: Annotated[tuple[Revocation, ...], many(parsed(Revocation), 16)] = ()

@@ -54,6 +54,7 @@ _REFUSED_BY_PEER: Mapping[str, str] = {
     Reason.RECIPIENT: "another node has its address now",
     Reason.PROOF: "this node's signature is missing or wrong",
     Reason.SHAPE: "our model has another shape",
+    Reason.PARTIAL: "it is in robust mode, and gets whole models from now on",
 }
 
 _MEMBERS: Mapping[str, str] = {

@@ -13,7 +13,7 @@ import numpy as np
 
 from p2pfl.core.codecs import CODECS
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.links import MEDIUM_BYTES_PER_S
+from p2pfl.core.links import MEDIUM_BYTES_PER_S, SHORTEST_S
 from p2pfl.core.messages import Model, Pull
 from p2pfl.core.parameters import Vector, chunks
 from p2pfl.core.parts import PART_VALUES, span, unit_of
@@ -73,6 +73,8 @@ class Download:
                 rest[at] = model.payload.values(at)
                 await asyncio.sleep(0)
             self._next, failures = following, 0
+            if result.seconds > SHORTEST_S:  # so that peers hear of a slow line before they fill it
+                state.times.on_transfer(peer, model.payload.nbytes, result.seconds)
             is_slow = result.seconds > 3 * _PART_S
             self._rpc.throttle.on_download()
             if not following:

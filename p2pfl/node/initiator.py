@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
@@ -71,6 +72,10 @@ its exchanges release their slot and weight. Otherwise a few deliberately slow p
 slots (4 of 20 with slow-drip: accuracy 0.49)."""
 _BLOCKED, _BLOCKED_BACKOFF_S = (Reason.SUSPENDED, Reason.DENIED, Reason.PROOF), 30.0
 _SLOW_MIN_S = 0.2
+_LOSSES_IN_A_ROW = 2
+"""So many timeouts of small requests are taken for losses, further ones for congestion."""
+_SLOW_REFUSAL_S = 0.5
+"""A refusal may overtake the payload, so only one that takes this long tells a link's rate."""
 _REMEASURE_EVERY = 16
 """So often a part goes uncompressed, in case the codec's own time makes a link seem slow."""
 _PLAN_EVERY_S = 10.0
@@ -286,7 +291,7 @@ class Initiator:
         gossip, plan = self.config.gossip, self.throttle.plan
         codec, share = gossip.codec, 1.0
         if codec == AUTO:
-            rate, budget = self.state.times.of(peer).rate, self._budget_bytes(peer)
+            rate, budget = self.state.times.rate(peer), self._budget_bytes(peer)
             if plan is not None:
                 rate, budget = 0.0, min(budget, _PLAN_EVERY_S * plan.rate_bytes_per_s)
             codec, share = links.choose(self.state.x.size, budget, rate)
@@ -296,16 +301,17 @@ class Initiator:
 
     def _budget_bytes(self, peer: str) -> float:
         """The payload bytes that a link moves in an exchange's share of a cycle."""
-        link = self.state.times.of(peer)
-        if not link.rates:
-            return min(self._latest_budget, links.NEW_PEER_BYTES, link.limit * links.SHORTEST_S)
+        link, rate = self.state.times.of(peer), self.state.times.rate(peer)
+        if rate == math.inf:
+            return min(self._latest_budget, links.NEW_PEER_BYTES)
         seconds = self.state.cycle_s / self.config.gossip.exchanges_per_cycle
         # an exchange cannot be much shorter than the latency, however small it is
         seconds = max(seconds, links.SHORTEST_S, link.latency_s / 2)
-        rate = link.rate
         if rate >= links.FAST_BYTES_PER_S:
             seconds = max(seconds, links.FAST_S)
         budget = rate * min(seconds, links.LONGEST_S)
+        if not link.rates:
+            return min(budget, self._latest_budget, links.NEW_PEER_BYTES)
         self._latest_budget = max(budget, links.FIRST_BYTES)
         return budget
 
@@ -353,10 +359,7 @@ class Initiator:
             result = await self.rpc.call(peer, request, timeout_s, room, begin)
             reply = result.body
             is_refused = isinstance(reply, Busy | Refused)
-            # a small message that timed out is more likely lost than slow
-            if payload_of(reply) or (result.outcome == "timeout" and nbytes > LARGE_BYTES):
-                both = round_trip_nbytes(codec, request.payload.size)
-                state.times.of(peer).on_transfer(both, result.seconds)
+            self._measure_link(peer, request, result)
             if throttle.is_bounded and (is_refused or result.outcome == "unreachable"):
                 jitter = float(self.rng.random()) if isinstance(reply, Busy) else 0.0
                 throttle.refund(nbytes, jitter)
@@ -368,13 +371,24 @@ class Initiator:
                 self._backoff_until[peer] = self.clock() + _BLOCKED_BACKOFF_S
             elif isinstance(reply, Refused) and reply.reason is Reason.PARTIAL:
                 put_bounded(self._wants_whole, peer, None, self.config.limits.max_peers)
-            if payload_of(reply) is not None:
-                state.times.of(peer).whole.on_reply(result.seconds)
             if settled:
                 self._record(exchange, settled[0], request, result)
             else:
                 await self._settle(exchange, request, result)
             return Outcome.NOTHING if is_refused or isinstance(reply, Cancelled) else Outcome.MIXED
+
+    def _measure_link(self, peer: str, request: Exchange, result: RpcResult) -> None:
+        """Learn a link's rate from a reply, or from a timeout that is no mere loss."""
+        times, link, sent = self.state.times, self.state.times.of(peer), request.payload
+        both = round_trip_nbytes(sent.codec, sent.size)
+        if payload_of(result.body) is not None:
+            link.whole.on_reply(result.seconds)
+            times.on_transfer(peer, both, result.seconds)
+        elif result.outcome == "timeout":
+            if sent.nbytes > LARGE_BYTES or link.whole.misses >= _LOSSES_IN_A_ROW:
+                times.on_congestion(peer, both, result.seconds)
+        elif result.body is not None and not link.rates and result.seconds > _SLOW_REFUSAL_S:
+            times.on_transfer(peer, sent.nbytes, result.seconds)
 
     def _on_no_reply(
         self, exchange: OpenExchange, request: Exchange, result: RpcResult, *, has_begun: bool

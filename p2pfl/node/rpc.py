@@ -64,7 +64,7 @@ log = logging.getLogger(__name__)
 
 _TIMEOUT_MIN_S = 0.2
 _FIRST_TIMEOUT_S = 2.0
-_FIRST_RATE_BYTES_PER_S = 1e6
+_FIRST_RATE_BYTES_PER_S, _LEAST_RATE_BYTES_PER_S = 1e6, 4e3
 LARGE_BYTES = 1 << 15
 _BANNED = "the peer is banned from this swarm"
 _INCOMPATIBLE = (Reason.SWARM, Reason.LAYOUT, Reason.SELF, Reason.VERSION)
@@ -145,6 +145,8 @@ class Rpc:
         """Wrap `body` in a packet for member `to`, or for an unknown node if None."""
         opened, trust = self.state.open_exchanges, self.trust
         limit = self.config.membership.rumours_per_message
+        # peers leave the exchanges to a node on a slow line, but a paused one starts none
+        bandwidth = math.inf if self.throttle.is_paused else self.state.times.bandwidth
         if is_metered := self.throttle.plan is not None:
             self.throttle.on_round_trip(has_handshake=self.transport.authenticates)
         return Packet(
@@ -164,6 +166,7 @@ class Rpc:
             quiet_s=int(self.rest.quiet_s(self.clock())),
             is_metered=is_metered,
             rate_limit=self._rate_limit,
+            bandwidth=math.ceil(bandwidth) if bandwidth < math.inf else 0,
             rumours=self.members.rumours_for(to, limit) if to else (),
             digests=trust.digests_for(to) if to and payload_of(body) is not None else (),
             revocations=trust.sample_revocations() if trust.denied else (),
@@ -189,8 +192,9 @@ class Rpc:
             self.recorder.members(self.members.on_rumours(packet.rumours, packet.sender, now))
         put_bounded(self._claims, packet.sender, (packet.samples, packet.budget_left), PEERS)
         self.rest.on_news(packet.quiet_s, now)
-        limit = min(packet.rate_limit or math.inf, self._rate_limit or math.inf)
-        self.state.times.of(packet.sender).limit = limit
+        link = self.state.times.of(packet.sender)
+        link.limit = min(packet.rate_limit or math.inf, self._rate_limit or math.inf)
+        link.bandwidth = packet.bandwidth or math.inf
         if packet.is_metered:
             put_bounded(self.metered, packet.sender, now, self.config.limits.max_peers)
         else:
@@ -409,7 +413,15 @@ class Rpc:
         if usual == 0:
             first = _FIRST_TIMEOUT_S + 2 * size / _FIRST_RATE_BYTES_PER_S
             return min(first * 2.0 ** self.state.times.of(peer).whole.misses, longest)
-        if size > LARGE_BYTES:  # parts vary in size, and giving one up wastes it
-            rate = min(self.state.times.of(peer).rates, default=_FIRST_RATE_BYTES_PER_S)
-            usual = max(usual, _FIRST_TIMEOUT_S + 8 * size / rate)
+        if size:  # parts vary in size
+            usual = max(usual, self._transfer_timeout_s(peer, size))
         return min(max(usual, _TIMEOUT_MIN_S), longest)
+
+    def _transfer_timeout_s(self, peer: str, nbytes: int) -> float:
+        """Four round trips at the lowest recent rate, and more if giving up would waste much."""
+        times = self.state.times
+        rate = max(min((times.rate(peer), *times.of(peer).rates)), _LEAST_RATE_BYTES_PER_S)
+        if nbytes <= LARGE_BYTES:
+            return 8 * nbytes / rate
+        rate = rate if rate < math.inf else _FIRST_RATE_BYTES_PER_S
+        return _FIRST_TIMEOUT_S + 8 * nbytes / rate

@@ -257,7 +257,8 @@ def _link(node: Node, peer: str) -> str:
     elif link.rate == link.limit < math.inf:
         why = f"limited to {size_text(link.limit)}/s"
     else:
-        why = f"the link moves {size_text(link.rate)}/s" if link.rates else "not measured yet"
+        rate = node.state.times.rate(peer)
+        why = f"the link moves {size_text(rate)}/s" if rate < math.inf else "not measured yet"
     return f"{codec}, {100 * share:.3g} %: {why}"
 
 

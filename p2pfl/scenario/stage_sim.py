@@ -13,7 +13,7 @@ import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -103,13 +103,14 @@ def _without_warnings() -> Iterator[None]:
 
 def _run_outside_loop(play: Callable[[], None]) -> None:
     """Call `play`, in a separate thread if an event loop is already running (a notebook)."""
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
+    running = None
+    with suppress(RuntimeError):
+        running = asyncio.get_running_loop()
+    if running is None:
         play()
-        return
-    with ThreadPoolExecutor(1, "world") as thread:
-        thread.submit(play).result()
+    else:
+        with ThreadPoolExecutor(1, "world") as thread:
+            thread.submit(play).result()
 
 
 class Simulation:

@@ -56,6 +56,22 @@ async def test_a_link_that_slows_tenfold_gets_a_tenth_within_ten_exchanges_and_r
     assert node.state.times.of(other.id).choice == ("float32", 1)
 
 
+@pytest.mark.parametrize("slow_from_s", [0, 1])
+@virtual(latency_s=0.002)
+async def test_many_fast_peers_do_not_congest_one_slow_line(swarm, slow_from_s):
+    options = {"train": {"cycle_min_s": 0.1}}
+    node, *_ = [swarm.start_averaging(f"a{at}", normal(30_000), **options) for at in range(8)]
+    await asyncio.sleep(slow_from_s)
+    limit(node, 125e3)
+    await asyncio.sleep(20)
+    node.state.x += normal(30_000, 1) / 10
+    await asyncio.sleep(10)
+    assert swarm.vectors().std(0).mean() < 0.002
+    limit(node, None)
+    await asyncio.sleep(3)
+    assert node.state.times.bandwidth == np.inf
+
+
 @virtual
 async def test_a_rate_limit_on_a_fast_link_is_spent_on_the_smallest_codec(swarm):
     node = swarm.start_averaging("a1", normal(400_000), throttle={"rate_bytes_per_s": 1e6})
