@@ -34,8 +34,8 @@ from p2pfl.core.codecs import (
     largest_nbytes,
 )
 from p2pfl.core.events import REFUSED, REJECTED
-from p2pfl.core.limits import PeerTimes, smoothed
-from p2pfl.core.links import slow_bytes_per_s
+from p2pfl.core.limits import smoothed
+from p2pfl.core.links import PeerTimes, slow_bytes_per_s
 from p2pfl.core.messages import (
     AGE_MAX,
     Ack,

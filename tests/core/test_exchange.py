@@ -12,7 +12,7 @@ import pytest
 from p2pfl.config import GossipConfig
 from p2pfl.core.codecs import CODECS, Encoded
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.limits import RttEstimator
+from p2pfl.core.links import RttEstimator
 from p2pfl.core.messages import (
     Ack,
     Busy,

@@ -15,13 +15,11 @@ from p2pfl.core.limits import (
     FREE_PER_ADDRESS,
     CheckpointPace,
     ContactBackoff,
-    PeerRtt,
-    PeerTimes,
     RateLimiter,
-    RttEstimator,
     StepController,
     TokenBucket,
 )
+from p2pfl.core.links import PeerRtt, PeerTimes, RttEstimator
 
 RATE = 1e6
 
