@@ -236,11 +236,12 @@ class Buffers:
         self._free: list[memoryview] = []
 
     def take(self, nbytes: int) -> Bytes:
-        """Return an uninitialised buffer of (nbytes,) uint8."""
+        """Return an uninitialised buffer of (nbytes,) uint8; a new one empties the pool."""
         if nbytes < _SMALLEST_BYTES:
             return np.empty(nbytes, np.uint8)
         fitting = [block for block in self._free if block.nbytes == nbytes]
         block = fitting[0] if fitting else np.empty(nbytes, np.uint8).data
+        # by identity: a concurrent `_give_back` can make a loop see a block twice
         self._free = [other for other in self._free if other is not block] if fitting else []
         # numpy keeps this array alive under every view of it, because its own base is no array
         array = np.frombuffer(block, np.uint8)

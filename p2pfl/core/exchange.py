@@ -125,7 +125,8 @@ class GossipState:
         self.momentum = momentum
         self.snapshots = Snapshots(rng)
         is_adaptive = config.codec == AUTO and robust is None
-        self.times = PeerTimes(limits.max_peers, slow_bytes_per_s(weights.size) * is_adaptive)
+        slow_rate = slow_bytes_per_s(weights.size) if is_adaptive else 0.0
+        self.times = PeerTimes(limits.max_peers, slow_rate)
         self.distances = DistanceFilter(robust or RobustConfig(), limits.max_peers)
         self.robust = ByzantineFilter(robust, self.distances) if robust is not None else None
         self._has_scale = robust is not None or weights.size >= _SCALE_SIZE
@@ -302,8 +303,7 @@ class GossipState:
         """Whether one more exchange may be in flight."""
         if self.is_behind or self.is_downloading:
             return False
-        # on a slow line, concurrent exchanges would only divide its rate and their weight
-        most = 1 if self.times.bandwidth < math.inf else self._config.max_in_flight
+        most = self._config.max_in_flight
         return self._request_weight() > 0 and len(self.open_exchanges.in_flight) < most
 
     def open(self, peer: str, now: float) -> OpenExchange:

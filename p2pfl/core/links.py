@@ -103,8 +103,8 @@ class PeerRtt:
         lag_cycles: own cycles between sending a request and applying its reply.
         latency_s: the shortest recent round trip.
         rates: of the latest few exchanges, in payload bytes per second.
-        limit: the lower of both ends' rate limits; bursts hide it from `rates`.
-        bandwidth: the peer's `PeerTimes.bandwidth`, as it claims.
+        rate_limit: the lower of both ends' rate limits; bursts hide it from `rates`.
+        claimed_bandwidth: the peer's `PeerTimes.bandwidth`.
         choice: codec and share of the latest exchange.
     """
 
@@ -113,15 +113,15 @@ class PeerRtt:
     lag_cycles: float = 0.0
     latency_s: float = 0.0
     rates: tuple[float, ...] = ()
-    limit: float = math.inf
-    bandwidth: float = math.inf
+    rate_limit: float = math.inf
+    claimed_bandwidth: float = math.inf
     choice: Choice | None = None
 
     @property
     def rate(self) -> float:
-        """The median of `rates`, infinite before the first, but at most `limit`."""
+        """The median of `rates`, infinite before the first, but at most `rate_limit`."""
         median = sorted(self.rates)[len(self.rates) // 2] if self.rates else math.inf
-        return min(median, self.limit)
+        return min(median, self.rate_limit)
 
     def on_small(self, seconds: float) -> None:
         """Record a round trip without a payload."""
@@ -141,7 +141,7 @@ class PeerTimes:
 
     Attributes:
         bandwidth: the best rate of the last four transfers, if it is below `slow_bytes_per_s`:
-            then this node's own line is the bottleneck. Otherwise infinite.
+            then this node's line is slow, or those of all its peers. Otherwise infinite.
     """
 
     def __init__(self, limit: int, slow_bytes_per_s: float = 0.0) -> None:
@@ -150,6 +150,11 @@ class PeerTimes:
         self._latest_rates: tuple[float, ...] = ()
         self._peers: dict[str, PeerRtt] = {}
         self._median_s, self._calls = 0.0, 0
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether all recent transfers were slow."""
+        return self.bandwidth < math.inf
 
     def of(self, peer: str) -> PeerRtt:
         """Return a peer's estimators, creating them if needed."""
@@ -167,6 +172,8 @@ class PeerTimes:
         """As `PeerRtt.on_transfer`, and update `bandwidth`."""
         link = self.of(peer)
         link.on_transfer(nbytes, seconds)
+        if link.rate_limit < link.rates[-1] < self._slow_bytes_per_s:
+            return  # a rate limit kept the transfer too small to measure the line
         self._latest_rates = (*self._latest_rates[-3:], link.rates[-1])
         best = max(self._latest_rates)
         self.bandwidth = best if best < self._slow_bytes_per_s else math.inf
@@ -178,8 +185,8 @@ class PeerTimes:
 
     def rate(self, peer: str) -> float:
         """A link's rate, at most `bandwidth`; until it is measured, the peer's claim counts."""
-        link = self.of(peer)
-        return min(link.rate, self.bandwidth, math.inf if link.rates else link.bandwidth)
+        link = self.known(peer) or PeerRtt()
+        return min(link.rate, self.bandwidth, math.inf if link.rates else link.claimed_bandwidth)
 
     def median_s(self) -> float:
         """Return the median exchange time over all peers; 0 without measurements."""
@@ -194,7 +201,8 @@ class PeerTimes:
         known, median_s = self._peers.get(peer), self.median_s()
         if known is None:
             return 1.0
-        by_line = self.bandwidth / known.bandwidth if known.bandwidth < self.bandwidth else 1.0
+        theirs = known.claimed_bandwidth  # a node that is not slow gives any claim the maximum
+        by_line = self.bandwidth / theirs if theirs < self.bandwidth else 1.0
         return max(known.whole.mean_s / (median_s or math.inf), min(by_line, _SLOWNESS_MAX))
 
     def timeout_s(self, peer: str, *, whole: bool) -> float:

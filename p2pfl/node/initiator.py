@@ -136,6 +136,8 @@ class Initiator:
         while wanted and tries and misses and self.state.can_initiate():
             if self.throttle.defers_exchange() or self.trust.revocation_wait_s:
                 return
+            if self.state.times.is_slow and self.state.open_exchanges.in_flight:
+                return  # concurrent exchanges would only divide a slow line's rate and their weight
             peer = self.pick()
             if peer is None:
                 return
@@ -385,8 +387,11 @@ class Initiator:
             link.whole.on_reply(result.seconds)
             times.on_transfer(peer, both, result.seconds)
         elif result.outcome == "timeout":
-            if sent.nbytes > LARGE_BYTES or link.whole.misses >= _LOSSES_IN_A_ROW:
+            is_large = sent.nbytes > LARGE_BYTES
+            if link.whole.misses >= _LOSSES_IN_A_ROW or (is_large and not link.rates):
                 times.on_congestion(peer, both, result.seconds)
+            elif is_large:
+                times.on_transfer(peer, both, result.seconds)
         elif result.body is not None and not link.rates and result.seconds > _SLOW_REFUSAL_S:
             times.on_transfer(peer, sent.nbytes, result.seconds)
 

@@ -66,6 +66,7 @@ _TIMEOUT_MIN_S = 0.2
 _FIRST_TIMEOUT_S = 2.0
 _FIRST_RATE_BYTES_PER_S, _LEAST_RATE_BYTES_PER_S = 1e6, 4e3
 LARGE_BYTES = 1 << 15
+_CLAIM_S = 10.0
 _BANNED = "the peer is banned from this swarm"
 _INCOMPATIBLE = (Reason.SWARM, Reason.LAYOUT, Reason.SELF, Reason.VERSION)
 _REASON_OF_ERROR = {PeerForeign: Reason.KEY, PeerUntimely: Reason.CLOCK}
@@ -132,6 +133,7 @@ class Rpc:
     last_addresses: dict[str, str] = field(default_factory=dict)
     metered: dict[str, float] = field(default_factory=dict)
     _claims: dict[str, tuple[int, float | None]] = field(default_factory=dict)
+    _initiated_at: float = -math.inf
     _addresses: ContactBackoff = field(init=False)
     _hosts: ContactBackoff = field(init=False)
 
@@ -145,8 +147,6 @@ class Rpc:
         """Wrap `body` in a packet for member `to`, or for an unknown node if None."""
         opened, trust = self.state.open_exchanges, self.trust
         limit = self.config.membership.rumours_per_message
-        # peers leave the exchanges to a node on a slow line, but a paused one starts none
-        bandwidth = math.inf if self.throttle.is_paused else self.state.times.bandwidth
         if is_metered := self.throttle.plan is not None:
             self.throttle.on_round_trip(has_handshake=self.transport.authenticates)
         return Packet(
@@ -166,13 +166,18 @@ class Rpc:
             quiet_s=int(self.rest.quiet_s(self.clock())),
             is_metered=is_metered,
             rate_limit=self._rate_limit,
-            bandwidth=math.ceil(bandwidth) if bandwidth < math.inf else 0,
+            bandwidth=self._claim_bandwidth() if self.state.times.is_slow else 0,
             rumours=self.members.rumours_for(to, limit) if to else (),
             digests=trust.digests_for(to) if to and payload_of(body) is not None else (),
             revocations=trust.sample_revocations() if trust.denied else (),
             statuses=self.status.piggyback(to, body) if to and self.status else (),
             body=body,
         )
+
+    def _claim_bandwidth(self) -> int:
+        """Peers leave the exchanges to a slow node, so it says so only while it starts some."""
+        is_idle = self.throttle.is_paused or self.clock() - self._initiated_at > _CLAIM_S
+        return 0 if is_idle else math.ceil(self.state.times.bandwidth)
 
     def on_message(self, packet: Packet, addresses: tuple[str, ...]) -> None:
         """Mark the sender as alive and process the piggybacked gossip."""
@@ -193,8 +198,8 @@ class Rpc:
         put_bounded(self._claims, packet.sender, (packet.samples, packet.budget_left), PEERS)
         self.rest.on_news(packet.quiet_s, now)
         link = self.state.times.of(packet.sender)
-        link.limit = min(packet.rate_limit or math.inf, self._rate_limit or math.inf)
-        link.bandwidth = packet.bandwidth or math.inf
+        link.rate_limit = min(packet.rate_limit or math.inf, self._rate_limit or math.inf)
+        link.claimed_bandwidth = packet.bandwidth or math.inf
         if packet.is_metered:
             put_bounded(self.metered, packet.sender, now, self.config.limits.max_peers)
         else:
@@ -246,6 +251,8 @@ class Rpc:
         addresses = self.members.addresses(peer)
         if not addresses:
             return RpcResult(None, "unreachable", 0.0)
+        if isinstance(body, Exchange | Pull):
+            self._initiated_at = self.clock()
         packet = self.packet(body, to=peer)
         timeout = self.timeout_s(peer, body) if timeout is None else timeout
         result = await self.send(addresses[0], packet, timeout, room, begin, expected=peer)

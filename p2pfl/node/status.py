@@ -254,8 +254,8 @@ def _link(node: Node, peer: str) -> str:
         why = "as configured"
     elif node.throttle.plan:
         why = "data plan"
-    elif link.rate == link.limit < math.inf:
-        why = f"limited to {size_text(link.limit)}/s"
+    elif link.rate == link.rate_limit < math.inf:
+        why = f"limited to {size_text(link.rate_limit)}/s"
     else:
         rate = node.state.times.rate(peer)
         why = f"the link moves {size_text(rate)}/s" if rate < math.inf else "not measured yet"

@@ -11,8 +11,9 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
-from p2pfl.core.codecs import CODECS, INT8_BLOCK, Buffers, encode
+from p2pfl.core.codecs import CODECS, INT8_BLOCK, Buffers, encode, standalone
 from p2pfl.core.parameters import CHUNK, chunks
+from p2pfl.errors import ConfigError
 
 LARGEST = float(np.finfo(np.float32).max)
 EDGE_SIZES = [1, 2, 255, 256, 257, 511, 512, 513, CHUNK - 1, CHUNK, CHUNK + 1]
@@ -186,3 +187,10 @@ def test_idle_buffers_of_parts_do_not_keep_that_of_a_model_from_being_reused():
     memory = model.base.obj
     del parts, model
     assert buffers.take(1 << 22).base.obj is memory
+
+
+def test_an_unknown_codec_and_a_taken_name_are_refused():
+    with pytest.raises(ConfigError, match=r"int8.*or auto, or near"):
+        standalone("int9")
+    with pytest.raises(ValueError, match="'int8' already"):
+        CODECS.add("int8", CODECS["float32"])

@@ -21,6 +21,7 @@ from p2pfl.core.messages import (
     CaughtUp,
     Flow,
     Model,
+    ModelReply,
     Reason,
     Refused,
 )
@@ -499,3 +500,17 @@ def test_two_nodes_whose_requests_cross_average_their_models(parts):
     settle(i, at_i, from_j)
     settle(j, at_j, from_i)
     np.testing.assert_allclose(np.stack([i.x - mean, j.x - mean])[:, :1024], 0, atol=1e-6)
+
+
+def test_a_request_is_refused_if_its_sender_has_restarted_meanwhile():
+    state = gossip_state(constant(1))
+    state.refuse("k", 2, 0)
+    reply, _, mixing = state.on_request("k", 1, make_request(constant(2)), newest_steps=0, now=0)
+    assert reply.reason is Reason.INCARNATION and mixing is None
+
+
+def test_the_model_reply_of_a_robust_peer_is_ignored_under_the_crash_fault_model():
+    state = gossip_state(constant(1))
+    exchange, _ = initiate(state, "j", 0.0)
+    result, mixing = state.settle(exchange, ModelReply(exchange.seq, 1000, 1000, payload(2)))
+    assert (result.outcome, mixing) == ("ignored", None)

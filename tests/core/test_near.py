@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from p2pfl.core import near, wire
 from p2pfl.core.codecs import Encoded, round_trip_nbytes
-from p2pfl.core.messages import Flow, Model, Packet, Reason
+from p2pfl.core.messages import Busy, Cancelled, Flow, Model, Packet, Reason
 from p2pfl.core.mixing import consensus_distance
 from p2pfl.core.parts import Part, bitmap_of, unit_of, units_in
 from p2pfl.errors import WireError
@@ -175,3 +175,29 @@ def test_a_model_message_in_a_relative_codec_is_rejected():
     body = Model(1, Encoded("near", 256, np.zeros(132, np.uint8)))
     with pytest.raises(WireError, match="codec is 'near'"):
         wire.decode(wire.encode(Packet("s", "0" * 16, "0" * 8, "10.0.0.1:1", 1, body)))
+
+
+@pytest.mark.parametrize("young", "ij")
+def test_a_part_is_not_mixed_into_a_much_younger_model_which_is_told_to_download(young):
+    i, j = gossip_state(normal(512)), gossip_state(normal(512, 1))
+    (i if young == "i" else j).age = 5
+    opened, request = initiate(i, "j", 0.0, "float32", b"\x80")
+    reply = respond(j, request, peer="i")[0]
+    settle(i, opened, reply)
+    assert isinstance(reply, Cancelled)
+    assert (i.older, j.older) == ((("j", j.age), None) if young == "i" else (None, ("i", i.age)))
+    np.testing.assert_array_equal([i.x, j.x], [normal(512), normal(512, 1)])
+
+
+def test_a_node_that_downloads_mixes_nothing():
+    i, j = gossip_state(normal(512)), gossip_state(normal(512, 1))
+    j.is_downloading = True
+    assert not j.can_initiate()
+    assert isinstance(respond(j, initiate(i, "j", 0.0, "near")[1])[0], Busy)
+
+
+def test_a_corrupt_model_does_not_flow_though_its_range_is_wide_enough():
+    i, j = gossip_state(1e4 * normal(512)), gossip_state(normal(512, 1))
+    i.ranges.of_blocks[:] = 5e4
+    assert respond(j, initiate(i, "j", 0.0, "near")[1])[1].norm.is_cut
+    np.testing.assert_array_equal(j.x, normal(512, 1))

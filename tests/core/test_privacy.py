@@ -89,3 +89,17 @@ def test_no_record_exceeds_its_epsilon_over_any_runs_and_plans(runs):
             mu_squared[first + budget.take()[0]] += budget.sigma**-2
         ledger = budget.ledger
     assert mu_squared.max() <= sigma_for(3, 1e-5, 1) ** -2
+
+
+@pytest.mark.parametrize(("sample_rate", "found"), [(1.0, 0.0540), (0.1, 0.2009)])
+def test_the_guarantee_bounds_a_membership_test(sample_rate, found):
+    """Phi(mu - 2.326) with mu = 0.719 for epsilon 3, and 0.01 e^3 where records are sampled."""
+    admit(budget := Budget(PrivacyConfig(epsilon=3, steps=50, sample_rate=sample_rate)), 100)
+    assert budget.guarantee() == (3, pytest.approx(found, abs=1e-3))
+
+
+def test_unchanged_records_are_not_saved_again():
+    saved = []
+    admit(budget := Budget(PrivacyConfig(epsilon=3), save=saved.append), 100)
+    admit(budget, 100)
+    assert len(saved) == 1

@@ -103,6 +103,8 @@ def test_an_invalid_file_is_refused_with_its_name_key_and_value(tmp_path, conten
 def test_a_missing_file_is_named():
     with pytest.raises(ConfigError, match=r"nowhere\.toml: cannot be read: No such file"):
         load_rule("nowhere.toml")
+    with pytest.raises(ConfigError, match=r"cannot be read: .*null"):
+        load_rule("no\0where.toml")
 
 
 def test_damaged_and_directed_graphml_is_refused(tmp_path):

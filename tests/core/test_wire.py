@@ -337,6 +337,7 @@ def test_a_header_with_an_extra_part_is_rejected():
         (PLAIN, [2, 7], True, "packet.refutation is True, expected an integer"),
         (PLAIN, [2, 8], 1.0, "packet.floor is 1.0, expected an integer"),
         (PLAIN, [2, 9], 2**63, "packet.own_steps is 9223372036854775808"),
+        (PLAIN, [2, 13], 1, "packet.is_metered is 1, expected"),
         (PLAIN, [2, 14], -1, "packet.rate_limit is -1, expected an integer"),
         (PLAIN, [2, 16], [head()[2][16][0]] * 65, "packet.rumours is"),
         (PLAIN, [2, 16], [[]], "packet.rumours is [], expected 6 fields"),

@@ -10,7 +10,8 @@ import pytest
 from p2pfl.cli.inspect import format_status
 from p2pfl.core.data_plan import DataPlan
 from p2pfl.core.events import Exchanged
-from p2pfl.core.links import choose
+from p2pfl.core.links import PeerTimes, choose
+from p2pfl.core.messages import Pull, Reason
 from p2pfl.node.status import describe
 from p2pfl.testing import Swarm
 from tests.core.world import normal
@@ -70,6 +71,41 @@ async def test_many_fast_peers_do_not_congest_one_slow_line(swarm, slow_from_s):
     limit(node, None)
     await asyncio.sleep(3)
     assert node.state.times.bandwidth == np.inf
+
+
+@virtual(latency_s=0.002)
+async def test_a_slow_node_that_starts_no_exchanges_is_picked_again(swarm):
+    node, peer = swarm.start_all_averaging([normal(30_000)] * 2)
+    limit(node, 125e3)
+    await asyncio.sleep(8)
+    assert peer.state.times.of(node.id).claimed_bandwidth < 3e5
+    node.trainer.learner.broken = True
+    await asyncio.sleep(13)
+    assert peer.state.times.of(node.id).claimed_bandwidth == np.inf
+
+
+@virtual(latency_s=0.002)
+async def test_the_last_mixing_on_a_slow_line_does_not_wait_for_other_exchanges(swarm):
+    node = swarm.start_averaging("a1", normal(30_000), train={"cycle_min_s": 0.1})
+    swarm.start_averaging("b2", normal(30_000), train={"cycle_min_s": 1000})
+    limit(node, 125e3)
+    await asyncio.sleep(8)
+    node.state.open("a peer that takes long", node.clock() + 60)
+    await asyncio.sleep(1)
+    await node.initiator.mix_whole()
+    last = swarm.memories["a1"].of(Exchanged)[-1]
+    assert last.outcome == "flow" and last.bytes_in > 30_000
+
+
+@virtual(latency_s=0.002)
+async def test_one_lost_model_does_not_make_a_link_slow(swarm):
+    node = swarm.start_averaging("a1", normal(100_000), train={"cycle_min_s": 1000})
+    peer = swarm.start_averaging("b2", normal(100_000), train={"cycle_min_s": 1000})
+    await asyncio.sleep(2)
+    for is_lost in (False, False, False, True):
+        peer.transport.is_asleep = is_lost
+        await node.initiator.exchange(peer.id)
+    assert node.state.times.rate(peer.id) > 4e7
 
 
 @virtual
@@ -213,6 +249,26 @@ async def test_a_data_plan_is_kept_though_peers_have_none(swarm):
     assert "the peer chooses: data plan" in format_status(describe(peers[0]))
 
 
+@virtual
+async def test_a_false_pull_and_one_beyond_the_data_plan_are_refused(swarm):
+    node = swarm.start_averaging("a1", normal(3_000_000), throttle={"data_plan": "10MB/day"})
+    peer = swarm.start_averaging("b2", normal(3_000_000))
+    await asyncio.sleep(0.3)
+    for part, reason in ((b"\x01", Reason.SHAPE), (b"", Reason.METERED)):
+        assert (await peer.rpc.call(node.id, Pull("float32", part))).body.reason is reason
+
+
+@virtual
+async def test_a_jump_of_the_loss_ends_the_rest(swarm):
+    node = swarm.start("a1", Quadratic(np.ones(4, np.float32), 0.002))
+    await asyncio.sleep(900)
+    assert describe(node)["state"] == "resting"
+    node.trainer.learner.target += 100
+    cycles = node.trainer.cycles
+    await asyncio.sleep(130)
+    assert node.trainer.cycles > cycles + 15
+
+
 def test_a_plan_is_renewed_with_the_calendar():
     now = datetime(2028, 2, 29, 23, tzinfo=UTC).timestamp()
     plan = DataPlan("2GB/month", lambda: now)
@@ -223,3 +279,11 @@ def test_a_plan_is_renewed_with_the_calendar():
     assert (plan.left, plan.allows(1.8e9), plan.allows(2e9)) == (2e9, True, False)
     plan.charge(1e8)
     assert not plan.allows(0, debt=0)
+
+
+@pytest.mark.parametrize(("rate_limit", "is_slow"), [(np.inf, True), (1, False)])
+def test_a_transfer_that_a_peers_limit_kept_small_says_nothing_about_our_line(rate_limit, is_slow):
+    times = PeerTimes(8, slow_bytes_per_s=2e6)
+    times.of("peer").rate_limit = rate_limit
+    times.on_transfer("peer", 2000, 0.005)
+    assert times.is_slow == is_slow

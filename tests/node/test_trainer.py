@@ -8,6 +8,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from p2pfl.core import layout_diff
 from p2pfl.core.events import Evaluated, Fault, Notice
 from p2pfl.core.layout_diff import describe, difference
 from p2pfl.core.parameters import Entry, Layout
@@ -126,3 +127,9 @@ def test_a_difference_is_a_short_sentence(ours, theirs, expected):
 @example(b" " * 10_000_000)
 def test_a_malformed_description_yields_no_difference(text):
     assert difference(layout(), text) == difference(layout(), zlib.compress(text)) == ""
+
+
+def test_the_same_arrays_in_another_order_are_named_as_the_difference():
+    entries = Entry("a", (2,)), Entry("b", (3,))
+    theirs = layout_diff.describe(Layout(entries[::-1]))
+    assert layout_diff.difference(Layout(entries), theirs).endswith("in another order")
