@@ -69,6 +69,7 @@ def asked(task: str, nodes: int, **changes: Any) -> Scenario:
         "task": f'{{ name = "{task}", partition = "drawn:0.3", minimum = 64 }}',
         "duration.cycles": CYCLES,
         "compute": "{ step_s = 0.005 }",
+        "gossip.codec": "float32",  # `auto` would begin with parts, which is less work
         "measure.samples": 6,
         **changes,
     }

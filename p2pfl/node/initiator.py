@@ -149,8 +149,10 @@ class Initiator:
     @property
     def is_compressing(self) -> bool:
         """Whether some link carries less than whole models, which leaves them farther apart."""
-        known = filter(None, map(self.state.times.known, self.neighbours()))
-        return any(link.choice and (link.choice[0] == NEAR or link.choice[1] < 1) for link in known)
+        known = self.state.times.known
+        used = [peer for peer in self.neighbours() if (link := known(peer)) and link.choice]
+        # chosen anew: a first exchange is only a part, however fast the link proves to be
+        return any(codec == NEAR or share < 1 for codec, share in map(self._choose, used))
 
     async def mix_whole(self) -> None:
         """Mix the whole model with some neighbours before it is taken away, if `is_compressing`.

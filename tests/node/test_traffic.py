@@ -108,6 +108,15 @@ async def test_one_lost_model_does_not_make_a_link_slow(swarm):
     assert node.state.times.rate(peer.id) > 4e7
 
 
+@virtual(latency_s=0.002)
+async def test_a_cautious_first_exchange_on_a_fast_link_calls_for_no_last_mixing(swarm):
+    once = {"train": {"cycle_min_s": 1000}, "gossip": {"exchanges_per_cycle": 1}}
+    node, peer = swarm.start_all_averaging([normal(100_000)] * 2, **once)
+    await asyncio.sleep(1)
+    assert node.state.times.of(peer.id).choice.share < 1
+    assert not node.initiator.is_compressing
+
+
 @virtual
 async def test_a_rate_limit_on_a_fast_link_is_spent_on_the_smallest_codec(swarm):
     node = swarm.start_averaging("a1", normal(400_000), throttle={"rate_bytes_per_s": 1e6})
