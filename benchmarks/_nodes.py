@@ -20,8 +20,8 @@ from typing import Any
 from urllib.error import URLError
 from urllib.request import urlopen
 
-from p2pfl.lan.certificates import Credentials
-from p2pfl.lan.keys import SwarmKey
+from p2pfl.lan.credentials.certificates import Credentials
+from p2pfl.lan.credentials.keys import SwarmKey
 
 _pause = Event().wait
 

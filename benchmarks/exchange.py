@@ -42,9 +42,9 @@ from aiohttp import payload, web
 from p2pfl.config import LimitsConfig, NodeConfig, TrainConfig
 from p2pfl.core.parameters import Entry, Layout
 from p2pfl.lan.addresses import StaticPeers
-from p2pfl.lan.certificates import Credentials
-from p2pfl.lan.http import HttpTransport
-from p2pfl.lan.keys import NodeKey, SwarmKey
+from p2pfl.lan.credentials.certificates import Credentials
+from p2pfl.lan.credentials.keys import NodeKey, SwarmKey
+from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.lan.worker import Worker
 from p2pfl.node import Node
 from p2pfl.ports import Evaluation, Learner, Update

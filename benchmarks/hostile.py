@@ -8,7 +8,7 @@ Two nodes exchange only with each other: anna, the victim, and boris. Each attac
 rates before and after it. `extra_mb` is the peak growth of anna's resident memory. It should stay
 below `budget_mb`, which is
 
-    limits.connections x lan.http.STALLED_BYTES    connection buffers
+    limits.connections x lan.transport.http.STALLED_BYTES    connection buffers
     + max(limits.reply_cache_bytes, 2 models)      cached replies and incoming payloads
     + limits.max_peers x 8 KiB                     per-peer state
 
@@ -44,9 +44,9 @@ from p2pfl.core import wire
 from p2pfl.core.codecs import Encoded
 from p2pfl.core.messages import Body, Exchange, Packet, Probe, Pull, SignedDigest
 from p2pfl.core.trust import new_digest, statement_bytes
-from p2pfl.lan.certificates import Credentials
-from p2pfl.lan.http import STALLED_BYTES
-from p2pfl.lan.keys import SwarmKey
+from p2pfl.lan.credentials.certificates import Credentials
+from p2pfl.lan.credentials.keys import SwarmKey
+from p2pfl.lan.transport.http import STALLED_BYTES
 
 ATTACKER = "127.0.0.66"
 WORKERS, TRIES_PER_S = 100, 1000

@@ -29,7 +29,7 @@ from simulator import peak_mb
 from p2pfl import start_node
 from p2pfl.core.codecs import round_trip_nbytes
 from p2pfl.core.limits import CheckpointPace
-from p2pfl.lan import journal
+from p2pfl.lan.storage import journal
 from p2pfl.learning.task import BUILT_IN
 from p2pfl.scenario.checks import figures, mean_accuracy
 from p2pfl.scenario.faulty_transport import free_ports

@@ -36,20 +36,29 @@ from p2pfl.dashboard.server import DashboardServer
 from p2pfl.dashboard.state import DashboardState
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.files import read_bounded
-from p2pfl.lan import device, revocations, state_files, tensorboard
+from p2pfl.lan import device
 from p2pfl.lan.addresses import StaticPeers, join, parse
-from p2pfl.lan.atomic_write import atomic_write
-from p2pfl.lan.budget_file import BudgetFile
-from p2pfl.lan.certificates import Credentials
-from p2pfl.lan.checkpoint_file import Checkpoints
-from p2pfl.lan.http import HttpTransport
-from p2pfl.lan.identity import IDENTITY, JOURNAL, StateDir, default_path, device_path, node_key
-from p2pfl.lan.interfaces import announced_addresses, survey, usable
-from p2pfl.lan.invitation import Access, Invitation
-from p2pfl.lan.journal import SqliteJournal
-from p2pfl.lan.keys import group_digits, parse_node
-from p2pfl.lan.mdns import Announcement, Mdns, keyed_name
-from p2pfl.lan.revocations import EVIDENCE, EvidenceFiles
+from p2pfl.lan.credentials import revocations
+from p2pfl.lan.credentials.certificates import Credentials
+from p2pfl.lan.credentials.invitation import Access, Invitation
+from p2pfl.lan.credentials.keys import group_digits, parse_node
+from p2pfl.lan.credentials.revocations import EVIDENCE, EvidenceFiles
+from p2pfl.lan.discovery.interfaces import announced_addresses, survey, usable
+from p2pfl.lan.discovery.mdns import Announcement, Mdns, keyed_name
+from p2pfl.lan.storage import state_files, tensorboard
+from p2pfl.lan.storage.atomic_write import atomic_write
+from p2pfl.lan.storage.budget_file import BudgetFile
+from p2pfl.lan.storage.checkpoint_file import Checkpoints
+from p2pfl.lan.storage.identity import (
+    IDENTITY,
+    JOURNAL,
+    StateDir,
+    default_path,
+    device_path,
+    node_key,
+)
+from p2pfl.lan.storage.journal import SqliteJournal
+from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.lan.worker import Worker, background
 from p2pfl.learning.partition import Shard, parse_partition, parse_shard
 from p2pfl.learning.private import Mechanism

@@ -15,11 +15,11 @@ from p2pfl.build import assemble, config_from_options, prepare
 from p2pfl.config import DeviceConfig, LimitsConfig
 from p2pfl.core.events import Exchanged
 from p2pfl.errors import ConfigError
-from p2pfl.lan.http import HttpTransport
-from p2pfl.lan.revocations import EVIDENCE, EvidenceFiles
-from p2pfl.lan.state_files import request_export
+from p2pfl.lan.credentials.revocations import EVIDENCE, EvidenceFiles
+from p2pfl.lan.storage.state_files import request_export
+from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.scenario.observe import journal_entries
-from tests.lan.test_revocations import LIAR, caught
+from tests.lan.credentials.test_revocations import LIAR, caught
 
 HERE: dict[str, Any] = {"task": "digits-numpy", "bind": "127.0.0.1", "mdns": False}
 

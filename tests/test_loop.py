@@ -17,8 +17,8 @@ from torch.utils.data import DataLoader
 
 import p2pfl
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.lan.checkpoint_file import newest
-from p2pfl.lan.identity import LOCK
+from p2pfl.lan.storage.checkpoint_file import newest
+from p2pfl.lan.storage.identity import LOCK
 from p2pfl.learning.datasets import digits
 from p2pfl.learning.loop_learner import ArrayWeights, LoopLearner
 

@@ -11,7 +11,7 @@ from p2pfl.cli.options import combine
 from p2pfl.errors import ConfigError, StateError
 
 if TYPE_CHECKING:
-    from p2pfl.lan.certificates import Credentials
+    from p2pfl.lan.credentials.certificates import Credentials
 
 KEY_HELP = (
     "The swarm's key, as `p2pfl key new` prints it; others on this device can read it with `ps`, "
@@ -45,9 +45,9 @@ def observer(
         ConfigError: the options are invalid or incomplete.
         StateError: the node's key cannot be read.
     """
-    from p2pfl.lan.certificates import Credentials
-    from p2pfl.lan.invitation import Access
-    from p2pfl.lan.keys import NODE_KEY, NodeKey
+    from p2pfl.lan.credentials.certificates import Credentials
+    from p2pfl.lan.credentials.invitation import Access
+    from p2pfl.lan.credentials.keys import NODE_KEY, NodeKey
 
     if cert is None and key is None and key_file is None and state_dir is not None:
         raise ConfigError("--state-dir alone grants no access; add --cert FILE")

@@ -15,7 +15,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.text import printable
 
 if TYPE_CHECKING:
-    from p2pfl.lan.checkpoint_file import CheckpointFile
+    from p2pfl.lan.storage.checkpoint_file import CheckpointFile
     from p2pfl.learning.personal import Personal
     from p2pfl.ports import Checkpoint
 
@@ -98,7 +98,7 @@ def export(
     The file has all that load_state_dict needs: shared, private and frozen values and statistics.
     A running node saves first; on slow links it mixes whole models before, which takes a while.
     """
-    from p2pfl.lan import checkpoint_file, state_files
+    from p2pfl.lan.storage import checkpoint_file, state_files
 
     tuned: list[Personal] = []
 

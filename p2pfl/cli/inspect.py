@@ -76,7 +76,7 @@ def peers(
     A swarm with a key does not announce its name. If you give a key, nodes with the same key are
     compatible.
     """
-    from p2pfl.lan.mdns import browse, keyed_name
+    from p2pfl.lan.discovery.mdns import browse, keyed_name
 
     layout = None if task is None else layout_of(task, swarm)
     credentials = observer(**keys)
@@ -95,7 +95,7 @@ def peers(
 
 def _peer(seen: PeerAnnouncement, swarm: str | None, layout: str | None) -> dict[str, str]:
     from p2pfl.core import wire
-    from p2pfl.lan.mdns import incompatibility, is_keyed
+    from p2pfl.lan.discovery.mdns import incompatibility, is_keyed
 
     mismatch = incompatibility(seen, swarm, layout, str(wire.VERSION))
     if mismatch is None and swarm is None and is_keyed(seen.swarm):
@@ -130,7 +130,7 @@ def doctor(task: str | None, as_json: bool, **options: Any) -> None:
     that certificates depend on. Exit code 1 if anything is wrong.
     """
     from p2pfl.core import wire
-    from p2pfl.lan.diagnostics import diagnose, exit_code, render
+    from p2pfl.lan.discovery.diagnostics import diagnose, exit_code, render
 
     keys = {name: options.pop(name) for name in ("key", "key_file", "cert", "state_dir")}
     layout = None if task is None else layout_of(task, options["swarm"])
@@ -154,7 +154,7 @@ def status(url: str | None, interfaces: tuple[str, ...], as_json: bool, **keys: 
     Nodes of a swarm with a key reply only if you give the key.
     """
     from p2pfl.cli.resolve import address_of, discover
-    from p2pfl.lan.status_request import request_statuses
+    from p2pfl.lan.transport.status_request import request_statuses
 
     credentials = observer(**keys)
     if url is not None:
@@ -190,7 +190,7 @@ def format_status(status: Mapping[str, Any]) -> str:
 
 
 def _lines(status: Mapping[str, Any]) -> Iterator[str]:
-    from p2pfl.lan.keys import group_digits
+    from p2pfl.lan.credentials.keys import group_digits
 
     initiated, answered = status["exchanges"]["initiator"], status["exchanges"]["responder"]
     accuracy = "" if status["accuracy"] is None else f"accuracy {status['accuracy']:.3f}, "

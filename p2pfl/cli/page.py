@@ -21,11 +21,11 @@ from p2pfl.cli.resolve import address_of, discover
 from p2pfl.cli.trust import write_secret
 from p2pfl.errors import ConfigError, NetworkError, StateError
 from p2pfl.lan.addresses import join, parse
-from p2pfl.lan.certificates import SERVER_NAME, Credentials, format_utc
-from p2pfl.lan.identity import JOURNAL
-from p2pfl.lan.journal import read
-from p2pfl.lan.keys import NODE_KEY
-from p2pfl.lan.status_request import StatusReply, request_statuses, session
+from p2pfl.lan.credentials.certificates import SERVER_NAME, Credentials, format_utc
+from p2pfl.lan.credentials.keys import NODE_KEY
+from p2pfl.lan.storage.identity import JOURNAL
+from p2pfl.lan.storage.journal import read
+from p2pfl.lan.transport.status_request import StatusReply, request_statuses, session
 from p2pfl.text import printable
 
 _TIMEOUT_S = 5.0

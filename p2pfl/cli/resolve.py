@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 from p2pfl.cli.access import KEY_FIX
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.lan.addresses import join, parse
-from p2pfl.lan.mdns import browse, is_keyed, keyed_name
+from p2pfl.lan.discovery.mdns import browse, is_keyed, keyed_name
 
 if TYPE_CHECKING:
-    from p2pfl.lan.certificates import Credentials
+    from p2pfl.lan.credentials.certificates import Credentials
     from p2pfl.ports import PeerAnnouncement
 
 BROWSE_S = 2.0

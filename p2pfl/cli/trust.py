@@ -21,9 +21,9 @@ from p2pfl.cli.options import FloatRange, combine, json_list_option, json_option
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError
 from p2pfl.files import read_bounded
-from p2pfl.lan import certificates, keys
-from p2pfl.lan.atomic_write import atomic_write
-from p2pfl.lan.keys import ADMISSION, SWARM, SwarmKey, group_digits
+from p2pfl.lan.credentials import certificates, keys
+from p2pfl.lan.credentials.keys import ADMISSION, SWARM, SwarmKey, group_digits
+from p2pfl.lan.storage.atomic_write import atomic_write
 from p2pfl.text import nfc, one_line, printable
 
 _PATH = click.Path(path_type=Path)
@@ -72,7 +72,7 @@ def _state_path(swarm: str, name: str | None, state_dir: Path | None) -> Path:
         ConfigError: a name is empty.
     """
     from p2pfl.build import host_name
-    from p2pfl.lan.identity import default_path, device_path
+    from p2pfl.lan.storage.identity import default_path, device_path
 
     for option, text in (("--swarm", swarm), ("--name", name)):
         if text == "":
@@ -250,7 +250,7 @@ def invite(
     It holds the swarm's name, its key if any, the model's digest and this node's addresses. Give
     the same options as to `p2pfl node`, which must have been started once.
     """
-    from p2pfl.lan.invitation import INVITATION_FILE, Invitation
+    from p2pfl.lan.credentials.invitation import INVITATION_FILE, Invitation
 
     file = _state_path(swarm, name, state_dir) / INVITATION_FILE
     if not file.is_file():
@@ -297,7 +297,7 @@ def identify(swarm: str, name: str | None, state_dir: Path | None, as_json: bool
 
     Give the same options as to `p2pfl node`. If the node has no key yet, one is created.
     """
-    from p2pfl.lan.identity import node_key
+    from p2pfl.lan.storage.identity import node_key
 
     path = _state_path(swarm, name, state_dir)
     own = node_key(path, swarm=swarm)
@@ -397,7 +397,7 @@ def revoke(node_id: str, key_file: str, out: Path, as_json: bool) -> None:
     One running node with that list suffices: it gossips the revocation, and the others verify the
     signature. A revoked node needs a new key to be admitted again.
     """
-    from p2pfl.lan import revocations
+    from p2pfl.lan.credentials import revocations
 
     node, admission = keys.parse_node(node_id), SwarmKey.load(Path(key_file), ADMISSION)
     known, before = (revocations.read(out), read_bounded(out)) if out.exists() else ({}, b"")
@@ -445,7 +445,7 @@ def evidence(
     PATH is a state directory or one evidence file, which anybody can verify. Without PATH, give the
     same options as to `p2pfl node`. Exit code 1 if a proof is invalid.
     """
-    from p2pfl.lan.revocations import evidence_paths
+    from p2pfl.lan.credentials.revocations import evidence_paths
 
     if path is not None and state_dir is not None:
         raise ConfigError("PATH and --state-dir exclude each other; give one of them")
@@ -461,7 +461,7 @@ def evidence(
 
 
 def _verify(file: Path) -> dict[str, Any]:
-    from p2pfl.lan.revocations import verify_evidence
+    from p2pfl.lan.credentials.revocations import verify_evidence
 
     try:
         case = verify_evidence(file)

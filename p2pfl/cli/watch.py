@@ -25,12 +25,12 @@ from p2pfl.cli.output import echo
 from p2pfl.cli.resolve import address_of, discover
 from p2pfl.cli.watch_view import View, clock
 from p2pfl.errors import NetworkError
-from p2pfl.lan.outgoing import connection_error
-from p2pfl.lan.status_request import session
+from p2pfl.lan.transport.outgoing import connection_error
+from p2pfl.lan.transport.status_request import session
 from p2pfl.text import json_text, nfc, printable
 
 if TYPE_CHECKING:
-    from p2pfl.lan.certificates import Credentials
+    from p2pfl.lan.credentials.certificates import Credentials
 
 CONNECT_S = 5.0
 SILENT_S = 12.0

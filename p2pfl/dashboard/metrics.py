@@ -29,7 +29,7 @@ from p2pfl.core.messages import Reason, Status
 from p2pfl.dashboard import view
 from p2pfl.dashboard.state import DashboardState
 from p2pfl.dashboard.view import Field
-from p2pfl.lan.cache import Cached
+from p2pfl.lan.transport.cache import Cached
 from p2pfl.ports import Clock
 
 _FRESH_S = 0.5

@@ -8,7 +8,7 @@
 
 Other users of this device can reach the port, and other sites can make a browser request it, but
 neither knows the secret in the path, which is generated at each start. Cross-origin requests and
-foreign host names are refused first, as at a node (`lan.browsers`).
+foreign host names are refused first, as at a node (`lan.transport.browsers`).
 
 The proxy is read-only. A member may be byzantine, so its responses are never served as HTML.
 """
@@ -26,10 +26,10 @@ import aiohttp
 from aiohttp import hdrs, web
 
 from p2pfl.dashboard.server import EVENTS, HEADERS, INDEX, METRICS, asset, error_response
-from p2pfl.lan.browsers import refusal
-from p2pfl.lan.certificates import Credentials
-from p2pfl.lan.listener import abort, listen
-from p2pfl.lan.status_request import session
+from p2pfl.lan.credentials.certificates import Credentials
+from p2pfl.lan.transport.browsers import refusal
+from p2pfl.lan.transport.listener import abort, listen
+from p2pfl.lan.transport.status_request import session
 
 _JSON = "application/json"
 _CONTENT_TYPES = {"view": _JSON, "status": _JSON, "live": EVENTS, "metrics": METRICS}

@@ -10,12 +10,12 @@ A stream begins with a whole view. Then one comes every second, the curves with 
 between them each exchange (`merge`) and each entry of the timeline (`timeline`), as it happens.
 https://html.spec.whatwg.org/multipage/server-sent-events.html
 
-In an open swarm any client may read them, except pages of other sites (see `lan.browsers`). The
+In an open swarm any client may read them, except pages of other sites (see `lan.transport.browsers`). The
 Content Security Policy keeps the page from loading anything external. A swarm with a key requires
 a client certificate, so browsers go through `p2pfl page` (see `proxy`). `--no-page` removes only
 the first two routes.
 
-All routes are read-only. A connection buffers about `_CHUNK_BYTES` at most, and `lan.listener`
+All routes are read-only. A connection buffers about `_CHUNK_BYTES` at most, and `lan.transport.listener`
 disconnects clients that stop reading.
 """
 
@@ -35,8 +35,8 @@ from typing import NamedTuple, TypeAlias
 from aiohttp import hdrs, web
 
 from p2pfl.dashboard.state import DashboardState, Watcher, encode_event
-from p2pfl.lan.browsers import refusal
-from p2pfl.lan.listener import Listener, abort, holder_to_evict, plain_host
+from p2pfl.lan.transport.browsers import refusal
+from p2pfl.lan.transport.listener import Listener, abort, holder_to_evict, plain_host
 from p2pfl.ports import Service
 
 Handler: TypeAlias = Callable[[web.Request], Awaitable[web.StreamResponse]]

@@ -35,7 +35,7 @@ from p2pfl.core.messages import Status
 from p2pfl.dashboard import wording
 from p2pfl.dashboard.curves import Curves
 from p2pfl.dashboard.view import LINK_S, listed, number, reports, view
-from p2pfl.lan.cache import Cached
+from p2pfl.lan.transport.cache import Cached
 from p2pfl.ports import Clock, Journal
 from p2pfl.text import json_text
 

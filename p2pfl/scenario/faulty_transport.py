@@ -27,7 +27,7 @@ from p2pfl.core.messages import Packet
 from p2pfl.core.mixing import Mixing, finish
 from p2pfl.errors import NetworkError, PeerError, PeerTimeout, WireError
 from p2pfl.lan.addresses import join
-from p2pfl.lan.http import HttpTransport
+from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.ports import Service, Transport
 from p2pfl.sim.faults import Conditions, Links
 from p2pfl.sim.network import LATE_LATENCIES

@@ -25,7 +25,7 @@ from numpy.typing import NDArray
 from p2pfl.core.events import Cycle, Event, Exchanged, Started
 from p2pfl.core.topology import Rule
 from p2pfl.errors import StateError
-from p2pfl.lan.journal import TABLES, read
+from p2pfl.lan.storage.journal import TABLES, read
 from p2pfl.scenario.replay import EventLog
 from p2pfl.scenario.trace import STALENESS_EDGES, Floats
 

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from p2pfl.config import GossipConfig, NodeConfig, PrivacyConfig
 from p2pfl.core.budget import Budget
 from p2pfl.errors import TaskError
-from p2pfl.lan.atomic_write import atomic_write
+from p2pfl.lan.storage.atomic_write import atomic_write
 from p2pfl.learning.data import Data, count, inputs_of, subset
 from p2pfl.learning.inversion import Reading, Target
 from p2pfl.learning.private import Mechanism

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.errors import NetworkError
-from p2pfl.lan.identity import JOURNAL
+from p2pfl.lan.storage.identity import JOURNAL
 from p2pfl.scenario.guard import Guard
 
 STOPPING_S = 3.0

@@ -40,8 +40,8 @@ from p2pfl.core.codecs import CODECS
 from p2pfl.core.events import Cycle, Evaluated, Event, Exchanged, Started, Stopped
 from p2pfl.errors import ConfigError
 from p2pfl.files import read_bounded
-from p2pfl.lan.identity import IDENTITY, JOURNAL
-from p2pfl.lan.journal import CALM_S, EAGER_S
+from p2pfl.lan.storage.identity import IDENTITY, JOURNAL
+from p2pfl.lan.storage.journal import CALM_S, EAGER_S
 from p2pfl.scenario.observe import journal_entries
 from p2pfl.scenario.spec import Scenario, names
 from p2pfl.text import printable

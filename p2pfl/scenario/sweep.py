@@ -36,7 +36,7 @@ import p2pfl
 from p2pfl.configuring import parse_value
 from p2pfl.errors import CodeError, ConfigError
 from p2pfl.files import read_bounded
-from p2pfl.lan.atomic_write import atomic_write
+from p2pfl.lan.storage.atomic_write import atomic_write
 from p2pfl.scenario.load import dump, load
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.workers import Summary, Workers, failure_reason

@@ -8,7 +8,7 @@ import pytest
 
 from p2pfl.build import Prepared, host_name, prepare, state_path
 from p2pfl.cli.node import _format_exchanges, load_config
-from p2pfl.lan.identity import StateDir, default_path
+from p2pfl.lan.storage.identity import StateDir, default_path
 
 
 @pytest.mark.parametrize(

@@ -28,11 +28,11 @@ from p2pfl.build import banner, prepare
 from p2pfl.config import DeviceConfig
 from p2pfl.core.events import Started
 from p2pfl.errors import ConfigError, NetworkError, P2pflError, StateError
-from p2pfl.lan.certificates import Credentials
-from p2pfl.lan.identity import JOURNAL
-from p2pfl.lan.journal import SqliteJournal
-from p2pfl.lan.keys import ADMISSION, NODE_KEY, NodeKey, SwarmKey
-from p2pfl.lan.mdns import keyed_name
+from p2pfl.lan.credentials.certificates import Credentials
+from p2pfl.lan.credentials.keys import ADMISSION, NODE_KEY, NodeKey, SwarmKey
+from p2pfl.lan.discovery.mdns import keyed_name
+from p2pfl.lan.storage.identity import JOURNAL
+from p2pfl.lan.storage.journal import SqliteJournal
 from p2pfl.ports import PeerAnnouncement
 from tests.cli.commands import json_output, output, p2pfl, written
 from tests.dashboard.page_nodes import LiveNode, http_client, live_node, promtool_check

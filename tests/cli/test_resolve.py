@@ -7,9 +7,9 @@ import pytest
 from p2pfl.cli import resolve
 from p2pfl.cli.resolve import address_of, discover
 from p2pfl.errors import ConfigError, NetworkError
-from p2pfl.lan.certificates import Credentials
-from p2pfl.lan.keys import SwarmKey
-from p2pfl.lan.mdns import keyed_name
+from p2pfl.lan.credentials.certificates import Credentials
+from p2pfl.lan.credentials.keys import SwarmKey
+from p2pfl.lan.discovery.mdns import keyed_name
 from p2pfl.ports import PeerAnnouncement
 
 KEY = SwarmKey.new()

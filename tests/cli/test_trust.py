@@ -11,15 +11,15 @@ from pathlib import Path
 import pytest
 
 from p2pfl.core.trust import revocation_bytes
-from p2pfl.lan import revocations
-from p2pfl.lan.certificates import Chain, authority_certificate, pem
-from p2pfl.lan.certificates import issue as issued
-from p2pfl.lan.identity import node_key
-from p2pfl.lan.invitation import INVITATION_FILE, Invitation
-from p2pfl.lan.keys import ADMISSION, NodeKey, SwarmKey, group_digits, is_signature
-from p2pfl.lan.revocations import EVIDENCE, EvidenceFiles
+from p2pfl.lan.credentials import revocations
+from p2pfl.lan.credentials.certificates import Chain, authority_certificate, pem
+from p2pfl.lan.credentials.certificates import issue as issued
+from p2pfl.lan.credentials.invitation import INVITATION_FILE, Invitation
+from p2pfl.lan.credentials.keys import ADMISSION, NodeKey, SwarmKey, group_digits, is_signature
+from p2pfl.lan.credentials.revocations import EVIDENCE, EvidenceFiles
+from p2pfl.lan.storage.identity import node_key
 from tests.cli.commands import json_output, output, p2pfl, refusal, written
-from tests.lan.test_revocations import LIAR, caught
+from tests.lan.credentials.test_revocations import LIAR, caught
 
 ADMIT = SwarmKey.new(ADMISSION)
 KEY = SwarmKey.new()

@@ -21,9 +21,9 @@ from click.testing import Result
 
 from p2pfl.cli.watch import Snapshot, follow
 from p2pfl.errors import ConfigError, NetworkError
-from p2pfl.lan.certificates import Credentials
-from p2pfl.lan.keys import NodeKey, SwarmKey
-from p2pfl.lan.mdns import Announcement, Mdns
+from p2pfl.lan.credentials.certificates import Credentials
+from p2pfl.lan.credentials.keys import NodeKey, SwarmKey
+from p2pfl.lan.discovery.mdns import Announcement, Mdns
 from p2pfl.lan.worker import background
 from tests.cli.commands import p2pfl, written
 from tests.cli.watch_server import Server, id_of, node_row, view

@@ -12,7 +12,7 @@ from typing import Any
 from aiohttp import web
 
 from p2pfl.dashboard.view import FIELDS, OPTIONAL, remarks
-from p2pfl.lan.certificates import Credentials
+from p2pfl.lan.credentials.certificates import Credentials
 
 NAMES = ("anna", "boris", "chloe", "dora", "emil", "fritz", "greta", "hugo", "ida", "jan")
 

@@ -20,9 +20,9 @@ from p2pfl.config import LimitsConfig, NodeConfig
 from p2pfl.dashboard.server import DashboardServer
 from p2pfl.dashboard.state import DashboardState
 from p2pfl.lan.addresses import StaticPeers
-from p2pfl.lan.certificates import Credentials
-from p2pfl.lan.http import HttpTransport
-from p2pfl.lan.keys import NodeKey, SwarmKey
+from p2pfl.lan.credentials.certificates import Credentials
+from p2pfl.lan.credentials.keys import NodeKey, SwarmKey
+from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.lan.worker import Worker
 from p2pfl.node import Node
 from tests.node.swarm import Memory, Quadratic

@@ -16,7 +16,7 @@ from p2pfl.dashboard.server import METRICS
 from p2pfl.dashboard.state import Watcher
 from tests.dashboard.builders import ANNA, BORIS, CHLOE, FakeDashboard, member, status
 from tests.dashboard.page_nodes import http_client, live_node, promtool_check
-from tests.lan.test_http import come_true
+from tests.lan.transport.test_http import come_true
 
 GRAFANA = Path(__file__).parents[2] / "docs" / "grafana.json"
 FULL: dict[str, Any] = status(

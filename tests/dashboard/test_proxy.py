@@ -13,10 +13,10 @@ from aiohttp.test_utils import TestServer
 
 from p2pfl.dashboard.proxy import Proxy
 from p2pfl.errors import NetworkError
-from p2pfl.lan.certificates import Credentials
-from p2pfl.lan.keys import NodeKey, SwarmKey
+from p2pfl.lan.credentials.certificates import Credentials
+from p2pfl.lan.credentials.keys import NodeKey, SwarmKey
 from tests.dashboard.page_nodes import events, http_client, live_node
-from tests.lan.test_http import come_true
+from tests.lan.transport.test_http import come_true
 
 KEY = SwarmKey.new()
 DATA = ("v1/view", "v1/status", "metrics")

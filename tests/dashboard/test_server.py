@@ -15,10 +15,10 @@ import pytest
 from p2pfl.config import LimitsConfig
 from p2pfl.core.messages import Revocation
 from p2pfl.dashboard.server import STREAMS, assets, load
-from p2pfl.lan.certificates import Credentials
-from p2pfl.lan.keys import NodeKey, SwarmKey
+from p2pfl.lan.credentials.certificates import Credentials
+from p2pfl.lan.credentials.keys import NodeKey, SwarmKey
 from tests.dashboard.page_nodes import LiveNode, events, http_client, live_node
-from tests.lan.test_http import come_true
+from tests.lan.transport.test_http import come_true
 
 KEY = SwarmKey.new()
 PAGES = ("/", "/assets/page.css", "/v1/view", "/metrics")
@@ -200,7 +200,7 @@ async def test_streams_are_limited_and_do_not_block_exchanges(
 
 
 async def test_streams_end_at_once_when_the_node_stops(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("p2pfl.lan.listener._SHUTDOWN_S", 600.0)
+    monkeypatch.setattr("p2pfl.lan.transport.listener._SHUTDOWN_S", 600.0)
     async with (
         live_node("anna") as anna,
         http_client() as browser,
@@ -236,7 +236,7 @@ async def stalled_client(anna: LiveNode) -> asyncio.StreamWriter:
 async def test_a_client_that_does_not_read_is_disconnected(
     raw_request: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pfl.lan.bodies.GRACE_S", 0.2)
+    monkeypatch.setattr("p2pfl.lan.transport.bodies.GRACE_S", 0.2)
     async with live_node("anna", limits=LimitsConfig(body_min_bytes_per_s=1e9)) as anna:
         with closing(await stalled_client(anna)) as writer:
             writer.write(raw_request)
@@ -246,7 +246,7 @@ async def test_a_client_that_does_not_read_is_disconnected(
 
 
 async def test_a_stream_that_is_read_is_not_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("p2pfl.lan.bodies.GRACE_S", 0.2)
+    monkeypatch.setattr("p2pfl.lan.transport.bodies.GRACE_S", 0.2)
     limits = LimitsConfig(idle_timeout_s=0.3, body_min_bytes_per_s=1e12)
     async with live_node("anna", limits=limits) as anna, http_client() as browser:
         async with browser.get(f"{anna.url}/v1/live") as response:

@@ -28,10 +28,10 @@ from p2pfl.core.topology_files import description
 from p2pfl.core.topology_files import read_rule as read_topology
 from p2pfl.errors import ConfigError, StateError, TaskError
 from p2pfl.lan.addresses import parse
-from p2pfl.lan.checkpoint_file import NEWEST, Checkpoints
-from p2pfl.lan.identity import IDENTITY, JOURNAL, StateDir
-from p2pfl.lan.journal import TABLES, SqliteJournal
-from p2pfl.lan.journal import read as read_journal
+from p2pfl.lan.storage.checkpoint_file import NEWEST, Checkpoints
+from p2pfl.lan.storage.identity import IDENTITY, JOURNAL, StateDir
+from p2pfl.lan.storage.journal import TABLES, SqliteJournal
+from p2pfl.lan.storage.journal import read as read_journal
 from p2pfl.learning.datasets import load_npz
 from p2pfl.learning.partition import parse_partition, parse_shard
 from p2pfl.ports import Checkpoint

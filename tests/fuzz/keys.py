@@ -12,11 +12,11 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from p2pfl.core.messages import Revocation, SignedDigest
 from p2pfl.core.trust import EquivocationProof, statement_bytes
 from p2pfl.errors import ConfigError, PeerError, StateError
-from p2pfl.lan import revocations
-from p2pfl.lan.certificates import Credentials, issue, peer_node, pem
-from p2pfl.lan.invitation import Access, Invitation
-from p2pfl.lan.keys import ADMISSION, NodeKey, SwarmKey, parse_node, parse_request
-from p2pfl.lan.revocations import EvidenceFiles, verify_evidence
+from p2pfl.lan.credentials import revocations
+from p2pfl.lan.credentials.certificates import Credentials, issue, peer_node, pem
+from p2pfl.lan.credentials.invitation import Access, Invitation
+from p2pfl.lan.credentials.keys import ADMISSION, NodeKey, SwarmKey, parse_node, parse_request
+from p2pfl.lan.credentials.revocations import EvidenceFiles, verify_evidence
 from tests.fuzz.feeding import Target, may_raise, scratch
 
 NOW = 1.7e9

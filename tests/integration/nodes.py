@@ -41,9 +41,9 @@ from typing import IO, Any, TypeVar
 from urllib.request import urlopen
 
 from p2pfl.core.events import Event
-from p2pfl.lan.certificates import Credentials
-from p2pfl.lan.identity import JOURNAL
-from p2pfl.lan.journal import events
+from p2pfl.lan.credentials.certificates import Credentials
+from p2pfl.lan.storage.identity import JOURNAL
+from p2pfl.lan.storage.journal import events
 from p2pfl.scenario.guard import Guard
 from tests.integration.netns import Lan
 

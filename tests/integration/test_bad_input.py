@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl.cli import main
-from p2pfl.lan.identity import IDENTITY
+from p2pfl.lan.storage.identity import IDENTITY
 from tests.integration.nodes import PATIENCE_S, PROGRAM, TASK, Nodes, p2pfl
 
 LOOPBACK = ("--bind", "127.0.0.1", "--interface", "lo")

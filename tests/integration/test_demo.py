@@ -15,7 +15,7 @@ from threading import Thread
 import psutil
 import pytest
 
-from p2pfl.lan.journal import read
+from p2pfl.lan.storage.journal import read
 from p2pfl.scenario.tables import SERIES, SUMMARY
 
 DEMO = (sys.executable, "-m", "p2pfl", "demo", "--nodes", "3")

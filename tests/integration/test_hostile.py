@@ -49,7 +49,7 @@ from tests.integration.nodes import (
     mixed,
     refusals,
 )
-from tests.lan.test_http import post
+from tests.lan.transport.test_http import post
 
 MIB = 2**20
 MEMORY_MAX = 48 * MIB

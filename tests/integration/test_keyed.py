@@ -20,12 +20,12 @@ import pytest
 from click.testing import CliRunner
 
 from p2pfl.cli import cli
-from p2pfl.lan.certificates import Credentials, issue
-from p2pfl.lan.diagnostics import peer_findings
-from p2pfl.lan.identity import node_key
-from p2pfl.lan.keys import NodeKey, SwarmKey
-from p2pfl.lan.mdns import keyed_name
-from p2pfl.lan.status_request import request_statuses
+from p2pfl.lan.credentials.certificates import Credentials, issue
+from p2pfl.lan.credentials.keys import NodeKey, SwarmKey
+from p2pfl.lan.discovery.diagnostics import peer_findings
+from p2pfl.lan.discovery.mdns import keyed_name
+from p2pfl.lan.storage.identity import node_key
+from p2pfl.lan.transport.status_request import request_statuses
 from p2pfl.ports import PeerAnnouncement
 from tests.integration.nodes import (
     Nodes,
@@ -35,7 +35,7 @@ from tests.integration.nodes import (
     mixed,
     p2pfl,
 )
-from tests.lan.test_http import FakeService, serving
+from tests.lan.transport.test_http import FakeService, serving
 
 _PROBES = ("--set", "membership.probe_interval_s=0.5", "--set", "membership.probe_timeout_s=0.3")
 

@@ -30,13 +30,13 @@ from p2pfl.core.messages import (
 from p2pfl.core.parameters import Vector
 from p2pfl.core.trust import new_digest, statement_bytes
 from p2pfl.errors import PeerTimeout
-from p2pfl.lan.certificates import Credentials
-from p2pfl.lan.http import HttpTransport
-from p2pfl.lan.keys import NodeKey, SwarmKey
+from p2pfl.lan.credentials.certificates import Credentials
+from p2pfl.lan.credentials.keys import NodeKey, SwarmKey
+from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.node import Node
 from p2pfl.ports import Checkpoint, HandlerResult, Response
 from tests.lan.live import running
-from tests.lan.test_http import FakeService, serving
+from tests.lan.transport.test_http import FakeService, serving
 from tests.node.swarm import Quadratic
 
 SWARM = SwarmKey.new()

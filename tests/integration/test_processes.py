@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pfl.lan.identity import IDENTITY, JOURNAL
-from p2pfl.lan.journal import read
+from p2pfl.lan.storage.identity import IDENTITY, JOURNAL
+from p2pfl.lan.storage.journal import read
 from p2pfl.scenario.checks import figures, passed
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.stage_processes import run_processes

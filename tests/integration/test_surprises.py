@@ -15,10 +15,10 @@ from p2pfl.core.codecs import encode
 from p2pfl.core.messages import Ack, Body, Exchange, Flow, Packet, Probe, QueryOutcome
 from p2pfl.core.parameters import CHUNK
 from p2pfl.errors import PeerTimeout
-from p2pfl.lan.http import HttpTransport
+from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.node import Node
 from tests.lan.live import running
-from tests.lan.test_http import serving
+from tests.lan.transport.test_http import serving
 from tests.node.swarm import Memory, Quadratic
 
 INITIATOR = "f" * 32

@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from p2pfl.lan.atomic_write import TEMPORARY
+from p2pfl.lan.storage.atomic_write import TEMPORARY
 
 FILES = {
     "identity.json",
@@ -44,9 +44,9 @@ import numpy as np
 import p2pfl.lan
 from p2pfl.core.events import Cycle, Started
 from p2pfl.core.parameters import Entry, Layout
-from p2pfl.lan.checkpoint_file import Checkpoints
-from p2pfl.lan.identity import StateDir
-from p2pfl.lan.journal import SqliteJournal, events
+from p2pfl.lan.storage.checkpoint_file import Checkpoints
+from p2pfl.lan.storage.identity import StateDir
+from p2pfl.lan.storage.journal import SqliteJournal, events
 from p2pfl.ports import Checkpoint
 
 LAN = str(Path(p2pfl.lan.__file__).parent)
@@ -193,7 +193,7 @@ import json, os, signal, sys, time
 from pathlib import Path
 import numpy as np
 from p2pfl.core.events import Cycle
-from p2pfl.lan.journal import SqliteJournal, events
+from p2pfl.lan.storage.journal import SqliteJournal, events
 
 path, rounds = Path(sys.argv[1]) / "journal.sqlite", int(sys.argv[2])
 rng = np.random.default_rng(int(sys.argv[3]))

@@ -13,7 +13,7 @@ from p2pfl.node import Node
 from p2pfl.node.throttle import THROTTLED
 from p2pfl.ports import Checkpoint
 from tests.lan.live import running
-from tests.lan.test_http import come_true
+from tests.lan.transport.test_http import come_true
 from tests.node.swarm import Memory, Quadratic
 
 SIZE, RATE, MOVED = 1_000_000, 1e6, 12e6

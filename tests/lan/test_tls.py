@@ -31,12 +31,13 @@ from p2pfl.core import wire
 from p2pfl.core.codecs import Bytes
 from p2pfl.core.messages import Ack, Flow, Packet, Probe, payload_of
 from p2pfl.errors import PeerError, PeerTimeout, PeerUnreachable, WireError
-from p2pfl.lan import certificates, listener
-from p2pfl.lan.certificates import CLOCK_ERROR_S, Credentials, issue
-from p2pfl.lan.http import HttpTransport
-from p2pfl.lan.keys import NodeKey, SwarmKey
+from p2pfl.lan.credentials import certificates
+from p2pfl.lan.credentials.certificates import CLOCK_ERROR_S, Credentials, issue
+from p2pfl.lan.credentials.keys import NodeKey, SwarmKey
+from p2pfl.lan.transport import listener
+from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.ports import HandlerResult, Relay, Response
-from tests.lan.test_http import (
+from tests.lan.transport.test_http import (
     BIG,
     GET_STATUS,
     PATIENCE_S,

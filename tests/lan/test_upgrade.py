@@ -25,12 +25,12 @@ from p2pfl.core import wire
 from p2pfl.core.events import Started
 from p2pfl.core.messages import Reason
 from p2pfl.errors import StateError
-from p2pfl.lan.certificates import Chain, issue
-from p2pfl.lan.checkpoint_file import NEWEST, export
-from p2pfl.lan.identity import IDENTITY, JOURNAL
-from p2pfl.lan.journal import events
-from p2pfl.lan.keys import ADMISSION, NODE_KEY, NodeKey, SwarmKey
-from p2pfl.lan.mdns import incompatibility, parse_record
+from p2pfl.lan.credentials.certificates import Chain, issue
+from p2pfl.lan.credentials.keys import ADMISSION, NODE_KEY, NodeKey, SwarmKey
+from p2pfl.lan.discovery.mdns import incompatibility, parse_record
+from p2pfl.lan.storage.checkpoint_file import NEWEST, export
+from p2pfl.lan.storage.identity import IDENTITY, JOURNAL
+from p2pfl.lan.storage.journal import events
 
 LOCAL: dict[str, Any] = {"task": "breast-cancer", "bind": "127.0.0.1", "mdns": False}
 

@@ -14,7 +14,7 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from p2pfl.errors import ConfigError, LearnerError, TaskError
-from p2pfl.lan.checkpoint_file import Checkpoints
+from p2pfl.lan.storage.checkpoint_file import Checkpoints
 from p2pfl.learning.partition import Shard, parse_partition
 from p2pfl.learning.task import Task, build_learner
 from p2pfl.learning.torch_data import Loader

@@ -12,8 +12,8 @@ from pathlib import Path
 import numpy as np
 
 from p2pfl.core.events import Cycle, Event, Exchanged, Started, Stopped
-from p2pfl.lan.identity import IDENTITY, JOURNAL
-from p2pfl.lan.journal import SqliteJournal
+from p2pfl.lan.storage.identity import IDENTITY, JOURNAL
+from p2pfl.lan.storage.journal import SqliteJournal
 from p2pfl.scenario.record import Journal, Timed
 
 WALL = 1.7e9

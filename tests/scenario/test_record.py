@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 from p2pfl.config import GossipConfig, NodeConfig, TrainConfig
 from p2pfl.core.events import Cycle, Evaluated, Exchanged
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.lan.identity import JOURNAL
-from p2pfl.lan.journal import SqliteJournal
+from p2pfl.lan.storage.identity import JOURNAL
+from p2pfl.lan.storage.journal import SqliteJournal
 from p2pfl.scenario.churn import step_times
 from p2pfl.scenario.load import load
 from p2pfl.scenario.record import Recording, estimate, read_journals, write_scenario

@@ -30,7 +30,7 @@ from p2pfl.scenario.process_config import check_supported, needs_network, node_c
 from p2pfl.scenario.processes import UNFLUSHED_S, NodeProcess
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.stage_processes import ProcessStage, run_processes
-from tests.lan.test_http import come_true
+from tests.lan.transport.test_http import come_true
 
 LIVE = (
     "import pathlib, signal, sys, time; signal.signal(signal.SIGTERM, lambda *_: sys.exit(0)); "

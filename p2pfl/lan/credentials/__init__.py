@@ -1,0 +1,1 @@
+"""Who belongs to a swarm: keys, certificates, invitations and revocations."""

@@ -1,0 +1,250 @@
+"""Access to a swarm by key, certificate or invitation.
+
+An invitation (`p2pfl-invite-...`) encodes the swarm's name, the model's digest and size, and seed
+addresses. For a keyed swarm it includes the key, so anybody who has it can join; for a strict swarm
+it includes only the tag. Each node saves one in a private file in its state directory, and `p2pfl
+invite` prints it.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Annotated
+
+import msgpack
+from pydantic import Field, TypeAdapter
+
+from p2pfl.config import DeviceConfig
+from p2pfl.core.parameters import Layout
+from p2pfl.errors import ConfigError
+from p2pfl.lan.credentials.certificates import Chain, Credentials, read_pem
+from p2pfl.lan.credentials.keys import (
+    INVITATION,
+    NodeKey,
+    SwarmKey,
+    decode,
+    encode,
+    kind_of,
+    read_key_file,
+)
+from p2pfl.lan.storage.atomic_write import atomic_write
+
+log = logging.getLogger(__name__)
+
+INVITATION_FILE = "invitation"
+"""File name in the state directory."""
+
+ADDRESSES_MAX = 3
+"""A few seed addresses suffice: gossip supplies the other members."""
+
+_FIELDS = TypeAdapter(
+    tuple[
+        Annotated[str, Field(min_length=1, max_length=64)],
+        Annotated[bytes, Field(min_length=8, max_length=8)],
+        Annotated[int, Field(ge=0)],
+        bytes,
+        Annotated[tuple[str, ...], Field(max_length=ADDRESSES_MAX)],
+    ]
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Access:
+    """The configured key or certificate, validated as far as possible without the node key.
+
+    Attributes:
+        swarm_key: set in a keyed swarm.
+        cert: the certificate file, in a strict swarm.
+        tag: the swarm's public identifier; None in an open swarm.
+    """
+
+    swarm_key: SwarmKey | None = None
+    cert: Path | None = None
+    tag: str | None = None
+
+    @classmethod
+    def of(
+        cls,
+        *,
+        key: str | None = None,
+        key_file: str | None = None,
+        cert: str | None = None,
+        swarm_cert: str | None = None,
+    ) -> Access:
+        """Load a key from text or a file, or the certificates of a strict swarm.
+
+        Raises:
+            ConfigError: they exclude each other, cannot be read, or have a typo.
+        """
+        if key is not None and key_file is not None:
+            raise ConfigError("--key and --key-file exclude each other; give one of them")
+        if key is not None or key_file is not None:
+            if cert is not None:
+                raise ConfigError(
+                    "--cert and a key exclude each other: members of a strict swarm have no key"
+                )
+            swarm_key = (
+                SwarmKey.parse(key) if key is not None else SwarmKey.load(Path(str(key_file)))
+            )
+            return cls(swarm_key, tag=swarm_key.tag)
+        if cert is None:
+            return cls()
+        found = Chain.read(Path(cert))
+        if swarm_cert is not None:
+            (swarm,) = read_pem(
+                Path(swarm_cert), 1, "swarm.crt that `p2pfl key new --strict` wrote"
+            )
+            if swarm != found.authority:
+                raise ConfigError(
+                    f"certificate {cert} does not belong to the swarm of {swarm_cert}; have it "
+                    "issued with that swarm's admission key, or give the matching swarm.crt"
+                )
+        return cls(None, Path(cert), found.tag)
+
+    def credentials(self, key: NodeKey, *, allow_read_only: bool = False) -> Credentials:
+        """Build the TLS credentials of a node.
+
+        Args:
+            key: the node's private key.
+            allow_read_only: accept a read-only certificate.
+
+        Raises:
+            ConfigError: the certificate belongs to another node, is read-only, or is not valid now.
+        """
+        if self.swarm_key is not None:
+            return Credentials.member(key, self.swarm_key)
+        assert self.cert is not None, "an open swarm has no credentials"
+        found = Credentials.issued(key, self.cert, time.time(), self.tag)
+        if not allow_read_only and not found.chain.owner.takes_part:
+            raise ConfigError(
+                f"certificate {self.cert} is read-only; have one issued for this node "
+                "without --read-only"
+            )
+        return found
+
+
+@dataclass(frozen=True, slots=True)
+class Invitation:
+    """Everything that a device needs to join a swarm, apart from the task.
+
+    Attributes:
+        swarm: its name.
+        layout, values: digest and length of the model that is trained.
+        key: set for a keyed swarm.
+        tag: set for a strict swarm.
+        addresses: `host:port` of nodes, best first.
+    """
+
+    swarm: str
+    layout: str
+    values: int
+    key: SwarmKey | None = field(default=None, repr=False)
+    tag: str | None = None
+    addresses: tuple[str, ...] = ()
+
+    @classmethod
+    def to(cls, swarm: str, layout: Layout, access: Access, addresses: Iterable[str]) -> Invitation:
+        """Create an invitation to a node's swarm.
+
+        Args:
+            swarm: its name.
+            layout: the model's parameter layout.
+            access: the node's key or certificate.
+            addresses: the node's addresses, best first.
+        """
+        tag = access.tag if access.swarm_key is None else None
+        known = tuple(addresses)[:ADDRESSES_MAX]
+        return cls(swarm, layout.digest, layout.size, access.swarm_key, tag, known)
+
+    @classmethod
+    def parse(cls, given: str) -> Invitation:
+        """Parse an invitation, given as text or as the path of a file.
+
+        Raises:
+            ConfigError: the text is mistyped, truncated, or not an invitation.
+        """
+        if kind_of(given) is None:
+            with suppress(OSError):  # too long for a file name
+                given = read_key_file(Path(given)) if Path(given).is_file() else given
+        data = decode(INVITATION, given)
+        try:
+            fields = msgpack.unpackb(data, use_list=False)
+            swarm, layout, values, secret, addresses = _FIELDS.validate_python(fields, strict=True)
+        except ValueError:
+            raise ConfigError(
+                "this invitation was made by another version of p2pfl; install the same on both"
+            ) from None
+        key = SwarmKey(secret) if len(secret) == 16 else None
+        tag = secret.hex() if len(secret) == 8 else None
+        return cls(swarm, layout.hex(), values, key, tag, addresses)
+
+    @property
+    def text(self) -> str:
+        """The encoded invitation."""
+        secret = bytes.fromhex(self.tag or "") if self.key is None else self.key.secret
+        fields = self.swarm, bytes.fromhex(self.layout), self.values, secret, self.addresses
+        return encode(INVITATION, msgpack.packb(fields))
+
+    def keep(self, state_dir: Path) -> None:
+        """Save the invitation for `p2pfl invite`; a failure only logs a warning."""
+        try:
+            with atomic_write(state_dir / INVITATION_FILE, private=True) as file:
+                file.write(f"{self.text}\n".encode())
+        except OSError as error:
+            log.warning("`p2pfl invite` cannot invite to this swarm: %s", error)
+
+    def apply_to(self, config: DeviceConfig) -> DeviceConfig:
+        """Return `config` with the invitation's swarm name and seed addresses.
+
+        Raises:
+            ConfigError: `config` names another swarm.
+        """
+        if "swarm" in config.model_fields_set and config.swarm != self.swarm:
+            raise ConfigError(
+                f"the invitation is to swarm '{self.swarm}', but swarm is "
+                f"'{config.swarm}'; leave --swarm out"
+            )
+        peers = (*config.peers, *self.addresses)
+        return config.model_copy(update={"swarm": self.swarm, "peers": peers})
+
+    def access(self, given: Access) -> Access:
+        """Combine the invitation with a separately configured key or certificate.
+
+        Args:
+            given: that key or certificate; may be empty.
+
+        Raises:
+            ConfigError: it is of another swarm, or a certificate is missing.
+        """
+        if self.tag is not None and given.tag is None:
+            raise ConfigError(
+                f"swarm '{self.swarm}' admits each node by hand: run `p2pfl id --swarm "
+                f"{self.swarm}` here, have `p2pfl cert issue` sign the request, and add --cert "
+                "FILE"
+            )
+        ours = Access() if self.key is None else Access(self.key, tag=self.key.tag)
+        if given.tag not in (None, self.tag or ours.tag):
+            raise ConfigError(
+                f"the invitation to swarm '{self.swarm}' and the given key or certificate belong "
+                "to different swarms; give the invitation alone, or have another certificate "
+                "issued"
+            )
+        return ours if given.tag is None else given
+
+    def check_model(self, layout: Layout) -> None:
+        """Check that a task trains the swarm's model.
+
+        Raises:
+            ConfigError: the layouts differ.
+        """
+        if layout.digest != self.layout:
+            raise ConfigError(
+                f"swarm '{self.swarm}' trains another model, of {self.values:,} values (layout "
+                f"{self.layout}), than this task, of {layout.size:,} values (layout "
+                f"{layout.digest}); give the task file of whoever invited you"
+            )

@@ -1,0 +1,432 @@
+"""Peer discovery by multicast DNS (RFC 6762 and RFC 6763), using zeroconf.
+
+Each node is an instance of `_p2pfl._tcp.local.` whose TXT record holds protocol version, node id,
+swarm, layout digest and name. Incompatible nodes are reported too, so that the node can list them
+with the reason (PROTOCOL section 6). A swarm with a key announces its tag instead of its name; a
+peer with our tag is reported without a swarm name, which is compared on first contact.
+
+Records are untrusted and validated. An announcement never proves that a peer is alive. Network
+errors do not end discovery; it retries.
+
+Two choices speed up first contact. Registration skips the one-second probe for name conflicts,
+since the name contains the unique node id. Queries ask for multicast responses, since a unicast
+response to port 5353 reaches only one of several nodes on a device.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping, Sequence
+from contextlib import aclosing, asynccontextmanager, suppress
+from dataclasses import dataclass, replace
+
+from zeroconf import DNSQuestionType, ServiceStateChange, Zeroconf
+from zeroconf import Error as ZeroconfError
+from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
+
+from p2pfl.errors import ConfigError, NetworkError
+from p2pfl.lan.addresses import join, parse
+from p2pfl.lan.discovery.interfaces import (
+    Interface,
+    announced_addresses,
+    best_first,
+    multicast_addresses,
+    scoped,
+    survey,
+    usable,
+)
+from p2pfl.ports import PeerAnnouncement
+
+log = logging.getLogger(__name__)
+
+SERVICE = "_p2pfl._tcp.local."
+POLL_S = 2.0
+QUERY_INTERVAL_S = 60.0
+"""Interval of repeated queries, as a healed partition raises no event.
+
+Known answers are suppressed.
+"""
+QUERY_WAIT_S = 0.25
+"""Long enough for one query: zeroconf sends it after 20-120 ms, and the next a second later."""
+REQUEST_MS, REQUESTS_PER_POLL, INCOMPLETE_MAX = 500, 4, 64
+ADDRESSES_MAX = 8
+
+_LABEL_BYTES = 63
+_TEXT = "1 to 64 printable characters in at most 250 bytes"
+_FIELDS = {
+    "v": r"[A-Za-z0-9.]{1,16}",
+    "node": r"[0-9a-f]{8,57}",
+    "layout": r"[0-9a-f]{8,64}",
+    "swarm": _TEXT,
+    "name": _TEXT,
+}
+_KEYED = re.compile(r"key-[0-9a-f]{16}")
+
+
+# --- records -------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Announcement:
+    """The mDNS record of this node.
+
+    Attributes:
+        node: its id: 8 to 57 hex digits, so that `p2pfl-<id>` is a host name of at most 63.
+        name: a display name, not necessarily unique.
+        swarm: name of its swarm, or `keyed_name` if it has a key.
+        layout: digest of its model's layout.
+        version: the protocol version.
+
+    Raises:
+        ConfigError: a value cannot be announced.
+    """
+
+    node: str
+    name: str
+    swarm: str
+    layout: str
+    version: str
+
+    def __post_init__(self) -> None:
+        for key, value in self.record().items():
+            if not _is_valid(key, value):
+                raise ConfigError(f"{key} is {value!r}, expected {_FIELDS[key]}")
+
+    def record(self) -> dict[str, str]:
+        """The TXT record."""
+        who = {"v": self.version, "node": self.node, "swarm": self.swarm}
+        return who | {"layout": self.layout, "name": self.name}
+
+    def service(self, addresses: Sequence[str], port: int) -> AsyncServiceInfo:
+        """Build the DNS-SD instance, named by display name and node id."""
+        max_length = _LABEL_BYTES - len(self.node) - 1
+        label = re.sub(r"[^A-Za-z0-9 _-]+", "-", self.name)[:max_length].strip()
+        return AsyncServiceInfo(
+            SERVICE,
+            f"{label} {self.node}".strip() + f".{SERVICE}",
+            port=port,
+            properties=self.record(),
+            server=f"p2pfl-{self.node}.local.",
+            parsed_addresses=list(addresses),
+        )
+
+
+def parse_record(
+    record: Mapping[str, str | None], addresses: Sequence[str]
+) -> PeerAnnouncement | None:
+    """Parse an untrusted TXT record.
+
+    Other protocol versions may have other fields, so only version and id are required; every known
+    field that is present must be valid.
+
+    Args:
+        record: the decoded key-value pairs.
+        addresses: `host:port`, best first.
+
+    Returns:
+        The announcement, or None if the record is invalid.
+    """
+    if "run" in record:  # the key in p2pfl 0.1
+        record = {"swarm": record["run"], **record}
+    fields = {key: record[key] or "" for key in _FIELDS if key in record}
+    if not ({"v", "node"} <= fields.keys() and all(_is_valid(*field) for field in fields.items())):
+        return None
+    swarm = fields.get("swarm")
+    about = fields["node"], swarm, fields.get("layout"), fields["v"], fields.get("name")
+    return PeerAnnouncement(tuple(addresses), *about, is_keyed=is_keyed(swarm))
+
+
+def _is_valid(key: str, value: str) -> bool:
+    """Whether a field is well-formed and safe to print on a terminal."""
+    if _FIELDS[key] is not _TEXT:
+        return re.fullmatch(_FIELDS[key], value) is not None
+    # Only printable text is sure to have an encoding: a lone surrogate has none.
+    return 0 < len(value) <= 64 and value.isprintable() and len(value.encode()) <= 250
+
+
+def keyed_name(tag: str) -> str:
+    """The name that a swarm with a key announces in place of its real one."""
+    return f"key-{tag}"
+
+
+def is_keyed(swarm: str | None) -> bool:
+    """Whether an announced swarm name is the tag of a key."""
+    return swarm is not None and _KEYED.fullmatch(swarm) is not None
+
+
+def incompatibility(
+    peer: PeerAnnouncement, swarm: str | None, layout: str | None, version: str | None
+) -> str | None:
+    """Return why a peer cannot mix with this node, or None if no reason is known.
+
+    Args:
+        peer: its announcement; missing fields, as of a static peer, are not compared.
+        swarm, layout, version: ours; None is not compared.
+    """
+    if version and peer.version and peer.version != version:
+        return f"other protocol version {peer.version} (this is {version})"
+    if swarm and peer.swarm and peer.swarm != swarm:
+        if is_keyed(peer.swarm):
+            return f"a swarm with {'another' if is_keyed(swarm) else 'a'} key ({peer.swarm})"
+        return f"other swarm '{peer.swarm}'"
+    if layout and peer.layout and peer.layout != layout:
+        return f"other model (layout {peer.layout[:8]} instead of {layout[:8]})"
+    return None
+
+
+# --- discovery -----------------------------------------------------------------------------------
+
+
+class Mdns:
+    """A `Discovery` by multicast DNS.
+
+    Args:
+        announcement: what to announce; None only listens.
+        address: returns the listening address. `0.0.0.0` announces the IPv4 addresses of the used
+            interfaces, `::` both families, and a specific host only itself.
+        interfaces: names or addresses from `--interface`; empty selects the defaults.
+        poll_s: interval between checks of the interfaces.
+        known: maximum number of remembered peers; the oldest are evicted.
+    """
+
+    def __init__(
+        self,
+        announcement: Announcement | None,
+        address: Callable[[], str] = str,
+        *,
+        interfaces: Sequence[str] = (),
+        poll_s: float = POLL_S,
+        known: int = 1024,
+    ) -> None:
+        self._announcement = announcement
+        self._address = address
+        self._wanted = tuple(interfaces)
+        self._poll_s = poll_s
+        self._max_peers = known
+        self._used: tuple[Interface, ...] = ()
+        self._seen: dict[str, PeerAnnouncement] = {}
+        # Changed name -> whether it was removed. Coalescing bounds memory if the reader is slow.
+        self._changed: dict[str, bool] = {}
+        self._has_changed = asyncio.Event()
+
+    async def events(self) -> AsyncGenerator[PeerAnnouncement, None]:
+        """Yield announcements until closed; closing sends an mDNS goodbye.
+
+        Nothing is sent before iteration starts. Only one reader is supported.
+        """
+        self._seen.clear()
+        last_error = self._warn_if_missing()
+        while True:
+            try:
+                self._used = self._multicast_interfaces()
+                async with (
+                    self._register() as responder,
+                    aclosing(self._changes(responder)) as changes,
+                ):
+                    last_error = ""
+                    async for peer in changes:
+                        yield peer
+            except (NetworkError, OSError, ZeroconfError) as error:
+                if str(error) != last_error:
+                    # warn once; later changes of the reason are only informational
+                    level = logging.INFO if last_error else logging.WARNING
+                    log.log(level, "mDNS waits, peers are not found meanwhile: %s", error)
+                last_error = str(error)
+                await asyncio.sleep(self._poll_s)
+
+    def _warn_if_missing(self) -> str:
+        """Log and return a warning if a wanted interface does not exist yet."""
+        try:
+            survey(self._wanted)
+        except NetworkError as error:
+            log.warning("mDNS waits for an interface: %s", error)
+            return str(error)
+        return ""
+
+    def _multicast_interfaces(self) -> tuple[Interface, ...]:
+        """The selected interfaces that currently support multicast.
+
+        Raises:
+            NetworkError: there are none.
+        """
+        used = usable(survey(self._wanted, needs_all=False))
+        capable = tuple(interface for interface in used if multicast_addresses(interface))
+        if not capable:
+            names = ", ".join(str(interface) for interface in used)
+            raise NetworkError(f"no multicast on {names}; choose an interface with another address")
+        return capable
+
+    @asynccontextmanager
+    async def _register(self) -> AsyncIterator[AsyncZeroconf]:
+        """Browse and register this node on the used interfaces; unregister on exit.
+
+        Raises:
+            OSError, zeroconf.Error: the sockets cannot be used; nothing was announced.
+        """
+        sources = [source for interface in self._used for source in multicast_addresses(interface)]
+        try:
+            responder = AsyncZeroconf(interfaces=sources)
+        except RuntimeError as error:
+            # zeroconf raises this if an address disappeared after it was listed.
+            raise OSError(str(error)) from error
+        async with responder, self._browser(responder):
+            await responder.zeroconf.async_wait_for_start()
+            if not responder.zeroconf.engine.senders:
+                raise OSError(f"multicast is refused on {', '.join(sources)}")
+            service = self._service()
+            if service is not None:
+                await (await responder.async_register_service(service, cooperating_responders=True))
+            yield responder
+
+    def _browser(self, responder: AsyncZeroconf) -> AsyncServiceBrowser:
+        """Create a browser, which queries immediately and reports changes while it is open."""
+        return AsyncServiceBrowser(
+            responder.zeroconf,
+            SERVICE,
+            handlers=[self._on_change],
+            question_type=DNSQuestionType.QM,
+        )
+
+    def _service(self) -> AsyncServiceInfo | None:
+        if self._announcement is None:
+            return None
+        host, port = _split_address(self._address())
+        addresses = announced_addresses(self._used, host)
+        if not addresses:
+            used = ", ".join(str(interface) for interface in self._used)
+            log.warning(
+                "not announced: this node serves on %s, which is not on %s; "
+                "use --bind 0.0.0.0, or --interface %s",
+                *(host, used, host),
+            )
+            return None
+        return self._announcement.service(addresses, port)
+
+    def _on_change(
+        self, zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange
+    ) -> None:
+        """Zeroconf's callback, on the event loop; argument names are zeroconf's."""
+        if len(self._changed) >= self._max_peers:
+            del self._changed[next(iter(self._changed))]
+        self._changed[name] = state_change is ServiceStateChange.Removed
+        self._has_changed.set()
+
+    async def _changes(self, responder: AsyncZeroconf) -> AsyncGenerator[PeerAnnouncement, None]:
+        """Yield changed announcements until the local interfaces or addresses change."""
+        zeroconf, clock = responder.zeroconf, asyncio.get_running_loop().time
+        incomplete: dict[str, None] = {}
+        polled = queried = clock()
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(polled + self._poll_s):
+                    await self._has_changed.wait()
+            self._has_changed.clear()
+            changed, self._changed = self._changed, {}
+            if clock() >= polled + self._poll_s:
+                polled = clock()
+                for name in tuple(incomplete)[:REQUESTS_PER_POLL]:
+                    del incomplete[name]
+                    if await AsyncServiceInfo(SERVICE, name).async_request(zeroconf, REQUEST_MS):
+                        changed[name] = False
+                if is_due := polled >= queried + QUERY_INTERVAL_S:
+                    queried = polled
+                    async with self._browser(responder):
+                        await asyncio.sleep(QUERY_WAIT_S)
+                find = zeroconf.cache.current_entry_with_name_and_alias
+                for name in self._seen:
+                    # Recheck known peers: an expired address raises no event, and a goodbye may
+                    # have been missed while this device was offline.
+                    changed.setdefault(name, is_due and find(SERVICE, name) is None)
+                if self._interfaces_changed():
+                    log.info("the addresses of this device changed, mDNS follows")
+                    # Remove our entry so that closing sends no goodbye: the node has only moved.
+                    zeroconf.registry.async_remove(zeroconf.registry.async_get_service_infos())
+                    return
+            for name, is_gone in changed.items():
+                peer = self._on_removed(name) if is_gone else None
+                if not is_gone:
+                    with suppress(ZeroconfError):
+                        info = AsyncServiceInfo(SERVICE, name)
+                        if info.load_from_cache(zeroconf):
+                            peer = self._on_record(info)
+                        elif name not in self._seen and len(incomplete) < INCOMPLETE_MAX:
+                            incomplete[name] = None
+                if peer is not None:
+                    yield peer
+
+    def _interfaces_changed(self) -> bool:
+        try:
+            return self._multicast_interfaces() != self._used
+        except NetworkError:
+            return True
+
+    def _on_removed(self, name: str) -> PeerAnnouncement | None:
+        """Report a node as gone, unless it is also announced under another name."""
+        peer = self._seen.pop(name, None)
+        if peer is None:
+            return None
+        others = (other for other in self._seen.values() if other.node == peer.node)
+        return next(others, replace(peer, gone=True))
+
+    def _on_record(self, info: AsyncServiceInfo) -> PeerAnnouncement | None:
+        """Return the announcement of an instance if it is valid and has changed."""
+        addresses = best_first(info.parsed_scoped_addresses(), self._used)[:ADDRESSES_MAX]
+        port, ours = info.port or 0, self._announcement
+        peer = parse_record(info.decoded_properties, [join(address, port) for address in addresses])
+        if peer is None or not port:
+            return None
+        if ours and peer.node == ours.node:
+            # Our id at an address that is not ours: a copy of our state, on another device.
+            at = _split_address(self._address())[1]
+            own = {join(scoped(a), at) for used in self._used for a in used.addresses}
+            peer = replace(peer, addresses=tuple(a for a in peer.addresses if a not in own))
+        if ours and is_keyed(peer.swarm) and peer.swarm == ours.swarm:
+            peer = replace(peer, swarm=None)
+        if not peer.addresses or self._seen.get(info.name) == peer:
+            return None
+        if info.name not in self._seen and len(self._seen) >= self._max_peers:
+            del self._seen[next(iter(self._seen))]
+        self._seen[info.name] = peer
+        return peer
+
+
+async def browse(seconds: float, interfaces: Sequence[str] = ()) -> list[PeerAnnouncement]:
+    """Browse for `seconds` and return all nodes found, of any swarm and layout.
+
+    Raises:
+        NetworkError: a wanted interface does not exist, or none is usable.
+    """
+    usable(survey(interfaces))
+    found: dict[str | None, PeerAnnouncement] = {}
+    with suppress(TimeoutError):
+        async with (
+            asyncio.timeout(seconds),
+            aclosing(Mdns(None, interfaces=interfaces).events()) as events,
+        ):
+            async for peer in events:
+                found.pop(peer.node, None)
+                if not peer.gone:
+                    found[peer.node] = peer
+    return [_shared_last(peer, found.values()) for peer in found.values()]
+
+
+def _shared_last(peer: PeerAnnouncement, others: Collection[PeerAnnouncement]) -> PeerAnnouncement:
+    """Move addresses that another device also announces to the end, as they are ambiguous.
+
+    Two nodes are on different devices if each has a host's address that the other lacks.
+    """
+    ours = {parse(address)[0] for address in peer.addresses}
+    shared: set[str] = set()
+    for other in others:
+        theirs = {parse(address)[0] for address in other.addresses}
+        if ours - theirs and theirs - ours:
+            shared |= ours & theirs
+    order = sorted(peer.addresses, key=lambda address: parse(address)[0] in shared)
+    return replace(peer, addresses=tuple(order))
+
+
+def _split_address(address: str) -> tuple[str, int]:
+    host, _, port = address.rpartition(":")
+    return host.strip("[]").partition("%")[0], int(port)

@@ -1,0 +1,483 @@
+"""Checkpoints as checksummed safetensors files, and the export of a trained model.
+
+    8 bytes   length of the header
+    header    JSON, padded to 8 bytes: `__metadata__` (who, when, ages, checksum), then the tensors
+    data      the weights in the layout's order, then `p2pfl:momentum` and `p2pfl:previous` if used,
+              then the learner's state as `p2pfl:learner:...`
+
+The two most recent checkpoints are kept, and one of them is valid at every instant. A checksum
+(BLAKE2b, RFC 7693: fast without special instructions) covers the whole file; it is stored at a
+fixed offset and computed with zeros in its place. Vectors are read and written in chunks, without a
+copy of the model.
+
+The format is https://github.com/huggingface/safetensors.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import os
+import time
+import zipfile
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from hashlib import blake2b
+from itertools import chain
+from os.path import realpath
+from pathlib import Path
+from threading import Lock
+from typing import Any, BinaryIO
+
+import numpy as np
+from numpy.typing import NDArray
+from pydantic_core import from_json
+
+from p2pfl import __version__
+from p2pfl.core import layout_diff
+from p2pfl.core.parameters import Entry, Layout, chunks, is_finite
+from p2pfl.errors import ConfigError, StateError
+from p2pfl.files import open_nonblocking
+from p2pfl.lan.storage.atomic_write import atomic_write
+from p2pfl.ports import MODEL, OPTIMIZER, TIED, Checkpoint, State, unpack_json, with_prefix
+
+log = logging.getLogger(__name__)
+
+NEWEST = "checkpoint.safetensors"
+PREVIOUS = "checkpoint.previous.safetensors"
+FROZEN = "frozen.safetensors"
+FORMAT = "p2pfl-checkpoint-1"
+METADATA = "__metadata__"  # the one name that safetensors itself reserves
+RESERVED = "p2pfl:"  # prefix of tensors that are not parameters
+HEADER_BYTES_MAX = 100_000_000
+"""The limit of the safetensors library; a longer header is rejected unread."""
+
+_HEADER_PREFIX = b'{"__metadata__":{"blake2b":"'
+_ZERO_CHECKSUM = b"0" * 32
+_CHECKSUM_SLICE = slice(8 + len(_HEADER_PREFIX), 8 + len(_HEADER_PREFIX) + len(_ZERO_CHECKSUM))
+_COUNTS = ("age", "own_steps", "cycles")
+_REQUIRED = {"blake2b", "format", "swarm", "layout", *_COUNTS}
+_NO_FACTS = {*_REQUIRED, "node", "incarnation", "p2pfl", "is_last", "saved_at", "peers"}
+_LEARNER = f"{RESERVED}learner:"
+_DTYPES = {
+    **{
+        f"{kind.upper()}{8 * size}": np.dtype(f"<{kind}{size}")
+        for kind in "fiu"
+        for size in (2, 4, 8)
+    },
+    "I8": np.dtype("i1"),
+    "U8": np.dtype("u1"),
+    "BOOL": np.dtype("?"),
+    "C64": np.dtype("<c8"),
+}
+_DTYPE_NAMES = {dtype: name for name, dtype in _DTYPES.items()}
+
+
+@dataclass(frozen=True, slots=True)
+class CheckpointFile:
+    """A loaded checkpoint.
+
+    Attributes:
+        path: the file that it was read from.
+        layout: names and shapes; every dtype is float32, as the file has it.
+        saved: the node's state; lacks momentum and moments if read with `training=False`.
+        about: format, swarm, layout, node, incarnation, age, own_steps, cycles, peers (JSON),
+            saved_at (ISO 8601), p2pfl (version), blake2b (checksum).
+    """
+
+    path: Path
+    layout: Layout
+    saved: Checkpoint
+    about: Mapping[str, str]
+
+    def check_model(self, layout: Layout) -> None:
+        """Check that a node with this layout can continue from the checkpoint.
+
+        Raises:
+            StateError: it cannot; the message names the first difference.
+        """
+        if (self.about["layout"], self.layout.size) == (layout.digest, layout.size):
+            return
+        facts = {
+            key if key in layout.facts else key.replace("_", " "): text
+            for key, text in self.about.items()
+            if key not in _NO_FACTS
+        }
+        theirs = layout_diff.describe(Layout(self.layout.entries, facts))
+        raise StateError(
+            f"the checkpoints in {self.path.parent} do not fit this node "
+            f"({layout_diff.difference(layout, theirs) or 'other model'}); undo that change to "
+            "continue from them, or start anew with another --state-dir"
+        )
+
+
+class Checkpoints:
+    """The two checkpoints of one state directory: the `Store` of a real node.
+
+    The constructor does no I/O.
+
+    Args:
+        directory: must exist and have no other writer.
+        layout: the model's parameter layout.
+        swarm, node, incarnation: stored as metadata.
+        wall: returns Unix seconds.
+
+    Raises:
+        ConfigError: a parameter has a name that cannot be written.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        layout: Layout,
+        *,
+        swarm: str,
+        node: str,
+        incarnation: int,
+        wall: Callable[[], float] = time.time,
+    ) -> None:
+        for name in (entry.name for entry in layout.entries):
+            if name.startswith(RESERVED) or name == METADATA or not name.isprintable():
+                raise ConfigError(f"parameter name {name!r} cannot be saved; rename it")
+        self._newest, self._previous = directory / NEWEST, directory / PREVIOUS
+        self._layout = layout
+        self._about = {"format": FORMAT, "swarm": swarm, "layout": layout.digest, "node": node}
+        self._about |= {"incarnation": str(incarnation), "p2pfl": __version__}
+        self._about |= {name.replace(" ", "_"): text for name, text in layout.facts.items()}
+        self._wall = wall
+        # a save cancelled at shutdown may still be running when the final save starts
+        self._save_lock = Lock()
+        self._is_newest_good: bool | None = None
+
+    def load(self) -> Checkpoint | None:
+        """Load the newest valid checkpoint; None if none was ever saved.
+
+        Raises:
+            StateError: all files are damaged, or the newest belongs to another swarm or model.
+        """
+        found = newest(self._newest.parent)
+        self._is_newest_good = found is not None and found.path == self._newest
+        if found is None:
+            return None
+        if found.about["swarm"] != self._about["swarm"]:
+            raise StateError(
+                f"{found.path} belongs to swarm '{found.about['swarm']}', but this node has swarm "
+                f"'{self._about['swarm']}'; give another --state-dir, or delete that file"
+            )
+        found.check_model(self._layout)
+        return found.saved
+
+    def save_frozen(self, frozen: Callable[[], State]) -> None:
+        """Write the frozen arrays for `export`, unless they are there; a failure is logged."""
+        path = self._newest.with_name(FROZEN)
+        with suppress(OSError, StateError):
+            _read_frozen(path, self._layout.digest)
+            return
+        try:
+            if arrays := frozen():
+                with atomic_write(path, private=True) as file:
+                    about = self._about | dict.fromkeys(_COUNTS, "0")
+                    write(file, {_LEARNER + n: a for n, a in arrays.items()}, about)
+        except OSError as error:
+            log.warning("%s: %s; exports will lack the frozen values", path, error.strerror)
+
+    def save(self, saved: Checkpoint) -> None:
+        """Write a checkpoint atomically; the present one becomes the previous.
+
+        A vector that changes during the call is saved as a mixture of old and new chunks; the file
+        is still valid.
+
+        Raises:
+            OSError: it could not be written; the previous one is intact, nothing is left behind.
+            ConfigError: a vector has the wrong length; nothing was touched.
+        """
+        own = {"momentum": saved.momentum, "previous": saved.previous}
+        more = {RESERVED + name: vector for name, vector in own.items() if vector is not None}
+        for vector in (saved.weights, *more.values()):
+            if vector.shape != (self._layout.size,):
+                raise ConfigError(f"vector is {vector.shape}, expected {self._layout.size} values")
+        state = {_LEARNER + name: array for name, array in saved.learner.items()}
+        about = self._about | {name: str(getattr(saved, name)) for name in _COUNTS}
+        about["is_last"] = str(int(saved.is_last))
+        about["saved_at"] = datetime.fromtimestamp(self._wall(), UTC).isoformat(timespec="seconds")
+        if saved.peers:
+            about["peers"] = json.dumps(dict(saved.peers))
+        with self._save_lock:
+            if self._is_newest_good is None:
+                try:
+                    self._is_newest_good = bool(read(self._newest, training=False))
+                except (OSError, StateError):
+                    self._is_newest_good = False
+            # a damaged newest file must not push the good previous one out
+            keep = self._previous if self._is_newest_good else None
+            with atomic_write(self._newest, keep=keep, private=True) as file:
+                write(file, self._layout.views(saved.weights) | more | state, about)
+            self._is_newest_good = True
+
+
+def newest(directory: Path, *, training: bool = True) -> CheckpointFile | None:
+    """Load the newest valid checkpoint of a directory; None if it has no checkpoint files.
+
+    Safe while a node writes there. `training` as in `read`.
+
+    Raises:
+        StateError: all checkpoint files are damaged.
+    """
+    reasons = []
+    for path in (directory / NEWEST, directory / PREVIOUS):
+        try:
+            found = read(path, training=training)
+        except FileNotFoundError:
+            continue
+        except (OSError, StateError) as error:
+            reasons.append(str(error))
+            continue
+        if path.name == PREVIOUS:
+            reason = reasons[0] if reasons else f"{directory / NEWEST} is missing"
+            log.warning("%s; the previous checkpoint is used, age %d", reason, found.saved.age)
+        return found
+    if reasons:
+        raise StateError(
+            f"no checkpoint can be used: {'; '.join(reasons)}; delete the checkpoint files of "
+            f"{directory} to start without history (the node then catches up from a neighbour)"
+        )
+    return None
+
+
+# --- one file -----------------------------------------------------------------------------------
+
+
+def write(file: BinaryIO, arrays: State, about: Mapping[str, str]) -> None:
+    """Write arrays as safetensors, with `about` and a checksum as the metadata.
+
+    Args:
+        file: empty, opened for writing, and able to seek.
+
+    Raises:
+        OSError: it could not be written.
+    """
+    kinds = {name: (_DTYPE_NAMES.get(a.dtype, "F32"), a.shape) for name, a in arrays.items()}
+    data = (_chunks(array, kinds[name][0]) for name, array in arrays.items())
+    digest = blake2b(digest_size=16)
+    for chunk in chain([_header(about, kinds)], *data):
+        digest.update(chunk)
+        file.write(chunk)
+    file.seek(_CHECKSUM_SLICE.start)
+    file.write(digest.hexdigest().encode())
+
+
+def _header(about: Mapping[str, str], kinds: Mapping[str, tuple[str, tuple[int, ...]]]) -> bytes:
+    """Encode the length prefix and header, with zeros in place of the checksum."""
+    fields: dict[str, Any] = {METADATA: {"blake2b": _ZERO_CHECKSUM.decode(), **about}}
+    start = 0
+    for name, (dtype, shape) in kinds.items():
+        end = start + _nbytes(dtype, shape)
+        fields[name] = {"dtype": dtype, "shape": shape, "data_offsets": (start, end)}
+        start = end
+    text = json.dumps(fields, separators=(",", ":")).encode()
+    text += b" " * (-len(text) % 8)
+    return len(text).to_bytes(8, "little") + text
+
+
+def _nbytes(dtype: str, shape: tuple[int, ...]) -> int:
+    return _DTYPES[dtype].itemsize * math.prod(shape)
+
+
+def _chunks(array: NDArray[Any], dtype: str) -> Iterator[bytes]:
+    flat = array.reshape(-1)
+    for at in chunks(flat.size):
+        # copy the chunk, so that the hashed and the written bytes are the same
+        yield np.asarray(flat[at], _DTYPES[dtype]).tobytes()
+
+
+def read(path: Path, *, training: bool = True) -> CheckpointFile:
+    """Read a checkpoint and verify its checksum.
+
+    Args:
+        path: the file.
+        training: whether momentum, previous weights and moments are kept, or only checked.
+
+    Raises:
+        OSError: it cannot be read.
+        StateError: the file is damaged; the message says how.
+    """
+    try:
+        with open_nonblocking(path) as file:
+            return _read(path, file, os.fstat(file.fileno()).st_size, training=training)
+    except (ValueError, TypeError, LookupError, AttributeError, OverflowError) as error:
+        raise StateError(f"{path} is damaged: {error}") from None
+    except MemoryError:
+        raise StateError(f"{path} is damaged: this device has no memory for its size") from None
+
+
+def _read(path: Path, file: BinaryIO, total: int, *, training: bool) -> CheckpointFile:
+    """Implement `read`; a damaged file raises a built-in exception."""
+    length = int.from_bytes(file.read(8), "little")
+    if not _CHECKSUM_SLICE.stop < length <= min(total - 8, HEADER_BYTES_MAX):
+        raise ValueError(f"its header would have {length} bytes, the file has {total}")
+    header = length.to_bytes(8, "little") + file.read(length)
+    fields = from_json(header[8:])
+    about = {str(name): str(text) for name, text in fields.pop(METADATA).items()}
+    shapes = {name: tuple(map(int, tensor["shape"])) for name, tensor in fields.items()}
+    kinds = {
+        name: (fields[name]["dtype"] if name.startswith(_LEARNER) else "F32", shape)
+        for name, shape in shapes.items()
+    }
+    # accept only a header that encodes back to the same bytes
+    header = header[: _CHECKSUM_SLICE.start] + _ZERO_CHECKSUM + header[_CHECKSUM_SLICE.stop :]
+    if _header({k: text for k, text in about.items() if k != "blake2b"}, kinds) != header:
+        raise ValueError("its header is not as p2pfl writes it")
+    if "run" in about:  # the key in p2pfl 0.1
+        about["swarm"] = about.pop("run")
+    if missing := _REQUIRED - about.keys():
+        raise ValueError(f"its header lacks {min(missing)}")
+    if 8 + length + sum(_nbytes(*kind) for kind in kinds.values()) != total:
+        raise ValueError(f"it has {total} bytes, which is not the sum of its tensors")
+
+    entries = [Entry(*each) for each in shapes.items() if not each[0].startswith(RESERVED)]
+    layout = Layout(tuple(entries))
+    digest, more, state = blake2b(header, digest_size=16), {}, {}
+    weights = _read_array(file, "F32", (layout.size,), digest)
+    for name in [name for name in shapes if name.startswith(RESERVED)]:
+        is_state = name.startswith(_LEARNER)
+        if not training and (not is_state or name.startswith(_LEARNER + OPTIMIZER)):
+            for at in chunks(_nbytes(*kinds[name])):
+                digest.update(file.read(at.stop - at.start))
+        elif is_state:
+            state[name.removeprefix(_LEARNER)] = _read_array(file, *kinds[name], digest)
+        else:
+            more[name.removeprefix(RESERVED)] = _read_array(file, *kinds[name], digest).ravel()
+    if digest.hexdigest() != about["blake2b"]:
+        raise ValueError(f"its checksum is {digest.hexdigest()}, not {about['blake2b']}")
+    if about["format"] != FORMAT:
+        raise ValueError(f"its format is '{about['format']}', expected '{FORMAT}'")
+    if not all(is_finite(v) and v.size == weights.size for v in (weights, *more.values())):
+        raise ValueError("it holds values that are not finite, or tensors of another model")
+    for name in _COUNTS:
+        if not about[name].isdecimal():
+            raise ValueError(f"its {name} is '{about[name][:40]}', expected a number")
+    age, own_steps, cycles = (int(about[name]) for name in _COUNTS)
+    peers = {str(node): str(at) for node, at in json.loads(about.get("peers", "{}")).items()}
+    momentum, previous, is_last = more.get("momentum"), more.get("previous"), about.get("is_last")
+    saved = Checkpoint(
+        weights, momentum, previous, age, own_steps, cycles, peers, is_last != "0", state
+    )
+    return CheckpointFile(path, layout, saved, about)
+
+
+def _read_frozen(path: Path, layout: str) -> State:
+    found = read(path)
+    if found.about["layout"] != layout:
+        raise StateError(f"{path} belongs to another model; start the node to have it rewritten")
+    return found.saved.learner
+
+
+def _read_array(
+    file: BinaryIO, dtype: str, shape: tuple[int, ...], digest: blake2b
+) -> NDArray[Any]:
+    vector = np.empty(math.prod(shape), _DTYPES[dtype])
+    for at in chunks(vector.size):
+        buffer = vector[at].view(np.uint8).data
+        if file.readinto(buffer) != buffer.nbytes:  # type: ignore[attr-defined]
+            raise ValueError("it became shorter while it was read")
+        digest.update(buffer)
+    return vector.reshape(shape)
+
+
+# --- export --------------------------------------------------------------------------------------
+
+
+def export(
+    state_dir: Path,
+    out: Path,
+    *,
+    overwrite: bool = False,
+    change: Callable[[CheckpointFile], Checkpoint] | None = None,
+) -> CheckpointFile:
+    """Export the model of the newest valid checkpoint, with its parameter names and shapes.
+
+    A node may be running in the state directory, and the output is written atomically. It has the
+    shared, private and frozen values. The metadata (swarm, layout, age, classes, ...) goes into the
+    safetensors header, or as JSON into the array `__metadata__` of an `.npz`.
+
+    Args:
+        state_dir: the node's state directory.
+        out: ends in `.safetensors` or `.npz`.
+        overwrite: whether an existing `out` may be replaced.
+        change: gives the model to write in place of the checkpoint's.
+
+    Returns:
+        The exported checkpoint.
+
+    Raises:
+        ConfigError: the suffix is unknown, there is no checkpoint, or `out` cannot be written.
+        StateError: every checkpoint is damaged.
+    """
+    if out.suffix.lower() not in (".safetensors", ".npz"):
+        raise ConfigError(f"cannot tell the format of {out}; it must end in .safetensors or .npz")
+    try:
+        if out.is_dir() or (out.exists() and not overwrite):
+            fix = "give another name" if out.is_dir() else "give another name, or --overwrite"
+            raise ConfigError(f"{out} exists; {fix}")
+        # unlike Path.resolve, realpath tolerates symlink loops
+        if realpath(out) in (realpath(state_dir / name) for name in (NEWEST, PREVIOUS)):
+            raise ConfigError(f"{out} is one of the node's own checkpoints; give another name")
+        if not out.parent.is_dir():
+            raise ConfigError(f"there is no directory {out.parent} to write {out.name} to; make it")
+        found = trained(state_dir)
+        if change is not None:
+            found = replace(found, saved=change(found))
+        arrays = _whole_model(found)
+        ours = ("blake2b", "format", "peers", "is_last")
+        about = {name: text for name, text in found.about.items() if name not in ours}
+        with atomic_write(out) as file:
+            if out.suffix.lower() == ".npz":
+                _write_npz(file, arrays, about)
+            else:
+                # PyTorch model loaders require the format "pt"; the data is the same
+                write(file, arrays, {"format": "pt", **about})
+    except OSError as error:
+        raise ConfigError(f"cannot export {state_dir} to {out}: {error.strerror}") from error
+    return found
+
+
+def trained(state_dir: Path) -> CheckpointFile:
+    """Load the model of a state directory's newest valid checkpoint.
+
+    Raises:
+        ConfigError: there is none.
+    """
+    if not state_dir.is_dir():
+        raise ConfigError(
+            f"there is no state directory {state_dir}; give the one a node was started with"
+        )
+    found = newest(state_dir, training=False)
+    if found is None:
+        raise ConfigError(
+            f"{state_dir} holds no checkpoint; wait until its node has written the first, "
+            "or give the directory a node was started with"
+        )
+    return found
+
+
+def _whole_model(found: CheckpointFile) -> State:
+    state, frozen = found.saved.learner, found.path.with_name(FROZEN)
+    arrays = found.layout.arrays(found.saved.weights) | with_prefix(state, MODEL)
+    if base := found.about.get("frozen_base"):
+        try:
+            arrays = {**_read_frozen(frozen, found.about["layout"]), **arrays}
+        except FileNotFoundError:
+            log.warning("the frozen base (%s) is left out: load the file with strict=False", base)
+    tied = unpack_json(state[TIED]) if TIED in state else {}
+    return arrays | {name: arrays[first] for name, first in tied.items() if first in arrays}
+
+
+def _write_npz(file: BinaryIO, arrays: State, about: Mapping[str, str]) -> None:
+    # not numpy.savez: it takes names as keyword arguments, and a parameter may be called `file`
+    with zipfile.ZipFile(file, "w", zipfile.ZIP_STORED) as archive:
+        for name, array in {**arrays, METADATA: np.array(json.dumps(about))}.items():
+            with archive.open(f"{name}.npy", "w", force_zip64=True) as member:
+                np.lib.format.write_array(member, np.asarray(array), allow_pickle=False)

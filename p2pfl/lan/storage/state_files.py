@@ -1,0 +1,91 @@
+"""Two small files of a state directory: the data plan's account, and `p2pfl export`'s request."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from p2pfl.core.data_plan import DataPlan
+from p2pfl.errors import StateError
+from p2pfl.files import read_bounded
+from p2pfl.lan.storage.atomic_write import atomic_write
+from p2pfl.lan.storage.identity import is_in_use
+
+log = logging.getLogger(__name__)
+
+PLAN, REQUEST = "data-plan.json", "export-request"
+_POLL_S, _SILENT_S = 0.5, 5.0
+_UNSAVED_SHARE = 0.001
+"""Of a plan; a crash forgets this much, and the last half second."""
+
+
+def load_plan(directory: Path, text: str) -> DataPlan:
+    """Continue the account of a data plan.
+
+    Raises:
+        StateError: it cannot be read.
+    """
+    try:
+        used, ends = map(int, json.loads(read_bounded(directory / PLAN)))
+    except FileNotFoundError:
+        used = ends = 0
+    except (OSError, ValueError, TypeError, OverflowError):
+        raise StateError(f"{directory / PLAN} is damaged; delete it to count from zero") from None
+    return DataPlan(text, time.time, used, ends)
+
+
+async def keep_plan(directory: Path, plan: DataPlan) -> None:
+    """Save the account as it changes, and when cancelled."""
+
+    def save() -> None:
+        try:
+            with atomic_write(directory / PLAN, private=True) as file:
+                file.write(json.dumps([round(plan.used), round(plan.ends)]).encode())
+        except OSError as error:
+            log.warning("the data plan's account is not saved: %s", error.strerror)
+
+    saved = plan.used
+    try:
+        while True:
+            await asyncio.sleep(_POLL_S)
+            if abs(plan.used - saved) > _UNSAVED_SHARE * plan.nbytes:
+                saved = plan.used
+                await asyncio.to_thread(save)
+    finally:
+        save()
+
+
+async def serve_exports(directory: Path, prepare: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    """Run `prepare` whenever the request appears; touch it meanwhile, and then remove it."""
+    request = directory / REQUEST
+    while True:
+        await asyncio.sleep(_POLL_S)
+        if os.access(request, os.F_OK) and os.access(directory, os.W_OK):
+            async with asyncio.TaskGroup() as tasks:
+                work = tasks.create_task(prepare())
+                while not work.done():
+                    with suppress(OSError):
+                        os.utime(request)
+                    await asyncio.wait([work], timeout=_POLL_S)
+            with suppress(OSError):
+                request.unlink()
+
+
+def request_export(directory: Path) -> None:
+    """Ask the node that runs in a directory to mix and save; wait while it shows signs of life."""
+    request = directory / REQUEST
+    with suppress(OSError):  # as when the request is gone
+        if is_in_use(directory):
+            request.touch(0o600)
+            while abs(time.time() - request.stat().st_mtime) < _SILENT_S:
+                threading.Event().wait(0.05)
+            log.warning("the node does not answer; its latest checkpoint is exported")
+            request.unlink()

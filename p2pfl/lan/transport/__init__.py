@@ -1,0 +1,1 @@
+"""HTTP between nodes: the server, the client and their limits."""

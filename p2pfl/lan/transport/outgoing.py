@@ -1,0 +1,140 @@
+"""The pool of outbound connections, and the classification of connection errors.
+
+Each failure becomes a `PeerError` whose message tells the user what to check.
+"""
+
+from __future__ import annotations
+
+import os
+import ssl
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+from weakref import WeakKeyDictionary
+
+import aiohttp
+from aiohttp.connector import Connection
+from aiohttp.tracing import Trace
+
+from p2pfl.errors import PeerError, PeerForeign, PeerGone, PeerUnreachable, PeerUntimely
+
+if TYPE_CHECKING:
+    from p2pfl.lan.credentials.certificates import Chain, Credentials, PeerNode
+
+MAX_PER_PEER = 8
+"""Maximum concurrent connections to one address."""
+
+IS_BANNED = "may not take part in this swarm"
+_KEEPALIVE_S = 30.0
+_PLAIN_HTTP_ERRORS = ("WRONG_VERSION_NUMBER", "PACKET_LENGTH_TOO_LONG", "RECORD_LAYER_FAILURE")
+# of X509_verify_cert_error_string(3)
+_NOT_YET_VALID, _EXPIRED = 9, 10
+
+
+class Outgoing(aiohttp.TCPConnector):
+    """A connection pool that never reuses a connection with an outdated certificate.
+
+    It reconnects if our certificate was renewed or the peer's has expired.
+
+    Args:
+        credentials: enable mutual TLS; None in an open swarm.
+        wall: Unix seconds.
+        is_banned: connections to such nodes are closed before a request is sent.
+    """
+
+    def __init__(
+        self,
+        credentials: Credentials | None,
+        wall: Callable[[], float],
+        is_banned: Callable[[str], bool],
+    ) -> None:
+        super().__init__(
+            limit=0,
+            limit_per_host=MAX_PER_PEER,
+            keepalive_timeout=_KEEPALIVE_S,
+            ssl=True if credentials is None else credentials.client_context(),
+        )
+        self._credentials = credentials
+        self._wall = wall
+        self._is_banned = is_banned
+        self._sessions: WeakKeyDictionary[ssl.SSLObject, tuple[Chain, PeerNode]] = (
+            WeakKeyDictionary()
+        )
+
+    def peer(self, tls: ssl.SSLObject | None) -> PeerNode | None:
+        """The authenticated peer of a TLS session."""
+        session = None if tls is None else self._sessions.get(tls)
+        return None if session is None else session[1]
+
+    async def connect(
+        self, req: aiohttp.ClientRequest, traces: list[Trace], timeout: aiohttp.ClientTimeout
+    ) -> Connection:
+        """Return a pooled connection that is still valid, or a new one; overrides aiohttp.
+
+        Raises:
+            PeerError: the peer's certificate does not match its key, or the peer is banned.
+        """
+        if self._credentials is None:
+            return await super().connect(req, traces, timeout)
+        from p2pfl.lan.credentials.certificates import peer_node
+
+        while True:
+            own = self._credentials.chain  # read first: it may be renewed during the await
+            connection = await super().connect(req, traces, timeout)
+            transport = connection.transport
+            tls = None if transport is None else transport.get_extra_info("ssl_object")
+            if tls is None:
+                return connection
+            is_new = tls not in self._sessions
+            try:
+                if is_new:
+                    self._sessions[tls] = own, peer_node(tls)
+                presented, peer = self._sessions[tls]
+                if self._is_banned(peer.node):
+                    raise PeerUnreachable(f"{peer.node} {IS_BANNED}")
+            except PeerError:
+                connection.close()
+                raise
+            if is_new or (presented is own and not peer.is_expired(self._wall())):
+                return connection
+            connection.close()
+
+
+def connection_error(
+    error: aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError,
+) -> PeerUnreachable:
+    """Convert aiohttp's connection error to the matching `PeerUnreachable`."""
+    if isinstance(error, aiohttp.ConnectionTimeoutError):
+        return PeerUnreachable("no answer in time")
+    # aiohttp's exception is an SSLError too, but only its cause has the details
+    cause = error.__cause__
+    if isinstance(cause, ssl.SSLCertVerificationError):
+        is_dated = cause.verify_code in (_NOT_YET_VALID, _EXPIRED)
+        return (PeerUntimely if is_dated else PeerForeign)(handshake_failure(cause))
+    if isinstance(cause, ssl.SSLError) and cause.reason in _PLAIN_HTTP_ERRORS:
+        return PeerForeign("it is not in a swarm with a key (it speaks plain HTTP)")
+    if isinstance(cause, ssl.SSLError):
+        return PeerForeign(handshake_failure(cause))
+    if isinstance(error.os_error, ConnectionRefusedError):
+        return PeerGone("nothing runs there")
+    # asyncio's message repeats the address; resolver errors have no system errno
+    code = error.os_error.errno
+    reason = os.strerror(code) if code and code > 0 else error.os_error.strerror
+    return PeerUnreachable(str(reason or error.os_error).lower())
+
+
+def handshake_failure(error: OSError) -> str:
+    """Describe a failed TLS handshake, with the peer as the subject."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        dated = {_NOT_YET_VALID: "not yet valid", _EXPIRED: "expired"}.get(error.verify_code)
+        why = (
+            "of another swarm's key"
+            if dated is None
+            else f"{dated}: check the clocks of both devices"
+        )
+        return f"its certificate is {why}"
+    if isinstance(error, ssl.SSLError):
+        if error.reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
+            return "showed no certificate of this swarm"
+        reason = (error.reason or type(error).__name__).replace("_", " ").lower()
+        return f"no TLS 1.3 handshake: {reason}"
+    return "broke off its handshake"

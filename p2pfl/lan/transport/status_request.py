@@ -1,0 +1,135 @@
+"""Client for `GET /v1/status`, used by the commands and the doctor.
+
+A failed request returns an outcome instead of raising, and responses are limited in size.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias
+
+import aiohttp
+
+from p2pfl.errors import PeerForeign, PeerGone, PeerUnreachable, PeerUntimely
+from p2pfl.lan.transport.outgoing import connection_error
+from p2pfl.text import printable
+
+if TYPE_CHECKING:
+    from p2pfl.lan.credentials.certificates import Credentials
+
+Outcome: TypeAlias = Literal[
+    "node", "clock", "keyed", "foreign", "cut", "silent", "refused", "unreachable", "stranger"
+]
+STATUS_S = 2.0
+STATUS_BYTES = 1 << 20
+
+OUTCOME_TEXTS: Mapping[Outcome, str] = {
+    "node": "answers as another node",
+    "clock": "has a certificate that is not valid by this device's clock",
+    "keyed": "requires its swarm's key",
+    "foreign": "answers, but not with this swarm's key",
+    "cut": "sends small answers only, large ones do not arrive",
+    "silent": "does not answer in time",
+    "refused": "refuses the connection",
+    "unreachable": "is not reachable",
+    "stranger": "answers, but is not a node",
+}
+"""Describes each outcome, as a phrase that follows the address."""
+
+_DECLINED = b"with a key: start yours"
+"""Part of the message with which a node that has a key rejects plain HTTP, in 0.1 too."""
+_DETAIL_BYTES = 200
+_OUTCOMES: Mapping[type[PeerUnreachable], Outcome]
+_OUTCOMES = {PeerGone: "refused", PeerUntimely: "clock", PeerForeign: "foreign"}
+
+
+@dataclass(frozen=True, slots=True)
+class StatusReply:
+    """The result of one status request.
+
+    Attributes:
+        outcome: "node" on success, otherwise the kind of failure.
+        status: the decoded status; empty on failure.
+        detail: the error or unexpected response.
+    """
+
+    address: str
+    outcome: Outcome
+    status: Mapping[str, Any] = field(default_factory=dict)
+    detail: str = ""
+
+    def __str__(self) -> str:
+        """Describe the failure, beginning with the address."""
+        return (
+            f"{self.address} {OUTCOME_TEXTS[self.outcome]}{f': {self.detail}' * bool(self.detail)}"
+        )
+
+    def text(self, key: str) -> str | None:
+        """A field of the status, as text."""
+        value = self.status.get(key)
+        return value if isinstance(value, str) else str(value) if isinstance(value, int) else None
+
+
+def session(credentials: Credentials | None, seconds: float) -> aiohttp.ClientSession:
+    """Create a client session, with mutual TLS if credentials are given.
+
+    Decompression is disabled: nodes do not compress, and a stranger could send a zip bomb.
+    """
+    context = True if credentials is None else credentials.client_context()
+    return aiohttp.ClientSession(
+        connector=aiohttp.TCPConnector(ssl=context),
+        timeout=aiohttp.ClientTimeout(total=seconds),
+        skip_auto_headers=("Accept-Encoding",),
+        auto_decompress=False,
+    )
+
+
+async def read_body(response: aiohttp.ClientResponse) -> bytes:
+    """Read an untrusted response body.
+
+    Raises:
+        ValueError: it exceeds `STATUS_BYTES`.
+    """
+    body = bytearray()
+    async for chunk in response.content.iter_chunked(1 << 16):
+        body += chunk
+        if len(body) > STATUS_BYTES:
+            raise ValueError(f"more than {STATUS_BYTES:,} bytes, expected a status")
+    return bytes(body)
+
+
+async def request_statuses(
+    addresses: Sequence[str], credentials: Credentials | None = None, seconds: float = STATUS_S
+) -> list[StatusReply]:
+    """Request the status of each `host:port` concurrently."""
+    scheme = "http" if credentials is None else "https"
+    async with session(credentials, seconds) as client:
+        return await asyncio.gather(
+            *(_request_status(client, scheme, at) for at in dict.fromkeys(addresses))
+        )
+
+
+async def _request_status(client: aiohttp.ClientSession, scheme: str, address: str) -> StatusReply:
+    body = b""
+    try:
+        url = f"{scheme}://{address}/v1/status"
+        async with client.get(url, allow_redirects=False) as response:
+            body = await read_body(response)
+        status = json.loads(body) if response.status == 200 else None
+    except TimeoutError:
+        return StatusReply(address, "silent")
+    except aiohttp.ClientConnectorError as error:
+        found = connection_error(error)
+        return StatusReply(address, _OUTCOMES.get(type(found), "unreachable"), detail=str(found))
+    except (aiohttp.ClientError, OSError, ValueError, RecursionError) as error:
+        return StatusReply(
+            address, "stranger", detail=printable(str(error) or type(error).__name__)
+        )
+    if isinstance(status, dict) and isinstance(status.get("node"), str):
+        return StatusReply(address, "node", status)
+    text = body[:_DETAIL_BYTES].decode(errors="replace")
+    detail = "" if response.status == 200 else printable(f"{response.status} {text}".strip())
+    return StatusReply(address, "keyed" if _DECLINED in body else "stranger", detail=detail)

@@ -1,0 +1,165 @@
+"""What nodes announce, and what is made of what strangers announce; see also test_discovery."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing
+from dataclasses import replace
+from ipaddress import IPv6Interface
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from zeroconf.asyncio import AsyncServiceInfo
+
+from p2pfl.errors import ConfigError
+from p2pfl.lan.discovery.interfaces import Interface, Verdict
+from p2pfl.lan.discovery.mdns import (
+    SERVICE,
+    Announcement,
+    Mdns,
+    _shared_last,
+    incompatibility,
+    parse_record,
+)
+from p2pfl.lan.worker import background
+from p2pfl.ports import PeerAnnouncement
+from tests.lan.transport.test_http import come_true
+
+NODE = "0123456789abcdef0123456789abcdef"
+LAYOUT = "9a8b7c6d5e4f3a2b"
+ANNOUNCEMENT = Announcement(NODE, "laptop", "kitchen", LAYOUT, "1")
+SEEN = PeerAnnouncement(("a:1",), NODE, "kitchen", LAYOUT, "1", "laptop")
+
+hexes = st.text("0123456789abcdef", min_size=8, max_size=57)
+texts = st.text(min_size=1, max_size=64).filter(
+    lambda text: text.isprintable() and len(text.encode("utf-8", "replace")) <= 250
+)
+announcements = st.builds(
+    Announcement, hexes, texts, texts, hexes, st.from_regex(r"[0-9.]{1,16}", fullmatch=True)
+)
+
+
+@given(announcements)
+def test_what_a_node_announces_is_what_others_read(ours: Announcement) -> None:
+    service = ours.service(["10.0.0.5", "fd00::5"], 4000)
+    label = service.name.removesuffix(f".{SERVICE}")
+    assert label.endswith(ours.node), "two nodes of one name are two services"
+    assert len(label.encode()) <= 63
+    # What zeroconf itself checks of a name, and makes of a record, that it receives.
+    received = AsyncServiceInfo(SERVICE, service.name, properties=service.text)
+    seen = parse_record(received.decoded_properties, ["10.0.0.5:4000"])
+    assert seen == PeerAnnouncement(
+        ("10.0.0.5:4000",), ours.node, ours.swarm, ours.layout, ours.version, ours.name
+    )
+
+
+keys = st.sampled_from(["v", "node", "swarm", "layout", "name", "V", "", "x"])
+
+
+@given(st.dictionaries(keys, st.none() | st.text(max_size=80)), st.booleans())
+def test_any_record_is_parsed_to_valid_fields_or_ignored(
+    record: dict[str, str | None], is_node: bool
+) -> None:
+    seen = parse_record(record | ({"v": "1", "node": NODE} if is_node else {}), ["a:1"])
+    if seen is not None:
+        fields = [
+            text for text in (seen.swarm, seen.name, seen.layout, seen.node) if text is not None
+        ]
+        assert all(text.isprintable() and 0 < len(text) <= 64 for text in fields)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        *({"v": None}, {"node": None}, {"node": "0123"}, {"node": "a" * 58}, {"node": "NOT-HEX"}),
+        *({"v": "12345678901234567"}, {"swarm": ""}, {"swarm": "a" * 65}, {"swarm": "\x1b[2J"}),
+        *({"name": "two\nlines"}, {"layout": "zz"}, {"name": "😀" * 64}),
+    ],
+    ids=str,
+)
+def test_an_invalid_record_is_neither_parsed_nor_announced(changes: dict[str, str | None]) -> None:
+    assert parse_record(ANNOUNCEMENT.record() | changes, ["a:1"]) is None
+    ours = {{"v": "version"}.get(key, key): value or "" for key, value in changes.items()}
+    with pytest.raises(ConfigError, match="expected "):
+        replace(ANNOUNCEMENT, **ours)
+
+
+def test_a_record_of_another_version_may_have_other_fields() -> None:
+    seen = parse_record({"v": "7", "node": NODE, "colour": "blue", "flag": None}, ["a:1"])
+    assert seen == PeerAnnouncement(("a:1",), NODE, version="7")
+
+
+@pytest.mark.parametrize(
+    ("seen", "swarm", "layout", "version", "reason"),
+    [
+        (SEEN, "kitchen", LAYOUT, "1", None),
+        (SEEN, None, None, None, None),
+        (PeerAnnouncement(("a:1",)), "kitchen", LAYOUT, "1", None),
+        (SEEN, "garage", "3f" * 8, "1", "other swarm 'kitchen'"),
+        (SEEN, "kitchen", "3f" * 8, "1", "other model (layout 9a8b7c6d instead of 3f3f3f3f)"),
+        (SEEN, "garage", "3f" * 8, "2", "other protocol version 1 (this is 2)"),
+    ],
+)
+def test_an_incompatible_peer_has_a_reason(
+    seen: PeerAnnouncement,
+    swarm: str | None,
+    layout: str | None,
+    version: str | None,
+    reason: str | None,
+) -> None:
+    assert incompatibility(seen, swarm, layout, version) == reason
+
+
+# --- what is shown now ---------------------------------------------------------------------------
+
+
+def at(host: str, name: str = "laptop", node: str = NODE) -> AsyncServiceInfo:
+    return replace(ANNOUNCEMENT, name=name, node=node).service([host], 4000)
+
+
+def test_fake_announcements_take_bounded_memory_and_hide_no_later_node() -> None:
+    mdns = Mdns(None, known=5)
+    for number in range(12):
+        assert mdns._on_record(at("192.168.1.8", node=f"{number:032x}"))
+    assert len(mdns._seen) == 5
+    assert mdns._on_record(at("192.168.1.9"))
+
+
+def test_a_node_that_is_announced_under_two_names_is_gone_with_the_last() -> None:
+    mdns, old, renamed = Mdns(None), at("192.168.1.8"), at("192.168.1.9", "pi")
+    first, second = mdns._on_record(old), mdns._on_record(renamed)
+    assert first is not None
+    assert second is not None
+    assert mdns._on_removed(old.name) == second
+    assert mdns._on_removed(renamed.name) == replace(second, gone=True)
+
+
+def test_our_id_is_reported_only_at_a_foreign_address() -> None:
+    mdns = Mdns(ANNOUNCEMENT, lambda: "[::]:4000")
+    mdns._used = (Interface("eth0", 2, (IPv6Interface("fd00::1/64"),), Verdict.USED),)
+    assert mdns._on_record(at("fd00::1")) is None
+    copied = mdns._on_record(at("fd00::9"))
+    assert copied is not None
+    assert copied.addresses == ("[fd00::9]:4000",)
+
+
+async def test_a_missing_interface_is_awaited_and_logged_once(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    events = Mdns(None, interfaces=["w0"], poll_s=0.01).events()
+    async with aclosing(events), background(mdns=anext(events)):
+        await come_true(lambda: caplog.messages)
+        await asyncio.sleep(0.1)  # further polls log nothing
+    (message,) = caplog.messages
+    assert "mDNS waits for an interface: unknown interface 'w0', known: lo" in message
+
+
+def test_an_address_that_two_devices_have_is_shown_last() -> None:
+    bridge = "172.30.32.1:4000"
+    anna, boris, twin = (
+        PeerAnnouncement((bridge, f"192.168.77.{host}:4000"), node)
+        for host, node in ((1, "a" * 32), (2, "b" * 32), (1, "c" * 32))
+    )
+    assert _shared_last(anna, [anna, boris, twin]).addresses[0] == "192.168.77.1:4000"
+    assert _shared_last(anna, [anna, twin]).addresses[0] == bridge, "one device, two nodes"
