@@ -38,7 +38,7 @@ from p2pfl.learning.task import is_module
 from p2pfl.ports import Evaluation
 
 if TYPE_CHECKING:
-    from p2pfl.learning.torch_private import PrivateLoop
+    from p2pfl.learning.pytorch.private import PrivateLoop
 
 log = logging.getLogger(__name__)
 
@@ -129,8 +129,8 @@ def join(
     def make_learner(given: Any, mechanism: Mechanism | None) -> LoopLearner:
         if not is_module(given):
             return LoopLearner(ArrayWeights(given, shared, facts), optimizer, samples)
-        from p2pfl.learning.torch_private import PrivateLoop
-        from p2pfl.learning.torch_weights import ModuleWeights
+        from p2pfl.learning.pytorch.private import PrivateLoop
+        from p2pfl.learning.pytorch.weights import ModuleWeights
 
         weights = ModuleWeights(given, shared, facts, keeps_modes=mechanism is not None)
         if mechanism is None:

@@ -1,4 +1,4 @@
-"""A task's data: arrays and tables in memory, or a torch loader (`torch_data.py`)."""
+"""A task's data: arrays and tables in memory, or a torch loader (`pytorch/data.py`)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from p2pfl.learning.partition import RULES, Partition, Shard, shards, shifted
 from p2pfl.learning.validation import Arrays, checked_data, describe
 
 if TYPE_CHECKING:
-    from p2pfl.learning.torch_data import Loader
+    from p2pfl.learning.pytorch.data import Loader
 
 Data: TypeAlias = "Arrays | Loader"
 
@@ -98,7 +98,7 @@ def as_data(given: Any, again: Callable[[], Any], schema: Schema, where: str) ->
             f"{where} gives {describe(given)}, expected (x, y) or, for a torch model, a Dataset, "
             "a DataLoader or an iterable of batches"
         )
-    from p2pfl.learning.torch_data import Loader
+    from p2pfl.learning.pytorch.data import Loader
 
     return Loader(given, again, where)
 

@@ -32,7 +32,7 @@ from p2pfl.learning.user_code import user_errors
 from p2pfl.ports import MODEL, Clock, Evaluation, Learner, State, Update, with_prefix
 
 if TYPE_CHECKING:
-    from p2pfl.learning.torch_weights import ModuleWeights
+    from p2pfl.learning.pytorch.weights import ModuleWeights
 
 TIME_SHARE, TIME_SHARE_ALONE = 0.015, 0.001
 """Of the loop's time for hand-overs; a node that is alone needs them for checkpoints only."""
@@ -77,7 +77,7 @@ class LoopLearner(Learner):
         self._rate: Callable[[], float] = lambda: 1.0
         self._capture_moments: Callable[[], Callable[[], State]] = lambda: dict
         if optimizer is not None:
-            from p2pfl.learning.torch_optimizer import capture_moments, learning_rate
+            from p2pfl.learning.pytorch.optimizer import capture_moments, learning_rate
 
             self._rate = lambda: learning_rate(optimizer)
             self._capture_moments = lambda: capture_moments(optimizer)
@@ -114,7 +114,7 @@ class LoopLearner(Learner):
         """Put a saved `state` into the loop's model and optimizer, while the loop is joining."""
         self.weights.restore(state)
         if self._optimizer is not None:
-            from p2pfl.learning.torch_optimizer import restore_moments
+            from p2pfl.learning.pytorch.optimizer import restore_moments
 
             restore_moments(self._optimizer, state)
         self._capture()

@@ -377,7 +377,7 @@ class Prepared:
             if task.learner is not None:
                 return self._custom_learner(task.learner, train, seed, model)
             if is_module(model):
-                from p2pfl.learning.torch_learner import TorchLearner
+                from p2pfl.learning.pytorch.learner import TorchLearner
 
                 learner = TorchLearner(self, train, seed, model, mechanism)
             elif _is_estimator(model):
@@ -510,7 +510,7 @@ def _model(task: Task, start: int) -> Any:
         if "torch" not in sys.modules:
             return model
     # torch may have come in with the call itself: drawn again, now from the seed
-    from p2pfl.learning.torch_device import seeded
+    from p2pfl.learning.pytorch.device import seeded
 
     with seeded(start):
         return task.model()

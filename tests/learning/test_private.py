@@ -16,8 +16,8 @@ from p2pfl.errors import TaskError
 from p2pfl.learning.numpy_learner import MLP
 from p2pfl.learning.private import Mechanism
 from p2pfl.learning.task import build_learner
+from tests.learning.pytorch.test_learner import X, Y, backbone, delta, normalised, task
 from tests.learning.test_learner import OPTIMIZERS, perceptron
-from tests.learning.test_torch_learner import X, Y, backbone, delta, normalised, task
 from tests.test_models import tiny_gpt
 
 

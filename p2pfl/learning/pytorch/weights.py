@@ -26,7 +26,7 @@ from torch.nn.parameter import is_lazy
 
 from p2pfl.core.parameters import SQRT, Entry, Layout, Vector
 from p2pfl.errors import TaskError
-from p2pfl.learning.torch_data import as_tensor
+from p2pfl.learning.pytorch.data import as_tensor
 from p2pfl.ports import MODEL, TIED, State, pack_json, with_prefix
 
 log = logging.getLogger(__name__)

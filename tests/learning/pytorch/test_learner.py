@@ -16,12 +16,12 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 from p2pfl.errors import ConfigError, LearnerError, TaskError
 from p2pfl.lan.storage.checkpoint_file import Checkpoints
 from p2pfl.learning.partition import Shard, parse_partition
+from p2pfl.learning.pytorch.data import Loader
+from p2pfl.learning.pytorch.device import Device, find_device, seeded
+from p2pfl.learning.pytorch.loss import Forward
+from p2pfl.learning.pytorch.optimizer import Optimizer
+from p2pfl.learning.pytorch.weights import ModuleWeights
 from p2pfl.learning.task import Task, build_learner
-from p2pfl.learning.torch_data import Loader
-from p2pfl.learning.torch_device import Device, find_device, seeded
-from p2pfl.learning.torch_loss import Forward
-from p2pfl.learning.torch_optimizer import Optimizer
-from p2pfl.learning.torch_weights import ModuleWeights
 from p2pfl.ports import Checkpoint
 from tests.learning.test_learner import OPTIMIZERS, data, perceptron
 

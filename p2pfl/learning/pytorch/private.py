@@ -27,10 +27,10 @@ from p2pfl.errors import TaskError
 from p2pfl.learning.data import Data
 from p2pfl.learning.loop_learner import LoopLearner, Weights
 from p2pfl.learning.private import Mechanism, Sum, sum_clipped
+from p2pfl.learning.pytorch.data import Loader
+from p2pfl.learning.pytorch.device import Device, seeded
+from p2pfl.learning.pytorch.loss import Forward
 from p2pfl.learning.task import Task
-from p2pfl.learning.torch_data import Loader
-from p2pfl.learning.torch_device import Device, seeded
-from p2pfl.learning.torch_loss import Forward
 from p2pfl.learning.user_code import user_errors
 
 log = logging.getLogger(__name__)

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.errors import ConfigError, TaskError
-from p2pfl.learning.torch_data import map_tensors, rows_of, targets_of
+from p2pfl.learning.pytorch.data import map_tensors, rows_of, targets_of
 from p2pfl.learning.validation import IGNORED
 
 log = logging.getLogger(__name__)

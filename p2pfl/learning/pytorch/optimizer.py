@@ -15,8 +15,8 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.errors import TaskError
-from p2pfl.learning.torch_data import as_tensor
-from p2pfl.learning.torch_weights import as_array
+from p2pfl.learning.pytorch.data import as_tensor
+from p2pfl.learning.pytorch.weights import as_array
 from p2pfl.learning.validation import describe
 from p2pfl.ports import OPTIMIZER, State, pack_json, unpack_json, with_prefix
 

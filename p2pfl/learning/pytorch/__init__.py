@@ -1,0 +1,1 @@
+"""Training with PyTorch; only these modules need torch."""

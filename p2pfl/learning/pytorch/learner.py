@@ -1,0 +1,283 @@
+"""The learner for any `torch.nn.Module`.
+
+Weights come in and deltas go out as numpy vectors. Only the files `torch_*.py` import torch:
+
+    torch_weights     which tensors are shared, private and frozen
+    torch_data        batches
+    torch_loss        from a batch to its loss
+    torch_optimizer   optimizer, schedule, clipping
+    torch_private     gradients with differential privacy
+    torch_device      accelerators, mixed precision, memory
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from itertools import count
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from p2pfl.core.parameters import Vector
+from p2pfl.errors import LearnerError
+from p2pfl.learning.batches import Batches
+from p2pfl.learning.data import Data
+from p2pfl.learning.metrics import Scores
+from p2pfl.learning.private import Mechanism
+from p2pfl.learning.pytorch.data import Loader, rows_of, tensors_of
+from p2pfl.learning.pytorch.device import Device, seeded
+from p2pfl.learning.pytorch.loss import Forward, check_classes
+from p2pfl.learning.pytorch.optimizer import (
+    Optimizer,
+    capture_moments,
+    learning_rate,
+    restore_moments,
+)
+from p2pfl.learning.pytorch.private import PrivateBackward
+from p2pfl.learning.pytorch.weights import ModuleWeights, abbreviated, as_array, check_parameters
+from p2pfl.learning.task import Prepared
+from p2pfl.learning.user_code import user_errors
+from p2pfl.learning.validation import checked_update
+from p2pfl.ports import PROGRESS, Evaluation, Learner, State, Update, pack_json, unpack_json
+
+EVALUATION_VALUES = 1 << 15
+"""Evaluation batches exceed those of training only while inputs and outputs are this small."""
+_MOMENTS = "the optimizer's state", 'use optimizer = "sgd", which has none, or freeze more layers'
+
+
+class TorchLearner(Learner):
+    """Minibatch training of a module.
+
+    A local step is the optimizer's, then z -= eta * momentum, where eta is its learning rate.
+    Layers that `model()` left in eval mode stay in it.
+
+    Args:
+        parts: the task and its test data.
+        train: this node's samples.
+        seed: of their order, and of what the model draws while it trains (dropout).
+        module: what `model()` gave under the swarm's seed.
+        mechanism: makes the steps differentially private.
+
+    Raises:
+        TaskError: model, data, loss or optimizer cannot be used, or do not fit each other.
+        ConfigError: there is no such device.
+    """
+
+    def __init__(
+        self,
+        parts: Prepared,
+        train: Data,
+        seed: int,
+        module: nn.Module,
+        mechanism: Mechanism | None = None,
+    ) -> None:
+        task = self._task = parts.task
+        self._parts, self._module, self._is_initial = parts, module, True
+        self._mechanism, self.budget = mechanism, mechanism.budget if mechanism else None
+        self._private: PrivateBackward | None = None
+        for name, parameter in module.named_parameters():
+            if task.is_private and "lora_A" in name:  # noise then enters linearly: arXiv:2403.12313
+                parameter.requires_grad_(False)
+        check_parameters(module)
+        self._device = Device(module, task.device, task.precision)
+        self._in_eval_mode = [layer for layer in module.modules() if not layer.training]
+        self._set_training_mode()
+        with user_errors("shared()", task.path):
+            self._weights = ModuleWeights(module, task.shared, parts.facts, task.buffers)
+        self.layout, self.has_private = self._weights.layout, self._weights.has_private
+        self.summary = f"{self._weights.summary}{self._describe_modes()}; on {self._device}"
+        self._forward = Forward(task, module)
+        with (
+            user_errors("optimizer() or scheduler()", task.path),
+            self._device.allocating(*_MOMENTS),
+        ):
+            self._optimizer = Optimizer(task, module, self._device.scaler)
+        self._rng, self._order_rng = np.random.default_rng((seed, 1)), np.random.default_rng(seed)
+        self.use(train)
+        self._batches = (batch for _ in count() for batch in self._train.training(self._order))
+        self._test, row_values = self._checked(parts.test, "test_data()")
+        self._test_rows = task.eval_batch_size or max(
+            task.batch_size, EVALUATION_VALUES // max(row_values, 64)
+        )
+        self.evaluation_steps = self._test.samples / self._train.batch_size(task.batch_size) / 3
+        self._capture(self._weights.state())
+
+    def use(self, train: Data) -> None:
+        """Train on these data from now on; a `DataLoader` or a stream first ends its epoch.
+
+        Raises:
+            TaskError: they do not fit the model; nothing was changed.
+        """
+        if self._mechanism is None:
+            loader, _ = self._checked(train, "train_data()")
+        else:
+            loader = Loader(train, tuple, "train_data()") if isinstance(train, tuple) else train
+            parts = self._task, self._module, self._device, self._mechanism
+            self._private = self._private or PrivateBackward(*parts, loader)
+            self._checked(train, "train_data()")
+            self._mechanism.use(train)
+        self.samples, size = loader.samples, self._task.batch_size
+        self._order = Batches(loader.samples or size, size, self._order_rng)
+        self._train = loader
+
+    def initial(self) -> Vector:
+        """The weights all nodes of the swarm start from: (d,) float32, new."""
+        if self._is_initial:
+            return self._weights.read()
+        return self._parts.learner(self._parts.train, 0).initial()
+
+    def step(self, weights: Vector, steps: int, momentum: Vector | None) -> Update:
+        """Take local steps from `weights` and return the delta, as `Learner.step` says.
+
+        Raises:
+            LearnerError: loss or weights became non-finite. Private values and the schedule are as
+                before the call, and the optimizer's moments start anew.
+            TaskError: the device has too little memory.
+        """
+        self._load(weights)
+        descend = None if momentum is None else self._weights.descent(momentum)
+        optimizer, rates, losses = self._optimizer, [], []
+        try:
+            with seeded(int(self._rng.integers(1 << 63)), self._device.device):
+                for done in range(1, steps + 1):
+                    rates.append(learning_rate(optimizer.inner))
+                    backward = self._closure(f"local step {done} of {steps}")
+                    with self._device.allocating(*_MOMENTS):
+                        losses.append(optimizer.step(backward))
+                    if descend is not None:
+                        descend(rates[-1])
+            optimizer.zero_grad()  # before the delta needs as much memory
+            delta, private = self._weights.read(), self._weights.state()
+            delta -= weights
+            update = checked_update(delta, np.array(losses), statistics.mean(rates))
+            if any(np.isnan(array).any() for array in private.values()):
+                raise LearnerError(f"private weights are not finite after {steps} local steps")
+        except LearnerError:
+            private, progress, _ = self._captured
+            self._weights.restore(private)
+            self._optimizer = Optimizer(self._task, self._module, self._device.scaler)
+            self._optimizer.resume(progress["optimizer"])
+            raise
+        self._capture(private)
+        return update
+
+    def evaluate(self, weights: Vector) -> Evaluation:
+        """Measure `weights`, (d,) float32, on the test data; `metrics.py` lists the figures."""
+        self._load(weights)
+        scores = Scores(self._task)
+        with self._evaluating():
+            for batch in self._test.epoch(self._test_rows):
+                for piece in self._device.in_pieces(batch, partial(self._measure, "test_data()")):
+                    scores.add(*piece)
+        return scores.result()
+
+    def state(self) -> State:
+        """Private values, moments, schedule and random state, as of the latest finished cycle."""
+        private, progress, moments = self._captured
+        return {**private, PROGRESS: pack_json(progress), **moments()}
+
+    def restore(self, state: State) -> None:
+        """Continue from a saved `state`; a `DataLoader` or a stream begins a new epoch."""
+        self._weights.restore(state)
+        with self._device.allocating(*_MOMENTS):
+            restore_moments(self._optimizer.inner, state)
+        if PROGRESS in state:
+            progress = unpack_json(state[PROGRESS])
+            self._optimizer.resume(progress["optimizer"])
+            self._rng.bit_generator.state = progress["random"]
+            self._order.seek(progress["order"])
+        self._capture(self._weights.state())
+
+    def frozen(self) -> State:
+        """The frozen parameters, unless they are too large to keep a copy of."""
+        return self._weights.frozen()
+
+    def _capture(self, private: State) -> None:
+        progress = {
+            "optimizer": self._optimizer.progress(),
+            "random": self._rng.bit_generator.state,
+            "order": self._order.position(),
+        }
+        self._captured: tuple[State, dict[str, Any], Any]
+        self._captured = private, progress, capture_moments(self._optimizer.inner)
+
+    def _load(self, weights: Vector) -> None:
+        self._is_initial = False
+        self._weights.write(weights)
+
+    def _closure(self, when: str) -> Callable[[], float]:
+        """The function that computes the gradients and the loss of the next step."""
+        if self._private is not None:
+            return partial(self._private, self._train)
+        return partial(self._device.in_pieces, next(self._batches), partial(self._backward, when))
+
+    def _backward(self, when: str, pieces: Iterator[tuple[Any, float]]) -> float:
+        """Compute the gradients of one batch; return its loss."""
+        self._optimizer.zero_grad()
+        total = 0.0
+        for piece, share in pieces:
+            with self._device.autocast():
+                result = self._forward(piece, "train_data()")
+            loss = result.loss.item()
+            if math.isfinite(loss):
+                scaled = self._device.scaler.scale(result.loss)
+                torch.autograd.backward(scaled if share == 1 else scaled * share)
+                total += loss * share
+            elif not self._forward.is_unlabelled(result):
+                raise LearnerError(f"loss is {loss} in {when}")
+        return total
+
+    def _measure(self, where: str, pieces: Iterator[tuple[Any, float]]) -> list[tuple[Any, ...]]:
+        """Return the arguments of `Scores.add` for each piece of a batch."""
+        found = []
+        for piece, _ in pieces:
+            with self._device.autocast():
+                loss, *tensors, axis = self._forward(piece, where)
+            arrays = (as_array(t) if isinstance(t, Tensor) and t.ndim else None for t in tensors)
+            found.append((loss.item(), rows_of(piece), *arrays, axis))
+        return found
+
+    def _checked(self, data: Data, where: str) -> tuple[Loader, int]:
+        """Try the model on a batch; return the loader, and the values in and out per sample."""
+        task = self._task
+        loader = Loader(data, tuple, where) if isinstance(data, tuple) else data
+        with self._evaluating():
+            with user_errors(where, task.path):
+                batch = next(loader.epoch(task.batch_size))
+            tensors = tensors_of(batch)
+            shapes = ", ".join(f"{tuple(t.shape)} {t.dtype}".replace("torch.", "") for t in tensors)
+            with user_errors(f"model and loss on a batch of {where}, {shapes}", task.path):
+                pieces = self._device.in_pieces(batch, partial(self._measure, where))
+        _, rows, outputs, _, axis = pieces[0]
+        if isinstance(data, tuple) and data[1].dtype.kind == "i" and not (task.loss or task.step):
+            check_classes(int(data[1].max()), outputs.shape[axis], where)
+        values = sum(tensor.numel() for tensor in tensors) // rows_of(batch)
+        return loader, values + (EVALUATION_VALUES if outputs is None else outputs.size // rows)
+
+    @contextmanager
+    def _evaluating(self) -> Iterator[None]:
+        self._module.eval()
+        try:
+            # not inference_mode: what a model caches in it cannot be used in training
+            with torch.no_grad(), seeded(0, self._device.device):
+                yield
+        finally:
+            self._set_training_mode()
+
+    def _set_training_mode(self) -> None:
+        self._module.train()
+        for layer in self._in_eval_mode:
+            layer.training = False
+
+    def _describe_modes(self) -> str:
+        layers = [(n, m) for n, m in self._module.named_modules() if not list(m.children())]
+        fixed, others = ([n for n, m in layers if m.training is mode] for mode in (False, True))
+        if not fixed:
+            return ""
+        return f"; in eval mode: {abbreviated(fixed, others) if others else 'all layers'}"
