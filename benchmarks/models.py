@@ -338,7 +338,7 @@ def peak_models(options: dict[str, Any] | None) -> tuple[float, int]:
 
 
 def memory() -> Rows:
-    from p2pfl.scenario.faulty_transport import free_ports
+    from p2pfl.scenario.process_engine.faulty_transport import free_ports
 
     (port,) = free_ports(1)
     pair = [{"cycles": 10, "port": port}, {"cycles": 10, "peers": [f"127.0.0.1:{port}"]}]

@@ -32,8 +32,8 @@ from p2pfl.core.limits import CheckpointPace
 from p2pfl.lan.storage import journal
 from p2pfl.learning.task import BUILT_IN
 from p2pfl.scenario.checks import figures, mean_accuracy
-from p2pfl.scenario.faulty_transport import free_ports
 from p2pfl.scenario.load import load
+from p2pfl.scenario.process_engine.faulty_transport import free_ports
 from p2pfl.scenario.stage_sim import simulate
 from p2pfl.scenario.trace import Trace
 

@@ -254,7 +254,7 @@ async def _run(ready: Prepared, network: Path | None, *, quiet: bool) -> tuple[s
     with suppress(asyncio.CancelledError):
         wrap_transport = None
         if network is not None:
-            from p2pfl.scenario.faulty_transport import on_faulty_network
+            from p2pfl.scenario.process_engine.faulty_transport import on_faulty_network
 
             wrap_transport = on_faulty_network(network, ready.seed)
         async with run_node(ready, wrap_transport) as started:

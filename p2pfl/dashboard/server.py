@@ -10,13 +10,13 @@ A stream begins with a whole view. Then one comes every second, the curves with 
 between them each exchange (`merge`) and each entry of the timeline (`timeline`), as it happens.
 https://html.spec.whatwg.org/multipage/server-sent-events.html
 
-In an open swarm any client may read them, except pages of other sites (see `lan.transport.browsers`). The
-Content Security Policy keeps the page from loading anything external. A swarm with a key requires
-a client certificate, so browsers go through `p2pfl page` (see `proxy`). `--no-page` removes only
-the first two routes.
+In an open swarm any client may read them, except pages of other sites (see
+`lan.transport.browsers`). The Content Security Policy keeps the page from loading anything
+external. A swarm with a key requires a client certificate, so browsers go through `p2pfl page` (see
+`proxy`). `--no-page` removes only the first two routes.
 
-All routes are read-only. A connection buffers about `_CHUNK_BYTES` at most, and `lan.transport.listener`
-disconnects clients that stop reading.
+All routes are read-only. A connection buffers about `_CHUNK_BYTES` at most, and
+`lan.transport.listener` disconnects clients that stop reading.
 """
 
 from __future__ import annotations

@@ -74,7 +74,7 @@ def play(
 
         trace = simulate(scenario, show, events=events)
     else:
-        from p2pfl.scenario.stage_processes import run_processes
+        from p2pfl.scenario.process_engine.stage import run_processes
 
         trace = asyncio.run(run_processes(scenario, folder or Path("run"), show))
     return with_baseline(trace) if scenario.measure.alone else trace

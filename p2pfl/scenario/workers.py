@@ -24,9 +24,9 @@ from typing import Any, NamedTuple, TypeAlias
 import p2pfl
 from p2pfl.configuring import from_mapping
 from p2pfl.errors import ConfigError, NetworkError
-from p2pfl.scenario.guard import Guard
 from p2pfl.scenario.load import dump
 from p2pfl.scenario.play import play
+from p2pfl.scenario.process_engine.guard import Guard
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.tables import summary
 

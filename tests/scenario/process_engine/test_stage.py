@@ -24,12 +24,12 @@ from p2pfl.core import wire
 from p2pfl.core.codecs import encode
 from p2pfl.core.messages import Model, Packet, Pull
 from p2pfl.errors import ConfigError, NetworkError
-from p2pfl.scenario import stage_processes
-from p2pfl.scenario.guard import Guard
-from p2pfl.scenario.process_config import check_supported, needs_network, node_config
-from p2pfl.scenario.processes import UNFLUSHED_S, NodeProcess
+from p2pfl.scenario.process_engine import stage as stage_processes
+from p2pfl.scenario.process_engine.config import check_supported, needs_network, node_config
+from p2pfl.scenario.process_engine.guard import Guard
+from p2pfl.scenario.process_engine.processes import UNFLUSHED_S, NodeProcess
+from p2pfl.scenario.process_engine.stage import ProcessStage, run_processes
 from p2pfl.scenario.spec import Scenario
-from p2pfl.scenario.stage_processes import ProcessStage, run_processes
 from tests.lan.transport.test_http import come_true
 
 LIVE = (
@@ -174,7 +174,7 @@ async def test_an_exit_is_a_death_unless_a_stop_condition_is_set(
 async def test_a_node_that_does_not_exit_in_time_is_killed_and_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pfl.scenario.processes.STOPPING_S", 0.3)
+    monkeypatch.setattr("p2pfl.scenario.process_engine.processes.STOPPING_S", 0.3)
     async with running_stage(tmp_path, scenario(1), STUCK) as stage:
         await come_true(lambda: (stage.nodes[0].state_dir / "up").exists())
     assert stage.notes == ["killed, because they did not end when asked to: n1"]
@@ -200,8 +200,8 @@ def test_nothing_outlives_a_parent_that_is_killed(tmp_path: Path) -> None:
     code = f"""
 import signal, sys, time
 from pathlib import Path
-from p2pfl.scenario.guard import Guard
-from p2pfl.scenario.processes import Condition, NodeProcess
+from p2pfl.scenario.process_engine.guard import Guard
+from p2pfl.scenario.process_engine.processes import Condition, NodeProcess
 guard = Guard()
 for name in ("a", "b"):
     command = [sys.executable, "-c", {STUCK!r}, "--name", name, "--config", sys.argv[1] + "/x"]

@@ -25,7 +25,7 @@ from typing import Any
 
 from p2pfl.errors import NetworkError
 from p2pfl.lan.storage.identity import JOURNAL
-from p2pfl.scenario.guard import Guard
+from p2pfl.scenario.process_engine.guard import Guard
 
 STOPPING_S = 3.0
 """Grace period between SIGTERM and SIGKILL."""

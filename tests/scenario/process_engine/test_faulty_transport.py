@@ -21,7 +21,12 @@ from p2pfl.core.mixing import Mixing
 from p2pfl.errors import PeerTimeout
 from p2pfl.lan.addresses import join
 from p2pfl.ports import Service, Traffic
-from p2pfl.scenario.faulty_transport import HOST, FaultyNetwork, FaultyTransport, free_ports
+from p2pfl.scenario.process_engine.faulty_transport import (
+    HOST,
+    FaultyNetwork,
+    FaultyTransport,
+    free_ports,
+)
 from p2pfl.sim.loop import run
 
 NAMES = ("n1", "n2", "n3")
@@ -123,7 +128,9 @@ def virtual(test: Callable[[World], Awaitable[None]]) -> Callable[..., None]:
             await test(world)
 
     def wrapper(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr("p2pfl.scenario.faulty_transport.time", SimpleNamespace(monotonic=now))
+        monkeypatch.setattr(
+            "p2pfl.scenario.process_engine.faulty_transport.time", SimpleNamespace(monotonic=now)
+        )
         run(main(World(tmp_path)))
 
     return wrapper
