@@ -1,0 +1,265 @@
+"""Builds the learner of a task; what `model()` returns decides which one.
+
+torch is imported only by tasks that use it.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from inspect import isfunction
+from typing import Any, cast
+
+import numpy as np
+
+from p2pfl.core.parameters import Layout
+from p2pfl.errors import TaskError
+from p2pfl.learning.batches import swarm_seed
+from p2pfl.learning.data import (
+    Data,
+    Schema,
+    as_arrays,
+    as_data,
+    count,
+    fingerprints,
+    shard_of,
+    subset,
+)
+from p2pfl.learning.numpy_learner import NumpyLearner, NumpyModel
+from p2pfl.learning.partition import Shard
+from p2pfl.learning.private import Mechanism
+from p2pfl.learning.task_type import Task
+from p2pfl.learning.user_code import UserLearner, Wrapper, user_errors
+from p2pfl.learning.validation import describe
+from p2pfl.ports import Learner
+
+_FOR_TORCH = ("loss", "step", "optimizer", "scheduler", "clip_norm", "shared")
+
+
+def build_learner(
+    task: Task,
+    mechanism: Mechanism | None = None,
+    *,
+    swarm: str,
+    seed: int,
+    shard: Shard | None = None,
+    threads: int | None = 1,
+) -> Learner:
+    """Build a task's learner, after checking model and data on a few samples.
+
+    Args:
+        task: what to learn.
+        swarm: name of the swarm; its hash seeds the initial weights, so all nodes start equal.
+        seed: of this node's batch order, >= 0.
+        shard: the part of the training data that is this node's; all of it if None.
+        threads: of torch, for the whole process; None leaves torch's own choice.
+        mechanism: makes its steps differentially private.
+
+    Raises:
+        TaskError: the user's code raised, or what it gives cannot be used; one sentence.
+    """
+    if mechanism is not None and shard is not None and task.reload_every_s:
+        raise TaskError(
+            f"{task.name}: with privacy, reload_every_s cannot be combined with a shard"
+        )
+    parts = prepare(replace(task, is_private=mechanism is not None), swarm, threads)
+    train = shard_of(parts.train, shard)
+    learner = parts.learner(train, seed, parts.model, mechanism)
+    if task.reload_every_s is None:
+        return learner
+    return cast(Learner, _Reloading(learner, parts, shard, train))
+
+
+@dataclass(frozen=True, slots=True)
+class Prepared:
+    """A task's loaded and validated model and data, from which learners are built.
+
+    Attributes:
+        task: what to learn.
+        swarm_seed: of the initial weights, equal at all nodes of a swarm.
+        model: what `model()` gave.
+        train, test: all samples.
+        schema: the names of their classes and columns.
+        facts: what must be equal on all nodes besides the weights' shapes; see `Layout`.
+    """
+
+    task: Task
+    swarm_seed: int
+    model: Any
+    train: Data
+    test: Data
+    schema: Schema
+    facts: Mapping[str, str]
+
+    def learner(
+        self, train: Data, seed: int, model: Any = None, mechanism: Mechanism | None = None
+    ) -> Learner:
+        """Build a learner for these training data, and try it on a few samples.
+
+        Args:
+            train: a node's samples.
+            seed: of its batch order, >= 0.
+            model: what it takes over and changes; a new one if None.
+            mechanism: makes its steps differentially private.
+
+        Raises:
+            TaskError: the user's code raised, or what it gives cannot be used; one sentence.
+        """
+        task = self.task
+        learner: Learner
+        with user_errors("model()", task.path):
+            model = _model(task, self.swarm_seed) if model is None else model
+            if mechanism is not None:
+                self._check_private(model)
+            if task.learner is not None:
+                return self._custom_learner(task.learner, train, seed, model)
+            if is_module(model):
+                from p2pfl.learning.pytorch.learner import TorchLearner
+
+                learner = TorchLearner(self, train, seed, model, mechanism)
+            elif _is_estimator(model):
+                from p2pfl.learning.sklearn_learner import SklearnLearner
+
+                learner = SklearnLearner(self, train, seed, model)
+            else:
+                learner = NumpyLearner(self, train, seed, mechanism)
+        return learner if task.path is None else cast(Learner, UserLearner(learner, task.path))
+
+    def _check_private(self, model: Any) -> None:
+        task = self.task
+        if task.learner is not None or _is_estimator(model):
+            why = f"{describe(model)} gives no gradients of single records; use torch or numpy"
+        elif task.buffers == "average":
+            why = 'buffers = "average" would send values without noise'
+        elif task.precision == "float16":
+            why = "float16 cannot scale single records' losses; use bfloat16"
+        elif self.schema.classes and (task.classes is None or isfunction(task.classes)):
+            why = "class names that come from the records reveal them; list them: classes = [...]"
+        else:
+            return
+        raise TaskError(f"{task.name} cannot be trained with privacy: {why}")
+
+    def _custom_learner(
+        self, make: Callable[..., Learner], train: Data, seed: int, model: Any
+    ) -> Learner:
+        task, data = self.task, (as_arrays(part, "learner()") for part in (train, self.test))
+        with user_errors("learner()", task.path):
+            inner = make(model, *data, self.swarm_seed, seed)
+        for name in ["layout", "initial", "step", "evaluate"] + ["use"] * bool(task.reload_every_s):
+            if not hasattr(inner, name):
+                raise TaskError(f"{task.name}: learner() gives {describe(inner)} without '{name}'")
+        learner = cast(Learner, UserLearner(inner, task.path))
+        learner.layout = Layout(inner.layout.entries, {**self.facts, **inner.layout.facts})
+        learner.samples = count(train)
+        return learner
+
+
+class _Reloading(Wrapper):
+    """A learner whose `train_data()` is called again while it trains."""
+
+    def __init__(self, inner: Learner, parts: Prepared, shard: Shard | None, train: Data) -> None:
+        super().__init__(inner)
+        self.reload_every_s, self.samples = parts.task.reload_every_s, count(train)
+        self._task, self._schema, self._shard = parts.task, parts.schema, shard
+        self._known = Counter(fingerprints(train).tolist())
+
+    def reload(self) -> str:
+        train = shard_of(read_data(self._task, "train_data", self._schema)[0], self._shard)
+        known = Counter(fingerprints(train).tolist())
+        new, dropped = (known - self._known).total(), (self._known - known).total()
+        with user_errors("train_data()", self._task.path):
+            self._inner.use(train)
+        self._known, self.samples = known, count(train)
+        if not (new or dropped):
+            return ""
+        return f"{self.samples:,} training samples: {new:,} new, {dropped:,} forgotten"
+
+
+def prepare(
+    task: Task, swarm: str, threads: int | None = 1, test_rows: int | None = None
+) -> Prepared:
+    """Load and validate a task's model and data.
+
+    Args:
+        task, swarm, threads: as those of `build_learner`.
+        test_rows: of more test samples, so many are drawn, always the same; all if None.
+
+    Raises:
+        TaskError: the user's code raised, or what it gives cannot be used; one sentence.
+    """
+    train, schema = read_data(task, "train_data")
+    test, _ = read_data(task, "test_data", schema)
+    if test_rows is not None and count(test) > test_rows:
+        test = subset(test, np.random.default_rng(0).choice(count(test), test_rows, replace=False))
+    start = swarm_seed(swarm)
+    with user_errors("model()", task.path):
+        model = _model(task, start)
+    if task.learner is None and not is_module(model):
+        _check_without_torch(task, model)
+    if is_module(model) and threads is not None:
+        sys.modules["torch"].set_num_threads(threads)
+    with user_errors("preprocessing()", task.path):
+        facts = schema.facts(_value(task.preprocessing))
+    return Prepared(task, start, model, train, test, schema, facts)
+
+
+def _check_without_torch(task: Task, model: Any) -> None:
+    if isinstance(model, type) or not (isinstance(model, NumpyModel) or _is_estimator(model)):
+        raise TaskError(
+            f"{task.name}: model() gives {describe(model)}, expected a torch.nn.Module, a "
+            "scikit-learn estimator or a numpy model such as p2pfl.learning.numpy_learner.MLP"
+        )
+    unused = [name for name in _FOR_TORCH if getattr(task, name) is not None]
+    unused += [f"--device {task.device}"] * (task.device not in ("auto", "cpu"))
+    unused += [f"--precision {task.precision}"] * (task.precision != "float32")
+    if unused:
+        raise TaskError(f"{task.name}: {unused[0]} is for torch, not for {describe(model)}")
+    if _is_estimator(model) and (task.learning_rate or task.weight_decay):
+        raise TaskError(
+            f"{task.name}: {describe(model)} does not use learning_rate and weight_decay; give "
+            "them to it in model()"
+        )
+
+
+def read_data(task: Task, name: str, schema: Schema | None = None) -> tuple[Data, Schema]:
+    """Call `train_data` or `test_data`, and validate the result against an earlier `schema`.
+
+    Raises:
+        TaskError: the function raised, or what it gives cannot be used.
+    """
+    function, where = getattr(task, name), f"{task.name}: {name}()"
+    with user_errors(f"{name}()", task.path):
+        given = function()
+        found = Schema.of(given, _value(task.classes))
+        if schema is not None:
+            schema.check(found, given, where)
+        return as_data(given, function, schema or found, where), schema or found
+
+
+def _value(setting: Any) -> Any:
+    return setting() if isfunction(setting) else setting
+
+
+def _model(task: Task, start: int) -> Any:
+    """Call `model()`, with torch's generator seeded by the swarm's seed."""
+    if "torch" not in sys.modules:
+        model = task.model()
+        if "torch" not in sys.modules:
+            return model
+    # torch may have come in with the call itself: drawn again, now from the seed
+    from p2pfl.learning.pytorch.device import seeded
+
+    with seeded(start):
+        return task.model()
+
+
+def is_module(model: object) -> bool:
+    """Whether this is a torch module; does not import torch."""
+    torch = sys.modules.get("torch")
+    return torch is not None and isinstance(model, torch.nn.Module)
+
+
+def _is_estimator(model: object) -> bool:
+    return type(model).__module__.startswith("sklearn.")

@@ -1,0 +1,112 @@
+"""Finds a task by its name, or loads it from the user's Python file.
+
+A file runs only if the caller allows it, because its path may come from a file that somebody else
+wrote.
+"""
+
+from __future__ import annotations
+
+import difflib
+import importlib.util
+import os
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import fields
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from p2pfl.errors import CodeError, TaskError
+from p2pfl.learning.built_in_tasks import BUILT_IN
+from p2pfl.learning.task_type import REQUIRED, Task
+from p2pfl.learning.user_code import user_errors
+
+_NOT_IN_FILES = {"name", "path", "device", "precision", "is_private"}
+
+
+def find_task(text: str, *, allow_code: bool = False) -> Task:
+    """The built-in task of that name, or the task in the Python file at that path.
+
+    Args:
+        text: a name or a path.
+        allow_code: whether a file may run, with all rights of this process.
+
+    Raises:
+        CodeError: it is a file, and `allow_code` is False; nothing of it ran.
+        TaskError: there is neither, or the file cannot be used; the text says what to do.
+    """
+    if text in BUILT_IN:
+        return BUILT_IN[text]
+    path = task_file(text)
+    if path is not None:
+        check_code(text, allow_code=allow_code)
+        return _load(path)
+    path = Path(text)
+    if path.suffix == ".py":
+        raise TaskError(f"{text}: no such file; 'p2pfl init {text}' writes a template")
+    near = difflib.get_close_matches(text, BUILT_IN, n=1)
+    hint = f"did you mean '{near[0]}'?" if near else f"built in are {', '.join(BUILT_IN)}"
+    raise TaskError(f"no task '{text}': {hint}; or give the path of a Python file")
+
+
+def task_file(text: str) -> Path | None:
+    """The file that `find_task` would run, absolute; None for a built-in task and for no file."""
+    path = Path(text).absolute()
+    with suppress(RuntimeError):  # a user who has no home directory
+        path = Path(text).expanduser().absolute()
+    return path if text not in BUILT_IN and os.path.isfile(path) else None
+
+
+def check_code(text: str, *, allow_code: bool) -> None:
+    """Refuse a task that is a file, unless that is allowed.
+
+    Raises:
+        CodeError: it is a file, and `allow_code` is False.
+    """
+    path = task_file(text)
+    if path is not None and not allow_code:
+        raise CodeError(
+            f"{path} is a program that a file names as its task; it was not run, because it could "
+            "do anything that you can: look at it first"
+        )
+
+
+def _load(path: Path) -> Task:
+    """Import the user's file and build a `Task` from the names that it defines."""
+    if (folder := str(path.parent)) not in sys.path:
+        sys.path.append(folder)  # the user's file may import its neighbours, as a script can
+    # under its own name if that is free, so that spawned DataLoader workers can import it
+    is_free = path.stem.isidentifier() and path.stem not in sys.modules
+    origin = getattr(is_free and importlib.util.find_spec(path.stem), "origin", None)
+    name = path.stem if origin == str(path) else f"p2pfl_task_{path.stem}"
+    spec = importlib.util.spec_from_file_location(name, path)
+    if spec is None or spec.loader is None:
+        raise TaskError(f"{path.name}: is not a Python file; its name must end in .py")
+    module = importlib.util.module_from_spec(spec)
+    sys.modules[name] = module  # dataclasses look their module up there
+    try:
+        with user_errors("running the file", path):
+            spec.loader.exec_module(module)
+    except TaskError:
+        del sys.modules[name]
+        raise
+    found = vars(module)
+    for required in REQUIRED:
+        if required not in found:
+            near = difflib.get_close_matches(required, found, n=1)
+            hint = f", did you mean '{near[0]}'?" if near else f"; define {required}()"
+            raise TaskError(f"{path.name}: has no function '{required}'{hint}")
+    known = {field.name for field in fields(Task)} - _NOT_IN_FILES
+    given = {key: found[key] for key in known if key in found}
+    for name in ("step", "classes", "preprocessing", "metrics"):
+        if isinstance(given.get(name), int | ModuleType):  # a counter or an import of that name
+            del given[name]
+    given.setdefault("classes", lambda: _encoded_classes(found))
+    return Task(name=path.name, path=path, **given)
+
+
+def _encoded_classes(names: Mapping[str, Any]) -> Any:
+    """The classes of a file's only `LabelEncoder`, which numbers them differently per device."""
+    encoders = [value for value in names.values() if type(value).__name__ == "LabelEncoder"]
+    return getattr(encoders[0], "classes_", None) if len(encoders) == 1 else None
