@@ -1,0 +1,1 @@
+"""Learning from a table without code: from a spreadsheet to a prediction."""

@@ -1,0 +1,35 @@
+"""What the user says about a table, where the file does not speak for itself."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReadOptions:
+    """How to read a table; each field is the command-line option of the same name.
+
+    Attributes:
+        label: the column to predict.
+        task: whether the label holds classes or a quantity; None decides by its values.
+        negative: values of the label that form the class `negative`; all others are `positive`.
+        ignore: columns to leave out.
+        missing: more spellings of "no value": `-9` in every column, `chol=0` in one.
+        kind: `zip=category` sets a column's kind: number, category or date.
+        decimal: the decimal mark, for numbers such as 1.234 that can be read in two ways.
+        dates: the order of day, month and year, for dates such as 01/02/2024.
+        encoding: of a text file that is neither Unicode nor Windows-1252.
+        sheet: of a workbook, by name; None takes the one that has the expected columns.
+    """
+
+    label: str | None = None
+    task: Literal["classification", "regression"] | None = None
+    negative: tuple[str, ...] = ()
+    ignore: tuple[str, ...] = ()
+    missing: tuple[str, ...] = ()
+    kind: tuple[str, ...] = ()
+    decimal: Literal[".", ","] | None = None
+    dates: Literal["dmy", "mdy", "ymd"] | None = None
+    encoding: str | None = None
+    sheet: str | None = None
