@@ -36,8 +36,8 @@ from torch import nn
 
 import p2pfl
 from p2pfl.config import NodeConfig
-from p2pfl.lan.storage.checkpoint_file import export as export_model
 from p2pfl.lan.storage.checkpoint_file import newest
+from p2pfl.lan.storage.export import export as export_model
 from p2pfl.learning.datasets import digits
 from p2pfl.learning.partition import Shard, parse_partition, shards
 from p2pfl.learning.task import BUILT_IN, Task, build_learner, find_task

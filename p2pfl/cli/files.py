@@ -98,7 +98,8 @@ def export(
     The file has all that load_state_dict needs: shared, private and frozen values and statistics.
     A running node saves first; on slow links it mixes whole models before, which takes a while.
     """
-    from p2pfl.lan.storage import checkpoint_file, state_files
+    from p2pfl.lan.storage import export as exporting
+    from p2pfl.lan.storage import state_files
 
     tuned: list[Personal] = []
 
@@ -124,11 +125,11 @@ def export(
         state_files.request_export(state_dir)
         if not pretrained:
             change = run_task if mine else None
-            found = checkpoint_file.export(state_dir, out, overwrite=overwrite, change=change)
+            found = exporting.export(state_dir, out, overwrite=overwrite, change=change)
         elif out.is_file() or (out.exists() and not overwrite):
             raise ConfigError(f"{out} exists; give another name, or --overwrite for a folder")
         else:
-            run_task(found := checkpoint_file.trained(state_dir))
+            run_task(found := exporting.trained(state_dir))
     values, swarm, age = found.saved.weights.size, found.about["swarm"], found.saved.age
     facts = {"file": str(out), "parameters": values, "swarm": swarm, "age": age}
     text = f"wrote {out}: {values:,} weights of swarm '{printable(swarm)}', age {age}"

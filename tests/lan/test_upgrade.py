@@ -28,7 +28,8 @@ from p2pfl.errors import StateError
 from p2pfl.lan.credentials.certificates import Chain, issue
 from p2pfl.lan.credentials.keys import ADMISSION, NODE_KEY, NodeKey, SwarmKey
 from p2pfl.lan.discovery.mdns import incompatibility, parse_record
-from p2pfl.lan.storage.checkpoint_file import NEWEST, export
+from p2pfl.lan.storage.checkpoint_file import NEWEST
+from p2pfl.lan.storage.export import export
 from p2pfl.lan.storage.identity import IDENTITY, JOURNAL
 from p2pfl.lan.storage.journal import events
 

@@ -1,4 +1,4 @@
-"""Checkpoints as checksummed safetensors files, and the export of a trained model.
+"""Checkpoints as checksummed safetensors files.
 
     8 bytes   length of the header
     header    JSON, padded to 8 bytes: `__metadata__` (who, when, ages, checksum), then the tensors
@@ -20,14 +20,12 @@ import logging
 import math
 import os
 import time
-import zipfile
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from hashlib import blake2b
 from itertools import chain
-from os.path import realpath
 from pathlib import Path
 from threading import Lock
 from typing import Any, BinaryIO
@@ -42,7 +40,7 @@ from p2pfl.core.parameters import Entry, Layout, chunks, is_finite
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.files import open_nonblocking
 from p2pfl.lan.storage.atomic_write import atomic_write
-from p2pfl.ports import MODEL, OPTIMIZER, TIED, Checkpoint, State, unpack_json, with_prefix
+from p2pfl.ports import OPTIMIZER, Checkpoint, State
 
 log = logging.getLogger(__name__)
 
@@ -174,7 +172,7 @@ class Checkpoints:
         """Write the frozen arrays for `export`, unless they are there; a failure is logged."""
         path = self._newest.with_name(FROZEN)
         with suppress(OSError, StateError):
-            _read_frozen(path, self._layout.digest)
+            read_frozen(path, self._layout.digest)
             return
         try:
             if arrays := frozen():
@@ -368,7 +366,12 @@ def _read(path: Path, file: BinaryIO, total: int, *, training: bool) -> Checkpoi
     return CheckpointFile(path, layout, saved, about)
 
 
-def _read_frozen(path: Path, layout: str) -> State:
+def read_frozen(path: Path, layout: str) -> State:
+    """Read the frozen arrays of the model with this layout digest.
+
+    Raises:
+        OSError, StateError: as `read`; or they belong to another model.
+    """
     found = read(path)
     if found.about["layout"] != layout:
         raise StateError(f"{path} belongs to another model; start the node to have it rewritten")
@@ -385,99 +388,3 @@ def _read_array(
             raise ValueError("it became shorter while it was read")
         digest.update(buffer)
     return vector.reshape(shape)
-
-
-# --- export --------------------------------------------------------------------------------------
-
-
-def export(
-    state_dir: Path,
-    out: Path,
-    *,
-    overwrite: bool = False,
-    change: Callable[[CheckpointFile], Checkpoint] | None = None,
-) -> CheckpointFile:
-    """Export the model of the newest valid checkpoint, with its parameter names and shapes.
-
-    A node may be running in the state directory, and the output is written atomically. It has the
-    shared, private and frozen values. The metadata (swarm, layout, age, classes, ...) goes into the
-    safetensors header, or as JSON into the array `__metadata__` of an `.npz`.
-
-    Args:
-        state_dir: the node's state directory.
-        out: ends in `.safetensors` or `.npz`.
-        overwrite: whether an existing `out` may be replaced.
-        change: gives the model to write in place of the checkpoint's.
-
-    Returns:
-        The exported checkpoint.
-
-    Raises:
-        ConfigError: the suffix is unknown, there is no checkpoint, or `out` cannot be written.
-        StateError: every checkpoint is damaged.
-    """
-    if out.suffix.lower() not in (".safetensors", ".npz"):
-        raise ConfigError(f"cannot tell the format of {out}; it must end in .safetensors or .npz")
-    try:
-        if out.is_dir() or (out.exists() and not overwrite):
-            fix = "give another name" if out.is_dir() else "give another name, or --overwrite"
-            raise ConfigError(f"{out} exists; {fix}")
-        # unlike Path.resolve, realpath tolerates symlink loops
-        if realpath(out) in (realpath(state_dir / name) for name in (NEWEST, PREVIOUS)):
-            raise ConfigError(f"{out} is one of the node's own checkpoints; give another name")
-        if not out.parent.is_dir():
-            raise ConfigError(f"there is no directory {out.parent} to write {out.name} to; make it")
-        found = trained(state_dir)
-        if change is not None:
-            found = replace(found, saved=change(found))
-        arrays = _whole_model(found)
-        ours = ("blake2b", "format", "peers", "is_last")
-        about = {name: text for name, text in found.about.items() if name not in ours}
-        with atomic_write(out) as file:
-            if out.suffix.lower() == ".npz":
-                _write_npz(file, arrays, about)
-            else:
-                # PyTorch model loaders require the format "pt"; the data is the same
-                write(file, arrays, {"format": "pt", **about})
-    except OSError as error:
-        raise ConfigError(f"cannot export {state_dir} to {out}: {error.strerror}") from error
-    return found
-
-
-def trained(state_dir: Path) -> CheckpointFile:
-    """Load the model of a state directory's newest valid checkpoint.
-
-    Raises:
-        ConfigError: there is none.
-    """
-    if not state_dir.is_dir():
-        raise ConfigError(
-            f"there is no state directory {state_dir}; give the one a node was started with"
-        )
-    found = newest(state_dir, training=False)
-    if found is None:
-        raise ConfigError(
-            f"{state_dir} holds no checkpoint; wait until its node has written the first, "
-            "or give the directory a node was started with"
-        )
-    return found
-
-
-def _whole_model(found: CheckpointFile) -> State:
-    state, frozen = found.saved.learner, found.path.with_name(FROZEN)
-    arrays = found.layout.arrays(found.saved.weights) | with_prefix(state, MODEL)
-    if base := found.about.get("frozen_base"):
-        try:
-            arrays = {**_read_frozen(frozen, found.about["layout"]), **arrays}
-        except FileNotFoundError:
-            log.warning("the frozen base (%s) is left out: load the file with strict=False", base)
-    tied = unpack_json(state[TIED]) if TIED in state else {}
-    return arrays | {name: arrays[first] for name, first in tied.items() if first in arrays}
-
-
-def _write_npz(file: BinaryIO, arrays: State, about: Mapping[str, str]) -> None:
-    # not numpy.savez: it takes names as keyword arguments, and a parameter may be called `file`
-    with zipfile.ZipFile(file, "w", zipfile.ZIP_STORED) as archive:
-        for name, array in {**arrays, METADATA: np.array(json.dumps(about))}.items():
-            with archive.open(f"{name}.npy", "w", force_zip64=True) as member:
-                np.lib.format.write_array(member, np.asarray(array), allow_pickle=False)

@@ -33,10 +33,10 @@ from p2pfl.lan.storage.checkpoint_file import (
     PREVIOUS,
     RESERVED,
     Checkpoints,
-    export,
     newest,
     read,
 )
+from p2pfl.lan.storage.export import export
 from p2pfl.ports import Checkpoint
 
 NODE = "0123456789abcdef" * 2
