@@ -9,11 +9,9 @@ departure, with timeouts on all requests.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import aclosing, suppress
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -34,6 +32,7 @@ from p2pfl.core.rest import Rest
 from p2pfl.core.topology import parse_rule
 from p2pfl.core.trust import EquivocationProof, Reputation
 from p2pfl.errors import ConfigError
+from p2pfl.node.checkpointer import Checkpointer
 from p2pfl.node.incompatible import Incompatible
 from p2pfl.node.initiator import Initiator
 from p2pfl.node.peering import Peering
@@ -45,7 +44,6 @@ from p2pfl.node.throttle import SAMPLE_EVERY_S, Throttle
 from p2pfl.node.trainer import Finished, Trainer
 from p2pfl.node.trust import Trust
 from p2pfl.ports import (
-    OPTIMIZER,
     Checkpoint,
     Clock,
     DeviceMonitor,
@@ -58,8 +56,6 @@ from p2pfl.ports import (
     Store,
     Transport,
 )
-
-log = logging.getLogger(__name__)
 
 _UPKEEP_S = 0.2
 _SETTLING_S = 1.0
@@ -132,13 +128,14 @@ class Node:
         self.id, self.incarnation, self.config = node_id, incarnation, config
         self.layout, self.clock, self.started_at = learner.layout, clock, clock()
         self.transport = transport
-        self._discovery, self._store, self._executor = discovery, store, executor
+        self._discovery = discovery
+        self._executor = executor
         self._monitor, self._revocations, self._evidence = monitor, revocations, evidence
         self._tasks: asyncio.TaskGroup | None = None
         self._proofs: deque[EquivocationProof] = deque()
-        self._is_saving_proofs = self._is_saving = False
+        self._is_saving_proofs = False
         self._resumed = saved is not None
-        self._pace = CheckpointPace(config, self.layout.size, clock())
+        pace = CheckpointPace(config, self.layout.size, clock())
         if saved is None:
             saved = Checkpoint(learner.initial(), None, None, 0, 0, 0)
         elif saved.learner:
@@ -155,7 +152,7 @@ class Node:
             own_steps=saved.own_steps,
             first_seq=first_seq,
         )
-        state.is_behind = not saved.is_last and self._pace.loss_s() > LOSS_S
+        state.is_behind = not saved.is_last and pace.loss_s() > LOSS_S
         self.members = members = Membership(
             node_id, incarnation, config.membership, rng, max_peers=limits.max_peers
         )
@@ -252,6 +249,19 @@ class Node:
             clock=clock,
             describe=lambda: describe(self),
         )
+        self.checkpointer = Checkpointer(
+            config=config,
+            store=store,
+            pace=pace,
+            state=state,
+            learner=learner,
+            rest=rest,
+            recorder=recorder,
+            clock=clock,
+            executor=executor,
+            cycles=lambda: self.trainer.cycles,
+            peers=self.peering.remembered_peers,
+        )
         self.trainer = Trainer(
             config=config,
             learner=learner,
@@ -267,7 +277,7 @@ class Node:
             clock=clock,
             neighbours=self.initiator.neighbours,
             after_cycle=lambda: self._spawn(self.initiator.after_cycle(), name="exchanges"),
-            before_pause=self._checkpoint,
+            before_pause=self.checkpointer.save_if_due,
             cycles=saved.cycles,
         )
 
@@ -298,7 +308,7 @@ class Node:
                     tasks.create_task(self.trainer.train(), name="train")
                     tasks.create_task(self._discover(), name="watch")
                     tasks.create_task(self._upkeep(), name="upkeep")
-                    tasks.create_task(self._checkpoints(), name="checkpoints")
+                    tasks.create_task(self.checkpointer.run(), name="checkpoints")
                     tasks.create_task(self._deadline(), name="deadline")
                     if self.status is not None:
                         tasks.create_task(self.status.sketch(), name="sketches")
@@ -314,8 +324,8 @@ class Node:
     async def prepare_export(self) -> None:
         """Mix whole models if exchanges are compressed, and write a checkpoint."""
         await self._guarded(self.initiator.mix_whole(), "export")
-        if self._store is not None and not self.responder.is_leaving:
-            await self._save(self._store)
+        if not self.responder.is_leaving:
+            await self.checkpointer.save()
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
         """Start a per-peer task in the node's TaskGroup; does nothing during shutdown."""
@@ -401,56 +411,7 @@ class Node:
             await self.initiator.mix_whole()
             raise Finished(f"{minutes:g} minutes are over")
 
-    # --- persistence and shutdown ----------------------------------------------------------------
-
-    async def _checkpoints(self) -> None:
-        if self._store is not None and self._pace.loss_s() > LOSS_S:
-            log.warning(
-                "a crash may cost %.0f minutes of training: checkpoints of this model are spaced "
-                "out to limit disk wear; raise checkpoint_bytes_per_day to save more often",
-                self._pace.loss_s() / 60,
-            )
-        while self._store is not None:
-            await asyncio.sleep(max(self._pace.due() - self.clock(), 0.0))
-            since = self.clock()
-            while self.rest.pause_s(self.clock()) and self.clock() - since < LOSS_S:  # noqa: ASYNC110
-                await asyncio.sleep(self.config.checkpoint_every_s)
-            await self._checkpoint()
-
-    async def _checkpoint(self) -> None:
-        """Write a checkpoint if one is due and none is being written."""
-        if self._store is None or self._is_saving or self.clock() < self._pace.due():
-            return
-        self._is_saving, began, state_bytes = True, self.clock(), 0
-        try:
-            state_bytes = await self._save(self._store)
-        finally:
-            self._is_saving = self.state.is_behind = False
-            self._pace.record_write(began, self.clock(), state_bytes)
-
-    async def _save(self, store: Store, *, is_last: bool = False) -> int:
-        """Write a checkpoint; return the bytes of the learner's state in it."""
-        drift, previous = self.state.momentum.drift, self.state.momentum.previous
-        if not (is_last or self._pace.is_whole):
-            drift = previous = None
-        state, peers = self.state, self.peering.remembered_peers()
-        # a large model is written as it changes: each of its values is valid by itself
-        x = state.x if state.x.size > PART_VALUES else state.x.copy()
-        counts = state.age, state.own_steps, self.trainer.cycles
-        try:
-            saved = Checkpoint(x, drift, previous, *counts, peers, is_last)
-            return await self._executor(self._write, store, saved)
-        except OSError as error:
-            self.recorder.fault("checkpoint", f"not written, the previous one is intact: {error}")
-            return 0
-
-    def _write(self, store: Store, saved: Checkpoint) -> int:
-        """Add the learner's state and write; large moments are left to the last checkpoint."""
-        state = self.trainer.learner.state()
-        if not (saved.is_last or self._pace.has_room(sum(a.nbytes for a in state.values()))):
-            state = {name: a for name, a in state.items() if not name.startswith(OPTIMIZER)}
-        store.save(replace(saved, learner=state))
-        return sum(array.nbytes for array in state.values())
+    # --- evidence and shutdown -------------------------------------------------------------------
 
     def _on_proof(self, evidence: EquivocationProof) -> None:
         """Queue a proof for saving; proofs are written one at a time, each may take 0.2 s."""
@@ -481,8 +442,7 @@ class Node:
                     resolving = self.initiator.resolve(exchange)
                     self._start_task(tasks, resolving, name=f"resolve {exchange.seq}")
         await self._guarded(self._save_proofs(), name="evidence")
-        if self._store is not None:
-            await self._save(self._store, is_last=True)
+        await self.checkpointer.save(is_last=True)
         peers = self.initiator.sample_neighbours(_GOODBYES)
         self.members.leave()
         async with asyncio.TaskGroup() as tasks:

@@ -1,0 +1,94 @@
+"""When a node writes its checkpoints, and what goes into them."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+
+from p2pfl.config import NodeConfig
+from p2pfl.core.exchange import GossipState
+from p2pfl.core.limits import LOSS_S, CheckpointPace
+from p2pfl.core.parts import PART_VALUES
+from p2pfl.core.rest import Rest
+from p2pfl.node.recorder import Recorder
+from p2pfl.ports import OPTIMIZER, Checkpoint, Clock, Executor, Learner, Store
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(kw_only=True)
+class Checkpointer:
+    """Saves the node's state; does nothing without a store.
+
+    Attributes:
+        executor: writes off the event loop.
+        cycles: returns the number of completed training cycles.
+        peers: returns the addresses to try after a restart, by node id.
+    """
+
+    config: NodeConfig
+    store: Store | None
+    pace: CheckpointPace
+    state: GossipState
+    learner: Learner
+    rest: Rest
+    recorder: Recorder
+    clock: Clock
+    executor: Executor
+    cycles: Callable[[], int]
+    peers: Callable[[], Mapping[str, str]]
+    _is_saving: bool = False
+
+    async def run(self) -> None:
+        """Write checkpoints at their pace, until cancelled."""
+        if self.store is not None and self.pace.loss_s() > LOSS_S:
+            log.warning(
+                "a crash may cost %.0f minutes of training: checkpoints of this model are spaced "
+                "out to limit disk wear; raise checkpoint_bytes_per_day to save more often",
+                self.pace.loss_s() / 60,
+            )
+        while self.store is not None:
+            await asyncio.sleep(max(self.pace.due() - self.clock(), 0.0))
+            since = self.clock()
+            while self.rest.pause_s(self.clock()) and self.clock() - since < LOSS_S:  # noqa: ASYNC110
+                await asyncio.sleep(self.config.checkpoint_every_s)
+            await self.save_if_due()
+
+    async def save_if_due(self) -> None:
+        """Write a checkpoint if one is due and none is being written."""
+        if self.store is None or self._is_saving or self.clock() < self.pace.due():
+            return
+        self._is_saving, began, state_bytes = True, self.clock(), 0
+        try:
+            state_bytes = await self.save()
+        finally:
+            self._is_saving = self.state.is_behind = False
+            self.pace.record_write(began, self.clock(), state_bytes)
+
+    async def save(self, *, is_last: bool = False) -> int:
+        """Write a checkpoint; return the bytes of the learner's state in it."""
+        if self.store is None:
+            return 0
+        drift, previous = self.state.momentum.drift, self.state.momentum.previous
+        if not (is_last or self.pace.is_whole):
+            drift = previous = None
+        state, peers = self.state, self.peers()
+        # a large model is written as it changes: each of its values is valid by itself
+        x = state.x if state.x.size > PART_VALUES else state.x.copy()
+        counts = state.age, state.own_steps, self.cycles()
+        try:
+            saved = Checkpoint(x, drift, previous, *counts, peers, is_last)
+            return await self.executor(self._write, self.store, saved)
+        except OSError as error:
+            self.recorder.fault("checkpoint", f"not written, the previous one is intact: {error}")
+            return 0
+
+    def _write(self, store: Store, saved: Checkpoint) -> int:
+        """Add the learner's state and write; large moments are left to the last checkpoint."""
+        state = self.learner.state()
+        if not (saved.is_last or self.pace.has_room(sum(a.nbytes for a in state.values()))):
+            state = {name: a for name, a in state.items() if not name.startswith(OPTIMIZER)}
+        store.save(replace(saved, learner=state))
+        return sum(array.nbytes for array in state.values())
