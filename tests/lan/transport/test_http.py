@@ -687,7 +687,7 @@ async def test_a_request_that_breaks_off_is_counted_and_not_logged(
 @pytest.fixture
 def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
     for constant in ("http.GRACE_S", "bodies.GRACE_S", "listener._LINGER_S"):
-        monkeypatch.setattr(f"p2pfl.lan.{constant}", 1.0)
+        monkeypatch.setattr(f"p2pfl.lan.transport.{constant}", 1.0)
 
 
 @pytest.mark.usefixtures("short_grace")
