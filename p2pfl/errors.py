@@ -14,7 +14,8 @@
         │   └── PeerUntimely   its certificate is not valid now, by our clock
         ├── PeerTimeout        it did not answer in time: the request may have taken effect
         └── WireError          it sent bytes that are not a message
-            └── VersionError   it speaks another version of the protocol
+            ├── VersionError   it speaks another version of the protocol
+            └── UnknownMessageError  it sent a message of a later release; this is no fault
 
 Messages give the value and the bound, as in `vector has 7 values, expected 10`.
 """
@@ -83,3 +84,7 @@ class WireError(PeerError):
 
 class VersionError(WireError):
     """The peer speaks another version of the protocol."""
+
+
+class UnknownMessageError(WireError):
+    """The peer sent a type of message that this release does not know."""

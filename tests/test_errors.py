@@ -20,6 +20,7 @@ from p2pfl.errors import (
     PeerUntimely,
     StateError,
     TaskError,
+    UnknownMessageError,
     VersionError,
     WireError,
 )
@@ -48,6 +49,6 @@ def test_the_tree_in_the_docstring_is_the_tree():
 def test_a_peers_fault_is_never_taken_for_ours():
     ours = {ConfigError, TaskError, CodeError, StateError, LearnerError, NetworkError}
     unreachable = {PeerUnreachable, PeerGone, PeerForeign, PeerUntimely}
-    theirs = unreachable | {PeerError, PeerTimeout, WireError, VersionError}
+    theirs = unreachable | {PeerError, PeerTimeout, WireError, VersionError, UnknownMessageError}
     assert ours | theirs | {P2pflError} == set(DEFINED.values())
     assert all(issubclass(kind, PeerError) == (kind in theirs) for kind in ours | theirs)

@@ -188,16 +188,16 @@ def many(inner: Check, most: int) -> Check:
 
 
 def record(name: str, values: Any, checks: dict[str, Check]) -> dict[str, Any]:
-    """Validate a list of positional fields and return them by name.
+    """Validate a list of positional fields and return them by name; further ones are ignored.
 
     Raises:
-        WireError: it is not a list of that length, or a field is invalid.
+        WireError: it is not a list of at least that length, or a field is invalid.
     """
-    if not isinstance(values, list) or len(values) != len(checks):
+    if not isinstance(values, list) or len(values) < len(checks):
         raise WireError(f"{name} is {brief_repr(values)}, expected {len(checks)} fields")
     return {
         field: check(f"{name}.{field}", value)
-        for (field, check), value in zip(checks.items(), values, strict=True)
+        for (field, check), value in zip(checks.items(), values, strict=False)
     }
 
 

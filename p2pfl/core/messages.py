@@ -22,7 +22,8 @@ are serialised in declaration order, and their annotations validate them (`field
 
 from __future__ import annotations
 
-from dataclasses import replace
+from collections.abc import Mapping
+from dataclasses import field, replace
 from enum import StrEnum
 from typing import Annotated, TypeAlias
 
@@ -338,6 +339,9 @@ class Packet:
         digests: recently signed by other nodes, to detect equivocation.
         revocations: of nodes excluded from the swarm.
         statuses: of the sender and other nodes.
+        capabilities: of the sender, as the bits of `capabilities.Capability`.
+        extensions: further fields by name, for a recipient that announced it can read them.
+            Whoever reads one validates its bytes; unknown names are ignored.
     """
 
     swarm: Annotated[str, text(64)]
@@ -361,6 +365,8 @@ class Packet:
     digests: Annotated[tuple[SignedDigest, ...], many(parsed(SignedDigest), 16)] = ()
     revocations: Annotated[tuple[Revocation, ...], many(parsed(Revocation), 16)] = ()
     statuses: tuple[NodeStatus, ...] = ()
+    capabilities: int = 0
+    extensions: Mapping[str, bytes] = field(default_factory=dict, hash=False)
 
 
 def payload_of(body: Body | None) -> Encoded | None:
@@ -385,4 +391,6 @@ def unreachable_reply(onward: Packet, requester: str) -> Packet:
     The text never gives the cause, so that relays cannot be used to scan addresses.
     """
     refused = Refused(Reason.UNREACHABLE, "that member did not answer")
-    return replace(onward, recipient=requester, floor=0, rumours=(), statuses=(), body=refused)
+    return replace(
+        onward, recipient=requester, floor=0, rumours=(), statuses=(), extensions={}, body=refused
+    )

@@ -3,8 +3,12 @@
     body := u32 header length (little-endian) | header (msgpack) | payload
 
 The header is one msgpack array: version, type, packet fields, body fields, the payload's codec,
-size and part (or nil), and optionally piggybacked node statuses. The payload is the raw bytes of
-`Encoded`, which transports receive into a buffer and send from views, without copying.
+size and part (or nil), and optionally piggybacked node statuses and a map of extensions. The
+payload is the raw bytes of `Encoded`, which transports receive into a buffer and send from views,
+without copying.
+
+Further parts and fields are ignored, so that later releases can add some. Release 0.2 refuses them,
+but skips the status of a node that is no member: capabilities are sent as the status of `_NOBODY`.
 
 Any input yields a `Packet` or a `WireError` that states what was expected. Every length is checked
 before use. Fields and their validators come from the dataclasses in `messages.py`.
@@ -16,6 +20,7 @@ import math
 import struct
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, fields, replace
+from functools import lru_cache
 from operator import attrgetter
 from typing import Any, TypeAlias, get_args
 
@@ -42,7 +47,7 @@ from p2pfl.core.messages import (
     SignedDigest,
     payload_of,
 )
-from p2pfl.errors import VersionError, WireError
+from p2pfl.errors import UnknownMessageError, VersionError, WireError
 from p2pfl.text import printable
 
 VERSION = 8
@@ -59,7 +64,12 @@ field's validator reports the error."""
 
 
 _PACKET = checks_of(Packet)
-_STATUSES = many(parsed(NodeStatus), 9)
+_MAX_STATUSES = 9
+_STATUSES = many(parsed(NodeStatus), _MAX_STATUSES)
+_NOBODY = "00000000"
+_CAPABILITIES_KEY = "can"
+REQUESTS = tuple(kind.__name__.lower() for kind in get_args(Request))
+"""The names of all requests on the wire."""
 _KINDS: dict[str, type[Any]] = {
     kind.__name__.lower(): kind for kind in (*get_args(Request), *get_args(Reply))
 }
@@ -129,10 +139,29 @@ def header(packet: Packet) -> bytes:
         _FIELDS[type(packet.body)](packet.body),
         payload and (payload.codec, payload.size, payload.part)[: 3 if payload.part else 2],
     )
-    if packet.statuses:
-        head += ([*map(_FIELDS[NodeStatus], packet.statuses)],)
+    statuses = [*map(_FIELDS[NodeStatus], packet.statuses)]
+    if packet.capabilities:
+        statuses[_MAX_STATUSES - 1 :] = [_announcement(packet.capabilities)]
+    if packet.extensions:
+        head += (statuses, dict(packet.extensions))
+    elif statuses:
+        head += (statuses,)
     packed: bytes = msgpack.Packer(buf_size=_USUAL_HEADER_BYTES).pack(head)
     return LENGTH.pack(len(packed)) + packed
+
+
+@lru_cache(maxsize=8)
+def _announcement(capabilities: int) -> tuple[Any, ...]:
+    """The fields of the status that announces capabilities."""
+    values = pack_values({_CAPABILITIES_KEY: capabilities})
+    return _FIELDS[NodeStatus](NodeStatus(_NOBODY, 0, 0, 0, values))
+
+
+@lru_cache(maxsize=8)
+def _announced(values: bytes) -> int:
+    """The capabilities in the values of that status; 0 if there are none."""
+    found = unpack_values(values).get(_CAPABILITIES_KEY)
+    return found if type(found) is int and found > 0 else 0
 
 
 def encode(packet: Packet) -> bytes:
@@ -160,10 +189,11 @@ def decode_header(packed: bytes) -> Head:
 
     Raises:
         WireError: anything but a complete, well-formed header of this version.
+        UnknownMessageError: its type is not one of this release.
     """
     try:
         head = msgpack.unpackb(
-            packed, raw=False, strict_map_key=True, max_array_len=_MAX_LIST, max_map_len=0
+            packed, raw=False, strict_map_key=True, max_array_len=_MAX_LIST, max_map_len=_MAX_LIST
         )
     except (ValueError, RecursionError, msgpack.UnpackException) as error:
         raise WireError(f"header is not msgpack: {str(error) or type(error).__name__}") from None
@@ -171,11 +201,12 @@ def decode_header(packed: bytes) -> Head:
         raise WireError(f"header is {brief_repr(head)}, expected a list")
     if type(head[0]) is not int or head[0] != VERSION:
         raise VersionError(f"version is {brief_repr(head[0])}, expected {VERSION}")
-    if len(head) not in (5, 6):
-        raise WireError(f"header has {len(head)} parts, expected 5 or 6")
-    _, kind, packet, body, shape, *statuses = head
+    if len(head) < 5:
+        raise WireError(f"header has {len(head)} parts, expected at least 5")
+    _, kind, packet, body, shape, *optional = head
     if not isinstance(kind, str) or kind not in _BODIES:
-        raise WireError(f"type is {brief_repr(kind)}, expected one of {', '.join(_BODIES)}")
+        failure = UnknownMessageError if isinstance(kind, str) else WireError
+        raise failure(f"type is {brief_repr(kind)}, expected one of {', '.join(_BODIES)}")
     cls, checks = _BODIES[kind]
     values = record(kind, body, checks)
     payload_bytes = 0
@@ -186,8 +217,18 @@ def decode_header(packed: bytes) -> Head:
     elif shape is not None:
         raise WireError(f"{kind} has a payload, expected none")
     envelope = record("packet", packet, _PACKET)
-    if statuses:
-        envelope["statuses"] = _STATUSES("packet.statuses", statuses[0])
+    if optional:
+        statuses = _STATUSES("packet.statuses", optional[0])
+        if statuses and statuses[-1].node == _NOBODY:
+            envelope["capabilities"] = _announced(statuses[-1].values)
+            statuses = statuses[:-1]
+        envelope["statuses"] = statuses
+    if len(optional) > 1 and isinstance(optional[1], dict):
+        envelope["extensions"] = {
+            name: value
+            for name, value in optional[1].items()
+            if isinstance(name, str) and isinstance(value, bytes)
+        }
     return Head(Packet(**envelope, body=cls(**values)), payload_bytes)
 
 
@@ -223,7 +264,7 @@ def _payload(kind: str, shape: Any) -> Encoded | None:
         if kind == "model":
             return None
         raise WireError(f"{kind} has no payload")
-    if not isinstance(shape, list) or len(shape) not in (2, 3):
+    if not isinstance(shape, list) or len(shape) < 2:
         raise WireError(f"payload is {brief_repr(shape)}, expected [codec, size]")
     is_relative = (kind, shape[0]) in (("exchange", NEAR), ("flow", TERNARY))
     codec = shape[0] if is_relative else codec_name("codec", shape[0])

@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from p2pfl.config import NodeConfig
+from p2pfl.core.capabilities import ALL, Capability, PeerCapabilities
 from p2pfl.core.codecs import Bytes, largest_nbytes
 from p2pfl.core.events import REJECTED
 from p2pfl.core.exchange import GossipState
@@ -50,6 +51,7 @@ from p2pfl.errors import (
     PeerGone,
     PeerUnreachable,
     PeerUntimely,
+    UnknownMessageError,
     VersionError,
     WireError,
 )
@@ -113,6 +115,8 @@ class Rpc:
         status: the status gossip; None if it is disabled.
         metered: when each peer that has a data plan was last heard.
         last_addresses: where each member last replied from, most recent last; at most `max_peers`.
+        announced: the capabilities that this node announces.
+        capabilities: those of its peers.
     """
 
     me: str
@@ -132,6 +136,8 @@ class Rpc:
     clock: Clock
     last_addresses: dict[str, str] = field(default_factory=dict)
     metered: dict[str, float] = field(default_factory=dict)
+    announced: int = ALL
+    capabilities: PeerCapabilities = field(init=False)
     _claims: dict[str, tuple[int, float | None]] = field(default_factory=dict)
     _initiated_at: float = -math.inf
     _addresses: ContactBackoff = field(init=False)
@@ -140,11 +146,23 @@ class Rpc:
     def __post_init__(self) -> None:
         self._tells_samples = self.config.weighting != "equal"
         self._rate_limit = int(self.config.throttle.rate_bytes_per_s)
+        self.capabilities = PeerCapabilities(self.config.limits.max_peers)
         self._addresses = ContactBackoff(FREE_PER_ADDRESS, self.config.limits.max_peers)
         self._hosts = ContactBackoff(FREE_PER_HOST, self.config.limits.max_peers)
 
-    def packet(self, body: Body, to: str | None) -> Packet:
-        """Wrap `body` in a packet for member `to`, or for an unknown node if None."""
+    def supports(self, peer: str, capability: Capability) -> bool:
+        """Whether the peer's latest packet announced a capability."""
+        return self.capabilities.supports(peer, capability)
+
+    def packet(
+        self, body: Body, to: str | None, extensions: Mapping[str, bytes] | None = None
+    ) -> Packet:
+        """Wrap `body` in a packet for member `to`, or for an unknown node if None.
+
+        The extensions are left out unless `to` is known to read them.
+        """
+        if not (extensions and to and self.supports(to, Capability.EXTENSIONS)):
+            extensions = {}
         opened, trust = self.state.open_exchanges, self.trust
         limit = self.config.membership.rumours_per_message
         if is_metered := self.throttle.plan is not None:
@@ -171,6 +189,8 @@ class Rpc:
             digests=trust.digests_for(to) if to and payload_of(body) is not None else (),
             revocations=trust.sample_revocations() if trust.denied else (),
             statuses=self.status.piggyback(to, body) if to and self.status else (),
+            capabilities=self.announced,
+            extensions=extensions,
             body=body,
         )
 
@@ -196,6 +216,7 @@ class Rpc:
         if packet.rumours:
             self.recorder.members(self.members.on_rumours(packet.rumours, packet.sender, now))
         put_bounded(self._claims, packet.sender, (packet.samples, packet.budget_left), PEERS)
+        self.capabilities.on_packet(packet.sender, packet.capabilities)
         self.rest.on_news(packet.quiet_s, now)
         link = self.state.times.of(packet.sender)
         link.rate_limit = min(packet.rate_limit or math.inf, self._rate_limit or math.inf)
@@ -239,6 +260,7 @@ class Rpc:
         timeout: float | None = None,
         room: Callable[[int], Bytes] | None = None,
         begin: Callable[[Packet], Mixing | None] | None = None,
+        extensions: Mapping[str, bytes] | None = None,
     ) -> RpcResult:
         """Send a request to a member's preferred address.
 
@@ -247,13 +269,14 @@ class Rpc:
             body: the request.
             timeout: seconds; `timeout_s` by default.
             room, begin: see `ports.Transport.request`; `begin` is called for valid replies only.
+            extensions: see `packet`.
         """
         addresses = self.members.addresses(peer)
         if not addresses:
             return RpcResult(None, "unreachable", 0.0)
         if isinstance(body, Exchange | Pull):
             self._initiated_at = self.clock()
-        packet = self.packet(body, to=peer)
+        packet = self.packet(body, peer, extensions)
         timeout = self.timeout_s(peer, body) if timeout is None else timeout
         result = await self.send(addresses[0], packet, timeout, room, begin, expected=peer)
         if result.packet is None or result.outcome == "refused":
@@ -311,6 +334,8 @@ class Rpc:
             reason = _REASON_OF_ERROR.get(type(error), reason)
         except TimeoutError:
             outcome, detail = "timeout", f"no answer within {timeout:.1f} s"
+        except UnknownMessageError as error:
+            outcome, detail = "malformed", str(error)
         except VersionError as error:
             outcome, detail, reason = "wire", str(error), Reason.VERSION
         except PeerError as error:
@@ -322,6 +347,8 @@ class Rpc:
             self._hosts.answered(host)
             return self._check_reply(address, packet, reply, expected, self.clock() - started)
         log.debug("%s: %s (%s)", address, outcome, detail)
+        if packet.extensions:
+            self.capabilities.on_extensions_unanswered(packet.recipient)
         if expected is not None and outcome == "wire":
             self.trust.record_fault(expected, Reason.MALFORMED)
         else:

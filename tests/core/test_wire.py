@@ -43,7 +43,7 @@ from p2pfl.core.messages import (
     mismatch,
     payload_of,
 )
-from p2pfl.errors import WireError
+from p2pfl.errors import UnknownMessageError, WireError
 from tests.core.world import allocates_less_than
 
 # --- any packet ----------------------------------------------------------------------------------
@@ -139,7 +139,9 @@ def packets(body: st.SearchStrategy[Body]) -> st.SearchStrategy[Packet]:
         rumours=st.lists(RUMOUR, max_size=3).map(tuple),
         digests=st.lists(STATEMENT, max_size=3).map(tuple),
         revocations=st.lists(REVOCATION, max_size=3).map(tuple),
-        statuses=st.lists(STATUS, max_size=3).map(tuple),
+        statuses=st.lists(STATUS.filter(lambda s: s.node != "0" * 8), max_size=3).map(tuple),
+        capabilities=COUNT,
+        extensions=st.dictionaries(printable(8), st.binary(max_size=9), max_size=2),
     )
 
 
@@ -315,8 +317,33 @@ def test_a_wrong_version_is_rejected_with_the_expected_one(version):
     assert header_error(parts).endswith(f"expected {wire.VERSION}")
 
 
-def test_a_header_with_an_extra_part_is_rejected():
-    assert header_error([*head(), 1]).startswith("header has 7 parts, expected 5 or 6")
+def test_a_header_that_lacks_a_part_is_rejected():
+    assert header_error(head()[:4]).startswith("header has 4 parts, expected at least 5")
+
+
+def test_parts_and_fields_of_a_later_release_are_ignored():
+    parts = [*head(), {"known": b"1", "of another type": [1]}, {"a": {"b": 1}}]
+    for fields in (parts[2], parts[2][16][0], parts[3], parts[5][0]):
+        fields.append({"new": 1.5})
+    found = wire.decode_header(msgpack.packb(parts)).packet
+    assert found == replace(PLAIN, extensions={"known": b"1"})
+
+
+def test_a_message_of_a_later_release_is_told_from_a_malformed_one():
+    parts = head()
+    parts[1] = "greeting"
+    with pytest.raises(UnknownMessageError):
+        wire.decode_header(msgpack.packb(parts))
+
+
+@pytest.mark.parametrize("statuses", [0, 1, 9])
+def test_capabilities_are_announced_within_what_release_0_2_reads(statuses):
+    packet = replace(PLAIN, statuses=PLAIN.statuses * statuses, capabilities=0b101 | 1 << 40)
+    parts = head(packet)
+    assert len(parts) == 6
+    assert len(parts[2]) == 19
+    assert len(parts[5]) == min(statuses + 1, 9)
+    assert wire.decode(wire.encode(packet)) == replace(packet, statuses=packet.statuses[:8])
 
 
 @pytest.mark.parametrize(
@@ -370,7 +397,7 @@ def test_a_header_with_an_extra_part_is_rejected():
         (PLAIN, [5, 0, 3], -0.5, "packet.statuses.ago_s is -0.5, expected a"),
         (PLAIN, [5, 0, 4], "x", "packet.statuses.values is 'x', expected at most 2048"),
         (PLAIN, [5, 0, 4], b"x" * 2049, "packet.statuses.values is b'xxx"),
-        (PLAIN, [3], [*head()[3], 1], "queryoutcome is [7, 1], expected 1 fields"),
+        (PLAIN, [3], [], "queryoutcome is [], expected 1 fields"),
         (PLAIN, [3, 0], None, "queryoutcome.seq is None, expected an integer"),
         (PLAIN, [4], ["float32", 5], "queryoutcome has a payload, expected none"),
         (FLOW, [3, 2], float("nan"), "flow.weight is nan, expected a finite"),

@@ -41,6 +41,7 @@ from p2pfl.errors import (
     PeerError,
     PeerTimeout,
     PeerUnreachable,
+    UnknownMessageError,
     VersionError,
     WireError,
 )
@@ -164,7 +165,7 @@ class HttpTransport:
         trust = self.credentials, self._wall, self.is_banned
         listener = Listener(service, self.limits, *trust)
         handlers = _Handlers(service, self, listener)
-        app.router.add_post("/v1/{kind:exchange|queryoutcome|probe|pull}", handlers.message)
+        app.router.add_post("/v1/{kind:" + "|".join(wire.REQUESTS) + "}", handlers.message)
         app.router.add_get("/v1/status", handlers.status)
         for mount in self._mounts:
             mount(app, service, listener)
@@ -334,6 +335,8 @@ class _Handlers:
         except VersionError as error:
             self._warn_of_version(_remote(request), error)
             fault, is_malformed = WireError(f"{error}; {_UPGRADE}"), True
+        except UnknownMessageError as error:
+            fault, status = error, HTTPStatus.NOT_IMPLEMENTED
         except WireError as error:
             fault, is_malformed = error, True
         except TimeoutError:
