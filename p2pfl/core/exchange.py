@@ -23,6 +23,7 @@ import numpy as np
 from p2pfl.config import GossipConfig, LimitsConfig, RobustConfig
 from p2pfl.core import near
 from p2pfl.core.byzantine import ROUNDING, ByzantineFilter, DistanceFilter
+from p2pfl.core.catch_up import DOWNLOAD_FROM_AGE, CatchUpState
 from p2pfl.core.codecs import (
     AUTO,
     NEAR,
@@ -35,6 +36,7 @@ from p2pfl.core.codecs import (
 )
 from p2pfl.core.events import REFUSED, REJECTED
 from p2pfl.core.limits import smoothed
+from p2pfl.core.link_policy import LinkPolicy
 from p2pfl.core.links import PeerTimes, slow_bytes_per_s
 from p2pfl.core.messages import (
     AGE_MAX,
@@ -72,8 +74,6 @@ _BUSY_RETRY_S = 0.05
 _NO_HISTORY_RETRY_S = 0.5
 _EXPIRIES_PER_HORIZON = 100
 """Expiry scans all entries, so it runs only this often per deduplication window."""
-DOWNLOAD_FROM_AGE = 20
-"""A younger model is so near the initial one that parts of it are mixed, and not downloaded."""
 _SCALE_SIZE = 64
 """Smallest model whose norm indicates its scale; fewer values may all be near zero by chance."""
 
@@ -93,10 +93,8 @@ class GossipState:
     Attributes:
         distances: distance statistics, kept in every mode.
         robust: the filter of robust mode; None under the crash fault model.
-        is_behind: a crash lost much training, so the node initiates no exchanges and catches up
-            with any older model.
-        older: a peer, and the age of its model, which this node should download.
-        is_downloading: meanwhile it mixes nothing.
+        catching_up: whether the node is behind, or fetching a model.
+        times, link_policy: estimates of the links, and what is decided from them.
     """
 
     def __init__(
@@ -119,14 +117,15 @@ class GossipState:
         self.cycle_s = 0.0
         self.mixes = 0
         self.lineage = 0
-        self.is_behind = False
-        self.older: tuple[str, int] | None = None
-        self.is_downloading = False
+        self.catching_up = CatchUpState(config.catch_up_ratio)
         self.momentum = momentum
         self.snapshots = Snapshots(rng)
         is_adaptive = config.codec == AUTO and robust is None
         slow_rate = slow_bytes_per_s(weights.size) if is_adaptive else 0.0
         self.times = PeerTimes(limits.max_peers, slow_rate)
+        self.link_policy = LinkPolicy(
+            weights.size, self.times, config, limits, is_robust=robust is not None
+        )
         self.distances = DistanceFilter(robust or RobustConfig(), limits.max_peers)
         self.robust = ByzantineFilter(robust, self.distances) if robust is not None else None
         self._has_scale = robust is not None or weights.size >= _SCALE_SIZE
@@ -147,6 +146,11 @@ class GossipState:
         self._mixes_at_start = 0
         self._mixes_at_end = 0
         self._next_expiry = -math.inf
+
+    @property
+    def is_downloading(self) -> bool:
+        """Whether a large model is being fetched; meanwhile the node mixes nothing."""
+        return self.catching_up.is_downloading
 
     def snapshot(self, codec: str, now: float) -> Snapshot:
         """Return the current weights, encoded with `codec`.
@@ -239,7 +243,7 @@ class GossipState:
         """Start a new lineage with these weights, (d,) float32, which are owned from now on."""
         self.x = weights
         self.lineage += 1
-        self.is_behind, self.older = False, None
+        self.catching_up.on_replaced()
         self.age = min(age, AGE_MAX)
         self._mixes_at_start = self._mixes_at_end = self.mixes
         self.momentum.reset()
@@ -288,11 +292,11 @@ class GossipState:
 
     def should_catch_up(self, others_age: int) -> bool:
         """Whether this model's age is negligible compared with `others_age` steps."""
-        return self.age < (1 if self.is_behind else self._config.catch_up_ratio) * others_age
+        return self.catching_up.is_due(self.age, others_age)
 
     def _raise_age(self, age: int) -> None:
         """Raise the age to that of a mixed-in model; in robust mode only as far as plausible."""
-        self.is_behind = False
+        self.catching_up.on_current()
         if self.robust is not None:
             age = self.distances.plausible_age(age)
         self.age = min(max(self.age, age), AGE_MAX)
@@ -301,7 +305,7 @@ class GossipState:
 
     def can_initiate(self) -> bool:
         """Whether one more exchange may be in flight."""
-        if self.is_behind or self.is_downloading:
+        if self.catching_up.is_behind or self.is_downloading:
             return False
         most = self._config.max_in_flight
         return self._request_weight() > 0 and len(self.open_exchanges.in_flight) < most
@@ -366,7 +370,7 @@ class GossipState:
             self.open_exchanges.close(exchange)
             return MixResult(f"{REJECTED}{Reason.SHAPE}"), None
         if isinstance(reply, Cancelled) and self.should_catch_up(reply.age):
-            self.older = exchange.peer, reply.age
+            self.catching_up.on_older_model(exchange.peer, reply.age)
         times = self.times.of(exchange.peer)
         passed = (self.own_steps - exchange.own_steps) / max(self.cycle_steps, 1)
         times.lag_cycles = smoothed(times.lag_cycles, passed)
@@ -512,7 +516,8 @@ class GossipState:
         is_behind = self.should_catch_up(request.age)
         if request.payload.part or request.payload.codec == NEAR:
             if (is_ahead or is_behind) and max(self.age, request.age) >= DOWNLOAD_FROM_AGE:
-                self.older = (peer, request.age) if is_behind else self.older
+                if is_behind:
+                    self.catching_up.on_older_model(peer, request.age)
                 cancelled = cache.keep(peer, incarnation, Cancelled(request.seq, self.age), now)
                 return cancelled.reply, MixResult("cancelled"), None
         elif is_ahead:

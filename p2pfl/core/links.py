@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from typing import NamedTuple
 
 from p2pfl.core.codecs import NEAR, round_trip_nbytes
@@ -28,14 +29,24 @@ _MEDIAN_KEPT = 32
 """Calls that reuse the cached median, because sorting all peers is expensive."""
 
 
+class Basis(Enum):
+    """What decided a `Choice`."""
+
+    CONFIGURED = auto()
+    DATA_PLAN = auto()
+    RATE_LIMIT = auto()
+    LINK_RATE = auto()
+
+
 class Choice(NamedTuple):
-    """How to exchange with a peer: the codec, and the share of the model, from 0 to 1."""
+    """How to exchange with a peer, and why; the share of the model is from 0 to 1."""
 
     codec: str
     share: float
+    basis: Basis
 
 
-def choose(size: int, budget_bytes: float, rate_bytes_per_s: float) -> Choice:
+def choose(size: int, budget_bytes: float, rate_bytes_per_s: float) -> tuple[str, float]:
     """The most precise codec in which a model of `size` values fits a round trip's budget.
 
     If none does, or the link is too fast for compression to pay, a part of the model is sent.
@@ -48,7 +59,7 @@ def choose(size: int, budget_bytes: float, rate_bytes_per_s: float) -> Choice:
         share = max(budget_bytes, LEAST_BYTES) / round_trip_nbytes(codec, size)
         if share >= 1 or rate_bytes_per_s >= from_rate:
             break
-    return Choice(codec, min(share, 1.0))
+    return codec, min(share, 1.0)
 
 
 def slow_bytes_per_s(size: int) -> float:

@@ -8,7 +8,8 @@ and in the simulator.
     responder.py     the synchronous handler of incoming requests
     rpc.py           outgoing requests: timeouts, reply validation, piggybacking
     trainer.py       training, evaluation, recovery from learner errors
-    peering.py       probes, first contact, bootstrapping, leaving
+    peering.py       probes, first contact, leaving
+    catch_up.py      pulling a model after joining or a crash
     trust.py         peer faults, bans, revocations
     incompatible.py  incompatible peers and warnings about them
     throttle.py      limits on bandwidth and device use

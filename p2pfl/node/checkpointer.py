@@ -64,7 +64,8 @@ class Checkpointer:
         try:
             state_bytes = await self.save()
         finally:
-            self._is_saving = self.state.is_behind = False
+            self._is_saving = False
+            self.state.catching_up.on_current()
             self.pace.record_write(began, self.clock(), state_bytes)
 
     async def save(self, *, is_last: bool = False) -> int:

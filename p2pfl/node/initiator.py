@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
@@ -19,17 +18,14 @@ from enum import Enum
 import numpy as np
 
 from p2pfl.config import NodeConfig
-from p2pfl.core import links
 from p2pfl.core.codecs import (
-    AUTO,
     NEAR,
     Bytes,
     Snapshot,
     round_trip_nbytes,
-    standalone,
 )
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.limits import put_bounded
+from p2pfl.core.link_policy import is_lossy
 from p2pfl.core.links import Choice
 from p2pfl.core.membership import Membership
 from p2pfl.core.messages import (
@@ -55,7 +51,7 @@ from p2pfl.core.reply_cache import OpenExchange
 from p2pfl.core.topology import Rule
 from p2pfl.core.trust import new_digest, statement_bytes
 from p2pfl.node.recorder import Recorder
-from p2pfl.node.rpc import LARGE_BYTES, Rpc, RpcResult
+from p2pfl.node.rpc import Rpc, RpcResult
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.trust import Trust
 from p2pfl.node.work import Spawn, drive
@@ -72,13 +68,6 @@ its exchanges release their slot and weight. Otherwise a few deliberately slow p
 slots (4 of 20 with slow-drip: accuracy 0.49)."""
 _BLOCKED, _BLOCKED_BACKOFF_S = (Reason.SUSPENDED, Reason.DENIED, Reason.PROOF), 30.0
 _SLOW_MIN_S = 0.2
-_LOSSES_IN_A_ROW = 2
-"""So many timeouts of small requests are taken for losses, further ones for congestion."""
-_SLOW_REFUSAL_S = 0.5
-"""A refusal may overtake the payload, so only one that takes this long tells a link's rate."""
-_REMEASURE_EVERY = 16
-"""So often a part goes uncompressed, in case the codec's own time makes a link seem slow."""
-_PLAN_EVERY_S = 10.0
 _WHOLE_MIXES, _WHOLE_TRIES, _PART_TRIES, _RETRY_S = 4, 30, 4, 0.05
 _PROMPT_ACK_BYTES = 1 << 20
 """Larger replies are acknowledged immediately, to free the responder's cache."""
@@ -110,9 +99,6 @@ class Initiator:
     rng: np.random.Generator
     spawn: Spawn
     _cursor: int = 0
-    _exchanges: int = 0
-    _latest_budget: float = links.FIRST_BYTES
-    _wants_whole: dict[str, None] = field(default_factory=dict)
     _backoff_until: dict[str, float] = field(default_factory=dict)
     _resolving: set[int] = field(default_factory=set)
     _shared_names: set[str] = field(default_factory=set)
@@ -152,7 +138,7 @@ class Initiator:
         known = self.state.times.known
         used = [peer for peer in self.neighbours() if (link := known(peer)) and link.choice]
         # chosen anew: a first exchange is only a part, however fast the link proves to be
-        return any(codec == NEAR or share < 1 for codec, share in map(self._choose, used))
+        return any(is_lossy(self._choose(peer)) for peer in used)
 
     async def mix_whole(self) -> None:
         """Mix the whole model with some neighbours before it is taken away, if `is_compressing`.
@@ -165,7 +151,9 @@ class Initiator:
         try:
             async with asyncio.timeout(limit_s):
                 for peer in self.sample_neighbours(_WHOLE_MIXES):
-                    if peer not in self.rpc.metered and not self._needs_whole(peer):
+                    if peer not in self.rpc.metered and not self.state.link_policy.needs_whole(
+                        peer
+                    ):
                         await self._mix_all_parts(peer)
         except TimeoutError:
             log.warning("the last mixing was cut short after %g s (gossip.last_mix_s)", limit_s)
@@ -174,7 +162,8 @@ class Initiator:
         size, first = self.state.x.size, 0
         codec = "float32" if self._choose(peer).codec == "float32" else "int8"
         while True:
-            share = 10 * self._budget_bytes(peer) / round_trip_nbytes(codec, size)
+            budget = self.state.link_policy.budget_bytes(peer, self.state.cycle_s)
+            share = 10 * budget / round_trip_nbytes(codec, size)
             part, first = span(size, first, min(share * size, PART_VALUES))
             if not await self._insist(peer, codec, part, _WHOLE_TRIES) or not first:
                 return
@@ -261,15 +250,13 @@ class Initiator:
 
     async def exchange(self, peer: str) -> Outcome:
         """Exchange with `peer`, a large model part after part; requires `can_initiate`."""
-        state, size = self.state, self.state.x.size
-        codec, share = state.times.of(peer).choice = self._choose(peer)
-        if self._needs_whole(peer) or (share == 1 and size <= PART_VALUES):
-            return await self._exchange_part(peer, codec, b"")
-        self._exchanges += 1
-        is_measuring = self.config.gossip.codec == AUTO and self.throttle.plan is None
-        if is_measuring and self._exchanges % _REMEASURE_EVERY == 0:
-            share *= round_trip_nbytes(codec, size) / round_trip_nbytes("float32", size)
-            codec = "float32"
+        state = self.state
+        size = state.x.size
+        policy = state.link_policy
+        choice = policy.commit(peer, state.cycle_s, self._plan_bytes_per_s())
+        if policy.needs_whole(peer) or (choice.share == 1 and size <= PART_VALUES):
+            return await self._exchange_part(peer, choice.codec, b"")
+        codec, share, _ = policy.on_partial_exchange(choice)
         left, best = share * size, Outcome.NOTHING
         while True:
             values = min(left, PART_VALUES)
@@ -288,36 +275,12 @@ class Initiator:
                 return outcome
             best = outcome
 
-    def _needs_whole(self, peer: str) -> bool:
-        return self.state.robust is not None or peer in self._wants_whole
-
     def _choose(self, peer: str) -> Choice:
-        gossip, plan = self.config.gossip, self.throttle.plan
-        codec, share = gossip.codec, 1.0
-        if codec == AUTO:
-            rate, budget = self.state.times.rate(peer), self._budget_bytes(peer)
-            if plan is not None:
-                rate, budget = 0.0, min(budget, _PLAN_EVERY_S * plan.rate_bytes_per_s)
-            codec, share = links.choose(self.state.x.size, budget, rate)
-        if self._needs_whole(peer):
-            return Choice(standalone(codec), 1.0)
-        return Choice(codec, min(share, gossip.part))
+        return self.state.link_policy.choose(peer, self.state.cycle_s, self._plan_bytes_per_s())
 
-    def _budget_bytes(self, peer: str) -> float:
-        """The payload bytes that a link moves in an exchange's share of a cycle."""
-        link, rate = self.state.times.of(peer), self.state.times.rate(peer)
-        if rate == math.inf:
-            return min(self._latest_budget, links.NEW_PEER_BYTES)
-        seconds = self.state.cycle_s / self.config.gossip.exchanges_per_cycle
-        # an exchange cannot be much shorter than the latency, however small it is
-        seconds = max(seconds, links.SHORTEST_S, link.latency_s / 2)
-        if rate >= links.FAST_BYTES_PER_S:
-            seconds = max(seconds, links.FAST_S)
-        budget = rate * min(seconds, links.LONGEST_S)
-        if not link.rates:
-            return min(budget, self._latest_budget, links.NEW_PEER_BYTES)
-        self._latest_budget = max(budget, links.FIRST_BYTES)
-        return budget
+    def _plan_bytes_per_s(self) -> float | None:
+        plan = self.throttle.plan
+        return None if plan is None else plan.rate_bytes_per_s
 
     async def _exchange_part(self, peer: str, codec: str, part: bytes) -> Outcome:
         size = size_of(self.state.x.size, part) if part else self.state.x.size
@@ -374,7 +337,7 @@ class Initiator:
             elif isinstance(reply, Refused) and reply.reason in _BLOCKED:
                 self._backoff_until[peer] = self.clock() + _BLOCKED_BACKOFF_S
             elif isinstance(reply, Refused) and reply.reason is Reason.PARTIAL:
-                put_bounded(self._wants_whole, peer, None, self.config.limits.max_peers)
+                state.link_policy.on_part_refused(peer)
             if settled:
                 self._record(exchange, settled[0], request, result)
             else:
@@ -382,20 +345,13 @@ class Initiator:
             return Outcome.NOTHING if is_refused or isinstance(reply, Cancelled) else Outcome.MIXED
 
     def _measure_link(self, peer: str, request: Exchange, result: RpcResult) -> None:
-        """Learn a link's rate from a reply, or from a timeout that is no mere loss."""
-        times, link, sent = self.state.times, self.state.times.of(peer), request.payload
-        both = round_trip_nbytes(sent.codec, sent.size)
+        policy = self.state.link_policy
         if payload_of(result.body) is not None:
-            link.whole.on_reply(result.seconds)
-            times.on_transfer(peer, both, result.seconds)
+            policy.on_payload(peer, request.payload, result.seconds)
         elif result.outcome == "timeout":
-            is_large = sent.nbytes > LARGE_BYTES
-            if link.whole.misses >= _LOSSES_IN_A_ROW or (is_large and not link.rates):
-                times.on_congestion(peer, both, result.seconds)
-            elif is_large:
-                times.on_transfer(peer, both, result.seconds)
-        elif result.body is not None and not link.rates and result.seconds > _SLOW_REFUSAL_S:
-            times.on_transfer(peer, sent.nbytes, result.seconds)
+            policy.on_timeout(peer, request.payload, result.seconds)
+        elif result.body is not None:
+            policy.on_refusal(peer, request.payload, result.seconds)
 
     def _on_no_reply(
         self, exchange: OpenExchange, request: Exchange, result: RpcResult, *, has_begun: bool

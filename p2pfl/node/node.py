@@ -32,6 +32,7 @@ from p2pfl.core.rest import Rest
 from p2pfl.core.topology import parse_rule
 from p2pfl.core.trust import EquivocationProof, Reputation
 from p2pfl.errors import ConfigError
+from p2pfl.node.catch_up import Puller
 from p2pfl.node.checkpointer import Checkpointer
 from p2pfl.node.incompatible import Incompatible
 from p2pfl.node.initiator import Initiator
@@ -95,6 +96,7 @@ class Node:
     throttle: Throttle
     trainer: Trainer
     peering: Peering
+    puller: Puller
 
     def __init__(
         self,
@@ -152,7 +154,8 @@ class Node:
             own_steps=saved.own_steps,
             first_seq=first_seq,
         )
-        state.is_behind = not saved.is_last and pace.loss_s() > LOSS_S
+        if not saved.is_last and pace.loss_s() > LOSS_S:
+            state.catching_up.fall_behind()
         self.members = members = Membership(
             node_id, incarnation, config.membership, rng, max_peers=limits.max_peers
         )
@@ -222,6 +225,15 @@ class Node:
             rng=rng,
             spawn=self._spawn,
         )
+        self.puller = Puller(
+            state=state,
+            members=members,
+            trust=trust,
+            rpc=rpc,
+            recorder=recorder,
+            rng=rng,
+            spawn=self._spawn,
+        )
         self.peering = Peering(
             me=node_id,
             config=config,
@@ -229,6 +241,7 @@ class Node:
             members=members,
             trust=trust,
             incompatible=incompatible,
+            puller=self.puller,
             rpc=rpc,
             recorder=recorder,
             clock=clock,
@@ -387,7 +400,7 @@ class Node:
                 if exchange.peer in live and not self.trust.is_blocked(exchange.peer):
                     self._spawn(self.initiator.resolve(exchange), name=f"resolve {exchange.seq}")
             if state.robust is not None and state.distances.needs_resync():
-                self._spawn(self.peering.resync(), name="rescue")
+                self._spawn(self.puller.resync(), name="rescue")
             for exchange in state.expire(now):
                 detail = f"exchange {exchange.seq % SEQS_PER_INCARNATION} with {exchange.peer[:8]}"
                 self.recorder.fault("unresolved", detail)

@@ -1,4 +1,4 @@
-"""Peer management: sends probes, connects to missing peers, and pulls a model to catch up.
+"""Peer management: sends probes and connects to missing peers.
 
 Three kinds of peers are retried indefinitely while they are not live members: peers that have
 replied before (also in an earlier incarnation), static addresses from the user, and peers that
@@ -21,18 +21,17 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from p2pfl.config import NodeConfig
-from p2pfl.core.codecs import standalone
-from p2pfl.core.exchange import DOWNLOAD_FROM_AGE, GossipState
+from p2pfl.core.exchange import GossipState
 from p2pfl.core.failure_detector import ProbeRequest
 from p2pfl.core.limits import RateLimiter
 from p2pfl.core.membership import Membership
-from p2pfl.core.messages import Ack, Model, Probe, Pull, Reason, Refused, Status
-from p2pfl.node.download import FIRST_VALUES, Download
+from p2pfl.core.messages import Ack, Probe, Reason, Refused, Status
+from p2pfl.node.catch_up import Puller
 from p2pfl.node.incompatible import Incompatible
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.rpc import Rpc
 from p2pfl.node.trust import Trust
-from p2pfl.node.work import Spawn, drive
+from p2pfl.node.work import Spawn
 from p2pfl.ports import Clock, PeerAnnouncement
 
 log = logging.getLogger(__name__)
@@ -41,8 +40,6 @@ _HELLO_S = 2.0
 _DESCRIPTION_S = 5.0
 _RESTING_PROBE_S, _PROBE_OF_METERED_S = 5.0, 1800.0
 _LEAVE_S = 0.5
-_GATHERING_S, _GATHERING_STEP_S = 2.0, 0.25
-_RESYNC_ATTEMPTS, _RESYNC_PAUSE_S, _MIN_MODELS = 3, 1.0, 3
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.25, 30.0
 _SEARCH_EVERY_S = 5.0
 """Interval between checks for missing peers; failed attempts have their own backoff."""
@@ -63,6 +60,7 @@ class Peering:
     members: Membership
     trust: Trust
     incompatible: Incompatible
+    puller: Puller
     rpc: Rpc
     recorder: Recorder
     clock: Clock
@@ -77,14 +75,10 @@ class Peering:
     _due: float = -math.inf
     _rate: RateLimiter = field(init=False)
     _host_rate: RateLimiter = field(init=False)
-    download: Download = field(init=False)
     _probed_at: float = -math.inf
-    _mixes_at_download: int = 0
-    _pulling: bool = False
     _copy_checks: int = 0
 
     def __post_init__(self) -> None:
-        self.download = Download(self.state, self.rpc, self._pull_candidates)
         self._rate = RateLimiter(_HELLOS_PER_S, 1)
         self._host_rate = RateLimiter(_HELLOS_PER_HOST_PER_S, self.config.limits.max_peers)
 
@@ -195,12 +189,7 @@ class Peering:
 
     def search(self) -> None:
         """Contact missing peers whose backoff has expired. Call this periodically."""
-        if not self._pulling:
-            if self.state.mixes > self._mixes_at_download:
-                self.download.drop()  # a node that mixes is no longer behind
-            older, self.state.older = self.state.older, None
-            if older and (addresses := self.members.addresses(older[0])):
-                self.spawn(self._catch_up(addresses[0], *older), name="catch up")
+        self.puller.tick()
         if self.incompatible.undescribed:
             address, _ = self.incompatible.undescribed.popitem()
             self.spawn(self._ask_for_model(address), name=f"describe {address}")
@@ -297,106 +286,7 @@ class Peering:
             self._static[address] = None if sender == self.me else sender
         if isinstance(result.body, Ack):
             self.incompatible.unmark((address, *self._discovered.get(sender, ())))
-            await self._catch_up(address, sender, result.body.age)
-
-    async def _catch_up(self, address: str, node: str, age: int) -> None:
-        """Pull a peer's model if ours is far behind, as after joining or a crash."""
-        if self.trust.revocation_wait_s:
-            await asyncio.sleep(self.trust.revocation_wait_s)
-        if self._pulling:
-            return
-        is_large = self.state.x.size > FIRST_VALUES and self.state.robust is None
-        if not self.state.should_catch_up(age) or (is_large and age < DOWNLOAD_FROM_AGE):
-            self.state.is_behind = False
-            return
-        if self.trust.is_blocked(node):
-            return
-        if self.state.robust is not None:
-            # a single peer may be Byzantine, so wait for several
-            self.spawn(self.resync(_GATHERING_S), name="catch up")
-            return
-        self._pulling = True
-        try:
-            if is_large:
-                self.state.is_downloading = True
-                await self.download.run(node, age)
-                return
-            model = await self._pull(address, node)
-            if model is not None and not self.trust.is_blocked(node):
-                await drive(self.state.catch_up(model))
-                log.info("pulled the model of %s, age %d", node[:8], model.age)
-        finally:
-            self._pulling = self.state.is_behind = self.state.is_downloading = False
-            self._mixes_at_download = self.state.mixes
-
-    async def resync(self, gathering_s: float = 0.0) -> None:
-        """Replace the model with the median of several members' models (Byzantine fault model).
-
-        Args:
-            gathering_s: how long to wait for more members if there are too few.
-        """
-        state = self.state
-        if self._pulling or state.robust is None:
-            return
-        self._pulling, pulls = True, state.robust.config.bootstrap_models
-        try:
-            why = "refused by all" if state.distances.needs_resync() else "newcomer"
-            waited = 0.0
-            while waited < gathering_s and len(self._pull_candidates()) < pulls:
-                await asyncio.sleep(_GATHERING_STEP_S)
-                waited += _GATHERING_STEP_S
-            for _ in range(_RESYNC_ATTEMPTS):
-                models = await self._pull_some(pulls)
-                ages = sorted(model.age for model in models)
-                if ages and why == "newcomer" and not state.should_catch_up(ages[len(ages) // 2]):
-                    break
-                # one attacker controls the median of one or two models, so accept that few only if
-                # there are no more members; silent and suspended ones count too
-                if models and len(models) >= min(_MIN_MODELS, len(self.members.verified()) - 1):
-                    await drive(state.catch_up_with_median(models))
-                    log.info("caught up to the median of %d models", len(models))
-                    detail = f"{why}: {len(models)} models"
-                    self.recorder.notice("resynced", detail)
-                    return
-                await asyncio.sleep(_RESYNC_PAUSE_S)
-            state.distances.refused_by.clear()
-        finally:
-            self._pulling = state.is_behind = False
-
-    def _pull_candidates(self) -> list[str]:
-        """Return the verified members whose model may be pulled."""
-        return [
-            peer
-            for peer in self.members.verified()
-            if peer != self.me and not self.trust.is_blocked(peer)
-        ]
-
-    async def _pull_some(self, count: int) -> list[Model]:
-        """Pull from up to `count` random members and return the models received."""
-        others = self._pull_candidates()
-        drawn = self.rng.choice(len(others), min(count, len(others)), replace=False)
-        async with asyncio.TaskGroup() as tasks:
-            pulls = {
-                others[at]: tasks.create_task(self._pull(addresses[0], others[at]))
-                for at in drawn
-                if (addresses := self.members.addresses(others[at]))
-            }
-        return [
-            model
-            for peer, pull in pulls.items()
-            if (model := pull.result()) is not None and not self.trust.is_blocked(peer)
-        ]
-
-    async def _pull(self, address: str, node: str) -> Model | None:
-        """Pull a member's model; return None if it has none or the reply is invalid."""
-        limits = self.config.limits
-        request = Pull(standalone(self.config.gossip.codec))
-        timeout = 10.0 + 4 * self.state.x.size / limits.body_min_bytes_per_s
-        result = await self.rpc.send(address, self.rpc.packet(request, to=node), timeout)
-        model = result.body
-        if result.outcome != "ok" or not isinstance(model, Model) or model.payload is None:
-            return None
-        return model
+            await self.puller.catch_up(address, sender, result.body.age)
 
     async def send_leave(self, peer: str) -> None:
         """Notify a member of our shutdown; after `Membership.leave`, any packet does that."""

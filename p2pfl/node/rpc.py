@@ -64,11 +64,6 @@ from p2pfl.ports import Clock, Learner, Transport
 
 log = logging.getLogger(__name__)
 
-_TIMEOUT_MIN_S = 0.2
-_FIRST_TIMEOUT_S = 2.0
-_FIRST_RATE_BYTES_PER_S, _LEAST_RATE_BYTES_PER_S = 1e6, 4e3
-LARGE_BYTES = 1 << 15
-_CLAIM_S = 10.0
 _BANNED = "the peer is banned from this swarm"
 _INCOMPATIBLE = (Reason.SWARM, Reason.LAYOUT, Reason.SELF, Reason.VERSION)
 _REASON_OF_ERROR = {PeerForeign: Reason.KEY, PeerUntimely: Reason.CLOCK}
@@ -139,7 +134,6 @@ class Rpc:
     announced: int = ALL
     capabilities: PeerCapabilities = field(init=False)
     _claims: dict[str, tuple[int, float | None]] = field(default_factory=dict)
-    _initiated_at: float = -math.inf
     _addresses: ContactBackoff = field(init=False)
     _hosts: ContactBackoff = field(init=False)
 
@@ -184,7 +178,9 @@ class Rpc:
             quiet_s=int(self.rest.quiet_s(self.clock())),
             is_metered=is_metered,
             rate_limit=self._rate_limit,
-            bandwidth=self._claim_bandwidth() if self.state.times.is_slow else 0,
+            bandwidth=self.state.link_policy.claimed_bandwidth(
+                self.clock(), is_paused=self.throttle.is_paused
+            ),
             rumours=self.members.rumours_for(to, limit) if to else (),
             digests=trust.digests_for(to) if to and payload_of(body) is not None else (),
             revocations=trust.sample_revocations() if trust.denied else (),
@@ -193,11 +189,6 @@ class Rpc:
             extensions=extensions,
             body=body,
         )
-
-    def _claim_bandwidth(self) -> int:
-        """Peers leave the exchanges to a slow node, so it says so only while it starts some."""
-        is_idle = self.throttle.is_paused or self.clock() - self._initiated_at > _CLAIM_S
-        return 0 if is_idle else math.ceil(self.state.times.bandwidth)
 
     def on_message(self, packet: Packet, addresses: tuple[str, ...]) -> None:
         """Mark the sender as alive and process the piggybacked gossip."""
@@ -275,7 +266,7 @@ class Rpc:
         if not addresses:
             return RpcResult(None, "unreachable", 0.0)
         if isinstance(body, Exchange | Pull):
-            self._initiated_at = self.clock()
+            self.state.link_policy.on_initiated(self.clock())
         packet = self.packet(body, peer, extensions)
         timeout = self.timeout_s(peer, body) if timeout is None else timeout
         result = await self.send(addresses[0], packet, timeout, room, begin, expected=peer)
@@ -439,23 +430,6 @@ class Rpc:
 
     def timeout_s(self, peer: str, body: Body, reply_bytes: int = 0) -> float:
         """Return a request's timeout, based on round-trip times and payload size."""
-        gossip, payload = self.config.gossip, payload_of(body)
-        size = payload.nbytes if payload is not None else reply_bytes
-        longest = gossip.exchange_timeout_s + 2 * size / self.config.limits.body_min_bytes_per_s
-        longest = min(longest, gossip.dedup_window_s)
-        usual = self.state.times.timeout_s(peer, whole=size > 0)
-        if usual == 0:
-            first = _FIRST_TIMEOUT_S + 2 * size / _FIRST_RATE_BYTES_PER_S
-            return min(first * 2.0 ** self.state.times.of(peer).whole.misses, longest)
-        if size:  # parts vary in size
-            usual = max(usual, self._transfer_timeout_s(peer, size))
-        return min(max(usual, _TIMEOUT_MIN_S), longest)
-
-    def _transfer_timeout_s(self, peer: str, nbytes: int) -> float:
-        """Four round trips at the lowest recent rate, and more if giving up would waste much."""
-        times = self.state.times
-        rate = max(min((times.rate(peer), *times.of(peer).rates)), _LEAST_RATE_BYTES_PER_S)
-        if nbytes <= LARGE_BYTES:
-            return 8 * nbytes / rate
-        rate = rate if rate < math.inf else _FIRST_RATE_BYTES_PER_S
-        return _FIRST_TIMEOUT_S + 8 * nbytes / rate
+        payload = payload_of(body)
+        nbytes = payload.nbytes if payload is not None else reply_bytes
+        return self.state.link_policy.timeout_s(peer, nbytes)

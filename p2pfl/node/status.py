@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 import p2pfl
-from p2pfl.core.codecs import AUTO
 from p2pfl.core.events import STALENESS_EDGES, Evaluated
+from p2pfl.core.links import Basis
 from p2pfl.core.members import UNKNOWN
 from p2pfl.core.messages import Body, CaughtUp, NodeStatus, Status, payload_of
 from p2pfl.core.privacy import round_up
@@ -86,7 +86,7 @@ FIELDS: Mapping[str, Callable[[Node], Value]] = {
     "epsilon_spent": lambda node: _privacy(node).get("spent"),
     "budget_left": lambda node: _privacy(node).get("share_left"),
     "plan_left": lambda node: round(node.throttle.plan.left) if node.throttle.plan else None,
-    "downloaded": lambda node: node.peering.download.share,
+    "downloaded": lambda node: node.puller.download.share,
     "staleness": lambda node: node.recorder.counters.staleness,
     "distance": lambda node: (
         node.recorder.counters.distance if any(node.recorder.counters.staleness_counts) else None
@@ -247,14 +247,14 @@ def _link(node: Node, peer: str) -> str:
     if peer in node.rpc.metered and node.throttle.plan is None:
         return "the peer chooses: data plan"
     link = node.state.times.known(peer)
-    if link is None or link.choice is None or link.choice == ("float32", 1):
+    if link is None or link.choice is None or link.choice[:2] == ("float32", 1):
         return ""
-    codec, share = link.choice
-    if node.config.gossip.codec != AUTO:
+    codec, share, basis = link.choice
+    if basis is Basis.CONFIGURED:
         why = "as configured"
-    elif node.throttle.plan:
+    elif basis is Basis.DATA_PLAN:
         why = "data plan"
-    elif link.rate == link.rate_limit < math.inf:
+    elif basis is Basis.RATE_LIMIT and link.rate_limit < math.inf:
         why = f"limited to {size_text(link.rate_limit)}/s"
     else:
         rate = node.state.times.rate(peer)

@@ -177,7 +177,8 @@ class Trust:
             # our model may stem from the revoked node: lower its age so that no peer catches up
             # with it, and if we are still joining, catch up with an older one first
             self.state.age = min(self.state.age, self.state.own_steps)
-            self.state.is_behind |= self.revocation_wait_s > 0
+            if self.revocation_wait_s > 0:
+                self.state.catching_up.fall_behind()
         if self.revocations is not None:
             self.revocations.keep(revocation)
         return True

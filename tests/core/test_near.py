@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.core import near, wire
+from p2pfl.core.catch_up import Transfer
 from p2pfl.core.codecs import Encoded, round_trip_nbytes
 from p2pfl.core.messages import Busy, Cancelled, Flow, Model, Packet, Reason
 from p2pfl.core.mixing import consensus_distance
@@ -185,15 +186,16 @@ def test_a_part_is_not_mixed_into_a_much_younger_model_which_is_told_to_download
     reply = respond(j, request, peer="i")[0]
     settle(i, opened, reply)
     assert isinstance(reply, Cancelled)
-    assert (i.older, j.older) == ((("j", j.age), None) if young == "i" else (None, ("i", i.age)))
+    older = i.catching_up.take_older(), j.catching_up.take_older()
+    assert older == ((("j", j.age), None) if young == "i" else (None, ("i", i.age)))
     np.testing.assert_array_equal([i.x, j.x], [normal(512), normal(512, 1)])
 
 
 def test_a_node_that_downloads_mixes_nothing():
     i, j = gossip_state(normal(512)), gossip_state(normal(512, 1))
-    j.is_downloading = True
-    assert not j.can_initiate()
-    assert isinstance(respond(j, initiate(i, "j", 0.0, "near")[1])[0], Busy)
+    with j.catching_up.fetching(Transfer.DOWNLOAD):
+        assert not j.can_initiate()
+        assert isinstance(respond(j, initiate(i, "j", 0.0, "near")[1])[0], Busy)
 
 
 def test_a_corrupt_model_does_not_flow_though_its_range_is_wide_enough():

@@ -54,7 +54,7 @@ async def test_a_link_that_slows_tenfold_gets_a_tenth_within_ten_exchanges_and_r
     assert swarm.memories["a1"].of(Exchanged)[-1].seconds < 0.2
     assert describe(node)["members"][0]["link"].startswith("near, ")
     await share_after_ten(1e9)
-    assert node.state.times.of(other.id).choice == ("float32", 1)
+    assert node.state.times.of(other.id).choice[:2] == ("float32", 1)
 
 
 @pytest.mark.parametrize("slow_from_s", [0, 1])

@@ -1,0 +1,94 @@
+"""The state of catching up: whether a node is behind, and whether it is fetching a model.
+
+    event            is_behind   older     transfer
+    fall_behind      set
+    on_current       cleared
+    on_replaced      cleared     cleared
+    on_older_model               set
+    take_older                   cleared
+    fetching         cleared at its end    PULL or DOWNLOAD while it lasts
+
+`node/catch_up.py` does the fetching; `exchange.py` replaces the weights.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from enum import Enum, auto
+
+DOWNLOAD_FROM_AGE = 20
+"""A younger model is so near the initial one that parts of it are mixed, and not downloaded."""
+
+
+class Transfer(Enum):
+    """How a model is fetched: whole, while mixing goes on, or part by part, while it stops."""
+
+    PULL = auto()
+    DOWNLOAD = auto()
+
+
+class CatchUpState:
+    """Only these methods change the state.
+
+    Args:
+        ratio: a model is negligible beside one of more than 1 / `ratio` times its age.
+    """
+
+    def __init__(self, ratio: float) -> None:
+        self._ratio = ratio
+        self._is_behind = False
+        self._older: tuple[str, int] | None = None
+        self._transfer: Transfer | None = None
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the node initiates no exchanges and catches up with any older model."""
+        return self._is_behind
+
+    @property
+    def is_fetching(self) -> bool:
+        """Whether a model is being pulled or downloaded."""
+        return self._transfer is not None
+
+    @property
+    def is_downloading(self) -> bool:
+        """Whether a large model is being fetched; meanwhile the node mixes nothing."""
+        return self._transfer is Transfer.DOWNLOAD
+
+    def is_due(self, age: int, others_age: int) -> bool:
+        """Whether a model of this age should be replaced by one of `others_age`."""
+        return age < (1 if self._is_behind else self._ratio) * others_age
+
+    def fall_behind(self) -> None:
+        """A crash lost much training, or the model may stem from a revoked node."""
+        self._is_behind = True
+
+    def on_current(self) -> None:
+        """The model was mixed, met no older one, or trained for a whole checkpoint interval."""
+        self._is_behind = False
+
+    def on_replaced(self) -> None:
+        """The weights were replaced."""
+        self._is_behind = False
+        self._older = None
+
+    def on_older_model(self, peer: str, age: int) -> None:
+        """An exchange of a part showed that `peer` has a model to download."""
+        self._older = peer, age
+
+    def take_older(self) -> tuple[str, int] | None:
+        """Return and forget the peer and age of `on_older_model`."""
+        older = self._older
+        self._older = None
+        return older
+
+    @contextmanager
+    def fetching(self, transfer: Transfer) -> Iterator[None]:
+        """Hold the only transfer. However it ends, the node stops waiting for an older model."""
+        self._transfer = transfer
+        try:
+            yield
+        finally:
+            self._transfer = None
+            self._is_behind = False
