@@ -30,6 +30,7 @@ ALONE_S = 20.0
 """Delay before the warning; longer than two nodes that start together need to connect."""
 
 _SWARMS_SHOWN = 3
+_TYPO_LIKENESS = 0.8
 
 FIXES: Mapping[Reason, str] = {
     Reason.CLOCK: "`timedatectl set-ntp true` sets a clock",
@@ -124,7 +125,7 @@ class Incompatible:
             return
         text = printable(layout_diff.difference(self.layout, description)) or other.text
         self.others[address] = replace(other, text=text, digests=other.text)
-        self.alone.reported = other.reason
+        self.alone.reported.add(other.reason)
         log.warning("%s does not mix with us: %s; %s", address, text, FIXES[other.reason])
         self.recorder.notice("incompatible", text, address)
 
@@ -190,15 +191,15 @@ class AloneWarning:
     """Explains why a node is alone, once that has lasted for `ALONE_S`.
 
     Attributes:
-        why: the current warning; empty if there is none.
-        reported: the last reason logged, which is not logged again.
+        why: the current warning, with every reason; empty if there is none.
+        reported: the reasons that were logged last, which are not logged again.
     """
 
     def __init__(self) -> None:
         self.why = ""
-        self.reported: Reason | None = None
+        self.reported: set[Reason] = set()
         self._since = math.inf
-        self._reason: Reason | None = None
+        self._reasons: set[Reason] = set()
 
     def update(
         self,
@@ -217,18 +218,40 @@ class AloneWarning:
             is_alone: there is no other verified member.
             is_keyed: our swarm has a key.
         """
-        reasons = {other.reason for other in others.values()} if is_alone else set()
-        reason = next((reason for reason in FIXES if reason in reasons), None)
-        if reason is None:
-            self.why, self._since, self._reason = "", math.inf, None
+        reasons = FIXES.keys() & {other.reason for other in others.values()}
+        if not (is_alone and reasons):
+            self.why = ""
+            self._since = math.inf
+            self._reasons = set()
             return False
         self._since = min(self._since, now)
-        if now - self._since < ALONE_S or reason is self._reason:
+        if now - self._since < ALONE_S or reasons == self._reasons:
             return False
-        self._since, self._reason = now, reason
-        self.why = _explain(reason, others, swarm, is_keyed=is_keyed)
-        is_new, self.reported = reason is not self.reported, reason
+        self._since = now
+        self._reasons = reasons
+        ranked = _likeliest_first(reasons, others, swarm)
+        first, *more = (_explain(reason, others, swarm, is_keyed=is_keyed) for reason in ranked)
+        if ranked[0] is not Reason.SWARM:
+            first = f"no other node mixes with this one; {first}"
+        self.why = ". Also: ".join([first, *more])
+        is_new = not reasons <= self.reported
+        self.reported = set(reasons)
         return is_new
+
+
+def _likeliest_first(
+    reasons: set[Reason], others: Mapping[str, IncompatiblePeer], swarm: str
+) -> list[Reason]:
+    """Order reasons as in `FIXES`, but a swarm name that looks like a typo of ours comes first."""
+    ranked = [reason for reason in FIXES if reason in reasons]
+    names = (other.swarm for other in others.values() if other.reason is Reason.SWARM)
+    if any(_likeness(name, swarm) >= _TYPO_LIKENESS for name in names):
+        ranked.sort(key=lambda reason: reason is not Reason.SWARM)
+    return ranked
+
+
+def _likeness(name: str, other: str) -> float:
+    return SequenceMatcher(None, name.casefold(), other.casefold()).ratio()
 
 
 def _explain(
@@ -240,15 +263,11 @@ def _explain(
         similar = _similar_swarms(others, swarm)
         return f"no other node is in swarm '{swarm}'; other swarms here: {similar}; {fix}"
     address, other = next((a, o) for a, o in others.items() if o.reason is reason)
-    return f"no other node mixes with this one; {address}: {other.text}; {fix}"
+    return f"{address}: {other.text}; {fix}"
 
 
 def _similar_swarms(others: Mapping[str, IncompatiblePeer], swarm: str) -> str:
     """List other swarm names, most similar first, to reveal a typo."""
     names = {other.swarm for other in others.values() if other.reason is Reason.SWARM}
-
-    def unlike(name: str) -> tuple[float, str]:
-        return -SequenceMatcher(None, name.casefold(), swarm.casefold()).ratio(), name
-
-    shown = sorted(names, key=unlike)[:_SWARMS_SHOWN]
+    shown = sorted(names, key=lambda name: (-_likeness(name, swarm), name))[:_SWARMS_SHOWN]
     return ", ".join(f"'{name}'" for name in shown) + ", ..." * (len(names) > _SWARMS_SHOWN)

@@ -107,6 +107,21 @@ def test_a_new_reason_is_logged_and_similar_swarm_names_come_first() -> None:
     assert reported(1000) is None
 
 
+@pytest.mark.parametrize(
+    ("theirs", "order"),
+    [("kitchen", ("--swarm", "--key-file")), ("garage", ("--key-file", "--swarm"))],
+)
+def test_all_reasons_are_given_and_a_mistyped_swarm_name_comes_first(theirs, order) -> None:
+    alone = AloneWarning()
+    others = {
+        "10.0.0.8:1": IncompatiblePeer(Reason.KEY, "its swarm has a key"),
+        "10.0.0.9:1": IncompatiblePeer(Reason.SWARM, "", theirs),
+    }
+    for now in (0, 20):
+        alone.update(others, "kitchn", now, is_alone=True, is_keyed=False)
+    assert alone.why.index(order[0]) < alone.why.index(order[1])
+
+
 def test_the_reason_stands_in_the_status_while_it_lasts_and_is_reported_once() -> None:
     alone, others = AloneWarning(), {"10.0.0.9:1": IncompatiblePeer(Reason.SWARM, "", "garage")}
     reported = [
