@@ -36,6 +36,8 @@ CELLS = 60_000
 """Maximum samples times nodes, which keeps a report of thousands of nodes to a few megabytes."""
 PRESENCE = ("not there yet", "up", "paused", "down")
 """Labels of the values of `Presence`."""
+_RATE_SHARE = 0.1
+"""The traffic curve is a moving average over this share of the run."""
 _MODULES = "dom format swarm chart figures graph table panels live playback main"
 """The script's modules in dependency order; they are concatenated, so names must not clash."""
 
@@ -115,9 +117,9 @@ def recording(trace: Trace, command: str) -> dict[str, Any]:
             ],
             "staleness": {"edges": STALENESS_EDGES, "counts": trace.staleness.tolist()},
             "warnings": [
-                *(f"{node} exited unexpectedly: {report}" for node, report in trace.deaths.items()),
-                *trace.notes,
+                f"{node} exited unexpectedly: {report}" for node, report in trace.deaths.items()
             ],
+            "notes": list(trace.notes),
         },
         "seconds": trace.seconds,
         "nodes": scenario.nodes,
@@ -138,6 +140,8 @@ def recording(trace: Trace, command: str) -> dict[str, Any]:
         "texts": {
             "state": "passed" if result.pop("ok") else "failed",
             "about": scenario.description,
+            "averaged": "Accuracies and distances are means over the last "
+            f"{scenario.measure.last_share:.0%} of the run.",
             "command": result.pop("command"),
             "config": _toml(result["config"], scenario),
             "settings": _toml(whole, scenario),
@@ -155,13 +159,29 @@ def _curves(trace: Trace) -> dict[str, Any]:
     names = ("mean_accuracy", "worst_tenth_accuracy", "consensus_distance", "optimum_distance")
     columns = [times, *(curves[name][rows] for name in (*names, "mass_drift", "up"))]
     sent = curves["sent_bytes"][rows] / trace.scenario.nodes
-    took = np.diff(times)
-    grown = np.diff(sent) / np.where(took > 0, took, np.nan)
+    recent = _rate(times, sent, _RATE_SHARE * trace.seconds)
+    so_far = sent / np.where(times > 0, times, np.nan)
+    # time, in and out as in the traffic of a node; then the mean since the start
+    rates = np.stack([times, recent * np.nan, recent, so_far], axis=1)
     return {
         "overall": [_rounded(row, 5) for row in np.stack(columns, axis=1)],
-        # as the traffic of a node: time, in, out
-        "rates": [_rounded(row, 5) for row in np.stack([times[1:], grown * np.nan, grown], axis=1)],
+        "rates": [_rounded(row, 5) for row in rates[1:]],
     }
+
+
+def _rate(times: Floats, total: Floats, window_s: float) -> Floats:
+    """The growth of a counter per second, in a window around each time.
+
+    Real nodes renew their counters less often than they are sampled, so the difference of two
+    neighbouring samples is either nothing or too much.
+    """
+    if not len(times):
+        return total
+    begin = np.maximum(times - window_s / 2, times[0])
+    end = np.minimum(times + window_s / 2, times[-1])
+    grown = np.interp(end, times, total) - np.interp(begin, times, total)
+    rate: Floats = grown / np.where(end > begin, end - begin, np.nan)
+    return rate
 
 
 def _checks(trace: Trace) -> list[Sequence[str]]:
@@ -180,7 +200,11 @@ def _checks(trace: Trace) -> list[Sequence[str]]:
 
 def _run_facts(result: dict[str, Any]) -> list[tuple[str, str]]:
     """Rows for the scalar values of the summary and for the outcomes of exchanges."""
-    plain = {key: value for key, value in result.items() if isinstance(value, str | int | float)}
+    plain = {
+        key: round(value, 2) if isinstance(value, float) else value
+        for key, value in result.items()
+        if isinstance(value, str | int | float)
+    }
     total = max(sum(result["outcomes"].values()), 1)
     ended = {
         f"exchanges {how}": f"{count:,} ({percent(count / total)})"

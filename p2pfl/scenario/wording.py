@@ -16,13 +16,15 @@ _TITLES = {
     "alone_accuracy": "accuracy alone",
     "std_accuracy": "spread of accuracy",
     "worst_tenth_accuracy": "worst tenth's accuracy",
+    "consensus_distance": "mean consensus distance",
     "optimum_distance": "distance from the optimum",
     "stall_s": "longest stall",
     "bytes_per_node_per_s": "sent per node",
     "pending": "unresolved exchanges",
-    "recovery_s": "longest recovery",
+    "recovery_s": "accuracy back after a fault",
     "deaths": "unexpected exits",
 }
+_AT_ONCE_S = 0.1
 UNKNOWN = "not measured"
 
 
@@ -46,8 +48,8 @@ def figure_text(name: str, value: float | None) -> str:
         return f"{value:.3f}"
     if name.endswith("_per_s"):
         return f"{size_text(value)}/s"
-    if name == "recovery_s" and value < 0.001:
-        return "at once"  # the first sample after the fault
+    if name == "recovery_s" and value < _AT_ONCE_S:
+        return "at once"  # by the first sample after the fault
     if name.endswith("_s"):
         return f"{value:.3g} s"
     return f"{value:.3g}"

@@ -10,9 +10,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 from p2pfl.configuring import from_mapping
+from p2pfl.scenario.checks import figures
 from p2pfl.scenario.report import recording, write_report
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.trace import Mark, Trace
@@ -55,6 +57,23 @@ def test_thousands_of_nodes_and_samples_are_thinned_below_three_megabytes() -> N
     assert len(found["overall"]) == 1000
     assert (found["names"][0], found["names"][-1]) == (trace.names[0], trace.names[-1])
     assert (found["times"][0], found["times"][-1]) == (0, trace.seconds)
+
+
+def test_traffic_is_steady_though_counters_move_in_steps_and_its_headline_is_the_mean() -> None:
+    trace = made(4, 200)
+    steps = trace.times[np.minimum(np.arange(200) // 2 * 2 + 1, 199)]
+    trace = replace(trace, sent=np.outer(1000 * steps, np.ones(4)))
+    rates = recorded(trace)["rates"]
+    assert [recent for _, _, recent, _ in rates] == pytest.approx([1000] * len(rates), rel=0.12)
+    assert rates[-1][3] == pytest.approx(figures(trace)["bytes_per_node_per_s"], rel=1e-3)
+
+
+def test_notes_are_no_warnings_and_availability_rows_have_names(browser, tmp_path) -> None:
+    trace = made(5, notes=("a note",))
+    with opened(browser, trace, tmp_path) as page:
+        assert page.inner_text("#notes") == "a note"
+        assert not page.is_visible("#warnings")
+        assert page.locator("#figure-presence text.y").all_text_contents() == list(trace.names)
 
 
 def test_the_report_shows_the_result_and_replays_the_run(browser: Any, tmp_path: Path) -> None:
@@ -105,7 +124,7 @@ def test_untrusted_text_in_a_report_is_never_markup_or_code(browser: Any, tmp_pa
     trace = made(scenario=scenario, marks=marks, outcomes={evil: 3}, deaths={evil: evil})
     trace = replace(trace, notes=(evil,), event_hash=evil, engine=evil)
     with opened(browser, trace, tmp_path, ignore="script-src") as page:
-        for part in ("swarm", "about", "timeline", "warnings", "made", "config"):
+        for part in ("swarm", "about", "timeline", "warnings", "notes", "made", "config"):
             assert "<img src=x" in page.text_content(f"#{part}"), part
         assert page.locator("img, iframe, object, embed, form").count() == 0
         assert page.locator("script").count() == 2

@@ -135,6 +135,7 @@ def test_recovery_is_infinite_if_accuracy_stays_low() -> None:
 def test_recovery_by_the_first_sample_is_immediate() -> None:
     # samples fall on the end of a fault, but for the last digit
     assert figure_text("recovery_s", 1e-09) == "at once"
+    assert figure_text("recovery_s", 0.00132) == "at once"
     assert figure_text("recovery_s", 2.5) == "2.5 s"
     assert figure_text("recovery_s", math.inf) == "never"
 

@@ -1,7 +1,7 @@
 // An SVG time-series chart with a slider that reads its values by mouse, touch or arrow keys.
 
 import { el, setAttributes, setItems, setText, svg } from "./dom.js";
-import { isKnown } from "./format.js";
+import { isKnown, shortened } from "./format.js";
 
 const [LEFT, RIGHT, TOP, BOTTOM] = [56, 8, 8, 20]; // margins in pixels, as in page.css
 const TICKS = 5;
@@ -80,6 +80,7 @@ export class Chart {
   //   lines        [{name, points, column, kind, tall}]: y is points[i][column]; `kind` is a class
   //                of page.css, `tall` the width of the line where that has none, in units of y;
   //                named lines appear in the legend
+  //   rows         names of the bands between y = 0, 1, 2, ...; they replace the axis's numbers
   //   marks        [{at, until}]: when something happened
   //   from, until  the time that is shown
   //   now          the time that the legend shows without a cursor
@@ -97,7 +98,7 @@ export class Chart {
   }
 
   paint(width, height) {
-    const { lines, marks, from, until } = this.shape;
+    const { lines, rows: bands, marks, from, until } = this.shape;
     const { scale, format, empty } = this.about;
     const is_log = scale === "log";
     let [least, most] = [Infinity, -Infinity];
@@ -111,14 +112,15 @@ export class Chart {
     setText(this.empty, is_empty ? empty : "");
     this.plot.classList.toggle("is-empty", is_empty);
     if (is_empty) return;
-    const [low, high] = SCALES[scale](least, most);
+    const [low, high] = SCALES[scale](least, bands?.length ?? most);
     const sized = is_log ? Math.log : (y) => y;
     const xOf = (at) => ((at - from) / (until - from)) * width;
     const yOf = (y) => height * (1 - (sized(y) - sized(low)) / (sized(high) - sized(low)));
-    const rows = (is_log ? logTicks : ticks)(low, high).map((y) => {
-      const text = svg("text", { x: LEFT - 6, y: yOf(y) + TOP, class: "y" }, format(y));
-      return [svg("path", { d: `M${LEFT} ${yOf(y) + TOP}h${width}` }), text];
-    });
+    const label = (y, text) => svg("text", { x: LEFT - 6, y: yOf(y) + TOP, class: "y" }, text);
+    const rule = (y) => svg("path", { d: `M${LEFT} ${yOf(y) + TOP}h${width}` });
+    const rows = bands
+      ? bands.map((name, at) => [rule(at), label(at + 0.5, shortened(name, 7))])
+      : (is_log ? logTicks : ticks)(low, high).map((y) => [rule(y), label(y, format(y))]);
     const times = [from, (from + until) / 2, until].map((at, place) => {
       const anchor = ["start", "middle", "end"][place];
       const where = { x: xOf(at) + LEFT, y: height + TOP + 14, "text-anchor": anchor };

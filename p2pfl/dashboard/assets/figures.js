@@ -29,7 +29,7 @@ const CHARTS = {
   },
   presence: {
     title: "Availability",
-    meaning: "A row for each node, red while it was down, and how many were up.",
+    meaning: "A row for each node, red while it was down, brown while paused, grey before it joined. The line counts the nodes that were up.",
     of: "overall",
     lines: { up: 6 },
     format: write.count,
@@ -38,7 +38,7 @@ const CHARTS = {
   },
   traffic: {
     title: "Traffic",
-    meaning: "What a node receives and sends.",
+    meaning: "What a node receives and sends; in a report, a moving average.",
     of: "rates",
     lines: { in: 1, out: 2 },
     format: write.rate,
@@ -73,7 +73,8 @@ export class Figures {
       const lines = Object.entries(columns)
         .map(([line, column], at) => ({ name: line, points, column, kind: `whole-${at}` }))
         .filter(({ column }) => points.some((point) => isKnown(point[column])));
-      chart.draw({ lines: [...(this[name]?.() ?? []), ...lines], marks, from, until, now });
+      const rows = name === "presence" ? run.rows : null;
+      chart.draw({ lines: [...(this[name]?.() ?? []), ...lines], rows, marks, from, until, now });
     }
   }
 

@@ -32,7 +32,7 @@ export class Panels {
     this.details();
     this.staleness();
     this.list("timeline", timeline);
-    for (const name of ["warnings", "throttled"]) this.list(name, view[name]);
+    for (const name of ["warnings", "throttled", "notes"]) this.list(name, view[name]);
     byId("privacy").hidden = !view.privacy;
     byId("privacy-left").value = view.privacy?.share_left ?? 0;
     setText(byId("privacy-text"), view.privacy?.text ?? "");
@@ -67,12 +67,13 @@ export class Panels {
     ].filter(([count]) => count > 0).map(([count, what]) => `${write.count(count)} ${what}`);
     const lonely = up > 1 ? [] : ["nobody to mix with"];
     const { bytes_in_per_s: received = 0, bytes_out_per_s: sent, exchanges_per_s: often } = view.rates ?? {};
+    const when = run ? `at ${this.swarm.clock(now)}` : undefined;
     setFacts(byId("glance"), [
       ["nodes", write.count(up), run ? `of ${write.count(run.nodes)}` : [...lonely, ...besides].join(", ")],
-      ["mean accuracy", write.ratio(mean)],
-      ["worst tenth", write.ratio(worst)],
-      ["consensus distance", write.number(distance)],
-      ["traffic", write.rate(received + sent), run ? "sent per node" : "of this node"],
+      ["mean accuracy", write.ratio(mean), when],
+      ["worst tenth", write.ratio(worst), when],
+      ["consensus distance", write.number(distance), when],
+      ["traffic", write.rate(received + sent), run ? "sent per node, mean so far" : "of this node"],
       ...(run ? [] : [["exchanges", `${write.number(often)}/s`, "of this node"]]),
     ]);
     if (run) return;

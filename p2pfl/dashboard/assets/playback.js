@@ -5,6 +5,7 @@ import { byId, setFacts, setText } from "./dom.js";
 const LENGTH_MS = 20000; // of the whole run, when played
 const FRAMES = 200; // maximum number of frames in a playback
 const AROUND = 0.01; // events within this fraction of the run are shown with a sample
+const NAMED_ROWS = 20; // with more nodes, the rows of the availability chart are numbered
 const UP = "1";
 
 // nodes are sorted by their ids
@@ -20,6 +21,7 @@ export class Playback {
     const curveOf = (place) => times.map((at, sample) => [at, share[sample][place]]);
     swarm.names = new Map(names.map((name, place) => [idOf(place), name]));
     swarm.curves = new Map(names.map((_, place) => [idOf(place), curveOf(place)]));
+    run.rows = names.length <= NAMED_ROWS ? names : null;
     run.absences = Object.keys(run.presence).filter((code) => code !== UP).map(this.absence, this);
     this.slider = byId("time");
     this.slider.max = Math.max(times.length - 1, 0);
@@ -66,7 +68,7 @@ export class Playback {
     // neighbours are joined while both are up
     const joined = run.links.filter((ends) => ends.every((place) => run.states[sample]?.[place] === UP));
     swarm.links = new Map(joined.map(([a, b]) => [`${a} ${b}`, { a: idOf(a), b: idOf(b), at }]));
-    const [, , sent] = run.rates.findLast(([time]) => time <= at) ?? [];
+    const [, , , sent] = run.rates.findLast(([time]) => time <= at) ?? [];
     swarm.view = { ...run.view, at, rates: { bytes_out_per_s: sent } };
     this.sample = sample;
     const moment = swarm.moment(at, run.seconds * AROUND);
