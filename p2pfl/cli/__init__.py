@@ -19,6 +19,7 @@ import click
 from click.shell_completion import CompletionItem
 
 import p2pfl
+from p2pfl.cli.help_sections import COMMANDS, write_sections
 from p2pfl.cli.options import INTERRUPTED, gc_paused
 from p2pfl.cli.output import echo, prepare_streams
 from p2pfl.errors import CodeError, P2pflError
@@ -87,8 +88,8 @@ class _LazyGroup(click.Group):
         ]
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, text) for name, (_, text) in _COMMANDS.items()])
+        rows = {name: (name, text) for name, (_, text) in _COMMANDS.items()}
+        write_sections(formatter, COMMANDS, rows)
 
 
 class _Formatter(logging.Formatter):

@@ -16,6 +16,7 @@ import click
 
 from p2pfl.cli.access import KEY_HELP
 from p2pfl.cli.completion import codecs, partitions, rules, swarms, tasks
+from p2pfl.cli.help_sections import NodeCommand
 from p2pfl.cli.options import (
     INTERRUPTED,
     allow_code,
@@ -109,6 +110,7 @@ def _sentence(text: str | None) -> str:
 
 
 @click.command(
+    cls=NodeCommand,
     epilog="""\b
 Examples:
   p2pfl node digits --swarm kitchen --shard 1/3       on the first laptop
@@ -118,7 +120,7 @@ Examples:
   p2pfl node digits --config node.toml --set gossip.codec=int8
   p2pfl node digits --key-file swarm.key              a private swarm
   p2pfl node digits --rate 1MB --quiet-hours 22:00-07:00 --only-on-ac
-"""
+""",
 )
 @click.argument("task", required=False, shell_complete=tasks)
 @click.option("--key", metavar="TEXT", help=KEY_HELP)

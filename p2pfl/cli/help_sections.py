@@ -1,0 +1,60 @@
+"""The sections of `p2pfl --help` and `p2pfl node --help`, with what a beginner needs first."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TypeAlias
+
+import click
+
+Sections: TypeAlias = Mapping[str, str]
+"""Title -> the names in that section, separated by spaces."""
+
+COMMANDS: Sections = {
+    "Get started": "demo node init invite",
+    "Use the result": "models export",
+    "Watch and troubleshoot": "status page watch peers doctor",
+    "Access and privacy": "key id cert evidence peek",
+    "Experiments": "run sweep replay record topology",
+}
+
+NODE_OPTIONS: Sections = {
+    "To begin with": "--swarm --join --name --minutes",
+    "Access and privacy": "--key-file --key --epsilon --cert --swarm-cert --deny --deny-list "
+    "--fault-model",
+    "Network": "--peer --port --bind --advertise --interface --mdns --topology --codec",
+    "Limits on this device": "--rate --data-plan --quiet-hours --only-on-ac "
+    "--only-when-load-below --nice --threads",
+    "Training": "--learning-rate --batch-size --device --precision --cycles --target-accuracy",
+    "State and output": "--state-dir --page --tensorboard --quiet",
+    "Experiments": "--shard --partition --data-seed --seed --step-s",
+    "Configuration": "--config --set --allow-code",
+}
+
+
+def write_sections(
+    formatter: click.HelpFormatter, sections: Sections, rows: Mapping[str, tuple[str, str]]
+) -> None:
+    """Write rows (term, help) by their names; those of no section come last, under "Other"."""
+    left = dict(rows)
+    grouped = {
+        title: [left.pop(name) for name in names.split() if name in left]
+        for title, names in sections.items()
+    }
+    for title, group in (grouped | {"Other": list(left.values())}).items():
+        if group:
+            with formatter.section(title):
+                formatter.write_dl(group)
+
+
+class NodeCommand(click.Command):
+    """A command whose options are shown in the sections of `NODE_OPTIONS`."""
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write one section per purpose."""
+        rows = {
+            max(option.opts, key=len): record
+            for option in self.get_params(ctx)
+            if isinstance(option, click.Option) and (record := option.get_help_record(ctx))
+        }
+        write_sections(formatter, NODE_OPTIONS, rows)
