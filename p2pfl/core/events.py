@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import field
-from typing import TypeAlias
+from typing import Literal, TypeAlias
 
 from p2pfl.core.frozen import frozen
 
@@ -18,6 +18,42 @@ REFUSED = "refused: "
 
 REJECTED = "rejected: "
 """Outcome prefix, followed by the reason: this node rejected a peer's model or reply."""
+
+OUTCOMES = (
+    "flow",
+    "swap",
+    "catch-up",
+    "caught-up",
+    "busy",
+    "cancelled",
+    "replaced",
+    "mismatched",
+    "ignored",
+    "repeated",
+    "unreachable",
+    "timeout",
+    "wire",
+    "malformed",
+    "misfit",
+    "refused",
+    "rejected",
+)
+"""How an exchange can end; the last two are followed by a reason."""
+
+FaultKind: TypeAlias = Literal[
+    "training",
+    "evaluation",
+    "data",
+    "checkpoint",
+    "unresolved",
+    "too-few",
+    "bug",
+    "journal",
+    "evidence",
+    "copied",
+    "name",
+]
+"""The kinds of a node's own non-fatal errors."""
 
 ACCEPTED = ("flow", "swap", "catch-up", "caught-up")
 """Outcomes after which a model had, or will have, an effect at one end."""

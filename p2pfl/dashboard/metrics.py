@@ -16,6 +16,7 @@ import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import accumulate
+from typing import get_args
 
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
 from prometheus_client.core import (
@@ -25,6 +26,7 @@ from prometheus_client.core import (
     Metric,
 )
 
+from p2pfl.core.events import OUTCOMES, FaultKind
 from p2pfl.core.messages import Reason, Status
 from p2pfl.dashboard import view
 from p2pfl.dashboard.state import DashboardState
@@ -37,15 +39,7 @@ _FRESH_S = 0.5
 
 _UNITS = {"ratio": "_ratio", "seconds": "_seconds", "bytes": "_bytes"}
 
-_OUTCOMES = (
-    *("flow", "swap", "catch-up", "caught-up", "busy", "cancelled", "replaced", "mismatched"),
-    *("ignored", "repeated", "unreachable", "timeout", "wire", "malformed", "refused", "rejected"),
-)
 _REASONS = (*Reason, "timeout", "unreachable", "wire")
-_FAULTS = (
-    *("training", "evaluation", "checkpoint", "unresolved", "too-few", "bug", "journal"),
-    *("evidence", "copied", "name"),
-)
 
 
 class Metrics:
@@ -95,7 +89,7 @@ class Metrics:
             for role, outcomes in status["exchanges"].items()
             # the reasons are in p2pfl_refusals_total
             for kind, count in _sum_by(
-                _OUTCOMES, [(outcome.partition(":")[0], n) for outcome, n in outcomes.items()]
+                OUTCOMES, [(outcome.partition(":")[0], n) for outcome, n in outcomes.items()]
             ).items()
         }
         yield _family(
@@ -122,7 +116,7 @@ class Metrics:
             "p2pfl_faults_total",
             "Non-fatal errors of this node, by kind",
             ("kind",),
-            _sum_by(_FAULTS, status["faults"].items()),
+            _sum_by(get_args(FaultKind), status["faults"].items()),
         )
         staleness = status["staleness_histogram"]
         # its last bin is open
@@ -149,8 +143,11 @@ def _field_metric(prefix: str, field: Field, value: object) -> Iterator[Metric]:
 def _sum_by(
     known: Collection[str], counts: Iterable[tuple[str, int]]
 ) -> Mapping[tuple[str, ...], int]:
-    """Sum counts by label; labels outside `known` become "other"."""
-    result: Counter[tuple[str, ...]] = Counter()
+    """Sum counts by label; labels outside `known` become "other".
+
+    Every series exists from the start: Prometheus's `increase` misses one that first appears at 1.
+    """
+    result: Counter[tuple[str, ...]] = Counter({(label,): 0 for label in (*known, "other")})
     for label, count in counts:
         result[(label if label in known else "other",)] += count
     return result

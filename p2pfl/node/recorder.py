@@ -11,6 +11,7 @@ from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from typing import Final
 
 from p2pfl.core import events
 from p2pfl.core.events import ACCEPTED, STALENESS_EDGES
@@ -21,7 +22,7 @@ from p2pfl.ports import Clock, Journal
 
 log = logging.getLogger(__name__)
 
-BUG = "bug"
+BUG: Final = "bug"
 """The fault kind of an unexpected exception."""
 
 _BUG_SHOWN = 200
@@ -110,7 +111,7 @@ class Recorder:
         """Record a noteworthy change that is not an error of this node."""
         self._journal.record(events.Notice(self._clock(), kind, detail, peer))
 
-    def fault(self, kind: str, detail: str) -> None:
+    def fault(self, kind: events.FaultKind, detail: str) -> None:
         """Record a non-fatal error of this node."""
         log.warning("%s: %s", kind, detail)
         self.counters.faults[kind] += 1

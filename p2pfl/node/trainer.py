@@ -348,7 +348,7 @@ class Trainer:
             if self.spending is None:
                 self.recorder.notice("data", change)
 
-    def _fault_once(self, kind: str, detail: str) -> None:
+    def _fault_once(self, kind: events.FaultKind, detail: str) -> None:
         """Record a fault unless it repeats the previous outcome; an empty detail is a success."""
         if detail and detail != self._faults.get(kind):
             if self.spending is None:

@@ -66,7 +66,8 @@ def read(text: bytes) -> dict[str, float]:
 
 def test_every_figure_has_its_value() -> None:
     found = read(metrics())
-    assert {name: value for name, value in found.items() if name.startswith("p2pfl_")} == {
+    ours = {name: value for name, value in found.items() if name.startswith("p2pfl_")}
+    assert {name: value for name, value in ours.items() if value or "_total " not in name} == {
         "p2pfl_accuracy_ratio": 0.9,
         "p2pfl_loss": 0.3,
         "p2pfl_model_age_steps": 900,
@@ -117,6 +118,13 @@ def test_every_figure_has_its_value() -> None:
         "p2pfl_staleness_cycles_sum": 2.6,
     }
     assert not [secret for secret in (ANNA, BORIS, CHLOE) if secret in " ".join(found)]
+
+
+def test_counters_exist_before_their_first_event() -> None:
+    found = read(metrics())
+    assert found["p2pfl_faults_total data"] == 0
+    assert found["p2pfl_refusals_total rate"] == 0
+    assert found["p2pfl_exchanges_total timeout initiator"] == 0
 
 
 def test_unknown_values_are_omitted() -> None:
