@@ -154,7 +154,6 @@ def prepare(
         CodeError: the task is a Python file and `allow_code` is False.
         ConfigError: the task, its data, a key, an invitation or an option cannot be used.
     """
-    check_config(config)
     ours = Access.of(
         key=key, key_file=config.key_file, cert=config.cert, swarm_cert=config.swarm_cert
     )
@@ -185,6 +184,7 @@ def prepare(
         located = config.model_copy(update={"task": str(task.path or task.name)})
         recipe = located.model_dump_json(include={"swarm", "privacy", *TASK_OPTIONS})
         label = label or task.name + (f"-{shard.index + 1}-of-{shard.count}" if shard else "")
+    check_config(config)  # after the task file, which may register rules and codecs
     with ExitStack() as on_error:
         budget = mechanism = None
         if config.privacy.is_on:

@@ -13,6 +13,7 @@ import pytest
 import p2pfl
 from p2pfl.build import assemble, config_from_options, prepare
 from p2pfl.config import DeviceConfig, LimitsConfig
+from p2pfl.core import topology
 from p2pfl.core.events import Exchanged
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.revocations import EVIDENCE, EvidenceFiles
@@ -38,6 +39,32 @@ async def test_a_script_runs_a_node_until_it_stops_by_itself(tmp_path: Path) -> 
         assert node.status()["swarm"] == "kitchen"
         assert next(iter(node.weights().values())).shape == (64, 32)
         assert node.address.startswith("127.0.0.1:")
+
+
+TASK_WITH_A_RULE = """
+from p2pfl.core.topology import rule
+from p2pfl.learning.datasets import digits
+from p2pfl.learning.numpy_learner import MLP
+
+@rule("everybody")
+def everybody(place, members, parameter):
+    "All the others."
+    return [other for other in range(len(members)) if other != place]
+
+def model(): return MLP(64, 10)
+def train_data(): return digits().train
+def test_data(): return digits().test
+"""
+
+
+async def test_a_task_file_may_register_a_rule_and_be_started_twice(tmp_path, request) -> None:
+    request.addfinalizer(lambda: topology.RULES.pop("everybody", None))
+    task = tmp_path / "with_a_rule.py"
+    task.write_text(TASK_WITH_A_RULE)
+    options = HERE | {"task": str(task), "state_dir": str(tmp_path / "state")}
+    for _ in range(2):
+        async with p2pfl.start_node(**options, topology="everybody") as node:
+            assert node.status()["topology"] == "everybody"
 
 
 async def test_an_exception_in_the_block_stops_the_node_and_propagates(tmp_path: Path) -> None:

@@ -64,7 +64,7 @@ class Rule:
     from_own: bool = False
 
 
-RULES: Registry[Rule] = Registry("aggregation rule")
+RULES: Registry[Rule] = Registry("aggregation rule", "aggregate")
 
 CLIP = "clip"
 """The rule that clips each model within its exchange; implemented in `byzantine.py`."""

@@ -156,7 +156,7 @@ def _finite_int8(data: Bytes) -> bool:
         return is_finite(_decode_int8(data, blocks.size * INT8_BLOCK))
 
 
-CODECS: Registry[Codec] = Registry("codec")
+CODECS: Registry[Codec] = Registry("codec", "encode")
 CODECS.add("float32", Codec(1, 4, _encode_float32, _decode_float32, _finite_float32, in_place=True))
 CODECS.add("float16", Codec(1, 2, _encode_float16, _decode_float16, _finite_float16, chunk=1 << 15))
 CODECS.add(

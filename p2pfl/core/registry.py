@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import difflib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import TypeVar
 
 from p2pfl.errors import ConfigError
@@ -16,20 +16,24 @@ class Registry(dict[str, T]):
 
     Args:
         what: one entry, for error texts, as in "aggregation rule".
+        function: names the entry's attribute that holds the function which defines it.
     """
 
-    def __init__(self, what: str) -> None:
+    def __init__(self, what: str, function: str = "") -> None:
         super().__init__()
         self.what = what
+        self._function = function
 
     def add(self, name: str, entry: T) -> None:
-        """Register an entry.
+        """Register an entry; a file that is run again replaces its own.
 
         Raises:
             ValueError: the name is taken.
         """
         if name in self:
-            raise ValueError(f"there is a {self.what} '{name}' already")
+            old, new = (_definition(getattr(e, self._function, None)) for e in (self[name], entry))
+            if old is None or old != new:
+                raise ValueError(f"there is a {self.what} '{name}' already")
         self[name] = entry
 
     def find(self, name: str, *, where: str = "", written: Iterable[str] = ()) -> T:
@@ -50,3 +54,9 @@ class Registry(dict[str, T]):
         known = ", ".join(written or sorted(self))
         where = where or f"{self.what} '{name}'"
         raise ConfigError(f"{where}: no such {self.what.split()[-1]}; {hint}known: {known}")
+
+
+def _definition(function: Callable[..., object] | None) -> tuple[str, str] | None:
+    """The file and the name under which a function was defined."""
+    code = getattr(function, "__code__", None)
+    return None if code is None else (code.co_filename, code.co_qualname)

@@ -65,7 +65,7 @@ class Kind:
     even: bool = False
 
 
-RULES: Registry[Kind] = Registry("neighbour rule")
+RULES: Registry[Kind] = Registry("neighbour rule", "links")
 
 
 def rule(name: str, **attributes: Any) -> Callable[[Links], Links]:

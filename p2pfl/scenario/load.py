@@ -22,7 +22,7 @@ from p2pfl.core.topology import Rule, edges
 from p2pfl.core.topology_files import load_rule
 from p2pfl.errors import ConfigError
 from p2pfl.files import read_bounded
-from p2pfl.learning.task import check_code
+from p2pfl.learning.task import check_code, find_task, task_file
 from p2pfl.learning.user_code import user_errors
 from p2pfl.scenario.spec import Scenario
 from p2pfl.toml import files_by_name, parse_toml
@@ -104,7 +104,13 @@ def topology_rule(scenario: Scenario) -> Rule:
     Raises:
         ConfigError: the rule or its file cannot be used, or names others than n1 .. n`nodes`.
     """
-    rule = load_rule(scenario.topology)
+    try:
+        rule = load_rule(scenario.topology)
+    except ConfigError:
+        if task_file(scenario.task.name) is None:
+            raise
+        find_task(scenario.task.name, allow_code=True)  # it may register the rule
+        rule = load_rule(scenario.topology)
     listed = {vertex for link in rule.links for vertex in link}
     if len(listed) == scenario.nodes and not listed & set(scenario.names):
         order = sorted(listed, key=lambda vertex: (len(vertex), vertex))
