@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from p2pfl.errors import ConfigError
+from p2pfl.readers.text import decode_text
 
 FILE_BYTES = 2**26
 """Of a configuration, scenario, topology or table that is read."""
@@ -28,6 +29,21 @@ def _at_once(name: str, flags: int) -> int:
     return os.open(name, flags | os.O_NONBLOCK)
 
 
+def open_bounded(path: Path, limit: int = FILE_BYTES) -> BinaryIO:
+    """Open a file unless its size is above `limit` bytes; the reader must still count them.
+
+    Raises:
+        OSError: it cannot be read, or has more bytes than the limit.
+    """
+    if path.stat().st_size > limit:
+        raise _too_large(limit)
+    return open_nonblocking(path)
+
+
+def _too_large(limit: int) -> OSError:
+    return OSError(errno.EFBIG, f"it has more than {limit:,} bytes")
+
+
 def read_bounded(path: Path, limit: int = FILE_BYTES) -> bytes:
     """Read a whole file of at most `limit` bytes; devices and sparse files may have no end.
 
@@ -37,7 +53,7 @@ def read_bounded(path: Path, limit: int = FILE_BYTES) -> bytes:
     with open_nonblocking(path) as file:
         found = file.read(limit + 1)
     if len(found) > limit:
-        raise OSError(errno.EFBIG, f"it has more than {limit:,} bytes")
+        raise _too_large(limit)
     return found
 
 
@@ -56,3 +72,21 @@ def read_user_file(path: Path, what: str, limit: int = FILE_BYTES) -> bytes:
         return read_bounded(path, limit)
     except OSError as error:
         raise ConfigError(f"{what} {path}: {error.strerror}; give its path") from None
+
+
+def read_user_text(path: Path, what: str, limit: int = FILE_BYTES) -> str:
+    """Read a text that the user named, in any usual encoding; its lines end in line feeds.
+
+    Args:
+        path: its name.
+        what: which file is meant, for the error's text.
+        limit: bytes that it may have.
+
+    Raises:
+        ConfigError: it cannot be read, or is not text.
+    """
+    data = read_user_file(path, what, limit)
+    try:
+        return decode_text(data)
+    except ConfigError as error:
+        raise ConfigError(f"{what} {path}: {error}") from None

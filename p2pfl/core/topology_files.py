@@ -6,6 +6,7 @@ networkx is imported lazily, to keep a node's start fast.
 from __future__ import annotations
 
 import difflib
+import re
 from collections.abc import Mapping
 from io import BytesIO
 from pathlib import Path
@@ -14,6 +15,7 @@ from typing import Any
 from p2pfl.core.topology import RULES, Rule, edges, parse_rule, with_parameter
 from p2pfl.errors import ConfigError
 from p2pfl.files import read_bounded
+from p2pfl.readers.text import decode_text
 from p2pfl.toml import parse_toml
 
 
@@ -23,7 +25,12 @@ def load_rule(text: str) -> Rule:
     Raises:
         ConfigError: as for `read_rule` and `p2pfl.core.topology.parse_rule`.
     """
-    return read_rule(Path(text)) if text.endswith((".toml", ".graphml")) else parse_rule(text)
+    return read_rule(Path(text)) if is_topology_file(text) else parse_rule(text)
+
+
+def is_topology_file(text: str) -> bool:
+    """Whether `text` ends in `.toml` or `.graphml`, in any letter case."""
+    return text.lower().endswith((".toml", ".graphml"))
 
 
 def read_rule(path: Path) -> Rule:
@@ -65,7 +72,7 @@ def _table(path: Path) -> dict[str, Any]:
     except ValueError as error:
         # an invalid path, such as one with a NUL byte
         raise ConfigError(f"cannot be read: {error}") from None
-    return _graphml(content) if path.suffix == ".graphml" else parse_toml(content)
+    return _graphml(content) if path.suffix.lower() == ".graphml" else parse_toml(content)
 
 
 def _from_table(table: Mapping[str, Any]) -> Rule:
@@ -107,7 +114,7 @@ def _graphml(content: bytes) -> dict[str, Any]:
     import networkx as nx
 
     try:
-        graph = nx.read_graphml(BytesIO(content))
+        graph = nx.read_graphml(BytesIO(_as_xml(content)))
     except (nx.NetworkXError, SyntaxError, LookupError, ValueError) as error:
         # a damaged XML file is a SyntaxError to the parser, an unknown encoding a LookupError
         raise ConfigError(f"not GraphML: {error}") from None
@@ -117,3 +124,11 @@ def _graphml(content: bytes) -> dict[str, Any]:
         )
     links = [[str(a), str(b)] for a, b in graph.edges()]
     return {"edges": links, "description": graph.graph.get("description")}
+
+
+def _as_xml(content: bytes) -> bytes:
+    """Recode to UTF-8, as editors change a file's encoding but not its declaration."""
+    declared = re.match(rb"<\?xml[^>]*encoding=[\"'](?!utf)", content, re.IGNORECASE)
+    if declared:
+        return content
+    return re.sub(r"\A\s*<\?xml[^>]*>", "", decode_text(content)).encode()

@@ -10,29 +10,21 @@ On-off starts with all nodes online; the offline share
 approaches `offline` within a few times offline x session_s seconds.
 
 Both stages use these functions. Each node has its own generator, so a longer run begins like a
-shorter one. An error in a CSV file names the file, the line, the value and what is allowed.
+shorter one.
 """
 
 from __future__ import annotations
 
-import csv
-import io
 import math
 from collections.abc import Iterable, Iterator, Sequence
-from pathlib import Path
-from typing import Literal, NamedTuple, TypeAlias, TypeVar
+from typing import Literal, NamedTuple, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
-from pydantic import ConfigDict
 
-from p2pfl.config import NonNegative, Positive
-from p2pfl.configuring import from_mapping
 from p2pfl.errors import ConfigError
-from p2pfl.files import read_bounded
-from p2pfl.scenario.spec import Churn, Compute, Scenario, Table, Who, count_of, resolve_names
-
-L = TypeVar("L", bound=Table)
+from p2pfl.scenario.spec import Churn, Compute, Scenario, Who, count_of, resolve_names
+from p2pfl.scenario.traces import read_changes, read_step_times
 
 Intervals: TypeAlias = Iterable[tuple[float, float]]
 """Sorted (begin, end) intervals in which a node is offline; the last end may be infinite."""
@@ -104,24 +96,19 @@ def _diurnal(
             yield (day + dusk) * churn.period_s, (day + 1 - dusk) * churn.period_s
 
 
-def _from_trace(churn: Churn, nodes: int) -> list[list[tuple[float, float]]]:
+def _from_trace(churn: Churn, nodes: int) -> list[Intervals]:
     assert churn.trace is not None
-    changes: list[list[tuple[float, bool]]] = [[] for _ in range(nodes)]
-    for index, change in _read(churn.trace, _Change, nodes):
-        assert index is not None
-        changes[index].append((change.at, change.up == "1"))
-    found: list[list[tuple[float, float]]] = []
-    for of_node in changes:
-        away: list[tuple[float, float]] = []
-        left = math.inf
-        for at, is_up in sorted(of_node, key=lambda change: change[0]):
-            if not is_up:
-                left = min(left, at)
-            elif left < math.inf:
-                away.append((left, at))
-                left = math.inf
-        found.append(away if left == math.inf else [*away, (left, math.inf)])
-    return found
+    changes = read_changes(churn.trace, nodes)
+    starts = np.searchsorted(changes.node, np.arange(1, nodes))
+    times = np.split(changes.at, starts)
+    states = np.split(changes.is_up, starts)
+    return [_absences(at, is_up) for at, is_up in zip(times, states, strict=True)]
+
+
+def _absences(at: NDArray[np.float64], is_up: NDArray[np.bool_]) -> Intervals:
+    """Pair each time at which a node goes down with that of its return; it begins online."""
+    turns = at[np.diff(is_up, prepend=True)].tolist()
+    return zip(turns[::2], [*turns[1::2], math.inf], strict=False)
 
 
 def _actions(
@@ -216,74 +203,9 @@ def step_times(
     elif compute.distribution == "factors":
         found *= np.resize(np.array(compute.factors, np.float64), n)
     elif compute.trace is not None:
-        devices = _read(compute.trace, _Device, n)
-        seconds = np.array([device.step_s for _, device in devices])
-        indices = [index for index, _ in devices if index is not None]
-        if not indices:
+        indices, seconds = read_step_times(compute.trace, n)
+        if indices is None:
             rounds = -(-n // len(seconds))
             return np.concatenate([rng.permutation(seconds) for _ in range(rounds)])[:n]
-        if len(indices) < len(devices):
-            raise ConfigError(f"{compute.trace}: some lines name a node and some do not")
         found[indices] = seconds
-    return found
-
-
-# --- CSV files ----------------------------------------------------------------------------------
-
-
-class _Line(Table):
-    """A line of a CSV file; extra columns are ignored."""
-
-    model_config = ConfigDict(extra="ignore")
-
-
-class _Change(_Line):
-    """A line of a churn trace: a node goes online or offline."""
-
-    node: str
-    at: NonNegative
-    up: Literal["0", "1"]
-
-
-class _Device(_Line):
-    """A line of a compute trace: a step time, optionally for a named node."""
-
-    node: str = ""
-    step_s: Positive
-
-
-def _read(path: str, kind: type[L], nodes: int) -> list[tuple[int | None, L]]:
-    """Read a CSV file with a header; return each line with the index of its node, if any.
-
-    Args:
-        path: of the file.
-        kind: the model that validates each line.
-        nodes: the number of nodes; a line names one as `n3` or `3`.
-
-    Raises:
-        ConfigError: the file is unreadable or empty, or a line is invalid.
-    """
-    try:
-        text = read_bounded(Path(path)).decode("utf-8-sig")
-        reader = csv.DictReader(io.StringIO(text, newline=""), skipinitialspace=True)
-        lines = [(reader.line_num, line) for line in reader]
-    except OSError as error:
-        raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
-    except (csv.Error, ValueError) as error:
-        # bytes that are not UTF-8, or a path that no file can have
-        raise ConfigError(f"{path}: not CSV: {error}") from None
-    if not lines:
-        raise ConfigError(f"{path}: has no data rows")
-    found: list[tuple[int | None, L]] = []
-    for number, line in lines:
-        where = f"{path}, line {number}"
-        given = {str(key).strip(): value.strip() for key, value in line.items() if key and value}
-        one = from_mapping(given, kind, where=where)
-        try:
-            indices = given.get("node") and resolve_names(
-                ("n" + given["node"].removeprefix("n"),), nodes
-            )
-        except ConfigError as error:
-            raise ConfigError(f"{where}: node {error}") from None
-        found.append((indices[0] if indices else None, one))
     return found

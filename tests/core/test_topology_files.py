@@ -88,7 +88,7 @@ def test_graphml_written_by_networkx_is_read(tmp_path):
         ('edges = [["a", "b"], ["c", "d"]]', "'c' cannot be reached from 'a'"),
         ('edges = [["a", "b"]]\nnodes = 2', "unknown key 'nodes' = 2"),
         ("rule = ", "not TOML"),
-        ('rule = "ring\xe9"', "not TOML"),  # not UTF-8
+        ('rule = "ring\xe9"', "'ringé': no such rule"),  # not UTF-8
     ],
 )
 def test_an_invalid_file_is_refused_with_its_name_key_and_value(tmp_path, content, message):

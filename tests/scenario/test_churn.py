@@ -140,7 +140,7 @@ def test_a_churn_trace_is_followed_within_its_time_window(tmp_path: Path) -> Non
         ("", "has no data rows"),
         ("node,at\n1,2\n", "line 2: 'up' is missing"),
         ("node,at,up\nn9,1,0\n", r"line 2: node 'n9' is not within n1 \.\. n3"),
-        ("node,at,up\nbob,1,0\n", "line 2: node 'nbob' names no node"),
+        ("node,at,up\nbob,1,0\n", "line 2: node 'bob' names no node"),
         ("node,at,up\n1,1,0\n\n1,soon,1\n", "line 4: 'at' is 'soon': Input should be a valid num"),
         ("node,at,up\n1,-1,0\n", "line 2: 'at' is '-1': Input should be greater than or equal to"),
         ("node,at,up\n1,nan,0\n", "line 2: 'at' is 'nan': Input should be a finite number"),

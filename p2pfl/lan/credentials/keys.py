@@ -6,7 +6,8 @@
     request         p2pfl-request-...   a node's public key, for issuing a certificate
 
 The encoding is Crockford's base 32 (no I, L, O or U; a typed O reads as 0) with a checksum; case,
-dashes and spaces are ignored. Secrets never appear in a `repr` or an error, since those reach logs.
+dashes, spaces and quotes are ignored. Secrets never appear in a `repr` or an error, since those
+reach logs.
 """
 
 from __future__ import annotations
@@ -18,8 +19,10 @@ import secrets
 import stat
 import unicodedata
 from base64 import b32decode, b32encode
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import accumulate
 from pathlib import Path
 
 from cryptography.exceptions import InternalError, InvalidSignature, UnsupportedAlgorithm
@@ -29,7 +32,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.files import open_nonblocking, read_user_file
+from p2pfl.files import open_nonblocking, read_user_text
 from p2pfl.lan.storage.atomic_write import atomic_write
 
 log = logging.getLogger(__name__)
@@ -45,6 +48,7 @@ _RFC_4648, _CROCKFORD = "ABCDEFGHIJKLMNOPQRSTUVWXYZ234567", "0123456789ABCDEFGHJ
 _TO_CROCKFORD = str.maketrans(_RFC_4648, _CROCKFORD)
 _FROM_CROCKFORD = str.maketrans(_CROCKFORD, _RFC_4648)
 _LOOKALIKES = str.maketrans("OIL", "011")
+_PUNCTUATION = "\"'`“”„‘’<>.−\\"
 _OTHERS = stat.S_IRWXG | stat.S_IRWXO
 
 
@@ -125,30 +129,42 @@ def kind_of(text: str) -> Kind | None:
 
 
 def _normalise(text: str) -> str:
-    """Upper case, without dashes and blanks."""
-    kept = (char for char in text[:_TEXT_MAX] if not char.isspace())
-    return "".join(char for char in kept if unicodedata.category(char) != "Pd").upper()
+    """Upper case, without dashes, blanks, invisible characters and what a mail puts around it."""
+    plain = unicodedata.normalize("NFKC", text[:_TEXT_MAX])
+    kept = (char for char in plain if not char.isspace() and char not in _PUNCTUATION)
+    return "".join(char for char in kept if unicodedata.category(char) not in ("Pd", "Cf")).upper()
 
 
 def read_key_file(path: Path) -> str:
-    """Return the first line of a key file that is neither empty nor a `#` comment.
+    """Return the first key or invitation in a file, joined if it is wrapped over several lines.
+
+    Comments and other lines around it are ignored. If no checksum matches, the line with the
+    prefix, or else the first one, is returned for `decode` to say what is wrong.
 
     Raises:
         ConfigError: the file is unreadable or empty, or `path` is itself a key.
     """
     if kind_of(str(path)) is not None:
         raise ConfigError("a key was given where the path of a key file is expected")
-    data = read_user_file(path, "key file", _FILE_MAX)
-    try:
-        text = data.decode()
-    except UnicodeDecodeError:
-        raise ConfigError(f"key file {path} is not text; expected p2pfl-...") from None
+    text = read_user_text(path, "key file", _FILE_MAX)
     lines = [line for line in map(str.strip, text.splitlines()) if line and line[0] != "#"]
     if not lines:
         raise ConfigError(f"key file {path} holds no key; expected p2pfl-...")
     if path.stat().st_mode & _OTHERS:
         # only a warning: FAT file systems, as on USB sticks, have no permissions
         log.warning("others on this device can read key file %s; `chmod 600 %s`", path, path)
+    return _unwrapped(lines)
+
+
+def _unwrapped(lines: list[str]) -> str:
+    for start, line in enumerate(lines):
+        if (kind := kind_of(line)) is None:
+            continue
+        for text in accumulate(lines[start:]):
+            with suppress(ConfigError):
+                decode(kind, text)
+                return text
+        return line
     return lines[0]
 
 
@@ -345,7 +361,7 @@ def parse_node(text: str) -> str:
     Raises:
         ConfigError: the text is not a node id.
     """
-    node = "".join(text.replace("-", "").split()).lower()
+    node = _normalise(text).lower()
     if len(node) != NODE_DIGITS or not set(node) <= set("0123456789abcdef"):
         kind = kind_of(text)
         what = f"'{text[:80]}'" if kind is None else f"what begins with {kind.prefix}-"

@@ -27,7 +27,7 @@ from p2pfl.configuring import explain
 from p2pfl.core.messages import Revocation, SignedDigest
 from p2pfl.core.trust import EquivocationProof, contradict, revocation_bytes, statement_bytes
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.files import read_user_file
+from p2pfl.files import read_user_text
 from p2pfl.lan.credentials.keys import NODE_DIGITS, SIGNATURE_BYTES, NodeKey, SwarmKey, parse_node
 from p2pfl.lan.storage.atomic_write import FileWatch, atomic_write
 
@@ -80,19 +80,18 @@ def read(path: Path) -> dict[str, Revocation]:
         ConfigError: it cannot be read, or a line of it is neither a revocation nor a node id.
     """
     found: dict[str, Revocation] = {}
-    for number, raw in enumerate(
-        read_user_file(path, "deny list", _LIST_MAX).split(b"\n"), start=1
-    ):
+    lines = read_user_text(path, "deny list", _LIST_MAX).split("\n")
+    for number, typed in enumerate(lines, start=1):
+        text = typed.partition("#")[0].strip()
+        if not text:
+            continue
         try:
-            text = raw.decode().strip()
-            if not text or text.startswith("#"):
-                continue
             if text.startswith("{"):
                 revocation = Revocation(**_Line.model_validate_json(text).model_dump())
             else:
                 revocation = Revocation(parse_node(text), 0, b"")
-        except ValueError as error:
-            what = error if isinstance(error, ConfigError) else "not text"
+        except (ConfigError, ValidationError) as error:
+            what = str(error)
             if isinstance(error, ValidationError):
                 what = explain(error, _Line, "not a revocation")
             raise ConfigError(
@@ -261,7 +260,7 @@ def verify_evidence(path: Path) -> Case:
     Raises:
         ConfigError: the file is unreadable or proves nothing.
     """
-    data = read_user_file(path, "evidence", _CASE_MAX)
+    data = read_user_text(path, "evidence", _CASE_MAX).encode()
     try:
         case = Case.model_validate_json(_upgrade(data))
     except ValidationError as error:

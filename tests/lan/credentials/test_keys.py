@@ -108,7 +108,8 @@ def test_a_key_file_may_have_comments_and_is_warned_of_if_others_can_read_it(
     ("data", "error"),
     [
         (b"# only this\n", "holds no key"),
-        (b"\xff\xfe", "is not text"),
+        (b"\xff\xfe", "holds no key"),
+        (b"\x89PNG\x01\x02\x03", "is not text"),
         (b"\0" * 100, "does not begin with 'p2pfl-run-'"),
         (None, "No such file"),
     ],

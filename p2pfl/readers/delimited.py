@@ -1,0 +1,167 @@
+"""Reads CSV with any of the usual separators (RFC 4180, and what spreadsheets make of it).
+
+The first chunk decides the separator. A later chunk of regular rows without quotes is split at
+once; all others go through the `csv` module.
+"""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections.abc import Iterator, Sequence
+from itertools import repeat
+
+from p2pfl.errors import ConfigError
+from p2pfl.readers.columns import BREAK, EXACT
+from p2pfl.readers.grid import HEAD_ROWS, Expected, Grid, GridBuilder, filled, find_header, named
+from p2pfl.readers.text import Readable, TextReader, is_binary
+
+SEPARATORS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
+_RARE_SEPARATORS = {" ": "spaces", ":": "colons", "~": "tildes", "^": "carets"}
+"""Tried only if the others do not divide the rows, since texts and times hold these too."""
+
+LINE_MAX = 2**20
+"""Characters of a line."""
+
+_DECLARATION = re.compile(r'"?sep=([^\w"\n])"?[^\w\n]*\n', re.IGNORECASE)
+_END = "\uffff"
+"""A last line, which shows whether a quote was still open before it."""
+
+
+def read_csv(file: Readable, expected: Expected, encoding: str | None = None) -> Grid:
+    """Read a delimited text file that has a header.
+
+    Args:
+        file: open for binary reading.
+        expected: names that help to find the header, and limits.
+        encoding: overrides the guess.
+
+    Raises:
+        ConfigError: it is empty, not text, ragged, or beyond a limit.
+    """
+    reader = TextReader(file, expected.bytes_max, LINE_MAX, encoding)
+    chunks = (chunk.replace(BREAK, "").replace(EXACT, "") for chunk in reader)
+    beginning = _beginning(chunks)
+    if declared := _DECLARATION.match(beginning):
+        separator = declared[1]
+        beginning = beginning[declared.end() - 1 :]
+    else:
+        separator = _find_separator(beginning, expected.names)
+    records = _Records(separator, expected.row_word)
+    builder = GridBuilder(records.parse(beginning, 0), expected, separator)
+    for chunk in chunks:
+        cells = None if records.is_open else _regular_cells(chunk, separator, builder.width)
+        if cells is None or not builder.add_cells(cells):
+            builder.add_rows(records.parse(chunk, builder.rows_seen))
+    if records.is_open:
+        raise records.unclosed(builder.rows_seen)
+    grid = builder.finish()
+    if separator != "," and len(grid.header) > 1:
+        name = (SEPARATORS | _RARE_SEPARATORS).get(separator, f"'{separator}'")
+        grid.notes.insert(0, f"cells are separated by {name}")
+    if reader.encoding not in (None, "utf-8"):
+        grid.notes.insert(0, f"the text was read in the encoding {reader.encoding}")
+    return grid
+
+
+def _beginning(chunks: Iterator[str]) -> str:
+    """Take chunks until they hold the rows among which the header is."""
+    text = ""
+    for chunk in chunks:
+        text += chunk
+        if text.count("\n") >= HEAD_ROWS or len(text) > 4 * LINE_MAX:
+            break
+    if is_binary(text):
+        raise ConfigError("it is not text; save it as CSV")
+    return text
+
+
+def _find_separator(text: str, names: Sequence[str]) -> str:
+    lines = text.split("\n", HEAD_ROWS)[:HEAD_ROWS]
+    fits = {separator: _fit(lines, separator, names) for separator in SEPARATORS}
+    if not any(divides for _, divides, *_ in fits.values()):
+        fits |= {separator: _fit(lines, separator, names) for separator in _RARE_SEPARATORS}
+    return max(fits, key=fits.__getitem__)
+
+
+def _fit(lines: Sequence[str], separator: str, names: Sequence[str]) -> tuple[int, bool, int, int]:
+    """Rate a separator: names found, whether it divides the header, rows that fit, and width."""
+    try:
+        rows = list(csv.reader(lines, delimiter=separator, skipinitialspace=True))
+    except csv.Error:
+        rows = [line.split(separator) for line in lines]
+    at = find_header(rows, names)
+    if at is None:
+        return 0, False, 0, 0
+    header = rows[at]
+    fitting = sum(len(row) == len(header) for row in rows[at:])
+    return named(header, names), filled(header) > 1, fitting, len(header)
+
+
+def _regular_cells(chunk: str, separator: str, width: int) -> list[str] | None:
+    """Split a chunk if it has no quote, no empty row and no row of another width."""
+    if '"' in chunk or separator == " " or width == 1:
+        return None
+    lines = chunk[:-1].split("\n")
+    if set(map(str.count, lines, repeat(separator))) != {width - 1}:
+        return None
+    if not all(map(str.strip, lines, repeat(f"{separator} \t\xa0"))):
+        return None
+    text = separator.join(lines)
+    if " " in text and f"{separator} " in text:
+        return [cell.lstrip(" ") for cell in text.split(separator)]
+    return text.split(separator)
+
+
+class _Records:
+    """Parses chunk after chunk; a quoted cell may go on in the next one."""
+
+    def __init__(self, separator: str, row_word: str) -> None:
+        self._separator = separator
+        self._row_word = row_word
+        self._unfinished: list[str] = []
+
+    @property
+    def is_open(self) -> bool:
+        return bool(self._unfinished)
+
+    def parse(self, chunk: str, rows_before: int) -> list[list[str]]:
+        lines = [*self._unfinished, *(f"{line}\n" for line in chunk[:-1].split("\n"))]
+        if self._separator == " ":
+            lines = [f"{line.strip()}\n" for line in lines]
+        reader = csv.reader([*lines, _END], delimiter=self._separator, skipinitialspace=True)
+        rows: list[list[str]] = []
+        done = 0
+        try:
+            for row in reader:
+                if reader.line_num > len(lines):
+                    break
+                if reader.line_num > done + 1 and self._holds_rows(row):
+                    raise self.unclosed(rows_before + len(rows))
+                rows.append(row)
+                done = reader.line_num
+        except csv.Error:
+            raise ConfigError(
+                f"{self._row_word} {rows_before + len(rows) + 1} has a cell of more than "
+                f"{csv.field_size_limit():,} characters, or a double quote that is never closed"
+            ) from None
+        self._unfinished = lines[done:]
+        if sum(map(len, self._unfinished)) > LINE_MAX:
+            raise self.unclosed(rows_before + len(rows))
+        return rows
+
+    def unclosed(self, rows_before: int) -> ConfigError:
+        return ConfigError(
+            f"{self._row_word} {rows_before + 1} opens a double quote that it does not close; "
+            "close it or take it out"
+        )
+
+    def _holds_rows(self, row: Sequence[str]) -> bool:
+        """Whether a cell has swallowed rows: each of its line breaks comes with a row's cells."""
+        if len(row) < 4 or self._separator == " ":
+            return False  # a sentence may well have so few
+        return any(
+            cell.count(self._separator) == cell.count("\n") * (len(row) - 1)
+            for cell in row
+            if "\n" in cell
+        )

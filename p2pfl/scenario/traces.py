@@ -1,0 +1,222 @@
+"""Reads the CSV traces of a scenario: when nodes come and go, and how long their steps take.
+
+Columns other than the expected ones are ignored. An error names the file, the line, the value and
+what is allowed.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Literal, NamedTuple, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+from pydantic import ConfigDict
+
+from p2pfl.config import NonNegative, Positive
+from p2pfl.configuring import from_mapping
+from p2pfl.errors import ConfigError
+from p2pfl.files import FILE_BYTES, open_bounded
+from p2pfl.readers.columns import RawColumn
+from p2pfl.readers.delimited import read_csv
+from p2pfl.readers.grid import Expected, Grid, name_key, quoted
+from p2pfl.readers.numbers import decide_mark, parse_number, parse_numbers, proven_marks
+from p2pfl.scenario.spec import Table
+
+log = logging.getLogger(__name__)
+
+CHANGES_MAX = 2**24
+"""Lines of a trace, where a range counts once for each of its nodes."""
+
+Floats: TypeAlias = NDArray[np.float64]
+
+_NODES = re.compile(r"n?(\d+)(?:[.,]0)?(?: ?[-–] ?n?(\d+))?\.?")
+_STATES = {"false": 0.0, "true": 1.0}
+
+
+class Changes(NamedTuple):
+    """A churn trace, sorted by node and then by time; all arrays are (changes,)."""
+
+    node: NDArray[np.intp]
+    at: Floats
+    is_up: NDArray[np.bool_]
+
+
+class _Line(Table):
+    """Words the error for a line that is wrong."""
+
+    model_config = ConfigDict(extra="ignore")
+
+
+class _Change(_Line):
+    node: str
+    at: NonNegative
+    up: Literal["0", "1"]
+
+
+class _Device(_Line):
+    node: str = ""
+    step_s: Positive
+
+
+def read_changes(path: str, nodes: int) -> Changes:
+    """Read a churn trace, with the columns node, at and up.
+
+    Raises:
+        ConfigError: the file is unreadable or empty, or a line is invalid.
+    """
+    trace = _Trace(path, _Change)
+    at = trace.numbers("at", lambda values: values >= 0)
+    up = trace.states("up")
+    lines, indices = trace.nodes(nodes)
+    order = np.lexsort((at[lines], indices))
+    return Changes(indices[order], at[lines][order], up[lines][order] == 1)
+
+
+def read_step_times(path: str, nodes: int) -> tuple[NDArray[np.intp] | None, Floats]:
+    """Read a compute trace, with the column step_s and optionally node.
+
+    Returns:
+        The index of each time's node, None if the file names no node; and the times.
+
+    Raises:
+        ConfigError: the file is unreadable or empty, or a line is invalid.
+    """
+    trace = _Trace(path, _Device)
+    seconds = trace.numbers("step_s", lambda values: values > 0)
+    named = [bool(cell.strip()) for cell in trace.columns.get("node", ())]
+    if not any(named):
+        trace.warn_of_unused_names()
+        return None, seconds
+    if not all(named):
+        where = trace.where(named.index(False))
+        raise ConfigError(f"{where}: some lines name a node and some do not")
+    lines, indices = trace.nodes(nodes)
+    return indices, seconds[lines]
+
+
+class _Trace:
+    """The columns of a trace, converted one by one."""
+
+    def __init__(self, path: str, model: type[_Line]) -> None:
+        self._path = path
+        self._model = model
+        self._grid = _read_grid(path, tuple(model.model_fields))
+        keys = [name_key(name) for name in self._grid.header]
+        self.columns: dict[str, RawColumn] = dict(zip(keys, self._grid.columns, strict=True))
+        for name, field in model.model_fields.items():
+            if keys.count(name) > 1:
+                raise ConfigError(f"{path}: two columns are called '{name}'; rename one")
+            if field.is_required() and name not in keys:
+                header = ", ".join(map(quoted, self._grid.header[:10]))
+                raise ConfigError(f"{self.where(0)}: '{name}' is missing; the header has {header}")
+        for note in self._grid.notes:
+            log.info("%s: %s", path, note)
+
+    def where(self, row: int) -> str:
+        return f"{self._path}, line {self._grid.row_numbers[row]}"
+
+    def numbers(self, name: str, is_valid: Callable[[Floats], NDArray[np.bool_]]) -> Floats:
+        column = self.columns[name]
+        marks = proven_marks(column)
+        mark = decide_mark(column, marks, marks, self._grid.separator)
+        if isinstance(mark, int):
+            raise ConfigError(
+                f"{self.where(mark)}: '{name}' is {quoted(column[mark])}, whose mark may separate "
+                "decimals or thousands; add a 0 to the decimals, or take the mark out"
+            )
+        values = parse_numbers(column, mark).values
+        self._check(name, is_valid(values))
+        return values
+
+    def states(self, name: str) -> Floats:
+        column = self.columns[name]
+        known = {
+            cell: _STATES.get(cell.strip().casefold(), parse_number(cell)) for cell in set(column)
+        }
+        values = np.array([known[cell] for cell in column], np.float64)
+        self._check(name, (values == 0) | (values == 1))
+        return values
+
+    def nodes(self, count: int) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
+        """Return a row and a node's index for each node of each row."""
+        column = self.columns["node"]
+        codes = {cell: code for code, cell in enumerate(dict.fromkeys(column))}
+        spans = []
+        for cell in codes:
+            try:
+                spans.append(_span(cell, count))
+            except ConfigError as error:
+                raise ConfigError(f"{self.where(column.index(cell))}: {error}") from None
+        firsts, sizes = np.array(spans, np.intp)[[codes[cell] for cell in column]].T
+        if sizes.sum() > CHANGES_MAX:
+            raise ConfigError(
+                f"{self._path}: its ranges come to {sizes.sum():,} lines, the limit is "
+                f"{CHANGES_MAX:,}"
+            )
+        rows = np.repeat(np.arange(len(sizes)), sizes)
+        within = np.arange(len(rows)) - (np.cumsum(sizes) - sizes)[rows]
+        return rows, firsts[rows] + within
+
+    def warn_of_unused_names(self) -> None:
+        for name, column in zip(self._grid.header, self._grid.columns, strict=True):
+            if all(re.fullmatch(r"[nN]\d+", cell.strip()) for cell in column):
+                log.warning(
+                    "%s: column %s is ignored; call it 'node' to give these nodes their times",
+                    self._path,
+                    quoted(name),
+                )
+
+    def _check(self, name: str, is_valid: NDArray[np.bool_]) -> None:
+        """Raise the model's error for the first row that is not valid."""
+        if is_valid.all():
+            return
+        row = int(np.argmin(is_valid))
+        cell = self.columns[name][row].strip()
+        line = {"node": "n1", "at": "0", "up": "0", "step_s": "1", name: cell}
+        given = {key: value for key, value in line.items() if value}
+        from_mapping(given, self._model, where=self.where(row))
+        raise ConfigError(f"{self.where(row)}: '{name}' is {quoted(cell)}, expected a number")
+
+
+def _read_grid(path: str, names: tuple[str, ...]) -> Grid:
+    expected = Expected(
+        names=names,
+        rows_max=CHANGES_MAX,
+        columns_max=2**14,
+        cells_max=FILE_BYTES,
+        bytes_max=FILE_BYTES,
+        row_word="line",
+        allows_short_rows=True,
+    )
+    try:
+        with open_bounded(Path(path)) as file:
+            grid = read_csv(file, expected)
+    except OSError as error:
+        raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
+    except ValueError as error:
+        # the reader's, or a path that no file can have
+        raise ConfigError(f"{path}: {error}") from None
+    if not len(grid.row_numbers):
+        raise ConfigError(f"{path}: has no data rows")
+    return grid
+
+
+def _span(cell: str, nodes: int) -> tuple[int, int]:
+    """Return the first index and the number of the nodes that `n3`, `3`, `n1-n3` or `all` name."""
+    text = cell.strip().casefold()
+    if not text:
+        raise ConfigError("'node' is missing")
+    if text == "all":
+        return 0, nodes
+    found = _NODES.fullmatch(text) if len(text) < 40 else None
+    if found is not None:
+        first = int(found[1])
+        last = int(found[2] or first)
+        if 1 <= first <= last <= nodes:
+            return first - 1, last - first + 1
+        raise ConfigError(f"node '{text}' is not within n1 .. n{nodes}")
+    raise ConfigError(f"node {quoted(cell)} names no node, expected a name (n3) or a range (n3-n7)")
