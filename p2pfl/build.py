@@ -31,7 +31,7 @@ from p2pfl.config import OPTION_ALIASES, OPTIONS_IN_TABLES, DeviceConfig
 from p2pfl.configuring import from_mapping, put
 from p2pfl.core import wire
 from p2pfl.core.reply_cache import SEQS_PER_INCARNATION
-from p2pfl.core.topology_files import load_rule
+from p2pfl.core.topology_files import is_topology_file, load_rule
 from p2pfl.dashboard.server import DashboardServer
 from p2pfl.dashboard.state import DashboardState
 from p2pfl.errors import ConfigError, NetworkError
@@ -466,7 +466,7 @@ def config_from_options(
         if value is not None and value != ():
             plain = str(value) if isinstance(value, Path) else deepcopy(value)
             put(found, OPTIONS_IN_TABLES.get(name, name), plain)
-    if str(found.get("topology", "")).endswith((".toml", ".graphml")):
+    if is_topology_file(str(found.get("topology", ""))):
         found["topology"] = load_rule(found["topology"]).text
     config = from_mapping({"name": host_name()} | found, DeviceConfig, where=where)
     if "name" not in found:

@@ -133,7 +133,7 @@ def resolve_rule(text: str) -> tuple[Rule, str]:
     from p2pfl.core.topology import parse_rule
     from p2pfl.core.topology_files import load_rule, read_rule
 
-    if text.endswith(ENDINGS):
+    if text.lower().endswith(ENDINGS):
         return load_rule(text), Path(text).stem
     try:
         rule = parse_rule(text)

@@ -20,7 +20,7 @@ from p2pfl.cli.completion import node_names, state_dirs, swarms
 from p2pfl.cli.options import FloatRange, combine, json_list_option, json_option, require_empty
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError
-from p2pfl.files import read_bounded
+from p2pfl.files import read_user_text
 from p2pfl.lan.credentials import certificates, keys
 from p2pfl.lan.credentials.keys import ADMISSION, SWARM, SwarmKey, group_digits
 from p2pfl.lan.storage.atomic_write import atomic_write
@@ -400,9 +400,8 @@ def revoke(node_id: str, key_file: str, out: Path, as_json: bool) -> None:
     from p2pfl.lan.credentials import revocations
 
     node, admission = keys.parse_node(node_id), SwarmKey.load(Path(key_file), ADMISSION)
-    known, before = (revocations.read(out), read_bounded(out)) if out.exists() else ({}, b"")
-    if before and not before.endswith(b"\n"):
-        before += b"\n"
+    known = revocations.read(out) if out.exists() else {}
+    before = read_user_text(out, "deny list").encode() if out.exists() else b""
     revocation = revocations.sign(admission, node, int(time.time()))
     _write(out, before + revocations.line(revocation))
     count = len(known.keys() | {node})

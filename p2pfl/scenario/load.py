@@ -29,7 +29,7 @@ from p2pfl.toml import files_by_name, parse_toml
 
 log = logging.getLogger(__name__)
 
-_FILES = (".py", ".csv", ".toml", ".graphml")
+_FILES = (".py", ".csv", ".tsv", ".txt", ".toml", ".graphml")
 
 
 def load(
@@ -132,7 +132,7 @@ def topology_rule(scenario: Scenario) -> Rule:
 
 def _find_file(text: str) -> Path:
     path, known = Path(text), files_by_name("scenarios", ".toml")
-    is_path = path.suffix in (".toml", ".py")
+    is_path = path.suffix.lower() == ".toml" or path.suffix == ".py"
     if is_path and isfile(path):
         return path
     if text in known and not is_path:
@@ -182,5 +182,5 @@ def _resolve_paths(values: dict[str, Any], folder: Path) -> None:
     tables += [(values.get(table), "trace") for table in ("compute", "churn")]
     for table, key in tables:
         name = table.get(key) if isinstance(table, dict) else None
-        if isinstance(table, dict) and isinstance(name, str) and name.endswith(_FILES):
+        if isinstance(table, dict) and isinstance(name, str) and name.lower().endswith(_FILES):
             table[key] = str(folder / name) if isfile(folder / name) else name

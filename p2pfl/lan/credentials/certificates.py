@@ -31,7 +31,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from p2pfl.errors import ConfigError, PeerError
-from p2pfl.files import read_user_file
+from p2pfl.files import read_user_text
 from p2pfl.lan.credentials.keys import OFFLINE, NodeKey, SwarmKey, fingerprint, is_signature, tag_of
 from p2pfl.lan.storage.atomic_write import FileWatch
 
@@ -298,7 +298,8 @@ def read_pem(path: Path, count: int, what: str) -> list[x509.Certificate]:
     Raises:
         ConfigError: it cannot be read, or holds something else.
     """
-    data = read_user_file(path, "certificate", _FILE_MAX)
+    lines = read_user_text(path, "certificate", _FILE_MAX).split("\n")
+    data = "\n".join(filter(None, (" ".join(line.lstrip("> ").split()) for line in lines))).encode()
     try:
         loaded = x509.load_pem_x509_certificates(data)
     except _PARSE_ERRORS:
