@@ -14,7 +14,16 @@ import socket
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from ipaddress import IPv4Address, IPv4Interface, IPv6Address, IPv6Interface, ip_address
+from ipaddress import (
+    IPv4Address,
+    IPv4Interface,
+    IPv4Network,
+    IPv6Address,
+    IPv6Interface,
+    IPv6Network,
+    ip_address,
+    ip_network,
+)
 from pathlib import Path
 from typing import TypeAlias
 
@@ -23,7 +32,9 @@ import ifaddr
 from p2pfl.errors import NetworkError
 
 Address: TypeAlias = IPv4Interface | IPv6Interface
+Network: TypeAlias = IPv4Network | IPv6Network
 
+_ALWAYS_LOCAL = tuple(map(ip_network, ("127.0.0.0/8", "::1/128", "169.254.0.0/16", "fe80::/10")))
 _SYSFS = Path("/sys/class/net")
 _UP, _POINT_TO_POINT, _TAP = 0x1, 0x10, 0x2
 
@@ -112,7 +123,8 @@ def select(
     Args:
         found: all interfaces with their own verdicts.
         wanted: interface names or addresses; empty leaves the verdicts as they are. An interface
-            that is wanted by address only keeps just the wanted addresses.
+            that is wanted by address only keeps just the wanted addresses. `lo` is the loopback
+            interface, whatever the system calls it.
         needs_all: if False, one existing entry of `wanted` is enough.
 
     Raises:
@@ -120,6 +132,7 @@ def select(
     """
     if not wanted:
         return tuple(found)
+    wanted = [_loopback_name(found) if want == "lo" else want for want in wanted]
     normalised = {want: _normalise(want) for want in wanted}
     chosen, matched = [], set()
     for interface in found:
@@ -139,6 +152,10 @@ def select(
         known = ", ".join(str(interface) for interface in found) or "none"
         raise NetworkError(f"unknown interface '{missing[0]}', known: {known}")
     return tuple(chosen)
+
+
+def _loopback_name(found: Iterable[Interface]) -> str:
+    return next((one.name for one in found if one.verdict is Verdict.LOOPBACK), "lo")
 
 
 def usable(found: Iterable[Interface]) -> tuple[Interface, ...]:
@@ -187,6 +204,16 @@ def survey(wanted: Sequence[str] = (), *, needs_all: bool = True) -> tuple[Inter
         result = verdict(name, bindable, kernel)
         found.append(Interface(name, index, bindable, result, Verdict.DOWN not in kernel))
     return select(found, wanted, needs_all=needs_all)
+
+
+def local_networks() -> list[Network]:
+    """The networks that are reached without a router, on any interface."""
+    try:
+        found = survey()
+    except NetworkError:
+        found = ()
+    subnets = [address.network for interface in found for address in interface.addresses]
+    return [*_ALWAYS_LOCAL, *subnets]
 
 
 def multicast_addresses(interface: Interface) -> list[str]:

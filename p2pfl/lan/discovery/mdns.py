@@ -11,6 +11,9 @@ errors do not end discovery; it retries.
 Two choices speed up first contact. Registration skips the one-second probe for name conflicts,
 since the name contains the unique node id. Queries ask for multicast responses, since a unicast
 response to port 5353 reaches only one of several nodes on a device.
+
+Each address family has a responder of its own. One for both would listen on a dual-stack socket,
+on which macOS refuses IPv4 multicast.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ import asyncio
 import logging
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping, Sequence
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 
 from zeroconf import DNSQuestionType, ServiceStateChange, Zeroconf
@@ -54,7 +57,9 @@ REQUEST_MS, REQUESTS_PER_POLL, INCOMPLETE_MAX = 500, 4, 64
 ADDRESSES_MAX = 8
 
 _LABEL_BYTES = 63
-_TEXT = "1 to 64 printable characters in at most 250 bytes"
+_TXT_STRING_BYTES = 255
+"""Limit on `key=value` (RFC 6763, section 6.1)."""
+_TEXT = "1 to 64 printable characters in at most 249 bytes"
 _FIELDS = {
     "v": r"[A-Za-z0-9.]{1,16}",
     "node": r"[0-9a-f]{8,57}",
@@ -143,7 +148,9 @@ def _is_valid(key: str, value: str) -> bool:
     if _FIELDS[key] is not _TEXT:
         return re.fullmatch(_FIELDS[key], value) is not None
     # Only printable text is sure to have an encoding: a lone surrogate has none.
-    return 0 < len(value) <= 64 and value.isprintable() and len(value.encode()) <= 250
+    if not (0 < len(value) <= 64 and value.isprintable()):
+        return False
+    return len(f"{key}={value}".encode()) <= _TXT_STRING_BYTES
 
 
 def keyed_name(tag: str) -> str:
@@ -222,8 +229,8 @@ class Mdns:
             try:
                 self._used = self._multicast_interfaces()
                 async with (
-                    self._register() as responder,
-                    aclosing(self._changes(responder)) as changes,
+                    self._register() as responders,
+                    aclosing(self._changes(responders)) as changes,
                 ):
                     last_error = ""
                     async for peer in changes:
@@ -259,26 +266,38 @@ class Mdns:
         return capable
 
     @asynccontextmanager
-    async def _register(self) -> AsyncIterator[AsyncZeroconf]:
+    async def _register(self) -> AsyncIterator[list[AsyncZeroconf]]:
         """Browse and register this node on the used interfaces; unregister on exit.
 
         Raises:
             OSError, zeroconf.Error: the sockets cannot be used; nothing was announced.
         """
         sources = [source for interface in self._used for source in multicast_addresses(interface)]
-        try:
-            responder = AsyncZeroconf(interfaces=sources)
-        except RuntimeError as error:
-            # zeroconf raises this if an address disappeared after it was listed.
-            raise OSError(str(error)) from error
-        async with responder, self._browser(responder):
-            await responder.zeroconf.async_wait_for_start()
-            if not responder.zeroconf.engine.senders:
-                raise OSError(f"multicast is refused on {', '.join(sources)}")
-            service = self._service()
-            if service is not None:
-                await (await responder.async_register_service(service, cooperating_responders=True))
-            yield responder
+        async with AsyncExitStack() as stack:
+            responders = []
+            failure = OSError(f"multicast is refused on {', '.join(sources)}")
+            for family in by_family(sources):
+                try:
+                    responder = await stack.enter_async_context(AsyncZeroconf(interfaces=family))
+                except RuntimeError as error:
+                    # zeroconf raises this if an address disappeared after it was listed.
+                    raise OSError(str(error)) from error
+                except OSError as error:
+                    failure = error  # the other family may work
+                    continue
+                await stack.enter_async_context(self._browser(responder))
+                await responder.zeroconf.async_wait_for_start()
+                if responder.zeroconf.engine.senders:
+                    responders.append(responder)
+            if not responders:
+                raise failure
+            if (service := self._service()) is not None:
+                announcing = [
+                    await responder.async_register_service(service, cooperating_responders=True)
+                    for responder in responders
+                ]
+                await asyncio.gather(*announcing)
+            yield responders
 
     def _browser(self, responder: AsyncZeroconf) -> AsyncServiceBrowser:
         """Create a browser, which queries immediately and reports changes while it is open."""
@@ -313,9 +332,12 @@ class Mdns:
         self._changed[name] = state_change is ServiceStateChange.Removed
         self._has_changed.set()
 
-    async def _changes(self, responder: AsyncZeroconf) -> AsyncGenerator[PeerAnnouncement, None]:
+    async def _changes(
+        self, responders: Sequence[AsyncZeroconf]
+    ) -> AsyncGenerator[PeerAnnouncement, None]:
         """Yield changed announcements until the local interfaces or addresses change."""
-        zeroconf, clock = responder.zeroconf, asyncio.get_running_loop().time
+        zeroconfs = [responder.zeroconf for responder in responders]
+        clock = asyncio.get_running_loop().time
         incomplete: dict[str, None] = {}
         polled = queried = clock()
         while True:
@@ -328,33 +350,39 @@ class Mdns:
                 polled = clock()
                 for name in tuple(incomplete)[:REQUESTS_PER_POLL]:
                     del incomplete[name]
-                    if await AsyncServiceInfo(SERVICE, name).async_request(zeroconf, REQUEST_MS):
+                    if await _request_record(name, zeroconfs):
                         changed[name] = False
                 if is_due := polled >= queried + QUERY_INTERVAL_S:
                     queried = polled
-                    async with self._browser(responder):
-                        await asyncio.sleep(QUERY_WAIT_S)
-                find = zeroconf.cache.current_entry_with_name_and_alias
+                    await self._query(responders)
                 for name in self._seen:
                     # Recheck known peers: an expired address raises no event, and a goodbye may
                     # have been missed while this device was offline.
-                    changed.setdefault(name, is_due and find(SERVICE, name) is None)
+                    changed.setdefault(name, is_due and not _is_cached(name, zeroconfs))
                 if self._interfaces_changed():
                     log.info("the addresses of this device changed, mDNS follows")
                     # Remove our entry so that closing sends no goodbye: the node has only moved.
-                    zeroconf.registry.async_remove(zeroconf.registry.async_get_service_infos())
+                    for registry in (zeroconf.registry for zeroconf in zeroconfs):
+                        registry.async_remove(registry.async_get_service_infos())
                     return
             for name, is_gone in changed.items():
                 peer = self._on_removed(name) if is_gone else None
                 if not is_gone:
                     with suppress(ZeroconfError):
                         info = AsyncServiceInfo(SERVICE, name)
-                        if info.load_from_cache(zeroconf):
+                        if any(map(info.load_from_cache, zeroconfs)):
                             peer = self._on_record(info)
                         elif name not in self._seen and len(incomplete) < INCOMPLETE_MAX:
                             incomplete[name] = None
                 if peer is not None:
                     yield peer
+
+    async def _query(self, responders: Sequence[AsyncZeroconf]) -> None:
+        """Ask once more who is there."""
+        async with AsyncExitStack() as browsers:
+            for responder in responders:
+                await browsers.enter_async_context(self._browser(responder))
+            await asyncio.sleep(QUERY_WAIT_S)
 
     def _interfaces_changed(self) -> bool:
         try:
@@ -390,6 +418,26 @@ class Mdns:
             del self._seen[next(iter(self._seen))]
         self._seen[info.name] = peer
         return peer
+
+
+def by_family(addresses: Sequence[str]) -> list[list[str]]:
+    """Group IP addresses into those of IPv4 and those of IPv6; no group is empty."""
+    ipv4 = [address for address in addresses if ":" not in address]
+    ipv6 = [address for address in addresses if ":" in address]
+    return [family for family in (ipv4, ipv6) if family]
+
+
+async def _request_record(name: str, zeroconfs: Sequence[Zeroconf]) -> bool:
+    """Ask for the missing records of an instance; True if they have arrived."""
+    for zeroconf in zeroconfs:
+        if await AsyncServiceInfo(SERVICE, name).async_request(zeroconf, REQUEST_MS):
+            return True
+    return False
+
+
+def _is_cached(name: str, zeroconfs: Sequence[Zeroconf]) -> bool:
+    caches = (zeroconf.cache for zeroconf in zeroconfs)
+    return any(cache.current_entry_with_name_and_alias(SERVICE, name) for cache in caches)
 
 
 async def browse(seconds: float, interfaces: Sequence[str] = ()) -> list[PeerAnnouncement]:

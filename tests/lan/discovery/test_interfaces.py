@@ -155,3 +155,8 @@ def test_this_device_has_a_loopback_that_is_skipped_unless_wanted() -> None:
     assert loopback.verdict is Verdict.LOOPBACK
     (chosen,) = usable(survey(["127.0.0.1"]))
     assert chosen.name == loopback.name
+
+
+def test_lo_is_the_loopback_interface_whatever_the_system_calls_it() -> None:
+    mac = (made("lo0", "127.0.0.1/8"), made("en0", "192.168.1.5/24", index=2))
+    assert [interface.name for interface in usable(select(mac, ["lo"]))] == ["lo0"]

@@ -10,9 +10,10 @@ from ipaddress import IPv6Interface
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from zeroconf.asyncio import AsyncServiceInfo
+from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
 from p2pfl.errors import ConfigError
+from p2pfl.lan.discovery import mdns as mdns_module
 from p2pfl.lan.discovery.interfaces import Interface, Verdict
 from p2pfl.lan.discovery.mdns import (
     SERVICE,
@@ -33,7 +34,7 @@ SEEN = PeerAnnouncement(("a:1",), NODE, "kitchen", LAYOUT, "1", "laptop")
 
 hexes = st.text("0123456789abcdef", min_size=8, max_size=57)
 texts = st.text(min_size=1, max_size=64).filter(
-    lambda text: text.isprintable() and len(text.encode("utf-8", "replace")) <= 250
+    lambda text: text.isprintable() and len(text.encode("utf-8", "replace")) <= 249
 )
 announcements = st.builds(
     Announcement, hexes, texts, texts, hexes, st.from_regex(r"[0-9.]{1,16}", fullmatch=True)
@@ -163,3 +164,28 @@ def test_an_address_that_two_devices_have_is_shown_last() -> None:
     )
     assert _shared_last(anna, [anna, boris, twin]).addresses[0] == "192.168.77.1:4000"
     assert _shared_last(anna, [anna, twin]).addresses[0] == bridge, "one device, two nodes"
+
+
+def test_a_swarm_name_must_fit_a_txt_string_with_its_key() -> None:
+    longest = "\N{GRINNING FACE}" * 62 + "a"
+    assert replace(ANNOUNCEMENT, swarm=longest).service(["10.0.0.5"], 4000).text
+    with pytest.raises(ConfigError, match="at most 249 bytes"):
+        replace(ANNOUNCEMENT, swarm=f"{longest}a")
+
+
+async def test_each_family_has_its_own_responder_and_one_may_fail(monkeypatch) -> None:
+    asked = []
+
+    def only_ipv4(interfaces):
+        asked.append(interfaces)
+        if ":" in interfaces[0]:
+            raise OSError("no IPv6 here")
+        return AsyncZeroconf(interfaces=interfaces)
+
+    monkeypatch.setattr(mdns_module, "AsyncZeroconf", only_ipv4)
+    monkeypatch.setattr(mdns_module, "multicast_addresses", lambda _: ["127.0.0.1", "::1"])
+    mdns = Mdns(None, interfaces=["lo"])
+    mdns._used = mdns._multicast_interfaces()
+    async with mdns._register() as responders:
+        assert len(responders) == 1
+    assert asked == [["127.0.0.1"], ["::1"]]
