@@ -10,7 +10,6 @@ The simulator's counterpart is `sim/world.py`.
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import json
 import logging
 import secrets
@@ -37,13 +36,13 @@ from p2pfl.dashboard.state import DashboardState
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.files import read_bounded
 from p2pfl.lan import device
-from p2pfl.lan.addresses import StaticPeers, join, parse
+from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.credentials import revocations
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.invitation import Access, Invitation
 from p2pfl.lan.credentials.keys import group_digits, parse_node
 from p2pfl.lan.credentials.revocations import EVIDENCE, EvidenceFiles
-from p2pfl.lan.discovery.interfaces import announced_addresses, survey, usable
+from p2pfl.lan.discovery import advertising
 from p2pfl.lan.discovery.mdns import Announcement, Mdns, keyed_name
 from p2pfl.lan.storage import state_files, tensorboard
 from p2pfl.lan.storage.atomic_write import atomic_write
@@ -58,6 +57,7 @@ from p2pfl.lan.storage.identity import (
     node_key,
 )
 from p2pfl.lan.storage.journal import SqliteJournal
+from p2pfl.lan.transport.forward_proxy import configured_proxy
 from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.lan.worker import Worker, background
 from p2pfl.learning.partition import Shard, parse_partition, parse_shard
@@ -165,7 +165,7 @@ def prepare(
         revocations.read(Path(config.deny_list))
     StaticPeers(config.peers)
     if config.advertise is not None:
-        _check_advertise(config.advertise)
+        advertising.check_advertised(config.advertise)
     if config.tensorboard is not None:
         tensorboard.check()
     device.psutil_for(config.throttle)
@@ -241,20 +241,6 @@ def task_config(state_dir: Path, task: str | None = None) -> DeviceConfig:
     return config_from_options({"task": task}, values, where=str(path))
 
 
-def _check_advertise(address: str) -> None:
-    """Require a numeric address: peers do not resolve host names that arrive in packets.
-
-    Raises:
-        ConfigError: it is not IP:PORT.
-    """
-    try:
-        ipaddress.ip_address(parse(address)[0])
-    except (ConfigError, ValueError):
-        raise ConfigError(
-            f"advertise is '{address}', expected IP:PORT as in 203.0.113.7:4000"
-        ) from None
-
-
 def state_path(config: DeviceConfig) -> Path:
     """The state directory of a node."""
     if config.state_dir:
@@ -298,11 +284,19 @@ async def assemble(
         page = DashboardServer(dashboard, is_shown=config.page, bind=config.bind)
         transport = _open_transport(config, path / _PORT_FILE, credentials, page)
         stack.callback(transport.close)
+        if credentials is not None:
+            transport.proxy = configured_proxy()
+        if config.advertise is not None:
+            services["advertised"] = partial(advertising.follow_name, config.advertise, transport)
         state = stack.enter_context(StateDir.open(path, swarm=config.swarm, layout=learner.layout))
         with suppress(OSError), atomic_write(path / _PORT_FILE, private=True) as file:
             file.write(f"{transport.port}\n".encode())
-        addresses = _reachable_addresses(transport.address, config)
-        Invitation.to(config.swarm, learner.layout, ready.access, addresses).keep(path)
+        seeds = partial(advertising.seed_addresses, transport.listening, config)
+        invitation = Invitation.to(config.swarm, learner.layout, ready.access, seeds(config.peers))
+        invitation.keep(path)
+        services["invitation"] = partial(
+            invitation.keep_current, path, lambda: seeds(node.peering.seeds())
+        )
         checkpoints = Checkpoints(
             path, learner.layout, swarm=config.swarm, node=state.node, incarnation=state.incarnation
         )
@@ -321,7 +315,7 @@ async def assemble(
         mdns: Discovery | None = None
         if config.mdns:
             ours = replace(ready.announcement, node=state.node)
-            mdns = Mdns(ours, lambda: transport.address, interfaces=config.interfaces)
+            mdns = Mdns(ours, lambda: transport.listening, interfaces=config.interfaces)
         evidence = EvidenceFiles(path / EVIDENCE, config.swarm)
         worker = Worker()
         stack.callback(worker.close)
@@ -513,7 +507,8 @@ def banner(started: RunningNode, ready: Prepared) -> str:
             "`p2pfl key new` makes a key"
         )
         readers = "anybody on this network"
-        page = "  ".join(f"http://{at}/" for at in _reachable_addresses(started.address, config))
+        addresses = advertising.own_addresses(started.address, config)
+        page = "  ".join(f"http://{at}/" for at in addresses)
         status_hint = f"http://{here}/v1/status"
     else:
         is_strict = access.swarm_key is None
@@ -540,21 +535,6 @@ def banner(started: RunningNode, ready: Prepared) -> str:
         "status:": f"{status_hint}   (Ctrl-C stops)",
     }
     return "\n".join(f"{name} {text}" for name, text in lines.items() if text)
-
-
-def _reachable_addresses(address: str, config: DeviceConfig) -> list[str]:
-    """The addresses, as `host:port`, at which a listener on `address` is reached, best first."""
-    host, port = parse(address)
-    if not ipaddress.ip_address(host.partition("%")[0]).is_unspecified:
-        return [join(host, port)]
-    try:
-        found = announced_addresses(usable(survey(config.interfaces)), host)
-    except NetworkError:
-        found = []
-    # browsers do not support the zone of a link-local address
-    found = [ip for ip in found if not ipaddress.ip_address(ip.partition("%")[0]).is_link_local]
-    found.sort(key=lambda ip: ":" in ip)
-    return [join(ip, port) for ip in found] or [f"localhost:{port}"]
 
 
 async def _renew_certificate(credentials: Credentials) -> None:

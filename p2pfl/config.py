@@ -495,8 +495,8 @@ class DeviceConfig(NodeConfig):
     port: int = Field(0, ge=0, le=65_535, description="port to listen on; 0 takes any free one")
     advertise: str | None = Field(
         None,
-        description="IP:PORT at which others reach this node, where it is not what it listens on: "
-        "port forwarding, a proxy",
+        description="HOST:PORT at which others reach this node, where it is not what it listens "
+        "on: a forwarded port, a public name",
     )
     peers: tuple[str, ...] = Field((), description="HOST:PORT of nodes that mDNS cannot find")
     mdns: bool = Field(True, description="find peers, and be found, by multicast DNS")

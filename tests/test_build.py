@@ -141,10 +141,10 @@ def test_advertise_overrides_the_bound_address() -> None:
         assert transport.address == f"127.0.0.1:{transport.port}"
 
 
-@pytest.mark.parametrize("address", ["router.example:4000", "203.0.113.7", "4000", "1.2.3.4:0"])
+@pytest.mark.parametrize("address", ["router.example", "203.0.113.7", "4000", "1.2.3.4:0"])
 def test_an_invalid_advertised_address_is_refused_at_startup(address: str) -> None:
     config = DeviceConfig(task="digits-numpy", advertise=address)
-    with pytest.raises(ConfigError, match=f"advertise is '{address}', expected IP:PORT"):
+    with pytest.raises(ConfigError, match=f"advertise is '{address}', expected HOST:PORT"):
         prepare(config)
 
 

@@ -88,12 +88,23 @@ class Member:
         self.addresses = self.addresses[1:] + self.addresses[:1]
 
     def rumour(self) -> Rumour:
-        """Return this entry as a rumour, cached until the entry changes."""
+        """Return this entry as a rumour, cached until the entry changes.
+
+        Packets carry no names, so one by which a proxy reaches the member is left out.
+        """
         addresses = () if self.left else self.addresses
         values = (addresses, self.status, *self.version, self.own_steps)
         if self._rumour is None or self._rumour[0] != values:
-            self._rumour = values, Rumour(self.node, *values)
+            self._rumour = (
+                values,
+                Rumour(self.node, tuple(filter(_is_numeric, addresses)), *values[1:]),
+            )
         return self._rumour[1]
+
+    @property
+    def can_be_rumoured(self) -> bool:
+        """False if the rumour of its death would have no address, which means that it has left."""
+        return self.status is not DEAD or self.left or any(map(_is_numeric, self.addresses))
 
     def is_plausible(self, rumour: Rumour) -> bool:
         """Whether a rumour is within `max_lead` of the member's own last message."""
@@ -103,6 +114,11 @@ class Member:
         if rumour.incarnation == incarnation:
             return rumour.refutation <= refutation + self.max_lead
         return rumour.incarnation <= incarnation + self.max_lead
+
+
+def _is_numeric(address: str) -> bool:
+    """Whether `host:port` has an IP address; the last label of a name is never a number."""
+    return address.startswith("[") or address.rpartition(":")[0].rpartition(".")[2].isdigit()
 
 
 class MemberTable:
@@ -221,7 +237,7 @@ class BroadcastQueue:
             if node == recipient:
                 continue
             member = members.known.get(node)
-            if member is None and node != members.me:
+            if node != members.me and (member is None or not member.can_be_rumoured):
                 del transmits[node]
             else:
                 rumours.append(own() if member is None else member.rumour())

@@ -12,7 +12,7 @@ import re
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
 from dataclasses import dataclass, replace
-from ipaddress import IPv4Address, IPv6Address, ip_address
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import Any
 
 from p2pfl.core.messages import Packet, Rumour
@@ -27,6 +27,10 @@ _HOST = re.compile(
 )
 _ZONE_MAX = 32
 """Maximum length of an IPv6 zone; interface names are shorter."""
+_PRIVATE_NETWORKS = tuple(
+    map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7"))
+)
+"""Of LANs and VPNs: RFC 1918, RFC 6598 and RFC 4193."""
 
 
 def parse(text: str) -> tuple[str, int]:
@@ -59,6 +63,19 @@ def canonical(address: str) -> str:
     """
     host, port = parse(address)
     return join(str(_parse_ip(host)), port)
+
+
+def numeric_host(host: str) -> IPv4Address | IPv6Address | None:
+    """The IP address that a host is; None for a name."""
+    try:
+        return _parse_ip(host)
+    except ValueError:
+        return None
+
+
+def is_private(ip: IPv4Address | IPv6Address) -> bool:
+    """Whether an address is of a range that the internet does not route."""
+    return any(ip in network for network in _PRIVATE_NETWORKS)
 
 
 class StaticPeers:
@@ -96,11 +113,11 @@ class Endpoints:
     """The remote end of a connection, against which the addresses in its packets are resolved.
 
     Attributes:
-        remote: the peer's IP address.
+        remote: the peer's IP address, or the name by which a proxy has reached it.
         is_local: the peer runs on this device.
     """
 
-    remote: IPv4Address | IPv6Address
+    remote: IPv4Address | IPv6Address | str
     is_local: bool
 
     def packet(self, packet: Packet, port: int | None = None) -> Packet:
@@ -129,6 +146,8 @@ class Endpoints:
             return self._at(port)
         if not ip.is_link_local:
             return address
+        if isinstance(self.remote, str):
+            return None
         if not self.remote.is_link_local or ip.version != self.remote.version:
             return None
         zone = self.remote.scope_id if isinstance(self.remote, IPv6Address) else None

@@ -48,6 +48,7 @@ _COPY_CHECK_PAUSES_S, _MAX_COPY_CHECKS = (1.0, 4.0, 16.0), 4
 """Bounded, because an attacker can announce our id at any number of addresses."""
 _MAX_REMEMBERED = 64
 """Maximum number of earlier peers to retry and to checkpoint; one is enough to rejoin."""
+_MAX_SEEDS = 32
 
 
 @dataclass(kw_only=True)
@@ -186,6 +187,17 @@ class Peering:
         answered, verified = self.rpc.last_addresses, set(self.members.verified())
         kept = sorted(answered, key=lambda node: node in verified)[-_MAX_REMEMBERED:]
         return {node: answered[node] for node in kept}
+
+    def seeds(self) -> list[str]:
+        """Return addresses through which a newcomer could join, best first.
+
+        A member's static address is preferred to the one that it replied from: it may be a name.
+        """
+        given = {node: address for address, node in self._static.items() if node is not None}
+        replied = self.rpc.last_addresses
+        live = sorted(replied.keys() & self.members.verified(), key=lambda n: (n not in given, n))
+        addresses = [given.get(node, replied[node]) for node in live[:_MAX_SEEDS]]
+        return [*addresses, *self._static]
 
     def search(self) -> None:
         """Contact missing peers whose backoff has expired. Call this periodically."""

@@ -8,11 +8,12 @@ invite` prints it.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated
 
@@ -41,6 +42,7 @@ INVITATION_FILE = "invitation"
 
 ADDRESSES_MAX = 3
 """A few seed addresses suffice: gossip supplies the other members."""
+_UPDATE_EVERY_S = 5.0
 
 _FIELDS = TypeAdapter(
     tuple[
@@ -197,6 +199,16 @@ class Invitation:
                 file.write(f"{self.text}\n".encode())
         except OSError as error:
             log.warning("`p2pfl invite` cannot invite to this swarm: %s", error)
+
+    async def keep_current(self, state_dir: Path, seeds: Callable[[], Iterable[str]]) -> None:
+        """Save the invitation again whenever its best addresses change, until cancelled."""
+        kept = self
+        while True:
+            await asyncio.sleep(_UPDATE_EVERY_S)
+            addresses = tuple(seeds())[:ADDRESSES_MAX]
+            if set(addresses) != set(kept.addresses):
+                kept = replace(self, addresses=addresses)
+                await asyncio.to_thread(kept.keep, state_dir)
 
     def apply_to(self, config: DeviceConfig) -> DeviceConfig:
         """Return `config` with the invitation's swarm name and seed addresses.

@@ -117,6 +117,8 @@ keyed | wrong | {topic} | {why}
     → it is in a swarm with a key: give the same to this command ({key})
 foreign | wrong | {topic} | {why}
     → give both devices the same key; `p2pfl key show` tells whether they have it
+proxy | wrong | {topic} | {why}
+    → correct that, or list the host in NO_PROXY if it can be reached without the proxy
 cut | wrong | {topic} | {why}
     → large packets are lost on the way (a VPN, a mesh, jumbo frames): lower the MTU of one of the
     two devices, as in `sudo ip link set dev eth0 mtu 1280`

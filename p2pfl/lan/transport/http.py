@@ -45,7 +45,7 @@ from p2pfl.errors import (
     VersionError,
     WireError,
 )
-from p2pfl.lan.addresses import Endpoints, canonical, endpoints_of, join, parse
+from p2pfl.lan.addresses import Endpoints, canonical, endpoints_of, join, numeric_host, parse
 from p2pfl.lan.transport.bodies import (
     GRACE_S,
     SMALL_BYTES,
@@ -57,6 +57,7 @@ from p2pfl.lan.transport.bodies import (
 )
 from p2pfl.lan.transport.browsers import is_from_browser, refusal
 from p2pfl.lan.transport.cache import Cached
+from p2pfl.lan.transport.forward_proxy import ForwardProxy, ProxyError
 from p2pfl.lan.transport.listener import (
     BUFFER_BYTES,
     Ban,
@@ -89,6 +90,7 @@ _VERSION_REFUSAL = re.compile(r"version is [0-9]+, expected ([0-9]{1,9})")
 """How every release rejects another protocol version; this wording must not change."""
 _VERSION_WARNINGS_MAX = 8
 _UPGRADE = "install the newer p2pfl on both devices"
+_ANY_HOST = "0.0.0.0"  # noqa: S104 (not bound: receivers put in the packet's source)
 _JSON = "application/json"
 _PAUSED = web.RequestKey("paused", bool)
 
@@ -108,14 +110,16 @@ class HttpTransport:
         bind: address to listen on; "" means every address, IPv4 and IPv6.
         port: the listening port.
         limits: bounds on the resources that peers can use.
-        advertised: the public `host:port`, if it differs from the listening address.
+        advertised: the public `host:port`, if it differs from the listening address. Of a name
+            only the port is used, until somebody sets `address`.
         credentials: enable mutual TLS; None in an open swarm.
         mounts: additional routes.
         wall: returns Unix seconds, for certificate expiry.
 
     Attributes:
         address: where others reach this node; the host is unspecified if it listens everywhere.
-        port: where it listens.
+        port, listening: where it listens; the latter as `host:port`.
+        proxy: for TLS connections to peers outside the LAN; set it before `serve`.
         is_banned: blocks TLS connections to and from a node; set it before `serve`. Packets of
             banned nodes are refused by the service.
         names: accepted `Host` names besides IP addresses and this device's name.
@@ -141,10 +145,16 @@ class HttpTransport:
         self._mounts = tuple(mounts)
         self._wall = wall
         self.names = {bind.lower()} - {""}
-        public = None if advertised is None else canonical(advertised)
+        self.proxy: ForwardProxy | None = None
+        public = None
+        if advertised is not None:
+            name, public_port = parse(advertised)
+            self.names.add(name.lower().rstrip("."))
+            public = canonical(advertised) if numeric_host(name) else join(_ANY_HOST, public_port)
         self._socket = listen(bind, port)
         host, self.port = self._socket.getsockname()[:2]
-        self.address = public or join(host, self.port)
+        self.listening = join(host, self.port)
+        self.address = public or self.listening
         self._session: aiohttp.ClientSession | None = None
         self._outgoing: Outgoing | None = None
         tune_allocator()
@@ -169,7 +179,7 @@ class HttpTransport:
         app.router.add_get("/v1/status", handlers.status)
         for mount in self._mounts:
             mount(app, service, listener)
-        self._outgoing = Outgoing(*trust)
+        self._outgoing = Outgoing(*trust, self.proxy)
         connect_s = _CONNECT_S if self.credentials is None else _CONNECT_TLS_S
         async with listener.serve(app, self._socket):
             try:
@@ -218,8 +228,8 @@ class HttpTransport:
                 head = await read_head(content, length, self.limits, self.traffic)
                 if self.authenticates:
                     self._check_sender(response, packet, head.packet)
-                if response.ends is not None:
-                    head = replace(head, packet=response.ends.packet(head.packet, url.port))
+                if (ends := self._endpoints(response, address)) is not None:
+                    head = replace(head, packet=ends.packet(head.packet, url.port))
                 buffer = (
                     (room or _new_buffer)(head.payload_bytes)
                     if head.payload_bytes
@@ -237,6 +247,8 @@ class HttpTransport:
                 finally:
                     mixing.abort()
                 return reply
+        except ProxyError as error:
+            raise PeerUnreachable(str(error)) from None
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
             found = connection_error(error)
             raise type(found)(f"cannot connect to {address}: {found}") from None
@@ -247,6 +259,13 @@ class HttpTransport:
                 raise  # not caused by the address: a bug, not a peer's fault
             # the resolver cannot encode this host name
             raise PeerUnreachable(f"'{address[:80]}' cannot be resolved: {error}") from None
+
+    def _endpoints(self, response: _Response, address: str) -> Endpoints | None:
+        """Where a reply came from; the far end of a tunnel's socket is only the proxy."""
+        if self._outgoing is None or not self._outgoing.is_tunnelled(response.tls):
+            return response.ends
+        host = parse(address)[0]
+        return Endpoints(numeric_host(host) or host, is_local=False)
 
     def _url(self, address: str, kind: str) -> URL:
         """Build the request URL for an untrusted address.

@@ -16,6 +16,7 @@ from aiohttp.connector import Connection
 from aiohttp.tracing import Trace
 
 from p2pfl.errors import PeerError, PeerForeign, PeerGone, PeerUnreachable, PeerUntimely
+from p2pfl.lan.transport.forward_proxy import ForwardProxy, ProxyConnector
 
 if TYPE_CHECKING:
     from p2pfl.lan.credentials.certificates import Chain, Credentials, PeerNode
@@ -30,7 +31,7 @@ _PLAIN_HTTP_ERRORS = ("WRONG_VERSION_NUMBER", "PACKET_LENGTH_TOO_LONG", "RECORD_
 _NOT_YET_VALID, _EXPIRED = 9, 10
 
 
-class Outgoing(aiohttp.TCPConnector):
+class Outgoing(ProxyConnector):
     """A connection pool that never reuses a connection with an outdated certificate.
 
     It reconnects if our certificate was renewed or the peer's has expired.
@@ -39,6 +40,7 @@ class Outgoing(aiohttp.TCPConnector):
         credentials: enable mutual TLS; None in an open swarm.
         wall: Unix seconds.
         is_banned: connections to such nodes are closed before a request is sent.
+        proxy: for peers outside the LAN.
     """
 
     def __init__(
@@ -46,8 +48,10 @@ class Outgoing(aiohttp.TCPConnector):
         credentials: Credentials | None,
         wall: Callable[[], float],
         is_banned: Callable[[str], bool],
+        proxy: ForwardProxy | None = None,
     ) -> None:
         super().__init__(
+            proxy,
             limit=0,
             limit_per_host=MAX_PER_PEER,
             keepalive_timeout=_KEEPALIVE_S,

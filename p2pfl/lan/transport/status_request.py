@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 import aiohttp
 
 from p2pfl.errors import PeerForeign, PeerGone, PeerUnreachable, PeerUntimely
+from p2pfl.lan.transport.forward_proxy import ProxyConnector, ProxyError, configured_proxy
 from p2pfl.lan.transport.outgoing import connection_error
 from p2pfl.text import printable
 
@@ -21,7 +22,16 @@ if TYPE_CHECKING:
     from p2pfl.lan.credentials.certificates import Credentials
 
 Outcome: TypeAlias = Literal[
-    "node", "clock", "keyed", "foreign", "cut", "silent", "refused", "unreachable", "stranger"
+    "node",
+    "clock",
+    "keyed",
+    "foreign",
+    "cut",
+    "silent",
+    "refused",
+    "unreachable",
+    "stranger",
+    "proxy",
 ]
 STATUS_S = 2.0
 STATUS_BYTES = 1 << 20
@@ -36,6 +46,7 @@ OUTCOME_TEXTS: Mapping[Outcome, str] = {
     "refused": "refuses the connection",
     "unreachable": "is not reachable",
     "stranger": "answers, but is not a node",
+    "proxy": "is not reached through the proxy",
 }
 """Describes each outcome, as a phrase that follows the address."""
 
@@ -74,14 +85,17 @@ class StatusReply:
 
 
 def session(credentials: Credentials | None, seconds: float) -> aiohttp.ClientSession:
-    """Create a client session, with mutual TLS if credentials are given.
+    """Create a client session, with mutual TLS and the configured proxy if credentials are given.
 
     Decompression is disabled: nodes do not compress, and a stranger could send a zip bomb.
     """
     context = True if credentials is None else credentials.client_context()
+    proxy = None if credentials is None else configured_proxy()
+    # a route that hangs must leave time for the other
+    connect_s = None if proxy is None else seconds / 2
     return aiohttp.ClientSession(
-        connector=aiohttp.TCPConnector(ssl=context),
-        timeout=aiohttp.ClientTimeout(total=seconds),
+        connector=ProxyConnector(proxy, ssl=context),
+        timeout=aiohttp.ClientTimeout(total=seconds, sock_connect=connect_s),
         skip_auto_headers=("Accept-Encoding",),
         auto_decompress=False,
     )
@@ -121,6 +135,8 @@ async def _request_status(client: aiohttp.ClientSession, scheme: str, address: s
         status = json.loads(body) if response.status == 200 else None
     except TimeoutError:
         return StatusReply(address, "silent")
+    except ProxyError as error:
+        return StatusReply(address, "proxy", detail=str(error))
     except aiohttp.ClientConnectorError as error:
         found = connection_error(error)
         return StatusReply(address, _OUTCOMES.get(type(found), "unreachable"), detail=str(found))

@@ -1,0 +1,292 @@
+"""Outbound connections through a company's HTTP proxy (CONNECT, RFC 9110 section 9.3.6).
+
+    this device, its subnets, `NO_PROXY`     direct only
+    private addresses, and names of these    direct, then through the proxy
+    everything else                          through the proxy, then direct
+
+The route that worked is tried first the next time, so a proxy variable never cuts off a peer that
+can be reached without it. Only TLS is tunnelled: the proxy sees no model, and an open swarm never
+uses it. No message repeats the proxy's password.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import ssl
+from base64 import b64encode
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from enum import Enum
+from http import HTTPStatus
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+from typing import Any
+from urllib.parse import unquote
+from urllib.request import getproxies_environment
+from weakref import WeakSet
+
+import aiohttp
+from aiohttp import hdrs
+from aiohttp.connector import Connection
+from aiohttp.tracing import Trace
+from yarl import URL
+
+from p2pfl.core.limits import put_bounded
+from p2pfl.errors import ConfigError
+from p2pfl.lan.addresses import is_private, join, numeric_host
+from p2pfl.lan.discovery.interfaces import local_networks
+
+log = logging.getLogger(__name__)
+
+_DEFAULT_PORT = 80
+_LOOKUP_S = 0.5
+"""A name that takes longer to resolve is not one of the LAN."""
+_FALLBACK_S = 1.0
+"""Limit on the second route, so that the first one's error arrives within a request's timeout."""
+_TUNNEL_S = 4.0
+"""Limit on connecting to the proxy, its reply and the handshake with the peer."""
+_ADDRESSES_KEPT = 1024
+_EXPECTED = "expected http://HOST:PORT or http://USER:PASSWORD@HOST:PORT"
+
+
+class ProxyError(aiohttp.ClientConnectionError):
+    """The proxy opened no tunnel to a node; the text says why, and the fix."""
+
+
+@dataclass(frozen=True, slots=True)
+class ForwardProxy:
+    """An HTTP proxy.
+
+    Attributes:
+        address: its `host:port`.
+        authorization: the value of `Proxy-Authorization`; empty without a user.
+        exceptions: the entries of `NO_PROXY`.
+    """
+
+    address: str
+    authorization: str = field(default="", repr=False)
+    exceptions: tuple[str, ...] = ()
+
+    @classmethod
+    def parse(cls, url: str, no_proxy: str = "") -> ForwardProxy:
+        """Parse the values of `HTTPS_PROXY` and `NO_PROXY`.
+
+        Raises:
+            ConfigError: the URL is not that of an HTTP proxy.
+        """
+        scheme, _, rest = (url if "://" in url else f"http://{url}").strip().partition("://")
+        if scheme.lower() != "http":
+            raise ConfigError(f"HTTPS_PROXY does not begin with http://, {_EXPECTED}")
+        # split by hand: people rarely escape the #, / and @ of a password
+        login, _, place = rest.rpartition("@")
+        try:
+            found = URL(f"http://{place}")
+            host, port = found.raw_host, found.port or _DEFAULT_PORT
+        except ValueError:
+            host = None
+        if not host:
+            raise ConfigError(f"HTTPS_PROXY has no valid host and port, {_EXPECTED}")
+        authorization = ""
+        if login:
+            user, _, password = login.partition(":")
+            pair = f"{unquote(user)}:{unquote(password)}".encode(errors="surrogateescape")
+            authorization = f"Basic {b64encode(pair).decode()}"
+        exceptions = tuple(no_proxy.lower().replace(",", " ").split())
+        return cls(join(host, port), authorization, exceptions)
+
+    @classmethod
+    def from_environment(cls) -> ForwardProxy | None:
+        """The proxy of `HTTPS_PROXY` or `https_proxy`; None if neither is set.
+
+        Raises:
+            ConfigError: see `parse`.
+        """
+        found = getproxies_environment()
+        return cls.parse(found["https"], found.get("no", "")) if "https" in found else None
+
+    def is_excepted(self, host: str, port: int) -> bool:
+        """Whether `NO_PROXY` has `*`, this host, its domain or its network; a port must match."""
+        host = host.lower().rstrip(".")
+        ip = numeric_host(host)
+        for entry in self.exceptions:
+            pattern = entry.removesuffix(f":{port}").strip("[]")
+            domain = pattern.lstrip("*.")
+            if pattern == "*" or host == domain or (ip is None and host.endswith(f".{domain}")):
+                return True
+            with suppress(ValueError):
+                if ip is not None and ip in ip_network(pattern, strict=False):
+                    return True
+        return False
+
+    def explain(self, error: Exception, target: str) -> str:
+        """Say why there is no tunnel to `target`, and what to do."""
+        proxy = f"the proxy {self.address}"
+        if isinstance(error, aiohttp.ClientHttpProxyError):
+            return f"{proxy} {self._explain_status(error, target)}"
+        if isinstance(error, aiohttp.ClientProxyConnectionError | aiohttp.ClientConnectorDNSError):
+            return f"{proxy} takes no connection; check HTTPS_PROXY"
+        if isinstance(error, TimeoutError):
+            return f"{proxy} opened no tunnel in time; check HTTPS_PROXY, and that the node runs"
+        if isinstance(error.__cause__, ssl.SSLError):
+            return (
+                f"behind {proxy} it does not answer with this swarm's key; if the proxy inspects "
+                f"TLS, have {target} exempted"
+            )
+        return f"{proxy} broke off the tunnel; check that it is an HTTP proxy"
+
+    def _explain_status(self, error: aiohttp.ClientHttpProxyError, target: str) -> str:
+        if error.status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
+            offered = error.headers.getall(hdrs.PROXY_AUTHENTICATE, []) if error.headers else []
+            if offered and not any("basic" in scheme.lower() for scheme in offered):
+                return "wants a login other than Basic (407); put a relay such as px in between"
+            lacks = "refuses this password" if self.authorization else "wants a password"
+            return f"{lacks} (407); set HTTPS_PROXY=http://USER:PASSWORD@{self.address}"
+        if error.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+            return f"cannot reach it ({error.status}); check that the node runs there"
+        return f"forbids it ({error.status}); have {target} allowed, most proxies allow port 443"
+
+
+def configured_proxy() -> ForwardProxy | None:
+    """As `ForwardProxy.from_environment`, but an unusable value only logs a warning."""
+    try:
+        return ForwardProxy.from_environment()
+    except ConfigError as error:
+        log.warning("%s; connecting without a proxy", error)
+        return None
+
+
+class Route(Enum):
+    """A way to an address."""
+
+    DIRECT = "direct"
+    PROXY = "proxy"
+
+
+async def routes_to(host: str, port: int, proxy: ForwardProxy) -> list[Route]:
+    """The routes to try, best first; see the module's table."""
+    if proxy.is_excepted(host, port):
+        return [Route.DIRECT]
+    ip = numeric_host(host)
+    ips = [ip] if ip is not None else await _look_up(host)
+    is_local = any(one in network for network in local_networks() for one in ips)
+    if is_local and ip is not None:
+        return [Route.DIRECT]
+    is_near = is_local or host.endswith(".local") or any(map(is_private, ips))
+    return [Route.DIRECT, Route.PROXY] if is_near else [Route.PROXY, Route.DIRECT]
+
+
+async def _look_up(name: str) -> Sequence[IPv4Address | IPv6Address]:
+    try:
+        async with asyncio.timeout(_LOOKUP_S):
+            found = await asyncio.get_running_loop().getaddrinfo(name, None)
+    except (OSError, UnicodeError):
+        return ()
+    return [ip_address(address[0]) for *_, address in found]
+
+
+@dataclass(slots=True)
+class _Routes:
+    """The routes to one address, in the order of trying; `has_worked` is about the first."""
+
+    order: list[Route]
+    has_worked: bool = False
+
+    def on_success(self, route: Route) -> None:
+        if route is not self.order[0]:
+            self.order.reverse()
+        self.has_worked = True
+
+    def on_stall(self, route: Route) -> None:
+        """Time ran out: let the other route go first, unless this one worked the last time."""
+        if route is self.order[0] and not self.has_worked:
+            self.order.reverse()
+        self.has_worked = False
+
+
+class ProxyConnector(aiohttp.TCPConnector):
+    """A connection pool that connects directly or through a proxy.
+
+    Args:
+        proxy: None always connects directly.
+        options: those of `aiohttp.TCPConnector`.
+    """
+
+    def __init__(self, proxy: ForwardProxy | None, **options: Any) -> None:
+        super().__init__(**options)
+        self._proxy = proxy
+        self._routes: dict[str, _Routes] = {}
+        self._tunnels: WeakSet[ssl.SSLObject] = WeakSet()
+
+    def is_tunnelled(self, tls: ssl.SSLObject | None) -> bool:
+        """Whether a TLS session goes through the proxy."""
+        return tls is not None and tls in self._tunnels
+
+    async def connect(
+        self, req: aiohttp.ClientRequest, traces: list[Trace], timeout: aiohttp.ClientTimeout
+    ) -> Connection:
+        """Return a connection on the first route that works; overrides aiohttp.
+
+        Raises:
+            ProxyError, aiohttp.ClientError: none works.
+        """
+        if self._proxy is None or not req.is_ssl():
+            return await super().connect(req, traces, timeout)
+        routes = await self._routes_to(req.host, req.port or 0, self._proxy)
+        errors: dict[Route, aiohttp.ClientError] = {}
+        first = routes.order[0]
+        for route in tuple(routes.order):
+            try:
+                async with asyncio.timeout(None if route is first else _FALLBACK_S):
+                    connection = await self._connect_by(route, req, traces, timeout)
+            except aiohttp.ClientError as error:
+                errors[route] = error
+            except TimeoutError:
+                routes.on_stall(first)
+            except asyncio.CancelledError:
+                routes.on_stall(first)
+                raise
+            else:
+                routes.on_success(route)
+                return connection
+        raise _most_telling(errors)
+
+    async def _routes_to(self, host: str, port: int, proxy: ForwardProxy) -> _Routes:
+        address = join(host, port)
+        routes = self._routes.get(address) or _Routes(await routes_to(host, port, proxy))
+        put_bounded(self._routes, address, routes, _ADDRESSES_KEPT)
+        return routes
+
+    async def _connect_by(
+        self,
+        route: Route,
+        req: aiohttp.ClientRequest,
+        traces: list[Trace],
+        timeout: aiohttp.ClientTimeout,
+    ) -> Connection:
+        proxy = self._proxy
+        if route is Route.DIRECT or proxy is None:
+            req.update_proxy(None, None, None)
+            return await super().connect(req, traces, timeout)
+        target = join(req.host, req.port or 0)
+        # aiohttp adds `Host` after it has made the pool's key from these headers
+        headers = {hdrs.HOST: req.headers[hdrs.HOST]}
+        if proxy.authorization:
+            headers[hdrs.PROXY_AUTHORIZATION] = proxy.authorization
+        req.update_proxy(URL(f"http://{proxy.address}"), None, headers)
+        try:
+            async with asyncio.timeout(_TUNNEL_S):
+                connection = await super().connect(req, traces, timeout)
+        except (aiohttp.ClientError, OSError) as error:
+            raise ProxyError(proxy.explain(error, target)) from None
+        if connection.transport is not None:
+            self._tunnels.add(connection.transport.get_extra_info("ssl_object"))
+        return connection
+
+
+def _most_telling(errors: dict[Route, aiohttp.ClientError]) -> aiohttp.ClientError:
+    """Prefer the proxy's error, unless the peer itself has answered with the wrong key."""
+    direct = errors.get(Route.DIRECT)
+    if direct is not None and isinstance(direct.__cause__, ssl.SSLError):
+        return direct
+    return errors.get(Route.PROXY) or direct or aiohttp.ConnectionTimeoutError()

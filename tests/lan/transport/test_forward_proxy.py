@@ -1,0 +1,192 @@
+"""Peers behind a company's proxy, and peers that stay direct although there is one."""
+
+from __future__ import annotations
+
+import asyncio
+from base64 import b64decode
+from contextlib import asynccontextmanager, closing
+
+import numpy as np
+import pytest
+
+from p2pfl.config import LimitsConfig, MembershipConfig
+from p2pfl.core.membership import Membership
+from p2pfl.core.messages import Ack, Status
+from p2pfl.errors import ConfigError, PeerUnreachable
+from p2pfl.lan.transport import forward_proxy
+from p2pfl.lan.transport.forward_proxy import ForwardProxy, Route, configured_proxy, routes_to
+from p2pfl.lan.transport.http import HttpTransport
+from p2pfl.lan.transport.status_request import request_statuses
+from tests.lan.names import resolve_only
+from tests.lan.test_tls import ANNA, BORIS, THEIRS, keyed, member, probe_from, service_of
+from tests.lan.transport.connect_proxy import ConnectProxy
+from tests.lan.transport.test_http import closed_port
+
+HUB = "hub.test:443"
+LOGIN = "clinic:p@ss/w#rd"
+
+
+@pytest.fixture(autouse=True)
+def names(monkeypatch):
+    for variable in ("https_proxy", "HTTPS_PROXY", "no_proxy", "NO_PROXY"):
+        monkeypatch.delenv(variable, raising=False)
+    return resolve_only(monkeypatch)
+
+
+@asynccontextmanager
+async def anna_behind(url, no_proxy=""):
+    anna = member("anna")
+    with closing(HttpTransport("127.0.0.1", 0, LimitsConfig(), credentials=anna)) as transport:
+        transport.proxy = ForwardProxy.parse(url, no_proxy)
+        async with transport.serve(service_of(anna)):
+            yield transport
+
+
+@pytest.mark.parametrize(
+    ("url", "address", "login"),
+    [
+        ("http://proxy.corp:3128/", "proxy.corp:3128", ""),
+        ("proxy.corp:8080", "proxy.corp:8080", ""),
+        ("HTTP://[fd00::1]", "[fd00::1]:80", ""),
+        ("http://CORP%5Canna:p%40ss@10.0.0.1:3128", "10.0.0.1:3128", "CORP\\anna:p@ss"),
+        (f"http://{LOGIN}@proxy:3128", "proxy:3128", LOGIN),
+    ],
+)
+def test_a_proxy_is_read_as_people_write_it(url, address, login):
+    proxy = ForwardProxy.parse(url)
+    assert proxy.address == address
+    assert b64decode(proxy.authorization.removeprefix("Basic ")).decode() == login
+    assert "Basic" not in repr(proxy)
+
+
+@pytest.mark.parametrize("url", ["socks5://a:secret@proxy:1080", "http://a:secret@proxy:port", "@"])
+def test_an_unusable_variable_is_reported_without_its_password(url, monkeypatch, caplog):
+    with pytest.raises(ConfigError, match="expected http://HOST:PORT"):
+        ForwardProxy.parse(url)
+    monkeypatch.setenv("HTTPS_PROXY", url)
+    assert configured_proxy() is None
+    assert "connecting without a proxy" in caplog.text
+    assert "secret" not in caplog.text
+
+
+DIRECT, PROXY = Route.DIRECT, Route.PROXY
+
+
+@pytest.mark.parametrize(
+    ("host", "no_proxy", "routes"),
+    [
+        ("127.0.0.1", "", [DIRECT]),
+        ("fe80::1%2", "", [DIRECT]),
+        ("172.31.254.9", "", [DIRECT, PROXY]),
+        ("gpu.lab.test", "", [DIRECT, PROXY]),
+        ("pi.local", "", [DIRECT, PROXY]),
+        ("203.0.113.7", "", [PROXY, DIRECT]),
+        ("hub.test", "", [PROXY, DIRECT]),
+        ("hub.test", "*", [DIRECT]),
+        ("hub.test", "a.example, .TEST", [DIRECT]),
+        ("hub.test", "*.test", [DIRECT]),
+        ("hub.test", "hub.test:443", [DIRECT]),
+        ("hub.test", "hub.test:80,ub.test", [PROXY, DIRECT]),
+        ("203.0.113.7", "203.0.113.0/24", [DIRECT]),
+        ("203.0.113.7", "113.7", [PROXY, DIRECT]),
+        ("2001:db8::7", "[2001:db8::7]:443", [DIRECT]),
+    ],
+)
+async def test_the_routes_depend_on_where_a_host_is(host, no_proxy, routes, names):
+    names["gpu.lab.test"] = "10.254.3.4"
+    assert await routes_to(host, 443, ForwardProxy.parse("proxy:3128", no_proxy)) == routes
+
+
+async def test_a_name_that_only_the_proxy_knows_is_reached_over_one_tunnel():
+    async with (
+        keyed(member("boris")) as hub,
+        ConnectProxy({HUB: hub.address}, LOGIN).serving() as proxy,
+        anna_behind(f"http://{LOGIN}@{proxy.address}") as anna,
+    ):
+        for _ in range(3):
+            reply = await anna.request(HUB, probe_from(ANNA))
+            assert (reply.address, type(reply.body)) == (HUB, Ack)
+        await anna.request(hub.address, probe_from(ANNA))
+    assert proxy.asked == [HUB], "one tunnel, and none for the peer on this device"
+
+
+@pytest.mark.parametrize(
+    ("login", "scheme", "target", "why"),
+    [
+        ("", "Basic", HUB, r"wants a password \(407\); set HTTPS_PROXY=http://USER:PASSWORD@"),
+        ("clinic:secret@", "Basic", HUB, "refuses this password"),
+        (f"{LOGIN}@", "NTLM", HUB, "wants a login other than Basic"),
+        (f"{LOGIN}@", "Basic", "hub.test:4000", "forbids it .403.; have hub.test:4000 allowed"),
+        (f"{LOGIN}@", "Basic", "gone.test:443", "cannot reach it .502."),
+        (f"{LOGIN}@", "Basic", "other.test:443", "if the proxy inspects TLS"),
+    ],
+)
+async def test_a_refusal_of_the_proxy_names_the_fix(login, scheme, target, why):
+    with closed_port() as gone:
+        async with keyed(member("stranger", THEIRS)) as other:
+            allowed = {"gone.test:443": gone, "other.test:443": other.address}
+            async with (
+                ConnectProxy(allowed, LOGIN, scheme).serving() as proxy,
+                anna_behind(f"http://{login}{proxy.address}") as anna,
+            ):
+                with pytest.raises(PeerUnreachable, match=why) as raised:
+                    await anna.request(target, probe_from(ANNA))
+    assert "secret" not in str(raised.value)
+    assert "p@ss" not in str(raised.value)
+
+
+@pytest.fixture
+def far_name(monkeypatch, names):
+    """`hub.test` is this device, but counts as a host on the internet."""
+    names["hub.test"] = "127.0.0.1"
+    monkeypatch.setattr(forward_proxy, "local_networks", list)
+
+
+@pytest.mark.usefixtures("far_name")
+async def test_a_peer_that_the_proxy_forbids_is_reached_directly_from_then_on():
+    async with (
+        keyed(member("boris")) as hub,
+        ConnectProxy({}).serving() as proxy,
+        anna_behind(proxy.address) as anna,
+    ):
+        for _ in range(2):
+            reply = await anna.request(f"hub.test:{hub.port}", probe_from(ANNA))
+            assert reply.address == hub.address
+    assert len(proxy.asked) == 1
+
+
+@pytest.mark.usefixtures("far_name")
+async def test_after_a_proxy_that_hangs_the_next_request_goes_direct():
+    accepted = asyncio.Queue()
+    silent = await asyncio.start_server(lambda _, writer: accepted.put_nowait(writer), "127.0.0.1")
+    url = "{}:{}".format(*silent.sockets[0].getsockname())
+    async with silent, keyed(member("boris")) as hub, anna_behind(url) as anna:
+        async with asyncio.TaskGroup() as tasks:
+            first = tasks.create_task(anna.request(f"hub.test:{hub.port}", probe_from(ANNA)))
+            (await accepted.get()).close()
+            first.cancel()
+        assert (await anna.request(f"hub.test:{hub.port}", probe_from(ANNA))).address == hub.address
+    assert accepted.empty()
+
+
+async def test_commands_read_a_status_through_the_proxy(monkeypatch):
+    boris = service_of(member("boris"))
+    boris.status = lambda: {"node": BORIS}
+    async with (
+        keyed(member("boris"), boris) as hub,
+        ConnectProxy({HUB: hub.address}).serving() as proxy,
+    ):
+        monkeypatch.setenv("HTTPS_PROXY", proxy.address)
+        good, bad = await request_statuses([HUB, "hub.test:4000"], member("anna"), 20.0)
+    assert (good.outcome, bad.outcome) == ("node", "proxy")
+
+
+def test_a_name_never_gets_into_a_rumour_and_its_death_is_not_taken_for_a_leave():
+    members = Membership("a" * 8, 1, MembershipConfig(), np.random.default_rng(0), max_peers=8)
+    members.on_message("b" * 8, (HUB,), 1, 0, 0, 0.0)
+    (alive, *_) = members.rumours_for("c" * 8)
+    assert (alive.status, alive.addresses) == (Status.ALIVE, ())
+    for tenth in range(300):
+        members.tick(tenth / 10)
+    assert members.status_of("b" * 8) is Status.DEAD
+    assert members.rumours_for("c" * 8) == ()
