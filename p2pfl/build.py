@@ -26,6 +26,7 @@ from typing import Any, TypeAlias, cast
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl import system
 from p2pfl.config import OPTION_ALIASES, OPTIONS_IN_TABLES, DeviceConfig
 from p2pfl.configuring import from_mapping, put
 from p2pfl.core import wire
@@ -266,6 +267,7 @@ async def assemble(
     config, learner, seed = ready.config, ready.learner, ready.seed
     path = state_path(config)
     services: dict[str, Job] = {}
+    system.allow_open_files(config.limits.connections)
     async with AsyncExitStack() as stack:
         if ready.budget is not None:
             stack.callback(ready.budget.close)

@@ -12,7 +12,6 @@ import shlex
 import shutil
 import sys
 from contextlib import suppress
-from importlib.util import find_spec
 from typing import NoReturn
 
 import click
@@ -127,8 +126,6 @@ cli.commands = dict.fromkeys(_COMMANDS, cli)  # lets click suggest the nearest c
 def main(args: list[str] | None = None) -> NoReturn:
     """Entry point of the `p2pfl` command."""
     prepare_streams()
-    if find_spec("fcntl") is None:
-        _fail("needs Linux or macOS; on Windows, install and start it in WSL 2")
     try:
         sys.exit(cli.main(args=args, prog_name="p2pfl", standalone_mode=False))
     except click.exceptions.Abort:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, get_args
 
 import click
 
+from p2pfl import system
 from p2pfl.cli.access import KEY_HELP
 from p2pfl.cli.completion import codecs, partitions, rules, swarms, tasks
 from p2pfl.cli.help_sections import NodeCommand
@@ -23,7 +24,6 @@ from p2pfl.cli.options import (
     gc_paused,
     quiet_option,
     read_config,
-    stop_signals,
 )
 from p2pfl.cli.output import OutputError, echo
 from p2pfl.config import OPTION_ALIASES, DeviceConfig, field_of
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from p2pfl.build import Prepared, RunningNode
 
 _REPORT_S = 5.0
-_SIGHUP_EXIT_CODE = 128 + signal.SIGHUP
+_SIGHUP_EXIT_CODE = 129
 """Exit code after SIGHUP: a failure for a service manager, which then starts the node again."""
 
 # (option, metavar, help text appended to the field's description)
@@ -177,7 +177,7 @@ def node(
     except KeyboardInterrupt:
         echo("stopped while the task was being loaded; nothing was written", err=True)
         sys.exit(INTERRUPTED)
-    reason, code = asyncio.run(_run(ready, network, quiet=quiet))
+    reason, code = system.run(_run(ready, network, quiet=quiet))
     if not quiet:
         _report(f"stopped: {reason}")
     with suppress(OSError):
@@ -209,20 +209,15 @@ def load_config(
 
 
 def _renice(nice: int) -> None:
-    """Add to the niceness of all threads; threads started later inherit it.
-
-    On Linux niceness is per thread, and importing numpy has already started some.
+    """Lower the priority of this process.
 
     Raises:
         ConfigError: the system does not permit it.
     """
     if nice == 0:
         return
-    threads = Path("/proc/self/task")
     try:
-        ours = os.nice(nice)
-        for thread in threads.iterdir() if threads.exists() else ():
-            os.setpriority(os.PRIO_PROCESS, int(thread.name), ours)
+        system.renice(nice)
     except OSError as error:
         raise ConfigError(
             f"nice is {nice}: {(error.strerror or str(error)).lower()}; only root may go below 0, "
@@ -241,18 +236,19 @@ async def _run(ready: Prepared, network: Path | None, *, quiet: bool) -> tuple[s
 
     task = asyncio.current_task()
     assert task is not None
-    loop, signals, code = asyncio.get_running_loop(), stop_signals(), 0
+    signals = system.stop_signals()
+    code = 0
 
     def shut_down(first: signal.Signals) -> None:
         """Shut down gracefully on the first signal, and exit at once on a second."""
         nonlocal code
-        code = _SIGHUP_EXIT_CODE if first == signal.SIGHUP else 0
+        code = _SIGHUP_EXIT_CODE if first == system.HANGUP else 0
         for number in signals:
-            loop.add_signal_handler(number, os._exit, INTERRUPTED)
+            system.on_signal(number, os._exit, INTERRUPTED)
         task.cancel()
 
     for number in signals:
-        loop.add_signal_handler(number, shut_down, number)
+        system.on_signal(number, shut_down, number)
     with suppress(asyncio.CancelledError):
         wrap_transport = None
         if network is not None:

@@ -15,6 +15,7 @@ import click
 
 from p2pfl.errors import ConfigError
 from p2pfl.files import read_bounded
+from p2pfl.system import stop_signals
 from p2pfl.toml import parse_toml
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -75,15 +76,6 @@ def require_packages(what: str, *modules: str) -> None:
     """
     if missing := missing_packages(*modules):
         raise ConfigError(f"{what} needs {missing}")
-
-
-def stop_signals() -> list[signal.Signals]:
-    """Return the signals that shut a command down gracefully.
-
-    SIGHUP (the terminal closed) is excluded if it is ignored, as under `nohup`.
-    """
-    ignored = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
-    return [signal.SIGINT, signal.SIGTERM, *[signal.SIGHUP] * (not ignored)]
 
 
 @contextmanager

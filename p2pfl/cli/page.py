@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import time
 from collections.abc import Sequence
@@ -14,6 +13,7 @@ from threading import Thread
 import aiohttp
 import click
 
+from p2pfl import system
 from p2pfl.cli.access import KEY_FIX, observer, observer_options
 from p2pfl.cli.options import interruptible, json_list_option
 from p2pfl.cli.output import echo, open_in_browser
@@ -93,7 +93,7 @@ def page(
             f"--port applies only to the proxy for a swarm with a key; give {KEY_FIX}"
         )
     search = _find_nodes(which, interfaces, credentials, is_page_needed=not prometheus)
-    nodes, errors = asyncio.run(search)
+    nodes, errors = system.run(search)
     if not nodes:
         raise NetworkError(errors[0])
     for error in errors:
@@ -118,7 +118,7 @@ def page(
                 echo("(Ctrl-C stops)")
             if open_browser:
                 Thread(target=open_in_browser, args=(proxy.once(pages[0]),), daemon=True).start()
-            asyncio.run(proxy.serve())
+            system.run(proxy.serve())
 
 
 def _print_pages(

@@ -19,8 +19,9 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 import aiohttp
 import click
 
+from p2pfl import system
 from p2pfl.cli.access import KEY_FIX, observer, observer_options
-from p2pfl.cli.options import FloatRange, require_packages, stop_signals
+from p2pfl.cli.options import FloatRange, require_packages
 from p2pfl.cli.output import echo
 from p2pfl.cli.resolve import address_of, discover
 from p2pfl.cli.watch_view import View, clock
@@ -102,18 +103,18 @@ def watch(
     async def search() -> list[str]:
         return await _discover_addresses(swarm, interfaces, credentials)
 
-    first = candidates or (asyncio.run(search()) if once or as_json else [])
+    first = candidates or (system.run(search()) if once or as_json else [])
     snapshots = follow(
         first, swarm=swarm, credentials=credentials, search=None if candidates else search
     )
     try:
         if once or as_json:
-            view, source = asyncio.run(_first_view(snapshots, len(set(first))))
+            view, source = system.run(_first_view(snapshots, len(set(first))))
             echo(json_text(view.raw) if as_json else f"{view.table()}\nsource    {source}")
         elif is_screen:
-            asyncio.run(_run_screen(snapshots))
+            system.run(_run_screen(snapshots))
         else:
-            asyncio.run(_print_lines(snapshots, every_s))
+            system.run(_print_lines(snapshots, every_s))
     except KeyboardInterrupt:
         # Ctrl-C is the normal way to quit
         sys.exit(0)
@@ -307,7 +308,7 @@ async def _run_screen(snapshots: AsyncGenerator[Snapshot, None]) -> None:
     app = WatchApp(snapshots)
     # a line of the log would spoil the screen
     logging.getLogger().handlers[:] = [TextualHandler(stderr=False)]
-    for number in stop_signals():
-        asyncio.get_running_loop().add_signal_handler(number, app.exit)
+    for number in system.stop_signals():
+        system.on_signal(number, app.exit)
     await app.run_async()
     sys.exit(app.return_code)

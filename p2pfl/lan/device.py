@@ -18,6 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from p2pfl import system
 from p2pfl.config import ThrottleConfig
 from p2pfl.errors import ConfigError
 from p2pfl.ports import DeviceState
@@ -43,12 +44,6 @@ def psutil_for(config: ThrottleConfig) -> Any:
         ) from None
 
 
-def _local_time() -> time.struct_time:
-    """The local time, following changes of the device's time zone."""
-    time.tzset()
-    return time.localtime()
-
-
 class Device:
     """The `DeviceMonitor` of a real device.
 
@@ -66,7 +61,7 @@ class Device:
         config: ThrottleConfig,
         *,
         powercap: Path = POWERCAP,
-        local_time: Callable[[], time.struct_time] = _local_time,
+        local_time: Callable[[], time.struct_time] = system.local_time,
     ) -> None:
         self._config = config
         self._local_time = local_time

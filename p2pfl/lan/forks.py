@@ -5,10 +5,11 @@ A child that outlived its node would otherwise keep the port in use and the stat
 
 from __future__ import annotations
 
-import os
 import socket
 from typing import IO, Any
 from weakref import WeakSet
+
+from p2pfl.system import after_fork
 
 _resources = WeakSet[socket.socket | IO[Any]]()
 
@@ -23,4 +24,4 @@ def _close_inherited() -> None:
         resource.close()
 
 
-os.register_at_fork(after_in_child=_close_inherited)
+after_fork(_close_inherited)

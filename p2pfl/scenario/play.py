@@ -35,6 +35,7 @@ from p2pfl.scenario.stage import Stage, Undo
 from p2pfl.scenario.trace import Floats, Mark, NodeProgress, Presence, Progress, Trace
 from p2pfl.sim.faults import Link
 from p2pfl.sim.world import rng_for
+from p2pfl.system import require_posix
 
 NODES_SHOWN = 16
 """Progress lists individual nodes for swarms up to this size."""
@@ -76,6 +77,7 @@ def play(
     else:
         from p2pfl.scenario.process_engine.stage import run_processes
 
+        require_posix("a run with real processes")
         trace = asyncio.run(run_processes(scenario, folder or Path("run"), show))
     return with_baseline(trace) if scenario.measure.alone else trace
 

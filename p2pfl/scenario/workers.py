@@ -10,8 +10,8 @@ import importlib
 import os
 import re
 import secrets
-import signal
 import socket
+import sys
 import tempfile
 import traceback
 from collections.abc import Callable, Iterator, Mapping
@@ -29,6 +29,7 @@ from p2pfl.scenario.play import play
 from p2pfl.scenario.process_engine.guard import Guard
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.tables import summary
+from p2pfl.system import interrupts_held, require_posix
 
 Summary: TypeAlias = Mapping[str, Any]
 """A run's result, as `tables.summary` returns it: figures, ok, wall_s, event_hash, ..."""
@@ -106,6 +107,7 @@ def _local_pool(jobs: int | None) -> Iterator[Workers]:
 
     Each has its own executor: a dying process breaks its executor, and must not fail other runs.
     """
+    require_posix("a sweep")
     import loky
 
     # workers must not import from the working directory, which may be untrusted
@@ -120,11 +122,8 @@ def _local_pool(jobs: int | None) -> Iterator[Workers]:
                 1, env=_ENVIRONMENT, initializer=_init_worker, initargs=(guard.group,)
             )
         # until `_init_worker` a process is in our group, and Ctrl-C in a terminal reaches it
-        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
-        try:
+        with interrupts_held():
             pools[pool] = pool.submit(run_scenario, dump(scenario), command, log)
-        finally:
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
         return pools[pool]
 
     try:
@@ -142,7 +141,8 @@ def _is_free(last: Future[Summary]) -> bool:
 def _init_worker(group: int) -> None:
     """Join the guard's process group and detach stdin."""
     try:
-        os.setpgid(0, group)
+        if sys.platform != "win32":
+            os.setpgid(0, group)
     except PermissionError:  # the group is gone: the sweep ended while this process started
         os._exit(1)
     with open(os.devnull, "rb") as nothing:  # noqa: PTH123
@@ -177,7 +177,9 @@ def _ray_pool(address: str, jobs: int | None) -> Iterator[Workers]:
     options: dict[str, Any] = {"log_to_driver": False, "logging_level": "ERROR"}
     here = Path.cwd()
     # Ray leaves its files behind; remove those of a temporary cluster
-    with tempfile.TemporaryDirectory(prefix="p2pfl-ray-", ignore_cleanup_errors=True) as folder:
+    # the path of Ray's socket may have 103 bytes on macOS, whose $TMPDIR takes half of them
+    short = "/tmp" if sys.platform == "darwin" else None  # noqa: S108  # nosec B108 (mkdtemp)
+    with tempfile.TemporaryDirectory("", "p2pfl-ray-", short, ignore_cleanup_errors=True) as folder:
         if address == "local":
             options |= {"num_cpus": jobs, "include_dashboard": False}
             options |= {"_node_ip_address": "127.0.0.1", "_temp_dir": folder}

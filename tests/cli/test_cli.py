@@ -3,7 +3,6 @@ from __future__ import annotations
 import json
 import re
 import shlex
-import signal
 import subprocess
 import sys
 import tempfile
@@ -106,13 +105,6 @@ def test_an_error_of_ours_is_one_sentence_and_exit_code_two(
     arguments: list[str], sentence: str
 ) -> None:
     assert refusal(*arguments).startswith(sentence)
-
-
-def test_windows_gets_a_hint_to_use_wsl(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "fcntl", None)
-    monkeypatch.delattr(signal, "SIGHUP")
-    result = failure("node", "digits-numpy")
-    assert result == "p2pfl: needs Linux or macOS; on Windows, install and start it in WSL 2\n"
 
 
 @pytest.mark.parametrize(

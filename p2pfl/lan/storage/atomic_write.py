@@ -6,13 +6,16 @@ renamed. A crash at any point leaves either the old file or the new one.
 
 from __future__ import annotations
 
-import errno
 import os
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
+
+from p2pfl.system import replace_file, sync_directory, sync_file
+
+__all__ = ["TEMPORARY", "FileWatch", "atomic_write", "sync_directory"]
 
 TEMPORARY = ".p2pfl-*.tmp"
 """Glob pattern of temporary files; a crash can leave them behind."""
@@ -39,30 +42,13 @@ def atomic_write(
         with open(temporary, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
             yield file
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         if keep is not None and path.exists():
-            path.replace(keep)
-        temporary.replace(path)
+            replace_file(path, keep)
+        replace_file(temporary, path)
         sync_directory(path.parent)
     finally:
         temporary.unlink(missing_ok=True)
-
-
-def sync_directory(path: Path) -> None:
-    """Flush a directory's entries to disk.
-
-    Raises:
-        OSError: the sync failed.
-    """
-    handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(handle)
-    except OSError as error:
-        # some network file systems do not support syncing a directory
-        if error.errno not in (errno.EINVAL, errno.EOPNOTSUPP):
-            raise
-    finally:
-        os.close(handle)
 
 
 class FileWatch:

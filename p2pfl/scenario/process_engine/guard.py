@@ -72,17 +72,22 @@ class Guard:
         try:
             self._process.wait(_ENDING_S)
         except subprocess.TimeoutExpired:
-            os.killpg(self._process.pid, signal.SIGKILL)
+            _kill_group(self._process.pid)
             self._process.wait()
 
 
+def _kill_group(group: int) -> None:
+    if sys.platform != "win32":
+        os.killpg(group, signal.SIGKILL)
+
+
 def _watch() -> None:
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGTTIN, signal.SIGTSTP):
-        signal.signal(number, signal.SIG_IGN)
+    for name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGTTIN", "SIGTSTP"):
+        signal.signal(signal.Signals[name], signal.SIG_IGN)
     sys.stdout.buffer.write(_READY)
     sys.stdout.buffer.flush()
     sys.stdin.buffer.read()
-    os.killpg(os.getpgrp(), signal.SIGKILL)
+    _kill_group(os.getpid())  # the guard leads its group
 
 
 if __name__ == "__main__":

@@ -54,6 +54,7 @@ from p2pfl.scenario.stage import Stage, Undo
 from p2pfl.scenario.stage_sim import conditions
 from p2pfl.scenario.trace import Floats, Presence, Trace
 from p2pfl.sim.faults import Link
+from p2pfl.system import posix_signal
 
 TIMEOUT_S, STARTING_S = 90.0, 600.0
 """Start-up timeouts without progress: once all nodes reply, and while some are still starting."""
@@ -249,12 +250,12 @@ class ProcessStage(Stage):
     def kill(self, index: int) -> None:
         """Send SIGKILL."""
         if self.is_alive(index):
-            self.nodes[index].signal(signal.SIGKILL, Condition.KILLED, time.monotonic())
+            self.nodes[index].signal(posix_signal("SIGKILL"), Condition.KILLED, time.monotonic())
 
     def stop(self, index: int) -> None:
         """Send SIGTERM, even to a frozen node, and SIGKILL after the grace period."""
         if self.is_alive(index):
-            self.nodes[index].signal(signal.SIGCONT, Condition.STOPPED, time.monotonic())
+            self.nodes[index].signal(posix_signal("SIGCONT"), Condition.STOPPED, time.monotonic())
             self.nodes[index].signal(signal.SIGTERM, Condition.STOPPED, time.monotonic())
             self._tasks.create_task(self._reap(index))
 
@@ -273,7 +274,7 @@ class ProcessStage(Stage):
         node, incarnation = self.nodes[index], self.nodes[index].starts
         self._frozen[index] += 1
         if node.condition is Condition.RUNNING:
-            node.signal(signal.SIGSTOP, Condition.FROZEN, time.monotonic())
+            node.signal(posix_signal("SIGSTOP"), Condition.FROZEN, time.monotonic())
         if asleep:
             others = [other for other in range(len(self.nodes)) if other != index]
             links = [self.cut([index], others), self.cut(others, [index])]
@@ -285,7 +286,7 @@ class ProcessStage(Stage):
             self._frozen[index] -= 1
             if not self._frozen[index] and node.condition is Condition.FROZEN:
                 self._wake(index)
-                node.signal(signal.SIGCONT, Condition.RUNNING, time.monotonic())
+                node.signal(posix_signal("SIGCONT"), Condition.RUNNING, time.monotonic())
                 if node.status_at > node.began:  # otherwise it is still starting
                     node.up_since = time.monotonic()
                     self._recovering[index] = node.up_since, "has resumed"

@@ -1,0 +1,283 @@
+"""What differs between operating systems: locks, file flags, signals and the event loop.
+
+Nothing else on the path of a node may use a name that exists only on POSIX or only on Windows;
+`mypy --platform win32` and `tests/test_system.py` check that. Experiments with real processes and
+sweeps need POSIX, and say so through `require_posix`.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import signal
+import stat
+import sys
+import time
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, TypeVar
+
+from p2pfl.errors import ConfigError
+
+T = TypeVar("T")
+
+HAS_MODE_BITS = sys.platform != "win32"
+"""Windows protects files by the access list of their folder, and makes mode bits up."""
+
+HANGUP: signal.Signals | None = getattr(signal, "SIGHUP", None)
+"""The signal that a closed terminal sends; None on Windows."""
+
+_LOCKED_BYTE = " " if sys.platform == "win32" else ""
+"""Windows lets nobody else read the first byte of a locked file."""
+_MARKER_S = 0.2
+"""Long enough to replace the marker of a process that has died."""
+_OPEN_FILES = 4096
+_REPLACE_TRIES = 20
+_REPLACE_PAUSE_S = 0.05
+
+
+def require_posix(what: str) -> None:
+    """Refuse what needs process groups and SIGSTOP.
+
+    Raises:
+        ConfigError: this is Windows.
+    """
+    if sys.platform == "win32":
+        raise ConfigError(f"{what} needs Linux or macOS; on Windows, run it in WSL 2")
+
+
+# --- files ---------------------------------------------------------------------------------------
+
+
+def open_without_waiting(name: str, flags: int) -> int:
+    """An opener for `open` that does not wait for the writer of a named pipe."""
+    nonblocking = getattr(os, "O_NONBLOCK", 0)
+    descriptor = os.open(name, flags | nonblocking)
+    if nonblocking and hasattr(os, "set_blocking"):
+        os.set_blocking(descriptor, True)
+    return descriptor
+
+
+class LockFile:
+    """A file that one process holds at a time; the lock ends with that process, however it ends.
+
+    Args:
+        path: is created if it is missing; a symbolic link is refused.
+
+    Attributes:
+        file: the open file, for `lan.forks.close_on_fork`.
+
+    Raises:
+        OSError: it cannot be opened.
+    """
+
+    def __init__(self, path: Path) -> None:
+        if path.is_symlink():  # it is truncated
+            raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path))
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | getattr(os, "O_NOFOLLOW", 0), 0o600)
+        self.file = os.fdopen(descriptor, "r+b", buffering=0)
+        self._path = path
+        self._release: Callable[[], None] | None = None
+
+    def acquire(self) -> bool:
+        """Take the lock without waiting, and note this process in it; False if it is held.
+
+        Raises:
+            OSError: the file cannot be locked or written.
+        """
+        if not self._try():
+            return False
+        self.file.truncate(0)
+        self.file.seek(0)
+        self.file.write(f"{_LOCKED_BYTE}{os.getpid()}\n".encode())
+        return True
+
+    def is_held_elsewhere(self) -> bool:
+        """Whether somebody else holds the lock; nothing is written, and the file is closed."""
+        try:
+            return not self._try()
+        finally:
+            self.close()
+
+    def holder(self) -> str:
+        """Name the holder of the lock, as in `process 4711`."""
+        self.file.seek(len(_LOCKED_BYTE))
+        pid = self.file.read(32).strip()
+        return f"process {pid.decode()}" if pid.isdigit() else "another process"
+
+    def close(self) -> None:
+        """Release the lock, also for forked children that have the file; idempotent."""
+        if self._release is not None and not self.file.closed:
+            self._release()
+        self._release = None
+        self.file.close()
+
+    def _try(self) -> bool:
+        import filelock
+
+        descriptor = self.file.fileno()
+        try:
+            if filelock.lock_descriptor(descriptor, blocking=False):
+                self._release = lambda: filelock.unlock_descriptor(descriptor)
+        except OSError as error:
+            if error.errno != errno.ENOSYS:
+                raise
+            # no locks in this file system or this Python: a marker that names its process
+            marker = filelock.SoftFileLock(f"{self._path}.held", thread_local=False)
+            with suppress(filelock.Timeout):
+                marker.acquire(timeout=_MARKER_S)
+                self._release = marker.release
+        return self._release is not None
+
+
+def is_open_to_others(mode: int) -> bool:
+    """Whether the mode of a file lets other users of this device use it."""
+    return HAS_MODE_BITS and bool(mode & (stat.S_IRWXG | stat.S_IRWXO))
+
+
+def sync_file(descriptor: int) -> None:
+    """Wait until a file is on the drive; on macOS, `fsync` leaves it in the drive's cache.
+
+    Raises:
+        OSError: the sync failed.
+    """
+    os.fsync(descriptor)
+    if sys.platform == "darwin":
+        import fcntl
+
+        with suppress(OSError):  # network file systems lack it
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+
+
+def sync_directory(path: Path) -> None:
+    """Flush a directory's entries to disk; Windows has no such call.
+
+    Raises:
+        OSError: the sync failed.
+    """
+    if hasattr(os, "O_DIRECTORY"):
+        handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            os.fsync(handle)
+        except OSError as error:
+            # some network file systems do not support syncing a directory
+            if error.errno not in (errno.EINVAL, errno.EOPNOTSUPP):
+                raise
+        finally:
+            os.close(handle)
+
+
+def replace_file(source: Path, target: Path) -> None:
+    """Rename a file over another. Windows refuses while either is open, so it is given a second.
+
+    Raises:
+        OSError: it cannot be renamed.
+    """
+    if sys.platform == "win32":
+        for _ in range(_REPLACE_TRIES):
+            with suppress(PermissionError):
+                source.replace(target)
+                return
+            time.sleep(_REPLACE_PAUSE_S)  # noqa: TID251 (files are written off the event loop)
+    source.replace(target)
+
+
+# --- the process ---------------------------------------------------------------------------------
+
+
+def run(main: Coroutine[Any, Any, T]) -> T:
+    """`asyncio.run` on a selector loop: the listener needs `add_reader`, which Windows's lacks."""
+    import asyncio
+
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+        return runner.run(main)
+
+
+def stop_signals() -> list[signal.Signals]:
+    """The signals that shut a command down gracefully; a hangup is not, under `nohup`."""
+    found = [signal.SIGINT, signal.SIGTERM]
+    if sys.platform == "win32":
+        found.append(signal.SIGBREAK)
+    if HANGUP is not None and signal.getsignal(HANGUP) is not signal.SIG_IGN:
+        found.append(HANGUP)
+    return found
+
+
+def posix_signal(name: str) -> signal.Signals:
+    """A signal that Windows lacks, such as SIGSTOP; for code behind `require_posix`."""
+    return signal.Signals[name]
+
+
+@contextmanager
+def interrupts_held() -> Iterator[None]:
+    """Hold Ctrl-C back within the block, also from the processes that it starts; POSIX only."""
+    if sys.platform != "win32":
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+    try:
+        yield
+    finally:
+        if sys.platform != "win32":
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
+
+
+def on_signal(number: signal.Signals, callback: Callable[..., object], *args: Any) -> None:
+    """Call a function on the running event loop whenever a signal arrives."""
+    import asyncio
+
+    loop = asyncio.get_running_loop()
+    try:
+        loop.add_signal_handler(number, callback, *args)
+    except NotImplementedError:  # Windows
+        signal.signal(number, lambda *_: loop.call_soon_threadsafe(callback, *args))
+
+
+def after_fork(in_child: Callable[[], None]) -> None:
+    """Call a function in every forked child; Windows does not fork."""
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=in_child)
+
+
+def renice(nice: int) -> None:
+    """Add to the niceness of all threads; threads started later inherit it.
+
+    On Linux niceness is per thread, and importing numpy has already started some. Windows has
+    priority classes: below normal, and idle from 15.
+
+    Raises:
+        OSError: the system does not permit it.
+    """
+    if sys.platform == "win32":
+        import psutil
+
+        if nice < 0:
+            raise PermissionError(errno.EACCES, "Permission denied")
+        lowered = psutil.IDLE_PRIORITY_CLASS if nice >= 15 else psutil.BELOW_NORMAL_PRIORITY_CLASS
+        psutil.Process().nice(lowered)
+    else:
+        ours = os.nice(nice)
+        threads = Path("/proc/self/task")
+        for thread in threads.iterdir() if threads.exists() else ():
+            os.setpriority(os.PRIO_PROCESS, int(thread.name), ours)
+
+
+def allow_open_files(connections: int) -> None:
+    """Raise the soft limit of open files, which is 256 on macOS: connections must not use it up."""
+    if sys.platform != "win32" and find_spec("resource"):
+        import resource
+
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        wanted = max(_OPEN_FILES, 4 * connections)
+        if hard != resource.RLIM_INFINITY:
+            wanted = min(wanted, hard)
+        if soft != resource.RLIM_INFINITY and soft < wanted:
+            with suppress(OSError, ValueError):
+                resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
+def local_time() -> time.struct_time:
+    """The local time, following changes of the device's time zone."""
+    if hasattr(time, "tzset"):
+        time.tzset()
+    return time.localtime()
