@@ -9,6 +9,8 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
+from p2pfl.compat import imports as _imports
+
 if TYPE_CHECKING:
     from p2pfl.build import start_node
     from p2pfl.config import DeviceConfig, NodeConfig
@@ -35,3 +37,6 @@ def __getattr__(name: str) -> Any:
     if name not in _HOMES:
         raise AttributeError(f"module 'p2pfl' has no attribute '{name}'")
     return getattr(importlib.import_module(_HOMES[name]), name)
+
+
+_imports.install()

@@ -27,6 +27,7 @@ from pydantic import (
 )
 from pydantic.fields import FieldInfo
 
+from p2pfl.compat.keys import current_values
 from p2pfl.text import nfc
 from p2pfl.units import bytes_per_s, check_hours, parse_plan
 
@@ -38,6 +39,11 @@ Name = Annotated[str, AfterValidator(nfc)]
 
 class _Frozen(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid", strict=False, allow_inf_nan=False)
+
+    @model_validator(mode="before")
+    @classmethod
+    def _with_current_keys(cls, values: object) -> object:
+        return current_values(cls, values)
 
 
 class TrainConfig(_Frozen):

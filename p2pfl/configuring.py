@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
+from p2pfl.compat.keys import current_key, rename_keys
 from p2pfl.errors import ConfigError
 from p2pfl.toml import parse_toml
 
@@ -30,7 +31,7 @@ def parse_override(text: str) -> tuple[str, Any]:
     key, equals, value = text.partition("=")
     if not equals or not key.strip():
         raise ConfigError(f"--set {text}: expected KEY=VALUE, as in gossip.codec=int8")
-    return key.strip(), parse_value(value.strip())
+    return current_key(key.strip()), parse_value(value.strip())
 
 
 def parse_value(text: str) -> Any:
@@ -45,14 +46,16 @@ def put(values: dict[str, Any], key: str, value: Any) -> None:
     """Set a dotted key in nested tables, making those that are not there.
 
     Raises:
-        ConfigError: the key goes through what is no table.
+        ConfigError: the key goes through what is no table, or a table has one key under two names.
     """
     *tables, last = key.split(".")
+    rename_keys("node", values)
     for table in tables:
         inner = values.setdefault(table, {})
         if not isinstance(inner, dict):
             raise ConfigError(f"'{table}' must be a table ([{table}] in TOML) to hold '{last}'")
         values = inner
+        rename_keys(table, values)
     values[last] = value
 
 

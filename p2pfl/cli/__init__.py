@@ -21,6 +21,7 @@ import p2pfl
 from p2pfl.cli.help_sections import COMMANDS, write_sections
 from p2pfl.cli.options import INTERRUPTED, gc_paused
 from p2pfl.cli.output import echo, prepare_streams
+from p2pfl.compat.commands import old_command, with_old_options, without_page_value
 from p2pfl.errors import CodeError, P2pflError
 from p2pfl.text import one_line, printable
 
@@ -48,16 +49,6 @@ _COMMANDS = {
     "completion": ("p2pfl.cli.completion", "Print the Tab completion script for a shell."),
 }
 
-_RENAMED = {
-    "--run": "--swarm",
-    "--run-cert": "--swarm-cert",
-    "--trust": "--fault-model",
-    "run-key": "key",
-    "admit": "cert issue",
-    "deny": "cert revoke",
-}
-"""Options and commands of version 0.1, so that the error can name their successors."""
-
 
 class _LazyGroup(click.Group):
     """A group whose commands are imported when they are called."""
@@ -66,14 +57,19 @@ class _LazyGroup(click.Group):
         return list(_COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name in _RENAMED and not ctx.resilient_parsing:
-            ctx.fail(f"No such command '{cmd_name}'. Did you mean '{_RENAMED[cmd_name]}'?")
         if cmd_name not in _COMMANDS:
-            return None
+            return old_command(self, ctx, cmd_name)
         module, _, name = _COMMANDS[cmd_name][0].partition(":")
         with gc_paused():
             command: click.Command = getattr(importlib.import_module(module), name or cmd_name)
-        return command
+        return with_old_options(cmd_name, command)
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        return super().resolve_command(
+            ctx, args if ctx.resilient_parsing else without_page_value(args)
+        )
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         # without importing every command for its help
@@ -131,10 +127,6 @@ def main(args: list[str] | None = None) -> NoReturn:
     except click.exceptions.Abort:
         sys.exit(INTERRUPTED)
     except click.ClickException as error:
-        if isinstance(error, click.NoSuchOption) and error.ctx is not None:
-            renamed = _RENAMED.get(error.option_name, "")
-            if any(renamed in param.opts for param in error.ctx.command.params):
-                error.possibilities = [renamed]  # type: ignore[misc]
         error.message = printable(error.message, lines=True)  # type: ignore[misc]
         error.show()
         sys.exit(error.exit_code)

@@ -11,6 +11,7 @@ import click
 from p2pfl.cli.completion import state_dirs
 from p2pfl.cli.options import allow_code, json_option, quiet_option
 from p2pfl.cli.output import echo, progress_note
+from p2pfl.compat.outputs import with_old_fields
 from p2pfl.errors import ConfigError
 from p2pfl.text import printable
 
@@ -143,7 +144,7 @@ def export(
         text += f"\nfine-tuned for {steps} steps: {figure} {both['common']:.3f} -> "
         text += f"{both['mine']:.3f} on {after.samples} {data}"
     if as_json or not quiet:
-        echo(json.dumps(facts) if as_json else text)
+        echo(json.dumps(with_old_fields(facts)) if as_json else text)
 
 
 def _save_pretrained(model: object, out: Path) -> None:

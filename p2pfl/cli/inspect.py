@@ -16,6 +16,7 @@ from p2pfl.cli.access import observer, observer_options
 from p2pfl.cli.completion import swarms, tasks
 from p2pfl.cli.options import F, FloatRange, combine, json_list_option, layout_of
 from p2pfl.cli.output import echo, table_lines
+from p2pfl.compat.outputs import with_old_fields
 from p2pfl.errors import NetworkError
 from p2pfl.text import json_text, nfc, one_line
 from p2pfl.units import size_text
@@ -83,7 +84,7 @@ def peers(
     swarm = swarm if credentials is None else keyed_name(credentials.tag)
     rows = [_peer(seen, swarm, layout) for seen in asyncio.run(browse(seconds, interfaces))]
     if as_json:
-        echo(json.dumps(rows))
+        echo(json.dumps([with_old_fields(row) for row in rows]))
     elif rows:
         echo("\n".join(table_lines(rows)))
     else:

@@ -19,6 +19,7 @@ from p2pfl.cli.options import interruptible, json_list_option
 from p2pfl.cli.output import echo, open_in_browser
 from p2pfl.cli.resolve import address_of, discover
 from p2pfl.cli.trust import write_secret
+from p2pfl.compat.outputs import with_old_fields
 from p2pfl.errors import ConfigError, NetworkError, StateError
 from p2pfl.lan.addresses import join, parse
 from p2pfl.lan.credentials.certificates import SERVER_NAME, Credentials, format_utc
@@ -132,7 +133,7 @@ def _print_pages(
         for answer, where in zip(nodes, pages, strict=True)
     ]
     if as_json:
-        echo(json.dumps(rows))
+        echo(json.dumps([with_old_fields(row) for row in rows]))
         return
     for row in rows:
         about = "" if is_one else f"   {row['name']} ({row['node'][:8]}), swarm '{row['swarm']}'"

@@ -17,6 +17,7 @@ import click
 from p2pfl.cli.completion import partitions, state_dirs, tasks
 from p2pfl.cli.options import allow_code, json_option, layout_of, read_config
 from p2pfl.cli.output import echo, progress_note, table_lines
+from p2pfl.compat.outputs import with_old_fields
 from p2pfl.errors import ConfigError, TaskError
 from p2pfl.text import json_text, printable
 from p2pfl.units import count_text
@@ -176,7 +177,7 @@ def record(
     command = shlex.join(["p2pfl", "run", str(path)])
     command += " --allow-code" * (task_file(task) is not None)
     if as_json:
-        echo(json_text(_as_json(recording, path, command)))
+        echo(json_text(with_old_fields(_as_json(recording, path, command))))
     else:
         echo(str(path) if quiet else _as_text(recording, path, command))
 

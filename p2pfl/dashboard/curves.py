@@ -99,7 +99,8 @@ class Curves:
             for node, curve in self._nodes.items()
             if (points := curve.json(since))
         )
-        return b'{"nodes":{%s},"overall":[%s]}' % (nodes, self._swarm.json(since))
+        overall = self._swarm.json(since)  # named "swarm" in p2pfl 0.1
+        return b'{"nodes":{%s},"overall":[%s],"swarm":[%s]}' % (nodes, overall, overall)
 
 
 def _point(at: float, *values: object) -> bytes:

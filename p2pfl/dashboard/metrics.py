@@ -26,6 +26,7 @@ from prometheus_client.core import (
     Metric,
 )
 
+from p2pfl.compat.outputs import with_old_metrics
 from p2pfl.core.events import OUTCOMES, FaultKind
 from p2pfl.core.messages import Reason, Status
 from p2pfl.dashboard import view
@@ -64,6 +65,9 @@ class Metrics:
 
     def collect(self) -> Iterator[Metric]:
         """Yield every metric whose value is known."""
+        return with_old_metrics(self._current())
+
+    def _current(self) -> Iterator[Metric]:
         status = {**self._state.status(), "streams": self._state.watchers}
         for field in (*view.FIELDS, *view.OWN):
             yield from _field_metric("p2pfl_", field, status.get(field.key))

@@ -18,6 +18,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from p2pfl.compat.outputs import with_old_fields
 from p2pfl.core.events import (
     ACCEPTED,
     REFUSED,
@@ -194,7 +195,7 @@ class DashboardState:
             self._publish("timeline", entry)
 
     def _publish(self, kind: str, data: Mapping[str, Any]) -> None:
-        event = encode_event(kind, json_text(data).encode())
+        event = encode_event(kind, json_text(with_old_fields(data)).encode())
         for watcher in self.watchers:
             watcher.events.append(event)
             watcher.wakeup.set()

@@ -57,7 +57,8 @@ def test_help_lists_the_command_gives_an_example_and_explains_every_option(name:
     assert re.search(rf"^  {last} +\w.*\.$", help_of(group), re.M)
     examples = help_of(name).partition("Example")[2] or help_of(group).partition("Example")[2]
     assert f"  p2pfl {name}" in examples
-    assert all(param.help for param in COMMANDS[name].params if isinstance(param, click.Option))
+    options = [param for param in COMMANDS[name].params if isinstance(param, click.Option)]
+    assert all(option.help for option in options if not option.hidden)
 
 
 def test_every_key_of_the_first_level_is_an_option_or_a_table() -> None:
@@ -152,14 +153,6 @@ def test_an_unknown_command_suggests_the_nearest_one(
     assert f"No such command '{arguments[-1]}'." in result
     assert ("Did you mean" in result) == (near is not None)
     assert near is None or f"Did you mean '{near}'?" in result
-
-
-@pytest.mark.parametrize(
-    ("old", "new"),
-    [("node --run x", "--swarm"), ("node --trust=x", "--fault-model"), ("admit", "cert issue")],
-)
-def test_an_old_name_leads_to_the_new_one(old: str, new: str) -> None:
-    assert f"Did you mean '{new}'?" in failure(*old.split())
 
 
 # --- what wins: the file, --set, or an option ----------------------------------------------------

@@ -105,6 +105,7 @@ async def test_scripts_get_json() -> None:
             "node": anna.id,
             "name": "anna",
             "swarm": "kitchen",
+            "run": "kitchen",
         }
     ]
 

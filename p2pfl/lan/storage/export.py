@@ -13,6 +13,7 @@ from typing import BinaryIO
 
 import numpy as np
 
+from p2pfl.compat.outputs import with_old_fields
 from p2pfl.errors import ConfigError
 from p2pfl.lan.storage.atomic_write import atomic_write
 from p2pfl.lan.storage.checkpoint_file import (
@@ -73,6 +74,7 @@ def export(
         arrays = _whole_model(found)
         ours = ("blake2b", "format", "peers", "is_last")
         about = {name: text for name, text in found.about.items() if name not in ours}
+        about = with_old_fields(about)
         with atomic_write(out) as file:
             if out.suffix.lower() == ".npz":
                 _write_npz(file, arrays, about)

@@ -31,6 +31,7 @@ import numpy as np
 from aiohttp import hdrs, web
 from yarl import URL
 
+from p2pfl.compat.outputs import with_old_fields
 from p2pfl.config import LimitsConfig
 from p2pfl.core import wire
 from p2pfl.core.codecs import TERNARY, Bytes
@@ -319,7 +320,7 @@ class _Handlers:
         self._listener = listener
         self._pulls: dict[web.RequestHandler, tuple[str, str]] = {}
         self._other_versions: set[str] = set()
-        self._status = Cached(lambda: json_text(service.status()).encode())
+        self._status = Cached(lambda: json_text(with_old_fields(service.status())).encode())
 
     async def status(self, request: web.Request) -> web.StreamResponse:
         """Handle `GET /v1/status`."""

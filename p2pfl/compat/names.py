@@ -1,0 +1,220 @@
+"""The tables of old Python names. Paths are relative to `p2pfl`, as `module:name`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+# --- paths of 0.2 --------------------------------------------------------------------------------
+
+_PACKAGES = {
+    "credentials": ("certificates", "invitation", "keys", "revocations"),
+    "discovery": ("diagnostics", "interfaces", "mdns"),
+    "storage": (
+        *("atomic_write", "budget_file", "checkpoint_file", "identity", "journal"),
+        *("state_files", "tensorboard"),
+    ),
+    "transport": ("bodies", "browsers", "cache", "http", "listener", "outgoing", "status_request"),
+}
+
+MOVED: Mapping[str, str] = {
+    **{
+        f"p2pfl.lan.{name}": f"p2pfl.lan.{package}.{name}"
+        for package, modules in _PACKAGES.items()
+        for name in modules
+    },
+    **{
+        f"p2pfl.learning.torch_{name}": f"p2pfl.learning.pytorch.{name}"
+        for name in ("data", "device", "loss", "optimizer", "private", "stack", "weights")
+    },
+    "p2pfl.scenario.faulty_transport": "p2pfl.scenario.process_engine.faulty_transport",
+    "p2pfl.scenario.guard": "p2pfl.scenario.process_engine.guard",
+    "p2pfl.scenario.process_config": "p2pfl.scenario.process_engine.config",
+    "p2pfl.scenario.processes": "p2pfl.scenario.process_engine.processes",
+    "p2pfl.scenario.stage_processes": "p2pfl.scenario.process_engine.stage",
+}
+"""Modules that moved as a whole: old path -> new."""
+
+# --- names of 0.1 --------------------------------------------------------------------------------
+
+
+def _from(module: str, same: str = "", **renamed: str) -> dict[str, str]:
+    """Old name -> path, of names that `module` has under the `same` name or under a new one."""
+    names = {name: name for name in same.split()} | renamed
+    return {old: f"{module}:{new}" for old, new in names.items()}
+
+
+MODULES: Mapping[str, Mapping[str, str]] = {
+    "p2pfl.core.weights": _from(
+        "core.parameters", "Entry Layout Vector is_finite read_only", pieces="chunks", PIECE="CHUNK"
+    ),
+    "p2pfl.core.compression": _from("core.codecs", "CODECS Codec Encoded encode largest_nbytes"),
+    "p2pfl.core.shares": _from("core.mixing", Shares="MixingBudget"),
+    "p2pfl.core.pace": _from("core.limits", Pace="StepController"),
+    "p2pfl.core.outcomes": {
+        **_from("core.events", "REFUSED REJECTED"),
+        **_from("core.mixing", Mixed="MixResult"),
+    },
+    "p2pfl.core.neighbours": _from(
+        "core.topology", "Rule edges known", rule="parse_rule", parametrised="with_parameter"
+    ),
+    "p2pfl.core.graph": {
+        **_from("core.topology_analysis", "Shape adjacency exchange_contraction ids lambda2"),
+        **_from("core.topology_analysis", "metropolis_hastings shape steps"),
+        **_from("core.topology_files", "description", read="read_rule", topology="load_rule"),
+    },
+    "p2pfl.core.robust": {
+        **_from("core.aggregation", can_judge="is_enough", smallest="models_needed"),
+        **_from("compat.adapters", "median nearest_neighbour_mixing trimmed_mean"),
+        **_from("compat.adapters", judged="aggregate"),
+    },
+    "p2pfl.core.robust_distance": _from(
+        "core.aggregation",
+        "adaptive_clip clipped_gossip distances frame geometric_median krum multi_krum",
+        centred_clip="centered_clipping",
+        neighbour_means="nearest_neighbour_mixing",
+    ),
+    "p2pfl.core.statements": _from(
+        "core.trust",
+        "contradict new_digest statement_bytes",
+        denial_bytes="revocation_bytes",
+        Evidence="EquivocationProof",
+        Witness="EquivocationDetector",
+    ),
+    "p2pfl.core.reputation": _from("core.trust", "Reputation"),
+    "p2pfl.learning.numpy_models": {
+        **_from("learning.numpy_learner", "MLP NumpyModel cross_entropy"),
+        **_from("compat.adapters", "SoftmaxRegression"),
+    },
+    "p2pfl.scenario.picture": _from("scenario.plots", draw="plot_run"),
+    "p2pfl.scenario.real": _from("scenario.process_engine.stage", play="run_processes"),
+    "p2pfl.scenario.verdicts": {
+        **_from("scenario.checks", "Verdict figures mean_accuracy nodewise recovery_s worst_tenth"),
+        **_from("scenario.checks", judged="check_expectations", up="nodes_up"),
+        **_from("compat.adapters", "passed"),
+    },
+    "p2pfl.scenario.virtual": _from("scenario.stage_sim", "simulate"),
+    "p2pfl.sim.presence": _from("sim.host", "Presence"),
+}
+"""Modules that are gone, and where their names are."""
+
+NAMES: Mapping[str, Mapping[str, str]] = {
+    "p2pfl.config": _from("config", CourtesyConfig="ThrottleConfig", FiguresConfig="StatusConfig"),
+    "p2pfl.core.events": _from("core.events", Measured="Evaluated"),
+    "p2pfl.core.fields": {
+        **_from("core.fields", shown="brief_repr"),
+        **_from("compat.adapters", "age"),
+    },
+    "p2pfl.core.messages": _from(
+        "core.messages",
+        Adopt="CatchUp",
+        Adopted="CaughtUp",
+        Denial="Revocation",
+        Resolve="QueryOutcome",
+        Statement="SignedDigest",
+        Swap="ModelReply",
+        not_reached="unreachable_reply",
+    ),
+    "p2pfl.learning.partition": _from("compat.adapters", "take"),
+    "p2pfl.learning.task": _from("learning.task", adapted="with_hyperparameters"),
+    "p2pfl.ports": _from(
+        "ports",
+        Conditions="DeviceMonitor",
+        DenyList="RevocationList",
+        Forward="Relay",
+        Notary="Signer",
+        Run="Executor",
+        Saved="Checkpoint",
+        Sighting="PeerAnnouncement",
+        Surroundings="DeviceState",
+    ),
+}
+"""Old names in modules that remain."""
+
+_SERVICE = {"needs_whole": "needs_whole_payload", "faulty": "on_malformed"}
+
+MEMBERS: Mapping[str, Mapping[str, str]] = {
+    "core.codecs:Encoded": {"piece": "chunk"},
+    "core.events:Fault": {"peer": "compat.adapters:no_peer"},
+    "core.events:Started": {"run": "swarm"},
+    "core.limits:StepController": {"took": "record_cycle"},
+    "core.messages:Packet": {"run": "swarm", "statements": "digests", "denials": "revocations"},
+    "core.messages:Reason": {"RUN": "SWARM"},
+    "core.mixing:FlowNorm": {"takes": "try_add"},
+    "core.mixing:MixingBudget": {
+        "none_in_flight": "renew",
+        "to_ask_with": "request_weight",
+        "to_answer_with": "max_reply_weight",
+    },
+    "core.trust:EquivocationDetector": {"known": "has_seen", "hear": "observe", "some": "sample"},
+    "core.trust:Reputation": {"convict": "ban"},
+    "learning.numpy_learner:MLP": {
+        "inputs": "compat.adapters:mlp_inputs",
+        "hidden": "compat.adapters:mlp_hidden",
+        "classes": "compat.adapters:mlp_classes",
+    },
+    "node.responder:Responder": _SERVICE,
+    "ports:DeviceMonitor": {"look": "sample"},
+    "ports:PeerAnnouncement": {"run": "swarm"},
+    "ports:Service": _SERVICE,
+    "ports:Signer": {"is_admissions": "is_signed_by_admission_key"},
+    "scenario.spec:Scenario": {"hostile": "byzantine"},
+    "scenario.trace:Progress": {"said": "message"},
+    "scenario.trace:Trace": {"hostile": "byzantine"},
+}
+"""By class: old member -> the new one, or the path of a function of the instance. Those of the
+configuration classes follow from `keys.KEYS`."""
+
+_STEP = {"drift": "momentum"}
+_F = {"hostile": "f"}
+
+KEYWORDS: Mapping[str, Mapping[str, str]] = {
+    "core.events:Started.__init__": {"run": "swarm"},
+    "core.messages:mismatch": {"run": "swarm", "their_run": "their_swarm"},
+    "core.mixing:FlowNorm.__init__": {"most": "limit"},
+    "core.mixing:staleness": {"rested_s": "residence_s"},
+    "core.momentum:QuasiGlobalMomentum.learn": {"trained": "update_norm"},
+    "core.trust:EquivocationDetector.__init__": {"each": "per_node"},
+    "core.trust:Reputation.__init__": {"convicts": "max_bans"},
+    "learning.numpy_learner:NumpyLearner.step": _STEP,
+    "learning.pytorch.learner:TorchLearner.step": _STEP,
+    "learning.task:build_learner": {"run": "swarm"},
+    "learning.task:prepare": {"run": "swarm"},
+    "node.node:Node.__init__": {
+        "run": "executor",
+        "notary": "signer",
+        "deny_list": "revocations",
+        "conditions": "monitor",
+    },
+    "ports:Learner.step": _STEP,
+    "ports:PeerAnnouncement.__init__": {"run": "swarm"},
+    "ports:RevocationList.keep": {"denial": "revocation"},
+    "scenario.trace:Progress.__init__": {"said": "message"},
+}
+"""Functions that keep their path: old keyword -> new."""
+
+KEYWORDS_OF_OLD_NAMES: Mapping[str, Mapping[str, str]] = {
+    "adaptive_clip": {"away": "norms", **_F},
+    **dict.fromkeys(("centred_clip", "clipped_gossip", "geometric_median", "krum"), _F),
+    **dict.fromkeys(("multi_krum", "neighbour_means"), _F),
+    "denial_bytes": {"denial": "revocation"},
+    "nodewise": {"what": "statistic"},
+    "not_reached": {"asker": "requester"},
+    "smallest": {"nearest": "nnm", **_F},
+    "statement_bytes": {"run": "swarm"},
+    "to_answer_with": {"set_aside": "reserved"},
+    "to_ask_with": {"set_aside": "reserved"},
+}
+"""The same for functions and methods that are reached by an old name or through an old module."""
+
+CONSTRUCTORS: Mapping[str, tuple[str, str]] = {
+    "learning.numpy_learner:MLP": ("inputs hidden classes", "compat.adapters:mlp_arguments"),
+    "learning.numpy_learner:NumpyLearner": ("run_seed", "compat.adapters:numpy_arguments"),
+    "learning.pytorch.learner:TorchLearner": ("run_seed", "compat.adapters:torch_arguments"),
+    "node.node:Node": ("run", "compat.adapters:node_arguments"),
+}
+"""By class: the keywords that mark a call of 0.1, and the function that converts its arguments."""
+
+AMENDED = frozenset(
+    {*NAMES, *(f"p2pfl.{path.partition(':')[0]}" for path in (*MEMBERS, *KEYWORDS, *CONSTRUCTORS))}
+)
+"""The modules that get something from these tables when they are imported."""
