@@ -12,11 +12,11 @@ class ReadOptions:
 
     Attributes:
         label: the column to predict.
-        task: whether the label holds classes or a quantity; None decides by its values.
+        task: whether the label holds classes or a quantity; it wins over `kind`.
         negative: values of the label that form the class `negative`; all others are `positive`.
         ignore: columns to leave out.
         missing: more spellings of "no value": `-9` in every column, `chol=0` in one.
-        kind: `zip=category` sets a column's kind: number, category or date.
+        kind: `zip=category` sets a column's kind: number, category or date; the label's too.
         decimal: the decimal mark, for numbers such as 1.234 that can be read in two ways.
         dates: the order of day, month and year, for dates such as 01/02/2024.
         encoding: of a text file that is neither Unicode nor Windows-1252.

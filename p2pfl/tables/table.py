@@ -14,25 +14,24 @@ from typing import ClassVar, Literal, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.readers.grid import name_key as name_key
+
 Kind: TypeAlias = Literal["number", "category", "date"]
 
 MISSING = -1
 """The code of a missing value in `Categories.codes`."""
 
-_WORD_BREAKS = re.compile(r"[\s_-]+")
-_DECIMAL = re.compile(r"\+?(-?[0-9]+)[.,]([0-9]+)")
-
-
-def name_key(name: str) -> str:
-    """The form in which column names are compared: `Blood Pressure` is `blood_pressure`."""
-    return _WORD_BREAKS.sub("_", unicodedata.normalize("NFKC", name).strip().casefold())
+_LOOKALIKES = str.maketrans("‘’“”‐–—−", "''\"\"----", "\u200b\u200e\u200f\xad")
+_NUMBER = re.compile(r"(-?)0*([0-9]+?)(?:(?:\.|,(?![0-9]{3}$))([0-9]+))?")
 
 
 def level_key(level: str) -> str:
-    """The form in which levels are compared: `Male ` is `male`, and `1.0` is `1`."""
-    key = " ".join(unicodedata.normalize("NFKC", level).casefold().split())
-    if decimal := _DECIMAL.fullmatch(key):
-        return f"{decimal[1]}.{decimal[2]}".rstrip("0").removesuffix(".")
+    """The form in which levels are compared: `Male.` is `male`, and `1.0` and `01` are `1`."""
+    plain = unicodedata.normalize("NFKC", level).translate(_LOOKALIKES)
+    key = " ".join(plain.casefold().split()).rstrip(". ")
+    if len(key) < 40 and (number := _NUMBER.fullmatch(key)):
+        sign, whole, fraction = number.groups("")
+        return f"{sign}{whole}.{fraction}".rstrip("0").removesuffix(".")
     return key
 
 

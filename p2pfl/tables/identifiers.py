@@ -1,0 +1,73 @@
+"""Recognises columns that name a row or describe it in prose, from which nothing can be learnt."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+
+import numpy as np
+from numpy.typing import NDArray
+
+IDENTIFIER = "an identifier"
+FREE_TEXT = "free text"
+
+_IDS = {"id", "ids", "uid", "uuid", "guid", "mrn", "ssn", "iban", "identifier", "phone", "pid"}
+_JOINED_ID = re.compile(r"(patient|customer|client|user|case|record|row|order|subject|sample)id")
+_COUNTERS = {"no", "nr", "num", "number", "nummer", "index", "idx", "key", "row", "code", "#"}
+_PERSONAL = {"name", "surname", "firstname", "lastname", "email", "mail", "address", "url"}
+_PROSE = {"comment", "comments", "note", "notes", "remark", "remarks", "description", "text"}
+_QUANTITIES = {"year", "age", "day", "days", "week", "month", "time", "hour"}
+
+
+def name_words(name: str) -> list[str]:
+    """Split a column's name into lower-case words: `PatientID` has two."""
+    spaced = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name)
+    return re.findall(r"[^\W_]+|#", spaced.casefold()) or [""]
+
+
+def is_numeric_identifier(name: str, values: NDArray[np.float64]) -> bool:
+    """Whether whole numbers name their rows, by the column's name or since none repeats."""
+    known = values[:50_000]
+    known = known[~np.isnan(known)]
+    if len(known) < 2 or (known != np.round(known)).any():
+        return False
+    words = name_words(name)
+    distinct = len(np.unique(known))
+    if _is_id(words):
+        return distinct > min(len(known) / 2, 64)
+    if words[-1] in _COUNTERS and distinct >= 0.95 * len(known):
+        return True
+    if distinct < len(known) or len(known) < 20 or _QUANTITIES & set(words):
+        return False
+    # so many measurements of this range would have repeated a value (the birthday problem)
+    expected_repeats = len(known) ** 2 / 2 / (known.max() - known.min() + 1)
+    is_account = known.min() >= 1e8 and len(str(int(known.min()))) == len(str(int(known.max())))
+    return bool(expected_repeats >= 10 or is_account)
+
+
+def why_no_category(name: str, levels: Collection[str], filled: int) -> str | None:
+    """Return `IDENTIFIER` or `FREE_TEXT` if the texts of a column are that.
+
+    Args:
+        name: of the column.
+        levels: its different texts.
+        filled: the number of cells in which they were found.
+    """
+    if len(levels) < 2:
+        return None
+    words = name_words(name)
+    share = len(levels) / filled
+    words_per_text = sum(level.count(" ") + 1 for level in levels) / len(levels)
+    is_varied = share > 0.5 or len(levels) > 64
+    if is_varied and words[-1] in _PROSE:
+        return FREE_TEXT
+    if (is_varied and _is_id(words)) or (share > 0.5 and words[-1] in _PERSONAL):
+        return IDENTIFIER
+    is_prose = words_per_text >= 5 and is_varied and len(levels) >= 10
+    if is_prose or (share > 0.9 and filled >= 20) or (share > 0.5 and len(levels) > 100):
+        return FREE_TEXT if words_per_text >= 4 else IDENTIFIER
+    return None
+
+
+def _is_id(words: list[str]) -> bool:
+    return words[0] == "id" or words[-1] in _IDS or bool(_JOINED_ID.fullmatch(words[-1]))
