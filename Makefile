@@ -6,6 +6,8 @@ STAMP := $(VENV)/.installed
 # what the demo needs, which is little, and a part of the whole
 DEMO_STAMP := $(VENV)/.installed-demo
 PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check
+TORCH := $(shell grep '^torch==' constraints.txt)
+TORCH_CPU_INDEX := https://download.pytorch.org/whl/cpu
 
 # Exit code 0 if .venv was made to its end (pip, then activate), here, by a Python that is still there.
 IS_WHOLE = $(BIN)/python -c 'import pip, shlex, sys; at = sys.prefix; \
@@ -23,7 +25,7 @@ unexport PYTHONDONTWRITEBYTECODE
 SEEDS ?= 1000
 SECONDS ?= 600
 
-install: $(STAMP)  ## make .venv with everything in it
+install: $(STAMP)  ## for developers: .venv with torch and every tool, 2.3 GB
 
 define ENVIRONMENT
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
@@ -35,8 +37,12 @@ endef
 
 $(STAMP): pyproject.toml constraints.txt
 	$(ENVIRONMENT)
-	@# torch first: its pinned version is a CPU build where the index has one
-	@$(PIP_INSTALL) --no-compile -c constraints.txt "$$(grep '^torch==' constraints.txt)"
+	@# PyPI's torch for Linux brings gigabytes of CUDA: without a GPU, prefer a CPU build that pip
+	@# has at hand, then PyTorch's own
+	@if [ "$$(uname)" = Linux ] && ! command -v nvidia-smi >/dev/null; then \
+		$(PIP_INSTALL) --no-compile --no-deps --no-index $(TORCH) 2>/dev/null || \
+		$(PIP_INSTALL) --no-compile --no-deps --index-url $(TORCH_CPU_INDEX) $(TORCH) || \
+		echo "no CPU build of torch was found; taking PyPI's, with several GB of CUDA"; fi
 	@$(PIP_INSTALL) --no-compile -c constraints.txt -e '.[all,dev,docs,ray]'
 	@# an independent implementation that the tests compare with; what it asks for besides is not needed
 	@$(PIP_INSTALL) --no-deps byzfl==0.0.11
@@ -65,6 +71,7 @@ check: install  ## format, lint, import rules, security, types
 	$(BIN)/lint-imports
 	$(BIN)/bandit -q -c pyproject.toml -r p2pfl
 	$(BIN)/mypy
+	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32
 
 format: install  ## what `check` would complain about, where a tool can mend it
 	$(BIN)/ruff format .
