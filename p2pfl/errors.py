@@ -5,6 +5,7 @@
     │   ├── TaskError          the user's task file or data cannot be used
     │   ├── CodeError          a file names a Python file, which nobody allowed to run
     │   └── StateError         the state directory cannot be used (damaged, or of another model)
+    │       └── ProtectionError  the start would drop its key, certificate or epsilon
     ├── LearnerError           ours: training went wrong (non-finite loss or weights)
     ├── NetworkError           ours: no usable interface, port in use, multicast refused
     └── PeerError              the peer's: recorded against the peer, never stops the node
@@ -17,14 +18,20 @@
             ├── VersionError   it speaks another version of the protocol
             └── UnknownMessageError  it sent a message of a later release; this is no fault
 
-Messages give the value and the bound, as in `vector has 7 values, expected 10`.
+Messages give the value and the bound, as in `vector has 7 values, expected 10`. They never
+repeat a key or an invitation.
 """
 
 from __future__ import annotations
 
+from p2pfl.redaction import redacted
+
 
 class P2pflError(Exception):
     """Root of the tree; catching it catches everything p2pfl raises on purpose."""
+
+    def __init__(self, *args: object) -> None:
+        super().__init__(*(redacted(arg) if isinstance(arg, str) else arg for arg in args))
 
 
 class ConfigError(P2pflError, ValueError):
@@ -44,6 +51,18 @@ class CodeError(ConfigError):
 
 class StateError(ConfigError):
     """The state directory cannot be used: unreadable, damaged, or of another model."""
+
+
+class ProtectionError(StateError):
+    """A start would drop a protection of the state directory; `change_protection` allows that.
+
+    Attributes:
+        options: added to the command line, they keep the protection; empty if none can.
+    """
+
+    def __init__(self, message: str, options: tuple[str, ...] = ()) -> None:
+        super().__init__(message)
+        self.options = options
 
 
 class LearnerError(P2pflError):

@@ -22,7 +22,8 @@ from p2pfl.cli.help_sections import COMMANDS, write_sections
 from p2pfl.cli.options import INTERRUPTED, gc_paused
 from p2pfl.cli.output import echo, prepare_streams
 from p2pfl.compat.commands import old_command, with_old_options, without_page_value
-from p2pfl.errors import CodeError, P2pflError
+from p2pfl.errors import CodeError, P2pflError, ProtectionError
+from p2pfl.redaction import redacted
 from p2pfl.text import one_line, printable
 
 _COMMANDS = {
@@ -91,10 +92,10 @@ class _Formatter(logging.Formatter):
     """Formats a record as one printable line plus its traceback; it may quote peers."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
-        return one_line(super().formatMessage(record))
+        return one_line(redacted(super().formatMessage(record)))
 
     def format(self, record: logging.LogRecord) -> str:
-        return printable(super().format(record), lines=True)
+        return printable(redacted(super().format(record)), lines=True)
 
 
 @click.group(
@@ -127,7 +128,7 @@ def main(args: list[str] | None = None) -> NoReturn:
     except click.exceptions.Abort:
         sys.exit(INTERRUPTED)
     except click.ClickException as error:
-        error.message = printable(error.message, lines=True)  # type: ignore[misc]
+        error.message = printable(redacted(error.message), lines=True)  # type: ignore[misc]
         error.show()
         sys.exit(error.exit_code)
     except P2pflError as error:
@@ -145,17 +146,25 @@ def main(args: list[str] | None = None) -> NoReturn:
 def _fail(error: BaseException | str, args: list[str] | None = None) -> NoReturn:
     with suppress(OSError):
         echo(f"p2pfl: {one_line(str(error))}", err=True)
+        typed = sys.argv[1:] if args is None else args
         if isinstance(error, CodeError):
-            echo(
-                f"To run it:\n  {_with_allow_code(sys.argv[1:] if args is None else args)}",
-                err=True,
-            )
+            echo(f"To run it:\n  {_with_allow_code(typed)}", err=True)
+        elif isinstance(error, ProtectionError):
+            if error.options:
+                echo(f"To go on as before:\n  {_command([*typed, *error.options])}", err=True)
+            changing = _command([*typed, "--change-protection"])
+            echo(f"To change the protection:\n  {changing}", err=True)
     sys.exit(2)
 
 
 def _with_allow_code(args: list[str]) -> str:
     """Return the command line with `--allow-code` added, quoted for a shell."""
     at = next(place for place, word in enumerate(args, 1) if word in _COMMANDS)
+    return _command([*args[:at], "--allow-code", *args[at:]])
+
+
+def _command(args: list[str]) -> str:
+    """Return the command line with these arguments, quoted for a shell and without secrets."""
     program = sys.argv[0] if shutil.which("p2pfl") != sys.argv[0] else "p2pfl"
     words = [sys.executable, "-m", "p2pfl"] if program.endswith("__main__.py") else [program]
-    return shlex.join([*words, *args[:at], "--allow-code", *args[at:]])
+    return redacted(shlex.join([*words, *args]))
