@@ -58,6 +58,7 @@ from p2pfl.lan.storage.identity import (
     node_key,
 )
 from p2pfl.lan.storage.journal import SqliteJournal
+from p2pfl.lan.storage.protection import protect
 from p2pfl.lan.transport.forward_proxy import configured_proxy
 from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.lan.worker import Worker, background
@@ -68,6 +69,7 @@ from p2pfl.learning.task import Task, build_learner, find_task, with_hyperparame
 from p2pfl.node import Node, check_config
 from p2pfl.node.status import describe
 from p2pfl.ports import Discovery, Journal, Learner, Transport
+from p2pfl.redaction import misplaced_secret
 
 log = logging.getLogger(__name__)
 
@@ -191,7 +193,7 @@ def prepare(
         if config.privacy.is_on:
             budget = BudgetFile(config.privacy, label or config.task, config.swarm)
             on_error.callback(budget.close)
-            mechanism = Mechanism(budget.budget)
+            mechanism = Mechanism(budget.budget, recognise=budget.recognise)
         learner = make_learner(mechanism)
         if invitation is not None:
             invitation.check_model(learner.layout)
@@ -291,6 +293,9 @@ async def assemble(
         if config.advertise is not None:
             services["advertised"] = partial(advertising.follow_name, config.advertise, transport)
         state = stack.enter_context(StateDir.open(path, swarm=config.swarm, layout=learner.layout))
+        protected = protect(path, config, ready.access, ready.budget)
+        if ready.budget is not None:
+            ready.budget.record_start(learner.layout.facts, protected.history)
         with suppress(OSError), atomic_write(path / _PORT_FILE, private=True) as file:
             file.write(f"{transport.port}\n".encode())
         seeds = partial(advertising.seed_addresses, transport.listening, config)
@@ -300,7 +305,12 @@ async def assemble(
             invitation.keep_current, path, lambda: seeds(node.peering.seeds())
         )
         checkpoints = Checkpoints(
-            path, learner.layout, swarm=config.swarm, node=state.node, incarnation=state.incarnation
+            path,
+            learner.layout,
+            swarm=config.swarm,
+            node=state.node,
+            incarnation=state.incarnation,
+            privacy=protected.mark,
         )
         saved = checkpoints.load()
         checkpoints.save_frozen(learner.frozen)
@@ -462,12 +472,24 @@ def config_from_options(
         if value is not None and value != ():
             plain = str(value) if isinstance(value, Path) else deepcopy(value)
             put(found, OPTIONS_IN_TABLES.get(name, name), plain)
+    _refuse_secrets(found, where)
     if is_topology_file(str(found.get("topology", ""))):
         found["topology"] = load_rule(found["topology"]).text
     config = from_mapping({"name": host_name()} | found, DeviceConfig, where=where)
     if "name" not in found:
         config.model_fields_set.discard("name")  # a default, which may change between starts
     return config
+
+
+def _refuse_secrets(values: Mapping[str, Any], where: str) -> None:
+    """A key in the wrong option would end up in names, paths and announcements.
+
+    Raises:
+        ConfigError: a value holds a key or an invitation.
+    """
+    for name, value in values.items():
+        if name not in ("key", "join") and (advice := misplaced_secret(repr(value))):
+            raise ConfigError(f"{where}: {name} holds {advice}")
 
 
 def host_name() -> str:

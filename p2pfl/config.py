@@ -360,6 +360,11 @@ class PrivacyConfig(_Frozen):
     data: str | None = Field(
         None, min_length=1, description="label of the records' budget; by default task and shard"
     )
+    records: Count | None = Field(
+        None,
+        description="a rough number of the records that may be public, which scales the steps of "
+        "a task without `record_ids`; by default a noisy count of its first start",
+    )
     test: Literal["own", "public"] = Field(
         "own", description="own: test results appear in this node's terminal only; public: anywhere"
     )
@@ -524,6 +529,11 @@ class DeviceConfig(NodeConfig):
         None,
         min_length=1,
         description="the strict swarm's swarm.crt; `cert` must be issued under it",
+    )
+    change_protection: bool = Field(
+        False,
+        description="allow this start to drop or replace the key, certificate or epsilon that the "
+        "state directory had; give it once",
     )
     deny: tuple[str, ...] = Field((), description="node ids that this node refuses")
     deny_list: str | None = Field(

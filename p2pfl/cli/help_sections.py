@@ -21,7 +21,7 @@ COMMANDS: Sections = {
 NODE_OPTIONS: Sections = {
     "To begin with": "--swarm --join --name --minutes",
     "Access and privacy": "--key-file --key --epsilon --cert --swarm-cert --deny --deny-list "
-    "--fault-model",
+    "--fault-model --change-protection",
     "Network": "--peer --port --bind --advertise --interface --mdns --topology --codec",
     "Limits on this device": "--rate --data-plan --quiet-hours --only-on-ac "
     "--only-when-load-below --nice --threads",

@@ -52,6 +52,7 @@ _OPTIONS = (
     ("--key-file", "FILE", ""),
     ("--cert", "FILE", ""),
     ("--swarm-cert", "FILE", ""),
+    ("--change-protection", "", ""),
     ("--deny", "NODE-ID", ""),
     ("--deny-list", "FILE", ""),
     ("--page/--no-page", "", ""),

@@ -1,19 +1,22 @@
 """The privacy budget of a data set: which records may take part in how many more steps.
 
-Records that arrive together form a *cohort* with one account, and are recognised by fingerprints.
-A step is charged to the cohorts that can afford it, and saved before it is taken; so a crash can
-waste budget, but never hide what was spent.
+A record's account never depends on its content, its position or another record:
 
-The size of a cohort scales its steps, so it is measured with noise too, and charged like a step.
+    without ids   all records, present and future, share one account, which is never renewed
+    with ids      a record has the account of its *cohort*, the ids that arrived together; it also
+                  bears all that was spent without ids, since it may have been there then
+
+A step is charged to the cohorts that can afford it, and saved before it is taken; so a crash can
+waste budget, but never hide what was spent. The size of a cohort scales its steps and decides when
+it is large enough to begin, so it is measured with noise too, and charged like a step.
 """
 
 from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable
-from dataclasses import dataclass, field, replace
-from functools import partial
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
 from typing import TypeAlias
 
 import numpy as np
@@ -23,8 +26,12 @@ from p2pfl.config import PrivacyConfig
 from p2pfl.core import privacy
 from p2pfl.errors import LearnerError
 
-Prints: TypeAlias = NDArray[np.uint64]
-NO_PRINTS: Prints = np.empty(0, np.uint64)
+Hashes: TypeAlias = NDArray[np.uint64]
+Rows: TypeAlias = NDArray[np.intp]
+NoisyCount: TypeAlias = Callable[[int, float], float]
+"""(count, sigma) -> the count plus Gaussian noise."""
+
+NO_HASHES: Hashes = np.empty(0, np.uint64)
 
 _WRITES = 300
 """A longer plan reserves several steps at once."""
@@ -37,26 +44,27 @@ class Cohort:
     """Records with one account.
 
     Attributes:
-        prints: (m,) their fingerprints.
+        ids: (m,) hashes of their ids; None for records without ids.
         size: their number plus noise.
         spent: all that was charged to them.
+        arrivals: the noisy counts that `size` adds up while they are too few to begin; else 0.
     """
 
-    prints: Prints
+    ids: Hashes | None
     size: float
     spent: privacy.Steps
+    arrivals: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Ledger:
-    """The cohorts of a data set, and the fingerprints of the records that it had last."""
+    """The cohorts of a data set."""
 
     cohorts: tuple[Cohort, ...] = ()
-    latest: Prints = field(default_factory=lambda: NO_PRINTS)
 
-    def prints(self) -> Prints:
-        """The fingerprints of all records that have an account."""
-        return np.concatenate([NO_PRINTS, *(cohort.prints for cohort in self.cohorts)])
+    def ids(self) -> Hashes:
+        """The hashes of all ids that have an account."""
+        return np.concatenate([NO_HASHES, *(c.ids for c in self.cohorts if c.ids is not None)])
 
     def epsilon(self, delta: float) -> float:
         """The most that was spent of any record."""
@@ -70,12 +78,12 @@ class Budget:
         config: has an epsilon.
         ledger: what was spent before.
         save: stores a ledger durably, or raises `OSError`.
-        foreign: (n,) fingerprints -> (n,) whether each is accounted elsewhere and must stay unused.
 
     Attributes:
         sigma: the noise multiplier of the plan.
-        steps_left: for the cohort that has most.
-        spent: epsilon so far, of the cohort that has spent most.
+        steps_left: for the records that have most.
+        spent: epsilon so far, of the records that have spent most.
+        has_ids: whether the present records have ids.
     """
 
     def __init__(
@@ -83,11 +91,11 @@ class Budget:
         config: PrivacyConfig,
         ledger: Ledger | None = None,
         save: Callable[[Ledger], None] = lambda ledger: None,
-        foreign: Callable[[Prints], NDArray[np.bool_]] = lambda prints: np.zeros(len(prints), bool),
     ) -> None:
         assert config.epsilon is not None
-        self.config, self.ledger = config, ledger or Ledger()
-        self._save, self._foreign = save, foreign
+        self.config = config
+        self.ledger = ledger or Ledger()
+        self._save = save
         self._target = config.epsilon, config.delta
         self._size_sigma = privacy.sigma_for(*self._target, max(config.steps, _WRITES))
         self._counting: privacy.Steps = {(1.0, self._size_sigma): 1}
@@ -95,8 +103,10 @@ class Budget:
             *self._target, config.steps, config.sample_rate, self._counting
         )
         self._kind = config.sample_rate, self.sigma
-        self.spent, self.steps_left = self.ledger.epsilon(config.delta), 0
-        self._rows: list[NDArray[np.intp]] = []
+        self.spent = self.ledger.epsilon(config.delta)
+        self.steps_left = 0
+        self.has_ids = False
+        self._rows: list[Rows] = []
         self._left: list[int] = []
         self._reserved = 0
 
@@ -107,59 +117,84 @@ class Budget:
 
     @property
     def fewest_records(self) -> int:
-        """Noise drowns fewer than these; new records wait until there are so many."""
+        """Noise drowns fewer than these."""
         return math.ceil(_DIVISOR_SIGMAS / 2 * self.sigma / self.config.sample_rate)
 
-    def admit(self, prints: Prints, noisy: Callable[[int, float], float]) -> None:
-        """Take the present records; unknown ones become a new cohort.
+    @property
+    def waiting(self) -> int:
+        """The exact number of present records that wait for more; for the terminal only."""
+        pairs = zip(self.ledger.cohorts, self._rows, strict=False)
+        return sum(len(rows) for cohort, rows in pairs if cohort.arrivals and self.has_ids)
 
-        If most of the previous records have vanished meanwhile, the unknown ones may be the same
-        under another preprocessing. They then share one account with all earlier ones.
+    @property
+    def size(self) -> float:
+        """The noisy or stated number of the records that take part in the next step."""
+        cohorts = [self.ledger.cohorts[at] for at in self._active()]
+        if self.has_ids:
+            return sum(cohort.size for cohort in cohorts)
+        return self.config.records or sum(c.size for c in cohorts if c.ids is None)
+
+    def is_outgrown_by(self, records: int) -> bool:
+        """Whether `size` is off by more than a factor of two, and by more than its noise."""
+        smaller, larger = sorted([self.size, records])
+        return larger > 2 * max(smaller, 0) + 4 * self._size_sigma
+
+    def admit(self, records: int, noisy: NoisyCount, ids: Hashes | None = None) -> None:
+        """Take the present records, and open accounts for those that have none.
 
         Args:
-            prints: (n,) a fingerprint per record.
-            noisy: (count, sigma) -> the count plus Gaussian noise.
+            records: their number n.
+            noisy: counts them.
+            ids: (n,) a hash of each one's id; those that share an id take no part.
 
         Raises:
             OSError: the ledger could not be saved; nothing has changed.
         """
-        if self._left and np.array_equal(prints, self.ledger.latest):
-            return
-        cohorts, is_ours = self.ledger.cohorts, ~self._foreign(prints)
-        known = self.ledger.prints()
-        new = prints[is_ours & ~np.isin(prints, known)]
-        is_replaced = 2 * np.isin(self.ledger.latest, prints).sum() < len(self.ledger.latest)
-        if len(new) and is_replaced:
-            cohorts = (self._merged(np.union1d(known, new), partial(noisy, len(prints))),)
-        elif len(new) >= self.fewest_records or not cohorts:
-            cohorts += (Cohort(np.unique(new), noisy(len(new), self._size_sigma), self._counting),)
-        self._commit(Ledger(cohorts, prints))
-        self._left, self.steps_left = [], 0
-        is_ours &= ~self._foreign(prints)  # again: another label may have claimed them meanwhile
-        self._rows = [np.flatnonzero(is_ours & np.isin(prints, c.prints)) for c in cohorts]
-        self._left = [
-            privacy.steps_left(*self._target, cohort.spent, *self._kind) if len(rows) else 0
-            for cohort, rows in zip(cohorts, self._rows, strict=True)
-        ]
-        self._reserved, self.steps_left = 0, max(self._left)
+        if ids is None:
+            cohorts = self._with_common_account(records, noisy)
+        else:
+            cohorts = self._with_arrivals(np.setdiff1d(ids, self.ledger.ids()), noisy)
+        if cohorts is not self.ledger.cohorts:
+            self._commit(Ledger(cohorts))
+            self._reserved = 0
+        if self.has_ids != (ids is not None):
+            self._reserved = 0
+        self.has_ids = ids is not None
+        self._rows = [np.arange(records)] if ids is None else _rows_by_cohort(ids, cohorts)
+        if not self._reserved:
+            self._count_steps_left()
 
-    def take(self) -> tuple[NDArray[np.intp], float]:
+    def take(self) -> tuple[Rows, float]:
         """Charge one step; return the rows that may take part, and what to divide their sum by.
 
         Raises:
             LearnerError: no step is left, or it could not be saved.
         """
-        active = [at for at, left in enumerate(self._left) if left]
+        active = self._active()
         if not active:
             raise LearnerError("the privacy budget is spent")
         if not self._reserved:
-            self._reserve(active)
+            block = min(math.ceil(self.config.steps / _WRITES), *(self._left[at] for at in active))
+            self._charge(active, *self._kind, block)
+            self._reserved = block
+        divisor = max(self.config.sample_rate * self.size, _DIVISOR_SIGMAS * self.sigma)
         self._reserved -= 1
         self._left = [max(left - 1, 0) for left in self._left]
         self.steps_left = max(self._left)
-        expected = self.config.sample_rate * sum(self.ledger.cohorts[at].size for at in active)
-        rows = np.concatenate([self._rows[at] for at in active])
-        return rows, max(expected, _DIVISOR_SIGMAS * self.sigma)
+        return self._rows_of(active), divisor
+
+    def take_release(self, sigma: float) -> Rows:
+        """Charge one Gaussian release with this noise multiplier; return the rows that it may use.
+
+        Raises:
+            LearnerError: no record can afford it, or it could not be saved.
+        """
+        able = [at for at, left in enumerate(self._affordable(1.0, sigma)) if left]
+        if not able:
+            raise LearnerError("what is left of the privacy budget does not pay for this release")
+        self._charge(able, 1.0, sigma, 1)
+        self._count_steps_left()
+        return self._rows_of(able)
 
     def guarantee(self) -> tuple[float, float]:
         """Epsilon and `privacy.members_found` once all is spent, earlier runs included."""
@@ -171,28 +206,91 @@ class Budget:
         found = max(privacy.members_found(steps, self.config.delta) for steps in ends)
         return max(self._target[0], self.spent), found
 
-    def _merged(self, prints: Prints, noisy: Callable[[float], float]) -> Cohort:
-        """One cohort that has spent as much as any, counted anew if it can afford that."""
-        spent = Counter[tuple[float, float]]()
-        for cohort in self.ledger.cohorts:
-            spent |= Counter(cohort.spent)
-        if not privacy.steps_left(*self._target, spent, 1.0, self._size_sigma):
-            return Cohort(prints, sum(cohort.size for cohort in self.ledger.cohorts), spent)
-        return Cohort(prints, noisy(self._size_sigma), spent + Counter(self._counting))
+    def _with_common_account(self, records: int, noisy: NoisyCount) -> tuple[Cohort, ...]:
+        """The cohorts, among them one for records without ids."""
+        cohorts = self.ledger.cohorts
+        if any(cohort.ids is None for cohort in cohorts):
+            return cohorts
+        if cohorts:  # the ids are gone; a count would have to be charged to all of them
+            return (*cohorts, Cohort(None, sum(cohort.size for cohort in cohorts), {}))
+        return (Cohort(None, noisy(records, self._size_sigma), self._counting),)
 
-    def _reserve(self, active: list[int]) -> None:
-        block = min(math.ceil(self.config.steps / _WRITES), *(self._left[at] for at in active))
+    def _with_arrivals(self, new: Hashes, noisy: NoisyCount) -> tuple[Cohort, ...]:
+        """The cohorts, with these unknown ids in one that begins once it seems large enough."""
+        cohorts = self.ledger.cohorts
+        if not len(new):
+            return cohorts
+        inherited = _most(cohort.spent for cohort in cohorts if cohort.ids is None)
+        if not privacy.steps_left(*self._target, inherited, 1.0, self._size_sigma):
+            return cohorts
+        spent = privacy.plus(inherited, 1.0, self._size_sigma, 1)
+        size = noisy(len(new), self._size_sigma)
+        if all(cohort.ids is None for cohort in cohorts):
+            return (*cohorts, Cohort(new, size, spent))
+        arrivals = 1
+        for waiting in (cohort for cohort in cohorts if cohort.arrivals):
+            assert waiting.ids is not None
+            new = np.union1d(new, waiting.ids)
+            size += waiting.size
+            spent = _most([spent, waiting.spent])
+            arrivals += waiting.arrivals
+        is_enough = size >= self.fewest_records + self._size_sigma * math.sqrt(arrivals)
+        begun = (cohort for cohort in cohorts if not cohort.arrivals)
+        return (*begun, Cohort(new, size, spent, 0 if is_enough else arrivals))
+
+    def _affordable(self, q: float, sigma: float) -> list[int]:
+        """How many steps of this kind each cohort may still take."""
+        cohorts = self.ledger.cohorts
+        left = [privacy.steps_left(*self._target, cohort.spent, q, sigma) for cohort in cohorts]
+        if not self.has_ids:  # any record may belong to any cohort
+            return [min(left) for _ in left]
+        return [
+            0 if cohort.ids is None or cohort.arrivals else steps
+            for cohort, steps in zip(cohorts, left, strict=True)
+        ]
+
+    def _count_steps_left(self) -> None:
+        self._left = self._affordable(*self._kind)
+        self._reserved = 0
+        self.steps_left = max(self._left, default=0)
+
+    def _active(self) -> list[int]:
+        return [at for at, left in enumerate(self._left) if left]
+
+    def _rows_of(self, cohorts: list[int]) -> Rows:
+        return np.concatenate([self._rows[at] for at in cohorts]) if self.has_ids else self._rows[0]
+
+    def _charge(self, charged: list[int], q: float, sigma: float, count: int) -> None:
         cohorts = list(self.ledger.cohorts)
-        for at in active:
-            cohorts[at] = replace(
-                cohorts[at], spent=privacy.plus(cohorts[at].spent, *self._kind, block)
-            )
+        for at in charged:
+            spent = privacy.plus(cohorts[at].spent, q, sigma, count)
+            cohorts[at] = replace(cohorts[at], spent=spent)
         try:
-            self._commit(replace(self.ledger, cohorts=tuple(cohorts)))
+            self._commit(Ledger(tuple(cohorts)))
         except OSError as error:
             raise LearnerError(f"the privacy budget cannot be saved: {error.strerror}") from None
-        self._reserved = block
 
     def _commit(self, ledger: Ledger) -> None:
         self._save(ledger)
-        self.ledger, self.spent = ledger, ledger.epsilon(self.config.delta)
+        self.ledger = ledger
+        self.spent = ledger.epsilon(self.config.delta)
+
+
+def is_unique(ids: Hashes) -> NDArray[np.bool_]:
+    """(n,) whether no other record has the same id."""
+    _, which, counts = np.unique(ids, return_inverse=True, return_counts=True)
+    return np.equal(counts[which], 1)
+
+
+def _rows_by_cohort(ids: Hashes, cohorts: Iterable[Cohort]) -> list[Rows]:
+    unique = is_unique(ids)
+    members = (NO_HASHES if cohort.ids is None else cohort.ids for cohort in cohorts)
+    return [np.flatnonzero(unique & np.isin(ids, each)) for each in members]
+
+
+def _most(accounts: Iterable[privacy.Steps]) -> privacy.Steps:
+    """An account with as many steps of each kind as any of these has."""
+    most = Counter[tuple[float, float]]()
+    for account in accounts:
+        most |= Counter(account)
+    return most

@@ -33,7 +33,7 @@ class Schema:
     def of(cls, given: Any, classes: Iterable[Any] | None) -> Schema:
         """Read the names from what `train_data()` gave, unless `classes` are stated."""
         columns: Iterable[Any] = ()
-        if _is_pair(given):
+        if is_pair(given):
             columns = getattr(given[0], "columns", ())
             if classes is None and _is_text(given[1]):
                 classes = sorted({name for name in given[1] if isinstance(name, str)})
@@ -50,7 +50,7 @@ class Schema:
         Raises:
             TaskError: they have other columns, or number their classes differently.
         """
-        has_names = _is_pair(given) and _is_text(given[1])
+        has_names = is_pair(given) and _is_text(given[1])
         for key in ("columns",) if has_names else ("columns", "classes"):
             ours, theirs = (", ".join(getattr(schema, key)) for schema in (self, other))
             if ours and theirs and ours != theirs:
@@ -89,7 +89,7 @@ def as_data(given: Any, again: Callable[[], Any], schema: Schema, where: str) ->
     Raises:
         TaskError: the data cannot be used.
     """
-    if _is_pair(given):
+    if is_pair(given):
         x, y = given
         return checked_data(x, _numbered(y, schema.classes, where) if _is_text(y) else y, where)
     is_source = isinstance(given, Iterable) or hasattr(given, "__getitem__")
@@ -107,7 +107,7 @@ def _is_array(value: Any) -> bool:
     return hasattr(value, "__array__")
 
 
-def _is_pair(given: Any) -> bool:
+def is_pair(given: Any) -> bool:
     """Whether this is (x, y), and not two batches or a dict of inputs with their targets."""
     if not isinstance(given, tuple | list) or len(given) != 2 or isinstance(given[0], Mapping):
         return False

@@ -6,32 +6,38 @@ torch is imported only by tasks that use it.
 from __future__ import annotations
 
 import sys
-from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from inspect import isfunction
 from typing import Any, cast
 
 import numpy as np
 
+from p2pfl.core.budget import Hashes
 from p2pfl.core.parameters import Layout
 from p2pfl.errors import TaskError
+from p2pfl.learning import private_data
 from p2pfl.learning.batches import swarm_seed
 from p2pfl.learning.data import (
     Data,
     Schema,
     as_arrays,
-    as_data,
     count,
-    fingerprints,
     shard_of,
     subset,
+)
+from p2pfl.learning.loading import (
+    PrivateReloading,
+    Reloading,
+    call_data,
+    checked,
+    read_data,
+    setting_value,
 )
 from p2pfl.learning.numpy_learner import NumpyLearner, NumpyModel
 from p2pfl.learning.partition import Shard
 from p2pfl.learning.private import Mechanism
 from p2pfl.learning.task_type import Task
-from p2pfl.learning.user_code import UserLearner, Wrapper, user_errors
+from p2pfl.learning.user_code import UserLearner, user_errors
 from p2pfl.learning.validation import describe
 from p2pfl.ports import Learner
 
@@ -66,10 +72,14 @@ def build_learner(
         )
     parts = prepare(replace(task, is_private=mechanism is not None), swarm, threads)
     train = shard_of(parts.train, shard)
+    if mechanism is not None and shard is None:  # a shard's records depend on all the others
+        mechanism.ids = parts.ids
     learner = parts.learner(train, seed, parts.model, mechanism)
     if task.reload_every_s is None:
         return learner
-    return cast(Learner, _Reloading(learner, parts, shard, train))
+    if mechanism is not None:
+        return cast(Learner, PrivateReloading(learner, parts.task, parts.schema, train, mechanism))
+    return cast(Learner, Reloading(learner, parts.task, parts.schema, shard, train))
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +93,8 @@ class Prepared:
         train, test: all samples.
         schema: the names of their classes and columns.
         facts: what must be equal on all nodes besides the weights' shapes; see `Layout`.
+        ids: (n,) hashes of the ids of the training records, if a private task gives them.
+        revealing: why `facts` would reveal records; empty if they would not.
     """
 
     task: Task
@@ -92,6 +104,8 @@ class Prepared:
     test: Data
     schema: Schema
     facts: Mapping[str, str]
+    ids: Hashes | None = None
+    revealing: str = ""
 
     def learner(
         self, train: Data, seed: int, model: Any = None, mechanism: Mechanism | None = None
@@ -135,8 +149,8 @@ class Prepared:
             why = 'buffers = "average" would send values without noise'
         elif task.precision == "float16":
             why = "float16 cannot scale single records' losses; use bfloat16"
-        elif self.schema.classes and (task.classes is None or isfunction(task.classes)):
-            why = "class names that come from the records reveal them; list them: classes = [...]"
+        elif self.revealing:
+            why = self.revealing
         else:
             return
         raise TaskError(f"{task.name} cannot be trained with privacy: {why}")
@@ -156,27 +170,6 @@ class Prepared:
         return learner
 
 
-class _Reloading(Wrapper):
-    """A learner whose `train_data()` is called again while it trains."""
-
-    def __init__(self, inner: Learner, parts: Prepared, shard: Shard | None, train: Data) -> None:
-        super().__init__(inner)
-        self.reload_every_s, self.samples = parts.task.reload_every_s, count(train)
-        self._task, self._schema, self._shard = parts.task, parts.schema, shard
-        self._known = Counter(fingerprints(train).tolist())
-
-    def reload(self) -> str:
-        train = shard_of(read_data(self._task, "train_data", self._schema)[0], self._shard)
-        known = Counter(fingerprints(train).tolist())
-        new, dropped = (known - self._known).total(), (self._known - known).total()
-        with user_errors("train_data()", self._task.path):
-            self._inner.use(train)
-        self._known, self.samples = known, count(train)
-        if not (new or dropped):
-            return ""
-        return f"{self.samples:,} training samples: {new:,} new, {dropped:,} forgotten"
-
-
 def prepare(
     task: Task, swarm: str, threads: int | None = 1, test_rows: int | None = None
 ) -> Prepared:
@@ -189,7 +182,11 @@ def prepare(
     Raises:
         TaskError: the user's code raised, or what it gives cannot be used; one sentence.
     """
-    train, schema = read_data(task, "train_data")
+    given, ids = call_data(task, "train_data", is_start=True)
+    train, schema = checked(task, "train_data", given)
+    del given
+    if ids is not None:
+        train, ids = private_data.with_labels(train, ids)
     test, _ = read_data(task, "test_data", schema)
     if test_rows is not None and count(test) > test_rows:
         test = subset(test, np.random.default_rng(0).choice(count(test), test_rows, replace=False))
@@ -201,8 +198,12 @@ def prepare(
     if is_module(model) and threads is not None:
         sys.modules["torch"].set_num_threads(threads)
     with user_errors("preprocessing()", task.path):
-        facts = schema.facts(_value(task.preprocessing))
-    return Prepared(task, start, model, train, test, schema, facts)
+        preprocessing = setting_value(task.preprocessing)
+        facts = schema.facts(preprocessing)
+    revealing = private_data.revealing_names(task, schema, preprocessing)
+    if task.is_private and not revealing:
+        private_data.warn_of_computed_names(task, schema)
+    return Prepared(task, start, model, train, test, schema, facts, ids, revealing)
 
 
 def _check_without_torch(task: Task, model: Any) -> None:
@@ -221,25 +222,6 @@ def _check_without_torch(task: Task, model: Any) -> None:
             f"{task.name}: {describe(model)} does not use learning_rate and weight_decay; give "
             "them to it in model()"
         )
-
-
-def read_data(task: Task, name: str, schema: Schema | None = None) -> tuple[Data, Schema]:
-    """Call `train_data` or `test_data`, and validate the result against an earlier `schema`.
-
-    Raises:
-        TaskError: the function raised, or what it gives cannot be used.
-    """
-    function, where = getattr(task, name), f"{task.name}: {name}()"
-    with user_errors(f"{name}()", task.path):
-        given = function()
-        found = Schema.of(given, _value(task.classes))
-        if schema is not None:
-            schema.check(found, given, where)
-        return as_data(given, function, schema or found, where), schema or found
-
-
-def _value(setting: Any) -> Any:
-    return setting() if isfunction(setting) else setting
 
 
 def _model(task: Task, start: int) -> Any:

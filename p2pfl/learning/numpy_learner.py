@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
@@ -25,7 +24,7 @@ from p2pfl.errors import TaskError
 from p2pfl.learning.batches import Batches
 from p2pfl.learning.data import Data, as_arrays
 from p2pfl.learning.metrics import Scores
-from p2pfl.learning.private import Mechanism, Sum, clip_factors, sum_clipped
+from p2pfl.learning.private import Mechanism, Sum, clip_factors
 from p2pfl.learning.validation import Arrays, checked_update, labelled
 from p2pfl.ports import PROGRESS, Evaluation, Learner, State, Update, pack_json, unpack_json
 
@@ -310,10 +309,14 @@ class NumpyLearner(Learner):
                 total += self._model.clipped_sum(weights, x[rows[at]], y[rows[at]], clip)
             return total
         gradient = np.empty(self.layout.size, np.float32)
-        for row in rows:
-            with suppress(Exception):  # stopping would tell the neighbours of this record
-                self._model.gradient(weights, x[[row]], y[[row]], self.layout.views(gradient))
-                total += sum_clipped(gradient[None], clip)
+
+        def gradient_of(row: int) -> Floats:
+            self._model.gradient(weights, x[[row]], y[[row]], self.layout.views(gradient))
+            return gradient[None]
+
+        assert self._mechanism is not None
+        with self._mechanism.secret_draws():
+            self._mechanism.single_records.add(total, gradient_of, rows, clip)
         return total
 
     def _check_data(self, data: Data, where: str) -> tuple[Floats, Classes]:

@@ -10,18 +10,25 @@ bits of the result tell nothing (Jin et al., arXiv:2112.05307).
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.core.budget import Budget
+from p2pfl.core.budget import Budget, Hashes, Rows, is_unique
 from p2pfl.core.parameters import Vector, chunks
+from p2pfl.core.privacy import sigma_for
 from p2pfl.errors import TaskError
 from p2pfl.learning.data import Data, count, fingerprints
+from p2pfl.learning.generators import secret_generators
+from p2pfl.learning.private_data import check_id_count
+
+log = logging.getLogger(__name__)
 
 Sum: TypeAlias = NDArray[np.float64]
 ClippedSum: TypeAlias = Callable[[NDArray[np.intp], float], Sum]
@@ -38,41 +45,106 @@ class Mechanism:
     Args:
         budget: of the data.
         random_bytes: the only source of noise and sampling; just the simulator replaces it.
+        recognise: is shown the fingerprints and ids of the records, and may refuse them.
+
+    Attributes:
+        ids: (n,) hashes of the ids of the records that `use` gets next; None if they have none.
+        single_records: sums for a model that takes one record at a time.
     """
 
-    def __init__(self, budget: Budget, random_bytes: Callable[[int], bytes] = os.urandom) -> None:
-        self.budget, self._random_bytes = budget, random_bytes
+    def __init__(
+        self,
+        budget: Budget,
+        random_bytes: Callable[[int], bytes] = os.urandom,
+        recognise: Callable[[Hashes, Hashes | None], None] = lambda prints, ids: None,
+    ) -> None:
+        self.budget = budget
+        self.ids: Hashes | None = None
+        self.single_records = SingleRecords()
+        self._random_bytes = random_bytes
+        self._recognise = recognise
         self._records = 0
+        self._warned: list[str] = []
 
     def use(self, train: Data) -> None:
         """Open or continue the accounts of these records.
 
+        Only the start refuses records: later, one of them would decide about all the others.
+
         Raises:
-            TaskError: they are too many for delta, or the budget cannot be saved.
+            TaskError: they are too many for delta, their ids do not fit, or the budget cannot be
+                saved.
         """
-        records, budget, delta = count(train), self.budget, self.budget.config.delta
-        if delta * records >= 1:
-            raise TaskError(
-                f"privacy.delta is {delta:g}, must be below 1 / {records:,} records: it would "
-                "allow a record to be published whole"
-            )
+        records, is_start = count(train), not self._records
+        check_id_count(self.ids, records)
+        if is_start and (faults := self._faults(records)):
+            raise TaskError(faults[0])
         try:
-            budget.admit(fingerprints(train), self._noisy_count)
+            self._recognise(fingerprints(train), self.ids)
+            self.budget.admit(records, self._noisy_count, self.ids)
         except OSError as error:
             raise TaskError(f"the privacy budget cannot be saved: {error.strerror}") from None
         self._records = records
+        warned, self._warned = self._warned, self.warnings()
+        if not is_start:
+            for warning in (text for text in self._warned if text not in warned):
+                log.warning("privacy: %s", warning)
 
     def warnings(self) -> list[str]:
         """What the owner should know; for the terminal only, since it tells the record count."""
-        budget, epsilon = self.budget, self.budget.config.epsilon or 0
-        drowned = (
-            f"noise of {budget.sigma:.0f} drowns {self._records} records; bring "
-            f"{budget.fewest_records} or more, or raise epsilon"
-        )
-        weak = f"epsilon {epsilon:g} protects little; 8 or less is usual"
-        spent = "this budget is spent; if these are other records, name them with privacy.data"
-        is_drowned = self._records < budget.fewest_records
-        return [drowned] * is_drowned + [weak] * (epsilon > 8) + [spent] * (not budget.steps_left)
+        budget, records = self.budget, self._records
+        found = self._faults(records)
+        if records < budget.fewest_records:
+            found.append(
+                f"noise of {budget.sigma:.0f} drowns {records} records; bring "
+                f"{budget.fewest_records} or more, or raise epsilon"
+            )
+        if (epsilon := budget.config.epsilon or 0) > 8:
+            found.append(f"epsilon {epsilon:g} protects little; 8 or less is usual")
+        if budget.waiting:
+            found.append(f"{budget.waiting:,} new records wait for more: noise would drown so few")
+        elif not budget.steps_left:
+            found.append(
+                "this budget is spent; if these are other records, name them with privacy.data. "
+                "Added records get a budget only if the task has had record_ids() from the start"
+            )
+        elif not budget.has_ids and budget.is_outgrown_by(records):
+            found.append(
+                f"steps are scaled for about {max(budget.size, 0):.0f} records, and there are "
+                f"{records:,}; give a rough figure that may be public as privacy.records"
+            )
+        return found
+
+    def _faults(self, records: int) -> list[str]:
+        found = []
+        if (delta := self.budget.config.delta) * records >= 1:
+            found.append(
+                f"privacy.delta is {delta:g}, must be below 1 / {records:,} records: it would "
+                "allow a record to be published whole"
+            )
+        if self.ids is not None and (sharing := int((~is_unique(self.ids)).sum())):
+            found.append(
+                f"{sharing:,} records have no id of their own in record_ids(), and cannot be "
+                "trained on; give each record one that no other has"
+            )
+        return found
+
+    def release(
+        self, statistic: Callable[[Rows], Sum], *, sensitivity: float, epsilon: float
+    ) -> Sum:
+        """Charge one statistic of the records in `use` to their budget, and return it with noise.
+
+        Args:
+            statistic: (rows) -> sums over these records, of any shape.
+            sensitivity: the largest l2 norm by which one record can move them.
+            epsilon: what this release would spend by itself; fewer steps are left afterwards.
+
+        Raises:
+            LearnerError: the budget does not pay for it or cannot be saved; no record was read.
+        """
+        sigma = sigma_for(epsilon, self.budget.config.delta, 1)
+        sums = np.array(statistic(self.budget.take_release(sigma)), np.float64)
+        return self.noised(sums.ravel(), sensitivity / _MARGIN, sigma).reshape(sums.shape)
 
     def gradient(self, clipped_sum: ClippedSum) -> Vector:
         """Charge one step and return its gradient, (d,) float32.
@@ -97,8 +169,12 @@ class Mechanism:
         return total
 
     def seed(self) -> int:
-        """A secret seed for dropout and augmentation, whose draws depend on a record's position."""
+        """A secret seed for the generator of an accelerator."""
         return int.from_bytes(self._random_bytes(7))
+
+    def secret_draws(self) -> AbstractContextManager[None]:
+        """The block in which the task's code may see records; see `generators.py`."""
+        return secret_generators(self._random_bytes)
 
     def _noisy_count(self, records: int, sigma: float) -> float:
         return float(self.noised(np.array([float(records)]), 1.0, sigma)[0])
@@ -110,6 +186,42 @@ class Mechanism:
         """Box-Muller; each pair gives one value, since two would constrain each other."""
         radius = np.sqrt(-2 * np.log1p(-self._uniform(size)))
         return radius * np.cos(2 * np.pi * self._uniform(size))  # type: ignore[no-any-return]
+
+
+def is_out_of_memory(error: Exception) -> bool:
+    """Whether the device is at fault, and not a record; torch has no one exception type for it."""
+    signs = "out of memory", "DefaultCPUAllocator", "ALLOC_FAILED", "bad_alloc"
+    is_torch = isinstance(error, RuntimeError) and any(sign in str(error) for sign in signs)
+    return is_torch or isinstance(error, MemoryError) or "OutOfMemory" in type(error).__name__
+
+
+class SingleRecords:
+    """Sums the gradients of records one by one; one on which the task's code raises counts as 0."""
+
+    def __init__(self) -> None:
+        self._has_warned = False
+
+    def add(
+        self, total: Sum, gradient_of: Callable[[int], NDArray[Any]], rows: Rows, clip: float
+    ) -> None:
+        """Add the clipped (1, d) gradients of these rows to a (d,) total.
+
+        Raises:
+            TaskError: the device has too little memory.
+        """
+        for row in rows.tolist():
+            try:
+                total += sum_clipped(gradient_of(row), clip)
+            except Exception as error:  # stopping would tell the neighbours of this record
+                if is_out_of_memory(error):
+                    raise TaskError(
+                        "out of memory in the gradient of a single record; training stops, since "
+                        "steps would spend the budget on noise alone. Free some memory, or train "
+                        "fewer weights"
+                    ) from error
+                if not self._has_warned:
+                    log.warning("record %d is left out, as are others that fail: %s", row, error)
+                self._has_warned = True
 
 
 def sum_clipped(gradients: NDArray[Any], clip: float) -> Sum:

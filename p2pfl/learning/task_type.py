@@ -40,6 +40,9 @@ class Task:
         weight_decay: >= 0; likewise.
         classes: their names in the order of their numbers, or a function that returns them.
         preprocessing: a text or other plain values that describe it, or such a function.
+        columns: with privacy, the names of a table's columns that are used, and are public.
+        record_ids: with privacy, () or (what `train_data` gave) -> an id for each record, which
+            stays with it; a record with a new id gets a budget of its own.
         reload_every_s: pause after which `train_data` is called again, > 0.
         device, precision: where and how a torch model trains; chosen per node, not in the file.
         is_private: it is trained with differential privacy; likewise.
@@ -68,6 +71,8 @@ class Task:
     weight_decay: float = 0.0
     classes: Any = None
     preprocessing: Any = None
+    columns: Any = None
+    record_ids: Any = None
     reload_every_s: float | None = None
     device: str = "cpu"
     precision: str = "float32"

@@ -137,7 +137,7 @@ def _table(table: Any, where: str, name: str) -> NDArray[np.float32]:
         except (TypeError, ValueError) as error:
             raise TaskError(
                 f"{where}: {what} is not numeric ({error}); drop it, or encode it with "
-                "pandas.get_dummies"
+                "pandas.get_dummies (with privacy, also list the result: columns = [...])"
             ) from None
         columns.append(_numbers(values, where, what))
     return np.array(columns, np.float32).T.copy()

@@ -47,8 +47,9 @@ def test_sigma_and_the_membership_inference_bound_of_a_plan(eps, sigma, found):
     assert members_found({(1, sigma): 300}, 1e-5) == pytest.approx(found, abs=0.001)
 
 
-def admit(budget, *bounds):
-    budget.admit(np.arange(*bounds, dtype=np.uint64), lambda count, _: count)
+def admit(budget, *bounds, has_ids=True):
+    ids = np.arange(*bounds, dtype=np.uint64)
+    budget.admit(len(ids), lambda count, _: count, ids if has_ids else None)
 
 
 def spend(budget):
@@ -64,27 +65,60 @@ def test_a_plan_spends_its_epsilon_and_no_more(plan):
         budget.take()
 
 
-def test_new_records_have_their_own_budget_and_transformed_ones_have_not():
+def test_new_ids_have_their_own_budget_once_they_seem_enough():
     admit(budget := Budget(PrivacyConfig(epsilon=3, steps=4)), 100)
     budget.take()
     admit(budget, 101)
     assert len(budget.take()[0]) == 100, "a single one waits for more"
     admit(budget, 20, 150)
     assert spend(budget) == [130, 130, 50, 50]
-    admit(budget, 1000, 1130)
-    assert budget.steps_left == 0
+
+
+def test_only_the_noisy_count_decides_whether_new_records_begin():
+    admit(budget := Budget(PrivacyConfig(epsilon=3, steps=4)), 100)
+    spend(budget)
+    budget.admit(900, lambda count, _: 0, np.arange(900, dtype=np.uint64))
+    assert (budget.steps_left, budget.waiting) == (0, 800)
+
+
+def test_without_ids_all_records_share_one_budget_and_later_ids_do_not_renew_it():
+    admit(budget := Budget(PrivacyConfig(epsilon=3, steps=4)), 100, has_ids=False)
+    budget.take()
+    admit(budget, 500, has_ids=False)
+    assert spend(budget) == [500, 500, 500]
+    for has_ids in (False, True):
+        admit(budget, 1000, 2000, has_ids=has_ids)
+        assert budget.steps_left == 0
+
+
+def test_a_stated_number_of_records_scales_the_steps():
+    admit(budget := Budget(PrivacyConfig(epsilon=3, records=5000)), 100, has_ids=False)
+    assert budget.take()[1] == 5000
+
+
+def test_records_that_share_an_id_take_no_part():
+    budget = Budget(PrivacyConfig(epsilon=3))
+    budget.admit(4, lambda count, _: count, np.array([7, 8, 7, 9], np.uint64))
+    assert budget.take()[0].tolist() == [1, 3]
 
 
 @given(
     st.lists(
-        st.tuples(st.integers(0, 30), st.integers(1, 30), st.integers(2, 6), st.integers(0, 6)),
+        st.tuples(
+            st.integers(0, 60),
+            st.integers(1, 60),
+            st.integers(2, 6),
+            st.integers(0, 6),
+            st.booleans(),
+        ),
         max_size=5,
     )
 )
 def test_no_record_exceeds_its_epsilon_over_any_runs_and_plans(runs):
-    ledger, mu_squared = None, np.zeros(60)
-    for first, size, plan, steps in runs:
-        admit(budget := Budget(PrivacyConfig(epsilon=3, steps=plan), ledger), first, first + size)
+    ledger, mu_squared = None, np.zeros(120)
+    for first, size, plan, steps, has_ids in runs:
+        budget = Budget(PrivacyConfig(epsilon=3, steps=plan), ledger)
+        admit(budget, first, first + size, has_ids=has_ids)
         for _ in range(min(steps, budget.steps_left)):
             mu_squared[first + budget.take()[0]] += budget.sigma**-2
         ledger = budget.ledger

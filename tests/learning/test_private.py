@@ -1,8 +1,10 @@
 """The private step: one record's influence is bounded, and the noise is really there."""
 
+import random  # noqa: TID251
 from statistics import NormalDist
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 from scipy import stats
@@ -12,7 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from p2pfl.config import PrivacyConfig
 from p2pfl.core.budget import Budget
-from p2pfl.errors import TaskError
+from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.numpy_learner import MLP
 from p2pfl.learning.private import Mechanism
 from p2pfl.learning.task import build_learner
@@ -157,6 +159,100 @@ def test_lora_trains_only_its_second_factor():
     assert made.evaluate(start + delta(made, 10)).loss < made.evaluate(start).loss - 0.002
 
 
+def table(rare):
+    drugs = ["aspirin"] * 39 + [rare]
+    return pd.get_dummies(
+        pd.DataFrame({**dict(zip("abcd", X.T.numpy(), strict=False)), "drug": drugs})
+    )
+
+
+def test_peers_see_only_the_listed_columns():
+    columns = [*"abcd", "drug_aspirin", "drug_insulin"]
+    one, other = (
+        learner(
+            Weakened(0),
+            data=lambda rare=rare: (table(rare), Y),
+            columns=columns,
+        )
+        for rare in ("methadone", "insulin")
+    )
+    assert one.layout.facts == other.layout.facts == {"columns": ", ".join(columns)}
+
+
+DRAWS = {
+    "numpy": lambda: np.random.random(),
+    "random": lambda: random.random(),
+    "torch": lambda: torch.rand(1, dtype=torch.float64).item(),
+}
+
+
+@pytest.mark.parametrize("draw", DRAWS.values(), ids=DRAWS)
+@pytest.mark.parametrize("is_torch", [True, False])
+def test_a_task_cannot_predict_the_global_generators_during_a_step(draw, is_torch):
+    drawn = []
+
+    class Augmented(TensorDataset):
+        def __getitem__(self, row):
+            drawn.append(draw())
+            return super().__getitem__(row)
+
+    class Dropping(MLP):
+        def gradient(self, *arguments):
+            drawn.append(draw())
+            return super().gradient(*arguments)
+
+    def draws_of_a_step(secret):
+        parts = {"data": lambda: Augmented(X, Y)} if is_torch else {"model": lambda: Dropping(6, 3)}
+        made = learner(Weakened(0, secret), **parts)
+        weights = made.initial()
+        np.random.seed(0), random.seed(0), torch.manual_seed(0)  # noqa: TID251
+        drawn.clear()
+        made.step(weights, 1, None)
+        return set(drawn), draw()
+
+    (one, after_one), (other, after_other) = draws_of_a_step(1), draws_of_a_step(2)
+    assert len(one) == 40
+    assert not one & other
+    assert after_one == after_other, "the program's own draws go on as they were"
+
+
+def test_torch_draws_from_more_than_the_32_bits_of_its_seed():
+    with Weakened(0).secret_draws():
+        found = torch.rand(4)
+        assert not torch.equal(
+            found, torch.rand(4, generator=torch.Generator().manual_seed(torch.initial_seed()))
+        )
+
+
+@pytest.mark.parametrize("error", [MemoryError(), RuntimeError("CUDA out of memory")])
+@pytest.mark.parametrize("model", [lambda: OwnModel(6, 3), perceptron])
+def test_too_little_memory_stops_training_and_is_not_blamed_on_a_record(
+    model, error, monkeypatch, caplog
+):
+    made = learner(Weakened(0), model)
+    weights = made.initial()
+
+    def fail(*_):
+        raise error
+
+    monkeypatch.setattr(OwnModel, "gradient", fail)
+    monkeypatch.setattr(nn.Linear, "forward", fail)
+    with pytest.raises(TaskError, match="out of memory"):
+        made.step(weights, 1, None)
+    assert "left out" not in caplog.text
+
+
+def test_a_released_statistic_has_its_noise_and_costs_steps():
+    mechanism = Weakened(1)
+    mechanism.use((X.numpy(), Y.numpy()))
+    sums = mechanism.release(lambda rows: np.full((50, 100), len(rows)), sensitivity=2, epsilon=1)
+    assert sums.mean() == pytest.approx(40, abs=0.5)
+    assert sums.std() == pytest.approx(2 * 3.73, rel=0.03)
+    assert 290 < mechanism.budget.steps_left < 295
+    with pytest.raises(LearnerError, match="does not pay"):
+        mechanism.release(len, sensitivity=1, epsilon=8)
+
+
 class Remembering(nn.Linear):
     def __init__(self):
         super().__init__(6, 3)
@@ -178,6 +274,12 @@ class Remembering(nn.Linear):
         ({"optimizer": OPTIMIZERS["LBFGS"]}, "LBFGS reads the loss"),
         ({"data": lambda: [(X, Y)]}, "no Poisson samples"),
         ({"data": lambda: (X[:2], ["flu", "plague"])}, "class names that come from the records"),
+        ({"classes": np.array(["a", "b", "c"])}, "class names that come from the records"),
+        ({"data": lambda: (table("methadone"), Y)}, "peers see the names of columns"),
+        ({"preprocessing": {"mean": X.mean(0)}}, "figures computed from the records"),
+        ({"record_ids": lambda: range(40)}, "gives row numbers"),
+        ({"record_ids": lambda: [1, 2]}, "gives 2 ids for 40 records"),
+        ({"record_ids": lambda: [*range(39), "7"]}, "2 records have no id of their own"),
         ({"data": lambda: (X.repeat(3, 1), Y.repeat(3))}, "must be below 1 / 120 records"),
     ],
 )

@@ -2,7 +2,7 @@
 
 A budget belongs to the data, not to a swarm or a node, so all of a user's are in one directory:
 
-    LABEL.ledger        checksum, then the accounts and the records' fingerprints; keep it secret
+    LABEL.ledger        checksum, then the accounts and hashes of the records; keep it secret
     LABEL.txt, .json    the evidence, for people and programs; it says nothing about any record
     LABEL.lock          held by the node that trains on these data
 """
@@ -11,30 +11,57 @@ from __future__ import annotations
 
 import fcntl
 import json
+import logging
+import secrets
+import shlex
+from collections.abc import Mapping
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from hashlib import blake2b
 from pathlib import Path
+from textwrap import shorten
 from typing import Any
 
 import msgpack
 import numpy as np
-from numpy.typing import NDArray
 
 from p2pfl import __version__
 from p2pfl.config import PrivacyConfig
-from p2pfl.core.budget import Budget, Cohort, Ledger, Prints
+from p2pfl.core.budget import NO_HASHES, Budget, Cohort, Hashes, Ledger
 from p2pfl.core.privacy import round_up
 from p2pfl.errors import StateError
 from p2pfl.lan.forks import close_on_fork
 from p2pfl.lan.storage.atomic_write import atomic_write, sync_directory
 from p2pfl.lan.storage.identity import default_path, file_name
 
+log = logging.getLogger(__name__)
+
+FORMAT = 2
+"""Of the ledger and the JSON evidence; those of p2pfl 0.2 do not state their format, which is 1."""
+
 NOT_COVERED = (
-    "test data; whatever chose, scaled or pretrained on the records (--shard too); roughly how "
-    "many there are; which come or go if the data change; further records of the same person, "
-    "edited copies included; any other use of them"
+    "test data; whatever chose, scaled or pretrained on the records (--shard too); draws from a "
+    "generator that the task made or seeded itself (the global ones of random, numpy and torch are "
+    "covered); further records of the same person, edited copies included; a record whose id "
+    "changes or is given to another; whether a reload fails as a whole; "
+    "any other use of them, such as training without epsilon"
 )
 _CHECKSUM_BYTES = 64
+
+
+@dataclass(frozen=True, slots=True)
+class _Content:
+    """What a ledger file holds.
+
+    Attributes:
+        about: the label and the history, for the evidence.
+        prints: fingerprints of all records so far. They only catch a mistaken label or id, and
+            never decide about a record's account.
+    """
+
+    about: dict[str, Any]
+    ledger: Ledger
+    prints: Hashes
 
 
 class BudgetFile:
@@ -48,16 +75,21 @@ class BudgetFile:
     Attributes:
         budget: saves itself here.
         evidence: the path of the text file.
+        label: as given.
+        id: tells this ledger from one that was begun anew under the same label.
 
     Raises:
         StateError: the ledger is damaged, missing though it was used, in use, or not writable.
     """
 
     def __init__(self, config: PrivacyConfig, label: str, swarm: str) -> None:
-        folder = Path(config.directory or default_path("privacy", label).parent).expanduser()
-        self._path = folder.absolute() / f"{file_name(label)}.ledger"
+        self._path = self.path_of(config, label)
+        folder = self._path.parent
         self.evidence, self._config = self._path.with_suffix(".txt"), config
-        self._about: dict[str, Any] = {"data": label, "first_use": _now(), "swarms": []}
+        self.label = label
+        self._is_start = True
+        self._layout_facts: Mapping[str, str] = {}
+        self._history = ""
         try:
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             sync_directory(folder.parent)
@@ -67,11 +99,21 @@ class BudgetFile:
                 f"{folder}: {error.strerror}; give another privacy.directory"
             ) from None
         try:
-            self.budget = Budget(config, self._open(), self._save, self._foreign)
+            found = self._open()
+            self.budget = Budget(config, found.ledger, self._save)
         except BaseException:
             self.close()
             raise
+        self._about = {"changes": [], "overlaps": [], **found.about}
         self._about["swarms"] = sorted({*self._about["swarms"], swarm})
+        self._prints = found.prints
+        self.id: str = self._about.get("id", self._about["first_use"])
+
+    @staticmethod
+    def path_of(config: PrivacyConfig, label: str) -> Path:
+        """The ledger of the data with this label."""
+        folder = Path(config.directory or default_path("privacy", label).parent).expanduser()
+        return folder.absolute() / f"{file_name(label)}.ledger"
 
     def close(self) -> None:
         """Release the lock; no further step can be taken."""
@@ -83,60 +125,159 @@ class BudgetFile:
         """What is guaranteed, what is left and what is not covered, a sentence each."""
         budget, config = self.budget, self._config
         epsilon, found = budget.guarantee()
-        return [
-            f"all that this node sends is differentially private for each training record, with "
+        subject = "all that this node sends is"
+        if self._history:
+            subject = "the steps that this node takes now are"
+        lines = [
+            f"{subject} differentially private for each training record, with "
             f"epsilon {round_up(epsilon):g} and delta {config.delta:g}, whoever sees it",
+            self._history,
             f"whoever sees it all and knows your other records detects at most "
             f"{round_up(100 * found, 1):g} % of them, at 1 % false alarms",
             f"{budget.steps_left} of {config.steps} steps left, epsilon {round_up(budget.spent):g} "
             "spent; then this node trains no more, and goes on mixing",
-            f"not covered: {NOT_COVERED}",
-            f"evidence: {self.evidence}",
         ]
+        if config.sample_rate < 1:
+            lines.append(
+                "with privacy.sample_rate, epsilon is an upper bound that is not tight: the steps "
+                "have more noise than it needs"
+            )
+        lines.append(f"leaves without noise: {self._without_noise(_shown(self._layout_facts))}")
+        lines.append(f"not covered: {self._not_covered()}")
+        lines.append(f"evidence: {self.evidence}")
+        return [line for line in lines if line]
 
-    def _open(self) -> Ledger:
+    def record_start(self, facts: Mapping[str, str], history: str) -> None:
+        """Add to `describe` and to the evidence what a node begins with.
+
+        Args:
+            facts: of the model's layout, which peers may ask for.
+            history: why the guarantee may not hold for all that the weights have learnt; or empty.
+
+        Raises:
+            StateError: the evidence cannot be written.
+        """
+        self._layout_facts = facts
+        self._history = history
+        self._about["facts"] = sorted({*self._about.get("facts", ()), *facts})
+        if history:
+            self._about["has_earlier_weights"] = True
+        self._save_evidence()
+
+    def record_change(self, change: str) -> None:
+        """Add a change of protection to the evidence.
+
+        Raises:
+            StateError: it cannot be written.
+        """
+        self._about["changes"] = [*self._about["changes"], f"{_now()} {change}"]
+        self._save_evidence()
+
+    def _save_evidence(self) -> None:
         try:
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError:
-            raise StateError(
-                f"another node of this device trains on '{self._about['data']}'; stop it, or if "
-                "these are other records, name them with privacy.data"
-            ) from None
-        close_on_fork(self._lock)
-        if not (self._path.exists() or self.evidence.exists()):
-            return Ledger()
-        ledger, self._about = _read(self._path)
-        return ledger
+            self._save(self.budget.ledger)
+        except OSError as error:
+            raise StateError(f"{self.evidence} cannot be written: {error.strerror}") from None
 
-    def _foreign(self, prints: Prints) -> NDArray[np.bool_]:
-        """Find the records that another label accounts for, as after renaming a task file."""
+    def recognise(self, prints: Hashes, ids: Hashes | None) -> None:
+        """Keep known records from a second budget under another label or other ids.
+
+        Only a start is refused. Later an overlap is reported, since one record must not decide
+        whether others are trained on.
+
+        Raises:
+            StateError: they seem to have a budget already, or cannot be recognised.
+            OSError: the ledger cannot be saved.
+        """
+        is_start, self._is_start = self._is_start, False
         if self._config.data is None and not prints.any():
             raise StateError(
                 "records that are not (x, y) arrays cannot be recognised; name them with "
                 "privacy.data, and give the same name whenever they are trained on"
             )
-        found = np.zeros(len(prints), bool)
-        for path in set(self._path.parent.glob("*.ledger")) - {self._path}:
-            ledger, about = _read(path)
-            theirs = ledger.prints()
-            found |= np.isin(prints, theirs[theirs != 0])
-            if found.mean() > 0.5:
-                raise StateError(
-                    f"these records have a privacy budget already, as '{about['data']}'; continue "
-                    f"it with --set privacy.data='{about['data']}'"
-                )
-        return found
+        if is_start and ids is not None:
+            self._check_ids(prints, ids)
+        new = prints[(prints != 0) & ~np.isin(prints, self._prints)]
+        if not len(new):
+            return
+        for path in sorted(set(self._path.parent.glob("*.ledger")) - {self._path}):
+            other = _read(path)
+            if equal := int(np.isin(new, other.prints).sum()):
+                is_meant = self._config.data is not None and 2 * equal <= len(prints)
+                self._overlap(other.about["data"], equal, is_refused=is_start and not is_meant)
+        self._prints = np.union1d(self._prints, new)
+        if self.budget.ledger.cohorts:
+            self._save(self.budget.ledger)
+
+    def _check_ids(self, prints: Hashes, ids: Hashes) -> None:
+        known = self.budget.ledger.ids()
+        has_lost_ids = len(known) and not np.isin(ids, known).any()
+        is_distinctive = len(np.unique(prints)) > 0.9 * len(prints)  # unlike a few categories
+        if has_lost_ids and is_distinctive and np.isin(prints, self._prints).mean() > 0.5:
+            raise StateError(
+                f"these records have a privacy budget as '{self.label}', but under other ids; "
+                "record_ids() must give a record the same id at every start"
+            )
+
+    def _overlap(self, label: str, equal: int, *, is_refused: bool) -> None:
+        if is_refused:
+            raise StateError(
+                f"{equal:,} of these records have a privacy budget already, as '{label}'; continue "
+                f"it with --set privacy.data={shlex.quote(label)}. If they only look alike, give "
+                "these a privacy.data and, if most do, a privacy.directory of their own"
+            )
+        log.warning(
+            "privacy: %d records equal some of '%s'; if they are the same, their epsilons add up",
+            equal,
+            label,
+        )
+        self._about["overlaps"] = sorted({*self._about["overlaps"], label})
+
+    def _without_noise(self, facts: list[str]) -> str:
+        items = [*facts, "the model's shape", "this node's name, settings and budget"]
+        items.append("timing, and so roughly how many records there are")
+        if self.budget.ledger.ids().size:
+            items.append("that records with new ids have arrived")
+        if self._config.test == "public":
+            items.append("test results")
+        return "; ".join(items)
+
+    def _not_covered(self) -> str:
+        items = [NOT_COVERED]
+        items += [f"records that are also in '{label}'" for label in self._about["overlaps"]]
+        if self._about["changes"]:
+            items.append("what was sent under another protection, as the evidence lists it")
+        if self._about.get("has_earlier_weights"):
+            items.append("steps that another budget, or none, paid for before a node was resumed")
+        return "; ".join(items)
+
+    def _open(self) -> _Content:
+        try:
+            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError:
+            raise StateError(
+                f"another node of this device trains on '{self.label}'; stop it, or if "
+                "these are other records, name them with privacy.data"
+            ) from None
+        close_on_fork(self._lock)
+        if self._path.exists() or self.evidence.exists():
+            return _read(self._path)
+        about = {"data": self.label, "id": secrets.token_hex(8), "first_use": _now(), "swarms": []}
+        return _Content(about, Ledger(), NO_HASHES)
 
     def _save(self, ledger: Ledger) -> None:
         if self._lock.closed:
             raise OSError(0, "the node has stopped")
-        cohorts = [(_bytes(c.prints), c.size, [*c.spent.items()]) for c in ledger.cohorts]
-        packed = msgpack.packb([self._about, cohorts, _bytes(ledger.latest)])
+        packed = _pack(_Content(self._about, ledger, self._prints))
         facts = self._facts(ledger)
+        lists = {
+            "swarms": ", ".join(facts["swarms"]),
+            "changes": "".join(f"Changed: {change}\n" for change in facts["changes"]),
+        }
         for suffix, content in (
             (".ledger", blake2b(packed).digest() + packed),
             (".json", json.dumps(facts, indent=2).encode()),
-            (".txt", _EVIDENCE.format_map(facts | {"swarms": ", ".join(facts["swarms"])}).encode()),
+            (".txt", _EVIDENCE.format_map(facts | lists).encode()),
         ):
             with atomic_write(self._path.with_suffix(suffix), private=True) as file:
                 file.write(content)
@@ -148,14 +289,16 @@ class BudgetFile:
             for c in ledger.cohorts
         ]
         return self._about | {
+            "format": FORMAT,
             "last_use": _now(),
             "version": __version__,
             "epsilon_spent": round_up(ledger.epsilon(config.delta), 4),
             "epsilon_limit": config.epsilon,
             "delta": config.delta,
-            "steps": max(sum(cohort.spent.values()) for cohort in ledger.cohorts) - 1,
+            "steps": max([0, *(sum(cohort.spent.values()) - 1 for cohort in ledger.cohorts)]),
             "gaussian_releases_by_cohort": accounts,
-            "not_covered": NOT_COVERED,
+            "without_noise": self._without_noise(list(self._about.get("facts", ()))),
+            "not_covered": self._not_covered(),
         }
 
 
@@ -166,11 +309,13 @@ Data:    {data}
 Swarms:  {swarms}
 Period:  {first_use} to {last_use}
 Spent:   epsilon {epsilon_spent:g} at delta {delta:g}; the limit is {epsilon_limit:g}
-Steps:   no record took part in more than {steps} training steps and one count
-
+Steps:   no record took part in more than {steps} training steps or statistics, and one count
+{changes}
 In each step, every record's contribution was bounded and random noise was added. Adding or removing
 one record changes the probability of any set of models that these runs could have sent by a factor
 of at most e^epsilon, plus delta. This holds against any group of neighbours, and the public.
+
+Sent without noise: {without_noise}.
 
 Not covered: {not_covered}.
 
@@ -178,26 +323,64 @@ This file is the device's own account. It is not signed, and is no statement of 
 """
 
 
-def _read(path: Path) -> tuple[Ledger, dict[str, Any]]:
+def _shown(facts: Mapping[str, str]) -> list[str]:
+    return [f"{name} ({shorten(text, 200, placeholder=' ...')})" for name, text in facts.items()]
+
+
+def _pack(content: _Content) -> bytes:
+    cohorts = [
+        {
+            "ids": None if cohort.ids is None else _bytes(cohort.ids),
+            "size": cohort.size,
+            "spent": [*cohort.spent.items()],
+            "arrivals": cohort.arrivals,
+        }
+        for cohort in content.ledger.cohorts
+    ]
+    fields = {"format": FORMAT, "about": content.about, "cohorts": cohorts}
+    return bytes(msgpack.packb(fields | {"prints": _bytes(content.prints)}))
+
+
+def _read(path: Path) -> _Content:
     try:
         content = path.read_bytes()
         checksum, packed = content[:_CHECKSUM_BYTES], content[_CHECKSUM_BYTES:]
         if blake2b(packed).digest() != checksum:
             raise ValueError("it is damaged")
-        about, accounts, latest = msgpack.unpackb(packed, use_list=False)
-        cohorts = (
-            Cohort(np.frombuffer(p, "<u8"), size, dict(spent)) for p, size, spent in accounts
-        )
-        return Ledger(tuple(cohorts), np.frombuffer(latest, "<u8")), about
-    except (OSError, ValueError, TypeError) as error:
+        fields = msgpack.unpackb(packed, use_list=False)
+        if isinstance(fields, tuple):
+            return _from_format_1(*fields)
+        if fields["format"] == FORMAT:
+            cohorts = tuple(map(_cohort, fields["cohorts"]))
+            return _Content(fields["about"], Ledger(cohorts), _hashes(fields["prints"]))
+    except (OSError, ValueError, TypeError, KeyError) as error:
         raise StateError(
             f"{path}: {getattr(error, 'strerror', error)}, so what was spent is not known and "
             "nothing is trained; put back the file as it was last written"
         ) from None
+    raise StateError(
+        f"{path} has format {fields['format']}, and this p2pfl reads up to {FORMAT}; upgrade p2pfl"
+    )
 
 
-def _bytes(prints: Prints) -> bytes:
-    return prints.astype("<u8").tobytes()
+def _cohort(fields: Mapping[str, Any]) -> Cohort:
+    ids = None if fields["ids"] is None else _hashes(fields["ids"])
+    return Cohort(ids, fields["size"], dict(fields["spent"]), fields["arrivals"])
+
+
+def _from_format_1(about: dict[str, Any], accounts: Any, latest: bytes) -> _Content:
+    """Its cohorts were told apart by content; any record may now belong to any of them."""
+    cohorts = tuple(Cohort(None, size, dict(spent)) for _, size, spent in accounts)
+    prints = np.unique(_hashes(b"".join(prints for prints, _, _ in accounts)))
+    return _Content(about, Ledger(cohorts), prints[prints != 0])
+
+
+def _bytes(hashes: Hashes) -> bytes:
+    return hashes.astype("<u8").tobytes()
+
+
+def _hashes(data: bytes) -> Hashes:
+    return np.frombuffer(data, "<u8")
 
 
 def _now() -> str:

@@ -58,7 +58,7 @@ _ZERO_CHECKSUM = b"0" * 32
 _CHECKSUM_SLICE = slice(8 + len(_HEADER_PREFIX), 8 + len(_HEADER_PREFIX) + len(_ZERO_CHECKSUM))
 _COUNTS = ("age", "own_steps", "cycles")
 _REQUIRED = {"blake2b", "format", "swarm", "layout", *_COUNTS}
-_NO_FACTS = {*_REQUIRED, "node", "incarnation", "p2pfl", "is_last", "saved_at", "peers"}
+_NO_FACTS = {*_REQUIRED, "node", "incarnation", "p2pfl", "is_last", "saved_at", "peers", "privacy"}
 _LEARNER = f"{RESERVED}learner:"
 _DTYPES = {
     **{
@@ -120,7 +120,7 @@ class Checkpoints:
     Args:
         directory: must exist and have no other writer.
         layout: the model's parameter layout.
-        swarm, node, incarnation: stored as metadata.
+        swarm, node, incarnation, privacy: stored as metadata; see `privacy_mark.py` for the last.
         wall: returns Unix seconds.
 
     Raises:
@@ -135,6 +135,7 @@ class Checkpoints:
         swarm: str,
         node: str,
         incarnation: int,
+        privacy: str = "unknown",
         wall: Callable[[], float] = time.time,
     ) -> None:
         for name in (entry.name for entry in layout.entries):
@@ -143,7 +144,7 @@ class Checkpoints:
         self._newest, self._previous = directory / NEWEST, directory / PREVIOUS
         self._layout = layout
         self._about = {"format": FORMAT, "swarm": swarm, "layout": layout.digest, "node": node}
-        self._about |= {"incarnation": str(incarnation), "p2pfl": __version__}
+        self._about |= {"incarnation": str(incarnation), "p2pfl": __version__, "privacy": privacy}
         self._about |= {name.replace(" ", "_"): text for name, text in layout.facts.items()}
         self._wall = wall
         # a save cancelled at shutdown may still be running when the final save starts

@@ -5,6 +5,7 @@
     lock                      held (flock) while a node runs; contains the process id
     checkpoint*.safetensors   checkpoint_file.py
     journal.sqlite            journal.py
+    protection.json           protection.py
 
 The incarnation is incremented and synced before the node sends anything: peers trust the highest
 one (SWIM, Das et al., DSN 2002), and reusing one would sign two models with the same number. If
@@ -41,6 +42,7 @@ from p2pfl.lan.storage.checkpoint_file import newest
 IDENTITY = "identity.json"
 LOCK = "lock"
 JOURNAL = "journal.sqlite"
+FORMAT = 2
 
 NAME_BYTES_MAX = 200
 """Longest file name derived from a swarm or node name; file systems allow 255 bytes."""
@@ -306,11 +308,16 @@ def _read_identity(path: Path) -> Identity | None:
     try:
         fields = json.loads(data)
         fields.pop("checksum", None)
-        identity = Identity.model_validate(fields)
+        is_newer = data == _serialise(fields) and fields.get("format", FORMAT) > FORMAT
+        identity = None if is_newer else Identity.model_validate(fields)
     except ValidationError as error:
         raise StateError(f"{explain(error, Identity, str(file))}; {fix}") from None
     except (ValueError, AttributeError, TypeError, RecursionError):
         raise StateError(f"{file} is damaged: not the JSON that was written; {fix}") from None
+    if identity is None:
+        raise StateError(
+            f"{file} has format {fields['format']}, and this p2pfl reads {FORMAT}; upgrade p2pfl"
+        )
     if data != _serialise(fields):
         raise StateError(f"{file} is damaged: its checksum does not match; {fix}")
     return identity

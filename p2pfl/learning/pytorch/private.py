@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import logging
 import warnings
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -22,11 +21,10 @@ from torch.func import functional_call, grad, vmap
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.parameters import chunks
 from p2pfl.errors import TaskError
 from p2pfl.learning.data import Data
 from p2pfl.learning.loop_learner import LoopLearner, Weights
-from p2pfl.learning.private import Mechanism, Sum, sum_clipped
+from p2pfl.learning.private import Mechanism, Sum, is_out_of_memory, sum_clipped
 from p2pfl.learning.pytorch.data import Loader
 from p2pfl.learning.pytorch.device import Device, seeded
 from p2pfl.learning.pytorch.loss import Forward
@@ -101,7 +99,7 @@ class PrivateBackward:
         self._trained = {n: p for n, p in self._loss.named_parameters() if p.requires_grad}
         self._sizes = [parameter.numel() for parameter in self._trained.values()]
         self._at_once = min(_RECORDS_AT_ONCE, _VALUES_AT_ONCE // sum(self._sizes))
-        self._has_warned = False
+        self._single = mechanism.single_records
         if not loader.is_arrays:
             self._at_once = 1
         state = dict(module.named_buffers()) | self._trained
@@ -119,7 +117,11 @@ class PrivateBackward:
     def __call__(self, loader: Loader) -> float:
         """Charge one step and set the gradients; return 0, since the loss is not private."""
         check_layers(self._loss.module)
-        with seeded(self._mechanism.seed(), self._device.device), torch.enable_grad():
+        with (
+            seeded(self._mechanism.seed(), self._device.device),
+            self._mechanism.secret_draws(),
+            torch.enable_grad(),
+        ):
             gradient = self._mechanism.gradient(partial(self.clipped_sum, loader))
         parts = torch.from_numpy(gradient).split_with_sizes(self._sizes)
         for parameter, part in zip(self._trained.values(), parts, strict=True):
@@ -127,22 +129,31 @@ class PrivateBackward:
         return 0.0
 
     def clipped_sum(self, loader: Loader, rows: NDArray[np.intp], clip: float) -> Sum:
-        """A `private.ClippedSum`; a record on which the user's code raises counts as zero."""
+        """A `private.ClippedSum`; a record on which the user's code raises counts as zero.
+
+        Raises:
+            TaskError: the device has too little memory for a single record.
+        """
         total = np.zeros(sum(self._sizes))
-        for at in chunks(len(rows), max(self._at_once, 1)):
-            with suppress(Exception):
-                total += sum_clipped(self._gradients(loader, rows[at]), clip)
-                continue
-            for row in rows[at]:
+        done = 0
+        while done < len(rows):
+            some = rows[done : done + max(self._at_once, 1)]
+            if self._at_once <= 1:
+                self._single.add(total, partial(self._one, loader), some, clip)
+            else:
                 try:
-                    total += sum_clipped(self._gradients(loader, np.array([row])), clip)
-                except Exception as error:  # stopping would tell the neighbours of this record
-                    if not self._has_warned:
-                        log.warning(
-                            "record %d is left out, as are others that fail: %s", row, error
-                        )
-                    self._has_warned = True
+                    total += sum_clipped(self._gradients(loader, some), clip)
+                except Exception as error:
+                    if is_out_of_memory(error):
+                        self._at_once //= 2
+                        continue
+                    self._single.add(total, partial(self._alone, loader), some, clip)
+            done += len(some)
         return total
+
+    def _alone(self, loader: Loader, row: int) -> NDArray[np.float32]:
+        """The (1, d) gradient of one record, rounded as among others."""
+        return self._gradients(loader, np.array([row]))
 
     def _gradients(self, loader: Loader, rows: NDArray[np.intp]) -> NDArray[np.float32]:
         if self._at_once <= 1:

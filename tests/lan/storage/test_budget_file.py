@@ -3,22 +3,32 @@
 import json
 import os
 from contextlib import closing, contextmanager, suppress
+from hashlib import blake2b
 from itertools import count
 
+import msgpack
+import numpy as np
 import pytest
 
 from p2pfl.config import PrivacyConfig
 from p2pfl.errors import LearnerError, StateError
 from p2pfl.lan.storage.budget_file import BudgetFile
-from tests.core.test_privacy import admit
 
 
 @contextmanager
-def opened(folder, label="ward.3", records=(1, 124)):
-    config = PrivacyConfig(epsilon=3, steps=600, directory=str(folder))
+def opened(folder, label="ward.3", records=(1, 124), ids=None, **plan):
+    config = PrivacyConfig(epsilon=3, steps=600, directory=str(folder), **plan)
     with closing(BudgetFile(config, label, "clinic")) as file:
-        admit(file.budget, *records)
+        prints = np.arange(*records, dtype=np.uint64)
+        hashes = None if ids is None else np.arange(*ids, dtype=np.uint64)
+        file.recognise(prints, hashes)
+        file.budget.admit(len(prints), lambda count, _: count, hashes)
         yield file.budget
+
+
+def write_ledger(folder, fields):
+    packed = msgpack.packb(fields)
+    (folder / "ward.3.ledger").write_bytes(blake2b(packed).digest() + packed)
 
 
 @pytest.mark.parametrize("failure", [SystemExit, OSError])
@@ -73,5 +83,44 @@ def test_the_same_records_get_no_second_budget(tmp_path):
         pass
     with pytest.raises(StateError, match="cannot be recognised"), opened(tmp_path, "set", (1,)):
         pass
-    with opened(tmp_path, "overlapping", (114, 214)) as budget:
-        assert budget.take()[0].tolist() == list(range(10, 100))
+    with pytest.raises(StateError, match="10 of these"), opened(tmp_path, "shard", (114, 214)):
+        pass
+
+
+def test_an_overlap_under_a_given_label_is_named_in_the_evidence(tmp_path, caplog):
+    with opened(tmp_path), opened(tmp_path, "other", (114, 214), data="other"):
+        assert "10 records equal some of 'ward.3'" in caplog.text
+    assert "records that are also in 'ward.3'" in (tmp_path / "other.txt").read_text()
+
+
+def test_known_records_under_new_ids_are_refused(tmp_path):
+    with opened(tmp_path, ids=(0, 123)):
+        pass
+    with pytest.raises(StateError, match="under other ids"), opened(tmp_path, ids=(500, 623)):
+        pass
+
+
+def test_a_ledger_of_0_2_keeps_what_each_of_its_cohorts_has_spent(tmp_path):
+    about = {"data": "ward.3", "first_use": "2026-01-01T00:00:00+00:00", "swarms": ["old"]}
+    prints = np.arange(1, 124, dtype="<u8")
+    cohorts = [
+        (prints[:60].tobytes(), 61.5, [((1.0, 24.13), 150)]),
+        (prints[60:].tobytes(), 58.5, [((1.0, 24.13), 30)]),
+    ]
+    write_ledger(tmp_path, [about, cohorts, prints.tobytes()])
+    for _ in range(2):
+        with opened(tmp_path) as budget:
+            assert budget.spent == pytest.approx(2.03, abs=0.02)
+            assert 295 < budget.steps_left <= 302
+            assert budget.take()[1] == 120
+    facts = json.loads((tmp_path / "ward.3.json").read_text())
+    assert (facts["format"], facts["swarms"]) == (2, ["clinic", "old"])
+    assert facts["first_use"] == about["first_use"]
+    with pytest.raises(StateError, match="already"), opened(tmp_path, "renamed"):
+        pass
+
+
+def test_a_ledger_of_a_later_format_asks_for_an_upgrade(tmp_path):
+    write_ledger(tmp_path, {"format": 3})
+    with pytest.raises(StateError, match=r"has format 3.*upgrade p2pfl"), opened(tmp_path):
+        pass

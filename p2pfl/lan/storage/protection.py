@@ -1,0 +1,355 @@
+"""How a state directory is protected, so that a forgotten option cannot expose its model or data.
+
+protection.json holds the kind of access and the privacy settings of the latest start, and no
+secret. A start that has less, or that would send weights trained without noise under the guarantee,
+is refused unless `change_protection` asks for it. Of a directory without the file, the invitation,
+task.json and the journal tell what they can.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import shlex
+import shutil
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from itertools import count
+from pathlib import Path
+from typing import Literal
+
+from pydantic import BaseModel, ConfigDict
+
+from p2pfl.config import DeviceConfig, PrivacyConfig
+from p2pfl.errors import ConfigError, ProtectionError, StateError
+from p2pfl.files import read_bounded
+from p2pfl.lan.credentials.invitation import INVITATION_FILE, Access, Invitation
+from p2pfl.lan.storage import journal, privacy_mark
+from p2pfl.lan.storage.atomic_write import atomic_write, sync_directory
+from p2pfl.lan.storage.budget_file import BudgetFile
+from p2pfl.lan.storage.checkpoint_file import FROZEN
+from p2pfl.lan.storage.identity import JOURNAL
+
+log = logging.getLogger(__name__)
+
+PROTECTION = "protection.json"
+FORMAT = 1
+_TASK_FILE = "task.json"
+_MODELS = ("checkpoint*.safetensors", "models/*.safetensors")
+_LEARNT = ("checkpoint*", "models", "journal*")
+"""All that may hold what was computed from the records."""
+
+
+class Protection(BaseModel):
+    """The content of protection.json.
+
+    Attributes:
+        access: what admits a member; "unknown" only of a directory without the file.
+        tag: the public identifier of the key or certificate.
+        options: those that gave the key or certificate, if they name a file.
+        privacy: the settings, with the budget's label and directory spelled out; None if unknown.
+        ledger: the id of the budget's ledger; empty if unknown.
+        mark: of the checkpoints that the node writes.
+        changes: those that `change_protection` allowed, with their times.
+    """
+
+    model_config = ConfigDict(frozen=True)
+
+    format: int = FORMAT
+    access: Literal["open", "key", "certificate", "unknown"]
+    tag: str | None = None
+    options: tuple[str, ...] = ()
+    privacy: PrivacyConfig | None = None
+    ledger: str = ""
+    mark: str = ""
+    changes: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Protected:
+    """What holds for a node that may start.
+
+    Attributes:
+        mark: for its checkpoints; see `privacy_mark.py`.
+        history: why the guarantee may not hold for all that the weights have learnt; or empty.
+    """
+
+    mark: str
+    history: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class _Loss:
+    """A protection that a start would drop.
+
+    Attributes:
+        text: completes "state directory D ...".
+        options: to add, so that it stays.
+        remedy: how else it stays, where no added option can do that.
+    """
+
+    text: str
+    options: tuple[str, ...] = ()
+    remedy: str = ""
+
+
+_EXPOSED = _Loss(
+    "holds weights that were trained without noise, which epsilon cannot cover",
+    remedy="leave --epsilon out",
+)
+
+
+def protect(
+    path: Path, config: DeviceConfig, access: Access, budget: BudgetFile | None
+) -> Protected:
+    """Compare a start with the protection of its locked state directory, and store the new one.
+
+    Raises:
+        ProtectionError: it would drop a protection unasked; nothing has changed.
+        StateError: the file is damaged or cannot be written.
+    """
+    stored = _read(path)
+    before = stored or _inferred(path)
+    now = _of_start(config, access, budget)
+    marks = _marks(path, before)
+    losses = _access_losses(before, now, path) + _privacy_losses(before, now, config)
+    is_exposed = budget is not None and _has_trained_plainly(path, before, marks, stored is None)
+    if is_exposed:
+        losses.append(_EXPOSED)
+    if losses and not config.change_protection:
+        raise _refusal(path, losses)
+    changes = before.changes
+    if losses:
+        change = f"{_sentence(path, losses)}. Changed on request to {_summary(now)}"
+        _report(change, before, budget, config.swarm)
+        log.warning("%s", change)
+        changes += (f"{datetime.now(UTC).isoformat(timespec='seconds')} {change}",)
+    elif config.change_protection:
+        log.warning("--change-protection changes nothing; leave it out, or it will hide a mistake")
+    elif stored is None and marks and (before.access == "unknown" or before.privacy is None):
+        log.warning(
+            "it is unknown whether state directory %s had %s; from now on it remembers this start",
+            path,
+            "a key or epsilon" if before.access == "unknown" else "an epsilon",
+        )
+    if marks and _is_other_budget(before, now, config):
+        marks.add(privacy_mark.UNKNOWN)
+    protected = _protected(set() if is_exposed else marks, budget)
+    now = now.model_copy(update={"mark": protected.mark, "changes": changes})
+    try:
+        if is_exposed:
+            log.warning("the node begins anew; what it had learnt is in %s", _set_aside(path))
+        if now != stored:
+            with atomic_write(path / PROTECTION, private=True) as file:
+                file.write(now.model_dump_json(indent=2).encode())
+    except OSError as error:
+        raise StateError(f"{path / PROTECTION} cannot be written: {error.strerror}") from None
+    return protected
+
+
+def _marks(path: Path, before: Protection) -> set[str]:
+    """The marks of all weights that the node may continue from."""
+    files = [file for pattern in _MODELS for file in path.glob(pattern)]
+    found = [*map(privacy_mark.read, files), before.mark] if files else []
+    return {mark for mark in found if mark}
+
+
+def _protected(marks: set[str], budget: BudgetFile | None) -> Protected:
+    if budget is None:
+        return Protected(privacy_mark.NONE)
+    own = privacy_mark.private(budget.budget.guarantee()[0], budget.budget.config.delta)
+    mark = privacy_mark.weakest([own, *marks])
+    if mark == own:
+        return Protected(mark)
+    if mark != privacy_mark.UNKNOWN:
+        return Protected(mark, f"the weights that it continues from have {mark}")
+    return Protected(
+        mark,
+        "the history of the weights that it continues from is unknown (of p2pfl 0.2, or of another "
+        "budget): epsilon covers them only if this budget paid for all their steps; another "
+        "--state-dir begins without them",
+    )
+
+
+# --- comparing -----------------------------------------------------------------------------------
+
+
+def _of_start(config: DeviceConfig, access: Access, budget: BudgetFile | None) -> Protection:
+    privacy = config.privacy
+    if budget is not None:
+        located = {"data": budget.label, "directory": str(budget.evidence.parent)}
+        privacy = privacy.model_copy(update=located)
+    kind: Literal["open", "key", "certificate"] = "open"
+    options: tuple[str, ...] = ()
+    if access.cert is not None:
+        kind = "certificate"
+        options = "--cert", str(access.cert.absolute())
+    elif access.swarm_key is not None:
+        kind = "key"
+        if config.key_file is not None:
+            options = "--key-file", str(Path(config.key_file).absolute())
+    ledger = "" if budget is None else budget.id
+    return Protection(access=kind, tag=access.tag, options=options, privacy=privacy, ledger=ledger)
+
+
+def _access_losses(before: Protection, now: Protection, path: Path) -> list[_Loss]:
+    if before.tag in (None, now.tag):
+        return []
+    had = f"was protected by the {before.access} of {before.tag}"
+    if now.tag is not None:
+        text = f"{had}, and this start would share its model under the {now.access} of {now.tag}"
+        return [_Loss(text, remedy=f"give the {before.access} of {before.tag}")]
+    options = before.options
+    if before.access == "key" and not (options and Path(options[1]).exists()):
+        options = "--join", str(path / INVITATION_FILE)
+    text = f"{had}, and this start would open its model to anybody on the network"
+    return [_Loss(text, options, "" if options else "add --cert FILE")]
+
+
+def _privacy_losses(before: Protection, now: Protection, config: DeviceConfig) -> list[_Loss]:
+    old, new = before.privacy, now.privacy
+    if old is None or old.epsilon is None or new is None:
+        return []
+    had = f"was trained with epsilon {old.epsilon:g} and delta {old.delta:g}"
+    settings = old.model_dump(exclude_defaults=True, exclude={"epsilon"})
+    if new.epsilon is None:
+        options = ("--epsilon", f"{old.epsilon:g}", *_as_options(settings))
+        return [_Loss(f"{had}, and this start would train without noise", options)]
+    losses = []
+    if new.epsilon > old.epsilon or new.delta > old.delta:
+        options = ("--epsilon", f"{old.epsilon:g}")
+        if new.delta > old.delta:
+            options += _as_options({"delta": old.delta})
+        text = f"{had}, and this start would allow epsilon {new.epsilon:g} and delta {new.delta:g}"
+        losses.append(_Loss(text, options))
+    if _is_other_budget(before, now, config):
+        text = f"spends the budget '{old.data}' in {old.directory}, and this start has another"
+        if (old.data, old.directory) == (new.data, new.directory):
+            losses.append(_Loss(f"{text} there", remedy="put back the budget's files"))
+        else:
+            losses.append(_Loss(text, _as_options({"data": old.data, "directory": old.directory})))
+    return losses
+
+
+def _is_other_budget(before: Protection, now: Protection, config: DeviceConfig) -> bool:
+    """Whether the budget was lost or forgotten; a new label that is given names other records."""
+    if not (before.ledger and now.ledger and before.privacy) or before.ledger == now.ledger:
+        return False
+    return config.privacy.data in (None, before.privacy.data)
+
+
+def _has_trained_plainly(path: Path, before: Protection, marks: set[str], is_old: bool) -> bool:
+    if privacy_mark.NONE in marks or (before.privacy is not None and not before.privacy.is_on):
+        return True
+    if is_old:  # a private cycle records no loss
+        with suppress(StateError):
+            losses = (row["loss"] for row in journal.read(path / JOURNAL, "cycle"))
+            return any(loss is not None and math.isfinite(loss) for loss in losses)
+    return False
+
+
+def _as_options(settings: dict[str, object]) -> tuple[str, ...]:
+    given = {key: value for key, value in settings.items() if value is not None}
+    texts = (f"privacy.{key}={json.dumps(v, ensure_ascii=False)}" for key, v in given.items())
+    return tuple(word for text in texts for word in ("--set", text))
+
+
+def _sentence(path: Path, losses: list[_Loss]) -> str:
+    return f"state directory {path} {'; it '.join(loss.text for loss in losses)}"
+
+
+def _refusal(path: Path, losses: list[_Loss]) -> ProtectionError:
+    options = tuple(word for loss in losses for word in loss.options)
+    remedies = [loss.remedy for loss in losses if loss.remedy]
+    keep = [f"add {shlex.join(options)}"] if options else []
+    change = "If the change is meant, add --change-protection once (Python: change_protection=True)"
+    if _EXPOSED in losses:
+        change += ": the node then sets these weights aside and begins anew"
+    return ProtectionError(
+        f"{_sentence(path, losses)}. To go on as before, {' and '.join(keep + remedies)}. {change}",
+        options=() if remedies else options,
+    )
+
+
+def _summary(protection: Protection) -> str:
+    access = f"the {protection.access} of {protection.tag}" if protection.tag else "no key"
+    epsilon = protection.privacy and protection.privacy.epsilon
+    return f"{access} and {f'epsilon {epsilon:g}' if epsilon else 'no epsilon'}"
+
+
+# --- changing ------------------------------------------------------------------------------------
+
+
+def _report(change: str, before: Protection, budget: BudgetFile | None, swarm: str) -> None:
+    """Record a change in the evidence of the budget so far, and of the one from now on."""
+    if budget is not None:
+        budget.record_change(change)
+    old = before.privacy
+    if old is None or not old.is_on or old.data is None:
+        return
+    ledger = BudgetFile.path_of(old, old.data)
+    if ledger.exists() and not (budget and ledger.samefile(budget.evidence.with_suffix(".ledger"))):
+        with closing(BudgetFile(old, old.data, swarm)) as earlier:
+            earlier.record_change(change)
+
+
+def _set_aside(path: Path) -> Path:
+    """Move all that was learnt to a new directory inside, from which `p2pfl export` still works."""
+    folder = next(f for n in count(1) if not (f := path / f"without-noise-{n}").exists())
+    folder.mkdir(mode=0o700)
+    for name in (FROZEN, _TASK_FILE):
+        with suppress(FileNotFoundError):
+            shutil.copy2(path / name, folder)
+    for file in [file for pattern in _LEARNT for file in path.glob(pattern)]:
+        file.rename(folder / file.name)
+    sync_directory(folder)
+    sync_directory(path)
+    return folder
+
+
+# --- reading -------------------------------------------------------------------------------------
+
+
+def _read(path: Path) -> Protection | None:
+    file = path / PROTECTION
+    try:
+        fields = json.loads(read_bounded(file))
+        if (found := fields["format"]) == FORMAT:
+            return Protection.model_validate(fields)
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError, TypeError, LookupError, RecursionError):
+        raise StateError(
+            f"{file} is damaged; put back a copy of it, or delete it and start with the key and "
+            "epsilon that this node had"
+        ) from None
+    raise StateError(f"{file} has format {found}, and this p2pfl reads {FORMAT}; upgrade p2pfl")
+
+
+def _inferred(path: Path) -> Protection:
+    """The protection of the latest start, as far as the other files tell it."""
+    privacy = _privacy_of_task(path)
+    try:
+        invitation = Invitation.parse(read_bounded(path / INVITATION_FILE).decode())
+    except (OSError, ConfigError, UnicodeDecodeError):
+        return Protection(access="unknown", privacy=privacy)
+    if invitation.key is not None:
+        return Protection(access="key", tag=invitation.key.tag, privacy=privacy)
+    if invitation.tag is not None:
+        return Protection(access="certificate", tag=invitation.tag, privacy=privacy)
+    return Protection(access="open", privacy=privacy)
+
+
+def _privacy_of_task(path: Path) -> PrivacyConfig | None:
+    """None for a joined loop, whose task.json is empty."""
+    try:
+        task = json.loads(read_bounded(path / _TASK_FILE))
+        privacy = PrivacyConfig.model_validate(task["privacy"])
+        if not privacy.is_on or privacy.data is not None:
+            return privacy
+        shard = f"-{task['shard'].replace('/', '-of-')}" if task["shard"] else ""
+        return privacy.model_copy(update={"data": Path(task["task"]).name + shard})
+    except (OSError, ValueError, TypeError, LookupError, AttributeError, RecursionError):
+        return None

@@ -1,0 +1,144 @@
+"""Calls a task's data functions: at the start, and again while it trains."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from inspect import isfunction
+from typing import Any
+
+import numpy as np
+
+from p2pfl.core.budget import Hashes
+from p2pfl.errors import TaskError
+from p2pfl.learning import private_data
+from p2pfl.learning.data import (
+    Data,
+    Schema,
+    as_data,
+    count,
+    fingerprints,
+    shard_of,
+    subset,
+)
+from p2pfl.learning.partition import Shard
+from p2pfl.learning.private import Mechanism
+from p2pfl.learning.task_type import Task
+from p2pfl.learning.user_code import Wrapper, user_errors
+from p2pfl.learning.validation import Arrays, checked_data
+from p2pfl.ports import Learner
+
+log = logging.getLogger(__name__)
+
+
+def read_data(task: Task, name: str, schema: Schema | None = None) -> tuple[Data, Schema]:
+    """Call `train_data` or `test_data`, and validate the result against an earlier `schema`.
+
+    Raises:
+        TaskError: the function raised, or what it gives cannot be used.
+    """
+    return checked(task, name, call_data(task, name)[0], schema)
+
+
+def call_data(task: Task, name: str, *, is_start: bool = False) -> tuple[Any, Hashes | None]:
+    """What a data function gives, and the ids of a private task's training records."""
+    with user_errors(f"{name}()", task.path):
+        given = getattr(task, name)()
+        if not task.is_private:
+            return given, None
+        ids = private_data.record_ids(task, given) if name == "train_data" else None
+        return private_data.with_listed_columns(task, given, is_start=is_start), ids
+
+
+def checked(task: Task, name: str, given: Any, schema: Schema | None = None) -> tuple[Data, Schema]:
+    """Validate what a data function gave, as `read_data` does."""
+    function, where = getattr(task, name), f"{task.name}: {name}()"
+    with user_errors(f"{name}()", task.path):
+        found = Schema.of(given, setting_value(task.classes))
+        if schema is not None:
+            schema.check(found, given, where)
+        return as_data(given, function, schema or found, where), schema or found
+
+
+def setting_value(setting: Any) -> Any:
+    """A setting of a task, which may be given as a function."""
+    return setting() if isfunction(setting) else setting
+
+
+class Reloading(Wrapper):
+    """A learner whose `train_data()` is called again while it trains."""
+
+    def __init__(
+        self, inner: Learner, task: Task, schema: Schema, shard: Shard | None, train: Data
+    ) -> None:
+        super().__init__(inner)
+        self.reload_every_s, self.samples = task.reload_every_s, count(train)
+        self._task, self._schema, self._shard = task, schema, shard
+        self._known = Counter(fingerprints(train).tolist())
+
+    def reload(self) -> str:
+        """Train on what `train_data()` gives now; describe the change."""
+        train = self._use_anew()
+        known = Counter(fingerprints(train).tolist())
+        new, dropped = (known - self._known).total(), (self._known - known).total()
+        self._known, self.samples = known, count(train)
+        if not (new or dropped):
+            return ""
+        return f"{self.samples:,} training samples: {new:,} new, {dropped:,} forgotten"
+
+    def _use_anew(self) -> Data:
+        train = shard_of(read_data(self._task, "train_data", self._schema)[0], self._shard)
+        with user_errors("train_data()", self._task.path):
+            self._inner.use(train)
+        return train
+
+
+class PrivateReloading(Reloading):
+    """Leaves bad records out; refusing the reload would let one decide about all the others."""
+
+    def __init__(
+        self, inner: Learner, task: Task, schema: Schema, train: Data, mechanism: Mechanism
+    ) -> None:
+        super().__init__(inner, task, schema, None, train)
+        self._mechanism = mechanism
+        self._like = subset(train, np.arange(1))
+        self._left_out = 0
+
+    def _use_anew(self) -> Data:
+        task = self._task
+        with user_errors("train_data()", task.path):
+            given, ids = call_data(task, "train_data")
+            valid = None
+            if isinstance(self._like, tuple):
+                valid = private_data.valid_records(given, self._schema, self._like)
+            if valid is None:
+                train = checked(task, "train_data", given, self._schema)[0]
+                self._use(train, ids)
+                return train
+            records = len(given[0])
+            private_data.check_id_count(ids, records)
+            train = self._use_known_classes(valid[0], None if ids is None else ids[valid[1]])
+        if (left_out := records - count(train)) not in (0, self._left_out):
+            log.warning("%d records are left out: not numbers, or of no known class", left_out)
+        self._left_out = left_out
+        return train
+
+    def _use_known_classes(self, train: Arrays, ids: Hashes | None) -> Data:
+        """Use the records; only the learner knows its classes, so try without the highest ones."""
+        x, y = checked_data(*train, f"{self._task.name}: train_data()")
+        highest = y.reshape(len(y), -1).max(axis=1)
+        while True:
+            try:
+                self._use((x, y), ids)
+            except TaskError:
+                rows = highest < highest.max()
+                if y.dtype.kind != "i" or not rows.any():
+                    raise
+                x, y, highest = x[rows], y[rows], highest[rows]
+                ids = None if ids is None else ids[rows]
+            else:
+                return x, y
+
+    def _use(self, train: Data, ids: Hashes | None) -> None:
+        self._mechanism.ids = ids
+        self._inner.use(train)
