@@ -18,6 +18,7 @@ from p2pfl.errors import (
     PeerTimeout,
     PeerUnreachable,
     PeerUntimely,
+    ProtectionError,
     StateError,
     TaskError,
     UnknownMessageError,
@@ -47,7 +48,15 @@ def test_the_tree_in_the_docstring_is_the_tree():
 
 
 def test_a_peers_fault_is_never_taken_for_ours():
-    ours = {ConfigError, TaskError, CodeError, StateError, LearnerError, NetworkError}
+    ours = {
+        ConfigError,
+        TaskError,
+        CodeError,
+        StateError,
+        ProtectionError,
+        LearnerError,
+        NetworkError,
+    }
     unreachable = {PeerUnreachable, PeerGone, PeerForeign, PeerUntimely}
     theirs = unreachable | {PeerError, PeerTimeout, WireError, VersionError, UnknownMessageError}
     assert ours | theirs | {P2pflError} == set(DEFINED.values())
