@@ -9,7 +9,6 @@ A budget belongs to the data, not to a swarm or a node, so all of a user's are i
 
 from __future__ import annotations
 
-import fcntl
 import json
 import logging
 import secrets
@@ -31,8 +30,9 @@ from p2pfl.core.budget import NO_HASHES, Budget, Cohort, Hashes, Ledger
 from p2pfl.core.privacy import round_up
 from p2pfl.errors import StateError
 from p2pfl.lan.forks import close_on_fork
-from p2pfl.lan.storage.atomic_write import atomic_write, sync_directory
+from p2pfl.lan.storage.atomic_write import atomic_write
 from p2pfl.lan.storage.identity import default_path, file_name
+from p2pfl.system import LockFile, sync_directory
 
 log = logging.getLogger(__name__)
 
@@ -93,7 +93,7 @@ class BudgetFile:
         try:
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             sync_directory(folder.parent)
-            self._lock = self._path.with_suffix(".lock").open("ab")
+            self._lock = LockFile(self._path.with_suffix(".lock"))
         except OSError as error:
             raise StateError(
                 f"{folder}: {error.strerror}; give another privacy.directory"
@@ -117,8 +117,6 @@ class BudgetFile:
 
     def close(self) -> None:
         """Release the lock; no further step can be taken."""
-        if not self._lock.closed:
-            fcntl.flock(self._lock, fcntl.LOCK_UN)
         self._lock.close()
 
     def describe(self) -> list[str]:
@@ -253,20 +251,24 @@ class BudgetFile:
 
     def _open(self) -> _Content:
         try:
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError:
+            is_ours = self._lock.acquire()
+        except OSError as error:
+            raise StateError(
+                f"{self._path.parent}: {error.strerror}; give another privacy.directory"
+            ) from None
+        if not is_ours:
             raise StateError(
                 f"another node of this device trains on '{self.label}'; stop it, or if "
                 "these are other records, name them with privacy.data"
-            ) from None
-        close_on_fork(self._lock)
+            )
+        close_on_fork(self._lock.file)
         if self._path.exists() or self.evidence.exists():
             return _read(self._path)
         about = {"data": self.label, "id": secrets.token_hex(8), "first_use": _now(), "swarms": []}
         return _Content(about, Ledger(), NO_HASHES)
 
     def _save(self, ledger: Ledger) -> None:
-        if self._lock.closed:
+        if self._lock.file.closed:
             raise OSError(0, "the node has stopped")
         packed = _pack(_Content(self._about, ledger, self._prints))
         facts = self._facts(ledger)

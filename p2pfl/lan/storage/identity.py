@@ -2,7 +2,7 @@
 
     node.key                  the private key; its fingerprint is the node id (keys.py)
     identity.json             node id, incarnation, swarm and model
-    lock                      held (flock) while a node runs; contains the process id
+    lock                      held while a node runs; contains the process id
     checkpoint*.safetensors   checkpoint_file.py
     journal.sqlite            journal.py
     protection.json           protection.py
@@ -16,16 +16,14 @@ in a directory that already existed.
 from __future__ import annotations
 
 import errno
-import fcntl
 import hashlib
 import json
-import os
 import stat
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO, Annotated, Literal
+from typing import Annotated, Literal
 
 import platformdirs
 from pydantic import AliasChoices, BaseModel, ConfigDict, Field, ValidationError
@@ -33,11 +31,12 @@ from pydantic import AliasChoices, BaseModel, ConfigDict, Field, ValidationError
 from p2pfl.configuring import explain
 from p2pfl.core.parameters import Layout
 from p2pfl.errors import StateError
-from p2pfl.files import open_nonblocking, read_bounded
+from p2pfl.files import read_bounded
 from p2pfl.lan.credentials.keys import NODE_KEY, NodeKey
 from p2pfl.lan.forks import close_on_fork
-from p2pfl.lan.storage.atomic_write import TEMPORARY, atomic_write, sync_directory
+from p2pfl.lan.storage.atomic_write import TEMPORARY, atomic_write
 from p2pfl.lan.storage.checkpoint_file import newest
+from p2pfl.system import LockFile, sync_directory
 
 IDENTITY = "identity.json"
 LOCK = "lock"
@@ -93,7 +92,7 @@ class StateDir:
     path: Path
     key: NodeKey
     incarnation: int
-    _lock: IO[str] = field(repr=False)
+    _lock: LockFile = field(repr=False)
 
     @classmethod
     def open(cls, path: Path, *, swarm: str, layout: Layout) -> StateDir:
@@ -112,7 +111,7 @@ class StateDir:
             # check before locking too, so that another node's lock file stays untouched
             _check_owner(_read_identity(path), path, swarm, layout)
             with ExitStack() as on_error:
-                lock = on_error.enter_context(_acquire_lock(path))
+                lock = on_error.enter_context(closing(_acquire_lock(path)))
                 stored = _read_identity(path)
                 _check_owner(stored, path, swarm, layout)
                 _clean_up(path)
@@ -136,8 +135,6 @@ class StateDir:
 
     def close(self) -> None:
         """Release the lock; idempotent."""
-        if not self._lock.closed:
-            fcntl.flock(self._lock, fcntl.LOCK_UN)  # forked DataLoader workers have the file too
         self._lock.close()
 
     def __enter__(self) -> StateDir:
@@ -163,7 +160,7 @@ def node_key(path: Path, *, swarm: str) -> NodeKey:
         stored = _read_identity(path)
         if stored is not None:
             return _load_key(path, stored)
-        with _acquire_lock(path):
+        with closing(_acquire_lock(path)):
             key = NodeKey.create(path / NODE_KEY)
             _write(path, Identity(node=key.node, incarnation=0, swarm=swarm))
     return key
@@ -234,12 +231,8 @@ def is_in_use(path: Path) -> bool:
     Raises:
         OSError: its lock file cannot be read.
     """
-    with open_nonblocking(path / LOCK) as file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return True
-    return False
+    (path / LOCK).stat()  # asking must not create it
+    return LockFile(path / LOCK).is_held_elsewhere()
 
 
 def file_name(text: str) -> str:
@@ -362,7 +355,7 @@ def _clean_up(path: Path) -> None:
             file.chmod(0o600)
 
 
-def _acquire_lock(path: Path) -> IO[str]:
+def _acquire_lock(path: Path) -> LockFile:
     """Create the directory if necessary and lock it until the returned file is closed.
 
     Raises:
@@ -375,24 +368,13 @@ def _acquire_lock(path: Path) -> IO[str]:
     elif not any(path.iterdir()) and not path.stat().st_mode & stat.S_ISVTX:
         with suppress(PermissionError):  # writable, but owned by another user
             path.chmod(0o700)
-    # do not follow a symlink: the file is truncated below
-    handle = os.open(path / LOCK, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
-    file = open(handle, "r+", encoding="ascii", errors="replace")  # noqa: SIM115, PTH123 (held)
-    try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        pid = file.read(32).strip()
-        file.close()
-        holder = f"process {pid}" if pid.isdecimal() else "another process"
-        raise StateError(
-            f"state directory {path} is in use by {holder}; "
-            "stop it, or give this node another --name or --state-dir"
-        ) from None
-    except OSError:
-        file.close()
-        raise
-    file.truncate(0)
-    file.write(f"{os.getpid()}\n")
-    file.flush()
-    close_on_fork(file)
-    return file
+    with ExitStack() as on_error:
+        lock = on_error.enter_context(closing(LockFile(path / LOCK)))
+        if not lock.acquire():
+            raise StateError(
+                f"state directory {path} is in use by {lock.holder()}; "
+                "stop it, or give this node another --name or --state-dir"
+            )
+        on_error.pop_all()
+    close_on_fork(lock.file)
+    return lock
