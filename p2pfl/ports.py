@@ -21,6 +21,7 @@ from p2pfl.core.events import Event
 from p2pfl.core.messages import Packet, Revocation
 from p2pfl.core.mixing import Mixing
 from p2pfl.core.parameters import Layout, Vector
+from p2pfl.core.settings import Settings
 
 T = TypeVar("T")
 
@@ -100,6 +101,7 @@ class Learner(Protocol):
 
     Attributes:
         layout: names and shapes of the shared arrays.
+        settings: what gives them their meaning besides; may be replaced while it trains.
         summary: tells the user what is shared, private and frozen.
         budget: what its steps are charged to, if they are differentially private.
         has_private: the model has values of its own, so equal weights give unequal models.
@@ -109,6 +111,7 @@ class Learner(Protocol):
     """
 
     layout: Layout
+    settings: Settings = Settings()
     summary: str = ""
     budget: Budget | None = None
     has_private: bool = False

@@ -167,6 +167,7 @@ def node(
     """
     with gc_paused():
         from p2pfl.build import prepare
+        from p2pfl.learning.workers import end_workers
 
     is_task_explicit = options["task"] is not None or any(
         parse_override(one)[0] == "task" for one in settings
@@ -185,6 +186,7 @@ def node(
         sys.stdout.flush()
     # all state is saved: do not wait for an abandoned training step, or for a model library that
     # takes seconds to shut down
+    end_workers()
     os._exit(code)
 
 

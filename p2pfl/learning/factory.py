@@ -225,15 +225,15 @@ def _check_without_torch(task: Task, model: Any) -> None:
 
 
 def _model(task: Task, start: int) -> Any:
-    """Call `model()`, with torch's generator seeded by the swarm's seed."""
+    """Call `model()`, with the global generators seeded by the swarm's seed."""
     if "torch" not in sys.modules:
         model = task.model()
         if "torch" not in sys.modules:
             return model
     # torch may have come in with the call itself: drawn again, now from the seed
-    from p2pfl.learning.pytorch.device import seeded
+    from p2pfl.learning.pytorch.initial import common_draws
 
-    with seeded(start):
+    with common_draws(start, is_exact=task.is_private):
         return task.model()
 
 

@@ -27,11 +27,13 @@ from numpy.typing import NDArray
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import Entry, Layout, Vector, chunks, is_finite
+from p2pfl.core.settings import Settings
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.user_code import user_errors
 from p2pfl.ports import MODEL, Clock, Evaluation, Learner, State, Update, with_prefix
 
 if TYPE_CHECKING:
+    from p2pfl.learning.pytorch.moments import Moments
     from p2pfl.learning.pytorch.weights import ModuleWeights
 
 TIME_SHARE, TIME_SHARE_ALONE = 0.015, 0.001
@@ -75,12 +77,13 @@ class LoopLearner(Learner):
         self._handed_at = -math.inf
         self._loss: Any = math.nan
         self._rate: Callable[[], float] = lambda: 1.0
-        self._capture_moments: Callable[[], Callable[[], State]] = lambda: dict
+        self._moments: Moments | None = None
         if optimizer is not None:
-            from p2pfl.learning.pytorch.optimizer import capture_moments, learning_rate
+            from p2pfl.learning.pytorch.moments import Moments
+            from p2pfl.learning.pytorch.optimizer import learning_rate
 
             self._rate = lambda: learning_rate(optimizer)
-            self._capture_moments = lambda: capture_moments(optimizer)
+            self._moments = Moments()
         self._capture()
 
     # --- called by the node -----------------------------------------------------------------------
@@ -107,14 +110,13 @@ class LoopLearner(Learner):
 
     def state(self) -> State:
         """Private values and the optimizer's moments, as of the latest hand-over."""
-        private, moments = self._captured
-        return {**private, **moments()}
+        return {**self._captured, **(self._moments.read() if self._moments else {})}
 
     def restore(self, state: State) -> None:
         """Put a saved `state` into the loop's model and optimizer, while the loop is joining."""
         self.weights.restore(state)
         if self._optimizer is not None:
-            from p2pfl.learning.pytorch.optimizer import restore_moments
+            from p2pfl.learning.pytorch.moments import restore_moments
 
             restore_moments(self._optimizer, state)
         self._capture()
@@ -126,6 +128,7 @@ class LoopLearner(Learner):
     def close(self) -> None:
         """Release the thread that waits in `step`."""
         self._updates.put(CancelledError())
+        self.weights.release()
 
     # --- called by the loop -----------------------------------------------------------------------
 
@@ -135,6 +138,7 @@ class LoopLearner(Learner):
         if mixed.age or mixed.mixes:  # else x is the model itself, rounded to float32
             self.weights.write(x)
         self._start, self._x = self.weights.read(), x
+        self.weights.hold()
 
     def advance(self, mixed: GossipState, steps: int, loss: Any) -> None:
         """Count the loop's steps, apply the swarm's momentum, and hand over if that is due."""
@@ -168,6 +172,7 @@ class LoopLearner(Learner):
                 return False
             # a loop with arrays gets new ones only from `Swarm.mix`, so it goes on from its own
             self._hand_over(mixed, keeps_own=isinstance(self.weights, ArrayWeights))
+        self._capture(is_thorough=True)
         return self._await_request(timeout_s)
 
     def is_current(self, mixed: GossipState) -> bool:
@@ -195,14 +200,13 @@ class LoopLearner(Learner):
         # None until the end, so that after an interrupt the loop starts again from x
         base, self._x, mixes = self._x, None, mixed.mixes
         if is_finite(delta):
+            self.weights.after_training()
             self._capture()
         else:
             update, base = LearnerError("the loop's weights are not finite"), None
-            self.weights.restore(self._captured[0])
-            for moments in getattr(self._optimizer, "state", {}).values():
-                for moment in moments.values():
-                    if hasattr(moment, "nan_to_num_"):
-                        moment.nan_to_num_(0.0, 0.0, 0.0)
+            self.weights.restore(self._captured)
+            if self._moments:
+                self._moments.clear_non_finite(self._optimizer)
         if base is x:  # a catch-up replaces the array
             self._subtract_start(delta, None if is_current or keeps_own else x)
         else:
@@ -225,8 +229,11 @@ class LoopLearner(Learner):
             self._start[at] = z[at] if x is None else x[at] + delta
             z[at] = delta
 
-    def _capture(self) -> None:
-        self._captured = self.weights.state(), self._capture_moments()
+    def _capture(self, *, is_thorough: bool = False) -> None:
+        self._captured = self.weights.state(is_thorough=is_thorough)
+        self.settings = self.weights.settings
+        if self._moments:
+            self._moments.capture(self._optimizer, must_copy=is_thorough)
 
 
 class ArrayWeights:
@@ -247,6 +254,7 @@ class ArrayWeights:
         self, tree: Any, shared: Callable[[str], bool] | None, facts: Mapping[str, str]
     ) -> None:
         self._tree, self._arrays = tree, _arrays(tree)
+        self.settings = Settings()
         trained = [n for n, leaf in _leaves(tree).items() if getattr(leaf, "trainable", True)]
         names = [n for n in trained if self._arrays[n].dtype.kind not in "biu"]
         entries = [Entry(n, self._arrays[n].shape) for n in names if shared is None or shared(n)]
@@ -293,7 +301,16 @@ class ArrayWeights:
     def wait(self) -> None:
         """Nothing is queued."""
 
-    def state(self) -> State:
+    def hold(self) -> None:
+        """Arrays have no modes."""
+
+    def release(self) -> None:
+        """Arrays have no modes."""
+
+    def after_training(self) -> None:
+        """Arrays have no settings."""
+
+    def state(self, *, is_thorough: bool = False) -> State:
         """A copy of the private values."""
         return {MODEL + name: self._arrays[name].copy() for name in self._private}
 

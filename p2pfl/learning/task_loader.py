@@ -21,6 +21,7 @@ from p2pfl.errors import CodeError, TaskError
 from p2pfl.learning.built_in_tasks import BUILT_IN
 from p2pfl.learning.task_type import REQUIRED, Task
 from p2pfl.learning.user_code import user_errors
+from p2pfl.learning.workers import module_name
 
 _NOT_IN_FILES = {"name", "path", "device", "precision", "is_private"}
 
@@ -76,10 +77,7 @@ def _load(path: Path) -> Task:
     """Import the user's file and build a `Task` from the names that it defines."""
     if (folder := str(path.parent)) not in sys.path:
         sys.path.append(folder)  # the user's file may import its neighbours, as a script can
-    # under its own name if that is free, so that spawned DataLoader workers can import it
-    is_free = path.stem.isidentifier() and path.stem not in sys.modules
-    origin = getattr(is_free and importlib.util.find_spec(path.stem), "origin", None)
-    name = path.stem if origin == str(path) else f"p2pfl_task_{path.stem}"
+    name = module_name(path)
     spec = importlib.util.spec_from_file_location(name, path)
     if spec is None or spec.loader is None:
         raise TaskError(f"{path.name}: is not a Python file; its name must end in .py")

@@ -244,7 +244,7 @@ class Initiator:
             self._free_version = self.members.version
             suspects = set(self.members.verified()).difference(self.members.alive())
             self._free = tuple([peer for peer in self.neighbours() if peer not in suspects])
-        return self._free
+        return self.rpc.settings.agreeing(self._free)
 
     # --- one exchange ---------------------------------------------------------------------------
 

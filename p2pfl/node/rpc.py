@@ -56,6 +56,7 @@ from p2pfl.errors import (
     WireError,
 )
 from p2pfl.node.incompatible import Incompatible
+from p2pfl.node.peer_settings import PeerSettings
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.status import SharedStatus
 from p2pfl.node.throttle import Throttle
@@ -112,6 +113,7 @@ class Rpc:
         last_addresses: where each member last replied from, most recent last; at most `max_peers`.
         announced: the capabilities that this node announces.
         capabilities: those of its peers.
+        settings: those of its peers' models.
     """
 
     me: str
@@ -133,6 +135,7 @@ class Rpc:
     metered: dict[str, float] = field(default_factory=dict)
     announced: int = ALL
     capabilities: PeerCapabilities = field(init=False)
+    settings: PeerSettings = field(init=False)
     _claims: dict[str, tuple[int, float | None]] = field(default_factory=dict)
     _addresses: ContactBackoff = field(init=False)
     _hosts: ContactBackoff = field(init=False)
@@ -141,6 +144,7 @@ class Rpc:
         self._tells_samples = self.config.weighting != "equal"
         self._rate_limit = int(self.config.throttle.rate_bytes_per_s)
         self.capabilities = PeerCapabilities(self.config.limits.max_peers)
+        self.settings = PeerSettings(self.learner, self.recorder, self.config.limits.max_peers)
         self._addresses = ContactBackoff(FREE_PER_ADDRESS, self.config.limits.max_peers)
         self._hosts = ContactBackoff(FREE_PER_HOST, self.config.limits.max_peers)
 
@@ -155,6 +159,8 @@ class Rpc:
 
         The extensions are left out unless `to` is known to read them.
         """
+        if isinstance(body, Exchange | Pull | Probe):
+            extensions = {**self.settings.extensions(), **(extensions or {})}
         if not (extensions and to and self.supports(to, Capability.EXTENSIONS)):
             extensions = {}
         opened, trust = self.state.open_exchanges, self.trust

@@ -229,7 +229,7 @@ def describe(node: Node) -> dict[str, Any]:
         "unresolved": len(state.open_exchanges) - len(state.open_exchanges.in_flight),
         "reply_cache_bytes": state.reply_cache.nbytes,
         "faults": dict(counters.faults),
-        "warnings": node.incompatible.warnings(),
+        "warnings": node.incompatible.warnings() + node.rpc.settings.warnings(node.members.live()),
         "throttled": list(node.throttle.throttled),
         "energy_j": node.throttle.energy_j,
         "fault_model": node.config.fault_model,

@@ -14,6 +14,7 @@ from typing import BinaryIO
 import numpy as np
 
 from p2pfl.compat.outputs import with_old_fields
+from p2pfl.core.sparse import densified
 from p2pfl.errors import ConfigError
 from p2pfl.lan.storage.atomic_write import atomic_write
 from p2pfl.lan.storage.checkpoint_file import (
@@ -113,6 +114,7 @@ def _whole_model(found: CheckpointFile) -> State:
             arrays = {**read_frozen(frozen, found.about["layout"]), **arrays}
         except FileNotFoundError:
             log.warning("the frozen base (%s) is left out: load the file with strict=False", base)
+    arrays = densified(arrays)
     tied = unpack_json(state[TIED]) if TIED in state else {}
     return arrays | {name: arrays[first] for name, first in tied.items() if first in arrays}
 

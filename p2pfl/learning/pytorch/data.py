@@ -125,7 +125,9 @@ class Loader:
     def in_process(self) -> Loader:
         """Turn a `DataLoader`'s workers off: a simulation would have them once for each node."""
         if isinstance(self._source, DataLoader):
+            self._source.multiprocessing_context = None
             self._source.num_workers = 0
+            self._source.timeout = 0
         return self
 
     def subset(self, rows: NDArray[np.intp]) -> Loader:
@@ -142,6 +144,10 @@ class Loader:
                 collate_fn=source.collate_fn,
                 num_workers=source.num_workers,
                 worker_init_fn=source.worker_init_fn,
+                multiprocessing_context=source.multiprocessing_context,
+                prefetch_factor=source.prefetch_factor if source.num_workers else None,
+                pin_memory=source.pin_memory,
+                timeout=source.timeout,
                 persistent_workers=source.persistent_workers and source.num_workers > 0,
                 # BatchNorm fails on a single sample that the split leaves over
                 drop_last=len(rows) > source.batch_size

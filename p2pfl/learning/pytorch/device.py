@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from typing import Any, TypeVar
 
 import numpy as np
@@ -27,15 +28,21 @@ _HALF = (torch.bfloat16, torch.float16)
 
 
 def find_device(name: str) -> torch.device:
-    """Resolve a device name; `auto` is the first available of `ACCELERATORS`, else the CPU.
+    """Resolve a device name; `auto` is the first of `ACCELERATORS` that works, else the CPU.
 
     Raises:
-        ConfigError: torch finds no such device.
+        ConfigError: torch finds no such device, or cannot compute on it.
     """
     if name == "cpu":
         return torch.device(name)
     found = [kind for kind in ACCELERATORS if getattr(torch, kind).is_available()]
-    device = torch.device([*found, "cpu"][0] if name == "auto" else name)
+    if name == "auto":
+        for kind in found:
+            if (fault := _fault_of(torch.device(kind))) is None:
+                return torch.device(kind)
+            log.warning("%s is not used, since torch cannot compute on it: %s", kind, fault)
+        return torch.device("cpu")
+    device = torch.device(name)
     if device.type in ACCELERATORS:
         count = getattr(torch, device.type).device_count() if device.type in found else 0
         if (device.index or 0) >= count:
@@ -43,7 +50,22 @@ def find_device(name: str) -> torch.device:
                 f"device is '{name}', but torch {torch.__version__} finds {count} of that kind; "
                 "give --device auto, or install a build of torch for it"
             )
+        if fault := _fault_of(device):
+            raise ConfigError(
+                f"device is '{name}', but torch {torch.__version__} cannot compute on it "
+                f"({fault}); give --device cpu, or install a build of torch for it"
+            )
     return device
+
+
+def _fault_of(device: torch.device) -> str | None:
+    """Why a small product fails on a device: torch also counts GPUs that it has no code for."""
+    try:
+        square = torch.ones(2, 2, device=device)
+        (square @ square).sum().item()
+    except (RuntimeError, AssertionError) as error:
+        return str(error).strip().partition("\n")[0] or type(error).__name__
+    return None
 
 
 class Device:
@@ -54,6 +76,7 @@ class Device:
             half-precision type, and everything is then computed in it.
         name: see `find_device`.
         precision: of training: float32, bfloat16 or float16.
+        scales: whether the loss may be scaled; the gradients of single records are not.
 
     Attributes:
         device: where it computes.
@@ -63,7 +86,9 @@ class Device:
         ConfigError: there is no such device, or the module does not fit in its memory.
     """
 
-    def __init__(self, module: nn.Module, name: str, precision: str) -> None:
+    def __init__(
+        self, module: nn.Module, name: str, precision: str, *, scales: bool = True
+    ) -> None:
         self.device = find_device(name)
         for layer in module.modules():
             own = list(layer.parameters(recurse=False))
@@ -75,7 +100,8 @@ class Device:
             module.to(self.device)
         self._stored = next((p.dtype for p in module.parameters() if p.dtype in _HALF), None)
         self._training = self._stored if precision == "float32" else getattr(torch, precision)
-        self.scaler = torch.GradScaler(self.device.type, enabled=self._training == torch.float16)
+        is_scaled = scales and self._training == torch.float16
+        self.scaler = torch.GradScaler(self.device.type, enabled=is_scaled)
         self._rows_max: dict[bool, int] = {}
 
     def __str__(self) -> str:
@@ -108,6 +134,18 @@ class Device:
             return (tensor.float() if tensor.dtype == torch.float64 else tensor).to(self.device)
 
         return map_tensors(move, batch)
+
+    def put_loss(self, loss: Any) -> Any:
+        """Move the tensors of a loss, such as class weights: a module's, or a `partial`'s."""
+        if isinstance(loss, nn.Module):
+            for tensor in (*loss.parameters(), *loss.buffers()):
+                if tensor.dtype == torch.float64:
+                    tensor.data = tensor.data.float()
+            return loss.to(self.device)
+        if isinstance(loss, partial):
+            given = loss.keywords.items()
+            return partial(loss, **{k: self.put(v) for k, v in given if isinstance(v, Tensor)})
+        return loss
 
     def in_pieces(self, batch: Any, work: Callable[[Iterator[tuple[Any, float]]], T]) -> T:
         """Call `work` with the pieces of a batch, each on the device, with its share of labels.

@@ -1,13 +1,13 @@
 """The learner for any `torch.nn.Module`.
 
-Weights come in and deltas go out as numpy vectors. Only the files `torch_*.py` import torch:
+Weights come in and deltas go out as numpy vectors. Its parts are:
 
-    torch_weights     which tensors are shared, private and frozen
-    torch_data        batches
-    torch_loss        from a batch to its loss
-    torch_optimizer   optimizer, schedule, clipping
-    torch_private     gradients with differential privacy
-    torch_device      accelerators, mixed precision, memory
+    weights     which tensors are shared, private and frozen
+    data        batches
+    loss        from a batch to its loss
+    optimizer   optimizer, schedule, clipping
+    private     gradients with differential privacy
+    device      accelerators, mixed precision, memory
 """
 
 from __future__ import annotations
@@ -15,9 +15,11 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from itertools import count
+from threading import Lock
 from typing import Any
 
 import numpy as np
@@ -25,22 +27,21 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.core.parameters import Vector
-from p2pfl.errors import LearnerError
+from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.batches import Batches
 from p2pfl.learning.data import Data
 from p2pfl.learning.metrics import Scores
 from p2pfl.learning.private import Mechanism
+from p2pfl.learning.pytorch.arrays import as_array
 from p2pfl.learning.pytorch.data import Loader, rows_of, tensors_of
 from p2pfl.learning.pytorch.device import Device, seeded
 from p2pfl.learning.pytorch.loss import Forward, check_classes
-from p2pfl.learning.pytorch.optimizer import (
-    Optimizer,
-    capture_moments,
-    learning_rate,
-    restore_moments,
-)
+from p2pfl.learning.pytorch.moments import Moments, restore_moments
+from p2pfl.learning.pytorch.norms import channel_sizes, needs_two_samples, without_leftovers
+from p2pfl.learning.pytorch.optimizer import Optimizer, learning_rate
 from p2pfl.learning.pytorch.private import PrivateBackward
-from p2pfl.learning.pytorch.weights import ModuleWeights, abbreviated, as_array, check_parameters
+from p2pfl.learning.pytorch.tensors import abbreviated
+from p2pfl.learning.pytorch.weights import ModuleWeights, check_parameters
 from p2pfl.learning.task import Prepared
 from p2pfl.learning.user_code import user_errors
 from p2pfl.learning.validation import checked_update
@@ -49,6 +50,8 @@ from p2pfl.ports import PROGRESS, Evaluation, Learner, State, Update, pack_json,
 EVALUATION_VALUES = 1 << 15
 """Evaluation batches exceed those of training only while inputs and outputs are this small."""
 _MOMENTS = "the optimizer's state", 'use optimizer = "sgd", which has none, or freeze more layers'
+_CYCLE_WAIT_S = 5.0
+"""How long a checkpoint waits for the end of a cycle, to copy an accelerator's moments."""
 
 
 class TorchLearner(Learner):
@@ -77,7 +80,7 @@ class TorchLearner(Learner):
         module: nn.Module,
         mechanism: Mechanism | None = None,
     ) -> None:
-        task = self._task = parts.task
+        task = parts.task
         self._parts, self._module, self._is_initial = parts, module, True
         self._mechanism, self.budget = mechanism, mechanism.budget if mechanism else None
         self._private: PrivateBackward | None = None
@@ -85,7 +88,10 @@ class TorchLearner(Learner):
             if task.is_private and "lora_A" in name:  # noise then enters linearly: arXiv:2403.12313
                 parameter.requires_grad_(False)
         check_parameters(module)
-        self._device = Device(module, task.device, task.precision)
+        self._device = Device(module, task.device, task.precision, scales=not task.is_private)
+        task = self._task = replace(task, loss=self._device.put_loss(task.loss))
+        self._computing = Lock()
+        self._moments = Moments()
         self._in_eval_mode = [layer for layer in module.modules() if not layer.training]
         self._set_training_mode()
         with user_errors("shared()", task.path):
@@ -100,8 +106,8 @@ class TorchLearner(Learner):
             self._optimizer = Optimizer(task, module, self._device.scaler)
         self._rng, self._order_rng = np.random.default_rng((seed, 1)), np.random.default_rng(seed)
         self.use(train)
-        self._batches = (batch for _ in count() for batch in self._train.training(self._order))
-        self._test, row_values = self._checked(parts.test, "test_data()")
+        self._batches = (batch for _ in count() for batch in self._next_batches())
+        self._test, row_values, _ = self._checked(parts.test, "test_data()")
         self._test_rows = task.eval_batch_size or max(
             task.batch_size, EVALUATION_VALUES // max(row_values, 64)
         )
@@ -114,8 +120,15 @@ class TorchLearner(Learner):
         Raises:
             TaskError: they do not fit the model; nothing was changed.
         """
+        with self._computing:
+            self._use(train)
+
+    def _use(self, train: Data) -> None:
+        needs_two = False
         if self._mechanism is None:
-            loader, _ = self._checked(train, "train_data()")
+            with channel_sizes(self._module) as sizes:
+                loader, _, rows = self._checked(train, "train_data()")
+            needs_two = needs_two_samples(sizes, rows, "train_data()")
         else:
             loader = Loader(train, tuple, "train_data()") if isinstance(train, tuple) else train
             parts = self._task, self._module, self._device, self._mechanism
@@ -125,6 +138,7 @@ class TorchLearner(Learner):
         self.samples, size = loader.samples, self._task.batch_size
         self._order = Batches(loader.samples or size, size, self._order_rng)
         self._train = loader
+        self._needs_two_samples = needs_two
 
     def initial(self) -> Vector:
         """The weights all nodes of the swarm start from: (d,) float32, new."""
@@ -140,6 +154,10 @@ class TorchLearner(Learner):
                 before the call, and the optimizer's moments start anew.
             TaskError: the device has too little memory.
         """
+        with self._computing:
+            return self._step(weights, steps, momentum)
+
+    def _step(self, weights: Vector, steps: int, momentum: Vector | None) -> Update:
         self._load(weights)
         descend = None if momentum is None else self._weights.descent(momentum)
         optimizer, rates, losses = self._optimizer, [], []
@@ -159,19 +177,21 @@ class TorchLearner(Learner):
             if any(np.isnan(array).any() for array in private.values()):
                 raise LearnerError(f"private weights are not finite after {steps} local steps")
         except LearnerError:
-            private, progress, _ = self._captured
+            private, progress = self._captured
             self._weights.restore(private)
             self._optimizer = Optimizer(self._task, self._module, self._device.scaler)
             self._optimizer.resume(progress["optimizer"])
+            self._moments.capture(self._optimizer.inner)
             raise
+        self._weights.after_training()
         self._capture(private)
         return update
 
     def evaluate(self, weights: Vector) -> Evaluation:
         """Measure `weights`, (d,) float32, on the test data; `metrics.py` lists the figures."""
-        self._load(weights)
         scores = Scores(self._task)
-        with self._evaluating():
+        with self._computing, self._evaluating():
+            self._load(weights)
             for batch in self._test.epoch(self._test_rows):
                 for piece in self._device.in_pieces(batch, partial(self._measure, "test_data()")):
                     scores.add(*piece)
@@ -179,8 +199,10 @@ class TorchLearner(Learner):
 
     def state(self) -> State:
         """Private values, moments, schedule and random state, as of the latest finished cycle."""
-        private, progress, moments = self._captured
-        return {**private, PROGRESS: pack_json(progress), **moments()}
+        if self._moments.is_stale or self._weights.has_unchecked:
+            self._complete_capture()
+        private, progress = self._captured
+        return {**private, PROGRESS: pack_json(progress), **self._moments.read()}
 
     def restore(self, state: State) -> None:
         """Continue from a saved `state`; a `DataLoader` or a stream begins a new epoch."""
@@ -204,8 +226,24 @@ class TorchLearner(Learner):
             "random": self._rng.bit_generator.state,
             "order": self._order.position(),
         }
-        self._captured: tuple[State, dict[str, Any], Any]
-        self._captured = private, progress, capture_moments(self._optimizer.inner)
+        self._captured: tuple[State, dict[str, Any]] = private, progress
+        self._moments.capture(self._optimizer.inner)
+        self.settings = self._weights.settings
+
+    def _complete_capture(self) -> None:
+        """Do what is too slow for every cycle, if no other thread computes meanwhile."""
+        if not self._computing.acquire(timeout=_CYCLE_WAIT_S if self._moments.is_stale else 0):
+            return
+        try:
+            with suppress(TaskError, RuntimeError):  # what ended training must not end saving
+                self._captured = self._weights.state(is_thorough=True), self._captured[1]
+                self._moments.capture(self._optimizer.inner, must_copy=True)
+        finally:
+            self._computing.release()
+
+    def _next_batches(self) -> Iterator[Any]:
+        batches = self._train.training(self._order)
+        return without_leftovers(batches) if self._needs_two_samples else batches
 
     def _load(self, weights: Vector) -> None:
         self._is_initial = False
@@ -243,8 +281,8 @@ class TorchLearner(Learner):
             found.append((loss.item(), rows_of(piece), *arrays, axis))
         return found
 
-    def _checked(self, data: Data, where: str) -> tuple[Loader, int]:
-        """Try the model on a batch; return the loader, and the values in and out per sample."""
+    def _checked(self, data: Data, where: str) -> tuple[Loader, int, int]:
+        """Try the model on a batch; return the loader, the values per sample, and the samples."""
         task = self._task
         loader = Loader(data, tuple, where) if isinstance(data, tuple) else data
         with self._evaluating():
@@ -258,7 +296,8 @@ class TorchLearner(Learner):
         if isinstance(data, tuple) and data[1].dtype.kind == "i" and not (task.loss or task.step):
             check_classes(int(data[1].max()), outputs.shape[axis], where)
         values = sum(tensor.numel() for tensor in tensors) // rows_of(batch)
-        return loader, values + (EVALUATION_VALUES if outputs is None else outputs.size // rows)
+        values += EVALUATION_VALUES if outputs is None else outputs.size // rows
+        return loader, values, pieces[-1][1]
 
     @contextmanager
     def _evaluating(self) -> Iterator[None]:

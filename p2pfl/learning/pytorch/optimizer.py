@@ -12,13 +12,11 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from p2pfl.errors import TaskError
-from p2pfl.learning.pytorch.data import as_tensor
-from p2pfl.learning.pytorch.weights import as_array
+from p2pfl.learning.pytorch.moments import decode, encode
 from p2pfl.learning.validation import describe
-from p2pfl.ports import OPTIMIZER, State, pack_json, unpack_json, with_prefix
 
 if TYPE_CHECKING:
     from p2pfl.learning.task import Task
@@ -107,7 +105,7 @@ class Optimizer:
             log.warning("the learning rate or its schedule has changed: the schedule starts anew")
         elif self._scheduler is not None:
             self._steps = progress["steps"]
-            groups, state = _decode(progress["now"], {})
+            groups, state = decode(progress["now"], {})
             self._scheduler.load_state_dict(state)
             for group, scheduled in zip(self.inner.param_groups, groups, strict=True):
                 group.update(scheduled)
@@ -120,7 +118,7 @@ class Optimizer:
         if self._scheduler is None:
             return None
         groups = [{k: g[k] for k in _SCHEDULED if k in g} for g in self.inner.param_groups]
-        return _encode([groups, self._scheduler.state_dict()], None)
+        return encode([groups, self._scheduler.state_dict()], None)
 
 
 def learning_rate(optimizer: Any) -> float:
@@ -180,77 +178,3 @@ def _new_scheduler(task: Task, optimizer: Any) -> Any:
             "every local step, such as torch.optim.lr_scheduler.LambdaLR"
         )
     return scheduler
-
-
-# --- moments ------------------------------------------------------------------------------------
-
-
-def capture_moments(optimizer: Any) -> Callable[[], State]:
-    """Note an optimizer's tensors between two steps; the result reads them, from any thread.
-
-    They are not copied, so a checkpoint during training may mix the moments of adjacent steps.
-    """
-    if not getattr(optimizer, "state", None):
-        return dict
-    tensors: list[Tensor] = []
-    index = [_signature(optimizer), _encode(optimizer.state_dict()["state"], tensors)]
-    return lambda: {
-        f"{OPTIMIZER}index": pack_json(index),
-        **{f"{OPTIMIZER}{number}": as_array(tensor) for number, tensor in enumerate(tensors)},
-    }
-
-
-def restore_moments(optimizer: Any, state: State) -> None:
-    """Load saved moments, if they fit; the optimizer keeps its present hyperparameters."""
-    arrays = with_prefix(state, OPTIMIZER)
-    if not arrays:
-        return
-    signature, moments = unpack_json(arrays["index"])
-    if signature != _signature(optimizer) or not all(np.isfinite(a).all() for a in arrays.values()):
-        log.warning("the saved moments do not fit %s: it starts anew", describe(optimizer))
-        return
-    optimizer.load_state_dict(optimizer.state_dict() | {"state": _decode(moments, arrays)})
-
-
-def _signature(optimizer: Any) -> list[Any]:
-    """What decides which moments there are: the class, the options in use, and the shapes."""
-    groups = [
-        [bool(group.get(option)) for option in ("amsgrad", "centered", "momentum")]
-        + [list(parameter.shape) for parameter in group["params"]]
-        for group in optimizer.param_groups
-    ]
-    return [type(getattr(optimizer, "optimizer", optimizer)).__name__, groups]
-
-
-def _encode(value: Any, tensors: list[Tensor] | None) -> Any:
-    """Convert a state dict to JSON values, with numbers in place of the `tensors` it appends.
-
-    Entries of other types, such as functions, are configuration and are left out.
-    """
-    if isinstance(value, Tensor) and tensors is not None:
-        tensors.append(value)
-        return {"tensor": len(tensors) - 1}
-    if isinstance(value, Tensor | np.generic):
-        return value.tolist()
-    if isinstance(value, dict):
-        return {"dict": [[k, _encode(v, tensors)] for k, v in value.items() if _is_data(v)]}
-    if isinstance(value, list | tuple):
-        return [_encode(item, tensors) for item in value]
-    return value
-
-
-def _is_data(value: Any) -> bool:
-    if isinstance(value, list | tuple):
-        return all(map(_is_data, value))
-    return type(value) is dict or isinstance(value, Tensor | np.generic | int | float | str | None)
-
-
-def _decode(value: Any, arrays: State) -> Any:
-    match value:
-        case {"tensor": number}:
-            return as_tensor(arrays[str(number)])
-        case {"dict": items}:
-            return {key: _decode(item, arrays) for key, item in items}
-        case list():
-            return [_decode(item, arrays) for item in value]
-    return value

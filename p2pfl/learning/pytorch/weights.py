@@ -2,7 +2,7 @@
 
     shared    trained parameters and running statistics: the vector that nodes exchange
     private   those that `shared(name)` excludes, and other buffers: saved, never sent
-    frozen    parameters without gradient: never sent, and compared by their hash
+    frozen    parameters without gradient: never sent, compared by a hash, saved if they change
 
 Running statistics are measurements: momentum does not move them, and a variance travels as its
 square root, so that no codec, delay or peer can make it negative.
@@ -12,31 +12,32 @@ Private heads: Arivazhagan et al., arXiv:1912.00818. Private norms: Li et al., a
 
 from __future__ import annotations
 
-import logging
-import re
 from collections.abc import Callable, Collection, Mapping
-from typing import Any
+from contextlib import ExitStack
 
 import numpy as np
 import torch
 from blake3 import blake3
-from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from p2pfl.core.parameters import SQRT, Entry, Layout, Vector
+from p2pfl.core.settings import Settings
 from p2pfl.errors import TaskError
+from p2pfl.learning.pytorch.arrays import bytes_of, is_dense, to_arrays
 from p2pfl.learning.pytorch.data import as_tensor
-from p2pfl.ports import MODEL, TIED, State, pack_json, with_prefix
-
-log = logging.getLogger(__name__)
+from p2pfl.learning.pytorch.distributed import check_single_process
+from p2pfl.learning.pytorch.local import LocalTensors
+from p2pfl.learning.pytorch.norms import STATISTICS, can_be_held, hold_in_eval_mode
+from p2pfl.learning.pytorch.settings import ModuleSettings
+from p2pfl.learning.pytorch.tensors import NamedTensors, abbreviated
+from p2pfl.ports import State
 
 FROZEN_BYTES_MAX = 512 << 20
 """A larger frozen base is not copied to the state directory, and so not into exported files."""
 
-_COMPILED = re.compile(r"(?<![^.])_orig_mod\.")
-_STATISTICS = ("running_mean", "running_var")
-_NAMES_SHOWN = 4
+SETTINGS = "settings"
+"""Entry of a `State`: the encoded settings under which the weights were trained."""
 
 
 class ModuleWeights:
@@ -49,7 +50,8 @@ class ModuleWeights:
             is private, and columns if the first one is.
         buffers: which are shared: "statistics" of norm layers, all floating ones ("average"), or
             none ("local").
-        keeps_modes: layers in eval mode will stay in it, so their statistics are frozen.
+        keeps_modes: layers in eval mode will stay in it, so their statistics are frozen. If not,
+            frozen norm layers are held in eval mode between `hold` and `release`.
 
     Attributes:
         layout: of the shared parameters, followed by the shared buffers.
@@ -58,6 +60,7 @@ class ModuleWeights:
 
     Raises:
         TaskError: nothing is shared, or a trained parameter has no real values.
+        ConfigError: other processes train the module too.
     """
 
     def __init__(
@@ -69,18 +72,17 @@ class ModuleWeights:
         *,
         keeps_modes: bool = True,
     ) -> None:
+        check_single_process(module)
         check_parameters(module)
         while isinstance(module, nn.DataParallel | nn.parallel.DistributedDataParallel):
             module = module.module
-        self._module, self._layers = module, dict(module.named_modules())
-        self._places, self._tied = _find_tensors(module)
+        self._tensors = NamedTensors(module)
         groups: dict[str, list[str]] = {"trained": [], "measured": [], "private": [], "frozen": []}
-        for name, (layer, attribute) in self._places.items():
+        for name, (layer, attribute) in self._tensors.places.items():
             group = _group(layer, attribute, buffers, keeps_modes)
             is_private = group != "frozen" and shared is not None and not shared(name)
             groups["private" if is_private else group].append(name)
         self._trained, self._measured, self._private, self._frozen = groups.values()
-        self._versions = {name: self[name]._version for name in self._frozen}
         if not self._trained:
             raise TaskError("shared() is False for every trained parameter; nothing would travel")
         entries = [Entry(name, tuple(self[name].shape)) for name in self._trained]
@@ -89,14 +91,42 @@ class ModuleWeights:
             for name in self._measured
         ]
         self.layout = Layout(tuple(entries), self._facts(facts or {}))
-        private = [name for name in self._private if not name.endswith("num_batches_tracked")]
+        travelling = {*self._trained, *self._measured}
+        self._local = LocalTensors(self._tensors, self._private, self._frozen, travelling)
+        held = [] if keeps_modes else self._statistics_to_hold(shared)
+        self._held = list(dict.fromkeys(self._tensors.places[name][0] for name in held))
+        self._hooks: ExitStack | None = None
+        self._settings = ModuleSettings(
+            module,
+            lambda name: name not in travelling and (shared is None or shared(name)),
+            self._held,
+            has_shared_head=not self._has_private_matrix(-1),
+        )
+        private = [n for n in self._private if n not in held and "num_batches_tracked" not in n]
         self.has_private = bool(private)
-        self.summary = self._summary(private)
+        self.summary = self._summary(private, held)
 
     def __getitem__(self, name: str) -> Tensor:
-        # looked up each time: moving a module to a device replaces its buffers
-        tensor: Tensor = getattr(*self._places[name])
-        return tensor
+        return self._tensors[name]
+
+    @property
+    def settings(self) -> Settings:
+        """What gives the weights their meaning besides the layout; any thread may read it."""
+        return self._settings.current
+
+    def after_training(self) -> None:
+        """Call after each cycle, so that tensors which training changes are no `settings`."""
+        self._settings.after_training()
+
+    def hold(self) -> None:
+        """Keep the statistics of frozen norm layers as they are, whatever mode the loop sets."""
+        if self._hooks is None:
+            self._hooks = hold_in_eval_mode(self._held)
+
+    def release(self) -> None:
+        """Leave the modes to the loop again."""
+        if self._hooks is not None:
+            self._hooks.close()
 
     # --- shared values --------------------------------------------------------------------------
 
@@ -141,53 +171,72 @@ class ModuleWeights:
 
     # --- private and frozen values --------------------------------------------------------------
 
-    def state(self) -> State:
-        """A copy of the private values, and the names of tied ones.
+    @property
+    def has_unchecked(self) -> bool:
+        """Whether only a thorough `state` is sure to have all frozen tensors that changed."""
+        return self._local.watch.is_partial
+
+    def state(self, *, is_thorough: bool = False) -> State:
+        """A copy of all values that change but do not travel, and the settings.
+
+        Args:
+            is_thorough: look for changes in all frozen values, not only in a bounded share.
 
         Raises:
             TaskError: a layer was replaced.
         """
-        for name, layer in self._module.named_modules():
-            if self._layers.get(name) is not layer and list(layer.parameters(recurse=False)):
-                raise TaskError(f"layer '{name}' is new since the node started; add it before")
-        if changed := [n for n, version in self._versions.items() if self[n]._version != version]:
-            log.warning(
-                "%s was frozen at the start and has changed: it is saved, but not shared",
-                abbreviated(changed, self._trained),
-            )
-            self._private += changed
-            self._versions = {n: v for n, v in self._versions.items() if n not in changed}
-        state = {MODEL + name: as_array(self[name]).copy() for name in self._private}
-        return state | ({TIED: pack_json(self._tied)} if self._tied else {})
+        state = self._local.state(is_thorough=is_thorough)
+        if not self.settings.items:
+            return state
+        return {**state, SETTINGS: np.frombuffer(self.settings.encoded, np.uint8)}
 
-    @torch.no_grad()
     def restore(self, state: State) -> None:
-        """Set the private values; one whose shape has changed starts anew, with a warning."""
-        for name, array in with_prefix(state, MODEL).items():
-            is_own = name in self._private or name in self._versions
-            if is_own and array.shape == self[name].shape:
-                self[name].copy_(as_tensor(array))
-            else:
-                log.warning("saved '%s' %s no longer fits the model: dropped", name, array.shape)
+        """Set the values of a `state`; one that no longer fits starts anew, with a warning.
+
+        Raises:
+            StateError: it was trained with other labels or options; nothing was changed.
+        """
+        saved = Settings.decode(state[SETTINGS].tobytes()) if SETTINGS in state else Settings()
+        self._settings.check(saved)
+        self._local.restore(state)
+        self._settings.resume(saved)
 
     def frozen(self) -> State:
         """The frozen values; none if they exceed `FROZEN_BYTES_MAX` in float32."""
         if 4 * self._size(self._frozen) > FROZEN_BYTES_MAX:
             return {}
-        return {name: as_array(self[name]) for name in self._frozen}
+        return {k: a for name in self._frozen for k, a in to_arrays(name, self[name]).items()}
+
+    def _statistics_to_hold(self, shared: Callable[[str], bool] | None) -> list[str]:
+        """The statistics of frozen norm layers, unless `shared` singles them out as private.
+
+        They are not part of the frozen base's hash, which has to stay that of release 0.2.
+        """
+        places = self._tensors.places
+        names = [n for n in self._private if n.endswith(STATISTICS) and can_be_held(places[n][0])]
+        if shared is None or not names:
+            return names
+        backbone = [name for name in self._frozen if self[name].ndim > 1]
+        if backbone and not any(map(shared, backbone)):  # it only lists what is trained
+            return names
+        return [name for name in names if shared(name)]
+
+    def _has_private_matrix(self, at: int) -> bool:
+        """Whether the first (0) or the last (-1) trained matrix is private."""
+        names = [n for n in self._tensors.places if self[n].requires_grad and self[n].ndim > 1]
+        return bool(names) and names[at] in self._private
 
     def _facts(self, given: Mapping[str, str]) -> dict[str, str]:
         facts = dict(given)
-        matrices = [n for n in self._places if self[n].requires_grad and self[n].ndim > 1]
-        for fact, names in (("columns", matrices[:1]), ("classes", matrices[-1:])):
-            if any(name in self._private for name in names):
+        for fact, at in (("columns", 0), ("classes", -1)):
+            if self._has_private_matrix(at):
                 facts.pop(fact, None)
         if self._frozen:
             digest = blake3()
             for name in self._frozen:
                 tensor = self[name].detach().cpu()
                 digest.update(f"{name} {tuple(tensor.shape)}".encode())
-                digest.update(tensor.contiguous().view(-1).view(torch.uint8).numpy().data)
+                digest.update(bytes_of(tensor).numpy().data)
             dtype = str(self[self._frozen[0]].dtype).removeprefix("torch.")
             size = self._size(self._frozen)
             facts["frozen base"] = f"{size:,} {dtype} values with hash {digest.hexdigest(8)}"
@@ -196,8 +245,8 @@ class ModuleWeights:
     def _size(self, names: Collection[str]) -> int:
         return sum(self[name].numel() for name in names)
 
-    def _summary(self, private: Collection[str]) -> str:
-        total = self.layout.size + self._size([*private, *self._frozen])
+    def _summary(self, private: Collection[str], held: Collection[str]) -> str:
+        total = self.layout.size + self._size([*private, *held, *self._frozen])
         text = f"{self.layout.size:,} of {total:,} values travel"
         if self._measured:
             text += f", {self._size(self._measured):,} of them statistics"
@@ -205,6 +254,9 @@ class ModuleWeights:
             text += f"; private: {abbreviated(private, [*self._trained, *self._measured])}"
         if self._frozen:
             text += f"; frozen: {self.layout.facts['frozen base']}"
+        if held:
+            names = abbreviated(held, [*self._trained, *self._measured, *private])
+            text += f"; frozen norm layers stay in eval mode: {names}"
         return text
 
 
@@ -222,23 +274,8 @@ def check_parameters(module: nn.Module) -> None:
             raise TaskError(f"model(): the shape of '{name}' is not known yet; run a batch first")
         if not parameter.is_floating_point():
             raise TaskError(f"model(): '{name}' has dtype {parameter.dtype}, expected floating")
-
-
-def _find_tensors(module: nn.Module) -> tuple[dict[str, tuple[nn.Module, str]], dict[str, str]]:
-    """Return name -> (layer, attribute) of each persistent tensor, and tied name -> first name."""
-    places, tied, first = {}, {}, dict[int, tuple[str, Tensor]]()
-    for path, layer in module.named_modules(remove_duplicate=False):
-        for find in (layer.named_parameters, layer.named_buffers):
-            for attribute, tensor in find(recurse=False, remove_duplicate=False):
-                if attribute in layer._non_persistent_buffers_set:
-                    continue
-                name = _COMPILED.sub("", f"{path}.{attribute}" if path else attribute)
-                known, _ = first.setdefault(id(tensor), (name, tensor))
-                if known == name:
-                    places[name] = layer, attribute
-                else:
-                    tied[name] = known
-    return places, tied
+        if not is_dense(parameter):
+            raise TaskError(f"model(): '{name}' is trained and sparse; make its values a parameter")
 
 
 def _group(layer: nn.Module, attribute: str, buffers: str, keeps_modes: bool) -> str:
@@ -246,8 +283,9 @@ def _group(layer: nn.Module, attribute: str, buffers: str, keeps_modes: bool) ->
     tensor, parameters = getattr(layer, attribute), dict(layer.named_parameters(recurse=False))
     if attribute in parameters:
         return "trained" if tensor.requires_grad else "frozen"
-    if attribute not in _STATISTICS:
-        return "measured" if buffers == "average" and tensor.is_floating_point() else "private"
+    if attribute not in STATISTICS:
+        can_be_averaged = tensor.is_floating_point() and is_dense(tensor)
+        return "measured" if buffers == "average" and can_be_averaged else "private"
     if "FrozenBatchNorm" in type(layer).__name__:  # of torchvision, timm and transformers
         return "frozen"
     if keeps_modes and not layer.training:
@@ -255,21 +293,3 @@ def _group(layer: nn.Module, attribute: str, buffers: str, keeps_modes: bool) ->
     if not keeps_modes and parameters and not any(p.requires_grad for p in parameters.values()):
         return "private"  # a loop may or may not keep a frozen layer in eval mode
     return "private" if buffers == "local" else "measured"
-
-
-def abbreviated(names: Collection[str], others: Collection[str]) -> str:
-    """List dotted names by their shortest prefixes that match none of `others`, as in `head.*`."""
-
-    def prefixes(name: str) -> list[str]:
-        return [name[: dot.end()] + "*" for dot in re.finditer(r"\.", name)] + [name]
-
-    taken = {prefix for name in others for prefix in prefixes(name)}
-    short = list(dict.fromkeys(next(p for p in prefixes(n) if p not in taken) for n in names))
-    more = len(short) - _NAMES_SHOWN
-    return ", ".join(short[:_NAMES_SHOWN]) + f" and {more} more" * (more > 0)
-
-
-def as_array(tensor: Tensor) -> NDArray[Any]:
-    """A tensor as an array, sharing CPU memory; bfloat16, which numpy lacks, becomes float32."""
-    tensor = tensor.detach().cpu()
-    return (tensor.float() if tensor.dtype == torch.bfloat16 else tensor).numpy()

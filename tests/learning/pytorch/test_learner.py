@@ -1,6 +1,7 @@
 """The torch learner with what people bring: norms, frozen parts, loaders, schedules, devices."""
 
 import math
+from functools import partial
 
 import numpy as np
 import pytest
@@ -10,6 +11,7 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 from torch import nn
 from torch.nn.functional import cross_entropy
+from torch.nn.parallel import DistributedDataParallel
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
@@ -334,7 +336,57 @@ def test_auto_takes_an_accelerator_and_a_missing_one_is_named(kind, monkeypatch)
         find_device(kind)
     monkeypatch.setattr(getattr(torch, kind), "is_available", lambda: True)
     monkeypatch.setattr(getattr(torch, kind), "device_count", lambda: 1)
+    monkeypatch.setattr(torch, "ones", lambda *size, device: torch.zeros(size))
     assert find_device("auto").type == kind
+
+
+def test_a_gpu_that_torch_has_no_code_for_is_passed_over(monkeypatch, caplog):
+    def ones(*size, device):
+        raise RuntimeError("CUDA error: no kernel image is available\nSearch for it")
+
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
+    monkeypatch.setattr(torch, "ones", ones)
+    assert find_device("auto").type == "cpu"
+    assert "no kernel image" in caplog.text
+    with pytest.raises(ConfigError, match=r"cannot compute on it \(CUDA error: .* available\)"):
+        find_device("cuda")
+
+
+def test_class_weights_follow_the_model_to_its_device():
+    device, weight = Device(perceptron(), "meta", "float32"), torch.ones(3).double()
+    module = device.put_loss(nn.CrossEntropyLoss(weight))
+    function = device.put_loss(partial(cross_entropy, weight=weight))
+    for moved in (module.weight, function.keywords["weight"]):
+        assert (moved.device.type, moved.dtype) == ("meta", torch.float32)
+
+
+def test_a_float16_base_is_not_scaled_where_gradients_are_those_of_single_records():
+    assert Device(backbone().half(), "cpu", "float32").scaler.is_enabled()
+    assert not Device(backbone().half(), "cpu", "float32", scales=False).scaler.is_enabled()
+
+
+@pytest.mark.parametrize("how", [{"batch_size": 1}, {"data": lambda: (X[2:3], Y[2:3])}])
+def test_too_few_samples_for_batch_norm_are_refused_before_the_start(how):
+    with pytest.raises(TaskError, match="batches of 1 sample, but layer '1' is BatchNorm"):
+        learner(normalised, **how)
+
+
+def test_batch_norm_skips_the_sample_that_a_loader_leaves_over():
+    loader = DataLoader(TensorDataset(X[:9], Y[:9]), 4)
+    assert delta(learner(normalised, lambda: loader), 7).any()
+
+
+@pytest.mark.parametrize("is_wrapper_given", [True, False])
+def test_a_model_that_other_ranks_train_too_is_refused(is_wrapper_given, monkeypatch):
+    wrapper = DistributedDataParallel.__new__(DistributedDataParallel)
+    nn.Module.__init__(wrapper)
+    wrapper.module = perceptron()
+    monkeypatch.setattr(torch.distributed, "is_initialized", lambda: True)
+    monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 2)
+    with pytest.raises(ConfigError, match="trained by 2 processes"):
+        ModuleWeights(wrapper if is_wrapper_given else wrapper.module)
+    assert ModuleWeights(perceptron()).layout.size, "each rank may be a node of its own"
 
 
 def test_weights_batches_momentum_and_moments_all_go_to_the_device():

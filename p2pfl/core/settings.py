@@ -1,0 +1,151 @@
+"""What gives a model's weights their meaning without being part of its `Layout`.
+
+The order of a head's labels, an adapter's scale and a fixed random projection change no shape, but
+weights that were trained under different ones must not be averaged. Unlike the layout's digest,
+settings are compared one by one, and only where both sides have them. So a node that knows of
+none, or of fewer, still mixes.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from dataclasses import dataclass, replace
+from enum import StrEnum
+from functools import cached_property
+
+from p2pfl.errors import WireError
+
+SETTINGS_MAX = 16
+_TEXT_MAX = 120
+_BYTES_MAX = 1 << 15
+_TOLERANCE = 0.03
+"""Of a sketch's numbers: above the rounding of bfloat16, far below what another draw changes."""
+
+
+class Kind(StrEnum):
+    """What a setting is, which decides what follows if it differs."""
+
+    OPTION = "option"
+    """Of the architecture, such as an adapter's scale; must be equal."""
+    NAMES = "names"
+    """Must be equal, and may have been taken from the data."""
+    DRAW = "draw"
+    """A tensor of random values; must be equal unless training changes it."""
+    CONSTANT = "constant"
+    """A tensor that may differ on purpose; a difference is only reported."""
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """One thing that is compared.
+
+    Attributes:
+        name: in words, such as "order of labels".
+        text: the value of an option or of names.
+        sketch: of a tensor: a few random projections, divided by its norm.
+    """
+
+    kind: Kind
+    name: str
+    text: str = ""
+    sketch: tuple[float, ...] = ()
+
+    def agrees(self, other: Setting) -> bool:
+        """Whether both have the same value, up to rounding."""
+        pairs = zip(self.sketch, other.sketch, strict=False)
+        return self.text == other.text and all(abs(a - b) <= _TOLERANCE for a, b in pairs)
+
+
+@dataclass(frozen=True)
+class Settings:
+    """All settings of a model.
+
+    Attributes:
+        items: at most `SETTINGS_MAX`.
+        is_trained: the model has taken steps, and its tensors among `items` have not changed.
+    """
+
+    items: tuple[Setting, ...] = ()
+    is_trained: bool = False
+
+    @cached_property
+    def without_data(self) -> Settings:
+        """Those that cannot depend on records, for a node with differential privacy."""
+        return replace(self, items=tuple(one for one in self.items if one.kind is Kind.OPTION))
+
+    @cached_property
+    def encoded(self) -> bytes:
+        """As JSON, for peers and checkpoints."""
+        rows = [[one.kind, one.name, one.text, one.sketch] for one in self.items]
+        fields = {"version": 1, "is_trained": self.is_trained, "items": rows}
+        return json.dumps(fields, separators=(",", ":")).encode()
+
+    @classmethod
+    def decode(cls, data: bytes) -> Settings:
+        """Read `encoded`; kinds and fields of a later release are left out.
+
+        Raises:
+            WireError: the bytes are something else.
+        """
+        try:
+            fields = json.loads(data[:_BYTES_MAX])
+            items = tuple(
+                Setting(Kind(kind), str(name), str(text), tuple(map(float, sketch)))
+                for kind, name, text, sketch, *_ in fields["items"][:SETTINGS_MAX]
+                if kind in list(Kind)
+            )
+            return cls(items, bool(fields["is_trained"]))
+        except (ValueError, TypeError, LookupError, OverflowError, RecursionError) as error:
+            raise WireError(f"model settings cannot be read: {type(error).__name__}") from None
+
+    def differences(self, theirs: Settings) -> list[tuple[Setting, Setting]]:
+        """Pairs of ours and theirs that have one name and different values."""
+        named = {(one.kind, one.name): one for one in theirs.items}
+        pairs = [(one, named.get((one.kind, one.name), one)) for one in self.items]
+        return [(ours, other) for ours, other in pairs if not ours.agrees(other)]
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """The result of comparing two models' settings.
+
+    Attributes:
+        may_mix: whether their weights may be exchanged.
+        text: the difference and its fix; empty if there is none, or none for certain yet.
+    """
+
+    may_mix: bool = True
+    text: str = ""
+
+
+def compare(ours: Settings, theirs: Settings) -> Verdict:
+    """Decide whether two models may mix.
+
+    Tensors that differ may be state that training changes, such as a queue of embeddings. Until
+    both models have trained, the nodes wait and say nothing.
+    """
+    found: dict[Kind, tuple[Setting, Setting]] = {}
+    for one, other in ours.differences(theirs):
+        found.setdefault(one.kind, (one, other))
+    if pair := found.get(Kind.NAMES) or found.get(Kind.OPTION):
+        one, other = pair
+        values = f"yours '{one.text}', theirs '{other.text[:_TEXT_MAX]}'"
+        return Verdict(False, f"other {one.name}: {values}; build the model alike on both")
+    if not (ours.is_trained and theirs.is_trained):
+        return Verdict(may_mix=Kind.DRAW not in found)
+    if pair := found.get(Kind.DRAW) or found.get(Kind.CONSTANT):
+        fix = (
+            "build it alike on both (a fixed seed, if it is random) and give a new state "
+            "directory, or exclude it with shared(name) if each node is meant to have its own"
+        )
+        return Verdict(Kind.DRAW not in found, f"other values in {pair[0].name}; {fix}")
+    return Verdict()
+
+
+def brief(text: str) -> str:
+    """Shorten a long text to its beginning and a hash of the whole."""
+    if len(text) <= _TEXT_MAX:
+        return text
+    digest = hashlib.sha256(text.encode(errors="replace")).hexdigest()[:8]
+    return f"{text[: _TEXT_MAX - 20]}... hash {digest}"

@@ -1,0 +1,93 @@
+"""The tensors of a model that change but do not travel: saved, exported and rolled back.
+
+They are the private ones, and whatever turns out to belong with them: a frozen tensor that
+changes, and one that the model gets while it trains.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection
+
+from p2pfl.core.sparse import shape_of, tensor_names
+from p2pfl.learning.pytorch.arrays import from_arrays, to_arrays
+from p2pfl.learning.pytorch.frozen import FrozenWatch
+from p2pfl.learning.pytorch.tensors import NamedTensors, abbreviated
+from p2pfl.ports import MODEL, TIED, State, pack_json, unpack_json, with_prefix
+
+log = logging.getLogger(__name__)
+
+RESHAPED = "reshaped"
+"""JSON entry of a `State`: names of tensors that training made, or gave another shape."""
+
+
+class LocalTensors:
+    """Copies a module's own values to arrays and back.
+
+    Args:
+        tensors: of the module.
+        private, frozen, shared: their names at the start.
+    """
+
+    def __init__(
+        self,
+        tensors: NamedTensors,
+        private: Collection[str],
+        frozen: Collection[str],
+        shared: Collection[str],
+    ) -> None:
+        self._tensors = tensors
+        self._shared = set(shared)
+        self._saved = dict.fromkeys(private)
+        self._first_shapes = {name: tensors[name].shape for name in (*private, *frozen)}
+        self._first_shapes |= {name: tensors[first].shape for name, first in tensors.tied.items()}
+        self.watch = FrozenWatch(tensors.__getitem__, frozen)
+
+    def state(self, *, is_thorough: bool = False) -> State:
+        """A copy of the values, and the names of tied ones; see `FrozenWatch.changed`.
+
+        Raises:
+            TaskError: a layer was replaced.
+        """
+        self._follow_changes(is_thorough=is_thorough)
+        tensors = {name: self._tensors[name] for name in self._saved if self._tensors.has(name)}
+        state = {
+            key: array.copy()
+            for name, tensor in tensors.items()
+            for key, array in to_arrays(MODEL + name, tensor).items()
+        }
+        if reshaped := [n for n, one in tensors.items() if one.shape != self._first_shapes.get(n)]:
+            state[RESHAPED] = pack_json(reshaped)
+        if self._tensors.tied:
+            state[TIED] = pack_json(self._tensors.tied)
+        return state
+
+    def restore(self, state: State) -> None:
+        """Set the values; one that the program now builds differently is dropped with a warning."""
+        arrays = with_prefix(state, MODEL)
+        names = tensor_names(arrays)
+        reshaped = unpack_json(state[RESHAPED]) if RESHAPED in state else []
+        self._follow_changes()
+        for name in self._saved.keys() - set(names):
+            if name in self.watch.originals:  # it changed after this state was taken
+                self._tensors.assign(name, self.watch.originals[name].clone())
+        restored = []
+        for name in names:
+            shape = shape_of(arrays, name)
+            fits = name in reshaped or shape == self._first_shapes.get(name)
+            is_own = name not in self._shared
+            if fits and is_own and self._tensors.assign(name, from_arrays(arrays, name)):
+                restored.append(name)
+            else:
+                log.warning("saved '%s' %s no longer fits the model: dropped", name, shape)
+        self._saved |= dict.fromkeys(restored)
+        self.watch.forget(restored)
+
+    def _follow_changes(self, *, is_thorough: bool = False) -> None:
+        self._saved |= dict.fromkeys(self._tensors.refresh())
+        if changed := self.watch.changed(is_thorough=is_thorough):
+            log.warning(
+                "%s was frozen at the start and has changed: it is saved, but not shared",
+                abbreviated(changed, self._shared),
+            )
+            self._saved |= dict.fromkeys(changed)

@@ -1,0 +1,123 @@
+"""An optimizer's moments as the arrays of a checkpoint, and back.
+
+Checkpoints are written by another thread, which must not touch the tensors: on Apple's MPS, work
+from two threads at once can abort the process.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+
+from p2pfl.learning.pytorch.arrays import from_arrays, is_dense, is_viewable, to_arrays
+from p2pfl.learning.validation import describe
+from p2pfl.ports import OPTIMIZER, State, pack_json, unpack_json, with_prefix
+
+log = logging.getLogger(__name__)
+
+
+class Moments:
+    """Hands an optimizer's moments from the thread that trains to the one that saves.
+
+    Moments in CPU memory are not copied, so a checkpoint during training may mix those of adjacent
+    steps. Others, such as an accelerator's, are copied once for each checkpoint, between two steps.
+
+    Attributes:
+        is_stale: `read` gives moments from before the latest `capture`.
+    """
+
+    def __init__(self) -> None:
+        self.is_stale = False
+        self._is_wanted = True
+        self._arrays: State = {}
+
+    def capture(self, optimizer: Any, *, must_copy: bool = False) -> None:
+        """Note the moments; call it between two steps, while no other thread computes."""
+        if not getattr(optimizer, "state", None):
+            self._arrays = {}
+            self.is_stale = False
+            return
+        tensors: list[Tensor] = []
+        index = [_signature(optimizer), encode(optimizer.state_dict()["state"], tensors)]
+        self.is_stale = not (must_copy or self._is_wanted or all(map(is_viewable, tensors)))
+        if self.is_stale:
+            return
+        arrays = {f"{OPTIMIZER}index": pack_json(index)}
+        for number, tensor in enumerate(tensors):
+            arrays |= to_arrays(f"{OPTIMIZER}{number}", tensor)
+        self._arrays = arrays
+        self._is_wanted = False
+
+    def read(self) -> State:
+        """The captured moments; any thread may call it. The next `capture` renews a copy."""
+        self._is_wanted = self.is_stale
+        return self._arrays
+
+    @staticmethod
+    def clear_non_finite(optimizer: Any) -> None:
+        """Set the moments that are not finite to 0, after the weights were rolled back."""
+        for moments in getattr(optimizer, "state", {}).values():
+            for moment in moments.values():
+                if isinstance(moment, Tensor):
+                    values = moment if is_dense(moment) else moment._values()
+                    values.nan_to_num_(0.0, 0.0, 0.0)
+
+
+def restore_moments(optimizer: Any, state: State) -> None:
+    """Load saved moments, if they fit; the optimizer keeps its present hyperparameters."""
+    arrays = with_prefix(state, OPTIMIZER)
+    if not arrays:
+        return
+    signature, moments = unpack_json(arrays["index"])
+    if signature != _signature(optimizer) or not all(np.isfinite(a).all() for a in arrays.values()):
+        log.warning("the saved moments do not fit %s: it starts anew", describe(optimizer))
+        return
+    optimizer.load_state_dict(optimizer.state_dict() | {"state": decode(moments, arrays)})
+
+
+def _signature(optimizer: Any) -> list[Any]:
+    """What decides which moments there are: the class, the options in use, and the shapes."""
+    groups = [
+        [bool(group.get(option)) for option in ("amsgrad", "centered", "momentum")]
+        + [list(parameter.shape) for parameter in group["params"]]
+        for group in optimizer.param_groups
+    ]
+    return [type(getattr(optimizer, "optimizer", optimizer)).__name__, groups]
+
+
+def encode(value: Any, tensors: list[Tensor] | None) -> Any:
+    """Convert a state dict to JSON values, with numbers in place of the `tensors` it appends.
+
+    Entries of other types, such as functions, are configuration and are left out.
+    """
+    if isinstance(value, Tensor) and tensors is not None:
+        tensors.append(value)
+        return {"tensor": len(tensors) - 1}
+    if isinstance(value, Tensor | np.generic):
+        return value.tolist()
+    if isinstance(value, dict):
+        return {"dict": [[k, encode(v, tensors)] for k, v in value.items() if _is_data(v)]}
+    if isinstance(value, list | tuple):
+        return [encode(item, tensors) for item in value]
+    return value
+
+
+def _is_data(value: Any) -> bool:
+    if isinstance(value, list | tuple):
+        return all(map(_is_data, value))
+    return type(value) is dict or isinstance(value, Tensor | np.generic | int | float | str | None)
+
+
+def decode(value: Any, arrays: State) -> Any:
+    """The state dict that `encode` gave, with its tensors from the `arrays` of their numbers."""
+    match value:
+        case {"tensor": number}:
+            return from_arrays(arrays, str(number))
+        case {"dict": items}:
+            return {key: decode(item, arrays) for key, item in items}
+        case list():
+            return [decode(item, arrays) for item in value]
+    return value

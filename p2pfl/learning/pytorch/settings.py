@@ -1,0 +1,188 @@
+"""Finds the settings of a torch module that give its weights their meaning; see `core/settings.py`.
+
+    labels       `config.id2label` of transformers, if the head is shared
+    options      the scale of adapters, the number of attention heads, the activation
+    tensors      buffers that look like random draws, and the statistics of frozen norm layers
+
+Of a tensor only three rounded projections leave the node. They differ between two draws, but not
+between processors that round differently.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import re
+from collections.abc import Callable, Collection, Iterator
+from hashlib import shake_128
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+
+from p2pfl.core.settings import SETTINGS_MAX, Kind, Setting, Settings, brief
+from p2pfl.errors import StateError
+from p2pfl.learning.pytorch.arrays import is_dense
+from p2pfl.learning.pytorch.norms import STATISTICS
+from p2pfl.learning.pytorch.tensors import named_layers
+
+log = logging.getLogger(__name__)
+
+_OPTIONS = ("num_attention_heads", "hidden_act", "activation_function", "position_embedding_type")
+_MEASURED = re.compile(r"mean|std|var($|iance|_)|median|count|prior|(^|_)(mu|sigma|min|max)($|_)")
+_LEAST_VALUES = 16
+_SAMPLED_VALUES = 4096
+_SIGNS = np.frombuffer(shake_128(b"p2pfl settings").digest(3 * _SAMPLED_VALUES), np.uint8)
+_PROJECTIONS = np.where(_SIGNS & 1, 1.0, -1.0).reshape(3, _SAMPLED_VALUES)
+
+
+class ModuleSettings:
+    """The settings of a module, without the tensors that training turns out to change.
+
+    Args:
+        module: the model.
+        is_compared: whether the buffer or tensor attribute of this name is meant to be equal.
+        held: the frozen norm layers whose statistics stay as they are.
+        has_shared_head: whether the last layer travels.
+
+    Attributes:
+        current: replaced as a whole, so any thread may read it.
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        is_compared: Callable[[str], bool],
+        held: Collection[nn.Module],
+        *,
+        has_shared_head: bool,
+    ) -> None:
+        self._module = module
+        self._is_compared = is_compared
+        self._held = held
+        self._texts = [*(_labels(module) if has_shared_head else ()), *_options(module)]
+        self._cycles = 0
+        self.current = Settings((*self._texts, *self._tensors())[:SETTINGS_MAX])
+
+    def after_training(self) -> None:
+        """Leave out the tensors that have changed; looks after cycles 1, 2, 4, 8 and so on."""
+        self._cycles += 1
+        if self._cycles.bit_count() == 1:
+            present = {*self._texts, *self._tensors()}
+            kept = tuple(one for one in self.current.items if one in present)
+            self.current = Settings(kept, is_trained=True)
+
+    def check(self, saved: Settings) -> None:
+        """Check that the weights of a checkpoint mean the same in this model.
+
+        Raises:
+            StateError: they were trained with other labels or options.
+        """
+        for now, before in Settings(tuple(self._texts)).differences(saved):
+            raise StateError(
+                f"the checkpoint was trained with another {now.name}: '{before.text}', now "
+                f"'{now.text}'; undo that change to continue, or give another state directory"
+            )
+
+    def resume(self, saved: Settings) -> None:
+        """Look again after the buffers were restored; warn of a draw that has not come back."""
+        self._cycles = 0
+        self.current = Settings((*self._texts, *self._tensors())[:SETTINGS_MAX])
+        for now, _ in self.current.differences(saved) if saved.is_trained else ():
+            log.warning(
+                "%s is not saved and has other values than before the restart; make it a "
+                "persistent buffer, or give it a fixed seed",
+                now.name,
+            )
+
+    def _tensors(self) -> list[Setting]:
+        found = []
+        for name, tensor, is_buffer in _constants(self._module):
+            if not _looks_drawn(tensor) or not self._is_compared(name):
+                continue
+            # a vector or a plain attribute may as well hold this node's own data
+            is_matrix = sum(size > 1 for size in tensor.shape) > 1
+            is_certain = is_buffer and (is_matrix or not tensor.is_floating_point())
+            kind = Kind.DRAW if is_certain else Kind.CONSTANT
+            title = brief(f"'{name}' {tuple(tensor.shape)}")
+            found.append(Setting(kind, title, sketch=_sketch(_sample(tensor))))
+        if self._held:
+            parts = [getattr(layer, name).flatten() for layer in self._held for name in STATISTICS]
+            values = torch.cat([part.float().cpu() for part in parts])
+            sketch = _sketch(_sample(values[:: math.ceil(len(values) / _SAMPLED_VALUES)]))
+            found.insert(0, Setting(Kind.CONSTANT, "the statistics of frozen layers", "", sketch))
+        return sorted(found, key=lambda one: one.kind is not Kind.DRAW)
+
+
+def _labels(module: nn.Module) -> list[Setting]:
+    for layer in module.modules():
+        names = getattr(getattr(layer, "config", None), "id2label", None)
+        if isinstance(names, dict):
+            ordered = [str(names[number]) for number in sorted(names, key=int)]
+            if ordered == [f"LABEL_{number}" for number in range(len(ordered))]:
+                return []  # the placeholders of transformers say nothing
+            return [Setting(Kind.NAMES, "order of labels", brief(", ".join(ordered)))]
+    return []
+
+
+def _options(module: nn.Module) -> list[Setting]:
+    found: dict[str, list[str]] = {}
+    for layer in module.modules():
+        for name, value in _options_of(layer):
+            found.setdefault(name, []).append(value)
+    return [
+        Setting(Kind.OPTION, name, brief(", ".join(dict.fromkeys(values))))
+        for name, values in found.items()
+    ]
+
+
+def _options_of(layer: nn.Module) -> Iterator[tuple[str, str]]:
+    own = vars(layer)
+    scaling = own.get("scaling")
+    if hasattr(layer, "lora_A") or hasattr(layer, "adapter_layer_names"):  # loralib, peft
+        for scale in scaling.values() if isinstance(scaling, dict) else [scaling]:
+            if isinstance(scale, int | float):
+                yield "adapter scale (alpha / r)", f"{scale:g}"
+    if isinstance(layer, nn.MultiheadAttention):
+        yield "num_attention_heads", str(layer.num_heads)
+    if hasattr(own.get("config"), "to_json_string"):  # transformers
+        for name in _OPTIONS:
+            if isinstance(value := getattr(own["config"], name, None), int | str):
+                yield name, str(value)
+
+
+def _constants(module: nn.Module) -> Iterator[tuple[str, Tensor, bool]]:
+    """Yield name and tensor of buffers and plain attributes, and whether it is a buffer."""
+    for prefix, layer in named_layers(module):
+        if isinstance(layer, nn.modules.loss._Loss):
+            continue  # class weights are each node's own
+        for attribute, value in (*layer._buffers.items(), *vars(layer).items()):
+            is_constant = isinstance(value, Tensor) and not value.requires_grad
+            if is_constant and not _MEASURED.search(attribute):
+                yield prefix + attribute, value, attribute in layer._buffers
+
+
+def _looks_drawn(tensor: Tensor) -> bool:
+    """Whether neighbouring values are uncorrelated, and mostly distinct or of both signs."""
+    is_readable = is_dense(tensor) and not (tensor.is_meta or tensor.is_quantized)
+    if not is_readable or nn.parameter.is_lazy(tensor) or tensor.numel() < _LEAST_VALUES:
+        return False
+    values = _sample(tensor)
+    if not np.isfinite(values).all():
+        return False
+    first = values[:64]
+    if 4 * len(np.unique(first)) < 3 * len(first) and not values.min() < 0 < values.max():
+        return False
+    centred = values - values.mean()
+    correlation = centred[1:] @ centred[:-1] / (centred @ centred)
+    return bool(abs(correlation) < min(5 / math.sqrt(len(values)), 0.7))
+
+
+def _sample(tensor: Tensor) -> NDArray[np.float64]:
+    return torch.real(tensor.detach().reshape(-1)[:_SAMPLED_VALUES].cpu()).double().numpy()
+
+
+def _sketch(values: NDArray[np.float64]) -> tuple[float, ...]:
+    projected = _PROJECTIONS[:, : len(values)] @ values / (np.linalg.norm(values) or 1.0)
+    return tuple(projected.round(2).tolist())

@@ -1,0 +1,124 @@
+"""A module's persistent tensors by name, while training replaces them or adds further ones."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator
+
+import torch
+from torch import Tensor, nn
+
+from p2pfl.errors import TaskError
+from p2pfl.learning.pytorch.arrays import converted, is_dense
+
+_COMPILED = re.compile(r"(?<![^.])_orig_mod\.")
+_NAMES_SHOWN = 4
+
+
+class NamedTensors:
+    """The parameters and buffers of a `state_dict`, each once.
+
+    Attributes:
+        places: name -> (layer, attribute).
+        tied: further name -> first name of a tensor.
+    """
+
+    def __init__(self, module: nn.Module) -> None:
+        self._module = module
+        self._layers = dict(module.named_modules())
+        self._identities = _identities(self._layers.values())
+        self.places, self.tied = _find_tensors(module)
+
+    def __getitem__(self, name: str) -> Tensor:
+        # looked up each time: moving a module to a device replaces its buffers
+        tensor: Tensor = getattr(*self.places[name])
+        return tensor
+
+    def has(self, name: str) -> bool:
+        """Whether the module has a tensor of this name now."""
+        return name in self.places and getattr(*self.places[name], None) is not None
+
+    def refresh(self) -> list[str]:
+        """Follow the module's changes; return the names that are new or no longer tied.
+
+        Raises:
+            TaskError: a layer with parameters was added or replaced.
+        """
+        layers = dict(self._module.named_modules())
+        for name, layer in layers.items():
+            if self._layers.get(name) is not layer and list(layer.parameters(recurse=False)):
+                raise TaskError(f"layer '{name}' is new since the node started; add it before")
+        identities = _identities(layers.values())
+        if identities == self._identities:
+            return []
+        self._identities = identities
+        places, tied = _find_tensors(self._module)
+        new = [name for name in places if name not in self.places]
+        self.places |= places
+        self.tied = {name: first for name, first in tied.items() if name not in self.places}
+        return new
+
+    @torch.no_grad()
+    def assign(self, name: str, value: Tensor) -> bool:
+        """Give a tensor this value, whatever its shape; False if there is no layer for it.
+
+        A name that the layer lacks becomes a buffer.
+        """
+        if self.has(name):
+            present = self[name]
+            value = converted(value, present)
+            if is_dense(present) and present.shape == value.shape:
+                present.copy_(value)
+            elif isinstance(present, nn.Parameter):
+                present.data = value
+            else:
+                setattr(*self.places[name], value)
+            return True
+        path, _, attribute = name.rpartition(".")
+        layer = dict(named_layers(self._module)).get(f"{path}." if path else "")
+        if layer is None or (hasattr(layer, attribute) and attribute not in layer._buffers):
+            return False
+        layer.register_buffer(attribute, value.to(next(self._module.parameters()).device))
+        self.places[name] = layer, attribute
+        self.tied.pop(name, None)
+        return True
+
+
+def named_layers(module: nn.Module) -> Iterator[tuple[str, nn.Module]]:
+    """Yield each layer with the prefix of its tensors' names, such as `body.0.`."""
+    for path, layer in module.named_modules(remove_duplicate=False):
+        yield _COMPILED.sub("", f"{path}." if path else ""), layer
+
+
+def _identities(layers: Collection[nn.Module]) -> list[int]:
+    groups = (group for layer in layers for group in (layer._parameters, layer._buffers))
+    return [id(tensor) for group in groups for tensor in group.values()]
+
+
+def _find_tensors(module: nn.Module) -> tuple[dict[str, tuple[nn.Module, str]], dict[str, str]]:
+    """Return name -> (layer, attribute) of each persistent tensor, and tied name -> first name."""
+    places, tied, first = {}, {}, dict[int, tuple[str, Tensor]]()
+    for prefix, layer in named_layers(module):
+        for find in (layer.named_parameters, layer.named_buffers):
+            for attribute, tensor in find(recurse=False, remove_duplicate=False):
+                if attribute in layer._non_persistent_buffers_set:
+                    continue
+                name = prefix + attribute
+                known, _ = first.setdefault(id(tensor), (name, tensor))
+                if known == name:
+                    places[name] = layer, attribute
+                else:
+                    tied[name] = known
+    return places, tied
+
+
+def abbreviated(names: Collection[str], others: Collection[str]) -> str:
+    """List dotted names by their shortest prefixes that match none of `others`, as in `head.*`."""
+
+    def prefixes(name: str) -> list[str]:
+        return [name[: dot.end()] + "*" for dot in re.finditer(r"\.", name)] + [name]
+
+    taken = {prefix for name in others for prefix in prefixes(name)}
+    short = list(dict.fromkeys(next(p for p in prefixes(n) if p not in taken) for n in names))
+    more = len(short) - _NAMES_SHOWN
+    return ", ".join(short[:_NAMES_SHOWN]) + (f" and {more} more" if more > 0 else "")

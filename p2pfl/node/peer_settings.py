@@ -1,0 +1,113 @@
+"""Compares the model's settings with those of each peer, and keeps differing models apart.
+
+Settings ride on every request to a peer that reads extensions. A peer whose settings differ stays a
+member, but no weights go to it or come from it. A node of release 0.2 is not compared.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from p2pfl.core.limits import put_bounded
+from p2pfl.core.messages import Packet
+from p2pfl.core.settings import Settings, Verdict, compare
+from p2pfl.errors import WireError
+from p2pfl.node.recorder import Recorder
+from p2pfl.ports import Learner
+from p2pfl.text import printable
+
+log = logging.getLogger(__name__)
+
+EXTENSION = "settings"
+_NONE = Settings()
+
+
+@dataclass(slots=True)
+class _Peer:
+    incarnation: int
+    address: str
+    encoded: bytes
+    settings: Settings
+    compared_with: Settings | None = None
+    verdict: Verdict = field(default_factory=Verdict)
+
+
+class PeerSettings:
+    """The settings that peers announced last.
+
+    Args:
+        learner: has this node's settings, which change when it has trained or resumed.
+        recorder: gets each difference once.
+        limit: how many peers are remembered.
+    """
+
+    def __init__(self, learner: Learner, recorder: Recorder, limit: int) -> None:
+        self._learner = learner
+        self._recorder = recorder
+        self._limit = limit
+        self._has_told = False
+        self._peers: dict[str, _Peer] = {}
+        self._reported: dict[str, str] = {}
+
+    def extensions(self) -> dict[str, bytes]:
+        """This node's settings for a packet; nothing if its model never had any."""
+        ours = self._ours()
+        self._has_told |= bool(ours.items)
+        return {EXTENSION: ours.encoded} if self._has_told else {}
+
+    def on_packet(self, packet: Packet) -> None:
+        """Note the sender's settings; without any, the last ones hold until it restarts."""
+        known = self._peers.get(packet.sender)
+        if known is not None and known.incarnation != packet.incarnation:
+            del self._peers[packet.sender]
+            known = None
+        encoded = packet.extensions.get(EXTENSION)
+        if encoded is None or (known is not None and known.encoded == encoded):
+            return
+        try:
+            settings = Settings.decode(encoded)
+        except WireError as error:
+            self._recorder.counters.count_peer_fault(packet.sender, str(error))
+            return
+        peer = _Peer(packet.incarnation, packet.address, encoded, settings)
+        put_bounded(self._peers, packet.sender, peer, self._limit)
+        self._verdict(packet.sender)
+
+    def differs(self, peer: str) -> bool:
+        """Whether this peer's weights mean something else than ours, or may do so."""
+        return peer in self._peers and not self._verdict(peer).may_mix
+
+    def agreeing(self, peers: tuple[str, ...]) -> tuple[str, ...]:
+        """These peers without those that differ."""
+        return tuple(peer for peer in peers if not self.differs(peer)) if self._peers else peers
+
+    def warnings(self, members: Iterable[str]) -> list[str]:
+        """The first difference to one of these members, as a sentence; those that matter first."""
+        differing = [one for one in members if one in self._peers and self._verdict(one).text]
+        differing.sort(key=self.differs, reverse=True)
+        return [self._sentence(self._peers[one]) for one in differing[:1]]
+
+    def _ours(self) -> Settings:
+        settings: Settings = getattr(self._learner, "settings", _NONE)
+        return settings if self._learner.budget is None else settings.without_data
+
+    def _verdict(self, node: str) -> Verdict:
+        peer = self._peers[node]
+        ours = self._ours()
+        if peer.compared_with is not ours:
+            peer.compared_with = ours
+            peer.verdict = compare(ours, peer.settings)
+            text = printable(peer.verdict.text)
+            if text and self._reported.get(node) != text:
+                put_bounded(self._reported, node, text, self._limit)
+                log.warning("%s", self._sentence(peer))
+                if not peer.verdict.may_mix:
+                    self._recorder.notice("incompatible", text, peer.address)
+        return peer.verdict
+
+    @staticmethod
+    def _sentence(peer: _Peer) -> str:
+        how = "mixes with us, but has" if peer.verdict.may_mix else "does not mix with us:"
+        return printable(f"{peer.address} {how} {peer.verdict.text}")

@@ -1,0 +1,60 @@
+"""Nodes whose models have other settings stay apart, and say why."""
+
+import asyncio
+
+import numpy as np
+import pytest
+
+from p2pfl.core.settings import Kind, Setting, Settings
+from p2pfl.errors import WireError
+from tests.node.swarm import targets, virtual
+
+
+def scale(text):
+    return Settings((Setting(Kind.OPTION, "scale", text),))
+
+
+def start(swarm, *settings):
+    nodes = swarm.start_all_averaging(targets(len(settings)))
+    for node, own in zip(nodes, settings, strict=True):
+        node.trainer.learner.settings = own
+    return nodes
+
+
+@virtual
+async def test_only_nodes_with_equal_settings_mix(swarm, caplog):
+    first, second, odd = start(swarm, scale("1"), scale("1"), scale("8"))
+    await asyncio.sleep(20)
+    np.testing.assert_allclose(first.state.x, second.state.x, atol=1e-4)
+    assert first.state.mixes > 0
+    assert odd.state.mixes == 0
+    assert "does not mix with us: other scale: yours '8', theirs '1'" in caplog.text
+    assert caplog.text.count("other scale") == 4
+    assert "yours '1', theirs '8'" in first.responder.status()["warnings"][0]
+
+
+@virtual
+async def test_a_node_without_settings_mixes_with_any(swarm):
+    _, old = start(swarm, scale("1"), Settings())
+    old.rpc.announced = 0
+    await asyncio.sleep(5)
+    assert old.state.mixes > 0
+
+
+@virtual
+async def test_nodes_mix_as_soon_as_a_differing_tensor_turns_out_to_change(swarm, caplog):
+    draws = (Settings((Setting(Kind.DRAW, "queue", sketch=(value,)),)) for value in (0.5, -0.5))
+    first, second = start(swarm, *draws)
+    await asyncio.sleep(5)
+    assert second.state.mixes == 0
+    for node in (first, second):
+        node.trainer.learner.settings = Settings(is_trained=True)
+    await asyncio.sleep(5)
+    assert second.state.mixes > 0
+    assert "queue" not in caplog.text
+
+
+@pytest.mark.parametrize("data", [b"", b"[]", b'{"items":[[1]]}', b"[" * 9999, b"\xff"])
+def test_settings_that_cannot_be_read_are_the_peers_fault(data):
+    with pytest.raises(WireError):
+        Settings.decode(data)
