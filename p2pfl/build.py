@@ -10,7 +10,6 @@ The simulator's counterpart is `sim/world.py`.
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import secrets
 import socket
@@ -35,7 +34,6 @@ from p2pfl.core.topology_files import is_topology_file, load_rule
 from p2pfl.dashboard.server import DashboardServer
 from p2pfl.dashboard.state import DashboardState
 from p2pfl.errors import ConfigError, NetworkError
-from p2pfl.files import read_bounded
 from p2pfl.lan import device
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.credentials import revocations
@@ -58,6 +56,7 @@ from p2pfl.lan.storage.identity import (
     node_key,
 )
 from p2pfl.lan.storage.journal import SqliteJournal
+from p2pfl.lan.storage.kept_models import KeptModels
 from p2pfl.lan.storage.protection import protect
 from p2pfl.lan.transport.forward_proxy import configured_proxy
 from p2pfl.lan.transport.http import HttpTransport
@@ -83,8 +82,6 @@ TASK_OPTIONS = (
     *("task", "shard", "partition", "data_seed", "learning_rate", "batch_size"),
     *("threads", "device", "precision"),
 )
-_TASK_FILE = "task.json"
-"""File in the state directory with the `TASK_OPTIONS`, from which `p2pfl export` trains."""
 
 _RENEWAL_S = 60.0
 """Interval between checks for a renewed certificate."""
@@ -233,15 +230,8 @@ def task_config(state_dir: Path, task: str | None = None) -> DeviceConfig:
     Raises:
         ConfigError: they are not known.
     """
-    path = state_dir / _TASK_FILE
-    try:
-        values = dict(json.loads(read_bounded(path)))
-    except (OSError, ValueError, TypeError, RecursionError):
-        raise ConfigError(
-            f"{path} does not say which task was trained; start its node once more. A training "
-            "loop fine-tunes and saves by itself, after swarm.close()"
-        ) from None
-    return config_from_options({"task": task}, values, where=str(path))
+    values = state_files.load_task(state_dir)
+    return config_from_options({"task": task}, values, where=str(state_dir / state_files.TASK))
 
 
 def state_path(config: DeviceConfig) -> Path:
@@ -313,9 +303,9 @@ async def assemble(
             privacy=protected.mark,
         )
         saved = checkpoints.load()
+        models = KeptModels(path, checkpoints, config.kept_models_bytes)
         checkpoints.save_frozen(learner.frozen)
-        with suppress(OSError), atomic_write(path / _TASK_FILE, private=True) as file:
-            file.write(ready.recipe.encode())
+        state_files.save_task(path, ready.recipe)
         stack.callback(journal.close)
         services["journal"] = journal.run
         event_sink: Journal = dashboard
@@ -344,6 +334,7 @@ async def assemble(
             executor=worker,
             rng=np.random.default_rng([seed, state.incarnation]),
             saved=saved,
+            models=models,
             signer=credentials,
             revocations=deny_list,
             evidence=evidence,
@@ -471,6 +462,8 @@ def config_from_options(
     for name, value in sorted(options.items(), key=lambda option: option[0] in OPTIONS_IN_TABLES):
         if value is not None and value != ():
             plain = str(value) if isinstance(value, Path) else deepcopy(value)
+            if isinstance(plain, Mapping) and isinstance(found.get(name), Mapping):
+                plain = {**found[name], **plain}  # the table's other keys keep their values
             put(found, OPTIONS_IN_TABLES.get(name, name), plain)
     _refuse_secrets(found, where)
     if is_topology_file(str(found.get("topology", ""))):

@@ -545,6 +545,11 @@ class DeviceConfig(NodeConfig):
     state_dir: str | None = Field(
         None, description="directory for key, identity, checkpoints and journal"
     )
+    kept_models_bytes: NonNegative | None = Field(
+        None,
+        description="disk space for the shared, the best and earlier models (`p2pfl models`); by "
+        "default 1e9, or room for three models. 0 keeps none, not in memory either",
+    )
     page: bool = Field(
         True,
         description="serve the web page at the node's port; JSON and metrics are served either way",

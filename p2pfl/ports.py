@@ -21,6 +21,7 @@ from p2pfl.core.events import Event
 from p2pfl.core.messages import Packet, Revocation
 from p2pfl.core.mixing import Mixing
 from p2pfl.core.parameters import Layout, Vector
+from p2pfl.core.provenance import UNKNOWN, Provenance
 from p2pfl.core.settings import Settings
 
 T = TypeVar("T")
@@ -59,13 +60,20 @@ class Update:
 
 @dataclass(frozen=True, slots=True)
 class Evaluation:
-    """The quality of some weights on the node's test data; `fault` explains missing metrics."""
+    """The quality of some weights on the node's test data; `fault` explains missing metrics.
+
+    Attributes:
+        chance: the accuracy of always answering the commonest class; None if it is not known.
+        has_all_classes: the test data hold every class in a fair share.
+    """
 
     loss: float
     accuracy: float | None
     samples: int
     metrics: Mapping[str, float] = field(default_factory=dict)
     fault: str = ""
+    chance: float | None = None
+    has_all_classes: bool = False
 
 
 State: TypeAlias = Mapping[str, NDArray[Any]]
@@ -144,6 +152,10 @@ class Learner(Protocol):
     def state(self) -> State:
         """What a checkpoint keeps besides the weights; may be called while a step runs."""
         return {}
+
+    def state_without_moments(self) -> State:
+        """`state` without the optimizer's moments, which may be costly to fetch."""
+        return {name: a for name, a in self.state().items() if not name.startswith(OPTIMIZER)}
 
     def restore(self, state: State) -> None:
         """Continue from a checkpoint's state, in which entries may be missing."""
@@ -424,6 +436,7 @@ class Checkpoint:
         peers: last known addresses by node id, contacted after a restart.
         is_last: written at shutdown; otherwise a crash lost later progress.
         learner: the result of `Learner.state`.
+        provenance: who trained the weights, and their score.
     """
 
     weights: Vector
@@ -435,6 +448,7 @@ class Checkpoint:
     peers: Mapping[str, str] = field(default_factory=dict)
     is_last: bool = True
     learner: State = field(default_factory=dict)
+    provenance: Provenance = UNKNOWN
 
 
 class Store(Protocol):
@@ -445,5 +459,39 @@ class Store(Protocol):
 
         Raises:
             OSError: it could not be written; the previous one is intact.
+        """
+        ...
+
+
+class ModelStore(Protocol):
+    """Durable storage for the models that a node keeps besides its checkpoints.
+
+    Attributes:
+        is_enabled: False if the user wants none kept.
+    """
+
+    is_enabled: bool
+
+    def now(self) -> float:
+        """Return Unix seconds, later than those of every model so far."""
+        ...
+
+    def earlier(self, saved: Checkpoint) -> tuple[Checkpoint | None, Provenance | None]:
+        """Load the last shared model and describe the best, for a node that starts from `saved`."""
+        ...
+
+    def load(self, choice: str) -> Checkpoint:
+        """Load a model by its name or id; runs off the event loop.
+
+        Raises:
+            ConfigError: there is no such model.
+        """
+        ...
+
+    def keep(self, model: Checkpoint, reason: str) -> None:
+        """Write a model as shared, best or history, and thin the rest; runs off the event loop.
+
+        Raises:
+            OSError: it could not be written.
         """
         ...

@@ -46,6 +46,8 @@ _COMMANDS = {
     "replay": ("p2pfl.cli.scenario", "Repeat a simulated run and check that it is identical."),
     "record": ("p2pfl.cli.record", "Turn the journals of real nodes into a scenario."),
     "topology": ("p2pfl.cli.topology", "Draw a topology and measure how fast it mixes."),
+    "models": ("p2pfl.cli.models", "List the models that a node has kept."),
+    "restore": ("p2pfl.cli.models", "Continue the swarm from a kept model."),
     "export": ("p2pfl.cli.files", "Save a node's trained model for use elsewhere."),
     "completion": ("p2pfl.cli.completion", "Print the Tab completion script for a shell."),
 }

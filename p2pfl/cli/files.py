@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
-from p2pfl.cli.completion import state_dirs
+from p2pfl.cli.models import choice_notes, describe_model, model_option, state_dir_argument
 from p2pfl.cli.options import allow_code, json_option, quiet_option
 from p2pfl.cli.output import echo, progress_note
 from p2pfl.compat.outputs import with_old_fields
@@ -60,12 +61,14 @@ def init(path: Path, kind: str, overwrite: bool, as_json: bool, quiet: bool) -> 
 Examples:
   p2pfl export ~/.local/state/p2pfl/kitchen/laptop model.safetensors
   p2pfl export runs/demo/n1 model.npz
+  p2pfl export runs/demo/n1 best.npz --model best
   p2pfl export runs/demo/n1 mine.npz --mine
   p2pfl export state adapter --pretrained --task lora.py
 """
 )
-@click.argument("state_dir", type=click.Path(path_type=Path), shell_complete=state_dirs)
+@state_dir_argument
 @click.argument("out", type=click.Path(path_type=Path))
+@model_option
 @click.option("--mine", is_flag=True, help="Fine-tune it on this device's data first.")
 @click.option(
     "--steps", type=click.IntRange(1), default=100, show_default=True, help="Local steps of --mine."
@@ -85,6 +88,7 @@ Examples:
 def export(
     state_dir: Path,
     out: Path,
+    model: str | None,
     mine: bool,
     steps: int,
     pretrained: bool,
@@ -97,10 +101,12 @@ def export(
     """Save the trained model of STATE_DIR as OUT (.safetensors or .npz), with parameter names.
 
     The file has all that load_state_dict needs: shared, private and frozen values and statistics.
+    Its metadata say when the model was trained, by whom, and its score.
     A running node saves first; on slow links it mixes whole models before, which takes a while.
     """
     from p2pfl.lan.storage import export as exporting
     from p2pfl.lan.storage import state_files
+    from p2pfl.lan.storage.kept_models import choose_model
 
     tuned: list[Personal] = []
 
@@ -119,6 +125,8 @@ def export(
         tuned.append(fine_tune(parts, shard, found.saved, found.about["layout"], steps * mine))
         if pretrained:
             _save_pretrained(parts.model, out)
+        if mine:  # the score was of the model before
+            return replace(tuned[0].saved, provenance=replace(found.saved.provenance, score=None))
         return tuned[0].saved
 
     is_quick = not (mine or pretrained) and _size(state_dir) < _LARGE_BYTES
@@ -126,14 +134,25 @@ def export(
         state_files.request_export(state_dir)
         if not pretrained:
             change = run_task if mine else None
-            found = exporting.export(state_dir, out, overwrite=overwrite, change=change)
+            found = exporting.export(
+                state_dir, out, model=model, overwrite=overwrite, change=change
+            )
         elif out.is_file() or (out.exists() and not overwrite):
             raise ConfigError(f"{out} exists; give another name, or --overwrite for a folder")
         else:
-            run_task(found := exporting.trained(state_dir))
+            found = choose_model(state_dir, model)
+            run_task(found)
+            exporting.write_provenance(out, found)
     values, swarm, age = found.saved.weights.size, found.about["swarm"], found.saved.age
     facts = {"file": str(out), "parameters": values, "swarm": swarm, "age": age}
     text = f"wrote {out}: {values:,} weights of swarm '{printable(swarm)}', age {age}"
+    facts["model"] = found.about["chosen_as"]
+    facts["contributors"] = dict(found.saved.provenance.contributors)
+    if model or found.saved.provenance.contributors:
+        text += f"\n{describe_model(found)}"
+    notes = choice_notes(state_dir, found, model)
+    facts["notes"] = notes
+    text += "".join(f"\nnote: {note}" for note in notes)
     if mine:
         before, after = tuned[0].before, tuned[0].after
         figure = "loss" if None in (before.accuracy, after.accuracy) else "accuracy"

@@ -12,7 +12,7 @@ Sections: TypeAlias = Mapping[str, str]
 
 COMMANDS: Sections = {
     "Get started": "demo node init invite",
-    "Use the result": "models export",
+    "Use the result": "models export restore",
     "Watch and troubleshoot": "status page watch peers doctor",
     "Access and privacy": "key id cert evidence peek",
     "Experiments": "run sweep replay record topology",

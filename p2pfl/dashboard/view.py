@@ -117,6 +117,8 @@ OWN = (
     Field("denied", "denied", "nodes that may not take part", "count", "denied_nodes"),
     Field("incompatible", "incompatible", "incompatible nodes", "count", "left_out_addresses"),
     Field("throttled", "throttled", "active throttling reasons", "count", "throttled_reasons"),
+    Field("score_fell", "score fell", "1 while its score stays below what it had", "count"),
+    Field("at_chance", "at chance", "1 while its accuracy is no better than guessing", "count"),
     Field("streams", "streams", "pages and terminals that watch it", "count", "live_streams"),
 )
 """Fields that are not gossiped and appear in `/metrics`; a list is exported as its length."""

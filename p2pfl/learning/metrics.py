@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -30,6 +31,8 @@ if TYPE_CHECKING:
 
 BLOCK_BYTES = 64 << 20
 """Outputs that a task's `metrics` gets at once; the results of several blocks are averaged."""
+_FAIR_SHARE = 0.5
+"""Of an equal share, that the rarest class needs for the accuracy to show its loss."""
 
 
 class Scores:
@@ -102,7 +105,22 @@ class Scores:
             figures[name] = sum(value * (count / rows) for value, count in blocks)
         finite = {name: float(value) for name, value in figures.items() if math.isfinite(value)}
         accuracy = finite.pop("accuracy", None)
-        return Evaluation(loss, accuracy, int(sums["rows"]), finite, self._fault)
+        found = Evaluation(loss, accuracy, int(sums["rows"]), finite, self._fault)
+        shares = self._class_shares()
+        if accuracy is None or shares is None:
+            return found
+        is_fair = bool(shares.min() >= _FAIR_SHARE / len(shares))
+        return replace(found, chance=float(shares.max()), has_all_classes=is_fair)
+
+    def _class_shares(self) -> NDArray[Any] | None:
+        """The share of each class in the test data, if a sample has one label."""
+        sums = self._sums
+        if np.any(sums["by_class"]):
+            return np.asarray(sums["by_class"] / sums["labels"])
+        if sums["values"] == sums["rows"] > 0 and not sums["not_binary"]:
+            positive = float(np.sum(sums["total"])) / sums["values"]
+            return np.array([1 - positive, positive])
+        return None
 
     def _count(self, **amounts: Any) -> None:
         for name, amount in amounts.items():
@@ -120,6 +138,8 @@ class Scores:
         found, labels = found[is_label], targets[is_label]
         right = labels[found == labels]
         self._count(labels=len(labels), right=len(right))
+        if targets.ndim == 1:
+            self._count(by_class=np.bincount(labels, minlength=classes))
         if targets.ndim > 2:
             both, said, true = (np.bincount(a, minlength=classes) for a in (right, found, labels))
             self._count(intersection=both, union=said + true - both)

@@ -11,9 +11,11 @@ from p2pfl.config import NodeConfig
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import LOSS_S, CheckpointPace
 from p2pfl.core.parts import PART_VALUES
+from p2pfl.core.provenance import UNKNOWN
 from p2pfl.core.rest import Rest
+from p2pfl.node.keeper import Keeper
 from p2pfl.node.recorder import Recorder
-from p2pfl.ports import OPTIMIZER, Checkpoint, Clock, Executor, Learner, Store
+from p2pfl.ports import Checkpoint, Clock, Executor, Learner, Store
 
 log = logging.getLogger(__name__)
 
@@ -30,6 +32,7 @@ class Checkpointer:
 
     config: NodeConfig
     store: Store | None
+    keeper: Keeper | None
     pace: CheckpointPace
     state: GossipState
     learner: Learner
@@ -40,6 +43,7 @@ class Checkpointer:
     cycles: Callable[[], int]
     peers: Callable[[], Mapping[str, str]]
     _is_saving: bool = False
+    _has_large_moments: bool = False
 
     async def run(self) -> None:
         """Write checkpoints at their pace, until cancelled."""
@@ -72,6 +76,7 @@ class Checkpointer:
         """Write a checkpoint; return the bytes of the learner's state in it."""
         if self.store is None:
             return 0
+        provenance = UNKNOWN if self.keeper is None else await self.keeper.before_checkpoint()
         drift, previous = self.state.momentum.drift, self.state.momentum.previous
         if not (is_last or self.pace.is_whole):
             drift = previous = None
@@ -80,7 +85,7 @@ class Checkpointer:
         x = state.x if state.x.size > PART_VALUES else state.x.copy()
         counts = state.age, state.own_steps, self.cycles()
         try:
-            saved = Checkpoint(x, drift, previous, *counts, peers, is_last)
+            saved = Checkpoint(x, drift, previous, *counts, peers, is_last, provenance=provenance)
             return await self.executor(self._write, self.store, saved)
         except OSError as error:
             self.recorder.fault("checkpoint", f"not written, the previous one is intact: {error}")
@@ -88,8 +93,10 @@ class Checkpointer:
 
     def _write(self, store: Store, saved: Checkpoint) -> int:
         """Add the learner's state and write; large moments are left to the last checkpoint."""
-        state = self.learner.state()
-        if not (saved.is_last or self.pace.has_room(sum(a.nbytes for a in state.values()))):
-            state = {name: a for name, a in state.items() if not name.startswith(OPTIMIZER)}
+        if saved.is_last or not self._has_large_moments:
+            state = self.learner.state()
+            self._has_large_moments = not self.pace.has_room(sum(a.nbytes for a in state.values()))
+        if self._has_large_moments and not saved.is_last:
+            state = self.learner.state_without_moments()
         store.save(replace(saved, learner=state))
         return sum(array.nbytes for array in state.values())

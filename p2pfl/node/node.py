@@ -19,6 +19,7 @@ import numpy as np
 from p2pfl.config import NodeConfig
 from p2pfl.core import aggregation, events
 from p2pfl.core.codecs import AUTO, round_trip_nbytes, standalone
+from p2pfl.core.contributors import Progress
 from p2pfl.core.data_plan import DataPlan
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import LOSS_S, CheckpointPace
@@ -36,6 +37,7 @@ from p2pfl.node.catch_up import Puller
 from p2pfl.node.checkpointer import Checkpointer
 from p2pfl.node.incompatible import Incompatible
 from p2pfl.node.initiator import Initiator
+from p2pfl.node.keeper import Keeper
 from p2pfl.node.peering import Peering
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.responder import Responder
@@ -52,6 +54,7 @@ from p2pfl.ports import (
     Executor,
     Journal,
     Learner,
+    ModelStore,
     RevocationList,
     Signer,
     Store,
@@ -76,6 +79,7 @@ class Node:
         executor: runs training, and writes checkpoints and evidence, off the event loop.
         rng: the source of all randomness.
         saved: the checkpoint to resume from; None starts from the swarm's initial weights.
+        models: keeps the shared, the best and earlier models; None keeps none.
         signer: signs snapshots; None where nothing is signed.
         revocations: revoked and locally denied nodes.
         evidence: stores the proof when a peer is banned; may block on the disk.
@@ -96,6 +100,7 @@ class Node:
     throttle: Throttle
     trainer: Trainer
     peering: Peering
+    keeper: Keeper | None
     puller: Puller
 
     def __init__(
@@ -113,6 +118,7 @@ class Node:
         executor: Executor,
         rng: np.random.Generator,
         saved: Checkpoint | None = None,
+        models: ModelStore | None = None,
         signer: Signer | None = None,
         revocations: RevocationList | None = None,
         evidence: Callable[[EquivocationProof], None] | None = None,
@@ -262,9 +268,24 @@ class Node:
             clock=clock,
             describe=lambda: describe(self),
         )
+        self.keeper = None
+        if models is not None:
+            self.keeper = Keeper(
+                me=node_id,
+                config=config,
+                store=models,
+                state=state,
+                learner=learner,
+                progress=self._progress,
+                recorder=recorder,
+                clock=clock,
+                executor=executor,
+                saved=saved,
+            )
         self.checkpointer = Checkpointer(
             config=config,
             store=store,
+            keeper=self.keeper,
             pace=pace,
             state=state,
             learner=learner,
@@ -292,6 +313,7 @@ class Node:
             after_cycle=lambda: self._spawn(self.initiator.after_cycle(), name="exchanges"),
             before_pause=self.checkpointer.save_if_due,
             cycles=saved.cycles,
+            keeper=self.keeper,
         )
 
     async def run(self) -> str:
@@ -323,6 +345,8 @@ class Node:
                     tasks.create_task(self._upkeep(), name="upkeep")
                     tasks.create_task(self.checkpointer.run(), name="checkpoints")
                     tasks.create_task(self._deadline(), name="deadline")
+                    if self.keeper is not None:
+                        tasks.create_task(self.keeper.run(), name="keeper")
                     if self.status is not None:
                         tasks.create_task(self.status.sketch(), name="sketches")
                     if self._monitor is not None:
@@ -338,7 +362,28 @@ class Node:
         """Mix whole models if exchanges are compressed, and write a checkpoint."""
         await self._guarded(self.initiator.mix_whole(), "export")
         if not self.responder.is_leaving:
-            await self.checkpointer.save()
+            await self._save()
+
+    async def _save(self, *, is_last: bool = False) -> None:
+        """Write a checkpoint and all kept models now."""
+        await self.checkpointer.save(is_last=is_last)
+        if self.keeper is not None:
+            await self.keeper.flush()
+
+    def _progress(self) -> list[Progress]:
+        """Return the local steps of all members; of distant ones, only their status tells."""
+        told = {e.status.node: e.values for e in self.status.gossip.others()} if self.status else {}
+        live = set(self.members.live())
+        found = [Progress(self.id, self.config.name, self.state.own_steps, is_live=True)]
+        for member in self.members.members():
+            values = told.get(member.node, {})
+            name = member.name or str(values.get("name", member.node[:8]))[:64]
+            steps = values.get("own_steps")
+            if member.name or not isinstance(steps, int):
+                steps = member.own_steps
+            if member.node != self.id:
+                found.append(Progress(member.node, name, steps, member.node in live))
+        return found
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
         """Start a per-peer task in the node's TaskGroup; does nothing during shutdown."""
@@ -455,7 +500,7 @@ class Node:
                     resolving = self.initiator.resolve(exchange)
                     self._start_task(tasks, resolving, name=f"resolve {exchange.seq}")
         await self._guarded(self._save_proofs(), name="evidence")
-        await self.checkpointer.save(is_last=True)
+        await self._save(is_last=True)
         peers = self.initiator.sample_neighbours(_GOODBYES)
         self.members.leave()
         async with asyncio.TaskGroup() as tasks:

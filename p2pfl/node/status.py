@@ -19,6 +19,7 @@ from p2pfl.core.links import Basis
 from p2pfl.core.members import UNKNOWN
 from p2pfl.core.messages import Body, CaughtUp, NodeStatus, Status, payload_of
 from p2pfl.core.privacy import round_up
+from p2pfl.core.score_watch import CHANCE, FALL
 from p2pfl.core.sketch import BUCKETS, add_sketch, sketch_seed
 from p2pfl.core.status import StatusEntry, StatusGossip, consensus_distance, summary
 from p2pfl.core.wire import Value
@@ -178,6 +179,7 @@ def describe(node: Node) -> dict[str, Any]:
     """Return a node's full status as JSON-compatible data."""
     now, state, counters = node.clock(), node.state, node.recorder.counters
     measured, shared = node.trainer.evaluation, node.status
+    of_score = node.keeper.public_warnings() if node.keeper else {}
     return {
         **_fields(node),
         "node": node.id,
@@ -229,7 +231,13 @@ def describe(node: Node) -> dict[str, Any]:
         "unresolved": len(state.open_exchanges) - len(state.open_exchanges.in_flight),
         "reply_cache_bytes": state.reply_cache.nbytes,
         "faults": dict(counters.faults),
-        "warnings": node.incompatible.warnings() + node.rpc.settings.warnings(node.members.live()),
+        "warnings": [
+            *node.incompatible.warnings(),
+            *node.rpc.settings.warnings(node.members.live()),
+            *of_score.values(),
+        ],
+        "score_fell": int(FALL in of_score),
+        "at_chance": int(CHANCE in of_score),
         "throttled": list(node.throttle.throttled),
         "energy_j": node.throttle.energy_j,
         "fault_model": node.config.fault_model,

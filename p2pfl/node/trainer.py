@@ -15,6 +15,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 import numpy as np
@@ -31,6 +32,7 @@ from p2pfl.core.parts import PART_VALUES
 from p2pfl.core.rest import Rest
 from p2pfl.core.sample_weighting import update_share
 from p2pfl.errors import ConfigError, LearnerError, TaskError
+from p2pfl.node.keeper import Keeper
 from p2pfl.node.privacy import Spending
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.throttle import Throttle
@@ -77,6 +79,7 @@ class Trainer:
         before_end: awaited before a stop condition ends the run.
         before_pause: awaited before training pauses, to write a checkpoint.
         cycles: completed cycles, including those of earlier incarnations.
+        keeper: is shown the model before each update, and every evaluation.
         last_cycle_at: when the latest cycle ended, shifted to exclude pauses.
         loss: mean of the newest cycle.
         evaluation: the newest evaluation that may be published.
@@ -102,6 +105,7 @@ class Trainer:
     after_cycle: Callable[[], None]
     before_pause: Callable[[], Awaitable[None]]
     cycles: int
+    keeper: Keeper | None = None
     last_cycle_at: float = field(init=False)
     loss: float | None = None
     evaluation: events.Evaluated | None = None
@@ -237,6 +241,8 @@ class Trainer:
         self.share = update_share(self.config.weighting, self.learner.samples, counts)
         if self.share < 1:
             await drive(_scale(update.delta, self.share))
+        if self.keeper is not None:
+            await self.keeper.before_update()
         await drive(
             state.apply(update.delta, update.steps, update.learning_rate, lineage), passes=3
         )
@@ -328,8 +334,14 @@ class Trainer:
             except (LearnerError, TaskError) as error:
                 self._fault_once("evaluation", str(error))
                 return
+            if self.keeper is not None:
+                self.keeper.on_evaluation(found, age, weights.copy)
         self._fault_once("evaluation", found.fault)
         self.record_evaluation(found, age)
+        if self.keeper is not None and (shared := self.keeper.unscored()) is not None:
+            with suppress(LearnerError, TaskError):  # it then keeps its approximate score
+                found = await self.executor(self.learner.evaluate, read_only(shared.weights))
+                self.keeper.on_shared_evaluation(shared, found)
 
     async def _reload(self, reloads: Periodic) -> None:
         if (began := self.clock()) < reloads.due:

@@ -22,7 +22,7 @@ import os
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from hashlib import blake2b
 from itertools import chain
@@ -37,8 +37,10 @@ from pydantic_core import from_json
 from p2pfl import __version__
 from p2pfl.core import layout_diff
 from p2pfl.core.parameters import Entry, Layout, chunks, is_finite
+from p2pfl.core.provenance import UNKNOWN
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.files import open_nonblocking
+from p2pfl.lan.storage import provenance_text
 from p2pfl.lan.storage.atomic_write import atomic_write
 from p2pfl.ports import OPTIMIZER, Checkpoint, State
 
@@ -47,6 +49,10 @@ log = logging.getLogger(__name__)
 NEWEST = "checkpoint.safetensors"
 PREVIOUS = "checkpoint.previous.safetensors"
 FROZEN = "frozen.safetensors"
+MODELS = "models"
+"""The folder of kept models; see `kept_models.py`."""
+KEPT_AS = "kept_as"
+CHOSEN_AS = "chosen_as"
 FORMAT = "p2pfl-checkpoint-1"
 METADATA = "__metadata__"  # the one name that safetensors itself reserves
 RESERVED = "p2pfl:"  # prefix of tensors that are not parameters
@@ -59,6 +65,7 @@ _CHECKSUM_SLICE = slice(8 + len(_HEADER_PREFIX), 8 + len(_HEADER_PREFIX) + len(_
 _COUNTS = ("age", "own_steps", "cycles")
 _REQUIRED = {"blake2b", "format", "swarm", "layout", *_COUNTS}
 _NO_FACTS = {*_REQUIRED, "node", "incarnation", "p2pfl", "is_last", "saved_at", "peers", "privacy"}
+_NO_FACTS |= {provenance_text.KEY, KEPT_AS, CHOSEN_AS}
 _LEARNER = f"{RESERVED}learner:"
 _DTYPES = {
     **{
@@ -90,6 +97,12 @@ class CheckpointFile:
     layout: Layout
     saved: Checkpoint
     about: Mapping[str, str]
+
+    def write_as(self, file: BinaryIO, saved: Checkpoint, more: Mapping[str, str]) -> None:
+        """Write `saved` with the metadata of this file, and `more`; raises as `write`."""
+        outdated = ("blake2b", "peers", KEPT_AS, CHOSEN_AS, provenance_text.KEY)
+        about = {name: text for name, text in self.about.items() if name not in outdated}
+        write(file, *_content(self.layout, saved, {**about, **more}))
 
     def check_model(self, layout: Layout) -> None:
         """Check that a node with this layout can continue from the checkpoint.
@@ -142,7 +155,7 @@ class Checkpoints:
             if name.startswith(RESERVED) or name == METADATA or not name.isprintable():
                 raise ConfigError(f"parameter name {name!r} cannot be saved; rename it")
         self._newest, self._previous = directory / NEWEST, directory / PREVIOUS
-        self._layout = layout
+        self.layout = layout
         self._about = {"format": FORMAT, "swarm": swarm, "layout": layout.digest, "node": node}
         self._about |= {"incarnation": str(incarnation), "p2pfl": __version__, "privacy": privacy}
         self._about |= {name.replace(" ", "_"): text for name, text in layout.facts.items()}
@@ -166,14 +179,14 @@ class Checkpoints:
                 f"{found.path} belongs to swarm '{found.about['swarm']}', but this node has swarm "
                 f"'{self._about['swarm']}'; give another --state-dir, or delete that file"
             )
-        found.check_model(self._layout)
+        found.check_model(self.layout)
         return found.saved
 
     def save_frozen(self, frozen: Callable[[], State]) -> None:
         """Write the frozen arrays for `export`, unless they are there; a failure is logged."""
         path = self._newest.with_name(FROZEN)
         with suppress(OSError, StateError):
-            read_frozen(path, self._layout.digest)
+            read_frozen(path, self.layout.digest)
             return
         try:
             if arrays := frozen():
@@ -193,17 +206,7 @@ class Checkpoints:
             OSError: it could not be written; the previous one is intact, nothing is left behind.
             ConfigError: a vector has the wrong length; nothing was touched.
         """
-        own = {"momentum": saved.momentum, "previous": saved.previous}
-        more = {RESERVED + name: vector for name, vector in own.items() if vector is not None}
-        for vector in (saved.weights, *more.values()):
-            if vector.shape != (self._layout.size,):
-                raise ConfigError(f"vector is {vector.shape}, expected {self._layout.size} values")
-        state = {_LEARNER + name: array for name, array in saved.learner.items()}
-        about = self._about | {name: str(getattr(saved, name)) for name in _COUNTS}
-        about["is_last"] = str(int(saved.is_last))
-        about["saved_at"] = datetime.fromtimestamp(self._wall(), UTC).isoformat(timespec="seconds")
-        if saved.peers:
-            about["peers"] = json.dumps(dict(saved.peers))
+        arrays, about = self._content(saved)
         with self._save_lock:
             if self._is_newest_good is None:
                 try:
@@ -213,8 +216,37 @@ class Checkpoints:
             # a damaged newest file must not push the good previous one out
             keep = self._previous if self._is_newest_good else None
             with atomic_write(self._newest, keep=keep, private=True) as file:
-                write(file, self._layout.views(saved.weights) | more | state, about)
+                write(file, arrays, about)
             self._is_newest_good = True
+
+    def save_as(self, path: Path, saved: Checkpoint, reason: str) -> None:
+        """Write a kept model atomically; raises as `save`."""
+        arrays, about = self._content(saved)
+        with atomic_write(path, private=True) as file:
+            write(file, arrays, about | {KEPT_AS: reason})
+
+    def _content(self, saved: Checkpoint) -> tuple[State, dict[str, str]]:
+        saved_at = datetime.fromtimestamp(self._wall(), UTC).isoformat(timespec="seconds")
+        return _content(self.layout, saved, self._about | {"saved_at": saved_at})
+
+
+def _content(
+    layout: Layout, saved: Checkpoint, constants: Mapping[str, str]
+) -> tuple[State, dict[str, str]]:
+    """Return the tensors and the metadata of a file."""
+    own = {"momentum": saved.momentum, "previous": saved.previous}
+    more = {RESERVED + name: vector for name, vector in own.items() if vector is not None}
+    for vector in (saved.weights, *more.values()):
+        if vector.shape != (layout.size,):
+            raise ConfigError(f"vector is {vector.shape}, expected {layout.size} values")
+    state = {_LEARNER + name: array for name, array in saved.learner.items()}
+    about = {**constants, **{name: str(getattr(saved, name)) for name in _COUNTS}}
+    about["is_last"] = str(int(saved.is_last))
+    if saved.peers:
+        about["peers"] = json.dumps(dict(saved.peers))
+    if saved.provenance != UNKNOWN:
+        about[provenance_text.KEY] = provenance_text.encode(saved.provenance)
+    return layout.views(saved.weights) | more | state, about
 
 
 def newest(directory: Path, *, training: bool = True) -> CheckpointFile | None:
@@ -312,12 +344,32 @@ def read(path: Path, *, training: bool = True) -> CheckpointFile:
         raise StateError(f"{path} is damaged: this device has no memory for its size") from None
 
 
-def _read(path: Path, file: BinaryIO, total: int, *, training: bool) -> CheckpointFile:
-    """Implement `read`; a damaged file raises a built-in exception."""
+def read_about(path: Path) -> dict[str, str]:
+    """Read only the metadata of a checkpoint, without verifying its checksum.
+
+    Raises:
+        OSError: it cannot be read.
+        StateError: its header is damaged.
+    """
+    try:
+        with open_nonblocking(path) as file:
+            header = _read_header(file, os.fstat(file.fileno()).st_size)
+        return {str(name): str(text) for name, text in from_json(header[8:])[METADATA].items()}
+    except (ValueError, TypeError, LookupError, AttributeError) as error:
+        raise StateError(f"{path} is damaged: {error}") from None
+
+
+def _read_header(file: BinaryIO, total: int) -> bytes:
+    """Read the header with its length prefix."""
     length = int.from_bytes(file.read(8), "little")
     if not _CHECKSUM_SLICE.stop < length <= min(total - 8, HEADER_BYTES_MAX):
         raise ValueError(f"its header would have {length} bytes, the file has {total}")
-    header = length.to_bytes(8, "little") + file.read(length)
+    return length.to_bytes(8, "little") + file.read(length)
+
+
+def _read(path: Path, file: BinaryIO, total: int, *, training: bool) -> CheckpointFile:
+    """Implement `read`; a damaged file raises a built-in exception."""
+    header = _read_header(file, total)
     fields = from_json(header[8:])
     about = {str(name): str(text) for name, text in fields.pop(METADATA).items()}
     shapes = {name: tuple(map(int, tensor["shape"])) for name, tensor in fields.items()}
@@ -333,7 +385,7 @@ def _read(path: Path, file: BinaryIO, total: int, *, training: bool) -> Checkpoi
         about["swarm"] = about.pop("run")
     if missing := _REQUIRED - about.keys():
         raise ValueError(f"its header lacks {min(missing)}")
-    if 8 + length + sum(_nbytes(*kind) for kind in kinds.values()) != total:
+    if len(header) + sum(_nbytes(*kind) for kind in kinds.values()) != total:
         raise ValueError(f"it has {total} bytes, which is not the sum of its tensors")
 
     entries = [Entry(*each) for each in shapes.items() if not each[0].startswith(RESERVED)]
@@ -364,6 +416,8 @@ def _read(path: Path, file: BinaryIO, total: int, *, training: bool) -> Checkpoi
     saved = Checkpoint(
         weights, momentum, previous, age, own_steps, cycles, peers, is_last != "0", state
     )
+    if provenance_text.KEY in about:
+        saved = replace(saved, provenance=provenance_text.decode(about))
     return CheckpointFile(path, layout, saved, about)
 
 

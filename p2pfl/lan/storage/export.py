@@ -16,17 +16,20 @@ import numpy as np
 from p2pfl.compat.outputs import with_old_fields
 from p2pfl.core.sparse import densified
 from p2pfl.errors import ConfigError
+from p2pfl.lan.storage import provenance_text
 from p2pfl.lan.storage.atomic_write import atomic_write
 from p2pfl.lan.storage.checkpoint_file import (
     FROZEN,
+    KEPT_AS,
     METADATA,
+    MODELS,
     NEWEST,
     PREVIOUS,
     CheckpointFile,
-    newest,
     read_frozen,
     write,
 )
+from p2pfl.lan.storage.kept_models import choose_model
 from p2pfl.ports import MODEL, TIED, Checkpoint, State, unpack_json, with_prefix
 
 log = logging.getLogger(__name__)
@@ -36,10 +39,11 @@ def export(
     state_dir: Path,
     out: Path,
     *,
+    model: str | None = None,
     overwrite: bool = False,
     change: Callable[[CheckpointFile], Checkpoint] | None = None,
 ) -> CheckpointFile:
-    """Export the model of the newest valid checkpoint, with its parameter names and shapes.
+    """Export a model of a state directory, with its parameter names and shapes.
 
     A node may be running in the state directory, and the output is written atomically. It has the
     shared, private and frozen values. The metadata (swarm, layout, age, classes, ...) goes into the
@@ -48,6 +52,7 @@ def export(
     Args:
         state_dir: the node's state directory.
         out: ends in `.safetensors` or `.npz`.
+        model: `latest`, `shared`, `best` or an id; None is the swarm's result.
         overwrite: whether an existing `out` may be replaced.
         change: gives the model to write in place of the checkpoint's.
 
@@ -55,7 +60,7 @@ def export(
         The exported checkpoint.
 
     Raises:
-        ConfigError: the suffix is unknown, there is no checkpoint, or `out` cannot be written.
+        ConfigError: the suffix is unknown, there is no such model, or `out` cannot be written.
         StateError: every checkpoint is damaged.
     """
     if out.suffix.lower() not in (".safetensors", ".npz"):
@@ -65,17 +70,16 @@ def export(
             fix = "give another name" if out.is_dir() else "give another name, or --overwrite"
             raise ConfigError(f"{out} exists; {fix}")
         # unlike Path.resolve, realpath tolerates symlink loops
-        if realpath(out) in (realpath(state_dir / name) for name in (NEWEST, PREVIOUS)):
+        own = [realpath(state_dir / name) for name in (NEWEST, PREVIOUS, FROZEN, MODELS)]
+        if realpath(out) in own or realpath(out.parent) in own:
             raise ConfigError(f"{out} is one of the node's own checkpoints; give another name")
         if not out.parent.is_dir():
             raise ConfigError(f"there is no directory {out.parent} to write {out.name} to; make it")
-        found = trained(state_dir)
+        found = choose_model(state_dir, model)
         if change is not None:
             found = replace(found, saved=change(found))
-        arrays = _whole_model(found)
-        ours = ("blake2b", "format", "peers", "is_last")
-        about = {name: text for name, text in found.about.items() if name not in ours}
-        about = with_old_fields(about)
+        arrays = whole_model(state_dir, found)
+        about = export_metadata(found)
         with atomic_write(out) as file:
             if out.suffix.lower() == ".npz":
                 _write_npz(file, arrays, about)
@@ -87,27 +91,35 @@ def export(
     return found
 
 
-def trained(state_dir: Path) -> CheckpointFile:
-    """Load the model of a state directory's newest valid checkpoint.
+def export_metadata(found: CheckpointFile) -> dict[str, str]:
+    """Return what an exported model says of itself: no addresses, and no private score."""
+    ours = ("blake2b", "format", "peers", "is_last", KEPT_AS, provenance_text.KEY)
+    about = {name: text for name, text in found.about.items() if name not in ours}
+    return with_old_fields(about) | provenance_text.for_export(found.saved.provenance)
+
+
+def write_provenance(folder: Path, found: CheckpointFile) -> None:
+    """Add the metadata of a model to the folder that another library has saved it in.
 
     Raises:
-        ConfigError: there is none.
+        ConfigError: it cannot be written.
     """
-    if not state_dir.is_dir():
-        raise ConfigError(
-            f"there is no state directory {state_dir}; give the one a node was started with"
-        )
-    found = newest(state_dir, training=False)
-    if found is None:
-        raise ConfigError(
-            f"{state_dir} holds no checkpoint; wait until its node has written the first, "
-            "or give the directory a node was started with"
-        )
-    return found
+    try:
+        with atomic_write(folder / "p2pfl.json") as file:
+            about = {"format": "p2pfl-provenance-1", **export_metadata(found)}
+            file.write(json.dumps(about, indent=2).encode())
+    except OSError as error:
+        raise ConfigError(f"cannot write to {folder}: {error.strerror}") from None
 
 
-def _whole_model(found: CheckpointFile) -> State:
-    state, frozen = found.saved.learner, found.path.with_name(FROZEN)
+def whole_model(state_dir: Path, found: CheckpointFile) -> State:
+    """Return the shared, private, frozen and tied arrays of a model, by name.
+
+    Raises:
+        OSError, StateError: the frozen arrays cannot be read.
+    """
+    state = found.saved.learner
+    frozen = state_dir / FROZEN
     arrays = found.layout.arrays(found.saved.weights) | with_prefix(state, MODEL)
     if base := found.about.get("frozen_base"):
         try:

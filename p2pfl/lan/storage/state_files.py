@@ -1,4 +1,7 @@
-"""Two small files of a state directory: the data plan's account, and `p2pfl export`'s request."""
+"""Small files of a state directory: the task, the data plan's account, and an export's request.
+
+Both JSON files carry a `format`. Those of p2pfl 0.2 have none, and its account is a bare list.
+"""
 
 from __future__ import annotations
 
@@ -14,17 +17,54 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.core.data_plan import DataPlan
-from p2pfl.errors import StateError
+from p2pfl.errors import ConfigError, StateError
 from p2pfl.files import read_bounded
 from p2pfl.lan.storage.atomic_write import atomic_write
 from p2pfl.lan.storage.identity import is_in_use
 
 log = logging.getLogger(__name__)
 
-PLAN, REQUEST = "data-plan.json", "export-request"
+TASK = "task.json"
+PLAN = "data-plan.json"
+REQUEST = "export-request"
+FORMAT = 1
 _POLL_S, _SILENT_S = 0.5, 5.0
 _UNSAVED_SHARE = 0.001
 """Of a plan; a crash forgets this much, and the last half second."""
+
+
+def save_task(directory: Path, recipe: str) -> None:
+    """Store the options of the node's task, given as JSON; a training loop has none."""
+    values = {"format": FORMAT, **json.loads(recipe or "{}")}
+    with suppress(OSError), atomic_write(directory / TASK, private=True) as file:
+        file.write(json.dumps(values).encode())
+
+
+def load_task(directory: Path) -> dict[str, Any]:
+    """Return the options of the task with which a node last ran.
+
+    Raises:
+        ConfigError: they are not known.
+        StateError: a later release wrote them.
+    """
+    path = directory / TASK
+    values: dict[str, Any] = {}
+    with suppress(OSError, ValueError, TypeError, RecursionError):
+        values = dict(json.loads(read_bounded(path)))
+    _check_format(path, values.pop("format", FORMAT))
+    if not values:
+        raise ConfigError(
+            f"{path} does not say which task was trained; start its node once more. A training "
+            "loop fine-tunes and saves by itself, after swarm.close()"
+        )
+    return values
+
+
+def _check_format(path: Path, found: object) -> None:
+    if found != FORMAT:
+        raise StateError(
+            f"{path} has format {str(found)[:20]}, and this p2pfl reads {FORMAT}; upgrade p2pfl"
+        )
 
 
 def load_plan(directory: Path, text: str) -> DataPlan:
@@ -34,10 +74,14 @@ def load_plan(directory: Path, text: str) -> DataPlan:
         StateError: it cannot be read.
     """
     try:
-        used, ends = map(int, json.loads(read_bounded(directory / PLAN)))
+        account = json.loads(read_bounded(directory / PLAN))
+        if isinstance(account, dict):
+            _check_format(directory / PLAN, account["format"])
+            account = [account["used_bytes"], account["ends_at"]]
+        used, ends = map(int, account)
     except FileNotFoundError:
         used = ends = 0
-    except (OSError, ValueError, TypeError, OverflowError):
+    except (OSError, ValueError, TypeError, OverflowError, KeyError, RecursionError):
         raise StateError(f"{directory / PLAN} is damaged; delete it to count from zero") from None
     return DataPlan(text, time.time, used, ends)
 
@@ -46,9 +90,10 @@ async def keep_plan(directory: Path, plan: DataPlan) -> None:
     """Save the account as it changes, and when cancelled."""
 
     def save() -> None:
+        account = {"format": FORMAT, "used_bytes": round(plan.used), "ends_at": round(plan.ends)}
         try:
             with atomic_write(directory / PLAN, private=True) as file:
-                file.write(json.dumps([round(plan.used), round(plan.ends)]).encode())
+                file.write(json.dumps(account).encode())
         except OSError as error:
             log.warning("the data plan's account is not saved: %s", error.strerror)
 

@@ -204,6 +204,11 @@ class TorchLearner(Learner):
         private, progress = self._captured
         return {**private, PROGRESS: pack_json(progress), **self._moments.read()}
 
+    def state_without_moments(self) -> State:
+        """As `state`, without asking for the optimizer's moments."""
+        private, progress, *_ = self._captured
+        return {**private, PROGRESS: pack_json(progress)}
+
     def restore(self, state: State) -> None:
         """Continue from a saved `state`; a `DataLoader` or a stream begins a new epoch."""
         self._weights.restore(state)

@@ -1,0 +1,176 @@
+"""`p2pfl models` lists the models that a node has kept; `p2pfl restore` continues from one."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from dataclasses import asdict
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from p2pfl.cli.completion import state_dirs
+from p2pfl.cli.options import json_option, quiet_option
+from p2pfl.cli.output import echo, table_lines
+from p2pfl.text import one_line
+from p2pfl.units import count_text, size_text
+
+if TYPE_CHECKING:
+    from p2pfl.core.provenance import Provenance
+    from p2pfl.lan.storage.checkpoint_file import CheckpointFile
+    from p2pfl.lan.storage.kept_models import Listed, Listing
+
+state_dir_argument = click.argument(
+    "state_dir", type=click.Path(path_type=Path), shell_complete=state_dirs
+)
+model_option = click.option(
+    "--model",
+    metavar="best|shared|latest|ID",
+    help="One of `p2pfl models`. Default: the latest, unless it may have forgotten the swarm.",
+)
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  p2pfl models ~/.local/state/p2pfl/kitchen/laptop
+  p2pfl export ~/.local/state/p2pfl/kitchen/laptop best.safetensors --model best
+"""
+)
+@state_dir_argument
+@json_option
+def models(state_dir: Path, as_json: bool) -> None:
+    """List the models that the node of STATE_DIR has kept, newest first.
+
+    `latest` is its checkpoint, `shared` the last model that the whole swarm trained, and `best`
+    the best on its own test data. The others are a history that thins out with age.
+    """
+    from p2pfl.lan.storage.kept_models import choose_model, list_models
+
+    listing = list_models(state_dir)
+    if not listing.models:
+        choose_model(state_dir)  # raises, with the reason
+    if as_json:
+        entries = [_entry(model, listing) for model in listing.models]
+        echo(json.dumps({"default": listing.default, "models": entries}))
+        return
+    for line in table_lines([_row(model, listing) for model in listing.models]):
+        echo(line)
+    scores = [model.provenance.score for model in listing.models if model.provenance.score]
+    if not all(score.is_exact for score in scores):
+        echo("~ measured at the evaluation before")
+    nbytes = size_text(sum(model.nbytes for model in listing.models))
+    echo(f"{nbytes} in all; export takes '{listing.default}' unless --model names another")
+
+
+def _names(model: Listed, listing: Listing) -> list[str]:
+    return [name for name, named in listing.named().items() if named is model]
+
+
+def _entry(model: Listed, listing: Listing) -> dict[str, Any]:
+    from p2pfl.lan.storage.provenance_text import time_text
+
+    provenance = asdict(model.provenance)
+    return {
+        "id": model.id,
+        "names": _names(model, listing),
+        "trained_at": time_text(provenance.pop("at")),
+        **provenance,
+        "file": str(model.path),
+        "file_bytes": model.nbytes,
+    }
+
+
+def _row(model: Listed, listing: Listing) -> dict[str, str]:
+    provenance = model.provenance
+    return {
+        "id": model.id,
+        "name": ", ".join(_names(model, listing)),
+        "time": f"{datetime.fromtimestamp(provenance.at, UTC).astimezone():%Y-%m-%d %H:%M:%S}",
+        "age": f"{provenance.age:,}",
+        "score": str(provenance.score or "-"),
+        "trained by": _trained_by(provenance),
+    }
+
+
+def _trained_by(provenance: Provenance) -> str:
+    from p2pfl.core.provenance import contributors_text
+
+    if not provenance.contributors:
+        return "-"
+    text = one_line(contributors_text(provenance))
+    if provenance.steps_apart:
+        return f"{text}, then {count_text(provenance.steps_apart, 'step')} without some of them"
+    return text
+
+
+def describe_model(found: CheckpointFile) -> str:
+    """Say which model was chosen, how good it is, and who trained it."""
+    from p2pfl.lan.storage.checkpoint_file import CHOSEN_AS
+
+    provenance = found.saved.provenance
+    parts = [f"model '{found.about[CHOSEN_AS]}'"]
+    if provenance.score is not None:
+        parts.append(str(provenance.score))
+    if provenance.contributors:
+        parts.append(f"trained by {_trained_by(provenance)}")
+    return ", ".join(parts)
+
+
+def choice_notes(state_dir: Path, found: CheckpointFile, choice: str | None) -> list[str]:
+    """Say what the user should know about a chosen model and its alternatives."""
+    from p2pfl.core.provenance import TOLERANCE, gain
+    from p2pfl.lan.storage.kept_models import is_picked_privately, list_models
+
+    if is_picked_privately(found):
+        return ["private test data picked this model: epsilon does not cover that, so keep it here"]
+    listing = list_models(state_dir)
+    if choice is not None or listing.latest is None:
+        return []
+    notes = []
+    chosen, latest = found.saved.provenance, listing.latest.provenance
+    if chosen.steps_apart:
+        notes.append("it may have forgotten what only the missing members knew")
+        if listing.shared is not None:
+            notes[0] += (
+                f"; --model shared takes the last of all, age {listing.shared.provenance.age}"
+            )
+    elif latest.steps_apart and latest.age > chosen.age:
+        notes.append(
+            f"the latest has {count_text(latest.steps_apart, 'more step')}, but without some of "
+            "them, and may have forgotten what they knew; --model latest takes it"
+        )
+    if listing.best is not None and (gain(listing.best.provenance, chosen) or 0.0) > 2 * TOLERANCE:
+        notes.append(f"--model best has {listing.best.provenance.score}")
+    return notes
+
+
+@click.command(
+    epilog="""\b
+Example:
+  p2pfl models state
+  p2pfl restore state 3fa91c
+"""
+)
+@state_dir_argument
+@click.argument("model", metavar="best|shared|ID")
+@json_option
+@quiet_option
+def restore(state_dir: Path, model: str, as_json: bool, quiet: bool) -> None:
+    """Continue the swarm from a model that the stopped node of STATE_DIR has kept.
+
+    When this node starts again, all others take the model over, so one node is enough. With
+    --fault-model byzantine no node trusts a single one: stop them all, and restore on each.
+    """
+    from p2pfl.lan.storage.restore import restore as restore_model
+
+    found, replaced = restore_model(state_dir, model)
+    if as_json:
+        echo(json.dumps({"model": model, "age": found.saved.age, "replaced": replaced}))
+    elif not quiet:
+        echo(f"restored {describe_model(found)}")
+        echo("start the node as before: the other nodes then take this model over")
+        if replaced is not None:
+            echo(f"to undo this: p2pfl restore {shlex.quote(str(state_dir))} {replaced}")

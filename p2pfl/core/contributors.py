@@ -1,0 +1,100 @@
+"""Which members train the model, judged by their counts of local steps.
+
+Being alive does not make a contributor: a member may have no data, be paused, or have finished its
+loop. The swarm has trained *together* when nearly all of its contributors have taken a step since
+that was last so. Its size is the most contributors that it has had; see `Contributors.regroup`.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+_QUORUM = 0.9
+"""More than this share must take part: in a swarm of up to ten, everybody."""
+_CHANGES_KEPT = 64
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """What is known of a member, this node included; `steps` are its own local steps."""
+
+    node: str
+    name: str
+    steps: int
+    is_live: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """A member has joined, or else it has left."""
+
+    at: float
+    node: str
+    name: str
+    has_joined: bool
+
+
+class Contributors:
+    """Follows the progress of the members.
+
+    Args:
+        me: this node's id.
+        last: names by id of those who last trained together, before a restart.
+
+    Attributes:
+        last: names by id of those who last trained together.
+        changes: the latest joins and departures of other members, oldest first.
+    """
+
+    def __init__(self, me: str, last: Mapping[str, str]) -> None:
+        self.last = dict(last)
+        self.changes: deque[Change] = deque(maxlen=_CHANGES_KEPT)
+        self._me = me
+        self._size = len(last)
+        self._steps: dict[str, int] = {}
+        self._live = {me}
+        self._advanced: dict[str, str] = {}
+
+    def observe(self, members: Sequence[Progress], now: float) -> bool:
+        """Note the progress of all known members; return whether one has joined."""
+        live = {member.node for member in members if member.is_live}
+        for member in members:
+            before = self._steps.get(member.node, 0 if member.is_live else member.steps)
+            if member.steps and member.steps != before:  # a crash sets the count back
+                self._advanced[member.node] = member.name
+            if member.is_live != (member.node in self._live):
+                self.changes.append(Change(now, member.node, member.name, member.is_live))
+        has_joined = bool(live - self._live)
+        self._live = live
+        self._steps = {member.node: member.steps for member in members}
+        self._advanced = {n: name for n, name in self._advanced.items() if n in self._steps}
+        return has_joined
+
+    @property
+    def have_trained(self) -> bool:
+        """Whether the swarm has trained together since `advance` was called."""
+        expected = self._advanced.keys() | (self.last.keys() & self._live)
+        return len(self._advanced) > max(_QUORUM * max(self._size, len(expected)), 1)
+
+    @property
+    def are_present(self) -> bool:
+        """Whether enough of those who last trained together are still members."""
+        return len(self.last.keys() & self._live) > _QUORUM * len(self.last)
+
+    def advance(self) -> None:
+        """Begin to count anew; requires `have_trained`."""
+        self.last = self._advanced
+        self._advanced = {}
+        self._size = max(self._size, len(self.last))
+
+    def on_idle(self) -> None:
+        """This node has stopped training, so its last steps no longer vouch for the model."""
+        self._advanced.pop(self._me, None)
+
+    def regroup(self) -> None:
+        """Stop waiting for the missing: those who train from now on are the swarm."""
+        self.last = {}
+        self._advanced = {}
+        self._size = 0

@@ -1,0 +1,130 @@
+"""Where a model comes from, and which of a node's models is the result of its swarm.
+
+A model that trains on after other members have stopped forgets what only they knew. So the result
+is the last *shared* model, unless a later one has plainly outgrown it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+LATEST = "latest"
+SHARED = "shared"
+BEST = "best"
+HISTORY = "history"
+
+TOLERANCE = 0.02
+"""A difference in accuracy that is not worth the risk of having forgotten something."""
+_NEGLIGIBLE_AGE = 0.05
+"""A model with this share of a later one's training had hardly begun to learn."""
+_LARGE_GAIN = 0.1
+"""More accuracy than a model usually gains by specialising on the data of one node."""
+
+
+@dataclass(frozen=True, slots=True)
+class Score:
+    """The quality of a model on its node's test data.
+
+    Attributes:
+        accuracy, loss: None where not known.
+        samples: of the test data; 0 if not known.
+        is_exact: measured on these very weights; else on those of the evaluation before them.
+        has_all_classes: the test data hold every class in a fair share, so they show forgetting.
+        is_private: it must not leave the device, nor decide anything that does.
+    """
+
+    accuracy: float | None
+    loss: float | None
+    samples: int = 0
+    is_exact: bool = True
+    has_all_classes: bool = False
+    is_private: bool = False
+
+    def __str__(self) -> str:
+        about = "" if self.is_exact else "~"
+        if self.accuracy is not None:
+            return f"accuracy {about}{self.accuracy:.3f}"
+        return f"loss {about}{self.loss:.3g}"
+
+    def is_comparable(self, other: Score) -> bool:
+        """Whether both are the same figure on, as far as is known, the same test data."""
+        return self.samples == other.samples and (self.accuracy is None) == (other.accuracy is None)
+
+    def beats(self, other: Score) -> bool:
+        """Whether this is better than a comparable score: by accuracy, then by loss."""
+        if self.accuracy is not None and other.accuracy not in (None, self.accuracy):
+            return self.accuracy > (other.accuracy or 0.0)
+        return self.loss is not None and other.loss is not None and self.loss < other.loss
+
+
+@dataclass(frozen=True, slots=True)
+class Provenance:
+    """When a model was taken, who trained it, and how good it is.
+
+    Attributes:
+        at: Unix seconds.
+        age: the local steps in it.
+        contributors: names by node id, of the members that last trained it together; empty if it
+            was never trained with others.
+        steps_apart: how much of `age` was added since, without some or all of them.
+    """
+
+    at: float
+    age: int
+    contributors: Mapping[str, str] = field(default_factory=dict)
+    steps_apart: int = 0
+    score: Score | None = None
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether it was taken while the swarm trained together."""
+        return bool(self.contributors) and self.steps_apart == 0
+
+
+UNKNOWN = Provenance(0.0, 0)
+
+
+def default_choice(latest: Provenance, shared: Provenance | None, best: Provenance | None) -> str:
+    """Say which model is the swarm's result: `LATEST`, `SHARED` or `BEST`."""
+    if shared is None or (latest.is_shared and latest.at >= shared.at):
+        return LATEST
+    if best is not None and best.at > shared.at and _is_proven_better(best, shared):
+        has_fallen = (gain(best, latest) or 0.0) > TOLERANCE
+        if has_fallen or not _is_proven_better(latest, shared):
+            return BEST
+    if _is_proven_better(latest, shared) or is_negligible(shared, latest):
+        return LATEST
+    return SHARED
+
+
+def is_negligible(shared: Provenance, later: Provenance) -> bool:
+    """Whether the swarm parted before it had learnt much, as when a member only looked in."""
+    if shared.age >= _NEGLIGIBLE_AGE * later.age:
+        return False
+    gained = gain(later, shared)
+    return gained is None or gained > _LARGE_GAIN
+
+
+def gain(model: Provenance, other: Provenance) -> float | None:
+    """By how much a model is more accurate than another; None if that is unknown or private."""
+    ours, theirs = model.score, other.score
+    if ours is None or theirs is None or ours.is_private or theirs.is_private:
+        return None
+    if ours.accuracy is None or theirs.accuracy is None or not ours.is_comparable(theirs):
+        return None
+    return ours.accuracy - theirs.accuracy
+
+
+def _is_proven_better(later: Provenance, shared: Provenance) -> bool:
+    """Whether `later` is better on test data that would show if it had forgotten a class."""
+    if shared.score is None or not (shared.score.is_exact and shared.score.has_all_classes):
+        return False
+    return (gain(later, shared) or 0.0) > TOLERANCE
+
+
+def contributors_text(provenance: Provenance, most: int = 5) -> str:
+    """List the contributors by name, as in `anna, ben and 3 more`."""
+    names = sorted(provenance.contributors.values())
+    text = ", ".join(names[:most])
+    return f"{text} and {len(names) - most} more" if len(names) > most else text

@@ -1,0 +1,62 @@
+"""A model's provenance as metadata of a safetensors file, in which all values are text."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import asdict, replace
+from datetime import UTC, datetime
+
+from pydantic import TypeAdapter
+
+from p2pfl.core.provenance import Provenance
+
+KEY = "provenance"
+"""JSON with the fields of `Provenance`; unknown ones are ignored. p2pfl 0.2 did not write it."""
+
+_ADAPTER = TypeAdapter(Provenance)
+
+
+def encode(provenance: Provenance) -> str:
+    """Return the value of `KEY`."""
+    return json.dumps(asdict(provenance))
+
+
+def decode(about: Mapping[str, str]) -> Provenance:
+    """Read the provenance of a checkpoint; without one, only time and age are known.
+
+    Raises:
+        ValueError, LookupError: the metadata are damaged.
+    """
+    if KEY in about:
+        return _ADAPTER.validate_json(about[KEY])
+    at = 0.0
+    with suppress(KeyError):
+        at = datetime.fromisoformat(about["saved_at"]).timestamp()
+    return Provenance(at, int(about["age"]))
+
+
+def public(provenance: Provenance) -> Provenance:
+    """Return it without a score on private data."""
+    if provenance.score is not None and provenance.score.is_private:
+        return replace(provenance, score=None)
+    return provenance
+
+
+def for_export(provenance: Provenance) -> dict[str, str]:
+    """Return the entries that an exported model carries."""
+    about = {
+        "trained_at": time_text(provenance.at),
+        "contributors": json.dumps(dict(provenance.contributors)),
+        "steps_apart": str(provenance.steps_apart),
+    }
+    if (score := public(provenance).score) is not None:
+        figures = ("accuracy", "loss", "samples", "is_exact")
+        about["score"] = json.dumps({name: getattr(score, name) for name in figures})
+    return about
+
+
+def time_text(at: float) -> str:
+    """Format Unix seconds as ISO 8601."""
+    return datetime.fromtimestamp(at, UTC).isoformat(timespec="seconds")

@@ -1,0 +1,84 @@
+"""Makes a kept model the checkpoint of a stopped node, so that its swarm continues from it.
+
+Mixing would average the restored model with those that it is meant to replace. So it is given an
+age beside which theirs is negligible, and every other node takes it over by catching up: also one
+that was off at the time, or runs an earlier release.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from p2pfl.core.messages import AGE_MAX
+from p2pfl.core.provenance import HISTORY
+from p2pfl.errors import ConfigError, StateError
+from p2pfl.lan.storage.atomic_write import atomic_write
+from p2pfl.lan.storage.checkpoint_file import (
+    KEPT_AS,
+    MODELS,
+    NEWEST,
+    PREVIOUS,
+    CheckpointFile,
+    newest,
+)
+from p2pfl.lan.storage.identity import is_in_use
+from p2pfl.lan.storage.kept_models import (
+    choose_model,
+    is_picked_privately,
+    list_models,
+    model_id,
+)
+
+AGE_FACTOR = 50
+"""Catching up needs 10 by default; the rest allows for what the others have trained meanwhile."""
+
+
+def restore(state_dir: Path, choice: str) -> tuple[CheckpointFile, str | None]:
+    """Replace the checkpoint by a model of this name or id; the optimizer starts anew.
+
+    Returns:
+        The model, and the id under which the replaced checkpoint is kept, if there was one.
+
+    Raises:
+        ConfigError: there is no such model, or private test data picked it.
+        StateError: a node runs in the directory, or a file is damaged or cannot be written.
+    """
+    chosen = choose_model(state_dir, choice)
+    if is_picked_privately(chosen):
+        raise ConfigError(
+            f"model '{choice}' was picked by this node's private test data, and sending it would "
+            "reveal that choice; restore one by its time, as `p2pfl models` lists them"
+        )
+    try:
+        with suppress(FileNotFoundError):
+            if is_in_use(state_dir):
+                raise StateError(
+                    f"a node runs in {state_dir}; stop it, restore, and start it again"
+                )
+        return chosen, _replace_checkpoint(state_dir, chosen)
+    except OSError as error:
+        raise StateError(f"cannot restore in {state_dir}: {error.strerror}") from None
+
+
+def _replace_checkpoint(state_dir: Path, chosen: CheckpointFile) -> str | None:
+    models = [model.provenance for model in list_models(state_dir).models]
+    age = min(AGE_FACTOR * max(1, *(model.age for model in models)), AGE_MAX)
+    at = max(time.time(), *(model.at + 1e-3 for model in models))
+    provenance = replace(chosen.saved.provenance, at=at, age=age, steps_apart=0)
+    saved = replace(chosen.saved, age=age, provenance=provenance, is_last=True)
+    kept_id = None
+    with suppress(StateError):  # a damaged checkpoint is a reason to restore
+        if newest(state_dir, training=False) is not None:
+            latest = choose_model(state_dir, "latest")
+            kept_id = model_id(latest.saved.provenance)
+            (state_dir / MODELS).mkdir(mode=0o700, exist_ok=True)
+            with atomic_write(state_dir / MODELS / f"{kept_id}.safetensors", private=True) as file:
+                latest.write_as(file, latest.saved, {KEPT_AS: HISTORY})
+            own = latest.saved
+            saved = replace(saved, own_steps=own.own_steps, cycles=own.cycles, peers=own.peers)
+    with atomic_write(state_dir / NEWEST, keep=state_dir / PREVIOUS, private=True) as file:
+        chosen.write_as(file, saved, {})
+    return kept_id

@@ -1,0 +1,344 @@
+"""Keeps models besides the latest: the last shared one, the best one, and a history.
+
+The shared model is copied in memory whenever the swarm has trained together, right after an
+exchange and before this node adds its next update. It reaches the disk when the swarm parts; until
+then the checkpoints are shared models themselves. Nothing here changes the model or what is sent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+
+import numpy as np
+
+from p2pfl.config import NodeConfig
+from p2pfl.core.contributors import Contributors, Progress
+from p2pfl.core.exchange import GossipState
+from p2pfl.core.limits import smoothed
+from p2pfl.core.parameters import Vector, chunks
+from p2pfl.core.provenance import (
+    BEST,
+    HISTORY,
+    LATEST,
+    SHARED,
+    Provenance,
+    Score,
+    default_choice,
+    is_negligible,
+)
+from p2pfl.core.score_watch import ScoreWatch
+from p2pfl.node.recorder import Recorder
+from p2pfl.node.work import drive
+from p2pfl.ports import Checkpoint, Clock, Evaluation, Executor, Learner, ModelStore
+
+log = logging.getLogger(__name__)
+
+_TICK_S = 0.5
+_DAY_S = 86_400.0
+_REGROUP_S = _DAY_S
+"""After so long without the missing members, those who are left are the swarm."""
+_USUAL_GAPS = 3
+"""The swarm has parted when it is so many times overdue to have trained together."""
+_CATCH_UP_JUMP = 10
+_HISTORY_PER_UPTIME = 4
+_HISTORY_PAUSE_MAX_S = 3600.0
+_WEAR_SHARE = 1 / 3
+"""Of `checkpoint_bytes_per_day`, that kept models may write in addition."""
+_BURST_MODELS = 8
+
+
+class Keeper:
+    """Decides which models of a node are kept, and watches its score.
+
+    Args:
+        me: this node's id.
+        progress: returns what is known of all members.
+        saved: the checkpoint that the node starts from.
+
+    Attributes:
+        watch: warns of a fall of the score.
+    """
+
+    def __init__(
+        self,
+        *,
+        me: str,
+        config: NodeConfig,
+        store: ModelStore,
+        state: GossipState,
+        learner: Learner,
+        progress: Callable[[], Sequence[Progress]],
+        recorder: Recorder,
+        clock: Clock,
+        executor: Executor,
+        saved: Checkpoint,
+    ) -> None:
+        self.watch = ScoreWatch()
+        self._config = config
+        self._store = store
+        self._state = state
+        self._learner = learner
+        self._progress = progress
+        self._recorder = recorder
+        self._clock = clock
+        self._executor = executor
+        self._shared, self._best = store.earlier(saved)
+        self._contributors = Contributors(
+            me, self._shared.provenance.contributors if self._shared else {}
+        )
+        self._is_shared_written = False
+        self._is_shared_lent = False
+        self._is_together = self._shared is not None and saved.provenance.is_shared
+        self._usual_gap = 0.0
+        self._score = saved.provenance.score
+        self._pending: dict[str, Checkpoint] = {}
+        self._changes_at_update = self._changes_at_copy = self._changes()
+        self._observed_age = self._history_age = state.age
+        self._started_at = self._updated_at = self._regrouped_at = self._paid_at = clock()
+        self._written_at = dict.fromkeys((SHARED, BEST, HISTORY), -math.inf)
+        self._history_due = clock() + config.checkpoint_every_s
+        self._allowance = float(_BURST_MODELS)
+
+    # --- the shared model -------------------------------------------------------------------------
+
+    async def before_update(self) -> None:
+        """Call before the node adds an update of its own."""
+        self._updated_at = self._clock()
+        await self._copy_if_shared()
+        self._changes_at_update = self._changes()
+
+    def latest(self) -> Provenance:
+        """Describe the model as it is now."""
+        age, score = self._state.age, self._score
+        if score is not None:
+            score = replace(score, is_exact=False)
+        if self._shared is None:
+            return Provenance(self._store.now(), age, self._contributors.last, 0, score)
+        shared = self._shared.provenance
+        gap = abs(age - shared.age)
+        is_usual = self._contributors.are_present and gap <= _USUAL_GAPS * self._usual_gap
+        apart = 0 if self._is_together and (gap == 0 or is_usual) else max(gap, 1)
+        return Provenance(self._store.now(), age, shared.contributors, apart, score)
+
+    async def result(self, choice: str | None) -> Checkpoint | None:
+        """Return the model of this name or id, by default the swarm's result; None is the latest.
+
+        Raises:
+            ConfigError: there is no such model.
+        """
+        await self._copy_if_shared()
+        latest, shared = self.latest(), self._shared
+        choice = choice or default_choice(latest, shared.provenance if shared else None, self._best)
+        if choice == LATEST or (choice == SHARED and latest.is_shared):
+            return None
+        if choice == SHARED and shared is not None:
+            self._is_shared_lent = True
+            return shared
+        await self.flush()
+        return await self._executor(self._store.load, choice)
+
+    def _changes(self) -> int:
+        """Grows whenever something of another node enters the model."""
+        return self._state.mixes + self._state.lineage
+
+    def _observe(self) -> None:
+        now, age = self._clock(), self._state.age
+        has_joined = self._contributors.observe(self._progress(), now)
+        shared = self._shared
+        if shared is not None and has_joined and not self._is_shared_written:
+            self._is_shared_lent = True
+            self._pending.setdefault(HISTORY, shared)  # the newcomer may spoil the model
+        if shared is not None and self._contributors.last:
+            is_replaced = age > _CATCH_UP_JUMP * self._observed_age
+            is_overdue = now - self._regrouped_at > _REGROUP_S
+            if is_replaced or is_overdue or is_negligible(shared.provenance, self.latest()):
+                self._contributors.regroup()
+        self._observed_age = age
+
+    async def _copy_if_shared(self) -> None:
+        self._observe()
+        if self._clock() - self._updated_at > _USUAL_GAPS * self._state.cycle_s + _TICK_S:
+            self._contributors.on_idle()
+        is_mixed = self._changes() > max(self._changes_at_update, self._changes_at_copy)
+        if not (is_mixed and self._contributors.have_trained and self._store.is_enabled):
+            return
+        self._contributors.advance()
+        self._changes_at_copy = self._changes()
+        self._regrouped_at = self._clock()
+        state, before = self._state, self._shared
+        if before is not None and self._is_together and self._usual_gap:
+            gap = min(state.age - before.age, 2 * _USUAL_GAPS * self._usual_gap)
+            self._usual_gap = smoothed(self._usual_gap, gap)
+        self._usual_gap = max(self._usual_gap, state.cycle_steps)
+        provenance = replace(self.latest(), contributors=self._contributors.last, steps_apart=0)
+        if before is None or self._is_shared_lent:
+            weights = np.empty_like(state.x)
+        else:
+            weights = before.weights
+        await drive(_copy(state.x, weights))
+        self._shared = self._model(weights, provenance)
+        self._is_shared_lent = False
+        self._is_together = True
+        if before is None or self._is_shared_written:  # the disk does not know of this company
+            self._history_due = self._clock()
+        self._is_shared_written = False
+
+    def _model(self, weights: Vector, provenance: Provenance) -> Checkpoint:
+        own = self._learner.state_without_moments()
+        steps = self._state.own_steps
+        return Checkpoint(
+            weights, None, None, provenance.age, steps, 0, learner=own, provenance=provenance
+        )
+
+    # --- scores -----------------------------------------------------------------------------------
+
+    def on_evaluation(self, found: Evaluation, age: int, weights: Callable[[], Vector]) -> None:
+        """Take an evaluation of the latest model; `weights` returns a copy of what was measured."""
+        score = self._score_of(found)
+        if score is None:
+            return
+        self._score = score
+        self._observe()
+        self._warn(score, found.chance, age)
+        best = self._best.score if self._best else None
+        if self._store.is_enabled and (
+            best is None or not score.is_comparable(best) or score.beats(best)
+        ):
+            self._best = replace(self.latest(), age=age, score=score)
+            self._pending[BEST] = self._model(weights(), self._best)
+
+    def unscored(self) -> Checkpoint | None:
+        """Return the shared model if the swarm has parted and it has not been evaluated yet."""
+        shared = self._shared
+        if shared is None or self._learner.has_private or self.latest().is_shared:
+            return None
+        if shared.provenance.score is not None and shared.provenance.score.is_exact:
+            return None
+        self._is_shared_lent = True
+        return shared
+
+    def on_shared_evaluation(self, model: Checkpoint, found: Evaluation) -> None:
+        """Take an evaluation of what `unscored` or `result` returned."""
+        if model is self._shared and (score := self._score_of(found)):
+            self._shared = replace(model, provenance=replace(model.provenance, score=score))
+            self._is_shared_written = False
+
+    def _score_of(self, found: Evaluation) -> Score | None:
+        loss = found.loss if math.isfinite(found.loss) else None
+        if found.accuracy is None and loss is None:
+            return None
+        return Score(
+            found.accuracy,
+            loss,
+            found.samples,
+            has_all_classes=found.has_all_classes,
+            is_private=self._config.hides_test_results,
+        )
+
+    def _warn(self, score: Score, chance: float | None, age: int) -> None:
+        known = set(self.watch.warnings)
+        self.watch.record(score, chance, age, self._contributors.changes, self._clock())
+        for kind, text in self.watch.warnings.items():
+            if kind not in known:
+                log.warning("%s", text)
+                if not score.is_private:
+                    self._recorder.notice(kind, text)
+
+    def public_warnings(self) -> dict[str, str]:
+        """Return the warnings about the score by kind; none if the test data are private."""
+        return {} if self._config.hides_test_results else dict(self.watch.warnings)
+
+    # --- writing ----------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Write what is to be kept, as far as the disk's wear allows, until cancelled."""
+        while True:
+            await asyncio.sleep(_TICK_S)
+            if self._state.own_steps:
+                self._observe()
+            else:  # a member without data has no updates
+                await self._copy_if_shared()
+            if self._store.is_enabled:
+                await self._write_due()
+
+    async def before_checkpoint(self) -> Provenance:
+        """Write the shared model if a checkpoint no longer is one; describe that checkpoint."""
+        await self._copy_if_shared()
+        latest = self.latest()
+        if not latest.is_shared:
+            await self._write_shared()
+        return latest
+
+    async def flush(self) -> None:
+        """Write all that waits in memory."""
+        for reason in list(self._pending):
+            await self._write_pending(reason)
+
+    async def _write_due(self) -> None:
+        now, config = self._clock(), self._config
+        per_s = _WEAR_SHARE * config.checkpoint_bytes_per_day / _DAY_S / self._state.x.nbytes
+        self._allowance = min(self._allowance + per_s * (now - self._paid_at), _BURST_MODELS)
+        self._paid_at = now
+
+        def may_write(reason: str) -> bool:
+            is_rested = now - self._written_at[reason] >= config.checkpoint_every_s
+            return is_rested and self._allowance >= (1 if reason == SHARED else 2)
+
+        if may_write(SHARED) and not self.latest().is_shared:
+            await self._write_shared()
+        if may_write(HISTORY) and now >= self._history_due and self._state.age != self._history_age:
+            await self._take_history(now)
+        for reason in list(self._pending):
+            if may_write(reason):
+                await self._write_pending(reason)
+
+    async def _take_history(self, now: float) -> None:
+        pause_s = max(
+            (now - self._started_at) / _HISTORY_PER_UPTIME, self._config.checkpoint_every_s
+        )
+        self._history_due = now + min(pause_s, _HISTORY_PAUSE_MAX_S)
+        self._history_age = self._state.age
+        latest = self.latest()
+        if self._shared is not None and latest.is_shared:
+            self._is_shared_lent = True
+            self._pending.setdefault(HISTORY, self._shared)
+        else:
+            weights = np.empty_like(self._state.x)
+            await drive(_copy(self._state.x, weights))
+            self._pending.setdefault(HISTORY, self._model(weights, latest))
+
+    async def _write_shared(self) -> None:
+        shared = self._shared
+        if shared is not None and not self._is_shared_written:
+            self._is_shared_lent = True
+            if await self._write(shared, SHARED) and shared is self._shared:
+                self._is_shared_written = True
+
+    async def _write_pending(self, reason: str) -> None:
+        model = self._pending.get(reason)
+        is_written = model is not None and await self._write(model, reason)
+        if is_written and self._pending.get(reason) is model:
+            del self._pending[reason]
+
+    async def _write(self, model: Checkpoint, reason: str) -> bool:
+        self._allowance -= 1
+        self._written_at[reason] = self._clock()
+        try:
+            await self._executor(self._store.keep, model, reason)
+        except OSError as error:
+            if self._config.hides_test_results:  # whether there is a new best depends on them
+                log.warning("the %s model is not kept: %s", reason, error)
+            else:
+                self._recorder.fault("checkpoint", f"the {reason} model is not kept: {error}")
+            return False
+        return True
+
+
+def _copy(source: Vector, target: Vector) -> Iterator[None]:
+    for at in chunks(source.size):
+        target[at] = source[at]
+        yield

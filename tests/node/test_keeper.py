@@ -1,0 +1,177 @@
+"""A swarm has a result: nodes on digits in virtual time, with their models on a real disk."""
+
+import asyncio
+import json
+from dataclasses import replace
+from functools import cache
+
+import numpy as np
+import pytest
+from safetensors import safe_open
+
+from p2pfl.dashboard.metrics import Metrics
+from p2pfl.dashboard.state import DashboardState
+from p2pfl.errors import ConfigError
+from p2pfl.lan.storage.checkpoint_file import Checkpoints
+from p2pfl.lan.storage.export import export
+from p2pfl.lan.storage.kept_models import KeptModels, choose_model, list_models
+from p2pfl.lan.storage.restore import restore
+from p2pfl.learning.task import find_task, prepare
+from p2pfl.node.status import describe
+from tests.node.swarm import virtual
+
+PACE = {"cycle_min_s": 0.25, "evaluate_every_s": 1.0}
+
+
+@cache
+def digits():
+    return prepare(find_task("digits-numpy"), "default", None)
+
+
+def learner(classes=range(10), *, shift=0, own_test=False):
+    def of_classes(data):
+        rows = np.isin(data[1], classes)
+        return data[0][rows], data[1][rows]
+
+    parts = replace(digits(), test=of_classes(digits().test)) if own_test else digits()
+    x, y = of_classes(parts.train)
+    return parts.learner((x, (y + shift) % 10), 0)
+
+
+def start(swarm, folder, name, model, incarnation=1, **options):
+    directory = folder / name
+    directory.mkdir(exist_ok=True)
+    store = Checkpoints(
+        directory, model.layout, swarm="default", node=name, incarnation=incarnation
+    )
+    models = KeptModels(directory, store, wall=asyncio.get_running_loop().time)
+    options = {"train": PACE, "incarnation": incarnation} | options
+    return swarm.start(name, model, store=store, models=models, saved=store.load(), **options)
+
+
+def accuracy(directory, choice=None):
+    return learner().evaluate(choose_model(directory, choice).saved.weights).accuracy
+
+
+@pytest.mark.parametrize("own_test", [False, True])
+@virtual
+async def test_nodes_that_end_one_after_another_all_keep_the_swarms_model(
+    swarm, tmp_path, own_test
+):
+    classes = {"a1": range(3), "b2": range(3, 6), "c3": range(6, 10)}
+    for name, own in classes.items():
+        start(swarm, tmp_path, name, learner(own, own_test=own_test))
+    await asyncio.sleep(20)
+    for name in classes:
+        await swarm.stop(name)
+        await asyncio.sleep(15)
+    together = accuracy(tmp_path / "a1")
+    assert together > 0.9
+    for name in ("b2", "c3"):
+        assert accuracy(tmp_path / name, "latest") < together - 0.03
+        assert accuracy(tmp_path / name) > together - 0.02
+    export(tmp_path / "c3", tmp_path / "out.safetensors")
+    with safe_open(tmp_path / "out.safetensors", "np") as file:
+        about = file.metadata()
+    assert about["chosen_as"] == "shared"
+    assert sorted(json.loads(about["contributors"]).values()) == list(classes)
+    assert json.loads(about["score"])["is_exact"]
+
+
+@virtual
+async def test_the_shared_model_outlives_a_restart_without_the_others(swarm, tmp_path):
+    start(swarm, tmp_path, "a1", learner(range(5)))
+    start(swarm, tmp_path, "b2", learner(range(5, 10)))
+    await asyncio.sleep(15)
+    await swarm.stop("a1")
+    await swarm.stop("b2")
+    together = accuracy(tmp_path / "a1")
+    for incarnation in (2, 3):
+        start(swarm, tmp_path, "a1", learner(range(5)), incarnation)
+        await asyncio.sleep(15)
+        await swarm.stop("a1")
+    assert accuracy(tmp_path / "a1", "latest") < together - 0.03
+    assert accuracy(tmp_path / "a1") == together
+
+
+@virtual
+async def test_a_member_that_stops_training_but_stays_is_not_forgotten(swarm, tmp_path):
+    start(swarm, tmp_path, "a1", learner(range(5)))
+    start(swarm, tmp_path, "b2", other := learner(range(5, 10)))
+    await asyncio.sleep(15)
+    swarm.nodes["b2"].trainer._wait_s = lambda: 60.0  # as when its budget is spent
+    together = other.evaluate(swarm.nodes["b2"].state.x).accuracy
+    await asyncio.sleep(30)
+    await swarm.stop_all()
+    for name in ("a1", "b2"):
+        assert accuracy(tmp_path / name, "latest") < together - 0.03
+        assert accuracy(tmp_path / name) > together - 0.02
+
+
+@pytest.mark.parametrize(("own_test", "alone_s"), [(False, 8), (True, 40)])
+@virtual
+async def test_a_visitor_does_not_cost_the_training_after_it(swarm, tmp_path, own_test, alone_s):
+    slow = {"train": PACE | {"steps_max": 2}}
+    start(swarm, tmp_path, "a1", learner(range(9), own_test=own_test), **slow)
+    start(swarm, tmp_path, "b2", learner(), **slow)
+    await asyncio.sleep(1.5)
+    await swarm.stop("b2")
+    await asyncio.sleep(alone_s)
+    await swarm.stop("a1")
+    assert accuracy(tmp_path / "a1") > accuracy(tmp_path / "a1", "shared") + 0.1
+
+
+@virtual
+async def test_a_spoilt_swarm_warns_and_continues_from_a_kept_model(swarm, tmp_path, caplog):
+    first = start(swarm, tmp_path, "a1", learner())
+    second = start(swarm, tmp_path, "b2", learner())
+    await asyncio.sleep(25)
+    assert not caplog.records
+    for name in ("c3", "d4"):
+        swarm.start(name, learner(shift=1), train=PACE)
+    await asyncio.sleep(20)
+    (warning,) = describe(first)["warnings"]
+    assert "accuracy has fallen from 0.9" in warning
+    assert "'c3' (000000c3) joined" in warning
+    assert "b2" not in warning
+    assert warning in caplog.text
+    assert swarm.details("a1", "score-fell") == [warning]
+    page = DashboardState(swarm.memories["a1"])
+    page.status = lambda: describe(first)
+    assert b"\np2pfl_score_fell 1.0" in Metrics(page).text()
+
+    for name in ("a1", "c3", "d4"):
+        await swarm.stop(name)
+    second.trainer._wait_s = lambda: 60.0  # so that only the restored model can mend it
+    await asyncio.sleep(1)
+    assert learner().evaluate(second.state.x).accuracy < 0.8
+    _, replaced = restore(tmp_path / "a1", "best")
+    assert accuracy(tmp_path / "a1", replaced) < 0.8
+    start(swarm, tmp_path, "a1", learner(), 2).trainer._wait_s = lambda: 60.0
+    await asyncio.sleep(10)
+    assert learner().evaluate(second.state.x).accuracy == accuracy(tmp_path / "a1", "best") > 0.93
+
+
+@virtual
+async def test_a_node_at_chance_says_so(swarm, tmp_path):
+    node = start(swarm, tmp_path, "a1", learner(shift=1))
+    await asyncio.sleep(30)
+    assert describe(node)["at_chance"] == 1
+    assert "guessing gives 0.1" in swarm.details("a1", "at-chance")[0]
+
+
+@virtual
+async def test_what_private_test_data_say_stays_on_the_device(swarm, tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr("p2pfl.config.NodeConfig.hides_test_results", True)
+    node = start(swarm, tmp_path, "a1", learner(shift=1))
+    await asyncio.sleep(30)
+    assert "guessing gives" in caplog.text
+    assert (describe(node)["at_chance"], describe(node)["warnings"]) == (0, [])
+    assert not swarm.details("a1", "at-chance")
+    await swarm.stop("a1")
+    assert list_models(tmp_path / "a1").best.provenance.score.accuracy is not None
+    export(tmp_path / "a1", tmp_path / "out.safetensors", model="best")
+    assert b"accuracy" not in (tmp_path / "out.safetensors").read_bytes()
+    for choice in ("best", list_models(tmp_path / "a1").best.id):
+        with pytest.raises(ConfigError, match="picked by this node's private test data"):
+            restore(tmp_path / "a1", choice)
