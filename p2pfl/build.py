@@ -481,7 +481,9 @@ def _refuse_secrets(values: Mapping[str, Any], where: str) -> None:
         ConfigError: a value holds a key or an invitation.
     """
     for name, value in values.items():
-        if name not in ("key", "join") and (advice := misplaced_secret(repr(value))):
+        if name not in ("key", "join", "key_file", "deny") and (
+            advice := misplaced_secret(repr(value))
+        ):
             raise ConfigError(f"{where}: {name} holds {advice}")
 
 

@@ -57,11 +57,13 @@ class ProtectionError(StateError):
     """A start would drop a protection of the state directory; `change_protection` allows that.
 
     Attributes:
+        reason: the message without its advice.
         options: added to the command line, they keep the protection; empty if none can.
     """
 
-    def __init__(self, message: str, options: tuple[str, ...] = ()) -> None:
+    def __init__(self, message: str, reason: str = "", options: tuple[str, ...] = ()) -> None:
         super().__init__(message)
+        self.reason = redacted(reason)
         self.options = options
 
 

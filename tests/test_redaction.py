@@ -3,11 +3,10 @@
 import logging
 import sys
 
-import click
 import pytest
 
 import p2pfl
-from p2pfl.cli import cli, main
+from p2pfl.cli import main
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.lan.credentials.keys import ADMISSION, SwarmKey, encode
@@ -56,16 +55,6 @@ def test_the_password_of_a_url_is_hidden():
     assert redacted("http://anna:p@ss@proxy:80/") == "http://anna:[hidden]@proxy:80/"
 
 
-def usage_errors(group=cli, path=()):
-    for name in group.list_commands(None):
-        command = group.get_command(click.Context(group), name)
-        if isinstance(command, click.Group):
-            yield [*path, name, INVITATION]
-            yield from usage_errors(command, (*path, name))
-        else:
-            yield [*path, name, f"--{INVITATION}"]
-
-
 @pytest.fixture
 def run(capsys, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
@@ -82,9 +71,14 @@ def run(capsys, monkeypatch, tmp_path):
     return run
 
 
-def test_no_command_repeats_a_secret_in_the_wrong_place(run):
+def test_no_command_repeats_a_secret_in_the_wrong_place(run, tmp_path):
     misplaced = [
+        ["init", f"{INVITATION}.py"],
+        ["node", "digits", "--join", INVITATION[:37], INVITATION[37:]],
         [INVITATION],
+        ["node", "digits", INVITATION[:30], INVITATION[30:]],
+        ["key", "new", "--key", INVITATION],
+        ["node", "--mdns", f"--{INVITATION[:30]}"],
         ["node", "digits", INVITATION],
         ["node", "--config", INVITATION],
         ["node", "digits", "--set", INVITATION],
@@ -94,12 +88,13 @@ def test_no_command_repeats_a_secret_in_the_wrong_place(run):
         ["run", INVITATION],
         ["replay", INVITATION],
     ]
-    for args in [*misplaced, *usage_errors()]:
+    for args in misplaced:
         assert not shows(run(*args), INVITATION), args
+    assert not list(tmp_path.iterdir())
 
 
 def test_an_invitation_in_place_of_the_task_names_the_option(run):
-    assert "task holds an invitation; give it with --join" in run("node", INVITATION)
+    assert "after 'node' holds an invitation; give it with --join" in run("node", INVITATION)
 
 
 def test_a_suggested_command_hides_its_key(run, tmp_path):

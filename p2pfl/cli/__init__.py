@@ -21,6 +21,7 @@ import p2pfl
 from p2pfl.cli.help_sections import COMMANDS, write_sections
 from p2pfl.cli.options import INTERRUPTED, gc_paused
 from p2pfl.cli.output import echo, prepare_streams
+from p2pfl.cli.secrets import check_arguments
 from p2pfl.compat.commands import old_command, with_old_options, without_page_value
 from p2pfl.errors import CodeError, P2pflError, ProtectionError
 from p2pfl.redaction import redacted
@@ -126,6 +127,7 @@ def main(args: list[str] | None = None) -> NoReturn:
     """Entry point of the `p2pfl` command."""
     prepare_streams()
     try:
+        check_arguments(sys.argv[1:] if args is None else args)
         sys.exit(cli.main(args=args, prog_name="p2pfl", standalone_mode=False))
     except click.exceptions.Abort:
         sys.exit(INTERRUPTED)
@@ -147,7 +149,10 @@ def main(args: list[str] | None = None) -> NoReturn:
 
 def _fail(error: BaseException | str, args: list[str] | None = None) -> NoReturn:
     with suppress(OSError):
-        echo(f"p2pfl: {one_line(str(error))}", err=True)
+        text = str(error)
+        if isinstance(error, ProtectionError) and error.options:  # the commands below say the rest
+            text = error.reason
+        echo(f"p2pfl: {one_line(text)}", err=True)
         typed = sys.argv[1:] if args is None else args
         if isinstance(error, CodeError):
             echo(f"To run it:\n  {_with_allow_code(typed)}", err=True)

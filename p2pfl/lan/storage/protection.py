@@ -269,6 +269,7 @@ def _refusal(path: Path, losses: list[_Loss]) -> ProtectionError:
         change += ": the node then sets these weights aside and begins anew"
     return ProtectionError(
         f"{_sentence(path, losses)}. To go on as before, {' and '.join(keep + remedies)}. {change}",
+        reason=_sentence(path, losses),
         options=() if remedies else options,
     )
 
