@@ -34,7 +34,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.learning.data import Schema, as_data
 from p2pfl.learning.loop_learner import ArrayWeights, LoopLearner
 from p2pfl.learning.private import Mechanism
-from p2pfl.learning.private_data import revealing_preprocessing
+from p2pfl.learning.private_data import revealing_values
 from p2pfl.learning.task import is_module
 from p2pfl.ports import Evaluation
 
@@ -127,7 +127,7 @@ def join(
             'join: name the records\' budget: privacy={"epsilon": 3, "data": "ward-3"}'
         )
 
-    if config.privacy.is_on and (why := revealing_preprocessing(preprocessing)):
+    if config.privacy.is_on and (why := revealing_values(classes, preprocessing)):
         raise ConfigError(f"join: {why}")
 
     def make_learner(given: Any, mechanism: Mechanism | None) -> LoopLearner:

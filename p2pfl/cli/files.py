@@ -141,8 +141,8 @@ def export(
             raise ConfigError(f"{out} exists; give another name, or --overwrite for a folder")
         else:
             found = choose_model(state_dir, model)
-            run_task(found)
-            exporting.write_provenance(out, found)
+            saved = run_task(found)
+            exporting.write_provenance(out, exporting.fine_tuned(found, saved) if mine else found)
     values, swarm, age = found.saved.weights.size, found.about["swarm"], found.saved.age
     facts = {"file": str(out), "parameters": values, "swarm": swarm, "age": age}
     text = f"wrote {out}: {values:,} weights of swarm '{printable(swarm)}', age {age}"

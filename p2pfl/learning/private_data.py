@@ -23,22 +23,26 @@ from p2pfl.text import nfc
 
 log = logging.getLogger(__name__)
 
+_UNLISTED_CLASSES = "class names that come from the records reveal them; list them: classes = [...]"
+
 
 def revealing_names(task: Task, schema: Schema, preprocessing: Any) -> str:
     """Why the names that peers compare would reveal records; empty if the task states them."""
     if schema.classes and not _is_listed(task.classes):
-        return "class names that come from the records reveal them; list them: classes = [...]"
+        return _UNLISTED_CLASSES
     is_numbered = schema.columns == tuple(map(str, range(len(schema.columns))))
     if not (is_numbered or _is_listed(task.columns)):
         return (
             "peers see the names of columns, and those of pandas.get_dummies are values of "
             'records; write out all that may be public: columns = ["age", "drug_aspirin", ...]'
         )
-    return revealing_preprocessing(preprocessing)
+    return revealing_values((), preprocessing)
 
 
-def revealing_preprocessing(preprocessing: Any) -> str:
-    """Why this description would reveal records; empty if it holds nothing that was computed."""
+def revealing_values(classes: Any, preprocessing: Any) -> str:
+    """Why these would reveal records; empty if they hold no arrays, which were computed."""
+    if hasattr(classes, "tolist"):
+        return _UNLISTED_CLASSES
     if not _holds_arrays(preprocessing):
         return ""
     return (
@@ -89,6 +93,8 @@ def record_ids(task: Task, given: Any) -> Hashes | None:
     if function is None:
         return None
     where = f"{task.name}: record_ids()"
+    if not callable(function):
+        raise TaskError(f"{task.name}: record_ids is {describe(function)}, expected a function")
     with user_errors("record_ids()", task.path):
         ids = function(given) if inspect.signature(function).parameters else function()
         if isinstance(ids, range) or type(ids).__name__ == "RangeIndex":

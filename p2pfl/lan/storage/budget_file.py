@@ -233,7 +233,7 @@ class BudgetFile:
 
     def _without_noise(self, facts: list[str]) -> str:
         items = [*facts, "the model's shape", "this node's name, settings and budget"]
-        items.append("timing, and so roughly how many records there are")
+        items.append("timing, and so roughly how many records there are and when they change")
         if self.budget.ledger.ids().size:
             items.append("that records with new ids have arrived")
         if self._config.test == "public":

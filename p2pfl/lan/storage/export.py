@@ -16,7 +16,7 @@ import numpy as np
 from p2pfl.compat.outputs import with_old_fields
 from p2pfl.core.sparse import densified
 from p2pfl.errors import ConfigError
-from p2pfl.lan.storage import provenance_text
+from p2pfl.lan.storage import privacy_mark, provenance_text
 from p2pfl.lan.storage.atomic_write import atomic_write
 from p2pfl.lan.storage.checkpoint_file import (
     FROZEN,
@@ -77,7 +77,7 @@ def export(
             raise ConfigError(f"there is no directory {out.parent} to write {out.name} to; make it")
         found = choose_model(state_dir, model)
         if change is not None:
-            found = replace(found, saved=change(found))
+            found = fine_tuned(found, change(found))
         arrays = whole_model(state_dir, found)
         about = export_metadata(found)
         with atomic_write(out) as file:
@@ -91,10 +91,16 @@ def export(
     return found
 
 
+def fine_tuned(found: CheckpointFile, saved: Checkpoint) -> CheckpointFile:
+    """The file with weights that were trained further, without noise."""
+    return replace(found, saved=saved, about={**found.about, privacy_mark.KEY: privacy_mark.NONE})
+
+
 def export_metadata(found: CheckpointFile) -> dict[str, str]:
     """Return what an exported model says of itself: no addresses, and no private score."""
     ours = ("blake2b", "format", "peers", "is_last", KEPT_AS, provenance_text.KEY)
     about = {name: text for name, text in found.about.items() if name not in ours}
+    about.setdefault(privacy_mark.KEY, privacy_mark.UNKNOWN)
     return with_old_fields(about) | provenance_text.for_export(found.saved.provenance)
 
 

@@ -9,12 +9,10 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from pathlib import Path
 
-from p2pfl.config import PrivacyConfig
 from p2pfl.core.privacy import round_up
-from p2pfl.errors import StateError
 from p2pfl.files import open_nonblocking
 from p2pfl.lan.storage.checkpoint_file import HEADER_BYTES_MAX, METADATA
 
@@ -49,16 +47,3 @@ def read(path: Path) -> str | None:
             return str(json.loads(file.read(length))[METADATA].get(KEY, UNKNOWN))
     except (OSError, ValueError, TypeError, LookupError, AttributeError, RecursionError):
         return None
-
-
-def check_weights(about: Mapping[str, str], privacy: PrivacyConfig, name: str) -> None:
-    """Check that a node may continue from a model with this metadata.
-
-    Raises:
-        StateError: the node is private, and the model was trained without noise.
-    """
-    if privacy.is_on and about.get(KEY) == NONE:
-        raise StateError(
-            f"{name} was trained without noise, so epsilon would not hold for a node that "
-            "continues from it; take a model that was trained with privacy"
-        )

@@ -353,3 +353,10 @@ def test_a_private_file_is_synced_before_its_rename_and_has_mode_600(
     assert synced == [(False, None), (True, b"1"), (False, b"1"), (True, b"2")]
     assert modes == {0o600}
     assert contents(tmp_path) == {"x": b"2", "y": b"1"}
+
+
+def test_an_identity_of_a_later_format_asks_for_an_upgrade_and_not_for_a_reset(tmp_path):
+    opened(tmp_path)
+    (tmp_path / IDENTITY).write_bytes(identity._serialise({"format": 3, "more": 1}))
+    with pytest.raises(StateError, match=r"has format 3, .*; upgrade p2pfl$"):
+        opened(tmp_path)

@@ -4,9 +4,11 @@ import shutil
 
 import numpy as np
 import pytest
+from click.testing import CliRunner
 
 import p2pfl
 from p2pfl.build import banner, config_from_options, prepare, run_node
+from p2pfl.cli import cli
 from p2pfl.errors import ProtectionError, StateError
 from p2pfl.lan.credentials.invitation import Access
 from p2pfl.lan.credentials.keys import SwarmKey
@@ -98,6 +100,15 @@ async def test_weights_without_noise_never_come_under_the_guarantee(folder, is_o
     assert folder.mark() == "epsilon 3, delta 1e-05"
     assert checkpoint_file.newest(folder.path / "without-noise-1").saved.age > 0
     assert "Changed on request to no key and epsilon 3" in folder.evidence()
+
+
+async def test_an_export_has_its_weights_mark_and_a_fine_tuned_one_none(folder, tmp_path):
+    await folder.run(epsilon=3)
+    out = tmp_path / "a.safetensors"
+    command = ["export", str(folder.path), str(out), "--overwrite", "--allow-code"]
+    for options, mark in (([], "epsilon 3, delta 1e-05"), (["--mine", "--steps", "1"], "none")):
+        assert CliRunner().invoke(cli, command + options).exit_code == 0
+        assert privacy_mark.read(out) == mark
 
 
 async def test_a_copied_checkpoint_brings_its_mark(folder, tmp_path):
