@@ -88,23 +88,12 @@ class Member:
         self.addresses = self.addresses[1:] + self.addresses[:1]
 
     def rumour(self) -> Rumour:
-        """Return this entry as a rumour, cached until the entry changes.
-
-        Packets carry no names, so one by which a proxy reaches the member is left out.
-        """
+        """Return this entry as a rumour, cached until the entry changes."""
         addresses = () if self.left else self.addresses
         values = (addresses, self.status, *self.version, self.own_steps)
         if self._rumour is None or self._rumour[0] != values:
-            self._rumour = (
-                values,
-                Rumour(self.node, tuple(filter(_is_numeric, addresses)), *values[1:]),
-            )
+            self._rumour = values, Rumour(self.node, *values)
         return self._rumour[1]
-
-    @property
-    def can_be_rumoured(self) -> bool:
-        """False if the rumour of its death would have no address, which means that it has left."""
-        return self.status is not DEAD or self.left or any(map(_is_numeric, self.addresses))
 
     def is_plausible(self, rumour: Rumour) -> bool:
         """Whether a rumour is within `max_lead` of the member's own last message."""
@@ -114,11 +103,6 @@ class Member:
         if rumour.incarnation == incarnation:
             return rumour.refutation <= refutation + self.max_lead
         return rumour.incarnation <= incarnation + self.max_lead
-
-
-def _is_numeric(address: str) -> bool:
-    """Whether `host:port` has an IP address; the last label of a name is never a number."""
-    return address.startswith("[") or address.rpartition(":")[0].rpartition(".")[2].isdigit()
 
 
 class MemberTable:
@@ -237,7 +221,7 @@ class BroadcastQueue:
             if node == recipient:
                 continue
             member = members.known.get(node)
-            if node != members.me and (member is None or not member.can_be_rumoured):
+            if member is None and node != members.me:
                 del transmits[node]
             else:
                 rumours.append(own() if member is None else member.rumour())

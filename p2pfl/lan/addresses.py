@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import Any
 
-from p2pfl.core.messages import Packet, Rumour
+from p2pfl.core.messages import Packet, Rumour, Status
 from p2pfl.errors import ConfigError
 from p2pfl.ports import Discovery, PeerAnnouncement
 
@@ -155,6 +155,26 @@ class Endpoints:
 
     def _at(self, port: int) -> str:
         return join(str(self.remote), port)
+
+
+def without_names(packet: Packet) -> Packet:
+    """Take the names by which a proxy reaches members out of a packet's rumours: peers refuse them.
+
+    A death is then not told at all, because without an address it would mean a leave.
+    """
+    if all(_is_numeric(address) for rumour in packet.rumours for address in rumour.addresses):
+        return packet
+    rumours = []
+    for rumour in packet.rumours:
+        numeric = tuple(filter(_is_numeric, rumour.addresses))
+        if numeric or not rumour.addresses or rumour.status is not Status.DEAD:
+            rumours.append(replace(rumour, addresses=numeric))
+    return replace(packet, rumours=tuple(rumours))
+
+
+def _is_numeric(address: str) -> bool:
+    """Whether `host:port` has an IP address; the last label of a name is never a number."""
+    return address.startswith("[") or address.rpartition(":")[0].rpartition(".")[2].isdigit()
 
 
 def endpoints_of(transport: Any) -> Endpoints:

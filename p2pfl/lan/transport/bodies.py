@@ -22,6 +22,7 @@ from p2pfl.core.codecs import Bytes, codec_of
 from p2pfl.core.messages import Packet, payload_of
 from p2pfl.core.parameters import chunks
 from p2pfl.errors import WireError
+from p2pfl.lan.addresses import without_names
 from p2pfl.ports import Traffic
 
 SMALL_BYTES = 1 << 16
@@ -96,7 +97,7 @@ class Body(payload.Payload):
         *,
         uses_tls: bool = False,
     ) -> None:
-        self._header = wire.header(packet)
+        self._header = wire.header(without_names(packet))
         encoded = payload_of(packet.body)
         self._data = encoded.data.data if encoded is not None else memoryview(b"")
         super().__init__(self._header)

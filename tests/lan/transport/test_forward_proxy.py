@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 from base64 import b64decode
 from contextlib import asynccontextmanager, closing
+from dataclasses import replace
 
-import numpy as np
 import pytest
 
-from p2pfl.config import LimitsConfig, MembershipConfig
-from p2pfl.core.membership import Membership
-from p2pfl.core.messages import Ack, Status
+from p2pfl.config import LimitsConfig
+from p2pfl.core.messages import Ack, Rumour, Status
 from p2pfl.errors import ConfigError, PeerUnreachable
 from p2pfl.lan.transport import forward_proxy
 from p2pfl.lan.transport.forward_proxy import ForwardProxy, Route, configured_proxy, routes_to
@@ -181,12 +180,11 @@ async def test_commands_read_a_status_through_the_proxy(monkeypatch):
     assert (good.outcome, bad.outcome) == ("node", "proxy")
 
 
-def test_a_name_never_gets_into_a_rumour_and_its_death_is_not_taken_for_a_leave():
-    members = Membership("a" * 8, 1, MembershipConfig(), np.random.default_rng(0), max_peers=8)
-    members.on_message("b" * 8, (HUB,), 1, 0, 0, 0.0)
-    (alive, *_) = members.rumours_for("c" * 8)
-    assert (alive.status, alive.addresses) == (Status.ALIVE, ())
-    for tenth in range(300):
-        members.tick(tenth / 10)
-    assert members.status_of("b" * 8) is Status.DEAD
-    assert members.rumours_for("c" * 8) == ()
+async def test_a_name_never_gets_into_a_rumour_and_its_death_is_not_taken_for_a_leave():
+    known = Rumour("c" * 8, (HUB, "203.0.113.7:443"), Status.DEAD, 1)
+    alive = Rumour("d" * 8, (HUB,), Status.ALIVE, 1)
+    dead = Rumour("e" * 8, (HUB,), Status.DEAD, 1)
+    async with keyed(member("anna")) as anna, keyed(member("boris")) as boris:
+        sent = replace(probe_from(ANNA), rumours=(known, alive, dead))
+        echoed = await anna.request(boris.address, sent)
+    assert [rumour.addresses for rumour in echoed.rumours] == [("203.0.113.7:443",), ()]
