@@ -1,7 +1,7 @@
 """Put a node on every device you have; they find each other and train one model together.
 
 What scripts use is here, imported when it is asked for, so that `import p2pfl` costs nothing:
-`join`, `start_node`, `Node`, `NodeConfig`, `DeviceConfig`, `Layout` and `P2pflError`.
+`join`, `start_node`, `load`, `Node`, `NodeConfig`, `DeviceConfig`, `Layout` and `P2pflError`.
 """
 
 from __future__ import annotations
@@ -18,9 +18,19 @@ if TYPE_CHECKING:
     from p2pfl.errors import P2pflError
     from p2pfl.loop import join
     from p2pfl.node import Node
+    from p2pfl.tables.predictor import load
 
 __version__ = "0.2.0"
-__all__ = ["DeviceConfig", "Layout", "Node", "NodeConfig", "P2pflError", "join", "start_node"]
+__all__ = [
+    "DeviceConfig",
+    "Layout",
+    "Node",
+    "NodeConfig",
+    "P2pflError",
+    "join",
+    "load",
+    "start_node",
+]
 
 _HOMES = {
     "DeviceConfig": "p2pfl.config",
@@ -29,6 +39,7 @@ _HOMES = {
     "NodeConfig": "p2pfl.config",
     "P2pflError": "p2pfl.errors",
     "join": "p2pfl.loop",
+    "load": "p2pfl.tables.predictor",
     "start_node": "p2pfl.build",
 }
 

@@ -20,13 +20,13 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl import system
-from p2pfl.config import OPTION_ALIASES, OPTIONS_IN_TABLES, DeviceConfig
+from p2pfl.config import OPTION_ALIASES, OPTIONS_IN_TABLES, DeviceConfig, TableConfig
 from p2pfl.configuring import from_mapping, put
 from p2pfl.core import wire
 from p2pfl.core.reply_cache import SEQS_PER_INCARNATION
@@ -43,10 +43,12 @@ from p2pfl.lan.credentials.keys import group_digits, parse_node
 from p2pfl.lan.credentials.revocations import EVIDENCE, EvidenceFiles
 from p2pfl.lan.discovery import advertising
 from p2pfl.lan.discovery.mdns import Announcement, Mdns, keyed_name
+from p2pfl.lan.model_change import Follower, convert_checkpoint, run_until_change
 from p2pfl.lan.storage import state_files, tensorboard
 from p2pfl.lan.storage.atomic_write import atomic_write
 from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.lan.storage.checkpoint_file import Checkpoints
+from p2pfl.lan.storage.documents_file import keep_documents, load_documents
 from p2pfl.lan.storage.identity import (
     IDENTITY,
     JOURNAL,
@@ -69,6 +71,10 @@ from p2pfl.node import Node, check_config
 from p2pfl.node.status import describe
 from p2pfl.ports import Discovery, Journal, Learner, Transport
 from p2pfl.redaction import misplaced_secret
+from p2pfl.tables.reading import is_table
+
+if TYPE_CHECKING:
+    from p2pfl.tables.task import TableTask
 
 log = logging.getLogger(__name__)
 
@@ -103,6 +109,8 @@ class Prepared:
         chosen: explains the choice of state directory to the user; usually empty.
         recipe: the `TASK_OPTIONS` as JSON; empty without a task.
         budget: of a private node; the one thing that is open, until `assemble` ends.
+        follower: replaces the node when the swarm agrees on another model.
+        table: the task, if that is a table.
     """
 
     config: DeviceConfig
@@ -114,6 +122,13 @@ class Prepared:
     chosen: str = ""
     recipe: str = ""
     budget: BudgetFile | None = None
+    follower: Follower | None = None
+    table: TableTask | None = None
+
+    def with_learner(self, learner: Learner) -> Prepared:
+        """The same node with another model."""
+        announcement = replace(self.announcement, layout=learner.layout.digest)
+        return replace(self, learner=_slowed(learner, self.config), announcement=announcement)
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,7 +191,18 @@ def prepare(
         )
     seed = secrets.randbits(63) if config.seed is None else config.seed
     recipe, label = "", config.privacy.data
-    if make_learner is None:
+    table = follower = None
+    if make_learner is None and is_table(config.task):
+        from p2pfl.tables.task import TableTask
+
+        table = TableTask(config, seed, _likely_state_path(config))
+        make_learner = table.first_learner
+        follower = table.follower
+        label = label or Path(config.task).name
+    elif config.table != TableConfig():
+        option = min(config.table.model_fields_set).replace("_", "-")
+        raise ConfigError(f"--{option} is for a table (csv, tsv, xlsx, parquet), not {config.task}")
+    elif make_learner is None:
         task, shard = load_task(config, allow_code=allow_code)
         make_learner = partial(
             build_learner, task, swarm=config.swarm, seed=seed, shard=shard, threads=config.threads
@@ -192,7 +218,7 @@ def prepare(
             on_error.callback(budget.close)
             mechanism = Mechanism(budget.budget, recognise=budget.recognise)
         learner = make_learner(mechanism)
-        if invitation is not None:
+        if invitation is not None and follower is None:
             invitation.check_model(learner.layout)
         swarm = config.swarm if ours.tag is None else keyed_name(ours.tag)
         announcement = Announcement(
@@ -205,9 +231,21 @@ def prepare(
         on_error.pop_all()
     for warning in mechanism.warnings() if mechanism else ():
         log.warning("privacy: %s", warning)
-    if config.step_s is not None:
-        learner = cast(Learner, SlowDevice(learner, config.step_s))
-    return Prepared(config, learner, seed, announcement, ours, denied, chosen, recipe, budget)
+    learner = _slowed(learner, config)
+    return Prepared(
+        config, learner, seed, announcement, ours, denied, chosen, recipe, budget, follower, table
+    )
+
+
+def _slowed(learner: Learner, config: DeviceConfig) -> Learner:
+    return learner if config.step_s is None else cast(Learner, SlowDevice(learner, config.step_s))
+
+
+def _likely_state_path(config: DeviceConfig) -> Path:
+    """The state directory, as far as it is known before the model is."""
+    if config.state_dir is None and "name" not in config.model_fields_set:
+        return device_path(config.swarm, config.name)[0]
+    return state_path(config)
 
 
 def load_task(config: DeviceConfig, *, allow_code: bool) -> tuple[Task, Shard | None]:
@@ -282,7 +320,8 @@ async def assemble(
             transport.proxy = configured_proxy()
         if config.advertise is not None:
             services["advertised"] = partial(advertising.follow_name, config.advertise, transport)
-        state = stack.enter_context(StateDir.open(path, swarm=config.swarm, layout=learner.layout))
+        fixed = learner.layout if ready.follower is None else None
+        state = stack.enter_context(StateDir.open(path, swarm=config.swarm, layout=fixed))
         protected = protect(path, config, ready.access, ready.budget)
         if ready.budget is not None:
             ready.budget.record_start(learner.layout.facts, protected.history)
@@ -302,6 +341,8 @@ async def assemble(
             incarnation=state.incarnation,
             privacy=protected.mark,
         )
+        if ready.follower is not None:
+            convert_checkpoint(path, checkpoints, learner, ready.follower)
         saved = checkpoints.load()
         models = KeptModels(path, checkpoints, config.kept_models_bytes)
         checkpoints.save_frozen(learner.frozen)
@@ -347,6 +388,9 @@ async def assemble(
         transport.is_banned = node.trust.is_banned
         for offender in await asyncio.to_thread(lambda: list(evidence.offenders())):
             node.trust.ban(offender)
+        node.documents.store.restore(load_documents(path))
+        node.documents.is_active = True
+        services["documents"] = partial(keep_documents, path, node.documents.store)
         services["exports"] = partial(state_files.serve_exports, path, node.prepare_export)
         if node.throttle.plan is not None:
             services["plan"] = partial(state_files.keep_plan, path, node.throttle.plan)
@@ -373,7 +417,7 @@ class RunningNode:
     """Handle to a node that runs in a background task.
 
     Attributes:
-        node: the underlying `Node`.
+        node: the underlying `Node`; a new one after the swarm has agreed on another model.
     """
 
     def __init__(self, node: Node, task: asyncio.Task[str]) -> None:
@@ -419,7 +463,8 @@ async def start_node(
 
     Args:
         swarm: nodes of one swarm find each other and mix; "default" if None.
-        task: a built-in name, or the path of a Python task file, which is executed.
+        task: a built-in name, the path of a table (with `label=`), or that of a Python task
+            file, which is executed.
         key: the swarm key as text; use `key_file` for a file.
         join: the output of `p2pfl invite` on another device; supplies swarm, key and peers.
         options: those of `p2pfl node`, with `_` for `-` (`shard="1/3"`, `codec="int8"`), and all
@@ -505,10 +550,28 @@ async def run_node(
     Raises:
         as `assemble`.
     """
-    async with assemble(ready, wrap_transport) as parts:
+
+    async def run(parts: Assembled, ready: Prepared) -> str:
+        if (follower := ready.follower) is None:
+            return await parts.run()
+        began = time.monotonic()
+        while True:
+            outcome = await run_until_change(parts.run(), parts.node, follower)
+            if isinstance(outcome, str):
+                return outcome
+            await stack.aclose()
+            ready = ready.with_learner(outcome)
+            parts = await stack.enter_async_context(assemble(ready, wrap_transport))
+            parts.node.started_at = began
+            handle.node = parts.node
+
+    async with AsyncExitStack() as stack:
+        first = await stack.enter_async_context(assemble(ready, wrap_transport))
         try:
-            async with background(node=parts.run()) as (task,):
-                yield RunningNode(parts.node, task)
+            async with background(node=run(first, ready)) as (task,):
+                handle = RunningNode(first.node, task)
+                del first  # or it would outlive its replacement
+                yield handle
         except BaseExceptionGroup as group:
             if len(group.exceptions) > 1:
                 raise
@@ -546,6 +609,7 @@ def banner(started: RunningNode, ready: Prepared) -> str:
         f"node {started.id[:8]}": f"'{config.name}' of swarm '{config.swarm}': "
         f"{status['parameters']:,} weights{resumed}",
         "id:    ": group_digits(started.id),
+        **(ready.table.banner_lines(readers) if ready.table else {}),
         "model: ": ready.learner.summary,
         "trust: ": trust,
         "data:  ": "\n        ".join(ready.budget.describe()) if ready.budget else exposed,

@@ -399,6 +399,57 @@ class StopConfig(_Frozen):
     )
 
 
+class TableConfig(_Frozen):
+    """How to learn from a table, when the task is a CSV, TSV, xlsx or parquet file."""
+
+    model_config = ConfigDict(coerce_numbers_to_str=True)
+
+    label: str | None = Field(None, min_length=1, description="the table's column to predict")
+    negative: tuple[str, ...] = Field(
+        (), description="values of the label that count as negative; all others count as positive"
+    )
+    ignore: tuple[str, ...] = Field((), description="columns to leave out")
+    missing: tuple[str, ...] = Field(
+        (), description="further spellings of a missing value: -9 in all columns, chol=0 in one"
+    )
+    kind: tuple[str, ...] = Field(
+        (),
+        description="what a column holds, as in zip=category: number, category or date; for the "
+        "label it chooses between regression and classes",
+    )
+    decimal: Literal[".", ","] | None = Field(
+        None, description="the decimal mark, where 1.234 can be read in two ways"
+    )
+    dates: Literal["dmy", "mdy", "ymd"] | None = Field(
+        None, description="the order of day, month and year, where 01/02/2024 leaves it open"
+    )
+    encoding: str | None = Field(
+        None, description="the encoding of a file that is neither Unicode nor Windows-1252"
+    )
+    sheet: str | None = Field(None, description="the sheet of a workbook, by name")
+    spec: str | None = Field(
+        None,
+        min_length=1,
+        description="file from `p2pfl spec` that pins the preprocessing; without it the sites "
+        "agree on one by themselves",
+    )
+    holdout: float | None = Field(
+        None,
+        ge=0,
+        le=0.5,
+        description="share of the rows that is kept out of training, to score the model; by "
+        "default a fifth, and less of a large table",
+    )
+    share_stats: bool = Field(
+        True, description="publish statistics of the table's columns to the swarm"
+    )
+
+    @field_validator("negative", "ignore", "missing", "kind", mode="before")
+    @classmethod
+    def _as_list(cls, value: object) -> object:
+        return (value,) if isinstance(value, str | int | float) else value
+
+
 class NodeConfig(_Frozen):
     """Configuration of a `Node`, real or simulated."""
 
@@ -501,7 +552,8 @@ class NodeConfig(_Frozen):
 class DeviceConfig(NodeConfig):
     """A node on a real device: what `p2pfl node` takes, as options or from a TOML file."""
 
-    task: str = Field(min_length=1, description="built-in name, or path of a Python task file")
+    task: str = Field(min_length=1, description="built-in name, or path of a table or task file")
+    table: TableConfig = TableConfig()
     bind: str = Field("", description="address to listen on; empty means all, IPv4 and IPv6")
     port: int = Field(0, ge=0, le=65_535, description="port to listen on; 0 takes any free one")
     advertise: str | None = Field(
@@ -626,6 +678,7 @@ OPTIONS_IN_TABLES: Mapping[str, str] = {
     "quiet_hours": "throttle.quiet_hours",
     "only_on_ac": "throttle.only_on_ac",
     "only_when_load_below": "throttle.only_when_load_below",
+    **{name: f"table.{name}" for name in TableConfig.model_fields},
 }
 """Options of `p2pfl node` and `start_node` that are keys of a table."""
 

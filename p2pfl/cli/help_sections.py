@@ -11,8 +11,8 @@ Sections: TypeAlias = Mapping[str, str]
 """Title -> the names in that section, separated by spaces."""
 
 COMMANDS: Sections = {
-    "Get started": "demo node init invite",
-    "Use the result": "models export restore",
+    "Get started": "demo samples node init spec invite",
+    "Use the result": "predict models export restore",
     "Watch and troubleshoot": "status page watch peers doctor",
     "Access and privacy": "key id cert evidence peek",
     "Experiments": "run sweep replay record topology",
@@ -20,6 +20,8 @@ COMMANDS: Sections = {
 
 NODE_OPTIONS: Sections = {
     "To begin with": "--swarm --join --name --minutes",
+    "Tables": "--label --negative --ignore --missing --kind --spec --holdout --share-stats "
+    "--decimal --dates --encoding --sheet",
     "Access and privacy": "--key-file --key --epsilon --cert --swarm-cert --deny --deny-list "
     "--fault-model --change-protection",
     "Network": "--peer --port --bind --advertise --interface --mdns --topology --codec",

@@ -7,16 +7,17 @@ import os
 import signal
 import sys
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, get_args
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from p2pfl import system
 from p2pfl.cli.access import KEY_HELP
 from p2pfl.cli.completion import codecs, partitions, rules, swarms, tasks
+from p2pfl.cli.config_options import READING_OPTIONS, config_options
 from p2pfl.cli.help_sections import NodeCommand
 from p2pfl.cli.options import (
     INTERRUPTED,
@@ -26,7 +27,7 @@ from p2pfl.cli.options import (
     read_config,
 )
 from p2pfl.cli.output import OutputError, echo
-from p2pfl.config import OPTION_ALIASES, DeviceConfig, field_of
+from p2pfl.config import DeviceConfig
 from p2pfl.configuring import parse_override, put
 from p2pfl.errors import ConfigError
 from p2pfl.units import size_text
@@ -81,39 +82,19 @@ _OPTIONS = (
     ("--step-s", "SECONDS", ""),
     ("--advertise", "HOST:PORT", ""),
 )
+_TABLE_OPTIONS = (
+    ("--spec", "FILE", ""),
+    ("--holdout", "SHARE", ""),
+    ("--share-stats/--no-share-stats", "", ""),
+)
 _COMPLETE = {"swarm": swarms, "topology": rules, "codec": codecs, "partition": partitions}
-
-
-def _config_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the node options to a command; help, type and bounds come from the config fields."""
-    for option, metavar, more in reversed(_OPTIONS):
-        name = option.partition("/")[0].removeprefix("--").replace("-", "_")
-        name = OPTION_ALIASES.get(name, name)
-        field = field_of(name)
-        help_ = f"{_sentence(field.description)} {more}".strip()
-        if field.annotation is bool:
-            command = click.option(option, name, is_flag=True, default=None, help=help_)(command)
-            continue
-        is_list = isinstance(field.default, tuple)
-        command = click.option(
-            option,
-            name,
-            multiple=is_list,
-            metavar=metavar or f"[{'|'.join(get_args(field.annotation))}]",
-            help=help_ + " Repeatable." * is_list,
-            shell_complete=_COMPLETE.get(name),
-        )(command)
-    return command
-
-
-def _sentence(text: str | None) -> str:
-    return f"{text[:1].upper()}{text[1:]}." if text else ""
 
 
 @click.command(
     cls=NodeCommand,
     epilog="""\b
 Examples:
+  p2pfl node patients.csv --label disease --swarm heart   at each site
   p2pfl node digits --swarm kitchen --shard 1/3       on the first laptop
   p2pfl node digits --swarm kitchen --shard 2/3       on the second
   p2pfl node my_task.py --join p2pfl-invite-...       from `p2pfl invite`
@@ -131,7 +112,7 @@ Examples:
     help="Invitation printed by `p2pfl invite` on another device, or a file containing it. It "
     "holds the swarm's name, its key if any, and node addresses.",
 )
-@_config_options
+@config_options(*_OPTIONS, *READING_OPTIONS, *_TABLE_OPTIONS, complete=_COMPLETE)
 @click.option(
     "--config",
     "config_file",
@@ -160,10 +141,10 @@ def node(
 ) -> None:
     """Run one node on this device until stopped.
 
-    TASK is what to train: `digits`, `digits-numpy`, `breast-cancer`, `mnist5k`, or the path of
-    your own Python file (make one with `p2pfl init my_task.py`). The node finds others of the same
-    --swarm on this network by itself, trains on its own data, and mixes models with them. Ctrl-C
-    stops it cleanly; a restart resumes from its checkpoint.
+    TASK is what to train: a table (CSV, TSV, xlsx, parquet) with --label; `digits`, `digits-numpy`,
+    `breast-cancer` or `mnist5k`; or your own Python file (make one with `p2pfl init my_task.py`).
+    The node finds others of the same --swarm on this network by itself, trains on its own data, and
+    mixes models with them. Ctrl-C stops it cleanly; a restart resumes from its checkpoint.
     """
     with gc_paused():
         from p2pfl.build import prepare
@@ -272,8 +253,13 @@ async def _print_progress(started: RunningNode, ready: Prepared) -> None:
 
     _report(banner(started, ready))
     told = started.node.trainer.data_change
+    layout = started.node.layout
     while True:
         await asyncio.sleep(_REPORT_S)
+        if started.node.layout != layout:
+            layout = started.node.layout
+            told = ""
+            _report(f"agreed with the swarm: {started.node.trainer.learner.summary}")
         if started.node.trainer.data_change is not told:
             told = started.node.trainer.data_change
             _report(f"data: {told}")

@@ -17,6 +17,8 @@ class Capability(IntFlag):
 
     EXTENSIONS = 1 << 0
     """Reads `Packet.extensions`, and ignores unknown fields and messages."""
+    DOCUMENTS = 1 << 4
+    """Answers `Sync`, whatever the sender's layout."""
 
 
 ALL = sum(Capability)

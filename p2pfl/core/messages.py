@@ -15,6 +15,7 @@
     Probe()                     ──►    Ack                liveness check
     Probe(target=k)             ──►    Ack of k           indirect probe, relayed by j
     Pull()                      ──►    Model(x_j)         bootstraps a new node
+    Sync(inventory, pieces)     ──►    Synced(the same)   spreads documents, across layouts
 
 A `Packet` wraps one body with the sender's identity, its ack floor and piggybacked gossip. Fields
 are serialised in declaration order, and their annotations validate them (`fields.py`).
@@ -53,12 +54,15 @@ AGE_MAX = 2**53
 
 STATUS_BYTES_MAX = 2048
 DESCRIPTION_BYTES_MAX = 12_000
+DOCUMENTS_MAX = 256
+DOCUMENT_BYTES_MAX = 1 << 20
 BITMAP = packed(UNITS_MAX // 8)
 
 Count: TypeAlias = Annotated[int, count]
 Age: TypeAlias = Annotated[int, count_to(53)]
 Real: TypeAlias = Annotated[float, real]
 NodeId: TypeAlias = Annotated[str, matches("[0-9a-f]{8,64}")]
+DocumentName: TypeAlias = Annotated[str, matches("[a-z0-9-]{1,16}")]
 
 
 class Reason(StrEnum):
@@ -171,6 +175,60 @@ class NodeStatus:
     version: Count
     ago_s: Real
     values: Annotated[bytes, packed(STATUS_BYTES_MAX)]
+
+
+@frozen
+class Holding:
+    """The newest version of a document that a node has, and its bytes received so far."""
+
+    author: NodeId
+    name: DocumentName
+    version: Count
+    received: Count
+
+
+@frozen
+class Piece:
+    """The bytes of a document from `start` on; the fields are those of `documents.Document`."""
+
+    author: NodeId
+    name: DocumentName
+    version: Count
+    size: Annotated[int, count_to(20)]
+    age_s: Real
+    proof: Annotated[bytes, raw(0, 96)]
+    start: Count
+    data: Annotated[bytes, packed(DOCUMENT_BYTES_MAX)]
+
+
+Inventory: TypeAlias = Annotated[
+    tuple[Holding, ...] | None, optional(many(parsed(Holding), DOCUMENTS_MAX))
+]
+Pieces: TypeAlias = Annotated[tuple[Piece, ...], many(parsed(Piece), DOCUMENTS_MAX)]
+
+
+@frozen
+class Sync:
+    """Request to bring two nodes' documents up to date; see `documents.py`.
+
+    Attributes:
+        digest: of the sender's documents.
+        inventory: what the sender has; None until the digests are known to differ.
+        pieces: of what the receiver lacks.
+    """
+
+    digest: Annotated[bytes, raw(16)]
+    inventory: Inventory = None
+    pieces: Pieces = ()
+
+
+@frozen
+class Synced:
+    """Reply to a `Sync`, with the same fields."""
+
+    digest: Annotated[bytes, raw(16)]
+    inventory: Inventory = None
+    pieces: Pieces = ()
 
 
 @frozen
@@ -310,8 +368,10 @@ class Model:
     payload: Encoded | None
 
 
-Request: TypeAlias = Exchange | QueryOutcome | Probe | Pull
-Reply: TypeAlias = Flow | ModelReply | CatchUp | CaughtUp | Cancelled | Busy | Refused | Ack | Model
+Request: TypeAlias = Exchange | QueryOutcome | Probe | Pull | Sync
+Reply: TypeAlias = (
+    Flow | ModelReply | CatchUp | CaughtUp | Cancelled | Busy | Refused | Ack | Model | Synced
+)
 Body: TypeAlias = Request | Reply
 
 

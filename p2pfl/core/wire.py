@@ -36,10 +36,12 @@ from p2pfl.core.messages import (
     CatchUp,
     Exchange,
     Flow,
+    Holding,
     Model,
     ModelReply,
     NodeStatus,
     Packet,
+    Piece,
     Reply,
     Request,
     Revocation,
@@ -86,7 +88,16 @@ def _getter(names: Iterable[str]) -> Callable[[Any], tuple[Any, ...]]:
 
 _FIELDS = {
     kind: _getter(checks_of(kind))
-    for kind in (Packet, Rumour, SignedDigest, Revocation, NodeStatus, *_KINDS.values())
+    for kind in (
+        Packet,
+        Rumour,
+        SignedDigest,
+        Revocation,
+        NodeStatus,
+        Holding,
+        Piece,
+        *_KINDS.values(),
+    )
 }
 assert list(_PACKET)[-3:] == ["rumours", "digests", "revocations"]
 _NAMES = {kind: name for name, kind in _KINDS.items()}
@@ -146,8 +157,13 @@ def header(packet: Packet) -> bytes:
         head += (statuses, dict(packet.extensions))
     elif statuses:
         head += (statuses,)
-    packed: bytes = msgpack.Packer(buf_size=_USUAL_HEADER_BYTES).pack(head)
+    packed: bytes = msgpack.Packer(buf_size=_USUAL_HEADER_BYTES, default=_nested).pack(head)
     return LENGTH.pack(len(packed)) + packed
+
+
+def _nested(value: object) -> tuple[Any, ...]:
+    """The fields of a dataclass within a body."""
+    return _FIELDS[type(value)](value)
 
 
 @lru_cache(maxsize=8)

@@ -92,7 +92,7 @@ def mnist5k() -> DataSet:
 @cache
 def breast_cancer() -> DataSet:
     """Malignant (0) or benign (1); 30 features, standardised by the training part."""
-    table = _table(_DATA / "breast_cancer.csv.gz", skip_rows=1)
+    table = breast_cancer_table()
     raw = _split(table[:, :-1], table[:, -1])
     mean = raw.train[0].mean(axis=0, dtype=np.float64)
     deviation = raw.train[0].std(axis=0, dtype=np.float64)
@@ -101,6 +101,11 @@ def breast_cancer() -> DataSet:
         return _frozen(((part[0] - mean) / deviation).astype(np.float32), part[1])
 
     return DataSet(standardised(raw.train), standardised(raw.test))
+
+
+def breast_cancer_table() -> NDArray[np.float32]:
+    """(569, 31) the measurements as they were taken, and the class."""
+    return _table(_DATA / "breast_cancer.csv.gz", skip_rows=1)
 
 
 def load_npz(path: str | Path, x: str = "x", y: str = "y") -> Arrays:

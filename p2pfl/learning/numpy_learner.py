@@ -99,12 +99,24 @@ class MLP:
 
     def outputs(self, weights: Views, x: Floats) -> Floats:
         """Scores: x (n, features) -> (n, classes)."""
-        return self._activations(weights, x)[-1]
+        return self.activations(weights, x)[-1]
 
     def gradient(self, weights: Views, x: Floats, y: Classes, out: Views) -> Any:
-        """Backpropagation; the derivative of relu at 0 is taken as 0."""
-        *values, error = self._activations(weights, x)
+        """Write the gradient of the mean cross entropy into `out`, and return that loss."""
+        *values, error = self.activations(weights, x)
         loss = cross_entropy(error, y)
+        self.backpropagate(weights, values, error, out)
+        return loss
+
+    def backpropagate(
+        self, weights: Views, values: list[Floats], error: Floats, out: Views
+    ) -> None:
+        """Write the gradient of any loss into `out`; the derivative of relu at 0 is taken as 0.
+
+        Args:
+            values: `activations` without the scores.
+            error: the gradient of the loss by the scores.
+        """
         for at in range(len(values), 0, -1):
             below = values[at - 1]
             np.matmul(below.swapaxes(-1, -2), error, out=out[self._name("weight", at)])
@@ -112,7 +124,6 @@ class MLP:
             if at > 1:
                 error = error @ weights[self._name("weight", at)].swapaxes(-1, -2)
                 error *= below > 0
-        return loss
 
     def clipped_sum(self, weights: Views, x: Floats, y: Classes, clip: float) -> Sum:
         """The (d,) sum of the samples' gradients, each clipped to this norm.
@@ -121,7 +132,7 @@ class MLP:
         product of theirs (Goodfellow, arXiv:1510.01799). Each sample is multiplied by itself:
         hostile weights could amplify rounding that depends on its neighbours in a batch.
         """
-        *values, error = self._activations(weights, x[:, None])
+        *values, error = self.activations(weights, x[:, None])
         cross_entropy(error, y[:, None])
         layers: list[tuple[Sum, Sum]] = []
         for at in range(len(values), 0, -1):
@@ -140,7 +151,7 @@ class MLP:
         """The name of a parameter; a model with a single layer has plain `weight` and `bias`."""
         return kind if len(self.widths) == 2 else f"{kind}{layer}"
 
-    def _activations(self, weights: Views, x: Floats) -> list[Floats]:
+    def activations(self, weights: Views, x: Floats) -> list[Floats]:
         """The samples, the values of each hidden layer, and the scores."""
         values = [x]
         for at in range(1, len(self.widths)):

@@ -73,6 +73,7 @@ class Incompatible:
         others: incompatible peers by address.
         copy: the warning about another process with this node's id; empty if there is none.
         undescribed: addresses of peers with another model, which are yet to be asked for it.
+        expects_other_layouts: the nodes are agreeing on a model, so another one is no mistake.
     """
 
     me: str
@@ -89,6 +90,7 @@ class Incompatible:
     alone: AloneWarning = field(default_factory=lambda: AloneWarning())
     copy: str = ""
     undescribed: dict[str, None] = field(default_factory=dict)
+    expects_other_layouts: bool = False
 
     @cached_property
     def description(self) -> bytes:
@@ -125,6 +127,8 @@ class Incompatible:
             return
         text = printable(layout_diff.difference(self.layout, description)) or other.text
         self.others[address] = replace(other, text=text, digests=other.text)
+        if self.expects_other_layouts:
+            return
         self.alone.reported.add(other.reason)
         log.warning("%s does not mix with us: %s; %s", address, text, FIXES[other.reason])
         self.recorder.notice("incompatible", text, address)

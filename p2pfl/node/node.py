@@ -35,6 +35,7 @@ from p2pfl.core.trust import EquivocationProof, Reputation
 from p2pfl.errors import ConfigError
 from p2pfl.node.catch_up import Puller
 from p2pfl.node.checkpointer import Checkpointer
+from p2pfl.node.documents import DocumentGossip
 from p2pfl.node.incompatible import Incompatible
 from p2pfl.node.initiator import Initiator
 from p2pfl.node.keeper import Keeper
@@ -254,7 +255,20 @@ class Node:
             rng=rng,
             spawn=self._spawn,
         )
+        self.documents = DocumentGossip(
+            me=node_id,
+            incarnation=incarnation,
+            config=config,
+            members=members,
+            trust=trust,
+            incompatible=incompatible,
+            rpc=rpc,
+            clock=clock,
+            rng=rng,
+            spawn=self._spawn,
+        )
         self.responder = Responder(
+            documents=self.documents,
             me=node_id,
             config=config,
             layout=self.layout,
@@ -347,6 +361,8 @@ class Node:
                     tasks.create_task(self._deadline(), name="deadline")
                     if self.keeper is not None:
                         tasks.create_task(self.keeper.run(), name="keeper")
+                    if self.documents.is_active:
+                        tasks.create_task(self.documents.run(), name="documents")
                     if self.status is not None:
                         tasks.create_task(self.status.sketch(), name="sketches")
                     if self._monitor is not None:
@@ -465,7 +481,7 @@ class Node:
     async def _deadline(self) -> None:
         minutes = self.config.stop.minutes
         if minutes is not None:
-            await asyncio.sleep(60 * minutes)
+            await asyncio.sleep(self.started_at + 60 * minutes - self.clock())
             await self.initiator.mix_whole()
             raise Finished(f"{minutes:g} minutes are over")
 

@@ -32,6 +32,7 @@ from p2pfl.core.messages import (
     Reason,
     Refused,
     SignedDigest,
+    Sync,
     mismatch,
     payload_of,
 )
@@ -39,6 +40,7 @@ from p2pfl.core.mixing import Mixing, MixResult
 from p2pfl.core.parameters import Layout
 from p2pfl.core.parts import size_of
 from p2pfl.core.trust import new_digest
+from p2pfl.node.documents import DocumentGossip
 from p2pfl.node.incompatible import Incompatible
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.rpc import Rpc
@@ -69,6 +71,7 @@ class Responder:
     trust: Trust
     throttle: Throttle
     incompatible: Incompatible
+    documents: DocumentGossip
     rpc: Rpc
     recorder: Recorder
     clock: Clock
@@ -133,6 +136,8 @@ class Responder:
         other = mismatch(self.config.swarm, self.layout.digest, packet.swarm, packet.layout)
         if other is not None:
             self.incompatible.mark(packet.address, other, packet.swarm)
+            if other.reason is Reason.LAYOUT and isinstance(body, Sync):
+                return None
             if other.reason is Reason.LAYOUT:
                 return replace(other, description=self.incompatible.description)
             return other
@@ -248,6 +253,8 @@ class Responder:
         blocked = self._refuse_blocked(packet)
         if blocked is not None:
             return Response(self.rpc.packet(blocked, to=None))
+        if isinstance(body, Sync) and packet.layout != self.layout.digest:
+            return Response(self.rpc.packet(self.documents.on_request(sender, body), to=None))
         if not isinstance(body, Pull):
             # a node that only pulls may not be reachable yet, so it is not a member yet
             self.rpc.on_message(packet, (packet.address,))
@@ -273,6 +280,8 @@ class Responder:
                 return Relay(self.members.addresses(target)[0], onward)
             case Probe():
                 reply = Refused(Reason.UNREACHABLE, "the target is not a verified member")
+            case Sync():
+                reply = self.documents.on_request(sender, body)
             case Pull():
                 reply, mixing = state.model(body.codec, body.part)
                 if mixing is not None:

@@ -37,6 +37,8 @@ from p2pfl.core.messages import (
     Reason,
     Refused,
     Status,
+    Sync,
+    Synced,
     mismatch,
     payload_of,
 )
@@ -73,6 +75,7 @@ _VALID_REPLIES: Mapping[type[Body], tuple[type[Body], ...]] = {
     QueryOutcome: (Flow, CaughtUp, Cancelled, Busy, Refused),
     Probe: (Ack, Refused),
     Pull: (Model, Refused),
+    Sync: (Synced, Refused),
 }
 """Valid reply types per request type, in any mode; any other reply is the peer's fault."""
 

@@ -66,7 +66,7 @@ class Identity(BaseModel):
         node: fingerprint of the node's key, 32 hex digits.
         incarnation: number of starts; 0 before the first.
         swarm, layout, values: swarm name, layout digest and parameter count; the layout is empty
-            before the first start.
+            before the first start, and where the model may change.
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid")
@@ -95,13 +95,13 @@ class StateDir:
     _lock: LockFile = field(repr=False)
 
     @classmethod
-    def open(cls, path: Path, *, swarm: str, layout: Layout) -> StateDir:
+    def open(cls, path: Path, *, swarm: str, layout: Layout | None) -> StateDir:
         """Create the directory if necessary, lock it, and durably increment the incarnation.
 
         Args:
             path: the directory; its parents are made too.
             swarm: name of the swarm.
-            layout: the model's parameter layout.
+            layout: the model's parameter layout; None if it may change.
 
         Raises:
             StateError: the directory is locked, unwritable or belongs to another swarm or model, or
@@ -121,8 +121,8 @@ class StateDir:
                     node=key.node,
                     incarnation=incarnation,
                     swarm=swarm,
-                    layout=layout.digest,
-                    values=layout.size,
+                    layout=layout.digest if layout else "",
+                    values=layout.size if layout else 0,
                 )
                 _write(path, identity)
                 on_error.pop_all()
@@ -326,16 +326,18 @@ def _serialise(fields: dict[str, object]) -> bytes:
     return json.dumps({**fields, "checksum": checksum}, indent=2).encode() + b"\n"
 
 
-def _check_owner(stored: Identity | None, path: Path, swarm: str, layout: Layout) -> None:
+def _check_owner(stored: Identity | None, path: Path, swarm: str, layout: Layout | None) -> None:
     """Check that the directory belongs to this swarm and model.
 
     Raises:
         StateError: it does not.
     """
-    if stored is None or (stored.swarm, stored.layout or layout.digest) == (swarm, layout.digest):
+    if stored is None:
         return
     if stored.swarm != swarm:
         owner = f"swarm '{stored.swarm}', but this node has swarm '{swarm}'"
+    elif layout is None or stored.layout in ("", layout.digest):
+        return
     else:
         if found := newest(path, training=False):  # it can name the difference
             found.check_model(layout)

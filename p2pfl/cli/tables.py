@@ -1,0 +1,254 @@
+"""The commands for tables: `p2pfl samples`, `p2pfl spec` and `p2pfl predict`."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import sys
+from collections import Counter
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from p2pfl.cli.completion import state_dirs
+from p2pfl.cli.config_options import FORMAT_OPTIONS, READING_OPTIONS, config_options
+from p2pfl.cli.models import choice_notes, describe_model, model_option
+from p2pfl.cli.options import json_option, quiet_option
+from p2pfl.cli.output import echo
+from p2pfl.config import TableConfig
+from p2pfl.configuring import from_mapping
+from p2pfl.errors import ConfigError
+
+if TYPE_CHECKING:
+    from p2pfl.tables.spec import Spec
+
+_overwrite_option = click.option("--overwrite", is_flag=True, help="Replace files that exist.")
+_SHOWN_CLASSES = 6
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  p2pfl predict ~/.local/state/p2pfl/heart/laptop new.csv --out predictions.csv
+  p2pfl predict heart.safetensors new.xlsx --out predictions.csv
+"""
+)
+@click.argument(
+    "source", metavar="MODEL", type=click.Path(path_type=Path), shell_complete=state_dirs
+)
+@click.argument("table", type=click.Path(path_type=Path))
+@click.option(
+    "--out", type=click.Path(path_type=Path), help="A .csv or .tsv file. Default: standard output."
+)
+@model_option
+@config_options(*FORMAT_OPTIONS)
+@_overwrite_option
+@json_option
+@quiet_option
+def predict(
+    source: Path,
+    table: Path,
+    model: str | None,
+    out: Path | None,
+    overwrite: bool,
+    as_json: bool,
+    quiet: bool,
+    **options: Any,
+) -> None:
+    """Write the rows of TABLE with a column `prediction`, and the probability of each class.
+
+    MODEL is the state directory of a node that trains on a table, or a file from `p2pfl export`.
+    TABLE has the columns that it was trained on, in any order; it needs no label.
+    """
+    from p2pfl.lan.storage.model_file import read_model
+    from p2pfl.tables.predictions_file import predictions_csv
+    from p2pfl.tables.predictor import predictor_of
+    from p2pfl.tables.site import read_options
+
+    if out is None and as_json:
+        raise ConfigError("--json describes a written file; add --out FILE")
+    if out is not None:
+        if out.suffix.lower() not in (".csv", ".tsv"):
+            raise ConfigError(f"--out {out}: predictions are written as .csv or .tsv")
+        _check_new(out, overwrite=overwrite, inputs=(table,))
+    saved = read_model(source, model)
+    predictor = predictor_of(saved, source)
+    rows, cells = predictor.read(table, read_options(_table_config(options)))
+    outputs = predictor.outputs(rows)
+    classes = predictor.spec.classes
+    separator = "\t" if out is not None and out.suffix.lower() == ".tsv" else cells.separator
+    data = predictions_csv(cells, classes, outputs, separator)
+    notes = [*rows.warnings, *predictor.cautions(rows)]
+    if saved.chosen is not None:
+        notes += choice_notes(source, saved.chosen, model)
+    for note in () if quiet else notes:
+        echo(f"note: {note}", err=True)
+    if out is None:
+        _print_table(data)
+        return
+    _write(out, data)
+    counts = Counter(classes[at] for at in outputs.argmax(axis=1)) if classes else Counter[str]()
+    if as_json:
+        facts = {"file": str(out), "rows": rows.rows, "label": predictor.label, "classes": counts}
+        echo(json.dumps(facts))
+    elif not quiet:
+        found = ", ".join(f"{name} {count:,}" for name, count in counts.most_common(_SHOWN_CLASSES))
+        if len(counts) > _SHOWN_CLASSES:
+            found += ", ..."
+        if not classes and rows.rows:
+            found = f"from {outputs.min():.6g} to {outputs.max():.6g}"
+        echo(f"wrote {out}: {predictor.label} for {rows.rows:,} rows ({found})")
+        if saved.chosen is not None:
+            echo(describe_model(saved.chosen))
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  p2pfl spec patients.csv --label disease --negative 0     then, at every site:
+  p2pfl node patients.csv --spec spec.toml
+  p2pfl spec ~/.local/state/p2pfl/heart/laptop             what a swarm has agreed on
+"""
+)
+@click.argument("sources", metavar="TABLE...", nargs=-1, required=True, type=click.Path())
+@click.option(
+    "--out",
+    type=click.Path(path_type=Path),
+    default="spec.toml",
+    show_default=True,
+    help="The file to write.",
+)
+@config_options(*READING_OPTIONS)
+@click.option(
+    "--private",
+    is_flag=True,
+    help="The small model that --epsilon trains; lets sites without --epsilon mix with those.",
+)
+@_overwrite_option
+@json_option
+@quiet_option
+def spec(
+    sources: tuple[str, ...],
+    out: Path,
+    private: bool,
+    overwrite: bool,
+    as_json: bool,
+    quiet: bool,
+    **options: Any,
+) -> None:
+    """Write a spec: an editable file that says how each column is encoded.
+
+    It is made from one or several tables, or taken from a state directory or an exported model.
+    Sites that are given it with --spec use it as it is; --epsilon and the byzantine fault model
+    need one. It holds means, quantiles and levels of the tables: read it before you pass it on.
+    """
+    from p2pfl.tables.spec_file import spec_text
+
+    _check_new(out, overwrite=overwrite, inputs=tuple(map(Path, sources)))
+    found = _spec_of(sources, _table_config(options), quiet=quiet or as_json)
+    _write(out, spec_text(found.for_privacy() if private else found).encode())
+    if as_json:
+        echo(json.dumps({"file": str(out), "label": found.label.name, "columns": found.kinds}))
+    elif not quiet:
+        echo(f"wrote {out}; read it, then at every site: p2pfl node TABLE --spec {_quoted(out)}")
+
+
+@click.command(epilog="\b\nExample:\n  p2pfl samples clinics\n")
+@click.argument("folder", type=click.Path(file_okay=False, path_type=Path), default="samples")
+@_overwrite_option
+@json_option
+@quiet_option
+def samples(folder: Path, overwrite: bool, as_json: bool, quiet: bool) -> None:
+    """Write tables to try p2pfl with into FOLDER: three clinics, and new patients.
+
+    They are the Breast Cancer Wisconsin data (Wolberg, Mangasarian, Street and Street; CC BY 4.0).
+    """
+    from p2pfl.tables.samples import CLINICS, LABEL, NEW_PATIENTS, sample_files
+
+    files = {folder / name: text for name, text in sample_files().items()}
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise ConfigError(f"cannot make the folder {folder}: {error.strerror}") from None
+    for path in files:
+        _check_new(path, overwrite=overwrite)
+    for path, text in files.items():
+        _write(path, text.encode())
+    if as_json:
+        echo(json.dumps({"files": [*map(str, files)], "label": LABEL}))
+    elif not quiet:
+        echo(f"wrote {', '.join(map(str, files))}\nStart each clinic in a terminal of its own:")
+        for clinic in CLINICS:
+            table = _quoted(folder / f"{clinic}.csv")
+            where = f"--name {clinic} --state-dir {_quoted(folder / clinic)}"
+            echo(f"  p2pfl node {table} --label {LABEL} --swarm clinics {where}")
+        model = _quoted(folder / CLINICS[0])
+        echo("Half a minute later:")
+        echo(f"  p2pfl predict {model} {_quoted(folder / NEW_PATIENTS)} --out predictions.csv")
+
+
+def _table_config(options: dict[str, Any]) -> TableConfig:
+    given = {name: value for name, value in options.items() if value not in (None, ())}
+    return from_mapping(given, TableConfig, where="options")
+
+
+def _spec_of(sources: tuple[str, ...], config: TableConfig, *, quiet: bool) -> Spec:
+    """Fit a spec to tables, or take that of a model."""
+    from p2pfl.tables.agreement import conflict
+    from p2pfl.tables.fitting import fit_spec
+    from p2pfl.tables.predictor import load
+    from p2pfl.tables.reading import describe, is_table
+    from p2pfl.tables.site import Site
+
+    if len(sources) == 1 and not is_table(sources[0]):
+        if config != TableConfig():
+            raise ConfigError(f"{sources[0]} is no table (csv, tsv, xlsx, parquet)")
+        return load(sources[0]).spec
+    if config.label is None:
+        raise ConfigError("name the column to predict with --label COLUMN")
+    summaries = []
+    for source in sources:
+        site = Site(Path(source), config)
+        for line in () if quiet else (*describe(site.table), *site.table.warnings):
+            echo(line)
+        summaries.append(site.summary)
+        if why := conflict(summaries[0], site.summary):
+            raise ConfigError(f"{source} does not go with {sources[0]}: {why}")
+    return fit_spec(summaries)
+
+
+def _check_new(path: Path, *, overwrite: bool, inputs: tuple[Path, ...] = ()) -> None:
+    if os.path.realpath(path) in map(os.path.realpath, inputs):
+        raise ConfigError(f"{path} is the input; give another --out")
+    if os.path.isdir(path):
+        raise ConfigError(f"{path} is a folder; give the name of a file")
+    if os.path.lexists(path) and not overwrite:
+        raise ConfigError(f"{path} exists; give another name, or --overwrite")
+    if not os.path.isdir(path.parent):
+        raise ConfigError(f"there is no folder {path.parent} to write {path.name} to; make it")
+
+
+def _write(path: Path, data: bytes) -> None:
+    from p2pfl.lan.storage.atomic_write import atomic_write
+
+    try:
+        with atomic_write(path) as file:
+            file.write(data)
+    except OSError as error:
+        raise ConfigError(f"cannot write {path}: {error.strerror}") from None
+
+
+def _print_table(data: bytes) -> None:
+    """A pipe gets the exact bytes, a terminal only what is printable."""
+    if sys.stdout.isatty():
+        for line in data.decode("utf-8-sig").splitlines():
+            echo(line.expandtabs())
+    else:
+        sys.stdout.buffer.write(data)
+        sys.stdout.buffer.flush()
+
+
+def _quoted(path: Path) -> str:
+    return shlex.quote(path.as_posix())

@@ -1,0 +1,81 @@
+"""Changes the model of a running device by replacing its node; a `Node` never changes its layout.
+
+A `Follower` watches the node and names the next learner. The node then shuts down as usual, its
+checkpoint is kept and converted, and a new node starts with the same id and port.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Protocol
+
+from p2pfl.core.provenance import HISTORY, SHARED, UNKNOWN
+from p2pfl.errors import StateError
+from p2pfl.lan.storage import provenance_text
+from p2pfl.lan.storage.atomic_write import atomic_write
+from p2pfl.lan.storage.checkpoint_file import KEPT_AS, MODELS, CheckpointFile, Checkpoints, newest
+from p2pfl.lan.storage.kept_models import model_id
+from p2pfl.lan.worker import background
+from p2pfl.node import Node
+from p2pfl.ports import Checkpoint, Learner
+
+
+class Follower(Protocol):
+    """Decides which model a device trains."""
+
+    async def next_learner(self, node: Node) -> Learner:
+        """Watch a running node until it should be replaced by one with the returned learner."""
+        ...
+
+    def convert(self, found: CheckpointFile, learner: Learner) -> Checkpoint | None:
+        """The checkpoint from which `learner` continues a model of another layout.
+
+        Returns:
+            None if that model is none of this follower's business.
+        """
+        ...
+
+
+async def run_until_change(
+    running: Coroutine[Any, Any, str], node: Node, follower: Follower
+) -> str | Learner:
+    """Await the reason why a node stopped, or stop it for the follower's next learner."""
+    jobs: dict[str, Coroutine[Any, Any, str | Learner]]
+    jobs = {"node": running, "follower": follower.next_learner(node)}
+    async with background(**jobs) as tasks:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    return next(task.result() for task in tasks if not task.cancelled())
+
+
+def convert_checkpoint(
+    path: Path, checkpoints: Checkpoints, learner: Learner, follower: Follower
+) -> None:
+    """If the checkpoint of a locked state directory has another layout, keep it and convert it.
+
+    Raises:
+        StateError: the directory cannot be read or written; its model is intact.
+    """
+    found = newest(path, training=False)
+    if found is None or found.about["layout"] == learner.layout.digest:
+        return
+    saved = follower.convert(found, learner)
+    if saved is None:
+        return
+    try:
+        _keep(found)
+        checkpoints.save(replace(saved, peers=found.saved.peers, provenance=UNKNOWN))
+    except OSError as error:
+        raise StateError(f"the new model cannot be saved in {path}: {error.strerror}") from None
+
+
+def _keep(found: CheckpointFile) -> None:
+    """Add a checkpoint to the kept models; a shared one stays the result until there is a newer."""
+    provenance = provenance_text.decode(found.about)
+    model = replace(found.saved, peers={}, provenance=provenance)
+    folder = found.path.with_name(MODELS)
+    folder.mkdir(mode=0o700, exist_ok=True)
+    with atomic_write(folder / f"{model_id(provenance)}.safetensors", private=True) as file:
+        found.write_as(file, model, {KEPT_AS: SHARED if provenance.is_shared else HISTORY})

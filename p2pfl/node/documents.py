@@ -1,0 +1,193 @@
+"""The gossip of documents (`core/documents.py`) with members, and with peers of another layout.
+
+Documents are how nodes agree on a layout, so they cross layouts, though never swarms or keys. Each
+request both pushes and pulls: it is enough that one of two nodes can connect to the other.
+
+A node syncs with each new peer, with a few peers after every change, and otherwise rarely.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+import numpy as np
+
+from p2pfl.config import NodeConfig
+from p2pfl.core.capabilities import Capability
+from p2pfl.core.documents import Document, DocumentStore
+from p2pfl.core.membership import Membership
+from p2pfl.core.messages import Holding, Packet, Probe, Reason, Sync, Synced
+from p2pfl.node.incompatible import Incompatible
+from p2pfl.node.rpc import Rpc
+from p2pfl.node.trust import Trust
+from p2pfl.node.work import Spawn
+from p2pfl.ports import Clock
+
+_TICK_S = 0.25
+_FANOUT = 3
+_IDLE_S, _IDLE_WITHOUT_DOCUMENTS_S = 10.0, 60.0
+_TIMEOUT_S = 10.0
+_PAUSE_S = 0.05
+"""Between two requests to one peer; keeps well below its rate limit."""
+_REQUESTS_MAX = 200
+_PIECE_BYTES_MAX = 24_000
+
+M = TypeVar("M", Sync, Synced)
+
+
+@dataclass(kw_only=True)
+class DocumentGossip:
+    """Spreads the documents of all nodes.
+
+    Attributes:
+        store: this node's copy of them; read and publish there.
+        is_active: whether the node starts syncs when it runs; it always answers them.
+    """
+
+    me: str
+    incarnation: int
+    config: NodeConfig
+    members: Membership
+    trust: Trust
+    incompatible: Incompatible
+    rpc: Rpc
+    clock: Clock
+    rng: np.random.Generator
+    spawn: Spawn
+    store: DocumentStore = field(init=False)
+    is_active: bool = False
+    _contacted: set[str] = field(default_factory=set)
+    _syncing: set[str] = field(default_factory=set)
+    _can_sync: dict[str, bool] = field(default_factory=dict)
+    """Address of a peer with another layout -> whether it announced the capability."""
+    _spread_changes: int = 0
+    _idle_since: float = -math.inf
+
+    def __post_init__(self) -> None:
+        self.store = DocumentStore(
+            self.me,
+            self.incarnation,
+            sign=self._sign,
+            is_wanted=lambda author: not self.trust.is_banned(author),
+            is_authentic=self._is_authentic,
+        )
+
+    async def run(self) -> None:
+        """Start syncs until cancelled."""
+        while True:
+            await asyncio.sleep(_TICK_S)
+            self.store.tick(self.clock())
+            if len(self._syncing) >= _FANOUT:
+                continue
+            for address, member in self._due_peers():
+                self.spawn(self._sync(address, member), name=f"documents {address}")
+
+    def on_request(self, sender: str, request: Sync) -> Synced:
+        """Take a request's pieces, and reply with what its sender lacks."""
+        self._receive(sender, request)
+        digest = self.store.digest()
+        if digest == request.digest:
+            return Synced(digest)
+        return self._message(Synced, request.inventory)
+
+    def _due_peers(self) -> list[tuple[str, str | None]]:
+        """The peers to sync with now, as (address, id if it is a member)."""
+        peers = self._peers()
+        self._contacted.intersection_update(peers)
+        free = [address for address in peers if address not in self._syncing]
+        if not free:
+            return []
+        now = self.clock()
+        new = [at for at in free if at not in self._contacted and (self.store or not peers[at])]
+        idle_s = _IDLE_S if self.store else _IDLE_WITHOUT_DOCUMENTS_S
+        if new:
+            candidates, count = new, _FANOUT
+        elif self.store.changes != self._spread_changes:
+            candidates, count = free, _FANOUT
+        elif now - self._idle_since >= idle_s:
+            candidates, count = free, 1
+        else:
+            return []
+        if not self.rpc.throttle.may_contact("documents"):
+            return []
+        if not new:
+            self._spread_changes = self.store.changes
+        self._idle_since = now
+        drawn = self.rng.permutation(len(candidates))[:count]
+        return [(candidates[at], peers[candidates[at]]) for at in drawn]
+
+    def _peers(self) -> dict[str, str | None]:
+        """Peers of another layout, and live members that this node has reached before."""
+        others = self.incompatible.others
+        self._can_sync = {at: can for at, can in self._can_sync.items() if at in others}
+        peers: dict[str, str | None] = {
+            address: None
+            for address, other in others.items()
+            if other.reason is Reason.LAYOUT and self._can_sync.get(address, True)
+        }
+        for member in self.members.alive():
+            address = self.rpc.last_addresses.get(member)
+            if address is not None and self.rpc.supports(member, Capability.DOCUMENTS):
+                peers[address] = member
+        return peers
+
+    async def _sync(self, address: str, member: str | None) -> None:
+        """Exchange pieces with one peer until neither has any for the other."""
+        self._contacted.add(address)
+        self._syncing.add(address)
+        try:
+            if member is None and not await self._ask_for_capability(address):
+                return
+            request = Sync(self.store.digest())
+            before = None
+            for _ in range(_REQUESTS_MAX):
+                packet = await self._request(address, request, member)
+                if packet is None or not isinstance(reply := packet.body, Synced):
+                    self._can_sync.pop(address, None)
+                    return
+                self._receive(packet.sender, reply)
+                request = self._message(Sync, reply.inventory)
+                if reply.digest == request.digest or before == (request.inventory, reply.inventory):
+                    return
+                before = request.inventory, reply.inventory
+                await asyncio.sleep(_PAUSE_S)
+        finally:
+            self._syncing.discard(address)
+
+    async def _ask_for_capability(self, address: str) -> bool:
+        """Whether a peer of another layout can sync; even its refusal of a probe says so."""
+        if address not in self._can_sync and (reply := await self._request(address, Probe(), None)):
+            self._can_sync[address] = bool(reply.capabilities & Capability.DOCUMENTS)
+        return self._can_sync.get(address, False)
+
+    async def _request(self, address: str, body: Sync | Probe, member: str | None) -> Packet | None:
+        packet = self.rpc.packet(body, to=member)
+        result = await self.rpc.send(address, packet, _TIMEOUT_S, expected=member)
+        is_of_swarm = result.packet is not None and result.packet.swarm == self.config.swarm
+        return result.packet if is_of_swarm else None
+
+    def _message(self, kind: type[M], theirs: tuple[Holding, ...] | None) -> M:
+        room = min(_PIECE_BYTES_MAX, self.config.limits.header_bytes * 3 // 8)
+        pieces = () if theirs is None else self.store.pieces_for(theirs, room, self.clock())
+        return kind(self.store.digest(), self.store.inventory(), pieces)
+
+    def _receive(self, sender: str, message: Sync | Synced) -> None:
+        for piece in message.pieces:
+            if not self.store.receive(piece, self.clock()):
+                # no penalty: an earlier piece may have come from another peer
+                self.rpc.recorder.counters.count_peer_fault(sender, "forged document")
+                return
+
+    def _sign(self, document: Document) -> bytes:
+        signer = self.trust.signer
+        return signer.sign(document.signed_bytes(self.config.swarm)) if signer else b""
+
+    def _is_authentic(self, document: Document) -> bool:
+        signer = self.trust.signer
+        if signer is None:
+            return True
+        message = document.signed_bytes(self.config.swarm)
+        return bool(document.proof) and signer.is_signed(document.author, message, document.proof)

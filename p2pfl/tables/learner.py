@@ -1,0 +1,176 @@
+"""Trains a table's model by SGD, with settings that need no tuning.
+
+The weight decay is a fixed prior divided by the rows of all sites. It stops overfitting without a
+schedule, and without any agreement on when to stop.
+"""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.core.parameters import Vector, chunks, squared
+from p2pfl.learning.batches import Batches, swarm_seed
+from p2pfl.learning.numpy_learner import Views
+from p2pfl.learning.private import Mechanism, Sum
+from p2pfl.learning.validation import checked_update
+from p2pfl.ports import MODEL, Evaluation, Learner, State, Update, pack_json
+from p2pfl.tables import scores
+from p2pfl.tables.network import Network
+from p2pfl.tables.site import Examples, Site
+from p2pfl.tables.spec import Spec
+
+READING = "reading"
+"""The JSON entry of a saved model that says how its site read the table."""
+
+RATE, PRIVATE_RATE = 0.03, 0.5
+BATCH_ROWS = 32
+CLASS_PRIOR, QUANTITY_PRIOR = 20.0, 10.0
+_CLIP_NORM = 5.0
+_DECAY_MAX = 0.2
+_TINY = 1e-8
+"""Decayed weights stop here; subnormal numbers would make every product slow."""
+_RELOAD_S = 1.0
+
+
+class TableLearner(Learner):
+    """The `Learner` of a site under one spec.
+
+    Args:
+        site: has the rows.
+        spec: describes the model.
+        swarm: its name seeds the initial weights.
+        seed: of the order of rows.
+        mechanism: makes the steps differentially private; the spec is then `Spec.for_privacy`.
+        learning_rate, batch_size: replace the defaults.
+
+    Attributes:
+        examples: the rows that it trains on and holds out.
+        swarm_rows: of all sites, for the weight decay; may be raised while it trains.
+
+    Raises:
+        TaskError: the site's table does not fit the spec.
+    """
+
+    def __init__(
+        self,
+        site: Site,
+        spec: Spec,
+        *,
+        swarm: str,
+        seed: int,
+        mechanism: Mechanism | None = None,
+        learning_rate: float | None = None,
+        batch_size: int | None = None,
+    ) -> None:
+        self.site = site
+        self.spec = spec
+        self.network = Network(spec)
+        self.layout = self.network.layout
+        self.swarm_rows = spec.rows
+        self.budget = mechanism.budget if mechanism else None
+        self.reload_every_s = _RELOAD_S
+        self._swarm = swarm
+        self._mechanism = mechanism
+        self._rng = np.random.default_rng(seed)
+        self._rate = learning_rate or (PRIVATE_RATE if mechanism else RATE)
+        self._batch_rows = batch_size or BATCH_ROWS
+        self._use(site.examples(spec))
+
+    def initial(self) -> Vector:
+        """The weights all nodes of the swarm start from."""
+        return self.network.initial(np.random.default_rng(swarm_seed(self._swarm)))
+
+    def step(self, weights: Vector, steps: int, momentum: Vector | None) -> Update:
+        """Take local steps from `weights` and return the delta, as `Learner.step` says.
+
+        Raises:
+            LearnerError: loss or weights became non-finite.
+        """
+        z = weights.copy()
+        with np.errstate(all="ignore"):
+            if self._mechanism is None:
+                losses = self._steps(z, steps, momentum)
+            else:
+                losses = self._private_steps(z, steps, self._mechanism)
+        z[np.abs(z) < _TINY] = _TINY
+        return checked_update(z - weights, losses, self._rate)
+
+    def predict_held_out(self, weights: Vector) -> Sum:
+        """`Network.predict` for the rows whose labels are `examples.truth`."""
+        with np.errstate(all="ignore"):
+            return self.network.predict(weights, self.examples.encoder, self.examples.held_out)
+
+    def evaluate(self, weights: Vector) -> Evaluation:
+        """Score `weights` on the held-out rows."""
+        return scores.evaluate(self.examples.truth, self.predict_held_out(weights))
+
+    def state(self) -> State:
+        """How the table was read, so that new rows are read the same way."""
+        reading = self.site.config.model_dump(include={"missing", "decimal", "dates"})
+        return {MODEL + READING: pack_json(reading)}
+
+    def reload(self) -> str:
+        """Train on the file's present rows, if it has changed.
+
+        Raises:
+            TaskError: they cannot be used; the previous ones stay.
+        """
+        change = self.site.refresh()
+        if change:
+            self._use(self.site.examples(self.spec))
+        return change
+
+    def _use(self, examples: Examples) -> None:
+        train = examples.train
+        if self._mechanism is not None:
+            self._mechanism.use((examples.hashes[train, None], examples.targets[train]))
+        self.examples = examples
+        self.samples = len(train)
+        self._batches = Batches(len(train), self._batch_rows, self._rng)
+
+    def _steps(self, z: Vector, steps: int, momentum: Vector | None) -> Sum:
+        """Change `z` in place, and return the loss before each step."""
+        examples = self.examples
+        rows = examples.train[self._batches.next(steps)]
+        inputs = examples.encoder.encode(rows.ravel()).reshape(*rows.shape, -1)
+        gradient = np.empty_like(z)
+        views = self.layout.views(z)
+        gradient_views = self.layout.views(gradient)
+        kept = self._kept_share()
+        losses = np.empty(steps)
+        for step, (x, y) in enumerate(zip(inputs, examples.targets[rows], strict=True)):
+            losses[step] = self.network.gradient(views, x, y, gradient_views)
+            if (norm := math.sqrt(squared(gradient))) > _CLIP_NORM:
+                gradient *= _CLIP_NORM / norm
+            if momentum is not None:
+                gradient += momentum
+            gradient *= self._rate
+            z *= kept
+            z -= gradient
+        return losses
+
+    def _private_steps(self, z: Vector, steps: int, mechanism: Mechanism) -> Sum:
+        for _ in range(steps):
+            z -= self._rate * mechanism.gradient(partial(self._clipped_sum, self.layout.views(z)))
+        return np.zeros(steps)
+
+    def _clipped_sum(self, weights: Views, records: NDArray[np.intp], clip: float) -> Sum:
+        examples = self.examples
+        total = np.zeros(self.layout.size)
+        for at in chunks(len(records), 1024):
+            rows = examples.train[records[at]]
+            x = examples.encoder.encode(rows)
+            total += self.network.clipped_sum(weights, x, examples.targets[rows], clip)
+        return total
+
+    def _kept_share(self) -> Vector:
+        """(d,) what the decay leaves of each weight in one step; all of the output's bias."""
+        prior = CLASS_PRIOR if self.spec.classes else QUANTITY_PRIOR
+        decay = min(prior / self.swarm_rows, _DECAY_MAX)
+        kept = np.full(self.layout.size, 1 - self._rate * decay, np.float32)
+        self.layout.views(kept)[self.network.output_weights[-1]][:] = 1
+        return kept

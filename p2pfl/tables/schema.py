@@ -1,0 +1,51 @@
+"""The bounded types of which summaries and specs are made, and their form between sites.
+
+Whatever arrives from a peer or a file is validated against these bounds. Texts are never
+interpreted: whoever shows one makes it printable.
+"""
+
+from __future__ import annotations
+
+import zlib
+from typing import Annotated, Self, TypeAlias
+
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
+
+from p2pfl.errors import WireError
+
+NUMBER_MAX = 1e100
+"""Larger values count as this one, so that their squares stay finite."""
+
+_UNPACKED_BYTES_MAX = 16 << 20
+
+Text: TypeAlias = Annotated[str, Field(max_length=1000)]
+Count: TypeAlias = Annotated[int, Field(ge=0, le=2**40)]
+Number: TypeAlias = Annotated[float, Field(ge=-NUMBER_MAX, le=NUMBER_MAX)]
+
+
+class Record(BaseModel):
+    """An immutable, validated value. Unknown keys are ignored: a later release may add some."""
+
+    model_config = ConfigDict(frozen=True, allow_inf_nan=False)
+
+    def pack(self) -> bytes:
+        """Serialise as compressed JSON."""
+        return zlib.compress(self.model_dump_json().encode())
+
+    @classmethod
+    def unpack(cls, data: bytes) -> Self:
+        """Parse and validate untrusted bytes.
+
+        Raises:
+            WireError: they are not what `pack` makes, or out of bounds.
+        """
+        try:
+            return cls.model_validate_json(
+                zlib.decompressobj().decompress(data, _UNPACKED_BYTES_MAX)
+            )
+        except zlib.error:
+            raise WireError("it is not compressed JSON") from None
+        except ValidationError as error:
+            first = error.errors()[0]
+            where = ".".join(map(str, first["loc"]))[:80] or "it"
+            raise WireError(f"{where}: {first['msg'][:120]}") from None
