@@ -1,7 +1,8 @@
 """Put a node on every device you have; they find each other and train one model together.
 
 What scripts use is here, imported when it is asked for, so that `import p2pfl` costs nothing:
-`join`, `start_node`, `load`, `Node`, `NodeConfig`, `DeviceConfig`, `Layout` and `P2pflError`.
+`join` and the `Swarm` that it returns, `start_node` and its `RunningNode`, `load`, `Node`,
+`NodeConfig`, `DeviceConfig`, `Layout` and `P2pflError`.
 """
 
 from __future__ import annotations
@@ -12,11 +13,11 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.compat import imports as _imports
 
 if TYPE_CHECKING:
-    from p2pfl.build import start_node
+    from p2pfl.build import RunningNode, start_node
     from p2pfl.config import DeviceConfig, NodeConfig
     from p2pfl.core.parameters import Layout
     from p2pfl.errors import P2pflError
-    from p2pfl.loop import join
+    from p2pfl.loop import Swarm, join
     from p2pfl.node import Node
     from p2pfl.tables.predictor import load
 
@@ -27,6 +28,8 @@ __all__ = [
     "Node",
     "NodeConfig",
     "P2pflError",
+    "RunningNode",
+    "Swarm",
     "join",
     "load",
     "start_node",
@@ -38,6 +41,8 @@ _HOMES = {
     "Node": "p2pfl.node",
     "NodeConfig": "p2pfl.config",
     "P2pflError": "p2pfl.errors",
+    "RunningNode": "p2pfl.build",
+    "Swarm": "p2pfl.loop",
     "join": "p2pfl.loop",
     "load": "p2pfl.tables.predictor",
     "start_node": "p2pfl.build",
@@ -48,6 +53,10 @@ def __getattr__(name: str) -> Any:
     if name not in _HOMES:
         raise AttributeError(f"module 'p2pfl' has no attribute '{name}'")
     return getattr(importlib.import_module(_HOMES[name]), name)
+
+
+def __dir__() -> list[str]:
+    return [*__all__, "__version__"]
 
 
 _imports.install()

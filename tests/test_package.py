@@ -17,6 +17,10 @@ def test_every_exported_name_resolves(name):
     assert getattr(p2pfl, name).__name__ == name
 
 
+def test_dir_shows_the_exported_names_and_no_internal_ones():
+    assert {*dir(p2pfl)} == {*p2pfl.__all__, "__version__"}
+
+
 def test_importing_the_package_imports_nothing_heavy():
     code = "import sys, p2pfl; print(sorted({'numpy', 'torch', 'aiohttp'} & sys.modules.keys()))"
     assert subprocess.check_output([sys.executable, "-c", code], text=True) == "[]\n"
