@@ -26,6 +26,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl import system
+from p2pfl.compat.checkpoints import upgrade_checkpoint
 from p2pfl.config import OPTION_ALIASES, OPTIONS_IN_TABLES, DeviceConfig, TableConfig
 from p2pfl.configuring import from_mapping, put
 from p2pfl.core import wire
@@ -341,6 +342,7 @@ async def assemble(
             incarnation=state.incarnation,
             privacy=protected.mark,
         )
+        upgrade_checkpoint(path, learner, checkpoints)
         if ready.follower is not None:
             convert_checkpoint(path, checkpoints, learner, ready.follower)
         saved = checkpoints.load()

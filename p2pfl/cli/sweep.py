@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import sys
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 import click
 
+import p2pfl
 from p2pfl.cli.completion import scenarios
 from p2pfl.cli.options import (
     INTERRUPTED,
@@ -20,6 +22,7 @@ from p2pfl.cli.options import (
 )
 from p2pfl.cli.output import echo, make_console
 from p2pfl.errors import ConfigError
+from p2pfl.text import printable
 from p2pfl.units import count_text
 
 if TYPE_CHECKING:
@@ -118,7 +121,7 @@ def sweep(
     """
     require_packages("a sweep", "loky", "matplotlib", "scipy")
     from p2pfl.scenario import sweep_table
-    from p2pfl.scenario.sweep import lock_folder, plan_sweep, read_summaries
+    from p2pfl.scenario.sweep import lock_folder, plan_sweep, version_of
 
     plan = plan_sweep(scenario, over, changes, seeds, allow_code=allow_code)
     path = out if out is not None else Path("sweeps", f"{plan.name}-{plan.digest}")
@@ -126,8 +129,9 @@ def sweep(
     failed: dict[str, str] = {}
     try:
         with lock_folder(path):
-            done = read_summaries(path, plan.runs)
+            done = _finished_runs(plan, path, is_default=out is None)
             _print_plan(console, plan, path, len(done))
+            _print_other_versions(console, done)
             try:
                 with interruptible():
                     _run(console, plan, path, done, failed, jobs, address)
@@ -155,9 +159,21 @@ def sweep(
             "over": {one.key: list(one.values) for one in plan.axes},
             "cells": sweep_table.as_json(found),
             "failed": failed,
+            "versions": Counter(map(version_of, done.values())),
         }
         echo(json.dumps(result, allow_nan=False))
     sys.exit(1 if failed or (strict and not all_held) else 0)
+
+
+def _finished_runs(plan: Sweep, path: Path, *, is_default: bool) -> dict[str, Summary]:
+    """The summaries of the runs that need not be computed again, by id."""
+    from p2pfl.scenario.sweep import read_runs_of_0_1, read_summaries
+
+    done: dict[str, Summary] = {}
+    # the default folder of 0.1 ends in another digest
+    for folder in sorted(path.parent.glob(f"{plan.name}-*")) if is_default else [path]:
+        done |= read_runs_of_0_1(folder, plan.runs)
+    return done | read_summaries(path, plan.runs)
 
 
 def _run(
@@ -231,6 +247,19 @@ def _print_plan(console: Console, plan: Sweep, path: Path, done: int) -> None:
     cells, seeds = count_text(len(plan.cells), "cell"), count_text(len(plan.seeds), "seed")
     before = f", {done} of them done before: they are kept" if done else ""
     _print(console, f"{cells} × {seeds} = {count_text(len(plan.runs), 'run')}{before}, in {path}")
+
+
+def _print_other_versions(console: Console, done: Mapping[str, Summary]) -> None:
+    from p2pfl.scenario.sweep import version_of
+
+    versions = Counter(map(version_of, done.values()))
+    for version, count in sorted(versions.items()):
+        if version != p2pfl.__version__:
+            _print(
+                console,
+                f"p2pfl {printable(version)} computed {count} of them, and this is "
+                f"{p2pfl.__version__}; a new --out computes all anew",
+            )
 
 
 def _print_result(

@@ -21,7 +21,8 @@ def revive(module: ModuleType) -> None:
     paths = names.MODULES[module.__name__]
     vars(module).update({name: _target(name, path) for name, path in paths.items()})
     home = next(iter(paths.values())).partition(":")[0]
-    deprecated(f"the module {module.__name__}", f"use p2pfl.{home}")
+    successor = names.SUCCESSORS.get(module.__name__, home)
+    deprecated(f"the module {module.__name__}", f"use p2pfl.{successor}")
 
 
 def amend(module: ModuleType) -> None:

@@ -97,6 +97,12 @@ MODULES: Mapping[str, Mapping[str, str]] = {
 }
 """Modules that are gone, and where their names are."""
 
+SUCCESSORS: Mapping[str, str] = {
+    "p2pfl.scenario.real": "scenario.play",
+    "p2pfl.scenario.virtual": "scenario.play",
+}
+"""What the notice recommends instead of such a module, if not the home of its first name."""
+
 NAMES: Mapping[str, Mapping[str, str]] = {
     "p2pfl.config": _from("config", CourtesyConfig="ThrottleConfig", FiguresConfig="StatusConfig"),
     "p2pfl.core.events": _from("core.events", Measured="Evaluated"),
@@ -137,6 +143,13 @@ MEMBERS: Mapping[str, Mapping[str, str]] = {
     "core.events:Fault": {"peer": "compat.adapters:no_peer"},
     "core.events:Started": {"run": "swarm"},
     "core.limits:StepController": {"took": "record_cycle"},
+    "core.membership:Membership": {
+        "heard": "on_message",
+        "failed": "on_failure",
+        "learn": "on_rumours",
+        "answered": "on_ack",
+        "unanswered": "on_timeout",
+    },
     "core.messages:Packet": {"run": "swarm", "statements": "digests", "denials": "revocations"},
     "core.messages:Reason": {"RUN": "SWARM"},
     "core.mixing:FlowNorm": {"takes": "try_add"},

@@ -195,7 +195,7 @@ class DashboardState:
             self._publish("timeline", entry)
 
     def _publish(self, kind: str, data: Mapping[str, Any]) -> None:
-        event = encode_event(kind, json_text(with_old_fields(data)).encode())
+        event = encode_event(kind, json_text(data).encode())
         for watcher in self.watchers:
             watcher.events.append(event)
             watcher.wakeup.set()
@@ -237,7 +237,7 @@ class DashboardState:
             "timeline": list(reversed(self._timeline)),
         }
         self.nodes = len(data["nodes"])
-        return json_text(data).encode(), {}
+        return json_text(with_old_fields(data)).encode(), {}
 
     def _rates(self) -> dict[str, float | None]:
         """Return this node's recent traffic and exchanges per second."""

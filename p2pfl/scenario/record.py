@@ -43,7 +43,7 @@ from p2pfl.files import read_bounded
 from p2pfl.lan.storage.identity import IDENTITY, JOURNAL
 from p2pfl.lan.storage.journal import CALM_S, EAGER_S
 from p2pfl.scenario.observe import journal_entries
-from p2pfl.scenario.spec import Scenario, names
+from p2pfl.scenario.spec import FORMAT, Scenario, names
 from p2pfl.text import printable
 from p2pfl.units import count_text
 
@@ -575,7 +575,8 @@ def _toml(found: Recording, tables: Mapping[str, Any]) -> str:
         *(f"{node.name} = {node.label} in {node.state_dir}" for node in found.nodes),
     ]
     parts = ["".join(map(_comment, about))]
-    parts.append(tomli_w.dumps({k: v for k, v in tables.items() if not isinstance(v, dict)}))
+    plain = {key: value for key, value in tables.items() if not isinstance(value, dict)}
+    parts.append(tomli_w.dumps({"format": FORMAT, **plain}))
     for key, table in tables.items():
         if isinstance(table, dict) and any(table.values()):
             parts.append(_comment(found.evidence.get(key, "")) + tomli_w.dumps({key: table}))

@@ -27,10 +27,12 @@ from typing import IO, Any, NamedTuple, get_args
 import msgpack
 
 import p2pfl
+from p2pfl.compat.notice import silently
 from p2pfl.configuring import from_mapping
 from p2pfl.core.events import Evaluated, Event
 from p2pfl.errors import ConfigError
 from p2pfl.files import open_nonblocking, read_bounded
+from p2pfl.formats import check_format
 from p2pfl.learning.task import check_code
 from p2pfl.scenario.load import dump
 from p2pfl.scenario.spec import Scenario
@@ -187,6 +189,8 @@ def _plain(value: Any) -> Any:
 
 SCENARIO = "scenario.json"
 """File name of the manifest, which holds all that is needed to repeat a run."""
+FORMAT = 1
+"""Version of a run's folder, stated in its manifest; those of 0.1 and 0.2 do not state it."""
 
 
 def write_manifest(
@@ -198,6 +202,7 @@ def write_manifest(
         OSError: it cannot be written.
     """
     manifest: dict[str, Any] = {
+        "format": FORMAT,
         "engine": engine,
         "versions": versions(),
         "scenario": dump(scenario),
@@ -217,14 +222,18 @@ def read_manifest(folder: Path, *, allow_code: bool) -> tuple[Scenario, dict[str
     path = folder / SCENARIO
     try:
         manifest = json.loads(read_bounded(path))
+        check_format(manifest.get("format"), FORMAT, path)
         engine, values = manifest["engine"], manifest["scenario"]
-    except (OSError, ValueError, KeyError, TypeError, RecursionError) as error:
+    except ConfigError:
+        raise
+    except (OSError, ValueError, KeyError, AttributeError, RecursionError) as error:
         raise ConfigError(f"{path} cannot be read: {error}; give the folder of a run") from None
     if engine != "virtual":
         raise ConfigError(f"{folder} is a run of real processes, only virtual ones replay")
     if not manifest.get("event_hash"):
         raise ConfigError(f"{folder} is a run that did not end, there is no hash to compare with")
-    found = from_mapping(values, Scenario, where=str(path))
+    with silently():
+        found = from_mapping(values, Scenario, where=str(path))
     check_code(found.task.name, allow_code=allow_code)
     return found, manifest
 

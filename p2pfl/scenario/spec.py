@@ -42,6 +42,7 @@ from pydantic import (
 from p2pfl.config import Count, NodeConfig, NonNegative, Positive
 from p2pfl.core.codecs import NEAR, standalone
 from p2pfl.errors import ConfigError
+from p2pfl.formats import check_format
 from p2pfl.sim.attacks import ATTACKS, Attack
 
 Probability = Annotated[float, Field(ge=0, lt=1)]
@@ -568,6 +569,10 @@ class Expect(Table):
 # --- the scenario ---------------------------------------------------------------------------------
 
 
+FORMAT = 1
+"""Version of a scenario file. It may state it as `format`, and recordings do."""
+
+
 class Scenario(Table):
     """A complete experiment."""
 
@@ -588,6 +593,14 @@ class Scenario(Table):
     adversary: Adversary = Adversary()
     measure: Measure = Measure()
     expect: Expect = Expect()
+
+    @model_validator(mode="before")
+    @classmethod
+    def _without_format(cls, values: Any) -> Any:
+        if not isinstance(values, dict):
+            return values
+        check_format(values.get("format"), FORMAT, "this scenario")
+        return {key: value for key, value in values.items() if key != "format"}
 
     @field_validator("task", mode="before")
     @classmethod

@@ -8,15 +8,14 @@
     DIR/runs/ID/error.log      of a run that failed: what it printed, and the traceback
 
 A run that has a summary is skipped, so a sweep can be resumed or extended with more seeds. Its ID
-includes a digest of everything that affects the result, so stale results are never reused.
+includes a digest of its scenario and files (`sweep_ids.py`), so a result is never reused for other
+settings; it is kept across upgrades.
 
 `workers.py` executes the runs, `sweep_table.py` aggregates their results.
 """
 
 from __future__ import annotations
 
-import fcntl
-import hashlib
 import itertools
 import json
 import re
@@ -25,23 +24,28 @@ import traceback
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
-from os.path import isfile
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import p2pfl
-from p2pfl.configuring import parse_value
+from p2pfl.compat.notice import silently
+from p2pfl.compat.sweeps import INDEX_OF_0_1, defaults_of_0_1, has_same_files
+from p2pfl.configuring import from_mapping, parse_value
 from p2pfl.errors import CodeError, ConfigError
 from p2pfl.files import read_bounded
+from p2pfl.formats import check_format
 from p2pfl.lan.storage.atomic_write import atomic_write
-from p2pfl.scenario.load import dump, load
+from p2pfl.scenario.load import load
 from p2pfl.scenario.spec import Scenario
+from p2pfl.scenario.sweep_ids import digest, scenario_digest, settings
 from p2pfl.scenario.workers import Summary, Workers, failure_reason
+from p2pfl.system import LockFile
 
 SUMMARY, ERROR = "summary.json", "error.log"
+FORMAT = 1
+"""Version of a run's summary; those of 0.1 and 0.2 do not state it."""
 
 _SLUG_CHARACTERS = 80
 
@@ -115,7 +119,7 @@ class Cell:
         values: of every axis, by its key.
         scenario: with these values applied, and the first seed.
         changes: the equivalent arguments of `p2pfl run --set`.
-        digest: of everything that affects the results, except the seed.
+        digest: of the scenario and its files, without the seed.
     """
 
     values: Mapping[str, Any]
@@ -173,7 +177,7 @@ class Sweep:
     @property
     def digest(self) -> str:
         """A digest of all cells, independent of the seeds and of how values were spelled."""
-        return _digest(sorted(cell.digest for cell in self.cells))
+        return digest(sorted(cell.digest for cell in self.cells))
 
     @property
     def command(self) -> str:
@@ -245,22 +249,8 @@ def plan_sweep(
         except ConfigError as error:
             raise ConfigError(f"--over {' '.join(swept)}: {error}") from None
         values = {one.key: parse_value(word) for one, word in zip(axes, texts, strict=True)}
-        cells.append(Cell(values, scenario, (*changes, *swept), _scenario_digest(scenario)))
+        cells.append(Cell(values, scenario, (*changes, *swept), scenario_digest(scenario)))
     return Sweep(text, axes, tuple(changes), tuple(cells), range(first, first + seeds), allow_code)
-
-
-def _scenario_digest(scenario: Scenario) -> str:
-    """Hash what affects a scenario's results: its keys, its files, and p2pfl's version."""
-    values = scenario.model_dump(mode="json", by_alias=True, exclude={"seed", "description"})
-    named = (scenario.task.name, scenario.topology, scenario.compute.trace, scenario.churn.trace)
-    paths = [Path(name) for name in named if name is not None and isfile(name)]
-    files = [hashlib.sha256(path.read_bytes()).hexdigest() for path in paths]
-    return _digest([values, dump(scenario).get("node"), files, p2pfl.__version__])
-
-
-def _digest(value: Any) -> str:
-    text = json.dumps(value, sort_keys=True)
-    return hashlib.sha256(text.encode()).hexdigest()[:8]
 
 
 def _slug(cell: Cell) -> str:
@@ -287,23 +277,58 @@ def lock_folder(path: Path) -> Iterator[None]:
     if path.is_dir() and not mark.exists() and any(path.iterdir()):
         raise ConfigError(f"{path} is not empty and holds no sweep; give a new folder")
     path.mkdir(parents=True, exist_ok=True)
-    with mark.open("ab") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise ConfigError(f"another sweep is running in {path}") from None
+    with closing(LockFile(mark)) as lock:
+        if not lock.acquire():
+            raise ConfigError(f"another sweep is running in {path}")
         yield
 
 
 def read_summaries(path: Path, runs: Iterable[Run]) -> dict[str, Summary]:
-    """Read the summaries of finished runs by id, skipping unreadable ones."""
-    found: dict[str, Summary] = {}
-    for run in runs:
-        with suppress(OSError, ValueError, RecursionError):
-            summary = json.loads(read_bounded(path / "runs" / run.id / SUMMARY))
-            if isinstance(summary, dict) and isinstance(summary.get("figures"), dict):
-                found[run.id] = summary
-    return found
+    """Read the summaries of finished runs by id, skipping unreadable ones.
+
+    Raises:
+        ConfigError: a later version of p2pfl wrote one.
+    """
+    found = {run.id: _read_summary(path / "runs" / run.id / SUMMARY) for run in runs}
+    return {name: summary for name, summary in found.items() if summary is not None}
+
+
+def _read_summary(path: Path) -> Summary | None:
+    try:
+        summary = json.loads(read_bounded(path))
+    except (OSError, ValueError, RecursionError):
+        return None
+    if not isinstance(summary, dict):
+        return None
+    check_format(summary.get("format"), FORMAT, path)
+    return summary if isinstance(summary.get("figures"), dict) else None
+
+
+def version_of(summary: Summary) -> str:
+    """The version of p2pfl that computed a run."""
+    return str(summary.get("versions", {}).get("p2pfl", "?"))
+
+
+def read_runs_of_0_1(folder: Path, runs: Iterable[Run]) -> dict[str, Summary]:
+    """The summaries of these runs by id, if the folder is that of a sweep of 0.1.
+
+    It named its runs without a digest, so they are found by the settings in their summaries.
+    """
+    try:
+        if not has_same_files(json.loads(read_bounded(folder / INDEX_OF_0_1))):
+            return {}
+    except (OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        return {}
+    defaults = defaults_of_0_1()
+    finished: dict[tuple[str, int], Summary] = {}
+    for path in folder.glob(f"runs/*/{SUMMARY}"):
+        summary = _read_summary(path)
+        if summary is not None and version_of(summary).startswith("0.1."):
+            with suppress(ConfigError), silently():
+                scenario = from_mapping(summary.get("config", {}), Scenario)
+                finished[digest(settings(scenario, defaults)), scenario.seed] = summary
+    keys = {run.id: (digest(settings(run.cell.scenario, defaults)), run.seed) for run in runs}
+    return {name: finished[key] for name, key in keys.items() if key in finished}
 
 
 # --- running ------------------------------------------------------------------------------------
@@ -342,7 +367,8 @@ def _store(run: Run, future: Future[Summary], folder: Path) -> Outcome:
             log.writelines(traceback.format_exception(error))
         return Outcome(run, None, failure_reason(error))
     summary = future.result()
+    text = json.dumps({"format": FORMAT, **summary}, indent=2, allow_nan=False)
     with atomic_write(folder / SUMMARY) as file:
-        file.write(json.dumps(summary, indent=2, allow_nan=False).encode() + b"\n")
+        file.write(text.encode() + b"\n")
     (folder / ERROR).unlink(missing_ok=True)
     return Outcome(run, summary, "")

@@ -26,7 +26,7 @@ from scipy.special import stdtrit
 
 from p2pfl.scenario import wording
 from p2pfl.scenario.spec import Bound
-from p2pfl.scenario.sweep import Axis, Cell, Sweep
+from p2pfl.scenario.sweep import Axis, Cell, Sweep, version_of
 from p2pfl.scenario.tables import json_number
 from p2pfl.scenario.workers import Summary
 from p2pfl.units import count_text
@@ -232,19 +232,24 @@ def _by_run(
                 "error": failed.get(run.id),
                 "command": run.command,
                 **(figures(summary) if summary else {}),
+                "p2pfl": version_of(summary) if summary else None,
             }
 
 
 def cells(sweep: Sweep, found: Sequence[Row]) -> list[list[str]]:
     """Format the main figures as a header row and one row per cell."""
     names, expected = main_figures(sweep, found), bounds(sweep)
-    heads = [title(name) + f" ({expected[name]})" * bool(expected.get(name)) for name in names]
+    heads = [_heading(name, expected.get(name)) for name in names]
     lines = [[*(one.key for one in sweep.axes), "runs", "held", *heads]]
     for row in found:
-        tried = f"{row.runs}" + f" ({row.failed} failed)" * bool(row.failed)
+        tried = f"{row.runs} ({row.failed} failed)" if row.failed else f"{row.runs}"
         values = (f"{value}" for value in row.cell.values.values())
         lines.append([*values, tried, f"{row.held}/{row.runs}", *map(row.text, names)])
     return lines
+
+
+def _heading(name: str, bound: Bound | None) -> str:
+    return title(name) if bound is None else f"{title(name)} ({bound})"
 
 
 def markdown(sweep: Sweep, found: Sequence[Row]) -> str:

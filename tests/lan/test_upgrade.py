@@ -24,7 +24,6 @@ from p2pfl import start_node
 from p2pfl.core import wire
 from p2pfl.core.events import Started
 from p2pfl.core.messages import Reason
-from p2pfl.errors import StateError
 from p2pfl.lan.credentials.certificates import Chain, issue
 from p2pfl.lan.credentials.keys import ADMISSION, NODE_KEY, NodeKey, SwarmKey
 from p2pfl.lan.discovery.mdns import incompatibility, parse_record
@@ -44,30 +43,27 @@ def old(tmp_path: Path) -> Path:
     return folder
 
 
-async def test_a_node_keeps_its_identity_model_and_bans_and_starts_a_new_journal(
+async def test_a_node_keeps_its_identity_model_and_bans_and_journal(
     old: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     node_id = json.loads((old / IDENTITY).read_text())["node"]
-    weights, journal = load_file(old / NEWEST)["weight"], (old / JOURNAL).read_bytes()
+    weights = load_file(old / NEWEST)["weight"]
     (evidence,) = (old / "evidence").iterdir()
     async with start_node("kitchen", **LOCAL, state_dir=str(old), cycles=7) as node:
         assert (node.id, node.status()["incarnation"]) == (node_id, 2)
         assert np.array_equal(node.weights()["weight"], weights)
         assert node.node.trust.is_banned(evidence.name[:32])
         await node.stopped()
-    assert [(start.resumed, start.age) for start in events(old / JOURNAL, Started)] == [(True, 81)]
-    assert (old / "journal.schema-1.sqlite").read_bytes() == journal
-    assert "an older version of p2pfl wrote it" in caplog.text
+    starts = [(start.resumed, start.age) for start in events(old / JOURNAL, Started)]
+    assert starts == [(False, 0), (True, 81)]
     assert "damaged" not in caplog.text
 
 
-def test_the_model_is_exported_and_the_journal_is_refused_with_the_fix(old: Path) -> None:
+def test_the_model_is_exported(old: Path) -> None:
     assert export(old, old / "out.safetensors").about["swarm"] == "kitchen"
     assert np.array_equal(
         load_file(old / "out.safetensors")["bias"], load_file(old / NEWEST)["bias"]
     )
-    with pytest.raises(StateError, match=r"an older version .*; read it with that version"):
-        events(old / JOURNAL, Started)
 
 
 async def test_a_strict_swarm_keeps_its_authority_and_revocations(old: Path) -> None:

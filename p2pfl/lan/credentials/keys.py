@@ -41,7 +41,6 @@ NODE_KEY = "node.key"
 NODE_DIGITS = 32
 PUBLIC_BYTES, SIGNATURE_BYTES = 32, 64
 
-_CHECK_BYTES = 4
 _TEXT_MAX = 2000
 _FILE_MAX = 4096
 _RFC_4648, _CROCKFORD = "ABCDEFGHIJKLMNOPQRSTUVWXYZ234567", "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
@@ -63,18 +62,21 @@ class Kind:
         prefix: identifies the type.
         what: its name in messages.
         nbytes: length of the data; 0 allows any.
+        check_bytes: length of the checksum.
     """
 
     prefix: str
     what: str
     nbytes: int = 0
+    check_bytes: int = 4
 
 
 SWARM = Kind("p2pfl-run", "swarm key", 16)
 ADMISSION = Kind("p2pfl-admit", "admission key", 16)
 REQUEST = Kind("p2pfl-request", "certificate request", PUBLIC_BYTES)
 INVITATION = Kind("p2pfl-invite", "invitation")
-KINDS = (SWARM, ADMISSION, REQUEST, INVITATION)
+REQUEST_OF_0_1 = Kind("p2pfl-join", "certificate request", PUBLIC_BYTES, check_bytes=3)
+KINDS = (SWARM, ADMISSION, REQUEST, REQUEST_OF_0_1, INVITATION)
 
 OFFLINE = (
     "this is an admission key, which stays offline, on no node; a node takes --cert with what "
@@ -89,7 +91,7 @@ def encode(kind: Kind, data: bytes) -> str:
 
 
 def _letters(kind: Kind, data: bytes) -> str:
-    check = hashlib.sha256(kind.prefix.encode() + data).digest()[:_CHECK_BYTES]
+    check = hashlib.sha256(kind.prefix.encode() + data).digest()[: kind.check_bytes]
     return b32encode(data + check).decode().rstrip("=").translate(_TO_CROCKFORD)
 
 
@@ -111,7 +113,7 @@ def decode(kind: Kind, text: str) -> bytes:
     typed = _normalise(text).removeprefix(_normalise(kind.prefix)).translate(_LOOKALIKES)
     try:
         padded = typed.translate(_FROM_CROCKFORD) + "=" * (-len(typed) % 8)
-        data = b32decode(padded)[:-_CHECK_BYTES]
+        data = b32decode(padded)[: -kind.check_bytes]
     except ValueError:
         data = b""
     if _letters(kind, data) != typed or len(data) != (kind.nbytes or len(data)):
@@ -380,7 +382,7 @@ def parse_request(text: str) -> bytes:
     try:
         parse_node(text)
     except ConfigError:
-        return decode(REQUEST, text)
+        return decode(REQUEST_OF_0_1 if kind_of(text) is REQUEST_OF_0_1 else REQUEST, text)
     raise ConfigError(
         "this is a node id, only the fingerprint of the key that a certificate is for; give the "
         "request (p2pfl-request-...) that `p2pfl id` prints on that device"

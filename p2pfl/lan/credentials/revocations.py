@@ -28,6 +28,7 @@ from p2pfl.core.messages import Revocation, SignedDigest
 from p2pfl.core.trust import EquivocationProof, contradict, revocation_bytes, statement_bytes
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.files import read_user_text
+from p2pfl.formats import check_format
 from p2pfl.lan.credentials.keys import NODE_DIGITS, SIGNATURE_BYTES, NodeKey, SwarmKey, parse_node
 from p2pfl.lan.storage.atomic_write import FileWatch, atomic_write
 
@@ -40,6 +41,7 @@ CASES_MAX = 1000
 
 _LIST_MAX, _CASE_MAX = 2**20, 2**16
 _CASES = "[0-9a-f]" * NODE_DIGITS + "*.json"
+CASE_FORMAT = 2
 _HEX = ConfigDict(extra="forbid", strict=True, val_json_bytes="hex", ser_json_bytes="hex")
 
 
@@ -199,12 +201,14 @@ class Case(BaseModel):
     """The content of an evidence file.
 
     Attributes:
+        format: version of the file; 1 is that of p2pfl 0.1, and those of 0.2 do not state theirs.
         swarm: the swarm name, which the signatures cover.
         statements: two conflicting signed digests.
     """
 
     model_config = _HEX
 
+    format: int = CASE_FORMAT
     swarm: Annotated[str, Field(min_length=1, max_length=64)]
     statements: tuple[SignedDigest, SignedDigest]
 
@@ -261,6 +265,7 @@ def verify_evidence(path: Path) -> Case:
         ConfigError: the file is unreadable or proves nothing.
     """
     data = read_user_text(path, "evidence", _CASE_MAX).encode()
+    check_format(_format_of(data), CASE_FORMAT, f"evidence {path}")
     try:
         case = Case.model_validate_json(_upgrade(data))
     except ValidationError as error:
@@ -276,6 +281,13 @@ def verify_evidence(path: Path) -> Case:
     if not contradict(*case.statements):
         raise ConfigError(f"evidence {path}: the two do not contradict; it proves nothing")
     return case
+
+
+def _format_of(data: bytes) -> object:
+    try:
+        return json.loads(data)["format"]
+    except (ValueError, LookupError, TypeError, RecursionError):
+        return None
 
 
 def _upgrade(data: bytes) -> bytes:

@@ -28,6 +28,7 @@ from typing import Annotated, Literal
 import platformdirs
 from pydantic import AliasChoices, BaseModel, ConfigDict, Field, ValidationError
 
+from p2pfl.compat.checkpoints import is_convertible
 from p2pfl.configuring import explain
 from p2pfl.core.parameters import Layout
 from p2pfl.errors import StateError
@@ -340,6 +341,8 @@ def _check_owner(stored: Identity | None, path: Path, swarm: str, layout: Layout
         return
     else:
         if found := newest(path, training=False):  # it can name the difference
+            if is_convertible(found, layout):
+                return
             found.check_model(layout)
         owner = f"another model ({stored.values:,} values) than this node's ({layout.size:,})"
     raise StateError(

@@ -6,14 +6,14 @@
     read(), events()  any process, even while the node writes
 
 The journal never stops or slows the node. Events that overflow the buffer are dropped and counted;
-a damaged file, or one with another schema, is moved aside; a full disk logs a warning. Flushed
+a damaged file, or one with a later schema, is moved aside; a full disk logs a warning. Flushed
 events survive SIGKILL (https://sqlite.org/wal.html); a power cut may lose the latest events but
 does not corrupt the file.
 
 Tables are derived from `p2pfl.core.events`: `MemberChanged` is `member_changed`, its columns are
 `id`, `wall` (seconds since 1970) and the fields; a mapping is JSON text, NaN and None are NULL. A
 field that a later version adds has a default, and becomes a column of an older file; every other
-change needs a new `SCHEMA`.
+change needs a new `SCHEMA`, and a conversion as in `compat.journals`.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ from typing import Any, TypeVar, get_args, get_origin, get_type_hints
 import numpy as np
 from pydantic import BaseModel, Json, ValidationError, create_model
 
+from p2pfl.compat import journals as old_journals
 from p2pfl.core.events import Event, Fault
 from p2pfl.errors import ConfigError, StateError
 
@@ -56,6 +57,7 @@ _TRANSIENT = frozenset(
     getattr(sqlite3, f"SQLITE_{name}")
     for name in ("BUSY", "CANTOPEN", "FULL", "IOERR", "LOCKED", "PERM", "PROTOCOL", "READONLY")
 )
+_READABLE = (0, old_journals.SCHEMA_OF_0_1, SCHEMA)  # 0 while a node is creating the file
 _INT_MAX = 2**63 - 1
 _SQL = {float: "REAL", int: "INTEGER", bool: "INTEGER"}
 
@@ -246,7 +248,7 @@ def _connect(path: Path, *, check: bool) -> sqlite3.Connection:
             raise sqlite3.DatabaseError(verdict.splitlines()[-1])
         (version,) = db.execute("PRAGMA user_version").fetchone()
         (tables,) = db.execute("SELECT count(*) FROM sqlite_master").fetchone()
-        if version not in (0, SCHEMA):
+        if version not in _READABLE:
             raise _SchemaError(version)
         if tables and not version:
             raise sqlite3.DatabaseError(f"it has schema {version}, expected {SCHEMA}")
@@ -255,12 +257,16 @@ def _connect(path: Path, *, check: bool) -> sqlite3.Connection:
         db.execute(f"PRAGMA journal_size_limit = {WAL_BYTES}")
         with db:
             db.execute("BEGIN IMMEDIATE")
+            if version == old_journals.SCHEMA_OF_0_1:
+                old_journals.set_old_tables_aside(db)
             for table in TABLES.values():
                 db.execute(f"CREATE TABLE IF NOT EXISTS {table.name} (id INTEGER PRIMARY KEY)")
                 present = {row[1] for row in db.execute(f"PRAGMA table_info({table.name})")}
                 for name, kind in table.columns.items():
                     if name not in present:
                         db.execute(f"ALTER TABLE {table.name} ADD COLUMN {name} {kind}")
+            if version == old_journals.SCHEMA_OF_0_1:
+                old_journals.restore_rows(db)
             db.execute(f"PRAGMA user_version = {SCHEMA}")
     except BaseException as error:
         db.close()
@@ -322,8 +328,10 @@ def read(path: Path, table: str, *, after: int = 0) -> list[dict[str, Any]]:
             # the table may be a view whose query never ends
             db.set_progress_handler(lambda: time.monotonic() > until, 100_000)
             (schema,) = db.execute("PRAGMA user_version").fetchone()
-            if schema not in (0, SCHEMA):  # 0 while a node is creating the file
+            if schema not in _READABLE:
                 raise ValueError(f"{_SchemaError(schema)}; read it with that version")
+            if schema == old_journals.SCHEMA_OF_0_1:
+                old_journals.overlay(db, table)
             present = {row[1] for row in db.execute(f"PRAGMA table_xinfo({table})")}
             names = [name for name in ("id", *TABLES[kinds[table]].columns) if name in present]
             if not names:
