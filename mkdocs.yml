@@ -31,6 +31,7 @@ nav:
       - The equations, and their tests: equations.md
       - The protocol: protocol.md
   - Troubleshooting: troubleshooting.md
+  - Upgrading: upgrading.md
   - Reference:
       - Configuration: configuration.md
       - Command line: reference/cli.md

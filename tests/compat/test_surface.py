@@ -1,17 +1,61 @@
 """What a release documented still exists, and takes the same arguments."""
 
+import importlib
+import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
+from p2pfl.compat import names
 from tests.compat.surface import problem
 
 HERE = Path(__file__).parent
+LEARNERS = ("numpy_learner.NumpyLearner(", "torch_learner.TorchLearner(")
+TRANSLATED = ("option node --page", *(f"call p2pfl.learning.{name}" for name in LEARNERS))
+"""No signature shows that these work; `test_old_programs.py` uses them."""
 
 
-def test_everything_that_0_2_documented_works_without_a_warning():
+def test_everything_that_0_2_documented_works_without_a_notice(notices):
     lines = (HERE / "0.2/surface.txt").read_text().splitlines()
     assert [found for line in lines if (found := problem(line))] == []
+    assert notices() == []
+
+
+def gone_names():
+    """The paths in the tables of Python names that the upgrade page gives up."""
+    page = (HERE.parents[1] / "docs/upgrading.md").read_text("utf-8")
+    section = page.partition("### Python names without a successor")[2]
+    for module, listed in re.findall(r"^\| `([\w.]+)` \|([^|]*)\|", section, re.MULTILINE):
+        members = re.findall(r"`([\w.]+)(\(?)", listed) or [("", "")]
+        yield from (f"p2pfl.{module}.{name}".rstrip(".") + call for name, call in members)
+
+
+def is_below(line, path):
+    name = line.partition(" ")[2]
+    return re.match(re.escape(path) + ("" if path.endswith("(") else r"($|[.(])"), name)
+
+
+def test_what_0_1_documented_works_or_is_on_the_upgrade_page():
+    lines = (HERE / "0.1/surface.txt").read_text().splitlines()
+    broken = [line for line in lines if problem(line) and not line.startswith(TRANSLATED)]
+    gone = list(gone_names())
+    assert [line for line in broken if not any(is_below(line, path) for path in gone)] == []
+    assert [path for path in gone if not any(is_below(line, path) for line in broken)] == []
+
+
+def test_a_moved_module_is_the_same_under_its_old_path(notices):
+    for old, new in names.MOVED.items():
+        assert importlib.import_module(old) is importlib.import_module(new)
+        assert sys.modules[new].__spec__.name == new
+    assert notices() == []
+
+
+def test_importing_the_package_reads_none_of_the_tables():
+    code = "import sys, p2pfl; print(*sorted(m for m in sys.modules if m.startswith('p2pfl.')))"
+    found = subprocess.check_output([sys.executable, "-c", code], text=True)
+    assert found == "p2pfl.compat p2pfl.compat.imports\n"
 
 
 @pytest.mark.parametrize(
