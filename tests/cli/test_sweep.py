@@ -143,7 +143,10 @@ def test_a_sweep_leaves_its_tables_and_its_picture(folder: Path) -> None:
     runs = [(row["nodes"], row["seed"], row["held"]) for row in rows(out / "runs.csv")]
     assert runs == [(n, seed, "True") for seed in "01" for n in "48"]
     assert (out / "sweep.png").read_bytes().startswith(b"\x89PNG")
-    assert "| nodes | runs | held | consensus distance (<= 100) |" in (out / "table.md").read_text()
+    assert (
+        "| nodes | runs | held | mean consensus distance (<= 100) |"
+        in (out / "table.md").read_text()
+    )
 
 
 def test_finished_runs_are_reused_and_json_is_one_object(folder: Path) -> None:

@@ -260,7 +260,7 @@ def test_tables_have_a_line_for_every_cell_and_every_run_that_was_tried(file: Pa
     assert [one["state"] for one in runs] == ["failed", "done", "done", "done"]
     assert (runs[0]["error"], runs[0]["held"], runs[1]["held"]) == ("oh no", "", "True")
     text = markdown(sweep, found)
-    assert "| nodes | runs | held | consensus distance (<= 0.5) |" in text
+    assert "| nodes | runs | held | mean consensus distance (<= 0.5) |" in text
     assert "| 4 | 1 (1 failed) | 1/1 | 0.1 | 5 |" in text
 
 
