@@ -74,7 +74,8 @@ def _old_name(module: str, name: str) -> Any:
     if name not in names.NAMES[module]:
         raise AttributeError(f"module '{module}' has no attribute '{name}'")
     path = names.NAMES[module][name]
-    deprecated(f"{module}.{name}", _advice(path))
+    if module not in names.MOVED.values():  # those are names of 0.2
+        deprecated(f"{module}.{name}", _advice(path))
     return _target(name, path)
 
 

@@ -120,6 +120,7 @@ NAMES: Mapping[str, Mapping[str, str]] = {
         Swap="ModelReply",
         not_reached="unreachable_reply",
     ),
+    "p2pfl.lan.storage.checkpoint_file": _from("lan.storage.export", "export trained"),
     "p2pfl.learning.partition": _from("compat.adapters", "take"),
     "p2pfl.learning.task": _from("learning.task", adapted="with_hyperparameters"),
     "p2pfl.ports": _from(

@@ -49,6 +49,7 @@ def test_a_moved_module_is_the_same_under_its_old_path(notices):
     for old, new in names.MOVED.items():
         assert importlib.import_module(old) is importlib.import_module(new)
         assert sys.modules[new].__spec__.name == new
+    assert problem("name p2pfl.lan.checkpoint_file.export") is None
     assert notices() == []
 
 

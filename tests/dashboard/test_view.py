@@ -42,7 +42,7 @@ def test_the_view_has_every_key_of_its_format() -> None:
     assert (found["format"], found["at"], found["uptime_s"]) == (1, 1e9 + 100, 98765.432)
     keys = {field["key"] for field in found["fields"]}
     assert set(found["nodes"][0]) == keys | OPTIONAL | {
-        *("is_self", "addresses", "throttled", "refusals", "suspended", "denied")
+        *("is_self", "addresses", "throttled", "holding", "refusals", "suspended", "denied")
     }
     assert {"key", "title", "meaning", "format"} <= set(found["fields"][0])
 
