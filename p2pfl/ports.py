@@ -112,6 +112,7 @@ class Learner(Protocol):
         settings: what gives them their meaning besides; may be replaced while it trains.
         summary: tells the user what is shared, private and frozen.
         budget: what its steps are charged to, if they are differentially private.
+        has_data: False for a member that only mixes; its `initial` weights are never used.
         has_private: the model has values of its own, so equal weights give unequal models.
         samples: size of the training data; 0 if it is not known.
         evaluation_steps: estimated cost of `evaluate`, in local steps; None if it is never called.
@@ -122,6 +123,7 @@ class Learner(Protocol):
     settings: Settings = Settings()
     summary: str = ""
     budget: Budget | None = None
+    has_data: bool = True
     has_private: bool = False
     samples: int = 0
     evaluation_steps: float | None = 0.0

@@ -67,11 +67,13 @@ class DistanceFilter:
             with -x: accuracy 0.10, against 0.94 with the largest).
         update_norm: mean l2 norm of a training update.
         refused_by: peers that refused our model for its distance since the last successful mix.
+        witnesses: how many peers could refuse it, where one-way links leave fewer than usual.
     """
 
     def __init__(self, config: RobustConfig, limit: int) -> None:
         self.norm = self.update_norm = 0.0
         self.refused_by: set[str] = set()
+        self.witnesses = config.rescue_after
         self._config, self._limit = config, limit
         self._peers: dict[str, tuple[float, int]] = {}
         self._mean_distance = 0.0
@@ -124,7 +126,7 @@ class DistanceFilter:
 
     def needs_resync(self) -> bool:
         """Whether so many peers refused our model in a row that it must be the outlier."""
-        return len(self.refused_by) >= self._config.rescue_after
+        return len(self.refused_by) >= min(self._config.rescue_after, self.witnesses)
 
 
 class ByzantineFilter:

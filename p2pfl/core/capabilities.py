@@ -19,10 +19,12 @@ class Capability(IntFlag):
     """Reads `Packet.extensions`, and ignores unknown fields and messages."""
     DOCUMENTS = 1 << 4
     """Answers `Sync`, whatever the sender's layout."""
+    NO_DATA = 1 << 8
+    """Mixes without training. Only a member without data announces it."""
 
 
-ALL = sum(Capability)
-"""The capabilities of this release."""
+ALL = sum(Capability) - Capability.NO_DATA.value
+"""The capabilities of every node of this release."""
 
 
 class PeerCapabilities:

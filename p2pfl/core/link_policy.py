@@ -68,6 +68,10 @@ class LinkPolicy:
         """Send only whole models to this peer from now on."""
         put_bounded(self._wants_whole, peer, None, self._limits.max_peers)
 
+    def on_whole_accepted(self, peer: str) -> None:
+        """Send parts again to a peer that needed one whole model."""
+        self._wants_whole.pop(peer, None)
+
     def choose(self, peer: str, cycle_s: float, plan_bytes_per_s: float | None) -> Choice:
         """Return how the next exchange with `peer` would be sent.
 

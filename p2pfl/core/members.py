@@ -49,7 +49,7 @@ class Member:
         retry_s: the next backoff between probes of a dead member.
         is_new: it has just joined and still needs the member list.
         is_gone: its host has refused a direct probe since its last message.
-        never_replied: it is known only from rumours and has failed a probe.
+        never_replied: it has failed a probe, and only others say that it is alive.
     """
 
     node: str

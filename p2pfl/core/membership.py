@@ -17,6 +17,7 @@ Invariants:
   So every sender counts as a confirmation, and each one shortens Lifeguard's timeout.
 - A member known only from rumours that fails a probe may be fake. It is marked dead at once,
   without a broadcast. It is retried like any dead member, but only its own message revives it.
+  So is a member that another vouches for (`reachability.py`): it is only out of this node's reach.
 - A rumour may be at most `MAX_RUMOUR_LEAD` ahead of the member's own last message, and not ahead at
   all once the member has disproved one. A false rumour lasts until the next direct contact: dead
   members are probed at least every `RETRY_MAX_S` until they are forgotten.
@@ -28,7 +29,7 @@ SWIM: Das, Gupta & Motivala, DSN 2002. Lifeguard: Dadgar, Phillips & Currey, arX
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from heapq import heapify, heappop, heappush
 
@@ -75,6 +76,7 @@ class Membership:
         due: when `tick` has something to do; before that it returns at once.
         live, alive, verified: see `MemberTable`.
         on_nack: see `FailureDetector`.
+        is_vouched_for: whether another member says that it hears from this one.
     """
 
     def __init__(
@@ -101,6 +103,7 @@ class Membership:
         self._join_budget_due, self._join_budget = -math.inf, JOINS_PER_INTERVAL
         self.live, self.alive, self.verified = members.live, members.alive, members.verified
         self.on_nack = self._detector.on_nack
+        self.is_vouched_for: Callable[[str], bool] = lambda _: False
 
     # --- input
 
@@ -158,6 +161,11 @@ class Membership:
             if member.status is not DEAD:
                 self._probe_now(node, now)
         return self.changes()
+
+    def prefer(self, node: str, address: str) -> None:
+        """Make the address at which a member has just replied its first."""
+        if (member := self._known.get(node)) is not None:
+            member.add_addresses((address,), best=True)
 
     def ban(self, node: str, now: float) -> list[MemberChanged]:
         """Remove a member and ignore all further messages from it and rumours about it."""
@@ -279,6 +287,18 @@ class Membership:
         """Return copies of all entries, sorted by id."""
         return tuple(replace(self._known[node]) for node in sorted(self._known))
 
+    def member(self, node: str) -> Member | None:
+        """Return a member's entry, which must not be changed; None if it is unknown."""
+        return self._known.get(node)
+
+    @property
+    def has_unreached(self) -> bool:
+        """Whether a member is said to be alive, but has not replied to this node."""
+        return any(
+            member.never_replied or (member.direct_version == UNKNOWN and member.status is ALIVE)
+            for member in self._known.values()
+        )
+
     def status_of(self, node: str) -> Status | None:
         """Return a member's status, or None if it is unknown."""
         member = self._known.get(node)
@@ -307,8 +327,8 @@ class Membership:
                 member.max_lead = MAX_RUMOUR_LEAD
         is_new_incarnation = version[0] > member.direct_version[0]
         member.own_steps = own_steps if is_new_incarnation else max(member.own_steps, own_steps)
+        member.never_replied = False
         if member.direct_version == UNKNOWN:
-            member.never_replied = False
             self._members.invalidate_verified()
         member.direct_version, member.direct_steps, member.last_heard = version, own_steps, now
         restarted = version[0] > before[0]
@@ -471,6 +491,10 @@ class Membership:
             if member.direct_version == UNKNOWN:
                 member.never_replied = True
                 self._transition(member, DEAD, "never answered", now)
+                return
+            if self.is_vouched_for(target):
+                member.never_replied = True
+                self._transition(member, DEAD, "out of reach", now)
                 return
             if member.status is ALIVE:
                 self._transition(member, SUSPECT, "no answer", now)

@@ -25,6 +25,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.core.limits import put_bounded
 from p2pfl.core.messages import NodeStatus
 from p2pfl.core.sketch import BUCKETS
 from p2pfl.core.wire import Value, pack_values, unpack_values
@@ -93,6 +94,8 @@ class StatusGossip:
         # node -> transmit count; the last entry is sent next
         self._queue: OrderedDict[str, int] = OrderedDict()
         self._ahead_s = 0.0
+        # reader -> node -> the version that it was sent last, least recently sent first
+        self._sent: dict[str, dict[str, tuple[int, int]]] = {}
 
     def shared_clock(self, now: float) -> float:
         """Return the time on the swarm's shared clock, accurate up to message latency."""
@@ -130,6 +133,21 @@ class StatusGossip:
         for node, times in again:
             self._queue[node] = times
             self._queue.move_to_end(node, last=False)
+        return tuple([entry.to_send(now) for entry in entries])
+
+    def missed_by(self, reader: str, now: float) -> tuple[NodeStatus, ...]:
+        """As `piggyback`, for a reader that may get the states from nobody else.
+
+        It is sent, in turn, those that it lacks: a busier reader would use up their transmissions.
+        """
+        sent = {n: v for n, v in self._sent.get(reader, {}).items() if n in self._others}
+        put_bounded(self._sent, reader, sent, self._limit)
+        turn = [*(node for node in self._others if node not in sent), *sent]
+        due = [n for n in turn if n != reader and sent.get(n) != self._others[n].version]
+        entries = [self._own] if self._own is not None else []
+        for node in [node for node in due if self._is_live(node)][: self._max_forwarded]:
+            entries.append(self._others[node])
+            put_bounded(sent, node, self._others[node].version, self._limit)
         return tuple([entry.to_send(now) for entry in entries])
 
     def receive(self, statuses: Iterable[NodeStatus], now: float) -> None:

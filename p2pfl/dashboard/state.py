@@ -33,6 +33,7 @@ from p2pfl.core.events import (
     Stopped,
 )
 from p2pfl.core.messages import Status
+from p2pfl.core.reachability import VIA
 from p2pfl.dashboard import wording
 from p2pfl.dashboard.curves import Curves
 from p2pfl.dashboard.view import LINK_S, listed, number, reports, view
@@ -185,7 +186,9 @@ class DashboardState:
         _put(self._incarnations, event.peer, event.incarnation)
         kind = wording.kind_of(event, before)
         if kind is not None:
-            reason = wording.FIRST_CONTACT if before is None else event.reason
+            reason = event.reason
+            if before is None and not reason.startswith(VIA):
+                reason = wording.FIRST_CONTACT
             self._add_entry(kind, event.peer, wording.describe_change(reason))
 
     def _add_entry(self, kind: str, node: str | None, detail: str) -> None:

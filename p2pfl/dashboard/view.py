@@ -69,6 +69,7 @@ class Field(NamedTuple):
 FIELDS = (
     Field("name", "node", "display name", "text"),
     Field("state", "state", "current activity or membership status", "text"),
+    Field("reach", "reach", "how it is reached, if not both ways", "text"),
     Field("accuracy", "accuracy", "share of right answers on its own test data", "ratio"),
     Field("loss", "loss", "mean training loss of its latest cycle", "number"),
     Field("test", "test", "other figures on its own test data", "text"),
@@ -94,7 +95,9 @@ FIELDS = (
 )
 """Per-node fields in display order; those after `remarks` appear only in a node's details."""
 
-OPTIONAL = frozenset({"test", "epsilon_spent", "budget_left", "link", "plan_left", "downloaded"})
+OPTIONAL = frozenset(
+    {"reach", "test", "epsilon_spent", "budget_left", "link", "plan_left", "downloaded"}
+)
 """Fields that are shown only while some node has a value."""
 
 SWARM = (
@@ -292,6 +295,7 @@ def _node(
         "is_self": node == status["node"],
         "state": state,
         "link": member.get("link", ""),
+        "reach": member.get("reach", ""),
         "incarnation": member["incarnation"],
         "addresses": member["addresses"],
         "address": next(iter(member["addresses"]), None),

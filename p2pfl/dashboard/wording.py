@@ -10,6 +10,7 @@ from typing import Any
 
 from p2pfl.core.events import ACCEPTED, REFUSED, REJECTED, Exchanged, MemberChanged
 from p2pfl.core.messages import Reason, Status
+from p2pfl.core.reachability import UNVOUCHED, VIA
 from p2pfl.dashboard.view import number
 
 _OUTCOMES: Mapping[tuple[str, str], str] = {
@@ -54,7 +55,7 @@ _REFUSED_BY_PEER: Mapping[str, str] = {
     Reason.RECIPIENT: "another node has its address now",
     Reason.PROOF: "this node's signature is missing or wrong",
     Reason.SHAPE: "our model has another shape",
-    Reason.PARTIAL: "it is in robust mode, and gets whole models from now on",
+    Reason.PARTIAL: "it needs whole models: it is in robust mode, or far behind",
 }
 
 _MEMBERS: Mapping[str, str] = {
@@ -65,6 +66,8 @@ _MEMBERS: Mapping[str, str] = {
     "left": "it shut down gracefully",
     "no answer": "it does not answer",
     "suspicion confirmed": "it did not refute the suspicion in time",
+    "out of reach": "it does not answer here, but others hear from it",
+    UNVOUCHED: "no member hears from it any more",
     "made room": "evicted from the full member list",
     "never answered": "it was only heard of, and does not answer",
 }
@@ -117,6 +120,8 @@ def describe_exchange(event: Exchanged) -> str:
 
 def describe_change(reason: str) -> str:
     """Describe the reason for a membership change, with shortened ids."""
+    if reason.startswith(VIA):
+        return f"{reason.removeprefix(VIA)[:8]} hears from it"
     for begins, ends in (("suspected by ", "suspects it"), ("dead to ", "says that it is dead")):
         if reason.startswith(begins):
             return f"{reason.removeprefix(begins)[:8]} {ends}"
@@ -124,8 +129,8 @@ def describe_change(reason: str) -> str:
 
 
 def is_direct(event: MemberChanged) -> bool:
-    """Whether the change stems from direct contact with the member."""
-    return event.reason in _DIRECT
+    """Whether the change stems from direct contact with the member, or from a vouch."""
+    return event.reason in _DIRECT or event.reason.startswith(VIA)
 
 
 def kind_of(event: MemberChanged, before: int | None) -> str | None:

@@ -21,6 +21,7 @@ from p2pfl.node.download import FIRST_VALUES, Download
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.rpc import Rpc
 from p2pfl.node.trust import Trust
+from p2pfl.node.uploads import Uploads
 from p2pfl.node.work import Spawn, drive
 
 log = logging.getLogger(__name__)
@@ -44,10 +45,17 @@ class Puller:
     rng: np.random.Generator
     spawn: Spawn
     download: Download = field(init=False)
+    uploads: Uploads = field(init=False)
     _mixes_at_download: int = 0
 
     def __post_init__(self) -> None:
-        self.download = Download(self.state, self.rpc, self._pull_candidates)
+        self.download = Download(self.state, self.rpc, self._download_sources)
+        self.uploads = Uploads(
+            state=self.state,
+            reachability=self.rpc.reachability,
+            has_data=self.rpc.learner.has_data,
+            on_far_behind=lambda: self.spawn(self.resync(_GATHERING_S), name="catch up"),
+        )
 
     def tick(self) -> None:
         """Begin the download that an exchange showed to be due. Call this periodically."""
@@ -118,7 +126,8 @@ class Puller:
                 break
             # one attacker controls the median of one or two models, so accept that few only if
             # there are no more members; silent and suspended ones count too
-            if models and len(models) >= min(_MIN_MODELS, len(self.members.verified()) - 1):
+            others = [peer for peer in self.members.verified() if peer != self.rpc.me]
+            if models and len(models) >= min(_MIN_MODELS, sum(map(self.rpc.has_data, others))):
                 await drive(state.catch_up_with_median(models))
                 log.info("caught up to the median of %d models", len(models))
                 self.recorder.notice("resynced", f"{why}: {len(models)} models")
@@ -133,6 +142,10 @@ class Puller:
             for peer in self.members.verified()
             if peer != self.rpc.me and not self.trust.is_blocked(peer)
         ]
+
+    def _download_sources(self) -> list[str]:
+        outbound_only = self.rpc.reachability.outbound_only
+        return [peer for peer in self._pull_candidates() if peer not in outbound_only]
 
     async def _pull_some(self, count: int) -> list[Model]:
         """Pull from up to `count` random members and return the models received."""
@@ -152,6 +165,8 @@ class Puller:
 
     async def _pull(self, address: str, node: str) -> Model | None:
         """Pull a member's model; return None if it has none or the reply is invalid."""
+        if node in self.rpc.reachability.cannot_be_called():
+            return await self.uploads.next_model(node)
         limits = self.rpc.config.limits
         request = Pull(standalone(self.rpc.config.gossip.codec))
         timeout = 10.0 + 4 * self.state.x.size / limits.body_min_bytes_per_s

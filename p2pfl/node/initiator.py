@@ -50,6 +50,7 @@ from p2pfl.core.parts import PART_VALUES, size_of, span, unit_of
 from p2pfl.core.reply_cache import OpenExchange
 from p2pfl.core.topology import Rule
 from p2pfl.core.trust import new_digest, statement_bytes
+from p2pfl.node.one_way import METERED_SILENCE_S
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.rpc import Rpc, RpcResult
 from p2pfl.node.throttle import Throttle
@@ -61,6 +62,7 @@ log = logging.getLogger(__name__)
 
 _BACKOFF_MAX_S = 60.0
 _UNREACHABLE_BACKOFF_S, _NEVER_REPLIED_BACKOFF_S = 1.0, 60.0
+_TOO_FAR_BACKOFF_S = 1.0
 _MISSES_PER_CYCLE = 64
 _SLOW, _PICKS = 4.0, 8
 """A peer more than `_SLOW` times slower than the median is picked proportionally less often, and
@@ -115,6 +117,8 @@ class Initiator:
         fake members cannot stop the mixing. `random-S` limits the exchanges to S. Each cycle has
         its own task, so a slow peer does not delay the next cycle's exchanges.
         """
+        if not (self.rpc.learner.has_data or self.state.age):
+            return  # it has no model yet
         wanted = self.config.gossip.exchanges_per_cycle
         if self.rule.draws is not None:
             wanted = min(wanted, self.rule.draws)
@@ -213,7 +217,8 @@ class Initiator:
         free = self._unsuspected()
         avoided = self._backoff_until.keys() | self.state.open_exchanges.busy_peers()
         if self.throttle.plan is None:
-            avoided |= self.rpc.metered.keys()
+            avoided |= self.rpc.metered.keys() - self.rpc.reachability.hosts.keys()
+        avoided |= self.rpc.reachability.cannot_be_called()
         if avoided:
             free = tuple([peer for peer in free if peer not in avoided])
         if self.trust.reputation:
@@ -228,6 +233,7 @@ class Initiator:
     def sample_neighbours(self, count: int) -> list[str]:
         """Return up to `count` random unsuspected neighbours, including busy ones."""
         peers = [peer for peer in self._unsuspected() if not self.trust.is_banned(peer)]
+        peers = [peer for peer in peers if peer not in self.rpc.reachability.outbound_only]
         return [peers[at] for at in self.rng.permutation(len(peers))[:count]]
 
     def _is_trusted(self, peer: str, now: float) -> bool:
@@ -333,16 +339,31 @@ class Initiator:
             if reply is None:
                 return self._on_no_reply(exchange, request, result, has_begun=bool(settled))
             if isinstance(reply, Busy):
-                self._backoff_until[peer] = self.clock() + min(reply.retry_after_s, _BACKOFF_MAX_S)
+                is_saving = peer in self.rpc.metered and peer in self.rpc.reachability.hosts
+                longest_s = METERED_SILENCE_S if is_saving else _BACKOFF_MAX_S
+                self._backoff_until[peer] = self.clock() + min(reply.retry_after_s, longest_s)
             elif isinstance(reply, Refused) and reply.reason in _BLOCKED:
                 self._backoff_until[peer] = self.clock() + _BLOCKED_BACKOFF_S
             elif isinstance(reply, Refused) and reply.reason is Reason.PARTIAL:
                 state.link_policy.on_part_refused(peer)
+            elif isinstance(reply, Refused) and reply.reason is Reason.DISTANCE:
+                self._on_too_far(peer)
+            elif not is_refused and self._was_only_behind(peer):
+                state.link_policy.on_whole_accepted(peer)
             if settled:
                 self._record(exchange, settled[0], request, result)
             else:
                 await self._settle(exchange, request, result)
             return Outcome.NOTHING if is_refused or isinstance(reply, Cancelled) else Outcome.MIXED
+
+    def _on_too_far(self, peer: str) -> None:
+        """With too few peers to prove our model wrong, insisting would get this node suspended."""
+        if len(self.members.verified()) <= self.config.robust.rescue_after:
+            self._backoff_until[peer] = self.clock() + _TOO_FAR_BACKOFF_S
+
+    def _was_only_behind(self, peer: str) -> bool:
+        """Whether a peer asks for whole models only to catch up; see `uploads.py`."""
+        return peer in self.rpc.reachability.hosts or not self.rpc.has_data(peer)
 
     def _measure_link(self, peer: str, request: Exchange, result: RpcResult) -> None:
         policy = self.state.link_policy

@@ -39,6 +39,7 @@ from p2pfl.node.documents import DocumentGossip
 from p2pfl.node.incompatible import Incompatible
 from p2pfl.node.initiator import Initiator
 from p2pfl.node.keeper import Keeper
+from p2pfl.node.one_way import OneWayLinks
 from p2pfl.node.peering import Peering
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.responder import Responder
@@ -241,6 +242,14 @@ class Node:
             rng=rng,
             spawn=self._spawn,
         )
+        self.one_way = OneWayLinks(
+            members=members,
+            reachability=rpc.reachability,
+            rpc=rpc,
+            clock=clock,
+            spawn=self._spawn,
+            exchange=lambda: self._spawn(self.initiator.after_cycle(), name="exchanges"),
+        )
         self.peering = Peering(
             me=node_id,
             config=config,
@@ -249,6 +258,7 @@ class Node:
             trust=trust,
             incompatible=incompatible,
             puller=self.puller,
+            one_way=self.one_way,
             rpc=rpc,
             recorder=recorder,
             clock=clock,
@@ -277,6 +287,8 @@ class Node:
             trust=trust,
             throttle=throttle,
             incompatible=incompatible,
+            one_way=self.one_way,
+            uploads=self.puller.uploads,
             rpc=rpc,
             recorder=recorder,
             clock=clock,
@@ -316,7 +328,7 @@ class Node:
             claims=rpc.claims,
             rest=rest,
             before_end=self.initiator.mix_whole,
-            members=members,
+            count_others=rpc.reachability.count_with_data,
             rng=rng,
             executor=executor,
             state=state,
@@ -450,6 +462,7 @@ class Node:
             self.initiator.detach_slow_exchanges()
             for ask in members.tick(now):
                 self._spawn(self.peering.probe(ask), name=f"probe {ask.target[:8]}")
+            self.one_way.tick()
             self.peering.search()
             self.recorder.members(members.changes())
             live = members.live()

@@ -28,6 +28,7 @@ from p2pfl.core.membership import Membership
 from p2pfl.core.messages import Ack, Probe, Reason, Refused, Status
 from p2pfl.node.catch_up import Puller
 from p2pfl.node.incompatible import Incompatible
+from p2pfl.node.one_way import METERED_SILENCE_S, OneWayLinks
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.rpc import Rpc
 from p2pfl.node.trust import Trust
@@ -38,7 +39,7 @@ log = logging.getLogger(__name__)
 
 _HELLO_S = 2.0
 _DESCRIPTION_S = 5.0
-_RESTING_PROBE_S, _PROBE_OF_METERED_S = 5.0, 1800.0
+_RESTING_PROBE_S = 5.0
 _LEAVE_S = 0.5
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.25, 30.0
 _SEARCH_EVERY_S = 5.0
@@ -62,6 +63,7 @@ class Peering:
     trust: Trust
     incompatible: Incompatible
     puller: Puller
+    one_way: OneWayLinks
     rpc: Rpc
     recorder: Recorder
     clock: Clock
@@ -91,8 +93,17 @@ class Peering:
         members, clock = self.members, self.clock
         if request.via:
             for relay, address in request.via:
+                if relay in self.rpc.reachability.outbound_only:
+                    continue
                 indirect = self._probe_through(relay, address, request)
                 self.spawn(indirect, name=f"probe {request.target[:8]} through {relay[:8]}")
+            return
+        if self.one_way.replaces_probe(request.target):
+            if self.one_way.is_heard(request.target):
+                members.on_ack(request.target)
+            else:
+                members.on_nack(request.target)  # this node's own network is not to blame
+                self.recorder.members(members.on_timeout(request.target, clock()))
             return
         if self._skips_probe(request.target):
             members.on_ack(request.target)
@@ -115,7 +126,7 @@ class Peering:
             return not rpc.throttle.may_contact("probe")
         if self.members.status_of(target) is not Status.ALIVE:
             return False
-        if now - rpc.metered.get(target, -math.inf) < _PROBE_OF_METERED_S:
+        if now - rpc.metered.get(target, -math.inf) < METERED_SILENCE_S:
             return True
         return rpc.rest.pause_s(now) > 0 and now - self._probed_at < _RESTING_PROBE_S
 

@@ -42,10 +42,12 @@ from p2pfl.core.parts import size_of
 from p2pfl.core.trust import new_digest
 from p2pfl.node.documents import DocumentGossip
 from p2pfl.node.incompatible import Incompatible
+from p2pfl.node.one_way import OneWayLinks
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.rpc import Rpc
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.trust import Trust
+from p2pfl.node.uploads import Uploads
 from p2pfl.ports import Clock, HandlerResult, Relay, Response
 
 _BUSY_RETRY_S = 0.5
@@ -72,6 +74,8 @@ class Responder:
     throttle: Throttle
     incompatible: Incompatible
     documents: DocumentGossip
+    one_way: OneWayLinks
+    uploads: Uploads
     rpc: Rpc
     recorder: Recorder
     clock: Clock
@@ -205,6 +209,7 @@ class Responder:
         if cache.find(peer, request.seq) is not None:
             return None  # a duplicate gets the cached reply
         arriving = self._arriving[peer]
+        callers = len(self.rpc.reachability.outbound_only)
         if self.state.max_reply_weight() == 0:
             pause_s = _DOWNLOADING_RETRY_S if self.state.is_downloading else _CROSSED_RETRY_S
         elif (
@@ -216,7 +221,7 @@ class Responder:
             or (arriving > 0 and arriving + nbytes > _ARRIVING_SHARE * cache.limit)
         ):
             pause_s = _BUSY_RETRY_S
-        elif (held_s := self.throttle.busy_s(nbytes)) > 0:
+        elif (held_s := self.throttle.busy_s(nbytes, callers)) > 0:
             pause_s = held_s
         else:
             return None
@@ -258,14 +263,19 @@ class Responder:
         if not isinstance(body, Pull):
             # a node that only pulls may not be reachable yet, so it is not a member yet
             self.rpc.on_message(packet, (packet.address,))
+            self.one_way.on_call(packet)
         reply: Body
         mixing: Mixing | None = None
         match body:
+            case Exchange() if (declined := self.uploads.on_exchange(sender, body)) is not None:
+                state.decline(sender, packet.incarnation, body.seq, now)
+                reply = declined
             case Exchange():
                 steps = self.members.steps_of(sender)
                 reply, mixed, mixing = state.on_request(
                     sender, packet.incarnation, body, newest_steps=steps, now=now
                 )
+                self.one_way.on_exchange(sender, reply)
                 mixing = mixing or Mixing(body.payload)
                 self._attach_hooks(mixing, sender, body, mixed, reply)
             case QueryOutcome():
@@ -273,7 +283,9 @@ class Responder:
             case Probe(target=None):
                 reply = Ack(state.age, state.own_steps)
             case Probe(target=str(target)) if (
-                target != self.me and target in self.members.verified()
+                target != self.me
+                and target in self.members.verified()
+                and target not in self.rpc.reachability.outbound_only
             ):
                 # verified members only: a rumour could point us at an arbitrary address
                 onward = self.rpc.packet(Probe(), to=target)

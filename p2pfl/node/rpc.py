@@ -45,6 +45,7 @@ from p2pfl.core.messages import (
 from p2pfl.core.mixing import Mixing, MixResult
 from p2pfl.core.parameters import Layout
 from p2pfl.core.parts import size_of
+from p2pfl.core.reachability import Reachability
 from p2pfl.core.rest import Rest
 from p2pfl.core.sample_weighting import PEERS
 from p2pfl.errors import (
@@ -117,6 +118,7 @@ class Rpc:
         announced: the capabilities that this node announces.
         capabilities: those of its peers.
         settings: those of its peers' models.
+        reachability: the directions in which its links work.
     """
 
     me: str
@@ -139,6 +141,7 @@ class Rpc:
     announced: int = ALL
     capabilities: PeerCapabilities = field(init=False)
     settings: PeerSettings = field(init=False)
+    reachability: Reachability = field(init=False)
     _claims: dict[str, tuple[int, float | None]] = field(default_factory=dict)
     _addresses: ContactBackoff = field(init=False)
     _hosts: ContactBackoff = field(init=False)
@@ -148,12 +151,25 @@ class Rpc:
         self._rate_limit = int(self.config.throttle.rate_bytes_per_s)
         self.capabilities = PeerCapabilities(self.config.limits.max_peers)
         self.settings = PeerSettings(self.learner, self.recorder, self.config.limits.max_peers)
+        if not self.learner.has_data:
+            self.announced |= Capability.NO_DATA.value
+        self.reachability = Reachability(
+            self.members,
+            limit=self.config.limits.max_peers,
+            has_data=self.has_data,
+            is_banned=self.trust.is_banned,
+        )
+        self.members.is_vouched_for = self.reachability.is_vouched_for
         self._addresses = ContactBackoff(FREE_PER_ADDRESS, self.config.limits.max_peers)
         self._hosts = ContactBackoff(FREE_PER_HOST, self.config.limits.max_peers)
 
     def supports(self, peer: str, capability: Capability) -> bool:
         """Whether the peer's latest packet announced a capability."""
         return self.capabilities.supports(peer, capability)
+
+    def has_data(self, peer: str) -> bool:
+        """Whether a peer that has been heard trains."""
+        return not self.supports(peer, Capability.NO_DATA)
 
     def packet(
         self, body: Body, to: str | None, extensions: Mapping[str, bytes] | None = None
@@ -164,7 +180,9 @@ class Rpc:
         """
         if isinstance(body, Exchange | Pull | Probe):
             extensions = {**self.settings.extensions(), **(extensions or {})}
-        if not (extensions and to and self.supports(to, Capability.EXTENSIONS)):
+        if to and self.supports(to, Capability.EXTENSIONS):
+            extensions = {**self.reachability.extensions_for(to), **(extensions or {})}
+        else:
             extensions = {}
         opened, trust = self.state.open_exchanges, self.trust
         limit = self.config.membership.rumours_per_message
@@ -217,10 +235,16 @@ class Rpc:
             self.recorder.members(self.members.on_rumours(packet.rumours, packet.sender, now))
         put_bounded(self._claims, packet.sender, (packet.samples, packet.budget_left), PEERS)
         self.capabilities.on_packet(packet.sender, packet.capabilities)
+        try:
+            self.reachability.on_packet(packet)
+        except WireError:
+            self.trust.record_fault(packet.sender, Reason.MALFORMED)
         self.rest.on_news(packet.quiet_s, now)
         link = self.state.times.of(packet.sender)
         link.rate_limit = min(packet.rate_limit or math.inf, self._rate_limit or math.inf)
-        link.claimed_bandwidth = packet.bandwidth or math.inf
+        # exchanges cannot be left to a slow peer that cannot start them
+        is_host = packet.sender in self.reachability.hosts
+        link.claimed_bandwidth = math.inf if is_host else packet.bandwidth or math.inf
         if packet.is_metered:
             put_bounded(self.metered, packet.sender, now, self.config.limits.max_peers)
         else:
@@ -230,9 +254,18 @@ class Rpc:
             self.status.gossip.receive(packet.statuses, now)
 
     def claims(self) -> list[tuple[int, float | None]]:
-        """`Packet.samples` and `Packet.budget_left` of recently heard, live peers."""
+        """`Packet.samples` and `Packet.budget_left` of live peers that have data.
+
+        These are the recently heard ones, and those that others vouch for.
+        """
         status_of = self.members.status_of
-        return [claim for peer, claim in self._claims.items() if status_of(peer) is Status.ALIVE]
+        heard = [
+            claim
+            for peer, claim in self._claims.items()
+            if status_of(peer) is Status.ALIVE and self.has_data(peer)
+        ]
+        vouches = [vouch for _, vouch in self.reachability.indirect.values() if vouch.has_data]
+        return [*heard, *((vouch.samples, vouch.budget_left) for vouch in vouches)]
 
     def exchanged(
         self,
@@ -347,6 +380,8 @@ class Rpc:
             self._hosts.answered(host)
             return self._check_reply(address, packet, reply, expected, self.clock() - started)
         log.debug("%s: %s (%s)", address, outcome, detail)
+        if packet.recipient:
+            self.reachability.on_failure(packet.recipient)
         if packet.extensions:
             self.capabilities.on_extensions_unanswered(packet.recipient)
         if expected is not None and outcome == "wire":
@@ -380,6 +415,7 @@ class Rpc:
         if expected is not None and reply.sender != expected:
             # its address was given to another device, which refused what was not meant for it
             self.recorder.counters.count_peer_fault(expected, "another node answered")
+            self.reachability.on_failure(expected)
             return RpcResult(None, "unreachable", seconds)
         difference = mismatch(swarm, layout, reply.swarm, reply.layout)
         if difference is not None:
@@ -394,6 +430,7 @@ class Rpc:
             return RpcResult(reply, "ok", seconds)
         self.on_message(reply, () if was_relayed else (reply.address,))
         if not was_relayed:
+            self.reachability.on_reply(reply.sender)
             put_bounded(
                 self.last_addresses, reply.sender, reply.address, self.config.limits.max_peers
             )

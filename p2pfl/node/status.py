@@ -16,18 +16,21 @@ import numpy as np
 import p2pfl
 from p2pfl.core.events import STALENESS_EDGES, Evaluated
 from p2pfl.core.links import Basis
-from p2pfl.core.members import UNKNOWN
 from p2pfl.core.messages import Body, CaughtUp, NodeStatus, Status, payload_of
 from p2pfl.core.privacy import round_up
 from p2pfl.core.score_watch import CHANCE, FALL
 from p2pfl.core.sketch import BUCKETS, add_sketch, sketch_seed
 from p2pfl.core.status import StatusEntry, StatusGossip, consensus_distance, summary
 from p2pfl.core.wire import Value
+from p2pfl.node import member_status
 from p2pfl.ports import Evaluation
 from p2pfl.units import size_text
 
 if TYPE_CHECKING:
     from p2pfl.node.node import Node
+
+NO_DATA = "no data"
+"""The state of a member without data."""
 
 _RECENT = 3
 _SKETCH_EVERY_S, _LATE_S = 4.0, 0.1
@@ -41,6 +44,8 @@ def state_of(node: Node) -> str:
         return "leaving"
     if node.throttle.throttled and not node.throttle.is_only_rate_limited:
         return "throttled"
+    if not node.trainer.learner.has_data:
+        return NO_DATA
     if (spending := node.trainer.spending) and not spending.is_stepping:
         return "spent" if spending.is_over else "waiting"
     if node.state.is_downloading:
@@ -120,7 +125,10 @@ class SharedStatus:
             node.incarnation,
             max_forwarded=node.config.status.reports_per_message,
             limit=node.config.limits.max_peers,
-            is_live=lambda peer: node.members.status_of(peer) in (Status.ALIVE, Status.SUSPECT),
+            is_live=lambda peer: (
+                node.members.status_of(peer) in (Status.ALIVE, Status.SUSPECT)
+                or peer in node.rpc.reachability.indirect
+            ),
         )
         self._exchanged_at: dict[str, float] = {}
         self._sketch: dict[str, Value] = {}
@@ -137,6 +145,8 @@ class SharedStatus:
             values["recent"] = [peer for peer, _ in recent]
             values["recent_ago_s"] = [max(now - at, 0.0) for _, at in recent]
             self.gossip.write(values | self._sketch, now)
+        if self._node.rpc.reachability.relies_on_us(to):
+            return self.gossip.missed_by(to, now)
         return self.gossip.piggyback(to, now, brief=payload_of(body) is None)
 
     def on_exchange(self, peer: str, reply: Body | None) -> None:
@@ -200,21 +210,7 @@ def describe(node: Node) -> dict[str, Any]:
         "codec": node.config.gossip.codec,
         "neighbours": list(node.initiator.neighbours()),
         "members": [
-            {
-                "node": member.node,
-                "name": member.name or None,
-                "addresses": list(member.addresses),
-                "status": member.status.value,
-                # distinguishes a clean shutdown from a failure
-                "left": member.left,
-                # a member known only from rumours may be fake
-                "is_met": member.direct_version != UNKNOWN,
-                "incarnation": member.incarnation,
-                "own_steps": member.own_steps,
-                "link": _link(node, member.node),
-                "heard_ago_s": round(now - member.last_heard, 3),
-            }
-            for member in node.members.members()
+            {**member, "link": _link(node, member["node"])} for member in member_status.rows(node)
         ],
         "incompatible": {
             address: other.text for address, other in node.incompatible.others.items()
@@ -244,7 +240,7 @@ def describe(node: Node) -> dict[str, Any]:
         "is_keyed": node.transport.authenticates,
         "suspended": node.trust.reputation.suspended(now),
         "denied": sorted(node.trust.denied),
-        "refusals": {peer: dict(reasons) for peer, reasons in counters.by_peer.items()},
+        "refusals": member_status.refusals(node),
         "reports": [_report(known, now) for known in shared.gossip.others()] if shared else [],
         "overall": shared.overall() if shared else None,
     }

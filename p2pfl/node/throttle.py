@@ -45,6 +45,8 @@ _MODELS_PER_TURN = 3
 """The request, the reply, and the earlier request that got `Busy`."""
 _NO_SAMPLE_RETRY_S = 1.0
 _PLAN_RETRY_S = 60.0
+_EXCHANGES_PER_TURN = 4
+"""What a data plan saves up for each caller; the last gets `Busy`, which costs as much."""
 _FRAMING, _ROUND_TRIP_BYTES, _HANDSHAKE_BYTES = 1.1, 1000, 4000
 """What a carrier counts besides message bodies: TCP/IP, HTTP, and TLS on a new connection."""
 
@@ -153,15 +155,20 @@ class Throttle:
             return True
         return now < max(self._turns_until, self._backed_off_until)
 
-    def busy_s(self, nbytes: int) -> float:
+    def busy_s(self, nbytes: int, callers: int = 0) -> float:
         """Return how long an incoming exchange of `nbytes` has to wait; 0 to accept it.
 
         Each peer gets its own turn. Otherwise all would retry at once, sending models in vain, and
         our own exchanges would always go first.
+
+        Args:
+            callers: the members that keep asking, because this node cannot call them.
         """
         now = self._clock()
-        if not self.can_afford(nbytes, debt=0.001):
-            return _PLAN_RETRY_S
+        if self.plan is not None and not self.can_afford(nbytes, debt=0.001):
+            exchange_bytes = 2 * nbytes + _ROUND_TRIP_BYTES + _HANDSHAKE_BYTES
+            turn_s = _EXCHANGES_PER_TURN * exchange_bytes / self.plan.rate_bytes_per_s
+            return max(_PLAN_RETRY_S, callers * turn_s)
         quiet_s = self._quiet_s(now)
         if quiet_s > 0 or self._bucket is None:
             return quiet_s

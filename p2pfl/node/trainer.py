@@ -26,8 +26,7 @@ from p2pfl.core.aggregation import aggregate, is_enough
 from p2pfl.core.codecs import Encoded, Snapshot
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import StepController, smoothed
-from p2pfl.core.membership import Membership
-from p2pfl.core.parameters import Vector, chunks, is_finite, read_only
+from p2pfl.core.parameters import Vector, chunks, is_finite, read_only, squared
 from p2pfl.core.parts import PART_VALUES
 from p2pfl.core.rest import Rest
 from p2pfl.core.sample_weighting import update_share
@@ -73,6 +72,7 @@ class Trainer:
 
     Attributes:
         claims: returns what peers say of their data; see `Rpc.claims`.
+        count_others: returns how many other members train and are alive.
         executor: runs the learner off the event loop.
         neighbours: returns the peers that can contribute models to robust aggregation.
         after_cycle: called after every cycle, to start exchanges.
@@ -92,7 +92,7 @@ class Trainer:
     config: NodeConfig
     learner: Learner
     claims: Callable[[], list[tuple[int, float | None]]]
-    members: Membership
+    count_others: Callable[[], int]
     rest: Rest
     before_end: Callable[[], Awaitable[None]]
     rng: np.random.Generator
@@ -192,9 +192,13 @@ class Trainer:
         self.last_cycle_at += self.clock() - since
 
     def _wait_s(self) -> float:
+        if not self.learner.has_data:
+            self.rest.is_learning = False
+            self.state.distances.record_norm(math.sqrt(squared(self.state.x)))
+            return math.inf
         if self.spending is None:
             return 0.0
-        members = len(set(self.members.alive()).intersection(self.members.verified()))
+        members = 1 + self.count_others()
         others, state = [left for _, left in self.claims()], self.state
         wait_s = self.spending.wait_s(self.clock(), members, others, state.mixes + state.lineage)
         self.rest.is_learning = not self.spending.is_over  # it has no loss to judge by

@@ -233,6 +233,7 @@ class Host:
         context: the event loop context of all its tasks.
         latency_s, loss_probability, up_bytes_per_s, down_bytes_per_s: overrides for its connection;
             None keeps the default.
+        site: see `MemoryTransport`.
         clock_ahead_s: how far its clock is ahead of virtual time.
         process: None while it is down.
         wiped, starts: number of disk wipes and of starts.
@@ -250,6 +251,7 @@ class Host:
     loss_probability: float | None = None
     up_bytes_per_s: float | None = None
     down_bytes_per_s: float | None = None
+    site: str = ""
     clock_ahead_s: float = 0.0
     presence: Presence = Presence.ABSENT
     process: Process | None = None

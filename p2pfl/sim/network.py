@@ -3,7 +3,8 @@
 Failures look as they do on a real network. Loss is silent and shows only as the initiator's
 timeout, a host without a process refuses connections, and a request to a process that has just
 ended is aborted. Messages are delivered in the receiver's context, so a paused host replies late.
-In a keyed network, a host can send only under its own id.
+In a keyed network, a host can send only under its own id. A host of a site is outbound-only:
+others neither discover it nor connect to it.
 
 Message sizes are those of the wire format. One message in a hundred, and every message from a
 Byzantine host, is really encoded and decoded. All randomness comes from one generator.
@@ -42,6 +43,8 @@ T = TypeVar("T")
 
 FORWARD_S = 0.5
 """A relay's timeout for an indirect probe, as in the real transport."""
+CONNECT_S = 2.0
+"""How long a host tries to connect, as in the real transport."""
 LATE_LATENCIES = 10
 """Maximum extra delay of a reordered message, in multiples of the latency."""
 
@@ -71,6 +74,8 @@ class MemoryTransport:
         is_asleep: the device is suspended, so messages to it are lost.
         latency_s, loss_probability: overrides for this host's connection.
         up_bytes_per_s, down_bytes_per_s: None is no limit.
+        site: the LAN behind whose NAT it is, so that only hosts of that site can connect to it;
+            empty if anybody can.
         messages: number sent.
         owner: the node id that this transport is authenticated as; empty allows any.
         is_byzantine: its packets may be malformed, so they are always encoded and decoded.
@@ -88,6 +93,7 @@ class MemoryTransport:
     loss_probability: float | None = None
     up_bytes_per_s: float | None = None
     down_bytes_per_s: float | None = None
+    site: str = ""
     messages: int = 0
     owner: str = ""
     is_byzantine: bool = False
@@ -200,13 +206,15 @@ class Network:
     ) -> AsyncGenerator[PeerAnnouncement, None]:
         """Announce a node and yield the others: all, or a sample of `Conditions.sees`."""
         me, inbox = announcement.addresses[0], asyncio.Queue[PeerAnnouncement]()
-        others, sees = list(self._announced.values()), self.conditions.sees
+        others = [known for at, known in self._announced.items() if self._can_connect(me, at)]
+        sees = self.conditions.sees
         if sees is not None and len(others) > sees:
             chosen = self.rng.choice(len(others), sees, replace=False)
             others = [others[place] for place in sorted(chosen)]
         elif sees is None:
-            for queue in self._listening.values():
-                queue.put_nowait(announcement)
+            for at, queue in self._listening.items():
+                if self._can_connect(at, me):
+                    queue.put_nowait(announcement)
         for known in others:
             inbox.put_nowait(known)
         self._announced[me] = announcement
@@ -218,11 +226,20 @@ class Network:
             if self._listening.get(me) is inbox:
                 del self._listening[me], self._announced[me]
 
+    def _can_connect(self, source: str, target: str) -> bool:
+        host = self.hosts.get(target)
+        return host is None or not host.site or host.site == self.hosts[source].site
+
     # --- messages -------------------------------------------------------------------------------
 
     def send(self, call: Call) -> None:
         """Transmit a request, and possibly a duplicate."""
         source, target = call.source, call.target
+        if target.site not in ("", source.site):
+            # the NAT drops the attempt to connect
+            dropped = PeerUnreachable(f"cannot connect to {target.address}: no answer in time")
+            self.loop.call_later(CONNECT_S, call.done, dropped, context=source.context.variables)
+            return
         if not target.is_serving:
             # a closed port refuses at once, but the refusal can be lost too
             refused = PeerGone(f"{target.address} refuses connections")

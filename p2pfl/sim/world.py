@@ -164,6 +164,7 @@ class World:
         transport.loss_probability = host.loss_probability
         transport.up_bytes_per_s = host.up_bytes_per_s
         transport.down_bytes_per_s = host.down_bytes_per_s
+        transport.site = host.site
         transport.owner = disk.node
         rng = self.rng("node", host.place, host.starts)
         device = Device(

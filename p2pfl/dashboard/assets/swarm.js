@@ -24,6 +24,7 @@ export const STATES = {
   waiting: ["keeps its privacy budget until enough nodes are there", square],
   spent: ["has ended its private training; mixes, does not train", circle(1)],
   resting: ["trains rarely, because no node learns anything new", circle(1)],
+  "no data": ["has no data; mixes and keeps the model", circle(1) + circle(0.7)],
   downloading: ["pulls the swarm's model", square],
   leaving: ["is shutting down", "M0 1.2L1.2-1H-1.2Z"],
   suspect: ["does not reply; other nodes are probing it", "M0-1.2L1.2 1H-1.2Z"],

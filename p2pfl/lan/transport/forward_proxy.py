@@ -47,7 +47,7 @@ _FALLBACK_S = 1.0
 _TUNNEL_S = 4.0
 """Limit on connecting to the proxy, its reply and the handshake with the peer."""
 _ADDRESSES_KEPT = 1024
-_EXPECTED = "expected http://HOST:PORT or http://USER:PASSWORD@HOST:PORT"
+_EXPECTED = "expected http://HOST:PORT, with USER:PASSWORD@ before HOST if it needs a login"
 
 
 class ProxyError(aiohttp.ClientConnectionError):
@@ -141,7 +141,7 @@ class ForwardProxy:
             if offered and not any("basic" in scheme.lower() for scheme in offered):
                 return "wants a login other than Basic (407); put a relay such as px in between"
             lacks = "refuses this password" if self.authorization else "wants a password"
-            return f"{lacks} (407); set HTTPS_PROXY=http://USER:PASSWORD@{self.address}"
+            return f"{lacks} (407); put USER:PASSWORD@ before its host in HTTPS_PROXY"
         if error.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
             return f"cannot reach it ({error.status}); check that the node runs there"
         return f"forbids it ({error.status}); have {target} allowed, most proxies allow port 443"

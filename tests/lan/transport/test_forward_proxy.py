@@ -112,7 +112,7 @@ async def test_a_name_that_only_the_proxy_knows_is_reached_over_one_tunnel():
 @pytest.mark.parametrize(
     ("login", "scheme", "target", "why"),
     [
-        ("", "Basic", HUB, r"wants a password \(407\); set HTTPS_PROXY=http://USER:PASSWORD@"),
+        ("", "Basic", HUB, r"wants a password \(407\); put USER:PASSWORD@ before its host"),
         ("clinic:secret@", "Basic", HUB, "refuses this password"),
         (f"{LOGIN}@", "NTLM", HUB, "wants a login other than Basic"),
         (f"{LOGIN}@", "Basic", "hub.test:4000", "forbids it .403.; have hub.test:4000 allowed"),
