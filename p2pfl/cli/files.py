@@ -124,7 +124,9 @@ def export(
         parts = prepare(loaded, config.swarm, config.threads)
         tuned.append(fine_tune(parts, shard, found.saved, found.about["layout"], steps * mine))
         if pretrained:
-            _save_pretrained(parts.model, out)
+            from p2pfl.learning.pytorch.pretrained import save_pretrained
+
+            save_pretrained(parts, out)
         if mine:  # the score was of the model before
             return replace(tuned[0].saved, provenance=replace(found.saved.provenance, score=None))
         return tuned[0].saved
@@ -164,18 +166,6 @@ def export(
         text += f"{both['mine']:.3f} on {after.samples} {data}"
     if as_json or not quiet:
         echo(json.dumps(with_old_fields(facts)) if as_json else text)
-
-
-def _save_pretrained(model: object, out: Path) -> None:
-    from p2pfl.learning.user_code import user_errors
-
-    if not hasattr(model, "save_pretrained"):
-        raise ConfigError(
-            f"--pretrained needs a model of transformers or peft, and model() gives "
-            f"{type(model).__name__}; export a .safetensors file instead"
-        )
-    with user_errors(f"writing {out}"):
-        model.save_pretrained(out)
 
 
 def _size(state_dir: Path) -> int:

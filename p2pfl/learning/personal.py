@@ -11,10 +11,11 @@ from p2pfl.errors import TaskError
 from p2pfl.learning.data import count, shard_of, subset
 from p2pfl.learning.partition import Shard
 from p2pfl.learning.task import Prepared
-from p2pfl.ports import MODEL, Checkpoint, Evaluation
+from p2pfl.ports import OPTIMIZER, PROGRESS, Checkpoint, Evaluation
 
 HELD_OUT = 10
 """One sample in so many is left out of the fine-tuning, to measure it."""
+_OF_TRAINING = (OPTIMIZER, PROGRESS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +56,7 @@ def fine_tune(
         raise TaskError(
             f"{parts.task.name} builds another model than the node trained; undo the edit"
         )
-    learner.restore({name: a for name, a in saved.learner.items() if name.startswith(MODEL)})
+    learner.restore({n: a for n, a in saved.learner.items() if not n.startswith(_OF_TRAINING)})
     weights: Vector = saved.weights
     before = after = learner.evaluate(weights)
     if steps:

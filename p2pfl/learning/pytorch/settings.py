@@ -115,13 +115,18 @@ class ModuleSettings:
         return sorted(found, key=lambda one: one.kind is not Kind.DRAW)
 
 
+def are_placeholders(labels: list[str]) -> bool:
+    """Whether these are the names that transformers gives to classes that have none."""
+    return labels == [f"LABEL_{number}" for number in range(len(labels))]
+
+
 def _labels(module: nn.Module) -> list[Setting]:
     for layer in module.modules():
         names = getattr(getattr(layer, "config", None), "id2label", None)
         if isinstance(names, dict):
             ordered = [str(names[number]) for number in sorted(names, key=int)]
-            if ordered == [f"LABEL_{number}" for number in range(len(ordered))]:
-                return []  # the placeholders of transformers say nothing
+            if are_placeholders(ordered):
+                return []
             return [Setting(Kind.NAMES, "order of labels", brief(", ".join(ordered)))]
     return []
 
