@@ -260,6 +260,7 @@ def load_task(config: DeviceConfig, *, allow_code: bool) -> tuple[Task, Shard | 
         shard = parse_shard(config.shard, config.partition, config.data_seed)
     settings = config.model_dump(include={"learning_rate", "batch_size", "device", "precision"})
     settings["is_private"] = config.privacy.is_on
+    settings["is_precision_given"] = "precision" in config.model_fields_set
     return with_hyperparameters(find_task(config.task, allow_code=allow_code), **settings), shard
 
 
@@ -270,6 +271,8 @@ def task_config(state_dir: Path, task: str | None = None) -> DeviceConfig:
         ConfigError: they are not known.
     """
     values = state_files.load_task(state_dir)
+    if values.get("precision") == "float32":  # the default: a frozen base keeps its own type
+        del values["precision"]
     return config_from_options({"task": task}, values, where=str(state_dir / state_files.TASK))
 
 

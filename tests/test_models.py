@@ -106,6 +106,44 @@ def test_lora_shares_only_adapters_and_peft_loads_them(tmp_path, monkeypatch):
     for module in (adapted, exported(task, state)):
         assert module(**batch).loss.item() == pytest.approx(shown.loss, rel=1e-5)
     assert task.model().eval()(**batch).loss.item() > shown.loss + 0.01
+    assert (tmp_path / "adapter/tokenizer_config.json").exists()
+    assert not (tmp_path / "adapter/model.safetensors").exists()
+
+
+CLASSIFIER = """
+import torch
+from peft import LoraConfig, get_peft_model
+from transformers import AutoModelForSequenceClassification as Classifier, AutoTokenizer
+
+classes, optimizer, learning_rate = ["vowel", "digit", "sign"], "adamw", 0.05
+
+def train_data():
+    texts = AutoTokenizer.from_pretrained(BASE)(["a", "1", "+"], return_tensors="pt")
+    return {**texts, "labels": torch.arange(3)}
+
+test_data = train_data
+
+def model():
+    base = Classifier.from_pretrained(BASE, num_labels=3, dtype=torch.bfloat16)
+    return get_peft_model(base, LoraConfig(task_type="SEQ_CLS"))
+"""
+
+
+def test_a_pipeline_loads_an_adapter_with_a_new_head_on_a_bfloat16_base(tmp_path):
+    from transformers import BertConfig, BertModel, BertTokenizer, pipeline
+
+    torch.manual_seed(0)
+    words = {word: at for at, word in enumerate(["[PAD]", "[UNK]", "[CLS]", "[SEP]", *"a1+"])}
+    size = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 1}
+    config = BertConfig(vocab_size=8, intermediate_size=16, initializer_range=0.3, **size)
+    for part in (BertModel(config), BertTokenizer(words)):
+        part.save_pretrained(tmp_path / "base")
+    task, state = tmp_path / "classifier.py", tmp_path / "state"
+    task.write_text(f"BASE = {str(tmp_path / 'base')!r}{CLASSIFIER}")
+    run(task, state, 3)
+    export(state, tmp_path / "out", "--pretrained", "--task", task)
+    found = pipeline("text-classification", str(tmp_path / "out"))(["+", "a", "1"])
+    assert [one["label"] for one in found] == ["sign", "vowel", "digit"]
 
 
 def test_a_private_norm_is_exported_and_mine_runs_the_task_only_if_allowed(tmp_path):

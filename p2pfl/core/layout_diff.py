@@ -17,6 +17,7 @@ from p2pfl.core.parameters import SQRT, Layout
 _TEXT_BYTES_MAX = 1 << 20
 _SHOWN = 90
 _SHAPE, _SIZE = "shape of ", "number of shared values"
+_HINTS = {"frozen base": " (if a frozen layer is new and random, build it under a fixed seed)"}
 
 
 def describe(layout: Layout) -> bytes:
@@ -48,9 +49,8 @@ def difference(layout: Layout, description: bytes) -> str:
             return f"other model: only {who} share {key.removeprefix(_SHAPE)[:_SHOWN]}"
         equal = len(commonprefix([yours, other]))  # noqa: RUF071 (no paths)
         start = equal - _SHOWN // 3 if equal > 2 * _SHOWN // 3 else 0
-        return (
-            f"other {key[:_SHOWN]}: yours {_excerpt(yours, start)}, theirs {_excerpt(other, start)}"
-        )
+        both = f"yours {_excerpt(yours, start)}, theirs {_excerpt(other, start)}"
+        return f"other {key[:_SHOWN]}: {both}{_HINTS.get(key, '')}"
     return "" if list(ours) == list(theirs) else "other model: the same arrays in another order"
 
 

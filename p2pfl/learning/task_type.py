@@ -46,6 +46,7 @@ class Task:
         reload_every_s: pause after which `train_data` is called again, > 0.
         device, precision: where and how a torch model trains; chosen per node, not in the file.
         is_private: it is trained with differential privacy; likewise.
+        is_precision_given: float32 then applies to a frozen base of half precision too; likewise.
         path: the user's file, None for a built-in task.
 
     Raises:
@@ -77,6 +78,7 @@ class Task:
     device: str = "cpu"
     precision: str = "float32"
     is_private: bool = False
+    is_precision_given: bool = False
     path: Path | None = None
 
     def __post_init__(self) -> None:

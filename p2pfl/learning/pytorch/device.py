@@ -104,6 +104,21 @@ class Device:
         self.scaler = torch.GradScaler(self.device.type, enabled=is_scaled)
         self._rows_max: dict[bool, int] = {}
 
+    def widen(self, module: nn.Module) -> None:
+        """Convert the frozen values of half precision too, and compute in float32 from now on."""
+        with self.allocating("the model in float32", "leave --precision out"):
+            for tensor in (*module.parameters(), *module.buffers()):
+                if tensor.dtype in _HALF:
+                    tensor.data = tensor.data.float()
+        self._stored = None
+        self._training = None
+        self.scaler = torch.GradScaler(self.device.type, enabled=False)
+
+    @property
+    def has_half_base(self) -> bool:
+        """Whether frozen values have a half-precision type."""
+        return self._stored is not None
+
     def __str__(self) -> str:
         return f"{self.device}, {self._training or torch.float32}".replace("torch.", "")
 

@@ -96,6 +96,9 @@ class TorchLearner(Learner):
         self._set_training_mode()
         with user_errors("shared()", task.path):
             self._weights = ModuleWeights(module, task.shared, parts.facts, task.buffers)
+        if task.is_precision_given and task.precision == "float32" and self._device.has_half_base:
+            self._device.widen(module)  # only now, so that the base has one hash on all nodes
+            self._weights.accept_frozen()
         self.layout, self.has_private = self._weights.layout, self._weights.has_private
         self.summary = f"{self._weights.summary}{self._describe_modes()}; on {self._device}"
         self._forward = Forward(task, module)

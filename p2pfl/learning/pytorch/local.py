@@ -38,10 +38,16 @@ class LocalTensors:
     ) -> None:
         self._tensors = tensors
         self._shared = set(shared)
+        self._frozen = set(frozen)
         self._saved = dict.fromkeys(private)
         self._first_shapes = {name: tensors[name].shape for name in (*private, *frozen)}
         self._first_shapes |= {name: tensors[first].shape for name, first in tensors.tied.items()}
         self.watch = FrozenWatch(tensors.__getitem__, frozen)
+
+    @property
+    def thawed(self) -> set[str]:
+        """The names of frozen tensors that have changed."""
+        return self._frozen & self._saved.keys()
 
     def state(self, *, is_thorough: bool = False) -> State:
         """A copy of the values, and the names of tied ones; see `FrozenWatch.changed`.
@@ -69,8 +75,7 @@ class LocalTensors:
         reshaped = unpack_json(state[RESHAPED]) if RESHAPED in state else []
         self._follow_changes()
         for name in self._saved.keys() - set(names):
-            if name in self.watch.originals:  # it changed after this state was taken
-                self._tensors.assign(name, self.watch.originals[name].clone())
+            self._undo(name)
         restored = []
         for name in names:
             shape = shape_of(arrays, name)
@@ -82,6 +87,13 @@ class LocalTensors:
                 log.warning("saved '%s' %s no longer fits the model: dropped", name, shape)
         self._saved |= dict.fromkeys(restored)
         self.watch.forget(restored)
+
+    def _undo(self, name: str) -> None:
+        """Roll back a tensor that changed, or was made, after the restored state was taken."""
+        if name in self.watch.originals:
+            self._tensors.assign(name, self.watch.originals[name].clone())
+        elif name not in self._first_shapes and self._tensors.has(name):
+            self._tensors[name].detach().nan_to_num_(0.0, 0.0, 0.0)
 
     def _follow_changes(self, *, is_thorough: bool = False) -> None:
         self._saved |= dict.fromkeys(self._tensors.refresh())

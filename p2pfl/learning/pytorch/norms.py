@@ -15,6 +15,7 @@ from p2pfl.errors import TaskError
 from p2pfl.learning.pytorch.data import rows_of
 
 STATISTICS = ("running_mean", "running_var")
+_IS_HELD = "_p2pfl_is_held"
 
 
 def is_frozen(layer: nn.Module) -> bool:
@@ -23,21 +24,33 @@ def is_frozen(layer: nn.Module) -> bool:
     return bool(own) and not any(own)
 
 
-def hold_in_eval_mode(layers: Iterable[nn.Module]) -> ExitStack:
-    """Run these layers in eval mode while they are frozen, until the result is closed.
+def can_be_held(layer: nn.Module) -> bool:
+    """Whether `hold_in_eval_mode` works on a layer; TorchScript takes no hooks."""
+    has_statistics = all(getattr(layer, name, None) is not None for name in STATISTICS)
+    return has_statistics and is_frozen(layer) and not isinstance(layer, torch.jit.ScriptModule)
+
+
+def hold_in_eval_mode(layer: nn.Module) -> ExitStack:
+    """Run a layer in eval mode while it is frozen, until the result is closed.
 
     Trainers call `model.train()` before every step. A frozen layer would then normalise by each
     node's own batches, and the backbone would compute other features on every node.
     """
-    hooks = ExitStack()
-    for layer in layers:
-        hooks.enter_context(layer.register_forward_pre_hook(_leave_training_mode))
+    hooks = ExitStack()  # plain functions, so that the model can still be pickled
+    hooks.enter_context(layer.register_forward_pre_hook(_enter_eval_mode))
+    hooks.enter_context(layer.register_forward_hook(_leave_eval_mode, always_call=True))
     return hooks
 
 
-def _leave_training_mode(layer: nn.Module, _: Any) -> None:
+def _enter_eval_mode(layer: nn.Module, _: Any) -> None:
     if layer.training and is_frozen(layer):
+        vars(layer)[_IS_HELD] = True
         layer.training = False
+
+
+def _leave_eval_mode(layer: nn.Module, *_: Any) -> None:
+    if vars(layer).pop(_IS_HELD, False):
+        layer.training = True
 
 
 @contextmanager
@@ -79,9 +92,3 @@ def without_leftovers(batches: Iterable[Any]) -> Iterator[Any]:
         if rows > 1 or previous <= 1:
             yield batch
         previous = rows
-
-
-def can_be_held(layer: nn.Module) -> bool:
-    """Whether `hold_in_eval_mode` works on a layer; TorchScript takes no hooks."""
-    has_statistics = all(getattr(layer, name, None) is not None for name in STATISTICS)
-    return has_statistics and is_frozen(layer) and not isinstance(layer, torch.jit.ScriptModule)

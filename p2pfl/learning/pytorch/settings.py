@@ -18,12 +18,13 @@ from hashlib import shake_128
 
 import numpy as np
 import torch
+from blake3 import blake3
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from p2pfl.core.settings import SETTINGS_MAX, Kind, Setting, Settings, brief
 from p2pfl.errors import StateError
-from p2pfl.learning.pytorch.arrays import is_dense
+from p2pfl.learning.pytorch.arrays import bytes_of, is_dense
 from p2pfl.learning.pytorch.norms import STATISTICS
 from p2pfl.learning.pytorch.tensors import named_layers
 
@@ -62,15 +63,19 @@ class ModuleSettings:
         self._is_compared = is_compared
         self._held = held
         self._texts = [*(_labels(module) if has_shared_head else ()), *_options(module)]
+        self._start()
+
+    def _start(self) -> None:
         self._cycles = 0
-        self.current = Settings((*self._texts, *self._tensors())[:SETTINGS_MAX])
+        self._checksums = self._tensors()
+        self.current = Settings((*self._texts, *self._checksums)[:SETTINGS_MAX])
 
     def after_training(self) -> None:
         """Leave out the tensors that have changed; looks after cycles 1, 2, 4, 8 and so on."""
         self._cycles += 1
         if self._cycles.bit_count() == 1:
-            present = {*self._texts, *self._tensors()}
-            kept = tuple(one for one in self.current.items if one in present)
+            now = self._tensors()
+            kept = tuple(s for s in self.current.items if now.get(s) == self._checksums.get(s))
             self.current = Settings(kept, is_trained=True)
 
     def check(self, saved: Settings) -> None:
@@ -87,8 +92,7 @@ class ModuleSettings:
 
     def resume(self, saved: Settings) -> None:
         """Look again after the buffers were restored; warn of a draw that has not come back."""
-        self._cycles = 0
-        self.current = Settings((*self._texts, *self._tensors())[:SETTINGS_MAX])
+        self._start()
         for now, _ in self.current.differences(saved) if saved.is_trained else ():
             log.warning(
                 "%s is not saved and has other values than before the restart; make it a "
@@ -96,8 +100,9 @@ class ModuleSettings:
                 now.name,
             )
 
-    def _tensors(self) -> list[Setting]:
-        found = []
+    def _tensors(self) -> dict[Setting, bytes]:
+        """The tensors to compare, draws first, with a checksum that shows any change."""
+        found = {}
         for name, tensor, is_buffer in _constants(self._module):
             if not _looks_drawn(tensor) or not self._is_compared(name):
                 continue
@@ -106,13 +111,14 @@ class ModuleSettings:
             is_certain = is_buffer and (is_matrix or not tensor.is_floating_point())
             kind = Kind.DRAW if is_certain else Kind.CONSTANT
             title = brief(f"'{name}' {tuple(tensor.shape)}")
-            found.append(Setting(kind, title, sketch=_sketch(_sample(tensor))))
+            found[Setting(kind, title, sketch=_sketch(_sample(tensor)))] = _checksum(tensor)
         if self._held:
             parts = [getattr(layer, name).flatten() for layer in self._held for name in STATISTICS]
             values = torch.cat([part.float().cpu() for part in parts])
             sketch = _sketch(_sample(values[:: math.ceil(len(values) / _SAMPLED_VALUES)]))
-            found.insert(0, Setting(Kind.CONSTANT, "the statistics of frozen layers", "", sketch))
-        return sorted(found, key=lambda one: one.kind is not Kind.DRAW)
+            statistics = Setting(Kind.CONSTANT, "the statistics of frozen layers", sketch=sketch)
+            found = {statistics: _checksum(values), **found}
+        return dict(sorted(found.items(), key=lambda item: item[0].kind is not Kind.DRAW))
 
 
 def are_placeholders(labels: list[str]) -> bool:
@@ -182,6 +188,10 @@ def _looks_drawn(tensor: Tensor) -> bool:
     centred = values - values.mean()
     correlation = centred[1:] @ centred[:-1] / (centred @ centred)
     return bool(abs(correlation) < min(5 / math.sqrt(len(values)), 0.7))
+
+
+def _checksum(tensor: Tensor) -> bytes:
+    return blake3(bytes_of(tensor).cpu().numpy().data).digest(8)
 
 
 def _sample(tensor: Tensor) -> NDArray[np.float64]:

@@ -27,6 +27,7 @@ from p2pfl.errors import TaskError
 from p2pfl.learning.pytorch.arrays import bytes_of, is_dense, to_arrays
 from p2pfl.learning.pytorch.data import as_tensor
 from p2pfl.learning.pytorch.distributed import check_single_process
+from p2pfl.learning.pytorch.frozen import FrozenWatch
 from p2pfl.learning.pytorch.local import LocalTensors
 from p2pfl.learning.pytorch.norms import STATISTICS, can_be_held, hold_in_eval_mode
 from p2pfl.learning.pytorch.settings import ModuleSettings
@@ -95,7 +96,7 @@ class ModuleWeights:
         self._local = LocalTensors(self._tensors, self._private, self._frozen, travelling)
         held = [] if keeps_modes else self._statistics_to_hold(shared)
         self._held = list(dict.fromkeys(self._tensors.places[name][0] for name in held))
-        self._hooks: ExitStack | None = None
+        self._hooks: dict[nn.Module, ExitStack] | None = None
         self._settings = ModuleSettings(
             module,
             lambda name: name not in travelling and (shared is None or shared(name)),
@@ -121,12 +122,20 @@ class ModuleWeights:
     def hold(self) -> None:
         """Keep the statistics of frozen norm layers as they are, whatever mode the loop sets."""
         if self._hooks is None:
-            self._hooks = hold_in_eval_mode(self._held)
+            self._hooks = {layer: hold_in_eval_mode(layer) for layer in self._held}
+            self._release_moving_layers()
 
     def release(self) -> None:
         """Leave the modes to the loop again."""
-        if self._hooks is not None:
-            self._hooks.close()
+        for hooks in (self._hooks or {}).values():
+            hooks.close()
+
+    def _release_moving_layers(self) -> None:
+        """A layer whose weights change without gradients, as a mean teacher's do, is not frozen."""
+        if self._hooks:
+            moving = {self._tensors.places[name][0] for name in self._local.thawed}
+            for layer in moving & self._hooks.keys():
+                self._hooks[layer].close()
 
     # --- shared values --------------------------------------------------------------------------
 
@@ -186,6 +195,7 @@ class ModuleWeights:
             TaskError: a layer was replaced.
         """
         state = self._local.state(is_thorough=is_thorough)
+        self._release_moving_layers()
         if not self.settings.items:
             return state
         return {**state, SETTINGS: np.frombuffer(self.settings.encoded, np.uint8)}
@@ -206,6 +216,10 @@ class ModuleWeights:
         if 4 * self._size(self._frozen) > FROZEN_BYTES_MAX:
             return {}
         return {k: a for name in self._frozen for k, a in to_arrays(name, self[name]).items()}
+
+    def accept_frozen(self) -> None:
+        """Take the frozen values as they are now, after a conversion, for the unchanged ones."""
+        self._local.watch = FrozenWatch(self.__getitem__, self._frozen)
 
     def _statistics_to_hold(self, shared: Callable[[str], bool] | None) -> list[str]:
         """The statistics of frozen norm layers, unless `shared` singles them out as private.

@@ -1,5 +1,6 @@
 """The torch learner with what people bring: norms, frozen parts, loaders, schedules, devices."""
 
+import copy
 import math
 from functools import partial
 
@@ -413,6 +414,16 @@ def test_a_frozen_base_keeps_its_half_precision_under_a_float32_head():
     made = learner(lambda: module)
     assert math.isfinite(made.evaluate(made.initial() + delta(made)).loss)
     assert (module[0].weight.dtype, module[3].weight.dtype) == (torch.bfloat16, torch.float32)
+
+
+def test_float32_that_is_asked_for_applies_to_a_frozen_base_of_the_same_swarm():
+    module = backbone().bfloat16()
+    stored = learner(lambda: copy.deepcopy(module))
+    wide = learner(lambda: module, is_precision_given=True)
+    assert delta(wide).any()
+    assert (wide.layout, module[0].weight.dtype) == (stored.layout, torch.float32)
+    assert wide.summary.endswith("on cpu, float32")
+    assert "model:0.weight" not in wide.state()
 
 
 def with_memory_for(rows):

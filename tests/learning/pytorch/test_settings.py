@@ -1,5 +1,6 @@
 """What gives weights their meaning is equal on all nodes, or compared in words."""
 
+import io
 from types import SimpleNamespace
 
 import numpy as np
@@ -81,11 +82,11 @@ def test_a_nodes_own_statistics_are_not_compared_and_a_vector_is_only_reported()
 
 
 def test_a_random_buffer_that_training_changes_keeps_nodes_apart_only_until_then():
-    modules = [classifier(queue=torch.randn(8, 8)) for _ in range(2)]
+    modules = [classifier(queue=torch.randn(8, 999)) for _ in range(2)]
     ours, theirs = (ModuleWeights(module) for module in modules)
     found = compare(ours.settings, theirs.settings)
     assert (found.may_mix, found.text) == (False, "")
-    modules[0].queue.data[0] += 9
+    modules[0].queue.data[-1] += 9
     ours.after_training()
     assert compare(ours.settings, theirs.settings).may_mix
 
@@ -149,6 +150,19 @@ def test_a_loop_keeps_a_frozen_backbones_statistics_while_it_is_joined(shared, i
         module.train()(X)
         assert module[1].running_mean.any()
     assert not module[1]._forward_pre_hooks
+
+
+def test_the_norms_of_a_mean_teacher_go_on_measuring():
+    module = frozen_backbone()
+    weights = ModuleWeights(module, keeps_modes=False)
+    weights.hold()
+    torch.save(module, io.BytesIO())
+    module(X)
+    assert not module[1].running_mean.any()
+    module[1].weight.data.mul_(0.99)
+    weights.state()
+    module(X)
+    assert module[1].running_mean.any()
 
 
 def test_a_frozen_backbone_has_the_digest_of_release_0_2_and_other_statistics_are_reported():
