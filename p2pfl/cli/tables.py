@@ -31,7 +31,7 @@ _SHOWN_CLASSES = 6
 @click.command(
     epilog="""\b
 Examples:
-  p2pfl predict ~/.local/state/p2pfl/heart/laptop new.csv --out predictions.csv
+  p2pfl predict state new.csv --out predictions.csv
   p2pfl predict heart.safetensors new.xlsx --out predictions.csv
 """
 )
@@ -107,9 +107,9 @@ def predict(
 @click.command(
     epilog="""\b
 Examples:
-  p2pfl spec patients.csv --label disease --negative 0     then, at every site:
-  p2pfl node patients.csv --spec spec.toml
-  p2pfl spec ~/.local/state/p2pfl/heart/laptop             what a swarm has agreed on
+  p2pfl spec patients.csv --label disease --negative 0
+  p2pfl node patients.csv --spec spec.toml    at every site
+  p2pfl spec state                            what a swarm agreed on
 """
 )
 @click.argument("sources", metavar="TABLE...", nargs=-1, required=True, type=click.Path())

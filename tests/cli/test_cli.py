@@ -63,7 +63,7 @@ def test_help_lists_the_command_gives_an_example_and_explains_every_option(name:
 
 def test_every_key_of_the_first_level_is_an_option_or_a_table() -> None:
     tables = {"train", "gossip", "robust", "reputation", "membership", "limits", "stop"}
-    tables |= {"status", "throttle", "privacy"}
+    tables |= {"status", "throttle", "privacy", "table"}
     known = {param.name for param in COMMANDS["node"].params} | tables
     checkpoints = {"checkpoint_every_s", "checkpoint_share", "checkpoint_bytes_per_day"}
     assert set(DeviceConfig.model_fields) - known == checkpoints

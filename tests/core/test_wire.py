@@ -27,10 +27,12 @@ from p2pfl.core.messages import (
     CaughtUp,
     Exchange,
     Flow,
+    Holding,
     Model,
     ModelReply,
     NodeStatus,
     Packet,
+    Piece,
     Probe,
     Pull,
     QueryOutcome,
@@ -40,6 +42,8 @@ from p2pfl.core.messages import (
     Rumour,
     SignedDigest,
     Status,
+    Sync,
+    Synced,
     mismatch,
     payload_of,
 )
@@ -73,6 +77,10 @@ def payloads(draw: st.DrawFn) -> Encoded:
     return encode(draw(CODEC), vector, np.random.default_rng(0))
 
 
+DOCUMENT = NODE, st.just("summary"), COUNT
+INVENTORY = st.none() | st.lists(st.builds(Holding, *DOCUMENT, COUNT), max_size=3).map(tuple)
+PIECE = st.builds(Piece, *DOCUMENT, st.integers(0, 2**20), REAL, exactly(96), COUNT, st.binary())
+PIECES = st.lists(PIECE, max_size=2).map(tuple)
 BODIES: dict[type, st.SearchStrategy[Body]] = {
     Exchange: st.builds(
         Exchange,
@@ -100,6 +108,8 @@ BODIES: dict[type, st.SearchStrategy[Body]] = {
     Refused: st.builds(Refused, st.sampled_from(Reason), st.text(max_size=99)),
     Ack: st.builds(Ack, AGE, COUNT),
     Model: st.builds(Model, AGE, st.none() | payloads()),
+    Sync: st.builds(Sync, exactly(16), INVENTORY, PIECES),
+    Synced: st.builds(Synced, exactly(16), INVENTORY, PIECES),
 }
 RUMOUR = st.builds(
     Rumour,
