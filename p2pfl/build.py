@@ -75,6 +75,7 @@ from p2pfl.redaction import misplaced_secret
 from p2pfl.tables.reading import is_table
 
 if TYPE_CHECKING:
+    from p2pfl.tables.scaled_task import ScaledTask
     from p2pfl.tables.task import TableTask
 
 log = logging.getLogger(__name__)
@@ -111,7 +112,7 @@ class Prepared:
         recipe: the `TASK_OPTIONS` as JSON; empty without a task.
         budget: of a private node; the one thing that is open, until `assemble` ends.
         follower: replaces the node when the swarm agrees on another model.
-        table: the task, if that is a table.
+        table: the task, if that is a table or is scaled like one.
     """
 
     config: DeviceConfig
@@ -124,7 +125,7 @@ class Prepared:
     recipe: str = ""
     budget: BudgetFile | None = None
     follower: Follower | None = None
-    table: TableTask | None = None
+    table: TableTask | ScaledTask | None = None
 
     def with_learner(self, learner: Learner) -> Prepared:
         """The same node with another model."""
@@ -192,13 +193,11 @@ def prepare(
         )
     seed = secrets.randbits(63) if config.seed is None else config.seed
     recipe, label = "", config.privacy.data
-    table = follower = None
+    table: TableTask | ScaledTask | None = None
     if make_learner is None and is_table(config.task):
         from p2pfl.tables.task import TableTask
 
         table = TableTask(config, seed, _likely_state_path(config))
-        make_learner = table.first_learner
-        follower = table.follower
         label = label or Path(config.task).name
     elif config.table != TableConfig():
         option = min(config.table.model_fields_set).replace("_", "-")
@@ -208,9 +207,18 @@ def prepare(
         make_learner = partial(
             build_learner, task, swarm=config.swarm, seed=seed, shard=shard, threads=config.threads
         )
+        if task.swarm_scaling:
+            from p2pfl.tables.scaled_task import ScaledTask
+
+            table = ScaledTask(task, shard, config, seed, _likely_state_path(config))
         located = config.model_copy(update={"task": str(task.path or task.name)})
         recipe = located.model_dump_json(include={"swarm", "privacy", *TASK_OPTIONS})
         label = label or task.name + (f"-{shard.index + 1}-of-{shard.count}" if shard else "")
+    follower = None
+    if table is not None:
+        make_learner = table.first_learner
+        follower = table.follower
+    assert make_learner is not None
     check_config(config)  # after the task file, which may register rules and codecs
     with ExitStack() as on_error:
         budget = mechanism = None

@@ -113,6 +113,7 @@ def export(
     def run_task(found: CheckpointFile) -> Checkpoint:
         from p2pfl.build import load_task, task_config
         from p2pfl.learning.personal import fine_tune
+        from p2pfl.learning.scaling import Scaling
         from p2pfl.learning.task import prepare
 
         config = task_config(state_dir, task)
@@ -121,6 +122,7 @@ def export(
             echo(
                 "--mine adds no noise: epsilon does not cover this model, so keep it here", err=True
             )
+        loaded = replace(loaded, scaling_in_use=Scaling.of_model(found.about))
         parts = prepare(loaded, config.swarm, config.threads)
         tuned.append(fine_tune(parts, shard, found.saved, found.about["layout"], steps * mine))
         if pretrained:

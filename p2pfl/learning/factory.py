@@ -36,6 +36,7 @@ from p2pfl.learning.loading import (
 from p2pfl.learning.numpy_learner import NumpyLearner, NumpyModel
 from p2pfl.learning.partition import Shard
 from p2pfl.learning.private import Mechanism
+from p2pfl.learning.scaling import Scaling
 from p2pfl.learning.task_type import Task
 from p2pfl.learning.user_code import UserLearner, user_errors
 from p2pfl.learning.validation import describe
@@ -185,6 +186,12 @@ def prepare(
     given, ids = call_data(task, "train_data", is_start=True)
     train, schema = checked(task, "train_data", given)
     del given
+    if task.swarm_scaling and task.scaling_in_use is None:
+        if task.is_private:
+            raise TaskError(f"{task.name}: swarm_scaling would reveal records; scale by constants")
+        scaling = Scaling.of(train, task.name)
+        task = replace(task, scaling_in_use=scaling)
+        train = scaling.apply(train, task.name)
     if ids is not None:
         train, ids = private_data.with_labels(train, ids)
     test, _ = read_data(task, "test_data", schema)
@@ -200,6 +207,8 @@ def prepare(
     with user_errors("preprocessing()", task.path):
         preprocessing = setting_value(task.preprocessing)
         facts = schema.facts(preprocessing)
+    if task.scaling_in_use is not None:
+        facts |= task.scaling_in_use.facts()
     revealing = private_data.revealing_names(task, schema, preprocessing)
     if task.is_private and not revealing:
         private_data.warn_of_computed_names(task, schema)

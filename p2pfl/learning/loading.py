@@ -57,7 +57,10 @@ def checked(task: Task, name: str, given: Any, schema: Schema | None = None) -> 
         found = Schema.of(given, setting_value(task.classes))
         if schema is not None:
             schema.check(found, given, where)
-        return as_data(given, function, schema or found, where), schema or found
+        data = as_data(given, function, schema or found, where)
+    if task.scaling_in_use is not None:
+        data = task.scaling_in_use.apply(data, where)
+    return data, schema or found
 
 
 def setting_value(setting: Any) -> Any:

@@ -23,7 +23,15 @@ from p2pfl.learning.task_type import REQUIRED, Task
 from p2pfl.learning.user_code import user_errors
 from p2pfl.learning.workers import module_name
 
-_NOT_IN_FILES = {"name", "path", "device", "precision", "is_private", "is_precision_given"}
+_NOT_IN_FILES = {
+    "scaling_in_use",
+    "name",
+    "path",
+    "device",
+    "precision",
+    "is_private",
+    "is_precision_given",
+}
 
 
 def find_task(text: str, *, allow_code: bool = False) -> Task:

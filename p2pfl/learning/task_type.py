@@ -10,6 +10,7 @@ from typing import Any
 
 from p2pfl.core.fields import brief_repr
 from p2pfl.errors import TaskError
+from p2pfl.learning.scaling import Scaling
 from p2pfl.learning.validation import Arrays, Metrics
 from p2pfl.ports import Learner
 
@@ -43,6 +44,8 @@ class Task:
         columns: with privacy, the names of a table's columns that are used, and are public.
         record_ids: with privacy, () or (what `train_data` gave) -> an id for each record, which
             stays with it; a record with a new id gets a budget of its own.
+        swarm_scaling: x is standardised by each column's mean and deviation over all sites.
+        scaling_in_use: those figures; set by the node, not in the file.
         reload_every_s: pause after which `train_data` is called again, > 0.
         device, precision: where and how a torch model trains; chosen per node, not in the file.
         is_private: it is trained with differential privacy; likewise.
@@ -74,6 +77,8 @@ class Task:
     preprocessing: Any = None
     columns: Any = None
     record_ids: Any = None
+    swarm_scaling: bool = False
+    scaling_in_use: Scaling | None = None
     reload_every_s: float | None = None
     device: str = "cpu"
     precision: str = "float32"

@@ -1,0 +1,148 @@
+"""From files to predictions, with real nodes on loopback and the commands."""
+
+import asyncio
+import csv
+import json
+from contextlib import AsyncExitStack
+
+import numpy as np
+import pytest
+
+import p2pfl
+from p2pfl.errors import ConfigError, StateError
+from p2pfl.lan.storage.kept_models import list_models
+from p2pfl.tables import follower
+from p2pfl.tables.spec_file import read_spec
+from tests.cli.commands import json_output, output, refusal
+from tests.tables.made_up import patients, write
+
+LOCAL = {"bind": "127.0.0.1", "mdns": False, "page": False}
+STATE = {"label": "state", "ignore": "cost"}
+SCALED_TASK = """
+import numpy as np
+from p2pfl.learning.numpy_learner import MLP
+swarm_scaling = True
+x = np.random.default_rng(0).normal({mean}, 1, (100, 2))
+def model(): return MLP(2, 2)
+def train_data(): return x, (x[:, 0] > 1000).astype(int)
+test_data = train_data
+"""
+
+
+@pytest.fixture(autouse=True)
+def quick_decisions(monkeypatch):
+    monkeypatch.setattr(follower, "_QUIET_S", 0.2)
+
+
+def start(task, **options):
+    return p2pfl.start_node(task=str(task), state_dir=task.with_suffix(""), **LOCAL, **options)
+
+
+def train(task, **options):
+    async def run():
+        async with start(task, cycles=8, train={"steps_max": 60}, **options) as node:
+            await node.stopped()
+            return node.node
+
+    return asyncio.run(run())
+
+
+async def mix(*tasks, **options):
+    """Run nodes until they exchange models; return them."""
+    async with AsyncExitStack() as stack, asyncio.timeout(90):
+        first = await stack.enter_async_context(start(tasks[0], **options))
+        second = await stack.enter_async_context(start(tasks[1], peer=first.address, **options))
+        while not all(one.node.state.mixes for one in (first, second)):  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+    return first.node, second.node
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory):
+    table = write(tmp_path_factory.mktemp("site") / "a.csv", patients(300))
+    train(table, missing="pulse=-9", **STATE)
+    return table.with_suffix("")
+
+
+def test_two_sites_with_other_classes_agree_keep_their_earlier_models_and_resume(tmp_path):
+    east = write(tmp_path / "east.csv", patients(100, wards=["east"]))
+    west = write(tmp_path / "west.csv", patients(100, 1, wards=["west"], severe=True))
+    first, second = asyncio.run(mix(east, west, **STATE))
+    assert first.layout == second.layout
+    assert p2pfl.load(tmp_path / "east").classes.tolist() == ["ill", "severe", "well"]
+    earlier = [m for m in list_models(tmp_path / "east").models if m.layout != first.layout.digest]
+    assert p2pfl.load(tmp_path / "east", earlier[0].id).classes.tolist() == ["ill", "well"]
+    resumed = train(east, **STATE)
+    assert (resumed.layout, resumed.id) == (first.layout, first.id)
+    with pytest.raises(StateError, match="do not fit this node"):
+        train(east, label="cost")
+
+
+def test_python_tasks_agree_on_one_scaling_and_resume_with_it(tmp_path):
+    tasks = tmp_path / "low_site.py", tmp_path / "high_site.py"
+    for task, mean in zip(tasks, (990, 1010), strict=True):
+        task.write_text(SCALED_TASK.format(mean=mean))
+    first, _ = asyncio.run(mix(*tasks))
+    scaling = json.loads(first.layout.facts["scaling"])
+    assert scaling["mean"] == pytest.approx([1000, 1000], abs=0.3)
+    assert scaling["deviation"] == pytest.approx([10, 10], abs=0.3)
+    assert train(tasks[0]).layout == first.layout
+
+
+def test_a_private_site_needs_a_pinned_spec_and_publishes_no_summary(tmp_path):
+    table = write(tmp_path / "a.csv", patients(300))
+    privacy = {"epsilon": 3, "members": 1, "hours": 0, "directory": str(tmp_path / "budgets")}
+    for options in ({"privacy": privacy}, {"fault_model": "byzantine"}):
+        with pytest.raises(ConfigError, match="needs a pinned spec"):
+            train(table, **STATE, **options)
+    output("spec", table, "--label", "state", "--ignore", "cost", "--out", tmp_path / "spec.toml")
+    node = train(table, spec=tmp_path / "spec.toml", privacy=privacy)
+    assert node.trainer.learner.budget.spent > 0
+    assert [document.name for document in node.documents.store] == ["spec"]
+
+
+@pytest.mark.parametrize("suffix", [".safetensors", ".npz"])
+def test_an_exported_file_predicts_as_its_state_directory(model, tmp_path, suffix):
+    exported = tmp_path / f"model{suffix}"
+    output("export", model, exported)
+    rows = [{"AGE": 79, "ward": "West", "pulse": -9}, {"AGE": 21, "ward": "east", "pulse": None}]
+    loaded = p2pfl.load(exported)
+    assert loaded.predict(rows).tolist() == ["ill", "well"]
+    without_pulse = [row | {"pulse": None} for row in rows]
+    assert np.array_equal(
+        loaded.predict_proba(rows), p2pfl.load(model).predict_proba(without_pulse)
+    )
+    data = bytearray(exported.read_bytes())
+    data[len(data) // 2] ^= 1
+    exported.write_bytes(data)
+    with pytest.raises(StateError, match="damaged"):
+        p2pfl.load(exported)
+
+
+def test_predictions_keep_the_rows_their_format_and_their_text(model, tmp_path):
+    new, out = tmp_path / "new.csv", tmp_path / "out.csv"
+    new.write_text("note;pulse;ward;age\n=1+1;-9;west;79,5\nJörg;70;north;20,5\n", encoding="utf-8")
+    said = output("predict", model, new, "--out", out)
+    assert "'north', in 1 of 2 rows" in said
+    lines = out.read_text(encoding="utf-8-sig").splitlines()
+    header, first, second = csv.reader(lines, delimiter=";")
+    assert header[4:] == ["prediction", "probability_ill", "probability_well"]
+    assert first[:5] == ["'=1+1", "-9", "west", "79,5", "ill"]
+    assert (second[0], second[4], second[6][:2]) == ("Jörg", "well", "0,")
+    assert "exists" in refusal("predict", model, new, "--out", out)
+    assert "is the input" in refusal("predict", model, new, "--out", new, "--overwrite")
+    new.write_text("pulse,ward\n70,east\n")
+    assert "'age'" in refusal("predict", model, new)
+
+
+def test_the_spec_of_a_model_can_be_pinned(model, tmp_path):
+    output("spec", model, "--out", tmp_path / "spec.toml")
+    assert read_spec(tmp_path / "spec.toml") == p2pfl.load(model).spec
+
+
+def test_the_samples_train_and_predict(tmp_path):
+    north, *_, new = json_output("samples", tmp_path)["files"]
+    train(tmp_path / north, label="diagnosis")
+    found = json_output("predict", tmp_path / "north", new, "--out", tmp_path / "out.csv")
+    assert (found["rows"], set(found["classes"])) == (20, {"benign", "malignant"})
+    assert "exists" in refusal("samples", tmp_path)
