@@ -101,19 +101,11 @@ def a_life(rng, has_ids, is_valid):
     return life
 
 
-@pytest.mark.parametrize("has_ids", [False, True])
-@pytest.mark.parametrize(
-    ("model", "seed"), [*(("numpy", seed) for seed in range(12)), ("torch", 0), ("torch", 4)]
-)
-def test_one_record_moves_each_sum_by_one_clip_and_all_of_them_by_its_budget(
-    model, seed, has_ids, tmp_path, monkeypatch
-):
-    monkeypatch.setattr("os.fsync", lambda _: None)
-    target = (VALID + INVALID)[seed % 6]
-    life = a_life(np.random.default_rng(seed), has_ids, target in VALID)
-    with_it = Device(tmp_path / "with", MODELS[model], seed)
+def check(life, target, folder, model="numpy", seed=0):
+    """Each release moves by one clip at most, and all of them together by the record's budget."""
+    with_it = Device(folder / "with", MODELS[model], seed)
     with_it.live(life, target)
-    without = Device(tmp_path / "without", MODELS[model], seed, iter(with_it.counts))
+    without = Device(folder / "without", MODELS[model], seed, iter(with_it.counts))
     without.live(life, None)
 
     assert len(with_it.releases) > 3
@@ -124,3 +116,34 @@ def test_one_record_moves_each_sum_by_one_clip_and_all_of_them_by_its_budget(
         assert moved <= 1
         mu_squared += (moved / sigma) ** 2
     assert mu_squared <= sigma_for(3, 1e-5, 1) ** -2
+
+
+@pytest.fixture(autouse=True)
+def quick_disk(monkeypatch):
+    monkeypatch.setattr("os.fsync", lambda _: None)
+
+
+@pytest.mark.parametrize("has_ids", [False, True])
+@pytest.mark.parametrize(
+    ("model", "seed"), [*(("numpy", seed) for seed in range(12)), ("torch", 0), ("torch", 4)]
+)
+def test_one_record_stays_within_its_bounds_in_any_life(model, seed, has_ids, tmp_path):
+    target = (VALID + INVALID)[seed % 6]
+    life = a_life(np.random.default_rng(seed), has_ids, target in VALID)
+    check(life, target, tmp_path, model, seed)
+
+
+def twins(number):
+    return [(at, [1, 0, 1], 0) for at in range(number)]
+
+
+@pytest.mark.parametrize("others", range(1, 8))
+def test_one_record_never_decides_whether_the_others_of_its_arrival_begin(others, tmp_path):
+    life = [(twins(40), None, (True, 3), 3), (twins(40 + others), 40, None, 3)]
+    check(life, VALID[0], tmp_path)
+
+
+@pytest.mark.parametrize("had_ids", [False, True])
+def test_gaining_or_losing_ids_gives_no_second_budget(had_ids, tmp_path):
+    life = [(twins(40), 0, (had_ids, 3), 3), (twins(40), 0, (not had_ids, 3), 3)]
+    check(life, ([1, 0, 1], 0), tmp_path)
