@@ -5,6 +5,7 @@ import asyncio
 import numpy as np
 import pytest
 
+from p2pfl.core.messages import Model, Pull, Refused
 from p2pfl.core.settings import Kind, Setting, Settings
 from p2pfl.errors import WireError
 from tests.node.swarm import targets, virtual
@@ -31,6 +32,14 @@ async def test_only_nodes_with_equal_settings_mix(swarm, caplog):
     assert "does not mix with us: other scale: yours '8', theirs '1'" in caplog.text
     assert caplog.text.count("other scale") == 4
     assert "yours '1', theirs '8'" in first.responder.status()["warnings"][0]
+
+
+@virtual
+async def test_a_model_with_other_settings_cannot_be_pulled(swarm):
+    ours, same, odd = start(swarm, scale("1"), scale("1"), scale("8"))
+    await asyncio.sleep(3)
+    assert isinstance((await same.rpc.call(ours.id, Pull("float32"))).body, Model)
+    assert isinstance((await odd.rpc.call(ours.id, Pull("float32"))).body, Refused)
 
 
 @virtual

@@ -33,18 +33,23 @@ class Moments:
         self.is_stale = False
         self._is_wanted = True
         self._arrays: State = {}
+        self._viewed: object = None
 
     def capture(self, optimizer: Any, *, must_copy: bool = False) -> None:
         """Note the moments; call it between two steps, while no other thread computes."""
         if not getattr(optimizer, "state", None):
             self._arrays = {}
+            self._viewed = None
             self.is_stale = False
             return
         tensors: list[Tensor] = []
         index = [_signature(optimizer), encode(optimizer.state_dict()["state"], tensors)]
-        self.is_stale = not (must_copy or self._is_wanted or all(map(is_viewable, tensors)))
-        if self.is_stale:
+        is_viewed = all(map(is_viewable, tensors))
+        self.is_stale = not (is_viewed or must_copy or self._is_wanted)
+        viewed = (index, [tensor.data_ptr() for tensor in tensors]) if is_viewed else None
+        if self.is_stale or (is_viewed and viewed == self._viewed):
             return
+        self._viewed = viewed
         arrays = {f"{OPTIMIZER}index": pack_json(index)}
         for number, tensor in enumerate(tensors):
             arrays |= to_arrays(f"{OPTIMIZER}{number}", tensor)

@@ -106,9 +106,10 @@ class ModuleSettings:
         for name, tensor, is_buffer in _constants(self._module):
             if not _looks_drawn(tensor) or not self._is_compared(name):
                 continue
-            # a vector or a plain attribute may as well hold this node's own data
+            # a vector, a mask or a plain attribute may as well hold this node's own data
             is_matrix = sum(size > 1 for size in tensor.shape) > 1
-            is_certain = is_buffer and (is_matrix or not tensor.is_floating_point())
+            is_table = is_matrix or not tensor.is_floating_point()
+            is_certain = is_buffer and is_table and not _is_mask(_sample(tensor))
             kind = Kind.DRAW if is_certain else Kind.CONSTANT
             title = brief(f"'{name}' {tuple(tensor.shape)}")
             found[Setting(kind, title, sketch=_sketch(_sample(tensor)))] = _checksum(tensor)
@@ -175,19 +176,22 @@ def _constants(module: nn.Module) -> Iterator[tuple[str, Tensor, bool]]:
 
 
 def _looks_drawn(tensor: Tensor) -> bool:
-    """Whether neighbouring values are uncorrelated, and mostly distinct or of both signs."""
+    """Whether neighbouring values vary, and are uncorrelated."""
     is_readable = is_dense(tensor) and not (tensor.is_meta or tensor.is_quantized)
     if not is_readable or nn.parameter.is_lazy(tensor) or tensor.numel() < _LEAST_VALUES:
         return False
     values = _sample(tensor)
-    if not np.isfinite(values).all():
-        return False
-    first = values[:64]
-    if 4 * len(np.unique(first)) < 3 * len(first) and not values.min() < 0 < values.max():
+    if not np.isfinite(values).all() or values.min() == values.max():
         return False
     centred = values - values.mean()
     correlation = centred[1:] @ centred[:-1] / (centred @ centred)
     return bool(abs(correlation) < min(5 / math.sqrt(len(values)), 0.7))
+
+
+def _is_mask(values: NDArray[np.float64]) -> bool:
+    """Whether values repeat and have one sign, as those of a mask or an adjacency matrix do."""
+    first = values[:64]
+    return 4 * len(np.unique(first)) < 3 * len(first) and not values.min() < 0 < values.max()
 
 
 def _checksum(tensor: Tensor) -> bytes:

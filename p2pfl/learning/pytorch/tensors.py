@@ -66,8 +66,11 @@ class NamedTensors:
         """
         if self.has(name):
             present = self[name]
-            value = converted(value, present)
-            if is_dense(present) and present.shape == value.shape:
+            if value.is_floating_point() == present.is_floating_point():
+                value = converted(value, present)
+            else:  # a buffer that began as an integer 0, say
+                value = value.to(present.device)
+            if is_dense(present) and (present.shape, present.dtype) == (value.shape, value.dtype):
                 present.copy_(value)
             elif isinstance(present, nn.Parameter):
                 present.data = value

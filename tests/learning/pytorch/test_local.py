@@ -25,6 +25,7 @@ class Net(nn.Module):
         self.head = nn.Linear(6, 3)
         self.average = nn.Linear(6, 3).requires_grad_(False)
         self.register_buffer("seen", torch.zeros(0))
+        self.register_buffer("total", torch.tensor(0))
         self.register_buffer("lazy", None)
         self.register_buffer("edges", torch.eye(4).to_sparse())
         self.register_buffer("low", torch.zeros(2))
@@ -48,6 +49,7 @@ def new_parameter(net):
 
 def grown(net):
     net.seen = torch.cat([net.seen, torch.ones(1)])
+    net.total = net.total + 0.25
 
 
 def set_late(net):

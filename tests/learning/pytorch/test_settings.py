@@ -73,12 +73,15 @@ def test_a_random_buffer_is_compared_up_to_rounding(draw):
     assert verdict(classifier(B=one), classifier(B=other), shared=lambda n: n != "B").may_mix
 
 
-def test_a_nodes_own_statistics_are_not_compared_and_a_vector_is_only_reported():
+def test_a_nodes_own_statistics_are_not_compared_and_a_vector_or_mask_is_only_reported():
     one, other = np.random.default_rng(0).normal(size=(2, 64))
     assert ModuleWeights(classifier(mean=one)).settings == ModuleWeights(classifier()).settings
     found = verdict(classifier(phase=one), classifier(phase=other))
     assert found.may_mix
     assert "'phase'" in found.text
+    found = verdict(*(classifier(mask=values.reshape(8, 8) > 0) for values in (one, other)))
+    assert found.may_mix
+    assert "'mask'" in found.text
 
 
 def test_a_random_buffer_that_training_changes_keeps_nodes_apart_only_until_then():
