@@ -6,36 +6,30 @@ Once `join` has returned, only the loop's own thread touches the model.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import math
 import os
 import sys
 import threading
-from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator
-from concurrent.futures import CancelledError, Future
-from contextlib import contextmanager, suppress
-from dataclasses import replace
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from p2pfl.build import (
     TASK_OPTIONS,
     Prepared,
-    RunningNode,
-    banner,
     config_from_options,
     prepare,
-    run_node,
     state_path,
 )
-from p2pfl.config import StopConfig
 from p2pfl.errors import ConfigError
 from p2pfl.learning.data import Schema, as_data
 from p2pfl.learning.loop_learner import ArrayWeights, LoopLearner
 from p2pfl.learning.private import Mechanism
 from p2pfl.learning.private_data import revealing_values
 from p2pfl.learning.task import is_module
+from p2pfl.loop_thread import SYNC_TIMEOUT_S, WATCH_S, NodeThread
 from p2pfl.ports import Evaluation
 
 if TYPE_CHECKING:
@@ -43,11 +37,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
-SYNC_TIMEOUT_S = 10.0
-"""How long `Swarm.sync` waits for the node, and again for its exchanges."""
-_SYNC_ROUNDS = 2
-_WATCH_S = 0.1
 _DEFAULTS = {"task": "a training loop", "train": {"cycle_min_s": 0.04}}
 _FOR_TASKS = (*TASK_OPTIONS, "step_s", "nice")
 
@@ -216,7 +205,7 @@ class Swarm:
         if spending is None:
             raise ConfigError('swarm.private_backward() needs join(..., privacy={"epsilon": 3})')
         while thread.is_running and not (spending.is_over or thread.is_finished):
-            if cast("PrivateLoop", self._learner).backward(self._state, _WATCH_S):
+            if cast("PrivateLoop", self._learner).backward(self._state, WATCH_S):
                 return True
             if not (self._quiet or spending.is_stepping) and told != spending.activity:
                 sys.stderr.write(f"privacy: {(told := spending.activity)}\n")
@@ -355,88 +344,3 @@ def _close_all() -> None:
             swarm.close()
         except Exception:  # the loop may have died of a broken accelerator
             log.exception("the last steps could not be saved")
-
-
-class NodeThread:
-    """Runs a node on an event loop in its own thread; the constructor waits until it is up.
-
-    Attributes:
-        running: the node.
-        banner: describes it to the user.
-        is_running: it has not begun to stop.
-        is_finished: a stop condition holds; the loop then closes the node, with its last steps.
-        pid: of the process that it runs in.
-
-    Raises:
-        P2pflError: as `build.assemble`.
-    """
-
-    running: RunningNode
-    banner: str
-
-    def __init__(self, ready: Prepared, learner: LoopLearner) -> None:
-        self.is_running, self.pid = False, os.getpid()
-        self.is_finished, self._learner, self._until = False, learner, ready.config.stop
-        self._ready = replace(ready, config=ready.config.model_copy(update={"stop": StopConfig()}))
-        self._up, self._stop = Future[None](), Future[None]()
-        self._thread = threading.Thread(target=self._main, name="p2pfl-node", daemon=True)
-        self._thread.start()
-        try:
-            self._up.result()
-        except BaseException:
-            self.stop()
-            raise
-
-    def call(self, function: Callable[[], Coroutine[Any, Any, T]], more_s: float = 0) -> T | None:
-        """Run a coroutine on the node's loop; None if the node has stopped, or on a timeout."""
-        if self.is_running:
-            with suppress(CancelledError, TimeoutError):
-                return asyncio.run_coroutine_threadsafe(function(), self._loop).result(
-                    SYNC_TIMEOUT_S + more_s
-                )
-        return None
-
-    async def exchange(self) -> None:
-        """Mix with some neighbours, and wait for the exchanges that are in flight."""
-        node = self.running.node
-        for _ in range(_SYNC_ROUNDS):
-            while node.state.open_exchanges.in_flight:  # noqa: ASYNC110 (the core has no events)
-                await asyncio.sleep(0.005)
-            await node.initiator.after_cycle()
-
-    def stop(self) -> None:
-        """Shut the node down, and wait for that."""
-        self._stop.cancel()
-        self._thread.join()
-
-    def _main(self) -> None:
-        try:
-            with suppress(asyncio.CancelledError):
-                asyncio.run(self._run())
-        except Exception as error:
-            if self._up.done():
-                log.exception("the node has failed; training goes on alone")
-            else:
-                self._up.set_exception(error)
-        finally:
-            self._learner.close()
-
-    async def _run(self) -> None:
-        self._loop, stop = asyncio.get_running_loop(), asyncio.wrap_future(self._stop)
-        async with run_node(self._ready) as self.running:
-            self.banner, self.is_running = banner(self.running, self._ready), True
-            self._up.set_result(None)
-            node, until = self.running.node, self._until
-            last_cycle = node.trainer.cycles + (until.cycles or math.inf)
-            try:
-                while not stop.done():
-                    self._learner.has_peers = len(node.members.verified()) > 1
-                    accuracy = getattr(node.trainer.evaluation, "accuracy", None) or 0.0
-                    self.is_finished |= (
-                        node.trainer.cycles >= last_cycle
-                        or node.clock() - node.started_at >= 60 * (until.minutes or math.inf)
-                        or accuracy >= (until.target_accuracy or math.inf)
-                    )
-                    await asyncio.wait([stop], timeout=_WATCH_S)
-            finally:
-                self.is_running = False
