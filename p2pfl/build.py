@@ -70,7 +70,7 @@ from p2pfl.learning.slow_device import SlowDevice
 from p2pfl.learning.task import Task, build_learner, find_task, with_hyperparameters
 from p2pfl.node import Node, check_config
 from p2pfl.node.status import describe
-from p2pfl.ports import Discovery, Journal, Learner, Transport
+from p2pfl.ports import Checkpoint, Discovery, Journal, Learner, Transport
 from p2pfl.redaction import misplaced_secret
 from p2pfl.tables.reading import is_table
 
@@ -113,6 +113,7 @@ class Prepared:
         budget: of a private node; the one thing that is open, until `assemble` ends.
         follower: replaces the node when the swarm agrees on another model.
         table: the task, if that is a table or is scaled like one.
+        choose_start: returns what the node starts from in place of its checkpoint.
     """
 
     config: DeviceConfig
@@ -126,6 +127,7 @@ class Prepared:
     budget: BudgetFile | None = None
     follower: Follower | None = None
     table: TableTask | ScaledTask | None = None
+    choose_start: Callable[[Checkpoint | None, KeptModels], Checkpoint | None] | None = None
 
     def with_learner(self, learner: Learner) -> Prepared:
         """The same node with another model."""
@@ -358,6 +360,8 @@ async def assemble(
             convert_checkpoint(path, checkpoints, learner, ready.follower)
         saved = checkpoints.load()
         models = KeptModels(path, checkpoints, config.kept_models_bytes)
+        if ready.choose_start is not None:
+            saved = ready.choose_start(saved, models)
         checkpoints.save_frozen(learner.frozen)
         state_files.save_task(path, ready.recipe)
         stack.callback(journal.close)
@@ -452,8 +456,13 @@ class RunningNode:
         return describe(self.node)
 
     def weights(self) -> dict[str, NDArray[np.float32]]:
-        """A copy of the model's shared values: float32 arrays by their names."""
-        return self.node.layout.arrays(self.node.state.x.copy())
+        """A copy of the model's shared values: float32 arrays by their names.
+
+        Once the node has stopped, they are the swarm's result, as `p2pfl export` would give it.
+        """
+        node = self.node
+        x = node.keeper.final_weights() if node.keeper and self._task.done() else node.state.x
+        return node.layout.arrays(x.copy())
 
     async def stopped(self) -> str:
         """Wait for a stop condition (`cycles`, `minutes`, `target_accuracy`); return the reason."""

@@ -13,6 +13,7 @@ import sys
 import threading
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -23,20 +24,28 @@ from p2pfl.build import (
     prepare,
     state_path,
 )
+from p2pfl.core.messages import AGE_MAX
+from p2pfl.core.parameters import Vector
+from p2pfl.core.provenance import BEST, LATEST, SHARED, Provenance, contributors_text
 from p2pfl.errors import ConfigError
 from p2pfl.learning.data import Schema, as_data
-from p2pfl.learning.loop_learner import ArrayWeights, LoopLearner
+from p2pfl.learning.loop_learner import ArrayWeights, LoopLearner, as_list
 from p2pfl.learning.private import Mechanism
 from p2pfl.learning.private_data import revealing_values
 from p2pfl.learning.task import is_module
+from p2pfl.loop_start import LoopStart
 from p2pfl.loop_thread import SYNC_TIMEOUT_S, WATCH_S, NodeThread
-from p2pfl.ports import Evaluation
+from p2pfl.ports import Checkpoint, Evaluation
+from p2pfl.text import one_line
 
 if TYPE_CHECKING:
     from p2pfl.learning.pytorch.private import PrivateLoop
+    from p2pfl.node.keeper import Keeper
 
 log = logging.getLogger(__name__)
 
+_LOAD_S = 120.0
+"""How long a kept model may take to be written and read."""
 _DEFAULTS = {"task": "a training loop", "train": {"cycle_min_s": 0.04}}
 _FOR_TASKS = (*TASK_OPTIONS, "step_s", "nice")
 
@@ -57,6 +66,9 @@ def join(
     loss: Callable[[Any, Any], Any] | None = None,
     key: str | None = None,
     join: str | None = None,
+    resume: bool | None = None,
+    age: int = 0,
+    result: str | None = None,
     quiet: bool = False,
     **options: Any,
 ) -> Swarm:
@@ -68,21 +80,27 @@ def join(
             optimizer.step()
             swarm.step()
 
-    If this device was in the swarm before, model and optimizer continue from its checkpoint. The
-    node saves and leaves when the program ends, or on `Swarm.close`. A second call with the same
-    swarm and name replaces the first node.
+    If this device was in the swarm before, model and optimizer continue from its checkpoint, unless
+    the program has loaded other weights of that training. The node saves and leaves when the
+    program ends, or on `Swarm.close`. A second call with the same swarm and name replaces the first
+    node.
 
     Args:
         swarm: nodes of one swarm find each other and mix; "default" if None.
         model: a torch module, on any device; or the initial arrays for `Swarm.mix`. If None, the
             node starts with the first call of `Swarm.mix`.
-        optimizer: the module's torch optimizer; its moments are saved, and never sent.
+        optimizer: the module's torch optimizer, or a list of all; their moments are saved, and
+            never sent.
         shared: (name) -> whether that parameter travels; by default all trained ones do.
         classes, preprocessing: names and a description that must be equal on all nodes.
         samples: size of the training data, for weighting by data; 0 applies updates in full.
         data, loss: with `privacy={"epsilon": 3}` only: the records and their loss, as in a task
             file; see `Swarm.private_backward`.
         key, join, options: as for `start_node`, without those that concern a task file.
+        resume: True continues from the node's checkpoint, False from the weights in `model`.
+        age: the local steps that those weights count for. Nodes whose model has less than a tenth
+            of that take it over.
+        result: "latest", "shared" or "best", in place of the choice that `Swarm.result` makes.
         quiet: do not print the node's address and what it shares.
 
     Raises:
@@ -94,9 +112,20 @@ def join(
         raise ConfigError(f"join: {unused[0]} is for task files; a loop decides that itself")
     if not isinstance(samples, int) or not 0 <= samples < 2**53:
         raise ConfigError(f"join: samples is {samples!r}, expected a count >= 0")
-    if optimizer is not None and not (is_module(model) and hasattr(optimizer, "param_groups")):
-        kind = type(optimizer).__name__
-        raise ConfigError(f"join: optimizer is {kind}, expected that of a torch module, or None")
+    if not isinstance(age, int) or not 0 <= age <= AGE_MAX:
+        raise ConfigError(f"join: age is {age!r}, expected a count of steps >= 0")
+    if resume not in (None, True, False):
+        raise ConfigError(f"join: resume is {resume!r}, expected True, False or None")
+    if result not in (None, LATEST, SHARED, BEST):
+        raise ConfigError(
+            f"join: result is {result!r}, expected 'latest', 'shared', 'best' or None"
+        )
+    for each in as_list(optimizer):
+        if not (is_module(model) and hasattr(each, "param_groups")):
+            kind = type(each).__name__
+            raise ConfigError(
+                f"join: optimizer is {kind}, expected that of a torch module, or None"
+            )
     config = config_from_options({"swarm": swarm, **options}, _DEFAULTS, where="join")
     if config.throttle.needs_monitor:
         raise ConfigError("join: a node cannot pause your loop; of throttle, only the rate applies")
@@ -134,7 +163,25 @@ def join(
     def connect(given: Any) -> Prepared:
         return prepare(config, key, join=join, make_learner=partial(make_learner, given))
 
-    return Swarm(connect, model, (state_path(config).absolute(), join), quiet=quiet)
+    if model is None and resume is None:
+        resume = True  # the first call of `mix` brings weights that have trained a little
+    return Swarm(
+        connect,
+        model,
+        (state_path(config).absolute(), join),
+        quiet=quiet,
+        start=partial(LoopStart, resume=resume, age=age),
+        result=result,
+        classes=len(schema.classes) or _label_count(model),
+    )
+
+
+def _label_count(model: Any) -> int:
+    """The classes of a model of transformers that gives each sample one; else 0."""
+    config = getattr(model, "config", None)
+    is_single = getattr(config, "problem_type", None) in (None, "single_label_classification")
+    is_classifier = type(model).__name__.endswith(("SequenceClassification", "ImageClassification"))
+    return getattr(config, "num_labels", 0) if is_classifier and is_single else 0
 
 
 class Swarm:
@@ -150,7 +197,16 @@ class Swarm:
         identity: Hashable,
         *,
         quiet: bool,
+        start: Callable[[LoopLearner], LoopStart] = LoopStart,
+        result: str | None = None,
+        classes: int = 0,
     ) -> None:
+        self._make_start = start
+        self._choice = result
+        self._chance = 1 / classes if classes else None
+        self._shown: Checkpoint | None = None  # a kept model, while it stands in for the latest
+        self._synced: Vector | None = None
+        self._told_of_age = -1
         self._connect, self._model, self._quiet = connect, model, quiet
         self._identity = identity
         self._thread: NodeThread | None = None
@@ -168,6 +224,16 @@ class Swarm:
         """The node's listening address, as `host:port`."""
         return self._started().running.address
 
+    @property
+    def provenance(self) -> Provenance:
+        """Who has trained the model in hand, and for how many steps it has gone on without them."""
+        return self._keeper.latest() if self._shown is None else self._shown.provenance
+
+    @property
+    def has_shared_result(self) -> bool:
+        """Whether `result` gives a model that the swarm has trained together."""
+        return (self._choice or self._keeper.default()) != LATEST or self._keeper.latest().is_shared
+
     def step(self, loss: Any = None) -> None:
         """Call after `optimizer.step()`: shares what was learnt, and takes in what others learnt.
 
@@ -184,6 +250,7 @@ class Swarm:
                 "swarm.step() needs join(name, torch_module); arrays go to swarm.mix()"
             )
         if self._thread.is_running:
+            self._put_back()
             self._advance(1, loss)
 
     def private_backward(self) -> bool:
@@ -234,6 +301,7 @@ class Swarm:
             self._start(weights)
         if not isinstance(self._weights, ArrayWeights):
             raise ConfigError("swarm.mix() is for arrays; a torch module needs swarm.step()")
+        self._shown = self._synced = None
         if not self.is_running:
             self._weights.take(weights)
         elif not self._has_unseen_weights:
@@ -252,18 +320,65 @@ class Swarm:
             while training goes on from what `mix` returned.
         """
         thread = self._started()
+        if thread.is_running:
+            self._put_back()
         if thread.is_running and self._learner.flush(self._state, SYNC_TIMEOUT_S):
             thread.call(thread.exchange)
             if isinstance(self._weights, ArrayWeights) and not self._is_closed:
-                return self._weights.tree(self._state.x)
+                self._synced = self._state.x.copy()
+                return self._weights.tree(self._synced)
             if not self._learner.is_current(self._state):
                 self._learner.load(self._state)
         return self._weights.tree() if isinstance(self._weights, ArrayWeights) else self._model
 
+    def result(self, model: str | None = None) -> Any:
+        """As `sync`, but give the swarm's result, for when training is over.
+
+        That is the latest model while the swarm trains together. Once members have stopped, the
+        latest forgets what only they knew, and it is the last model that all have shared. A step
+        after this call is dropped: training goes on from the latest.
+
+        Args:
+            model: "latest", "shared", "best" or an id of `p2pfl models`, to choose another.
+
+        Raises:
+            ConfigError: there is no such model.
+        """
+        latest = self.sync()
+        if model is not None and not self._started().is_running:
+            raise ConfigError(
+                f"the node has stopped; `p2pfl export --model {model}` gives that one"
+            )
+        choice = model or self._choice
+        kept = None
+        if not self._learner.has_steps and (model or self._keeper.has(choice)):
+            kept = self._started().call(partial(self._keeper.result, choice), _LOAD_S)
+        if kept is None:
+            return latest
+        if choice is None:
+            self._tell_of(kept)
+        self._shown = kept
+        if isinstance(self._weights, ArrayWeights) and not self._is_closed:
+            return self._weights.tree(kept.weights)
+        self._weights.write(kept.weights)
+        self._weights.restore(kept.learner)
+        return self._weights.tree() if isinstance(self._weights, ArrayWeights) else self._model
+
     @contextmanager
-    def mixed(self) -> Iterator[Any]:
-        """A block in which to evaluate or save the mixed model; see `sync`."""
-        yield self.sync()
+    def mixed(self, model: str | None = None) -> Iterator[Any]:
+        """A block in which to evaluate or save the swarm's `result`; training goes on after it."""
+        try:
+            yield self.result(model)
+        finally:
+            if self.is_running:
+                self._put_back()
+
+    def discard_changes(self) -> None:
+        """Set the torch module back to the node's latest model, as after loading other weights."""
+        self._started()
+        self._shown = None
+        self._weights.restore(self._learner.state_without_moments())
+        self._learner.load(self._state)
 
     def report(self, accuracy: Any = None, loss: Any = math.nan, **metrics: Any) -> None:
         """Show the results of the loop's own evaluation on the page, and keep them in the journal.
@@ -276,9 +391,17 @@ class Swarm:
             raise ConfigError(f"swarm.report: accuracy is {share:g}, expected a share from 0 to 1")
         figures = {name: float(value) for name, value in metrics.items() if math.isfinite(value)}
         thread, found = self._started(), Evaluation(float(loss), share, 0, figures)
+        found = replace(found, chance=self._chance)
+        weights = self._synced
+        if weights is None and self._shown is None and self._keeper.is_best(found):
+            weights = self._weights.read()
 
         async def record() -> None:
             thread.running.node.trainer.record_evaluation(found, self._state.age)
+            if self._shown is None:
+                self._keeper.on_evaluation(found, self._state.age, lambda: cast(Vector, weights))
+            else:
+                self._keeper.on_shared_evaluation(self._shown, found)
 
         thread.call(record)
 
@@ -292,16 +415,17 @@ class Swarm:
         return thread.call(describe) or thread.running.status()
 
     def close(self, *, sync: bool = True) -> None:
-        """Save a checkpoint and leave the swarm; `sync` first, unless that is False."""
+        """Save a checkpoint and leave the swarm; the model gets its `result`, unless not `sync`."""
         was_closed, self._is_closed = self._is_closed, True
         if was_closed or self._thread is None or self._thread.pid != os.getpid():
             return  # a forked DataLoader worker has no node
         try:
-            if sync:
-                self._learner.flush(self._state, SYNC_TIMEOUT_S * self._thread.is_running)
+            if sync and self._thread.is_running:
+                self._put_back()
+                self._learner.flush(self._state, SYNC_TIMEOUT_S)
                 node = self._thread.running.node
                 self._thread.call(node.initiator.mix_whole, node.config.gossip.last_mix_s)
-                self.sync()
+                self.result()
         finally:
             del _joined[self._identity]
             self._thread.stop()
@@ -311,6 +435,29 @@ class Swarm:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    @property
+    def _keeper(self) -> Keeper:
+        return cast("Keeper", self._started().running.node.keeper)
+
+    def _put_back(self) -> None:
+        """Go on from the latest model, if a kept one stands in for it."""
+        if self._shown is not None and not isinstance(self._weights, ArrayWeights):
+            self.discard_changes()
+        self._shown = None
+
+    def _tell_of(self, kept: Checkpoint) -> None:
+        latest = self._keeper.latest()
+        if latest.has_drifted and kept.age != self._told_of_age:
+            self._told_of_age = kept.age
+            log.warning(
+                "the result is the model that %s trained together, age %d; the latest has gone on "
+                "for %d steps without some of them and may have forgotten what they knew; "
+                "join(result='latest') takes it all the same",
+                one_line(contributors_text(kept.provenance)),
+                kept.age,
+                latest.steps_apart,
+            )
 
     def _advance(self, steps: int, loss: Any) -> None:
         self._learner.advance(self._state, steps, loss)
@@ -328,7 +475,8 @@ class Swarm:
         ready = self._connect(model)
         self._learner = cast(LoopLearner, ready.learner)
         self._weights = self._learner.weights
-        thread = NodeThread(ready, self._learner)
+        start = self._make_start(self._learner)
+        thread = NodeThread(replace(ready, choose_start=start.choose), self._learner, start.check)
         self._thread, self._state, _joined[self._identity] = thread, thread.running.node.state, self
         # unlike atexit, this runs while threads can still write the checkpoint
         threading._register_atexit(_close_all)  # type: ignore[attr-defined]

@@ -17,6 +17,7 @@ from p2pfl import system
 from p2pfl.build import Prepared, RunningNode, banner, run_node
 from p2pfl.config import StopConfig
 from p2pfl.learning.loop_learner import LoopLearner
+from p2pfl.node import Node
 
 log = logging.getLogger(__name__)
 
@@ -29,6 +30,9 @@ _SYNC_ROUNDS = 2
 
 class NodeThread:
     """Runs a node on an event loop in its own thread; the constructor waits until it is up.
+
+    Args:
+        watch: is called with the node several times a second, and before it stops.
 
     Attributes:
         running: the node.
@@ -44,7 +48,10 @@ class NodeThread:
     running: RunningNode
     banner: str
 
-    def __init__(self, ready: Prepared, learner: LoopLearner) -> None:
+    def __init__(
+        self, ready: Prepared, learner: LoopLearner, watch: Callable[[Node], None]
+    ) -> None:
+        self._watch = watch
         self.is_running, self.pid = False, os.getpid()
         self.is_finished, self._learner, self._until = False, learner, ready.config.stop
         self._ready = replace(ready, config=ready.config.model_copy(update={"stop": StopConfig()}))
@@ -108,5 +115,6 @@ class NodeThread:
                         or accuracy >= (until.target_accuracy or math.inf)
                     )
                     await asyncio.wait([stop], timeout=WATCH_S)
+                    self._watch(node)
             finally:
                 self.is_running = False

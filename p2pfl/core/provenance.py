@@ -20,6 +20,8 @@ _NEGLIGIBLE_AGE = 0.05
 """A model with this share of a later one's training had hardly begun to learn."""
 _LARGE_GAIN = 0.1
 """More accuracy than a model usually gains by specialising on the data of one node."""
+_MOMENT_SHARE = 0.1
+_MOMENT_STEPS = 50
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,13 +83,18 @@ class Provenance:
         """Whether it was taken while the swarm trained together."""
         return bool(self.contributors) and self.steps_apart == 0
 
+    @property
+    def has_drifted(self) -> bool:
+        """Whether it has trained apart for more than a moment, as while a peer evaluates."""
+        return self.steps_apart > min(_MOMENT_SHARE * self.age, _MOMENT_STEPS)
+
 
 UNKNOWN = Provenance(0.0, 0)
 
 
 def default_choice(latest: Provenance, shared: Provenance | None, best: Provenance | None) -> str:
     """Say which model is the swarm's result: `LATEST`, `SHARED` or `BEST`."""
-    if shared is None or (latest.is_shared and latest.at >= shared.at):
+    if shared is None or supersedes(latest, shared):
         return LATEST
     if best is not None and best.at > shared.at and _is_proven_better(best, shared):
         has_fallen = (gain(best, latest) or 0.0) > TOLERANCE
@@ -96,6 +103,11 @@ def default_choice(latest: Provenance, shared: Provenance | None, best: Provenan
     if _is_proven_better(latest, shared) or is_negligible(shared, latest):
         return LATEST
     return SHARED
+
+
+def supersedes(model: Provenance, shared: Provenance) -> bool:
+    """Whether a model is a later shared one, or has been begun anew since."""
+    return model.at >= shared.at and (model.is_shared or not model.contributors)
 
 
 def is_negligible(shared: Provenance, later: Provenance) -> bool:

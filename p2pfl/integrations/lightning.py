@@ -14,6 +14,9 @@ from p2pfl.loop import Swarm, join
 class SwarmCallback(Callback):
     """Trains in a swarm; validation, checkpoints and the final model have the mixed weights.
 
+    A checkpoint that the trainer resumes from wins over the node's. The last checkpoint and the
+    final model are the swarm's result; see `Swarm.result`.
+
     Args:
         swarm, options: as for `p2pfl.join`.
 
@@ -28,17 +31,29 @@ class SwarmCallback(Callback):
     def on_train_start(self, trainer: Any, module: Any) -> None:
         if trainer.world_size > 1:
             raise ConfigError(f"world size is {trainer.world_size}, expected 1: run a node per GPU")
-        self.swarm = join(self._name, module, trainer.optimizers[0], **self._options)
         self._step = trainer.global_step
+        is_resumed = self._step or trainer.ckpt_path
+        resumed = {"resume": False, "age": self._step} if is_resumed else {}
+        self.swarm = join(self._name, module, trainer.optimizers, **self._options | resumed)
+        save = trainer.save_checkpoint
+
+        def mix_and_save(*arguments: Any, **options: Any) -> None:
+            self._mix(trainer)
+            save(*arguments, **options)
+
+        # Lightning calls no hook before it saves only the weights
+        trainer.save_checkpoint = mix_and_save
 
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, *_: Any) -> None:
         if self.swarm and trainer.global_step > self._step:  # not while gradients accumulate
             self._step = trainer.global_step
-            self.swarm.step(outputs.get("loss") if isinstance(outputs, Mapping) else outputs)
+            loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
+            if loss is not None and module.automatic_optimization:
+                loss = loss * trainer.accumulate_grad_batches  # Lightning has divided it
+            self.swarm.step(loss)
 
-    def on_validation_start(self, *_: Any) -> None:
-        if self.swarm:
-            self.swarm.sync()
+    def on_validation_start(self, trainer: Any, *_: Any) -> None:
+        self._mix(trainer)
 
     def on_validation_end(self, trainer: Any, module: Any) -> None:
         logged = {k: float(v) for k, v in trainer.callback_metrics.items() if k.startswith("val")}
@@ -48,9 +63,27 @@ class SwarmCallback(Callback):
         if self.swarm:
             self.swarm.report(**logged)
 
-    def on_train_end(self, *_: Any) -> None:
+    def on_train_end(self, trainer: Any, *_: Any) -> None:
         if self.swarm:
+            vars(trainer).pop("save_checkpoint", None)
             self.swarm.close()
 
-    on_save_checkpoint = on_validation_start  # its state dict shares the model's memory
     on_exception = on_train_end
+
+    def _mix(self, trainer: Any) -> None:
+        if self.swarm and _is_finished(trainer):
+            self.swarm.result()
+        elif self.swarm:
+            self.swarm.sync()
+
+
+def _is_finished(trainer: Any) -> bool:
+    """Whether the last training step has been taken."""
+    has_all_steps = 0 <= trainer.max_steps <= trainer.global_step
+    is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
+    has_all_batches = trainer.fit_loop.epoch_loop.batch_idx + 1 >= trainer.num_training_batches
+    is_epoch_over = trainer.is_last_batch or has_all_batches
+    may_stop = trainer.current_epoch + 1 >= (trainer.min_epochs or 0)
+    return bool(
+        has_all_steps or (is_last_epoch and is_epoch_over) or (trainer.should_stop and may_stop)
+    )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from typing import Any
 
 from transformers import TrainerCallback
@@ -9,9 +10,14 @@ from transformers import TrainerCallback
 from p2pfl.errors import ConfigError
 from p2pfl.loop import Swarm, join
 
+log = logging.getLogger(__name__)
+
 
 class SwarmCallback(TrainerCallback):
     """Trains in a swarm; evaluations, checkpoints and the final model have the mixed weights.
+
+    A checkpoint that the trainer resumes from wins over the node's. The last checkpoint and the
+    final model are the swarm's result; see `Swarm.result`.
 
     Args:
         swarm, options: as for `p2pfl.join`.
@@ -23,11 +29,14 @@ class SwarmCallback(TrainerCallback):
     def __init__(self, swarm: str | None = None, **options: Any) -> None:
         self.swarm: Swarm | None = None
         self._name, self._options, self._loss = swarm, options, None
+        self._saved_apart: set[int] = set()
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         if args.world_size > 1:
             raise ConfigError(f"world size is {args.world_size}, expected 1: run a node per GPU")
-        self.swarm = join(self._name, given["model"], given["optimizer"], **self._options)
+        resumed = {"resume": False, "age": state.global_step} if state.global_step else {}
+        self.swarm = join(self._name, given["model"], given["optimizer"], **self._options | resumed)
+        self._saved_apart.clear()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if self.swarm:
@@ -35,8 +44,15 @@ class SwarmCallback(TrainerCallback):
             self.on_epoch_end(args, state, control)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        if self.swarm and (control.should_evaluate or control.should_save):
+        if not (self.swarm and (control.should_evaluate or control.should_save)):
+            return
+        if control.should_training_stop:
+            self.swarm.result()
+        else:
             self.swarm.sync()
+        provenance = self.swarm.provenance
+        if provenance.has_drifted or not provenance.contributors:
+            self._saved_apart.add(state.global_step)
 
     def on_log(self, args: Any, state: Any, control: Any, logs: Any, **_: Any) -> None:
         self._loss = logs.get("loss", self._loss)
@@ -46,5 +62,19 @@ class SwarmCallback(TrainerCallback):
             self.swarm.report(accuracy if is_share else None, logs["eval_loss"])
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        if self.swarm:
-            self.swarm.close(sync=not args.load_best_model_at_end)
+        if not self.swarm:
+            return
+        best = state.best_model_checkpoint if args.load_best_model_at_end else None
+        if best is None:
+            self.swarm.close()
+        elif self.swarm.is_running and self._lacks_swarm(self.swarm, best):
+            log.warning("%s was trained without the swarm; the final model is the swarm's", best)
+            self.swarm.discard_changes()
+            self.swarm.close()
+        else:
+            self.swarm.close(sync=False)
+
+    def _lacks_swarm(self, swarm: Swarm, checkpoint: str) -> bool:
+        """Whether the trainer's best checkpoint was saved apart, and the swarm has a result."""
+        is_apart = any(checkpoint.endswith(f"-{step}") for step in self._saved_apart)
+        return is_apart and swarm.has_shared_result

@@ -33,7 +33,7 @@ from p2pfl.learning.user_code import user_errors
 from p2pfl.ports import MODEL, Clock, Evaluation, Learner, State, Update, with_prefix
 
 if TYPE_CHECKING:
-    from p2pfl.learning.pytorch.moments import Moments
+    from p2pfl.learning.pytorch.loop_optimizers import LoopOptimizers
     from p2pfl.learning.pytorch.weights import ModuleWeights
 
 TIME_SHARE, TIME_SHARE_ALONE = 0.015, 0.001
@@ -50,12 +50,14 @@ class LoopLearner(Learner):
 
     Args:
         weights: the loop's model.
-        optimizer: its torch optimizer, for the learning rate and to save its moments; or None.
+        optimizer: its torch optimizer or a list of them, for the learning rate and to save their
+            moments; or None.
         samples: size of its data; 0 if it is not known.
         clock: monotonic seconds.
 
     Attributes:
         has_peers: kept up to date by the node's thread.
+        notes: further entries of its `state`.
     """
 
     evaluation_steps = None
@@ -65,7 +67,9 @@ class LoopLearner(Learner):
     ) -> None:
         self.layout, self.summary, self.samples = weights.layout, weights.summary, samples
         self.has_peers = False
-        self.weights, self._optimizer, self._clock = weights, optimizer, clock
+        self.notes: State = {}
+        self.weights = weights
+        self._clock = clock
         self._requests = SimpleQueue[Vector | None]()
         self._updates = SimpleQueue[Update | Exception]()
         self._is_asked = False
@@ -77,13 +81,13 @@ class LoopLearner(Learner):
         self._handed_at = -math.inf
         self._loss: Any = math.nan
         self._rate: Callable[[], float] = lambda: 1.0
-        self._moments: Moments | None = None
-        if optimizer is not None:
-            from p2pfl.learning.pytorch.moments import Moments
-            from p2pfl.learning.pytorch.optimizer import learning_rate
+        self._captured: State = {}
+        self._optimizers: LoopOptimizers | None = None
+        if optimizers := as_list(optimizer):
+            from p2pfl.learning.pytorch.loop_optimizers import LoopOptimizers
 
-            self._rate = lambda: learning_rate(optimizer)
-            self._moments = Moments()
+            self._optimizers = LoopOptimizers(optimizers)
+            self._rate = self._optimizers.learning_rate
         self._capture()
 
     # --- called by the node -----------------------------------------------------------------------
@@ -110,15 +114,18 @@ class LoopLearner(Learner):
 
     def state(self) -> State:
         """Private values and the optimizer's moments, as of the latest hand-over."""
-        return {**self._captured, **(self._moments.read() if self._moments else {})}
+        moments = self._optimizers.read() if self._optimizers else {}
+        return {**self.state_without_moments(), **moments}
+
+    def state_without_moments(self) -> State:
+        """Private values, as of the latest hand-over."""
+        return {**self._captured, **self.notes}
 
     def restore(self, state: State) -> None:
         """Put a saved `state` into the loop's model and optimizer, while the loop is joining."""
         self.weights.restore(state)
-        if self._optimizer is not None:
-            from p2pfl.learning.pytorch.moments import restore_moments
-
-            restore_moments(self._optimizer, state)
+        if self._optimizers:
+            self._optimizers.restore(state)
         self._capture()
 
     def frozen(self) -> State:
@@ -175,6 +182,11 @@ class LoopLearner(Learner):
         self._capture(is_thorough=True)
         return self._await_request(timeout_s)
 
+    @property
+    def has_steps(self) -> bool:
+        """Whether the loop's model has steps that the node lacks."""
+        return self._steps > 0
+
     def is_current(self, mixed: GossipState) -> bool:
         """Whether nothing was mixed into the node's weights since the loop last took them."""
         return mixed.x is self._x and mixed.mixes == self._mixes and not self.has_peers
@@ -199,14 +211,13 @@ class LoopLearner(Learner):
         update: Update | Exception = Update(delta, self._steps, loss, rate)
         # None until the end, so that after an interrupt the loop starts again from x
         base, self._x, mixes = self._x, None, mixed.mixes
-        if is_finite(delta):
+        if is_valid := is_finite(delta):
             self.weights.after_training()
-            self._capture()
-        else:
+        if not (is_valid and self._capture()):
             update, base = LearnerError("the loop's weights are not finite"), None
             self.weights.restore(self._captured)
-            if self._moments:
-                self._moments.clear_non_finite(self._optimizer)
+            if self._optimizers:
+                self._optimizers.clear_non_finite()
         if base is x:  # a catch-up replaces the array
             self._subtract_start(delta, None if is_current or keeps_own else x)
         else:
@@ -229,11 +240,31 @@ class LoopLearner(Learner):
             self._start[at] = z[at] if x is None else x[at] + delta
             z[at] = delta
 
-    def _capture(self, *, is_thorough: bool = False) -> None:
-        self._captured = self.weights.state(is_thorough=is_thorough)
+    def _capture(self, *, is_thorough: bool = False) -> bool:
+        """Note the private values and the moments; False if a private value has become NaN."""
+        private = self.weights.state(is_thorough=is_thorough)
+        if any(
+            _has_nan(private[n]) and not _has_nan(a)
+            for n, a in self._captured.items()
+            if n in private
+        ):
+            return False
+        self._captured = private
         self.settings = self.weights.settings
-        if self._moments:
-            self._moments.capture(self._optimizer, must_copy=is_thorough)
+        if self._optimizers:
+            self._optimizers.capture(must_copy=is_thorough)
+        return True
+
+
+def as_list(optimizer: Any) -> list[Any]:
+    """The optimizers that were given as one, several or None."""
+    if isinstance(optimizer, list | tuple):
+        return list(optimizer)
+    return [] if optimizer is None else [optimizer]
+
+
+def _has_nan(array: NDArray[Any]) -> bool:
+    return array.dtype.kind == "f" and bool(np.isnan(array).any())
 
 
 class ArrayWeights:

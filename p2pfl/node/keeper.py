@@ -124,6 +124,15 @@ class Keeper:
         apart = 0 if self._is_together and (gap == 0 or is_usual) else max(gap, 1)
         return Provenance(self._store.now(), age, shared.contributors, apart, score)
 
+    def default(self) -> str:
+        """Name the swarm's result."""
+        shared = self._shared.provenance if self._shared else None
+        return default_choice(self.latest(), shared, self._best)
+
+    def has(self, choice: str | None) -> bool:
+        """Whether there is a model of this name yet."""
+        return {SHARED: self._shared, BEST: self._best}.get(choice or "", True) is not None
+
     async def result(self, choice: str | None) -> Checkpoint | None:
         """Return the model of this name or id, by default the swarm's result; None is the latest.
 
@@ -131,15 +140,22 @@ class Keeper:
             ConfigError: there is no such model.
         """
         await self._copy_if_shared()
-        latest, shared = self.latest(), self._shared
-        choice = choice or default_choice(latest, shared.provenance if shared else None, self._best)
-        if choice == LATEST or (choice == SHARED and latest.is_shared):
+        shared = self._shared
+        choice = choice or self.default()
+        if choice == LATEST or (choice == SHARED and self.latest().is_shared):
             return None
         if choice == SHARED and shared is not None:
             self._is_shared_lent = True
             return shared
         await self.flush()
         return await self._executor(self._store.load, choice)
+
+    def final_weights(self) -> Vector:
+        """Return the weights of the swarm's result, once the node has stopped; may read a file."""
+        choice = self.default()
+        if choice == SHARED and self._shared is not None:
+            return self._shared.weights
+        return self._store.load(choice).weights if choice == BEST else self._state.x
 
     def _changes(self) -> int:
         """Grows whenever something of another node enters the model."""
@@ -204,12 +220,17 @@ class Keeper:
         self._score = score
         self._observe()
         self._warn(score, found.chance, age)
-        best = self._best.score if self._best else None
-        if self._store.is_enabled and (
-            best is None or not score.is_comparable(best) or score.beats(best)
-        ):
+        if self.is_best(found):
             self._best = replace(self.latest(), age=age, score=score)
             self._pending[BEST] = self._model(weights(), self._best)
+
+    def is_best(self, found: Evaluation) -> bool:
+        """Whether a model with this evaluation is to be kept as the best; any thread may ask."""
+        score = self._score_of(found)
+        best = self._best.score if self._best else None
+        if score is None or not self._store.is_enabled:
+            return False
+        return best is None or not score.is_comparable(best) or score.beats(best)
 
     def unscored(self) -> Checkpoint | None:
         """Return the shared model if the swarm has parted and it has not been evaluated yet."""

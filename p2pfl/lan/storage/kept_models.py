@@ -19,7 +19,7 @@ from hashlib import blake2b
 from pathlib import Path
 from threading import Lock
 
-from p2pfl.core.provenance import BEST, LATEST, SHARED, Provenance, default_choice
+from p2pfl.core.provenance import BEST, LATEST, SHARED, Provenance, default_choice, supersedes
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage import provenance_text
 from p2pfl.lan.storage.atomic_write import TEMPORARY
@@ -236,12 +236,12 @@ class KeptModels:
         listing = self.listing()
         best = listing.best.provenance if listing.best else None
         kept = Listing([model for model in listing.models if model.reason != LATEST]).shared
-        if saved.provenance.is_shared and (
-            kept is None or kept.provenance.at <= saved.provenance.at
-        ):
+        if kept is None or supersedes(saved.provenance, kept.provenance):
+            if not saved.provenance.is_shared:
+                return None, best
             return _without_training(replace(saved, weights=saved.weights.copy())), best
         try:
-            return (read(kept.path).saved if kept else None), best
+            return read(kept.path).saved, best
         except (OSError, StateError) as error:
             log.warning("the last shared model is lost: %s", error)
             return None, best

@@ -1,0 +1,51 @@
+"""The optimizers of a joined loop, saved, restored and rolled back as one."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from p2pfl.learning.pytorch.moments import Moments, restore_moments
+from p2pfl.learning.pytorch.optimizer import learning_rate
+from p2pfl.ports import OPTIMIZER, State, with_prefix
+
+
+class LoopOptimizers:
+    """The first one's moments are named as those of a single optimizer, the others' `N/...`."""
+
+    def __init__(self, optimizers: Sequence[Any]) -> None:
+        self._all = [(optimizer, Moments()) for optimizer in optimizers]
+
+    def learning_rate(self) -> float:
+        """The largest of their learning rates."""
+        return max(learning_rate(optimizer) for optimizer, _ in self._all)
+
+    def capture(self, *, must_copy: bool) -> None:
+        """Note the moments; see `Moments.capture`."""
+        for optimizer, moments in self._all:
+            moments.capture(optimizer, must_copy=must_copy)
+
+    def read(self) -> State:
+        """The captured moments; any thread may call it."""
+        return {
+            _prefix(number) + name: array
+            for number, (_, moments) in enumerate(self._all)
+            for name, array in with_prefix(moments.read(), OPTIMIZER).items()
+        }
+
+    def restore(self, state: State) -> None:
+        """Load the saved moments that fit."""
+        for number, (optimizer, _) in enumerate(self._all):
+            arrays = with_prefix(state, _prefix(number))
+            if "index" in arrays:
+                own = {OPTIMIZER + name: a for name, a in arrays.items() if "/" not in name}
+                restore_moments(optimizer, own)
+
+    def clear_non_finite(self) -> None:
+        """Mend the moments after the weights were rolled back."""
+        for optimizer, moments in self._all:
+            moments.clear_non_finite(optimizer)
+
+
+def _prefix(number: int) -> str:
+    return f"{OPTIMIZER}{number}/" if number else OPTIMIZER

@@ -1,0 +1,173 @@
+"""Which weights a joining loop starts from: those in its model, or the node's checkpoint.
+
+A program that loads weights means to train them, and one that merely runs again means to continue.
+Whichever is put aside is kept (`p2pfl models`), and the user is told unless it was untrained.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from dataclasses import replace
+from hashlib import blake2b
+
+import numpy as np
+
+from p2pfl.core.parameters import Layout, Vector, squared
+from p2pfl.core.provenance import BEST, HISTORY, SHARED, Provenance
+from p2pfl.lan.storage.kept_models import KeptModels, model_id
+from p2pfl.learning.loop_learner import LoopLearner
+from p2pfl.node import Node
+from p2pfl.ports import Checkpoint, pack_json, unpack_json
+
+log = logging.getLogger(__name__)
+
+_STARTS = "starts"
+"""Entry of the learner's state: digests of the weights with which the program has joined, and a
+sample of the first ones."""
+_SAMPLE = 256
+_WARM_UP = 0.25
+"""Weights that have come less than this share of the checkpoint's way are still the first ones."""
+_STARTS_KEPT = 8
+_RELATED_COSINE = 0.5
+_FAR = 0.5
+"""A model at this share of another's norm is unrelated to it, and their average is neither."""
+_LEAD = 20
+
+
+class LoopStart:
+    """Chooses the first weights of a loop's node, and warns if the swarm then discards them.
+
+    Args:
+        resume, age: as for `join`.
+    """
+
+    def __init__(self, learner: LoopLearner, resume: bool | None = None, age: int = 0) -> None:
+        self._learner = learner
+        self._resume = resume
+        self._age = age
+        self._watched_norm: float | None = None
+        self._where = ""
+
+    def choose(self, saved: Checkpoint | None, models: KeptModels) -> Checkpoint | None:
+        """Return what the node starts from, given its checkpoint; None is the model at age 0."""
+        layout, own = self._learner.layout, self._learner.initial()
+        digest = blake2b(own.data, digest_size=8).hexdigest()
+        known, first = [], _sample(own).tolist()
+        if saved is not None and _STARTS in saved.learner:
+            known, first = unpack_json(saved.learner[_STARTS])
+        digests = [*(other for other in known if other != digest), digest]
+        self._learner.notes = {_STARTS: pack_json([digests[-_STARTS_KEPT:], first])}
+        is_untrained = looks_untrained(layout, own)
+        if saved is not None and self._resume is not False:
+            if self._resume or is_untrained or digest in known or np.allclose(own, saved.weights):
+                return saved
+            ours, theirs = (np.linalg.norm(_sample(x) - first) for x in (own, saved.weights))
+            is_loaded = ours > _WARM_UP * theirs and are_related(layout, own, saved.weights)
+            # under privacy, nothing is known of how loaded weights were trained
+            if not is_loaded or self._learner.budget is not None:
+                log.warning(
+                    "the model continues from this node's checkpoint, age %d; if you have loaded "
+                    "weights to train from, give resume=False",
+                    saved.age,
+                )
+                return saved
+        start = self._own_start(own, saved, models)
+        if saved is not None and saved.age:
+            provenance = saved.provenance if saved.provenance.at else Provenance(0.0, saved.age)
+            where = _keep(models, replace(saved, provenance=provenance))
+            log.warning(
+                "training goes on from the weights in your model, not from this node's checkpoint "
+                "(age %d%s)%s",
+                saved.age,
+                where and f", {where}",
+                "; resume=True takes that" if self._resume is None else "",
+            )
+        if not is_untrained or start.age:
+            self._watched_norm = math.sqrt(squared(own))
+            self._where = _keep(
+                models, replace(start, learner=self._learner.state_without_moments())
+            )
+        return start if saved is not None or start.age else None
+
+    def _own_start(self, own: Vector, saved: Checkpoint | None, models: KeptModels) -> Checkpoint:
+        """The model's weights as a checkpoint; it inherits the history that it continues."""
+        provenance = Provenance(models.now(), self._age)
+        last = next((model for model in models.listing().models if model.reason != BEST), None)
+        is_related = saved is not None and are_related(self._learner.layout, own, saved.weights)
+        if last is not None and (self._age or is_related):
+            had_parted = last.reason == SHARED or last.provenance.steps_apart > 0
+            provenance = replace(
+                provenance,
+                age=max(self._age, last.provenance.age),
+                contributors=last.provenance.contributors,
+                steps_apart=max(last.provenance.steps_apart, 1) if had_parted else 0,
+            )
+        start = Checkpoint(own, None, None, provenance.age, 0, 0, provenance=provenance)
+        if saved is None:
+            return start
+        return replace(start, own_steps=saved.own_steps, cycles=saved.cycles, peers=saved.peers)
+
+    def check(self, node: Node) -> None:
+        """Warn once if the first contact has replaced or spoilt weights that may be trained."""
+        state, distance = node.state, node.recorder.counters.distance
+        if self._watched_norm is None or not (state.lineage or distance):
+            return
+        is_replaced = state.lineage > 0 and not node.recorder.counters.faults["training"]
+        if is_replaced or distance > _FAR * self._watched_norm:
+            what = "replaced by" if is_replaced else "averaged with very different ones of"
+            text = (
+                f"the weights that this program joined with were {what} another node (age "
+                f"{state.age}). If you had loaded them"
+                f"{self._where and f' (they are {self._where})'}, start the swarm from them once with "
+                f"resume=False, age={_LEAD * max(state.age, 100)}"
+            )
+            log.warning("%s", text)
+            node.recorder.notice("replaced", text)
+        self._watched_norm = None
+
+
+def _sample(weights: Vector) -> Vector:
+    return weights[np.linspace(0, weights.size - 1, min(weights.size, _SAMPLE), dtype=int)]
+
+
+def _keep(models: KeptModels, model: Checkpoint) -> str:
+    """Keep a model and say where; empty if that has failed."""
+    name = model_id(model.provenance)
+    try:
+        models.keep(model, HISTORY)
+    except OSError as error:
+        log.warning("the model of age %d is not kept: %s", model.age, error)
+    return f"kept as model {name}" if models.listing().find(name) else ""
+
+
+def looks_untrained(layout: Layout, weights: Vector) -> bool:
+    """Whether weights are plainly as a library initialises them; False if that cannot be told.
+
+    Biases and norm layers start constant, or, in torch, within 1 / sqrt(inputs) like their matrix.
+    Training soon takes some values beyond that. Without any vector, the matrices decide.
+    """
+    bound = 0.0
+    matrices, vectors = [], []
+    for array in layout.views(weights).values():
+        if not array.size:
+            continue
+        low, high = float(array.min()), float(array.max())
+        if array.ndim > 1:
+            bound = 1.0001 / math.sqrt(array.size / len(array))
+            matrices.append(low == high or max(-low, high) <= bound)
+        else:
+            is_drawn = bool(matrices) and matrices[-1] and max(-low, high) <= bound
+            vectors.append(low == high or is_drawn)
+    return all(vectors or matrices)
+
+
+def are_related(layout: Layout, ours: Vector, theirs: Vector) -> bool:
+    """Whether two models stem from one training: no matrix of them was drawn independently."""
+    pairs = zip(layout.views(ours).values(), layout.views(theirs).values(), strict=True)
+    matrices = [(a.ravel(), b.ravel()) for a, b in pairs if a.ndim > 1] or [(ours, theirs)]
+    return all(
+        float(a @ b) > _RELATED_COSINE * math.sqrt(squared(a) * squared(b))
+        for a, b in matrices
+        if a.any() or b.any()
+    )
