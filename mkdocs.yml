@@ -15,6 +15,7 @@ nav:
   - Tutorial: tutorial.md
   - Your own model: your-model.md
   - Real models: real-models.md
+  - The result of a swarm: results.md
   - Privacy: privacy.md
   - Few bytes: few-bytes.md
   - Understand the picture: picture.md

@@ -115,12 +115,12 @@ class LoopStart:
             return
         is_replaced = state.lineage > 0 and not node.recorder.counters.faults["training"]
         if is_replaced or distance > _FAR * self._watched_norm:
-            what = "replaced by" if is_replaced else "averaged with very different ones of"
+            what = "replaced by those" if is_replaced else "averaged with very different ones"
             text = (
-                f"the weights that this program joined with were {what} another node (age "
+                f"the weights that this program joined with were {what} of a peer (age "
                 f"{state.age}). If you had loaded them"
-                f"{self._where and f' (they are {self._where})'}, start the swarm from them once with "
-                f"resume=False, age={_LEAD * max(state.age, 100)}"
+                f"{self._where and f' (they are {self._where})'}, start the swarm from them with "
+                f"resume=False, age={_LEAD * max(state.age, 100)}, for one start"
             )
             log.warning("%s", text)
             node.recorder.notice("replaced", text)

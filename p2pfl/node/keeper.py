@@ -20,6 +20,7 @@ from p2pfl.core.contributors import Contributors, Progress
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import Vector, chunks
+from p2pfl.core.parts import PART_VALUES
 from p2pfl.core.provenance import (
     BEST,
     HISTORY,
@@ -249,13 +250,14 @@ class Keeper:
             self._is_shared_written = False
 
     def _score_of(self, found: Evaluation) -> Score | None:
-        loss = found.loss if math.isfinite(found.loss) else None
-        if found.accuracy is None and loss is None:
+        accuracy = _finite(found.accuracy)
+        loss = _finite(found.loss)
+        if accuracy is None and loss is None:
             return None
         return Score(
-            found.accuracy,
+            accuracy,
             loss,
-            found.samples,
+            int(found.samples),
             has_all_classes=found.has_all_classes,
             is_private=self._config.hides_test_results,
         )
@@ -328,9 +330,8 @@ class Keeper:
             self._is_shared_lent = True
             self._pending.setdefault(HISTORY, self._shared)
         else:
-            weights = np.empty_like(self._state.x)
-            await drive(_copy(self._state.x, weights))
-            self._pending.setdefault(HISTORY, self._model(weights, latest))
+            x = self._state.x  # a large model is written as it changes, like a checkpoint
+            await self._write(self._model(x if x.size > PART_VALUES else x.copy(), latest), HISTORY)
 
     async def _write_shared(self) -> None:
         shared = self._shared
@@ -357,6 +358,11 @@ class Keeper:
                 self._recorder.fault("checkpoint", f"the {reason} model is not kept: {error}")
             return False
         return True
+
+
+def _finite(figure: float | None) -> float | None:
+    """A plain float; a user's learner may give one of numpy."""
+    return float(figure) if figure is not None and math.isfinite(figure) else None
 
 
 def _copy(source: Vector, target: Vector) -> Iterator[None]:

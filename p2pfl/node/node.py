@@ -62,6 +62,7 @@ from p2pfl.ports import (
     Store,
     Transport,
 )
+from p2pfl.text import one_line
 
 _UPKEEP_S = 0.2
 _SETTLING_S = 1.0
@@ -405,7 +406,7 @@ class Node:
         found = [Progress(self.id, self.config.name, self.state.own_steps, is_live=True)]
         for member in self.members.members():
             values = told.get(member.node, {})
-            name = member.name or str(values.get("name", member.node[:8]))[:64]
+            name = member.name or one_line(str(values.get("name", member.node[:8]))[:64])
             steps = values.get("own_steps")
             if member.name or not isinstance(steps, int):
                 steps = member.own_steps

@@ -76,17 +76,19 @@ class Listing:
     def latest(self) -> Listed | None:
         """The checkpoint; if a crash came before the first, the newest kept model."""
         others = [model for model in self.models if model.reason != BEST]
-        return self._newest(LATEST) or next(iter(others or self.models), None)
+        checkpoints = [model for model in others if model.reason == LATEST]
+        return next(iter(checkpoints or others or self.models), None)
 
     @property
     def shared(self) -> Listed | None:
         """The last model of the whole swarm; never one that was picked for its score."""
-        return next((m for m in self.models if m.provenance.is_shared and m.reason != BEST), None)
+        shared = (m for m in self._fitting() if m.provenance.is_shared and m.reason != BEST)
+        return next(shared, None)
 
     @property
     def best(self) -> Listed | None:
         """The best on the node's test data."""
-        return self._newest(BEST)
+        return next((model for model in self._fitting() if model.reason == BEST), None)
 
     @property
     def default(self) -> str:
@@ -105,8 +107,10 @@ class Listing:
         """The model of this name or id."""
         return (self.named() | {model.id: model for model in self.models}).get(choice.lower())
 
-    def _newest(self, reason: str) -> Listed | None:
-        return next((model for model in self.models if model.reason == reason), None)
+    def _fitting(self) -> list[Listed]:
+        """The models with the latest's layout; a table's can change as members agree on it."""
+        latest = self.latest
+        return [model for model in self.models if latest and model.layout == latest.layout]
 
 
 def list_models(state_dir: Path) -> Listing:

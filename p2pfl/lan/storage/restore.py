@@ -52,6 +52,12 @@ def restore(state_dir: Path, choice: str) -> tuple[CheckpointFile, str | None]:
             f"model '{choice}' was picked by this node's private test data, and sending it would "
             "reveal that choice; restore one by its time, as `p2pfl models` lists them"
         )
+    latest = list_models(state_dir).latest
+    if latest is not None and latest.layout != chosen.about["layout"]:
+        raise ConfigError(
+            f"model '{choice}' has other shapes or columns than this node now trains; it can be "
+            "exported, but not restored"
+        )
     try:
         with suppress(FileNotFoundError):
             if is_in_use(state_dir):

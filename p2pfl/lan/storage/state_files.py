@@ -81,6 +81,8 @@ def load_plan(directory: Path, text: str) -> DataPlan:
         used, ends = map(int, account)
     except FileNotFoundError:
         used = ends = 0
+    except StateError:
+        raise
     except (OSError, ValueError, TypeError, OverflowError, KeyError, RecursionError):
         raise StateError(f"{directory / PLAN} is damaged; delete it to count from zero") from None
     return DataPlan(text, time.time, used, ends)

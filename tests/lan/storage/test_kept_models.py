@@ -1,0 +1,148 @@
+"""Kept models: the disk budget, the thinning history, and the commands that use them."""
+
+import asyncio
+import json
+from itertools import pairwise
+
+import numpy as np
+import pytest
+
+from p2pfl.core.parameters import Entry, Layout
+from p2pfl.core.provenance import Provenance, Score
+from p2pfl.errors import StateError
+from p2pfl.lan.storage import state_files
+from p2pfl.lan.storage.checkpoint_file import Checkpoints
+from p2pfl.lan.storage.identity import StateDir
+from p2pfl.lan.storage.kept_models import KeptModels, choose_model, list_models
+from p2pfl.ports import Checkpoint
+from tests.cli.commands import json_output, output, refusal
+
+LAYOUT = Layout((Entry("w", (1000,)),))
+BOTH = {"a" * 32: "anna", "b" * 32: "ben\x1b[2J"}
+
+
+class Disk:
+    def __init__(self, path, budget_bytes=None):
+        self.now = 0.0
+        self.checkpoints = Checkpoints(path, LAYOUT, swarm="s", node="a" * 32, incarnation=1)
+        self.models = KeptModels(path, self.checkpoints, budget_bytes, lambda: self.now)
+
+    def add(self, reason, age, accuracy=None, apart=0):
+        self.now = float(age)
+        score = None if accuracy is None else Score(accuracy, 1.0, 100)
+        provenance = Provenance(self.now, age, BOTH, apart, score)
+        saved = Checkpoint(
+            np.full(1000, age, np.float32), None, None, age, age, 1, provenance=provenance
+        )
+        if reason == "latest":
+            self.checkpoints.save(saved)
+        else:
+            self.models.keep(saved, reason)
+
+
+@pytest.fixture
+def state(tmp_path):
+    disk = Disk(tmp_path)
+    disk.add("history", 100, 0.5)
+    disk.add("best", 200, 0.8)
+    disk.add("best", 300, 0.97)
+    disk.add("shared", 400, 0.9)
+    disk.add("latest", 500, 0.6, apart=100)
+    return tmp_path
+
+
+def test_history_thins_out_within_the_budget_and_spares_the_shared_and_the_best(tmp_path):
+    disk = Disk(tmp_path, 40_000)
+    disk.add("best", 1, 0.9)
+    disk.add("shared", 2)
+    for age in range(10, 1010, 10):
+        disk.add("history", age, apart=age)
+        assert sum(file.stat().st_size for file in (tmp_path / "models").iterdir()) <= 40_000
+    *history, shared, best = (model.provenance.age for model in list_models(tmp_path).models)
+    assert (history[0], history[-1], shared, best) == (1000, 10, 2, 1)
+    gaps = [later - earlier for later, earlier in pairwise(history)]
+    assert gaps[0] <= 20
+    assert gaps[-1] >= 300
+
+
+def test_a_budget_too_small_for_one_model_is_said_once(tmp_path, caplog):
+    disk = Disk(tmp_path, 1000)
+    disk.add("shared", 1)
+    disk.add("best", 2, 0.9)
+    assert not list_models(tmp_path).models
+    assert caplog.text.count("only the latest model is kept: one takes 4") == 1
+
+
+def test_a_clock_that_was_set_back_does_not_change_the_order(state):
+    assert Disk(state).models.now() > 500
+
+
+def test_models_lists_time_score_and_contributors(state):
+    text = output("models", state)
+    _, latest, shared, best, earlier, summary = text.splitlines()
+    assert "accuracy 0.600" in latest
+    assert "then 100 steps without some of them" in latest
+    assert (shared.split()[1], best.split()[1], "anna, ben" in earlier) == ("shared", "best", True)
+    assert "export takes 'shared'" in summary
+    assert "\x1b" not in text
+    listed = json_output("models", state)
+    assert [model["age"] for model in listed["models"]] == [500, 400, 300, 100]
+    assert listed["models"][1]["contributors"] == BOTH
+
+
+@pytest.mark.parametrize(
+    ("choice", "age"), [(None, 400), ("latest", 500), ("BEST", 300), ("id", 100)]
+)
+def test_export_takes_the_chosen_model_with_its_provenance(state, choice, age):
+    choice = list_models(state).models[-1].id if choice == "id" else choice
+    text = output("export", state, state / "out.npz", *(("--model", choice) if choice else ()))
+    with np.load(state / "out.npz") as arrays:
+        about = json.loads(str(arrays["__metadata__"]))
+        assert arrays["w"][0] == age == int(about["age"])
+    assert json.loads(about["contributors"]) == BOTH
+    assert about["trained_at"].startswith("1970-01-01T00:0")
+    assert f"accuracy {json.loads(about['score'])['accuracy']:.3f}" in text
+    assert ("--model best has accuracy 0.970" in text) == (choice is None)
+
+
+def test_mistakes_get_one_sentence_and_change_nothing(state):
+    assert "has no model '../x': give latest, shared" in refusal("restore", state, "../x")
+    assert "there is no state directory" in refusal("models", state / "none")
+    assert "own checkpoints" in refusal("export", state, state / "models" / "x.safetensors")
+    with StateDir.open(state, swarm="s", layout=LAYOUT):
+        assert "stop it, restore, and start it again" in refusal("restore", state, "best")
+    path = list_models(state).shared.path
+    path.write_bytes(path.read_bytes()[:-1] + b"\1")
+    assert "is damaged" in refusal("export", state, state / "out.npz")
+    assert choose_model(state, "latest").saved.age == 500
+
+
+def test_restore_can_be_undone(state):
+    undo = output("restore", state, "best").splitlines()[-1].split()[-1]
+    assert choose_model(state).saved.weights[0] == 300
+    output("restore", state, undo)
+    assert Disk(state).checkpoints.load().weights[0] == 500
+
+
+def test_restore_mends_a_damaged_checkpoint(state):
+    (state / "checkpoint.safetensors").write_bytes(b"broken")
+    output("restore", state, "shared")
+    assert Disk(state).checkpoints.load().weights[0] == 400
+
+
+def test_task_and_data_plan_carry_a_format_and_open_without_one(tmp_path):
+    (tmp_path / "task.json").write_text('{"task": "digits"}')
+    (tmp_path / "data-plan.json").write_text("[123, 4000000000]")
+    assert state_files.load_task(tmp_path) == {"task": "digits"}
+    plan = state_files.load_plan(tmp_path, "1GB/month")
+    state_files.save_task(tmp_path, '{"task": "wine"}')
+    with pytest.raises(TimeoutError):
+        asyncio.run(asyncio.wait_for(state_files.keep_plan(tmp_path, plan), 0.01))
+    assert state_files.load_task(tmp_path) == {"task": "wine"}
+    assert state_files.load_plan(tmp_path, "1GB/month").used == 123
+    for file in tmp_path.glob("*.json"):
+        file.write_text(file.read_text().replace('"format": 1', '"format": 2'))
+    with pytest.raises(StateError, match="has format 2"):
+        state_files.load_task(tmp_path)
+    with pytest.raises(StateError, match="has format 2"):
+        state_files.load_plan(tmp_path, "1GB/month")

@@ -1,0 +1,294 @@
+"""What a loop has loaded or trained survives: its first weights, its optimizers, its result."""
+
+import copy
+import warnings
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import p2pfl
+from p2pfl.build import config_from_options
+from p2pfl.lan.storage.kept_models import choose_model, list_models
+from tests.test_loop import LOCAL, Loop, until
+from tests.test_loop import join as join
+
+
+def same(model, other):
+    torch.testing.assert_close(model.state_dict(), other.state_dict())
+
+
+def vector(model):
+    return torch.cat([p.detach().flatten() for p in model.parameters()]).numpy()
+
+
+def test_a_table_of_options_keeps_the_defaults_of_its_other_keys(join):
+    config = join("a", np.ones(2), train={"momentum": 0})._thread.running.node.config
+    assert (config.train.momentum, config.train.cycle_min_s) == (0, 0.04)
+    values = {"task": "t", "gossip": {"codec": "int8"}}
+    assert config_from_options({"gossip": {"part": 0.5}}, values, where="").gossip.codec == "int8"
+
+
+# --- the start ----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("resume", [None, False, True])
+def test_a_checkpoint_that_the_program_loads_wins_and_the_nodes_is_kept(join, tmp_path, resume):
+    loop = Loop(0)
+    with join("a", loop.model, loop.optimizer) as swarm:
+        loop.train(60, swarm)
+        named = copy.deepcopy(loop.model)
+        loop.train(30, swarm)
+    again = copy.deepcopy(named)
+    join("a", again, resume=resume)
+    same(again, loop.model if resume else named)
+    kept = [choose_model(tmp_path / "a", m.id) for m in list_models(tmp_path / "a").models]
+    held = [one for one in kept if resume or "kept_as" in one.about]
+    assert any(np.allclose(one.saved.weights, vector(loop.model), atol=1e-6) for one in held)
+
+
+@pytest.mark.parametrize("how", ["pretrained", "new head", "warmed up"])
+def test_a_program_that_merely_runs_again_continues(join, how):
+    def program(seed):
+        loop = Loop(0)
+        loop.train(20)
+        loop.rng = np.random.default_rng(seed)
+        if how == "new head":
+            torch.manual_seed(seed)
+            nn.init.normal_(loop.model[3].weight)
+        if how == "warmed up":
+            loop.train(1)
+        return loop
+
+    first, second = program(1), program(2)
+    first.train(60, join("a", first.model, first.optimizer))
+    join("a", second.model, second.optimizer)
+    same(second.model, first.model)
+
+
+@pytest.mark.parametrize("is_trained", [False, True])
+def test_loaded_weights_that_a_peer_replaces_are_kept_and_named(join, tmp_path, caplog, is_trained):
+    early, late = Loop(0), Loop(1)
+    early.train(30, peer := join("a", early.model))
+    peer.sync()
+    late.train(30 * is_trained)
+    loaded = vector(late.model)
+    with join("b", late.model, peers=[peer.address]) as swarm:
+        list(until(lambda: swarm.status()["age"]))
+    assert ("were replaced by those of a peer" in caplog.text) == is_trained
+    if is_trained:
+        name = caplog.text.partition("kept as model ")[2][:6]
+        assert choose_model(tmp_path / "b", name).saved.weights.tolist() == loaded.tolist()
+
+
+def test_a_swarm_starts_from_weights_that_are_given_an_age(join):
+    early, late = Loop(0), Loop(1)
+    early.train(30, peer := join("a", early.model, codec="float32"))
+    peer.sync()
+    loaded = copy.deepcopy(late.model)
+    swarm = join("b", late.model, age=1000, codec="float32", peers=[peer.address])
+    for _ in until(lambda: peer.status()["age"] >= 1000):
+        swarm.sync()
+    same(swarm.sync(), loaded)
+    same(peer.sync(), loaded)
+
+
+# --- optimizers ---------------------------------------------------------------------------------
+
+
+def two_optimizers():
+    model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 1))
+    return model, [torch.optim.Adam(model[0].parameters()), torch.optim.Adam(model[1].parameters())]
+
+
+def step(model, optimizers, scale=1.0):
+    model.zero_grad()
+    (scale * model(torch.ones(2))).sum().backward()
+    for optimizer in optimizers:
+        optimizer.step()
+
+
+def test_every_optimizer_is_saved_and_rolled_back(join):
+    model, optimizers = two_optimizers()
+    swarm = join("a", model, optimizers)
+    for scale in (1.0, float("nan"), 1.0):
+        step(model, optimizers, scale)
+        swarm.step()
+        swarm.sync()
+    assert all(parameter.isfinite().all() for parameter in model.parameters())
+    assert swarm.status()["own_steps"] == 2
+    again, restored = two_optimizers()
+    join("a", again, restored)
+    for ours, theirs in zip(optimizers, restored, strict=True):
+        torch.testing.assert_close(theirs.state_dict()["state"], ours.state_dict()["state"])
+
+
+def test_a_private_head_that_becomes_nan_is_rolled_back(join):
+    model, optimizers = two_optimizers()
+    swarm = join("a", model, optimizers, shared=lambda name: name.startswith("0."))
+    before = copy.deepcopy(model)
+    step(model, optimizers[1:], float("nan"))
+    swarm.step()
+    same(swarm.sync(), before)
+
+
+# --- the result ---------------------------------------------------------------------------------
+
+
+class Counter(nn.Module):
+    """Each step adds 1 to one of its weights, so they show whose steps a model has."""
+
+    def __init__(self, own=0):
+        super().__init__()
+        self.w = nn.Parameter(torch.zeros(2))
+        self.own = own
+        self.seen = []
+
+    def forward(self, x=None, labels=None):
+        self.seen.append(self.w[self.own].item())
+        return {"loss": -self.w[self.own]}
+
+
+class Peer:
+    """A loop with arrays that takes a step whenever it is asked to."""
+
+    def __init__(self, folder):
+        self.weights = {"w": np.zeros(2)}
+        self.swarm = p2pfl.join(
+            "loop", self.weights, name="peer", state_dir=folder, **LOCAL, **PLAIN
+        )
+
+    def step(self, other):
+        list(until(lambda: other.status()["members"]))
+        self.weights = self.swarm.mix({"w": self.weights["w"] + [0, 1]})
+        self.swarm.sync()
+        other.sync()
+
+
+PLAIN = {
+    "train": {"momentum": 0, "cycle_min_s": 0},
+    "gossip": {"catch_up_ratio": 0, "codec": "float32"},
+}
+
+
+def test_a_loop_that_goes_on_alone_ends_with_the_shared_model(join, tmp_path, caplog):
+    peer, model = Peer(tmp_path / "peer"), Counter()
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    swarm = join("a", model, peers=[peer.swarm.address], **PLAIN)
+
+    def train():
+        optimizer.zero_grad()
+        model()["loss"].backward()
+        optimizer.step()
+        swarm.step()
+
+    for _ in range(6):
+        train()
+        peer.step(swarm)
+    peer.swarm.close()
+    for _ in range(20):
+        train()
+    with swarm.mixed():
+        shared = model.w.tolist()
+        swarm.report(accuracy=0.75)
+    assert shared == pytest.approx([3, 3], abs=1)
+    assert model.w[0].item() == pytest.approx(23, abs=1)
+    assert "and may have forgotten" in caplog.text
+    train()
+    swarm.close()
+    assert model.w.tolist() == shared == choose_model(tmp_path / "a").saved.weights.tolist()
+    assert list_models(tmp_path / "a").shared.provenance.score.accuracy == 0.75
+    assert choose_model(tmp_path / "a", "latest").saved.weights[0] == pytest.approx(24, abs=1)
+
+
+def fit_transformers(folder, callback, checkpoint=None, before_step=None, **options):
+    import transformers
+
+    class Watch(transformers.TrainerCallback):
+        def on_step_begin(self, args, state, control, **_):
+            if before_step:
+                before_step(state.global_step)
+
+    plain = {"optim": "sgd", "learning_rate": 1.0, "lr_scheduler_type": "constant", "report_to": []}
+    arguments = transformers.TrainingArguments(
+        folder, max_steps=20, save_steps=5, max_grad_norm=0, use_cpu=True, **plain, **options
+    )
+    model, data = Counter(), [{"x": 0.0, "labels": 0}] * 8
+    trainer = transformers.Trainer(
+        model, arguments, train_dataset=data, eval_dataset=data, callbacks=[callback, Watch()]
+    )
+    trainer.train(checkpoint and str(folder / f"checkpoint-{checkpoint}"))
+    return model
+
+
+def fit_lightning(folder, callback, checkpoint=None, before_step=None, weights_only=False):
+    warnings.filterwarnings("ignore", module="lightning")  # advice on workers, and its deprecations
+    import lightning
+
+    class Module(Counter, lightning.LightningModule):
+        def training_step(self, batch):
+            return self()
+
+        def on_train_batch_start(self, *_):
+            if before_step:
+                before_step(self.global_step)
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 1.0)
+
+    saver = lightning.pytorch.callbacks.ModelCheckpoint(
+        folder, "{step}", save_top_k=-1, save_weights_only=weights_only
+    )
+    quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
+    trainer = lightning.Trainer(
+        max_epochs=4, accelerator="cpu", callbacks=[callback, saver], **quiet
+    )
+    path = checkpoint and folder / f"step={checkpoint}.ckpt"
+    trainer.fit(model := Module(), torch.utils.data.DataLoader([0] * 5), ckpt_path=path)
+    return model
+
+
+def callback_of(fit, folder, **options):
+    library = fit.__name__.removeprefix("fit_")
+    pytest.importorskip(library, reason=f"{library} is not installed")
+    module = __import__(f"p2pfl.integrations.{library}", fromlist=["SwarmCallback"])
+    return module.SwarmCallback("loop", state_dir=folder / "node", **LOCAL, **PLAIN, **options)
+
+
+@pytest.mark.parametrize("fit", [fit_transformers, fit_lightning])
+def test_the_checkpoint_that_a_trainer_resumes_from_wins(tmp_path, fit):
+    fit(tmp_path, callback_of(fit, tmp_path))
+    model = fit(tmp_path, callback_of(fit, tmp_path), checkpoint=5)
+    assert (model.seen[0], model.w[0].item()) == (5, 20)
+
+
+@pytest.mark.parametrize(
+    ("fit", "options"),
+    [
+        (fit_transformers, {}),
+        (
+            fit_transformers,
+            {"load_best_model_at_end": True, "eval_strategy": "steps", "eval_steps": 5},
+        ),
+        (fit_lightning, {"weights_only": True}),
+    ],
+)
+def test_a_trainers_last_save_has_not_forgotten_a_peer_that_ended_early(tmp_path, fit, options):
+    from safetensors.torch import load_file
+
+    peer = Peer(tmp_path / "peer")
+    callback = callback_of(fit, tmp_path, peers=[peer.swarm.address])
+
+    def before_step(done):
+        if done < 6:
+            peer.step(callback.swarm)
+        else:
+            peer.swarm.close()
+
+    model = fit(tmp_path, callback, before_step=before_step, **options)
+    if fit is fit_lightning:
+        saved = torch.load(tmp_path / "step=20.ckpt")["state_dict"]
+    else:
+        saved = load_file(tmp_path / "checkpoint-20" / "model.safetensors")
+    assert model.w.tolist() == saved["w"].tolist() == pytest.approx([3, 3], abs=1)
