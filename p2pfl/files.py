@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import errno
-import os
 from pathlib import Path
 from typing import BinaryIO
 
 from p2pfl.errors import ConfigError
 from p2pfl.readers.text import decode_text
+from p2pfl.system import open_without_waiting
 
 FILE_BYTES = 2**26
 """Of a configuration, scenario, topology or table that is read."""
@@ -20,13 +20,7 @@ def open_nonblocking(path: Path) -> BinaryIO:
     Raises:
         OSError: it cannot be read.
     """
-    file = open(path, "rb", opener=_at_once)  # noqa: SIM115 (Path.open takes no opener)
-    os.set_blocking(file.fileno(), True)
-    return file
-
-
-def _at_once(name: str, flags: int) -> int:
-    return os.open(name, flags | os.O_NONBLOCK)
+    return open(path, "rb", opener=open_without_waiting)
 
 
 def open_bounded(path: Path, limit: int = FILE_BYTES) -> BinaryIO:

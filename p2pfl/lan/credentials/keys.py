@@ -34,6 +34,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.files import open_nonblocking, read_user_text
 from p2pfl.lan.storage.atomic_write import atomic_write
+from p2pfl.system import is_open_to_others
 
 log = logging.getLogger(__name__)
 
@@ -48,7 +49,6 @@ _TO_CROCKFORD = str.maketrans(_RFC_4648, _CROCKFORD)
 _FROM_CROCKFORD = str.maketrans(_CROCKFORD, _RFC_4648)
 _LOOKALIKES = str.maketrans("OIL", "011")
 _PUNCTUATION = "\"'`“”„‘’<>.−\\"
-_OTHERS = stat.S_IRWXG | stat.S_IRWXO
 
 
 # --- text ----------------------------------------------------------------------------------------
@@ -152,7 +152,7 @@ def read_key_file(path: Path) -> str:
     lines = [line for line in map(str.strip, text.splitlines()) if line and line[0] != "#"]
     if not lines:
         raise ConfigError(f"key file {path} holds no key; expected p2pfl-...")
-    if path.stat().st_mode & _OTHERS:
+    if is_open_to_others(path.stat().st_mode):
         # only a warning: FAT file systems, as on USB sticks, have no permissions
         log.warning("others on this device can read key file %s; `chmod 600 %s`", path, path)
     return _unwrapped(lines)
@@ -281,7 +281,7 @@ class NodeKey:
         with open_nonblocking(path) as file:
             mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
             data = file.read(_FILE_MAX)
-        if mode & _OTHERS:
+        if is_open_to_others(mode):
             raise StateError(
                 f"{path} has mode {mode:04o}, others could read it, expected 0600; "
                 f"`chmod 600 {path}`, and replace the key if it may have leaked"
