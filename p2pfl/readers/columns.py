@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import datetime
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, compress
-from typing import Any, TypeAlias, overload
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import chain, compress, count, islice
+from typing import Any, Protocol, TypeAlias, overload
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,54 +24,137 @@ EXACT = "\x1f"
 """Follows the text of a cell that was stored as a number: its point is a decimal point."""
 
 _PIECE_CELLS = 4096
+_SHORT_CELLS = 512
+
+
+class Piece(Protocol):
+    """Consecutive cells of a column."""
+
+    def __len__(self) -> int: ...
+
+    def text(self) -> str:
+        """The cells, joined by `BREAK`."""
+
+    def holds(self, part: str) -> bool:
+        """Whether a cell may hold this text."""
+
+    def distinct(self) -> tuple[list[str], NDArray[np.integer]]:
+        """The different cells, and for each cell its index among them."""
+
+    def floats(self, mark: str, blanks: Collection[str]) -> NDArray[np.float64] | None:
+        """The cells as plain numbers with this decimal mark, NaN for blanks; else None."""
+
+    def select(self, is_kept: NDArray[np.bool_]) -> Piece:
+        """The piece of the cells that the mask keeps."""
+
+
+@dataclass(frozen=True, slots=True)
+class JoinedPiece:
+    """A `Piece` of `count` cells in one string."""
+
+    joined: str
+    count: int
+
+    @classmethod
+    def of(cls, cells: Sequence[str]) -> JoinedPiece:
+        """Join cells, none of which holds `BREAK`."""
+        return cls(BREAK.join(cells), len(cells))
+
+    def __len__(self) -> int:
+        return self.count
+
+    def text(self) -> str:
+        """The cells, joined by `BREAK`."""
+        return self.joined
+
+    def holds(self, part: str) -> bool:
+        """Whether a cell holds this text."""
+        return part in self.joined
+
+    def distinct(self) -> tuple[list[str], NDArray[np.integer]]:
+        """The different cells, and for each cell its index among them."""
+        index = _numbering()
+        codes = _codes(index, self.joined.split(BREAK))
+        return list(index), codes
+
+    def floats(self, mark: str, blanks: Collection[str]) -> NDArray[np.float64] | None:
+        """The cells as plain numbers with this decimal mark, NaN for blanks; else None."""
+        if "_" in self.joined:
+            return None  # Python alone takes 1_0 for a number
+        cells = self.joined.replace(mark, ".").split(BREAK)
+        nans = dict.fromkeys(blanks, "nan")
+        texts = map(nans.get, cells, cells) if nans else cells
+        try:
+            return np.fromiter(map(float, texts), np.float64, self.count)
+        except ValueError:
+            return None
+
+    def select(self, is_kept: NDArray[np.bool_]) -> JoinedPiece:
+        """The piece of the cells that the mask keeps."""
+        return JoinedPiece.of(list(compress(self.joined.split(BREAK), is_kept.tolist())))
 
 
 class TextColumn(Sequence[str]):
-    """The cells of a column, joined into pieces of a few thousand."""
+    """The cells of a column, in pieces."""
 
     def __init__(self, cells: Iterable[str] = ()) -> None:
-        self._pieces: list[str] = []
+        self._pieces: list[Piece] = []
         self._ends: list[int] = []
         self._opened: tuple[int, list[str]] = (-1, [])
-        cells = list(cells)
-        for start in range(0, len(cells), _PIECE_CELLS):
-            self.extend(cells[start : start + _PIECE_CELLS])
+        remaining = iter(cells)
+        while block := list(islice(remaining, _PIECE_CELLS)):
+            self.append(JoinedPiece.of(block))
 
-    def extend(self, cells: Sequence[str]) -> None:
-        """Append cells, none of which holds `BREAK`."""
-        if cells:
-            self._ends.append(len(self) + len(cells))
-            self._pieces.append(BREAK.join(cells))
+    def append(self, piece: Piece) -> None:
+        """Add cells at the end; a few are joined to the last piece if that is short too."""
+        if not len(piece):
+            return
+        end = len(self) + len(piece)
+        last = self._pieces[-1] if self._pieces else None
+        if last is not None and len(last) + len(piece) <= _SHORT_CELLS:
+            piece = JoinedPiece(last.text() + BREAK + piece.text(), len(last) + len(piece))
+            self._pieces.pop()
+            self._ends.pop()
+        self._pieces.append(piece)
+        self._ends.append(end)
 
-    def pieces(self) -> Iterator[str]:
-        """Yield all cells in order, some thousand at a time, joined by `BREAK`."""
-        first = 0
-        done = 0
-        for index, end in enumerate(self._ends):
-            if end - done >= _PIECE_CELLS or end == len(self):
-                yield BREAK.join(self._pieces[first : index + 1])
-                first = index + 1
-                done = end
+    def pieces(self) -> Iterator[Piece]:
+        """Yield all cells in order."""
+        return iter(self._pieces)
 
     def sample(self, count: int) -> list[str]:
         """Return about `count` cells from all over the column, or all if it has no more."""
         if len(self) <= 2 * count:
             return list(self)
-        pieces = self._pieces[:: 1 + len(self._pieces) // 16]
-        cells = BREAK.join(pieces).split(BREAK)
-        return cells[:: 1 + len(cells) // count]
+        pieces = self._pieces[:: 1 + len(self._pieces) // 8]
+        step = 1 + sum(map(len, pieces)) // count
+        cells = []
+        for piece in pieces:
+            is_drawn = np.arange(len(piece)) % step == 0
+            cells += piece.select(is_drawn).text().split(BREAK)
+        return cells
+
+    def distinct(self, limit: int | None = None) -> tuple[list[str], NDArray[np.intp]]:
+        """Return the different cells, and for each row its index among them.
+
+        Args:
+            limit: the rows end with the piece that brings more different cells than this.
+        """
+        index = _numbering()
+        codes = []
+        for piece in self._pieces:
+            cells, within = piece.distinct()
+            codes.append(_codes(index, cells)[within])
+            if limit is not None and len(index) > limit:
+                break
+        return list(index), np.concatenate(codes)
 
     def select(self, is_kept: NDArray[np.bool_]) -> TextColumn:
         """Return the column of the rows that the (rows,) mask keeps."""
         found = TextColumn()
-        for piece, start, end in zip(self._pieces, [0, *self._ends], self._ends, strict=False):
-            mask = is_kept[start:end]
-            is_whole = mask.all()
-            if is_whole:
-                found._ends.append(len(found) + len(mask))
-                found._pieces.append(piece)
-            else:
-                found.extend(list(compress(piece.split(BREAK), mask.tolist())))
+        for piece, end in zip(self._pieces, self._ends, strict=True):
+            mask = is_kept[end - len(piece) : end]
+            found.append(piece if mask.all() else piece.select(mask))
         return found
 
     def __len__(self) -> int:
@@ -92,8 +177,17 @@ class TextColumn(Sequence[str]):
         return self._opened[1][row - self._ends[index]]
 
 
-def _cells_of(piece: str) -> list[str]:
-    return piece.replace(EXACT, "").split(BREAK)
+def _cells_of(piece: Piece) -> list[str]:
+    return piece.text().replace(EXACT, "").split(BREAK)
+
+
+def _numbering() -> defaultdict[str, int]:
+    """A dict that gives each new key the next number."""
+    return defaultdict(count().__next__)
+
+
+def _codes(index: defaultdict[str, int], cells: Sequence[str]) -> NDArray[np.intp]:
+    return np.fromiter(map(index.__getitem__, cells), np.intp, len(cells))
 
 
 class NumberColumn(Sequence[str]):
@@ -106,10 +200,17 @@ class NumberColumn(Sequence[str]):
     def __init__(self, values: NDArray[Any]) -> None:
         self.values = values
 
-    def pieces(self) -> Iterator[str]:
-        """Yield all cells in order, some thousand at a time, joined by `BREAK`."""
+    def pieces(self) -> Iterator[Piece]:
+        """Yield all cells in order."""
         for start in range(0, len(self), _PIECE_CELLS):
-            yield BREAK.join(self[start : start + _PIECE_CELLS])
+            yield JoinedPiece.of(self[start : start + _PIECE_CELLS])
+
+    def distinct(self, limit: int | None = None) -> tuple[list[str], NDArray[np.intp]]:
+        """As `TextColumn.distinct`."""
+        values, codes = np.unique(self.values, return_inverse=True)
+        if limit is not None and len(values) > limit:
+            return TextColumn(self).distinct(limit)
+        return list(NumberColumn(values)), codes
 
     def sample(self, count: int) -> list[str]:
         """Return about `count` cells from all over the column, or all if it has no more."""

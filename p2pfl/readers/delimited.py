@@ -1,7 +1,7 @@
 """Reads CSV with any of the usual separators (RFC 4180, and what spreadsheets make of it).
 
-The first chunk decides the separator. A later chunk of regular rows without quotes is split at
-once; all others go through the `csv` module.
+The first chunk decides the separator. Later chunks of regular rows are split at once, by pyarrow
+if it is installed and the file is large; all others go through the `csv` module.
 """
 
 from __future__ import annotations
@@ -9,10 +9,11 @@ from __future__ import annotations
 import csv
 import re
 from collections.abc import Iterator, Sequence
+from importlib.util import find_spec
 from itertools import repeat
 
 from p2pfl.errors import ConfigError
-from p2pfl.readers.columns import BREAK, EXACT
+from p2pfl.readers.columns import BREAK, EXACT, JoinedPiece
 from p2pfl.readers.grid import HEAD_ROWS, Expected, Grid, GridBuilder, filled, find_header, named
 from p2pfl.readers.text import Readable, TextReader, is_binary
 
@@ -23,6 +24,11 @@ _RARE_SEPARATORS = {" ": "spaces", ":": "colons", "~": "tildes", "^": "carets"}
 LINE_MAX = 2**20
 """Characters of a line."""
 
+_BATCH_MIN = 2**21
+_BATCH_MAX = 2**24
+"""Characters that go to pyarrow at once; wider rows need more for its calls to pay."""
+
+_ARROW_PAYS_CELLS = 5_000_000
 _DECLARATION = re.compile(r'"?sep=([^\w"\n])"?[^\w\n]*\n', re.IGNORECASE)
 _END = "\uffff"
 """A last line, which shows whether a quote was still open before it."""
@@ -49,10 +55,7 @@ def read_csv(file: Readable, expected: Expected, encoding: str | None = None) ->
         separator = _find_separator(beginning, expected.names)
     records = _Records(separator, expected.row_word)
     builder = GridBuilder(records.parse(beginning, 0), expected, separator)
-    for chunk in chunks:
-        cells = None if records.is_open else _regular_cells(chunk, separator, builder.width)
-        if cells is None or not builder.add_cells(cells):
-            builder.add_rows(records.parse(chunk, builder.rows_seen))
+    _add_chunks(chunks, separator, records, builder)
     if records.is_open:
         raise records.unclosed(builder.rows_seen)
     grid = builder.finish()
@@ -61,6 +64,8 @@ def read_csv(file: Readable, expected: Expected, encoding: str | None = None) ->
         grid.notes.insert(0, f"cells are separated by {name}")
     if reader.encoding not in (None, "utf-8"):
         grid.notes.insert(0, f"the text was read in the encoding {reader.encoding}")
+    if len(grid.row_numbers) * len(grid.header) > _ARROW_PAYS_CELLS and not find_spec("pyarrow"):
+        grid.notes.append("pip install pyarrow makes reading a file of this size faster")
     return grid
 
 
@@ -98,9 +103,44 @@ def _fit(lines: Sequence[str], separator: str, names: Sequence[str]) -> tuple[in
     return named(header, names), filled(header) > 1, fitting, len(header)
 
 
-def _regular_cells(chunk: str, separator: str, width: int) -> list[str] | None:
+def _add_chunks(
+    chunks: Iterator[str], separator: str, records: _Records, builder: GridBuilder
+) -> None:
+    """Add each chunk in the fastest way that its rows allow."""
+    is_splittable = separator != " " and builder.width > 1 and separator.isascii()
+    batch_size = min(max(_BATCH_MIN, 2**15 * builder.width), _BATCH_MAX)
+    has_arrow = find_spec("pyarrow") is not None
+    is_large = False
+    for batch in _batches(chunks, batch_size):
+        is_large = is_large or sum(map(len, batch)) >= _BATCH_MIN
+        if is_splittable and is_large and has_arrow and not records.is_open:
+            from p2pfl.readers.arrow import split_columns
+
+            columns = split_columns("".join(batch), separator, builder.width)
+            if columns is not None and builder.add_pieces(columns):
+                continue
+        for chunk in batch:
+            may_split = is_splittable and not records.is_open
+            pieces = _split_columns(chunk, separator, builder.width) if may_split else None
+            if pieces is None or not builder.add_pieces(pieces):
+                builder.add_rows(records.parse(chunk, builder.rows_seen))
+
+
+def _batches(chunks: Iterator[str], size: int) -> Iterator[list[str]]:
+    """Group chunks, so that each group but the last has `size` characters or more."""
+    batch = []
+    for chunk in chunks:
+        batch.append(chunk)
+        if sum(map(len, batch)) >= size:
+            yield batch
+            batch = []
+    if batch:
+        yield batch
+
+
+def _split_columns(chunk: str, separator: str, width: int) -> list[JoinedPiece] | None:
     """Split a chunk if it has no quote, no empty row and no row of another width."""
-    if '"' in chunk or separator == " " or width == 1:
+    if '"' in chunk:
         return None
     lines = chunk[:-1].split("\n")
     if set(map(str.count, lines, repeat(separator))) != {width - 1}:
@@ -108,9 +148,10 @@ def _regular_cells(chunk: str, separator: str, width: int) -> list[str] | None:
     if not all(map(str.strip, lines, repeat(f"{separator} \t\xa0"))):
         return None
     text = separator.join(lines)
+    cells = text.split(separator)
     if " " in text and f"{separator} " in text:
-        return [cell.lstrip(" ") for cell in text.split(separator)]
-    return text.split(separator)
+        cells = [cell.lstrip(" ") for cell in cells]
+    return [JoinedPiece.of(cells[index::width]) for index in range(width)]
 
 
 class _Records:

@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.errors import ConfigError
-from p2pfl.readers.columns import RawColumn, TextColumn
+from p2pfl.readers.columns import JoinedPiece, Piece, RawColumn, TextColumn
 from p2pfl.readers.numbers import parse_number
 
 Row: TypeAlias = Sequence[str]
@@ -210,13 +210,13 @@ class GridBuilder:
             elif (fitted := self._fitted(row)) is not None:
                 kept.append(fitted)
                 self._numbers.append(self._count)
-        self._extend(zip(*kept, strict=True))
+        self._append(map(JoinedPiece.of, zip(*kept, strict=True)))
 
-    def add_cells(self, cells: Sequence[str]) -> bool:
-        """Add the cells of the next rows, row after row, if they need no closer look.
+    def add_pieces(self, pieces: Sequence[Piece]) -> bool:
+        """Add the next rows column by column, if they need no closer look.
 
         Args:
-            cells: of rows that each have `width` cells and are not empty.
+            pieces: one for each of `width` columns, of rows that are not empty.
 
         Returns:
             Whether they were added; if not, `add_rows` must take them.
@@ -224,13 +224,13 @@ class GridBuilder:
         Raises:
             ConfigError: the source is beyond a limit.
         """
-        last = self._named - 1
-        if self._footnotes or self._header_row[last] in cells[last :: self.width]:
+        may_repeat = all(p.holds(name) for p, name in zip(pieces, self._header_row, strict=False))
+        if self._footnotes or may_repeat:
             return False
-        rows = len(cells) // self.width
-        self._numbers.extend(range(self._count + 1, self._count + 1 + rows))
+        rows = len(pieces[0])
+        self._numbers.frombytes((self._count + 1 + np.arange(rows, dtype=np.int64)).tobytes())
         self._count += rows
-        self._extend(cells[index :: self.width] for index in range(self.width))
+        self._append(pieces)
         return True
 
     def finish(self) -> Grid:
@@ -249,11 +249,11 @@ class GridBuilder:
             grid.keep(np.arange(len(numbers)) < rows)
         return grid
 
-    def _extend(self, columns: Iterable[Sequence[str]]) -> None:
+    def _append(self, pieces: Iterable[Piece]) -> None:
         self._expected.check_size(self._count - self._first, 1)
         self._expected.check_size(len(self._numbers), self.width)
-        for column, cells in zip(self._columns, columns, strict=False):
-            column.extend(cells)
+        for column, piece in zip(self._columns, pieces, strict=False):
+            column.append(piece)
 
     def _fitted(self, row: Row) -> Row | None:
         """Bring an irregular row to the header's width; None if it is no data."""

@@ -16,7 +16,7 @@ from typing import Literal, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.readers.columns import BREAK, EXACT, NumberColumn, RawColumn
+from p2pfl.readers.columns import BREAK, EXACT, JoinedPiece, NumberColumn, Piece, RawColumn
 
 Mark: TypeAlias = Literal[".", ","]
 
@@ -25,6 +25,7 @@ LARGEST = 1e100
 
 _OTHER: dict[Mark, Mark] = {".": ",", ",": "."}
 _LOOKALIKES = str.maketrans("−–‐’", "---'", "\u200b\u200e\u200f$€£¥₹₩₽")
+_PLAIN = re.compile(r"-?[0-9]{1,20}(?:\.[0-9]{1,20})?")
 _AMBIGUOUS = re.compile(rf"(?<![\d.,])[1-9]\d{{0,2}}[.,]\d{{3}}(?![\d.,eE{EXACT}])")
 
 
@@ -75,6 +76,8 @@ def parse_number(cell: str, mark: Mark = ".") -> float | None:
         cell: may have a currency sign, a percent sign (5% is 0.05), or the minus of accountants.
         mark: the decimal mark of a cell that has two readings.
     """
+    if mark == "." and _PLAIN.fullmatch(cell):
+        return float(cell)
     if cell.endswith(EXACT):
         mark = "."
     text = unicodedata.normalize("NFKC", cell).translate(_LOOKALIKES).strip()
@@ -106,13 +109,13 @@ def proven_marks(column: RawColumn) -> set[Mark]:
     if isinstance(column, NumberColumn):
         return found
     for piece in column.pieces():
-        for mark, other in _OTHER.items():
-            if mark in found:
-                continue
-            is_decimal = mark in piece and _PROOFS[mark].search(piece)
-            may_group = other in piece and other not in found
-            if is_decimal or (may_group and _MILLIONS[other].search(piece)):
-                found.add(mark)
+        for mark in _OTHER.keys() - found:
+            if piece.holds(mark):
+                text = piece.text()
+                if _PROOFS[mark].search(text):
+                    found.add(mark)
+                elif _MILLIONS[mark].search(text):
+                    found.add(_OTHER[mark])
     return found
 
 
@@ -122,11 +125,12 @@ def first_ambiguous(column: RawColumn, marks: str = ".,") -> int | None:
         return None
     row = 0
     for piece in column.pieces():
-        if any(mark in piece for mark in marks):
-            for found in _AMBIGUOUS.finditer(piece):
+        if any(map(piece.holds, marks)):
+            text = piece.text()
+            for found in _AMBIGUOUS.finditer(text):
                 if found[0][-4] in marks:
-                    return row + piece.count(BREAK, 0, found.start())
-        row += piece.count(BREAK) + 1
+                    return row + text.count(BREAK, 0, found.start())
+        row += len(piece)
     return None
 
 
@@ -169,7 +173,7 @@ def parse_numbers(column: RawColumn, mark: Mark, blanks: Collection[str] = ("",)
     Args:
         column: its cells.
         mark: the decimal mark of cells that have two readings.
-        blanks: the texts that mean "no value", case-folded.
+        blanks: the texts that mean "no value", case-folded; those that are numbers may be missed.
     """
     if isinstance(column, NumberColumn):
         values = column.values.astype(np.float64)
@@ -182,43 +186,35 @@ def parse_numbers(column: RawColumn, mark: Mark, blanks: Collection[str] = ("",)
 
 
 class _PieceParser:
-    """Converts pieces with numpy's parser where it can, else cell by cell; a stray is infinite."""
+    """Converts a piece at once where it can, else cell by cell; a stray becomes infinite."""
 
     def __init__(self, mark: Mark, blanks: Collection[str]) -> None:
         self._mark = mark
         self._blanks = blanks
         self._blanks_met: set[str] = set()
 
-    def parse(self, piece: str) -> NDArray[np.float64]:
-        try:
-            line = self._plain(piece)
-            return np.loadtxt([line], np.float64, comments=None, delimiter=BREAK, ndmin=1)
-        except ValueError:
-            cells = piece.split(BREAK)
-            values = {cell: self._value(cell) for cell in set(cells)}
-            return np.fromiter(map(values.__getitem__, cells), np.float64)
+    def parse(self, piece: Piece) -> NDArray[np.float64]:
+        values = self._at_once(piece)
+        if values is not None and not np.isinf(values).any():
+            return values
+        cells, codes = piece.distinct()
+        blanks = {cell for cell in cells if cell.strip().casefold() in self._blanks}
+        if len(self._blanks_met) < 64:
+            self._blanks_met |= blanks
+        cells = ["nan" if cell in blanks else cell for cell in cells]
+        values = self._at_once(JoinedPiece.of(cells))
+        if values is None:
+            values = np.array([math.nan if cell == "nan" else self._value(cell) for cell in cells])
+        return values.take(codes)
 
-    def _plain(self, piece: str) -> str:
-        """Respell a piece for numpy; what it cannot read then is left as it is."""
-        if not piece.strip():
-            raise ValueError("numpy takes this for an empty file")
-        text = f"{BREAK}{piece}{BREAK}"
-        for blank in self._blanks_met:
-            for _ in range(2):  # neighbours share a BREAK, so one pass takes every other one
-                text = text.replace(f"{BREAK}{blank}{BREAK}", f"{BREAK}nan{BREAK}")
+    def _at_once(self, piece: Piece) -> NDArray[np.float64] | None:
         group = _OTHER[self._mark]
-        if group in text:
-            if _MISPLACED[group].search(text):
-                raise ValueError("the piece has both decimal marks")
-            text = text.replace(group, "")
-        if "\n" in text:
-            raise ValueError("numpy would end the line there")
-        return text[1:-1].replace(self._mark, ".")
+        if piece.holds(group):
+            if _MISPLACED[group].search(text := piece.text()):
+                return None
+            piece = JoinedPiece(text.replace(group, ""), len(piece))
+        return piece.floats(self._mark, self._blanks_met)
 
     def _value(self, cell: str) -> float:
-        if cell.strip().casefold() in self._blanks:
-            if len(self._blanks_met) < 8:
-                self._blanks_met.add(cell)
-            return math.nan
         value = parse_number(cell, self._mark)
         return math.inf if value is None else value

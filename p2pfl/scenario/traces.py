@@ -133,25 +133,23 @@ class _Trace:
         return values
 
     def states(self, name: str) -> Floats:
-        column = self.columns[name]
-        known = {
-            cell: _STATES.get(cell.strip().casefold(), parse_number(cell)) for cell in set(column)
-        }
-        values = np.array([known[cell] for cell in column], np.float64)
+        cells, codes = self.columns[name].distinct()
+        states = [_STATES.get(cell.strip().casefold(), parse_number(cell)) for cell in cells]
+        values = np.array(states, np.float64)[codes]
         self._check(name, (values == 0) | (values == 1))
         return values
 
     def nodes(self, count: int) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
         """Return a row and a node's index for each node of each row."""
         column = self.columns["node"]
-        codes = {cell: code for code, cell in enumerate(dict.fromkeys(column))}
+        cells, codes = column.distinct()
         spans = []
-        for cell in codes:
+        for cell in cells:
             try:
                 spans.append(_span(cell, count))
             except ConfigError as error:
                 raise ConfigError(f"{self.where(column.index(cell))}: {error}") from None
-        firsts, sizes = np.array(spans, np.intp)[[codes[cell] for cell in column]].T
+        firsts, sizes = np.array(spans, np.intp)[codes].T
         if sizes.sum() > CHANGES_MAX:
             raise ConfigError(
                 f"{self._path}: its ranges come to {sizes.sum():,} lines, the limit is "

@@ -7,11 +7,10 @@ the other columns. What none shows is an error that names the cell and the optio
 from __future__ import annotations
 
 import shlex
-from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import cached_property
-from itertools import count, filterfalse
+from itertools import filterfalse
 
 import numpy as np
 from numpy.typing import NDArray
@@ -43,7 +42,7 @@ from p2pfl.tables.options import ReadOptions
 from p2pfl.tables.table import MISSING, Categories, Dates, Kind, Numbers, level_key
 
 _SAMPLE_CELLS = 200
-_DATE_WORDS = {"date", "datum", "fecha", "dob", "birthdate", "birthday"}
+_DATE_WORDS = {"date", "datum", "fecha", "dob", "birthdate", "birthday", "timestamp", "at"}
 _TRUTH = {"true": "1", "false": "0"}
 
 
@@ -85,9 +84,14 @@ class Field:
     @cached_property
     def orders(self) -> tuple[set[Order], str | None]:
         """The orders of day and month that its cells allow, and a cell for which it matters."""
-        if is_iso(self.cells):
-            return set(ORDERS), None
-        return possible_orders(self.cells)
+        texts, _ = self.distinct
+        return (set(ORDERS), None) if is_iso(texts) else possible_orders(texts)
+
+    @cached_property
+    def distinct(self) -> tuple[TextColumn, NDArray[np.intp]]:
+        """Its different cells, and for each row its index among them."""
+        texts, codes = self.cells.distinct()
+        return TextColumn(texts), codes
 
     def error(self, row: int, problem: str) -> CellError:
         """An error about the cell at an index."""
@@ -107,7 +111,7 @@ class Field:
             return sample
         sample = []
         for piece in self.cells.pieces():
-            cells = piece.split(BREAK)
+            cells = piece.text().split(BREAK)
             blanks = set(filter(self.missing.is_blank, set(cells)))
             sample += filterfalse(blanks.__contains__, cells)
             if len(sample) >= _SAMPLE_CELLS:
@@ -191,7 +195,10 @@ class Converter:
             CellError: the order of day and month is ambiguous.
         """
         order = self._order(column)
-        parsed = parse_dates(column.cells, order, column.missing.blanks)
+        texts, codes = column.distinct
+        values = parse_dates(texts, order, column.missing.blanks)[codes]
+        parsed = ParsedNumbers(values, np.flatnonzero(np.isinf(values)))
+        values[parsed.strays] = np.nan
         placeholders = [readings(text).get(order) for text in column.missing.blanks]
         placeholders += [numeric_date(str(number)) for number in column.missing.numbers]
         if known := [days for days in placeholders if days is not None]:
@@ -277,7 +284,7 @@ def count_levels(column: Field, *, limit: int | None = 2 * limits.LEVELS_MAX) ->
         column: its cells.
         limit: counting stops after the piece that brings more different texts than this.
     """
-    spellings, codes = _distinct(column.cells, limit)
+    spellings, codes = column.cells.distinct(limit)
     rows = np.bincount(codes, minlength=len(spellings))
     keys = [level_key(spelling) for spelling in spellings]
     missing = column.missing.among(keys, are_numbers=column.look == "number")
@@ -287,20 +294,6 @@ def count_levels(column: Field, *, limit: int | None = 2 * limits.LEVELS_MAX) ->
     recoded = np.array([index.get(key, MISSING) for key in keys], np.int32)[codes]
     levels = tuple(" ".join(commonest[key].split()) for key in ordered)
     return Levels(Categories(column.name, levels, recoded), len(codes) == len(column.cells))
-
-
-def _distinct(cells: RawColumn, limit: int | None) -> tuple[list[str], NDArray[np.intp]]:
-    if isinstance(cells, NumberColumn):
-        values, inverse = np.unique(cells.values, return_inverse=True)
-        if limit is None or len(values) <= limit:
-            return list(NumberColumn(values)), inverse
-    index: defaultdict[str, int] = defaultdict(count().__next__)
-    codes = []
-    for piece in cells.pieces():
-        codes.append(np.fromiter(map(index.__getitem__, piece.split(BREAK)), np.intp))
-        if limit is not None and len(index) > limit:
-            break
-    return list(index), np.concatenate(codes)
 
 
 def _numbers_first(key: str) -> tuple[bool, float, str]:

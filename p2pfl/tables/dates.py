@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.readers.columns import BREAK, RawColumn
-from p2pfl.readers.numbers import ParsedNumbers, parse_number
+from p2pfl.readers.numbers import parse_number
 
 Order: TypeAlias = Literal["dmy", "mdy", "ymd"]
 
@@ -109,26 +109,23 @@ def possible_orders(cells: Iterable[str]) -> tuple[set[Order], str | None]:
 
 def is_iso(column: RawColumn) -> bool:
     """Whether all cells are empty or like 2024-01-31 08:30:00, so that no order is needed."""
-    return all(_ISO_PIECE.fullmatch(piece + BREAK) for piece in column.pieces())
+    return all(_ISO_PIECE.fullmatch(piece.text() + BREAK) for piece in column.pieces())
 
 
-def parse_dates(column: RawColumn, order: Order, blanks: Collection[str]) -> ParsedNumbers:
-    """Read a whole column.
+def parse_dates(column: RawColumn, order: Order, blanks: Collection[str]) -> NDArray[np.float64]:
+    """Read a whole column; a blank is NaN, and a cell that is no date is infinite.
 
     Args:
         column: its cells.
         order: of cells whose spelling does not show it.
         blanks: the texts that mean "no value", case-folded.
     """
-    values = np.concatenate([_parse_piece(piece, order, blanks) for piece in column.pieces()])
-    strays = np.flatnonzero(np.isinf(values))
-    values[strays] = np.nan
-    return ParsedNumbers(values, strays)
+    return np.concatenate([_parse_piece(p.text(), order, blanks) for p in column.pieces()])
 
 
 def _parse_piece(piece: str, order: Order, blanks: Collection[str]) -> NDArray[np.float64]:
     cells = piece.split(BREAK)
-    if _ISO_PIECE.fullmatch(piece + BREAK) and not any(map(_is_dated, blanks)):
+    if _ISO_PIECE.fullmatch(piece + BREAK):
         try:
             moments = np.array(cells, "datetime64[us]")
         except ValueError:
@@ -138,12 +135,7 @@ def _parse_piece(piece: str, order: Order, blanks: Collection[str]) -> NDArray[n
             one_day = np.timedelta64(1, "D")
             whole = (days - np.datetime64("1970-01-01")) / one_day
             return np.asarray(whole + (moments - days) / one_day, np.float64)
-    values = {cell: _value(cell, order, blanks) for cell in set(cells)}
-    return np.fromiter(map(values.__getitem__, cells), np.float64)
-
-
-def _is_dated(text: str) -> bool:
-    return text[:4].isdigit()
+    return np.array([_value(cell, order, blanks) for cell in cells])
 
 
 def _value(cell: str, order: Order, blanks: Collection[str]) -> float:
@@ -164,7 +156,7 @@ def _split(cell: str) -> tuple[str, str]:
     return cell[:start].rstrip("T ,\xa0").lstrip(), cell[start:].strip()
 
 
-@lru_cache(2**12)
+@lru_cache(2**17)
 def _share_of_day(time: str) -> float | None:
     if not time:
         return 0.0

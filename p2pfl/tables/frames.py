@@ -12,7 +12,7 @@ from typing import Any, BinaryIO
 import numpy as np
 
 from p2pfl.errors import ConfigError
-from p2pfl.readers.columns import NumberColumn, RawColumn, TextColumn, cell_text
+from p2pfl.readers.columns import JoinedPiece, NumberColumn, RawColumn, TextColumn, cell_text
 from p2pfl.readers.grid import Expected, Grid, name_key, quoted
 
 _BLOCK_ROWS = 4096
@@ -77,7 +77,7 @@ def _parquet_column(parquet: Any, name: str, budget: _Budget) -> RawColumn:
             values = values.cast(pa.float64())
         cells = list(map(cell_text, values.to_pylist()))
         budget.spend(sum(map(len, cells)))
-        column.extend(cells)
+        column.append(JoinedPiece.of(cells))
     return column
 
 
