@@ -148,7 +148,7 @@ class Converter:
         found = cls(options, separator, set(), set())
         for each in fields:
             found.marks |= each.marks
-            if each.look == "date" and len(likely := _likely(each.orders[0])) == 1:
+            if each.look == "date" and len(likely := _likely(*each.orders)) == 1:
                 found.orders |= likely
         return found
 
@@ -226,7 +226,7 @@ class Converter:
         possible, doubtful = column.orders
         if len(possible) == len(ORDERS) and doubtful is None:
             return "dmy"  # every cell shows its own order
-        choices = [_likely(possible), possible & self.orders]
+        choices = [_likely(possible, doubtful), possible & self.orders]
         if self.options.dates in possible or (self.options.dates and doubtful):
             choices.insert(0, {self.options.dates})
         if doubtful is None:
@@ -239,17 +239,18 @@ class Converter:
                 self._note(f"dates in {quoted(column.name)} have the {ORDERS[order]}")
                 return order
         row = next(at for at, cell in enumerate(column.cells) if str(doubtful) in cell)
-        raise column.error(
-            row, "can be read in two ways; give --dates dmy if the day is first, else --dates mdy"
-        )
+        options = " or ".join(f"--dates {order} ({ORDERS[order]})" for order in sorted(choices[0]))
+        raise column.error(row, f"can be read in more than one way; give {options}")
 
     def _note(self, text: str) -> None:
         if text not in self.notes:
             self.notes.append(text)
 
 
-def _likely(orders: set[Order]) -> set[Order]:
-    """31/01/24 is not the 24th of January 2031, unless nothing else fits or the user says so."""
+def _likely(orders: set[Order], doubtful: str | None) -> set[Order]:
+    """31/01/24 is not the 24th of January 2031, but 24-01-31 may well be in 2024."""
+    if doubtful is not None and "-" in doubtful:
+        return orders
     return orders - {"ymd"} or orders
 
 

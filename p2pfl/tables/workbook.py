@@ -15,7 +15,7 @@ from p2pfl.readers.grid import (
     Expected,
     Grid,
     GridBuilder,
-    filled,
+    find_header,
     name_key,
     named,
     quoted,
@@ -79,15 +79,16 @@ def _choose(book: CalamineWorkbook, expected: Expected, wanted: str | None) -> C
     return max(opened, key=lambda sheet: _fit(sheet, expected))
 
 
-def _fit(sheet: CalamineSheet, expected: Expected) -> tuple[int, bool]:
-    """Rate a sheet by the names in a row, and by whether it has numbers as data does.
+def _fit(sheet: CalamineSheet, expected: Expected) -> tuple[int, bool, bool]:
+    """Rate a sheet by the most names in a row, and by whether that is its first full row.
 
-    A sheet that explains the columns holds their names too, but in a column, and among texts.
+    A sheet that explains the columns holds their names too, but below a header of its own.
     """
     head = list(islice(_rows(sheet), HEAD_ROWS))
-    tops = [row for row in head if filled(row) > 1][:10] or head[:10]
-    names = max((named(row, expected.names) for row in tops), default=0)
-    return names, any(cell[:1].isdigit() for row in head for cell in row)
+    at = find_header(head, expected.names)
+    if at is None:
+        return 0, False, False
+    return named(head[at], expected.names), at == find_header(head, ()), True
 
 
 def _rows(sheet: CalamineSheet) -> Iterator[list[str]]:

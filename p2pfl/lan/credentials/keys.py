@@ -15,6 +15,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import os
+import re
 import secrets
 import stat
 import unicodedata
@@ -44,6 +45,7 @@ PUBLIC_BYTES, SIGNATURE_BYTES = 32, 64
 
 _TEXT_MAX = 2000
 _FILE_MAX = 4096
+_WRAPPED_LINES_MAX = 100
 _RFC_4648, _CROCKFORD = "ABCDEFGHIJKLMNOPQRSTUVWXYZ234567", "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 _TO_CROCKFORD = str.maketrans(_RFC_4648, _CROCKFORD)
 _FROM_CROCKFORD = str.maketrans(_CROCKFORD, _RFC_4648)
@@ -140,8 +142,8 @@ def _normalise(text: str) -> str:
 def read_key_file(path: Path) -> str:
     """Return the first key or invitation in a file, joined if it is wrapped over several lines.
 
-    Comments and other lines around it are ignored. If no checksum matches, the line with the
-    prefix, or else the first one, is returned for `decode` to say what is wrong.
+    Comments and other lines around it are ignored. If no checksum matches, the text from the
+    prefix on, or else the first line, is returned for `decode` to say what is wrong.
 
     Raises:
         ConfigError: the file is unreadable or empty, or `path` is itself a key.
@@ -159,15 +161,15 @@ def read_key_file(path: Path) -> str:
 
 
 def _unwrapped(lines: list[str]) -> str:
-    for start, line in enumerate(lines):
-        if (kind := kind_of(line)) is None:
-            continue
-        for text in accumulate(lines[start:]):
+    text = "\n".join(lines)
+    starts = [0, *(found.start() for found in re.finditer("(?i)p2pfl-", text))]
+    candidates = [text[start:] for start in starts[:8] if kind_of(text[start:])]
+    for candidate in candidates:
+        for joined in accumulate(candidate.split("\n")[:_WRAPPED_LINES_MAX]):
             with suppress(ConfigError):
-                decode(kind, text)
-                return text
-        return line
-    return lines[0]
+                decode(kind_of(joined) or SWARM, joined)
+                return joined
+    return candidates[0] if candidates else lines[0]
 
 
 # --- swarms --------------------------------------------------------------------------------------
