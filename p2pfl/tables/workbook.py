@@ -75,8 +75,13 @@ def _choose(book: CalamineWorkbook, expected: Expected, wanted: str | None) -> C
     visible = [sheet for sheet in sheets if sheet.visible == SheetVisibleEnum.Visible]
     if not visible:
         raise ConfigError("it has no visible sheet; name one with --sheet")
-    opened = (book.get_sheet_by_name(sheet.name) for sheet in visible)
-    return max(opened, key=lambda sheet: _fit(sheet, expected))
+    best = book.get_sheet_by_name(visible[0].name)
+    for sheet in visible[1:]:
+        if _fit(best, expected) == (len(expected.names), True, True):
+            break
+        other = book.get_sheet_by_name(sheet.name)
+        best = max(best, other, key=lambda each: _fit(each, expected))
+    return best
 
 
 def _fit(sheet: CalamineSheet, expected: Expected) -> tuple[int, bool, bool]:

@@ -65,8 +65,9 @@ def test_columns_get_their_kinds(read):
 
 def test_a_german_spreadsheet_equals_the_clean_file(read):
     table = read(
-        "Patienten\n\nILL;Visit;Sex ;KG;Age;Patient ID;\nYes;31.01.2024;Female;71,5;63;101;\n;;;;;;\n"
-        "no;3.2.24;MALE;NA;41,0;102;\nNo.;-; female;1.080,25;55;103;\n"
+        "Patienten\n\nILL;Visit;Sex ;KG;Age;Patient ID;\nYes;31.01.2024;Female;71,5;63;101;\n"
+        ";;;;;;\nno;3.2.24;MALE;NA;41,0;102;\n"
+        "No.;-; female;1.080,25;55;103;\n"
     )
     assert content(table) == content(read(CLEAN))
     assert values(table.label) == ["yes", "no", "no"]
