@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import errno
+import os
 from pathlib import Path
 from typing import BinaryIO
 
 from p2pfl.errors import ConfigError
 from p2pfl.readers.text import decode_text
-from p2pfl.system import open_without_waiting
 
 FILE_BYTES = 2**26
 """Of a configuration, scenario, topology or table that is read."""
@@ -20,7 +20,15 @@ def open_nonblocking(path: Path) -> BinaryIO:
     Raises:
         OSError: it cannot be read.
     """
-    return open(path, "rb", opener=open_without_waiting)
+    return open(path, "rb", opener=_without_waiting)
+
+
+def _without_waiting(name: str, flags: int) -> int:
+    nonblocking = getattr(os, "O_NONBLOCK", 0)  # Windows has neither the flag nor such pipes
+    descriptor = os.open(name, flags | nonblocking)
+    if nonblocking and hasattr(os, "set_blocking"):
+        os.set_blocking(descriptor, True)
+    return descriptor
 
 
 def open_bounded(path: Path, limit: int = FILE_BYTES) -> BinaryIO:

@@ -90,6 +90,7 @@ def _from_table(table: Mapping[str, Any]) -> Rule:
     name = values["rule"]
     if not isinstance(name, str):
         raise ConfigError(f"'rule' is {name!r}, expected a name such as \"ring\"")
+    name = name.strip().lower() if name.strip().lower() in RULES else name
     if name not in RULES:
         return parse_rule(name)
     parameter = RULES[name].parameter

@@ -62,8 +62,7 @@ def read_csv(file: Readable, expected: Expected, encoding: str | None = None) ->
     if separator != "," and len(grid.header) > 1:
         name = (SEPARATORS | _RARE_SEPARATORS).get(separator, f"'{separator}'")
         grid.notes.insert(0, f"cells are separated by {name}")
-    if reader.encoding not in (None, "utf-8"):
-        grid.notes.insert(0, f"the text was read in the encoding {reader.encoding}")
+    grid.encoding = reader.encoding
     if len(grid.row_numbers) * len(grid.header) > _ARROW_PAYS_CELLS and not find_spec("pyarrow"):
         grid.notes.append("pip install pyarrow makes reading a file of this size faster")
     return grid

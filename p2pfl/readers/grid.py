@@ -40,7 +40,8 @@ _NO_UNITS = {"na", "n/a", "nan", "null", "none", "#n/a", "unknown", "missing"}
 
 def name_key(name: str) -> str:
     """The form in which column names are compared: `Blood Pressure` is `blood_pressure`."""
-    return _WORD_BREAKS.sub("_", unicodedata.normalize("NFKC", name).strip().casefold())
+    plain = unicodedata.normalize("NFKC", name).strip().casefold()
+    return _WORD_BREAKS.sub("_", plain.removeprefix("# "))  # numpy writes that before a header
 
 
 def quoted(cell: str) -> str:
@@ -101,6 +102,7 @@ class Grid:
         row_numbers: (rows,) where each row stands in the source, counted from 1.
         separator: of a text file.
         notes: sentences on how the source was read.
+        encoding: of a text file that is not plain ASCII.
     """
 
     header: list[str]
@@ -108,6 +110,7 @@ class Grid:
     row_numbers: NDArray[np.int64]
     separator: str | None = None
     notes: list[str] = field(default_factory=list)
+    encoding: str | None = None
 
     def keep(self, is_kept: NDArray[np.bool_]) -> None:
         """Drop all rows but those of the (rows,) mask."""
@@ -300,6 +303,14 @@ def _is_units(row: Row, below: Sequence[Row]) -> bool:
     cells = [cell.strip() for cell in row]
     if not below or any(parse_number(cell) is not None for cell in cells):
         return False
+    if set("".join(cells)) == {"-"}:
+        return True  # dashes for "no unit", or a rule below the header
+    if any(
+        cell == other.strip() and any(map(str.isalpha, cell))
+        for data in below
+        for cell, other in zip(cells, data, strict=False)
+    ):
+        return False  # it shares a text with a row of data
     above_numbers = [
         cell
         for index, cell in enumerate(cells)

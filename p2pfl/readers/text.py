@@ -1,7 +1,8 @@
 """Decodes text in the encodings and line ends that editors and spreadsheets write.
 
 A byte-order mark decides. Without one the text is UTF-16 if every other byte is zero, else UTF-8
-if it is valid as such, else Windows-1252 if it looks Western, else what charset-normalizer finds.
+if it is valid as such, else the Latin code page that spells its words best, or for other scripts
+what charset-normalizer finds.
 """
 
 from __future__ import annotations
@@ -27,6 +28,10 @@ _MARKS = {
 _OTHER_SCRIPTS = ["cp1251", "cp1253", "cp1255", "cp1256", "cp932", "gb18030", "cp949", "cp950"]
 """What Windows saves where the script is not Latin."""
 
+_LATIN = ["cp1252", "mac-roman", "cp1250", "cp850"]
+"""Western Windows, Excel on a Mac, Central European Windows, DOS; the first wins a tie."""
+
+_WITHIN_WORD = re.compile(r"(?<=[^\W\d_])([^\x00-\x7f\xa0\xad’‘´–—…·×°])(?=([^\W\d_]))")
 _BEYOND_ASCII = re.compile(rb"[\x80-\xff]+")
 _CONTROLS = re.compile(r"[\x01-\x08\x0e-\x19]")
 _FENCE = re.compile(r"\A(\s*+)```\w*+[ \t]*+(\n.*\n)```\s*+\Z", re.DOTALL)
@@ -174,5 +179,13 @@ def _guess(data: bytes) -> str:
         sample = b"\n".join(lines[:200])
         if best := from_bytes(sample, cp_isolation=[*_OTHER_SCRIPTS, "cp1252"]).best():
             return best.encoding
-    is_windows = "\ufffd" not in data.decode("cp1252", "replace")
-    return "cp1252" if is_windows else "latin-1"
+    return min(_LATIN, key=lambda encoding: _oddities(data.decode(encoding, "replace")))
+
+
+def _oddities(text: str) -> int:
+    """Count what a wrong Latin code page leaves: a symbol or a capital within a word."""
+    count = text.count("\ufffd")
+    for found in _WITHIN_WORD.finditer(text):
+        char, following = found.groups()
+        count += not char.isalpha() or (char.isupper() and following.islower())
+    return count

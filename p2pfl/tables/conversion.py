@@ -254,15 +254,17 @@ def _likely(orders: set[Order], doubtful: str | None) -> set[Order]:
     return orders - {"ymd"} or orders
 
 
-def stray_error(column: Field, parsed: ParsedNumbers, what: str) -> CellError:
-    """The error for the first cell of a column that is not `what`."""
+def stray_error(
+    column: Field, parsed: ParsedNumbers, what: str, *, is_guess: bool = False
+) -> CellError:
+    """The error for the first cell of a column that is not `what`, which may be our guess."""
     row = int(parsed.strays[0])
     others = len(parsed.strays) - 1
     more = {0: "", 1: ", nor is 1 more cell"}.get(others, f", nor are {others:,} more cells")
-    option = column.option("--missing", column.cells[row])
-    return column.error(
-        row, f"is not {what}{more}; correct it, or give {option} if it means that there is no value"
-    )
+    fix = f"{column.option('--missing', column.cells[row])} if it means that there is no value"
+    if is_guess:
+        fix += f", or {column.option('--kind', 'category')} if the values are codes"
+    return column.error(row, f"is not {what}{more}; correct it, or give {fix}")
 
 
 @dataclass(frozen=True)

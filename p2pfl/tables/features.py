@@ -48,7 +48,7 @@ def guess(column: Field, converter: Converter) -> Column | str:
         if identifiers.is_numeric_identifier(column.name, parsed.values):
             return identifiers.IDENTIFIER
         if has_slips(column, parsed):
-            raise stray_error(column, parsed, "a number")
+            raise stray_error(column, parsed, "a number", is_guess=True)
     elif column.look == "date":
         parsed = converter.parse_dates(column)
         if len(parsed.strays):

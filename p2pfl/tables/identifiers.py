@@ -55,6 +55,8 @@ def why_no_category(name: str, levels: Collection[str], filled: int) -> str | No
     """
     if len(levels) < 2:
         return None
+    if max(map(len, levels)) > 500:
+        return FREE_TEXT
     words = name_words(name)
     share = len(levels) / filled
     words_per_text = sum(level.count(" ") + 1 for level in levels) / len(levels)

@@ -41,7 +41,7 @@ def read_label(column: Field, kind: Kind | None, converter: Converter) -> Number
     if kind is None and column.look == "number":
         parsed = converter.parse_numbers(column)
         if len(parsed.strays) and has_slips(column, parsed):
-            raise stray_error(column, parsed, "a number")
+            raise stray_error(column, parsed, "a number", is_guess=True)
         numbers = Numbers(column.name, parsed.values)
         if not len(parsed.strays) and not _are_codes(numbers):
             return numbers

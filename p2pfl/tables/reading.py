@@ -172,6 +172,8 @@ class _Reading:
             else:
                 found[key] = column
         notes = [*self._grid.notes, *self._converter.notes]
+        if not (encoding := self._grid.encoding or "utf").startswith("utf"):
+            notes.insert(0, f"the text was read as {encoding}; --encoding names another encoding")
         if identifiers.IDENTIFIER in self._left_out.values():
             notes.append("--kind COLUMN=number or =category keeps a column that was left out")
         warnings = tuple(f"{source}: {warning}" for warning in self._warnings)

@@ -36,6 +36,7 @@ def rows(grid):
         ("Ill\nExported by,me\n\n" + CLEAN, "the header is row 4"),
         ("Patients of 2024,,,\n" + CLEAN, "the header is row 2"),
         (CLEAN.replace("ill\n", "ill\nyears,,(kg),\n"), "row 2 was skipped: it holds units"),
+        (CLEAN.replace("ill\n", "ill\n-,,---,\n"), "row 2 was skipped"),
         (CLEAN + "Total,,217,\n", "from row 5 on were skipped"),
         (CLEAN + "\n(3 rows affected)\n", "from row 6 on were skipped"),
         (CLEAN.replace("55,", "age,city,kg,ill\n55,"), "repetitions of the header"),
@@ -64,6 +65,10 @@ def test_a_file_as_people_save_it_equals_the_clean_one(content, note):
 def test_a_ragged_file_is_refused_with_the_row(content, words):
     with pytest.raises(ConfigError, match=words):
         read(content)
+
+
+def test_a_row_with_words_for_numbers_is_not_taken_for_units():
+    assert len(read(CLEAN.replace("63,Bern,71", "old,Bern,heavy")).row_numbers) == 3
 
 
 def test_a_level_called_total_is_data():

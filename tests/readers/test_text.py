@@ -23,9 +23,13 @@ def test_every_encoding_and_line_end_gives_the_same_text(encoding, end):
         ("возраст;пол;город\n63;женский;Москва\n41;мужской;Санкт-Петербург\n", "cp1251"),
         ("年齢,性別,住所\n63,女性,東京都です\n41,男性,大阪府のまち\n", "cp932"),
         ("年龄,性别,城市\n63,女性,北京市\n41,男性,上海市\n", "gb18030"),
+        ("miasto;płeć\nŁódź;żeńska\nWrocław;męska\n", "cp1250"),
+        ("Zürich,Genève\n", "mac-roman"),
+        ("Zürich,Genève,Köln\n", "cp850"),
+        ("Größe (m²),l’été,5 µg,MÜNCHEN,São João,°C\n", "cp1252"),
     ],
 )
-def test_other_scripts_are_recognised(words, encoding):
+def test_code_pages_are_recognised(words, encoding):
     assert decode_text(words.encode(encoding)) == words
 
 

@@ -35,7 +35,7 @@ def saved(request, tmp_path):
 
 def test_toml_and_topologies(saved):
     assert parse_toml(saved('# für\nname = "Zoë"\n').read_bytes()) == {"name": "Zoë"}
-    assert load_rule(str(saved('rule = "ring"\n', "A.TOML"))).text == "ring"
+    assert load_rule(str(saved('rule = "Ring"\n', "A.TOML"))).text == "ring"
     assert load_rule(str(saved(GRAPH, "A.GraphML"))).text == load_rule("edges:a--b").text
 
 
