@@ -30,6 +30,7 @@ from p2pfl.compat.checkpoints import upgrade_checkpoint
 from p2pfl.config import OPTION_ALIASES, OPTIONS_IN_TABLES, DeviceConfig, TableConfig
 from p2pfl.configuring import from_mapping, put
 from p2pfl.core import wire
+from p2pfl.core.introduction import NO_MODEL
 from p2pfl.core.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.topology_files import is_topology_file, load_rule
 from p2pfl.dashboard.server import DashboardServer
@@ -196,7 +197,16 @@ def prepare(
     seed = secrets.randbits(63) if config.seed is None else config.seed
     recipe, label = "", config.privacy.data
     table: TableTask | ScaledTask | None = None
-    if make_learner is None and is_table(config.task):
+    follower: Follower | None = None
+    if config.no_data:
+        from p2pfl import without_data
+
+        if make_learner is not None:
+            raise ConfigError("a training loop has data; start a member without data by itself")
+        config = without_data.without_training(config)
+        follower = without_data.ModelFollower(config, _likely_state_path(config), invitation)
+        make_learner = follower.first_learner
+    elif make_learner is None and is_table(config.task):
         from p2pfl.tables.task import TableTask
 
         table = TableTask(config, seed, _likely_state_path(config))
@@ -216,7 +226,6 @@ def prepare(
         located = config.model_copy(update={"task": str(task.path or task.name)})
         recipe = located.model_dump_json(include={"swarm", "privacy", *TASK_OPTIONS})
         label = label or task.name + (f"-{shard.index + 1}-of-{shard.count}" if shard else "")
-    follower = None
     if table is not None:
         make_learner = table.first_learner
         follower = table.follower
@@ -473,7 +482,7 @@ class RunningNode:
 async def start_node(
     swarm: str | None = None,
     *,
-    task: str,
+    task: str | None = None,
     key: str | None = None,
     join: str | None = None,
     **options: Any,
@@ -486,7 +495,7 @@ async def start_node(
     Args:
         swarm: nodes of one swarm find each other and mix; "default" if None.
         task: a built-in name, the path of a table (with `label=`), or that of a Python task
-            file, which is executed.
+            file, which is executed; not needed with `no_data=True`.
         key: the swarm key as text; use `key_file` for a file.
         join: the output of `p2pfl invite` on another device; supplies swarm, key and peers.
         options: those of `p2pfl node`, with `_` for `-` (`shard="1/3"`, `codec="int8"`), and all
@@ -626,10 +635,15 @@ def banner(started: RunningNode, ready: Prepared) -> str:
         "neighbours can read training data out of the models that they receive; "
         f"{readers} can become a neighbour; `p2pfl peek` shows it, --epsilon 3 protects"
     )
+    if config.no_data:
+        exposed = (
+            "none here; this member receives the models of all others, and could read training "
+            "data out of those that are trained without --epsilon"
+        )
+    size = "no model yet" if status["layout"] == NO_MODEL else f"{status['parameters']:,} weights"
     resumed = f", continuing at age {status['age']}" if status["age"] else ""
     lines = {
-        f"node {started.id[:8]}": f"'{config.name}' of swarm '{config.swarm}': "
-        f"{status['parameters']:,} weights{resumed}",
+        f"node {started.id[:8]}": f"'{config.name}' of swarm '{config.swarm}': {size}{resumed}",
         "id:    ": group_digits(started.id),
         **(ready.table.banner_lines(readers) if ready.table else {}),
         "model: ": ready.learner.summary,

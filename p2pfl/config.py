@@ -549,10 +549,19 @@ class NodeConfig(_Frozen):
         return "equal" if self._is_guarded else self.train.weighting
 
 
+NO_TASK = "(no data)"
+"""The task of a member without data."""
+
+
 class DeviceConfig(NodeConfig):
     """A node on a real device: what `p2pfl node` takes, as options or from a TOML file."""
 
     task: str = Field(min_length=1, description="built-in name, or path of a table or task file")
+    no_data: bool = Field(
+        False,
+        description="be a member without data, which needs no task: it mixes and keeps the model "
+        "for sites that cannot reach each other, and never trains",
+    )
     table: TableConfig = TableConfig()
     bind: str = Field("", description="address to listen on; empty means all, IPv4 and IPv6")
     port: int = Field(0, ge=0, le=65_535, description="port to listen on; 0 takes any free one")
@@ -646,6 +655,12 @@ class DeviceConfig(NodeConfig):
         None,
         description="minimum duration of a local step, to emulate a slower device",
     )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _needs_no_task(cls, values: Any) -> Any:
+        is_without_data = isinstance(values, dict) and values.get("no_data")
+        return {"task": NO_TASK} | values if is_without_data else values
 
     @field_validator("device")
     @classmethod

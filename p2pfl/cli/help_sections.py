@@ -24,7 +24,7 @@ NODE_OPTIONS: Sections = {
     "--decimal --dates --encoding --sheet",
     "Access and privacy": "--key-file --key --epsilon --cert --swarm-cert --deny --deny-list "
     "--fault-model --change-protection",
-    "Network": "--peer --port --bind --advertise --interface --mdns --topology --codec",
+    "Network": "--peer --no-data --port --bind --advertise --interface --mdns --topology --codec",
     "Limits on this device": "--rate --data-plan --quiet-hours --only-on-ac "
     "--only-when-load-below --nice --threads",
     "Training": "--learning-rate --batch-size --device --precision --cycles --target-accuracy",

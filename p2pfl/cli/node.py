@@ -43,6 +43,7 @@ _SIGHUP_EXIT_CODE = 129
 _OPTIONS = (
     ("--swarm", "NAME", ""),
     ("--name", "TEXT", "Default: this device's host name."),
+    ("--no-data", "", ""),
     ("--bind", "ADDRESS", ""),
     ("--port", "N", ""),
     ("--peer", "HOST:PORT", ""),
@@ -98,6 +99,7 @@ Examples:
   p2pfl node digits --swarm kitchen --shard 1/3       on the first laptop
   p2pfl node digits --swarm kitchen --shard 2/3       on the second
   p2pfl node my_task.py --join p2pfl-invite-...       from `p2pfl invite`
+  p2pfl node --no-data --join p2pfl-invite-...        on a host that all sites reach
   p2pfl node my_task.py --peer 192.168.1.5:4000       where mDNS is blocked
   p2pfl node digits --config node.toml --set gossip.codec=int8
   p2pfl node digits --key-file swarm.key              a private swarm
@@ -183,7 +185,8 @@ def load_config(
     where = "options" if config_file is None else f"{config_file} and options"
     for setting in settings:
         put(values, *parse_override(setting))
-    if "task" not in values and options.get("task") is None:
+    is_without_data = values.get("no_data") or options.get("no_data")
+    if "task" not in values and options.get("task") is None and not is_without_data:
         raise ConfigError(
             "no TASK given; try `p2pfl node digits`, or your own file from `p2pfl init my_task.py`"
         )
@@ -284,8 +287,10 @@ def _progress(status: Mapping[str, Any]) -> str:
     if not accuracy and status["loss"] is not None:
         accuracy = f"training loss {status['loss']:.3g}"
     alive = sum(member["status"] == "alive" for member in status["members"])
+    activity = "no data" if status["state"] == "no data" else f"cycle {status['cycles']}"
+    figures = f"age {status['age']}  {accuracy}" if accuracy else f"age {status['age']}"
     return (
-        f"cycle {status['cycles']}  age {status['age']}  {accuracy}  peers {alive}  "
+        f"{activity}  {figures}  peers {alive}  "
         f"{_format_exchanges(status['exchanges'])}  staleness {status['staleness_cycles']:.2f}"
         + "".join(f"\n  {sentence}" for sentence in status["throttled"])
     )

@@ -351,6 +351,8 @@ class Membership:
         """Update an entry from a rumour that `sender` forwarded."""
         version = (rumour.incarnation, rumour.refutation)
         before, was, status = member.version, member.status, rumour.status
+        if member.never_replied and version[0] == before[0] and self.is_vouched_for(member.node):
+            member.own_steps = max(member.own_steps, rumour.own_steps)
         if (version, _RANK[status]) < (before, _RANK[was]):
             return
         restarted, steps = version[0] > before[0], rumour.own_steps

@@ -25,6 +25,9 @@ CHUNK = 1 << 17
 """Values processed without yielding to the event loop. Half a MiB of float32: two chunks fit in a
 small CPU cache and take well under a millisecond. A multiple of every codec's block."""
 
+OPAQUE = "weights of a member without data"
+"""The name of the only entry in the layout of a model whose arrays are unknown."""
+
 SQRT = ":sqrt"
 """Suffix of an entry that holds the square roots of its array, which so cannot become negative."""
 
@@ -73,6 +76,11 @@ class Layout:
         )
         text += "".join(f"\n{json.dumps(fact)}" for fact in sorted(self.facts.items()))
         return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+    @property
+    def is_opaque(self) -> bool:
+        """Whether only the model's size is known, as at a member without data."""
+        return [entry.name for entry in self.entries] == [OPAQUE]
 
     def flatten(self, arrays: Mapping[str, NDArray[np.float32]]) -> Vector:
         """Copy named arrays into one new vector of shape (d,).

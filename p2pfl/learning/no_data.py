@@ -6,12 +6,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from p2pfl.core.parameters import Entry, Layout, Vector
+from p2pfl.core.introduction import NO_MODEL
+from p2pfl.core.parameters import OPAQUE, Entry, Layout, Vector
 from p2pfl.errors import LearnerError
 from p2pfl.ports import Evaluation, Learner, Update
-
-WEIGHTS = "weights of a member without data"
-"""The name of the one array that stands for all of the model's."""
 
 
 @dataclass(frozen=True)
@@ -28,7 +26,7 @@ class OpaqueLayout(Layout):
 
 def opaque_layout(digest: str, values: int) -> Layout:
     """The layout with this digest and number of values."""
-    return OpaqueLayout((Entry(WEIGHTS, (values,)),), known_digest=digest)
+    return OpaqueLayout((Entry(OPAQUE, (values,)),), known_digest=digest)
 
 
 class NoData(Learner):
@@ -36,10 +34,13 @@ class NoData(Learner):
 
     has_data = False
     evaluation_steps = None
-    summary = "no data here: this member mixes and keeps the model, and never trains"
 
     def __init__(self, layout: Layout) -> None:
         self.layout = layout
+        model = f"{layout.size:,} weights, layout {layout.digest}"
+        if layout.digest == NO_MODEL:
+            model = "none yet; it takes that of the first node to call"
+        self.summary = f"{model}; this member mixes and keeps it, and never trains"
 
     def initial(self) -> Vector:
         """Zeros, which are never mixed."""

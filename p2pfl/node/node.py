@@ -402,13 +402,13 @@ class Node:
     def _progress(self) -> list[Progress]:
         """Return the local steps of all members; of distant ones, only their status tells."""
         told = {e.status.node: e.values for e in self.status.gossip.others()} if self.status else {}
-        live = set(self.members.live())
+        live = {*self.members.live(), *self.rpc.reachability.indirect}
         found = [Progress(self.id, self.config.name, self.state.own_steps, is_live=True)]
         for member in self.members.members():
             values = told.get(member.node, {})
             name = member.name or one_line(str(values.get("name", member.node[:8]))[:64])
             steps = values.get("own_steps")
-            if member.name or not isinstance(steps, int):
+            if not isinstance(steps, int) or (member.name and not member.never_replied):
                 steps = member.own_steps
             if member.node != self.id:
                 found.append(Progress(member.node, name, steps, member.node in live))

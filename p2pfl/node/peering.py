@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from p2pfl.config import NodeConfig
+from p2pfl.core import introduction
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.failure_detector import ProbeRequest
 from p2pfl.core.limits import RateLimiter
@@ -235,9 +236,26 @@ class Peering:
     async def _ask_for_model(self, address: str) -> None:
         """Probe a peer that has another model, because its refusal describes that model."""
         packet = self.rpc.packet(Probe(), to=None)
-        reply = (await self.rpc.send(address, packet, _DESCRIPTION_S)).body
-        description = reply.description if isinstance(reply, Refused) else b""
+        result = await self.rpc.send(address, packet, _DESCRIPTION_S)
+        if result.packet is not None and introduction.awaits_model(result.packet):
+            await self._introduce_model(address)
+            return
+        if isinstance(result.body, Ack):
+            self.incompatible.unmark((address,))  # it has taken our model meanwhile
+            return
+        description = result.body.description if isinstance(result.body, Refused) else b""
         self.incompatible.on_description(address, description)
+
+    async def _introduce_model(self, address: str) -> None:
+        """Tell a member without data which model to hold; the next refusal repeats this."""
+        self._forget_refusal(address)
+        packet = introduction.with_size(self.rpc.packet(Probe(), to=None), self.rpc.layout.size)
+        await self.rpc.send(address, packet, _DESCRIPTION_S)
+        self._forget_refusal(address)
+
+    def _forget_refusal(self, address: str) -> None:
+        self.incompatible.unmark((address,))
+        self.incompatible.undescribed.pop(address, None)
 
     def _missing(self) -> Iterator[tuple[str | None, tuple[str, ...]]]:
         members, answered = self.members, self.rpc.last_addresses
@@ -296,12 +314,17 @@ class Peering:
         if result.packet is None:
             is_static = node is None
             if is_static and address not in self.incompatible.others:
-                log.warning("peer %s does not answer: %s; still trying", address, result.detail)
+                is_alone = len(self.members.verified()) == 1
+                then = "still trying" if is_alone else "this node has joined through others"
+                log.warning("peer %s does not answer: %s; %s", address, result.detail, then)
             if is_static or (node in self._discovered and node not in self.members.verified()):
                 how = "given as a peer, but" if is_static else "seen, but"
                 has_detail = (result.outcome, result.reason) != ("unreachable", Reason.UNREACHABLE)
                 why = result.detail if has_detail else result.outcome
                 self.incompatible.mark(address, Refused(result.reason, f"{how} {why}"[:200]))
+            return
+        if introduction.awaits_model(result.packet) and not isinstance(result.body, Ack):
+            await self._introduce_model(address)
             return
         sender = result.packet.sender
         if address in self._static:

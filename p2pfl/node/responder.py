@@ -143,6 +143,7 @@ class Responder:
             if other.reason is Reason.LAYOUT and isinstance(body, Sync):
                 return None
             if other.reason is Reason.LAYOUT:
+                self.uploads.on_other_layout(packet)
                 return replace(other, description=self.incompatible.description)
             return other
         earlier = self.state.refuse(sender, packet.incarnation, packet.floor)

@@ -14,10 +14,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
+from p2pfl.core import introduction
 from p2pfl.core.catch_up import DOWNLOAD_FROM_AGE
 from p2pfl.core.codecs import NEAR
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.messages import Busy, Exchange, Model, Reason, Refused
+from p2pfl.core.messages import Busy, Exchange, Model, Packet, Reason, Refused
 from p2pfl.core.reachability import Reachability
 
 _NEXT_EXCHANGE_S = 10.0
@@ -32,13 +33,19 @@ class Uploads:
     Attributes:
         has_data: this node trains, and so begins with the swarm's initial weights.
         on_far_behind: starts the catching up of robust mode.
+        introduced: digest and size of the model that a peer of another layout has introduced last.
     """
 
     state: GossipState
     reachability: Reachability
     has_data: bool
     on_far_behind: Callable[[], None]
+    introduced: tuple[str, int] | None = None
     _awaited: dict[str, asyncio.Future[Model]] = field(default_factory=dict)
+
+    def on_other_layout(self, packet: Packet) -> None:
+        """Note the model of a peer that is refused for it."""
+        self.introduced = introduction.introduced(packet) or self.introduced
 
     def on_exchange(self, peer: str, request: Exchange) -> Refused | Busy | None:
         """Return the reply to an exchange that must not be mixed; None lets it go on."""

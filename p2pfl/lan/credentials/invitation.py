@@ -21,6 +21,7 @@ import msgpack
 from pydantic import Field, TypeAdapter
 
 from p2pfl.config import DeviceConfig
+from p2pfl.core.introduction import NO_MODEL
 from p2pfl.core.parameters import Layout
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.certificates import Chain, Credentials, read_pem
@@ -136,7 +137,7 @@ class Invitation:
 
     Attributes:
         swarm: its name.
-        layout, values: digest and length of the model that is trained.
+        layout, values: digest and length of the model that is trained; `NO_MODEL` admits any.
         key: set for a keyed swarm.
         tag: set for a strict swarm.
         addresses: `host:port` of nodes, best first.
@@ -254,7 +255,7 @@ class Invitation:
         Raises:
             ConfigError: the layouts differ.
         """
-        if layout.digest != self.layout:
+        if self.layout not in (layout.digest, NO_MODEL):
             raise ConfigError(
                 f"swarm '{self.swarm}' trains another model, of {self.values:,} values (layout "
                 f"{self.layout}), than this task, of {layout.size:,} values (layout "

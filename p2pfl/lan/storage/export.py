@@ -124,6 +124,11 @@ def whole_model(state_dir: Path, found: CheckpointFile) -> State:
     Raises:
         OSError, StateError: the frozen arrays cannot be read.
     """
+    if found.layout.is_opaque:
+        raise ConfigError(
+            f"{state_dir} belongs to a member without data, which knows the weights but not their "
+            "names and shapes; export from a node that trains"
+        )
     state = found.saved.learner
     frozen = state_dir / FROZEN
     arrays = found.layout.arrays(found.saved.weights) | with_prefix(state, MODEL)

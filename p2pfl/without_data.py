@@ -1,0 +1,179 @@
+"""The member without data (`--no-data`): which model it holds, at its start and later.
+
+    its checkpoint          at every start but the first
+    the invitation          has the model's digest and size, which is all that mixing needs
+    the first node to call  if it was started before any other (`core/introduction.py`)
+    the sites' spec         of a table; it then knows the arrays too, and follows every new spec
+
+A model that it holds gives way only to a new spec for the same label, so a node that calls with
+the wrong task costs the swarm nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+
+from p2pfl.config import NO_TASK, DeviceConfig, PrivacyConfig, TableConfig
+from p2pfl.core.documents import Document
+from p2pfl.core.introduction import NO_MODEL, VALUES_MAX
+from p2pfl.errors import ConfigError, StateError
+from p2pfl.lan.credentials.invitation import Invitation
+from p2pfl.lan.storage.checkpoint_file import CheckpointFile, newest
+from p2pfl.learning.batches import swarm_seed
+from p2pfl.learning.no_data import NoData, opaque_layout
+from p2pfl.node import Node
+from p2pfl.ports import Checkpoint, Learner
+from p2pfl.tables.agreement import Offer, best_offer
+from p2pfl.tables.carry_over import carry_over
+from p2pfl.tables.network import Network
+from p2pfl.tables.published import OFFER, Published
+from p2pfl.tables.spec import Spec
+from p2pfl.tables.spec_file import spec_of_model
+from p2pfl.tables.table import name_key
+
+log = logging.getLogger(__name__)
+
+_POLL_S = 0.25
+
+
+def without_training(config: DeviceConfig) -> DeviceConfig:
+    """Drop what only training needs, so that the sites' options can be copied to this member.
+
+    Raises:
+        ConfigError: a stop condition could never hold.
+    """
+    if config.stop.cycles is not None or config.stop.target_accuracy is not None:
+        raise ConfigError(
+            "a member without data never trains, so --cycles and --target-accuracy would never "
+            "stop it; use --minutes"
+        )
+    unused = {
+        "TASK": config.task != NO_TASK,
+        "--epsilon": config.privacy.is_on,
+        "--shard": config.shard is not None,
+        "the options for tables": config.table != TableConfig(),
+    }
+    if names := [name for name, is_given in unused.items() if is_given]:
+        log.warning("--no-data reads and trains nothing, and ignores %s", ", ".join(names))
+    blank = {"task": NO_TASK, "privacy": PrivacyConfig(), "table": TableConfig()}
+    return config.model_copy(update=blank | {"shard": None, "step_s": None})
+
+
+class ModelFollower:
+    """The `lan.model_change.Follower` of a member without data.
+
+    Args:
+        config: of the node.
+        state_dir: where a checkpoint may be.
+        invitation: with which it joins.
+
+    Raises:
+        StateError: the directory is that of a node that trains, or holds another model.
+    """
+
+    def __init__(
+        self, config: DeviceConfig, state_dir: Path, invitation: Invitation | None
+    ) -> None:
+        self._config = config
+        self._offers = Published(OFFER, Offer)
+        self._spec: Spec | None = None
+        self._has_warned = False
+        found = newest(state_dir, training=False) if state_dir.is_dir() else None
+        if found is not None and (found.saved.own_steps or found.saved.learner):
+            raise StateError(
+                f"state directory {state_dir} belongs to a node that trains; give the member "
+                "without data another --name or --state-dir"
+            )
+        digest, values = _first_model(found, invitation)
+        if found is not None and found.about["layout"] == digest:
+            self._spec = spec_of_model(found.about, found.path)
+        layout = Network(self._spec).layout if self._spec else opaque_layout(digest, values)
+        self._first = NoData(layout)
+
+    def first_learner(self, _: object = None) -> Learner:
+        """The learner with which the node starts."""
+        return self._first
+
+    async def next_learner(self, node: Node) -> Learner:
+        """Wait until a spec or a caller names the model that this member should hold."""
+        node.incompatible.expects_other_layouts = self._spec is not None or not node.state.age
+        store = node.documents.store
+        changes = None
+        while True:
+            await asyncio.sleep(_POLL_S)
+            if changes != store.changes:
+                changes = store.changes
+                spec = await asyncio.to_thread(self._agreed_spec, list(store), node)
+                if spec is not None and spec != self._spec:
+                    self._spec = spec
+                    return NoData(Network(spec).layout)
+            if node.layout.digest == NO_MODEL and (called := self._introduced(node)):
+                return NoData(opaque_layout(*called))
+            if node.state.age and self._spec is None:
+                node.incompatible.expects_other_layouts = False
+
+    def convert(self, found: CheckpointFile, learner: Learner) -> Checkpoint | None:
+        """Carry a table's model over to the new spec; any other is replaced by a site's."""
+        old = spec_of_model(found.about, found.path)
+        if old is not None and self._spec is not None and found.saved.age:
+            network = Network(self._spec)
+            initial = network.initial(np.random.default_rng(swarm_seed(self._config.swarm)))
+            weights = carry_over(Network(old), found.saved.weights, network, initial)
+            if weights is not None:
+                return replace(found.saved, weights=weights)
+        return Checkpoint(learner.initial(), None, None, 0, 0, 0)
+
+    def _agreed_spec(self, documents: Sequence[Document], node: Node) -> Spec | None:
+        """The best of the sites' specs that may replace this member's model."""
+        offers = self._offers.read(documents)
+        if node.state.age and self._config.fault_model == "byzantine":
+            return None  # any member could publish a spec, and sites pin theirs
+        if node.state.age and self._spec is None:
+            # the model is a table's only if a node that has shared it offers a spec
+            is_known = node.rpc.capabilities.is_known
+            offers = {site: offer for site, offer in offers.items() if is_known(site)}
+        elif node.state.age and self._spec is not None:
+            label = name_key(self._spec.label.name)
+            offers = {s: one for s, one in offers.items() if name_key(one.spec.label.name) == label}
+        best = best_offer(offers.values())
+        return None if best is None else best.spec
+
+    def _introduced(self, node: Node) -> tuple[str, int] | None:
+        called = node.puller.uploads.introduced
+        if called is None or called[1] <= VALUES_MAX:
+            return called
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "a node calls with a model of %s values, more than the %s that are taken on a "
+                "peer's word; start this member with --join and that node's invitation",
+                *(f"{called[1]:,}", f"{VALUES_MAX:,}"),
+            )
+        return None
+
+
+def _first_model(found: CheckpointFile | None, invitation: Invitation | None) -> tuple[str, int]:
+    """The digest and size of the model with which a member starts.
+
+    Raises:
+        StateError: it holds a trained model, and is invited to another.
+    """
+    invited = None
+    if invitation is not None and invitation.layout != NO_MODEL:
+        invited = invitation.layout, invitation.values
+    if found is None or (invited and not found.saved.age):
+        return invited or (NO_MODEL, 1)  # a node needs at least one value
+    # an invitation to a table is soon out of date
+    if invited and invited[0] != found.about["layout"] and found.layout.is_opaque:
+        raise StateError(
+            f"state directory {found.path.parent} holds another model ({found.layout.size:,} "
+            f"values) than the invitation's ({invited[1]:,}); give another --state-dir, or delete "
+            "that one"
+        )
+    return found.about["layout"], found.layout.size
