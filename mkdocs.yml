@@ -16,6 +16,7 @@ nav:
   - Your own model: your-model.md
   - Real models: real-models.md
   - The result of a swarm: results.md
+  - Across sites: across-sites.md
   - Privacy: privacy.md
   - Few bytes: few-bytes.md
   - Understand the picture: picture.md

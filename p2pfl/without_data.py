@@ -4,6 +4,7 @@
     the invitation          has the model's digest and size, which is all that mixing needs
     the first node to call  if it was started before any other (`core/introduction.py`)
     the sites' spec         of a table; it then knows the arrays too, and follows every new spec
+    a site's word           with `swarm_scaling`, if that site uses the best spec
 
 A model that it holds gives way only to a new spec for the same label, so a node that calls with
 the wrong task costs the swarm nothing.
@@ -13,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -32,7 +33,7 @@ from p2pfl.ports import Checkpoint, Learner
 from p2pfl.tables.agreement import Offer, best_offer
 from p2pfl.tables.carry_over import carry_over
 from p2pfl.tables.network import Network
-from p2pfl.tables.published import OFFER, Published
+from p2pfl.tables.published import OFFER, TASK_LABEL, Published
 from p2pfl.tables.spec import Spec
 from p2pfl.tables.spec_file import spec_of_model
 from p2pfl.tables.table import name_key
@@ -102,24 +103,29 @@ class ModelFollower:
 
     async def next_learner(self, node: Node) -> Learner:
         """Wait until a spec or a caller names the model that this member should hold."""
-        node.incompatible.expects_other_layouts = self._spec is not None or not node.state.age
         store = node.documents.store
         changes = None
+        offers: dict[str, Offer] = {}
+        best = None
         while True:
+            node.incompatible.expects_other_layouts = bool(offers) or not node.state.age
             await asyncio.sleep(_POLL_S)
             if changes != store.changes:
                 changes = store.changes
-                spec = await asyncio.to_thread(self._agreed_spec, list(store), node)
-                if spec is not None and spec != self._spec:
-                    self._spec = spec
-                    return NoData(Network(spec).layout)
-            if node.layout.digest == NO_MODEL and (called := self._introduced(node)):
+                offers = await asyncio.to_thread(self._admissible_offers, list(store), node)
+                best = await asyncio.to_thread(best_offer, offers.values())
+            if best is not None and best.spec.label.name != TASK_LABEL and best.spec != self._spec:
+                self._spec = best.spec
+                return NoData(Network(best.spec).layout)
+            called = self._first_caller(node) or _rescaled(node, offers, best)
+            if called is not None:
+                self._spec = None
                 return NoData(opaque_layout(*called))
-            if node.state.age and self._spec is None:
-                node.incompatible.expects_other_layouts = False
 
     def convert(self, found: CheckpointFile, learner: Learner) -> Checkpoint | None:
-        """Carry a table's model over to the new spec; any other is replaced by a site's."""
+        """Carry the model over to the new spec; else wait for that of a site."""
+        if found.layout.is_opaque and found.layout.entries == learner.layout.entries:
+            return found.saved  # only the scaling of its inputs differs
         old = spec_of_model(found.about, found.path)
         if old is not None and self._spec is not None and found.saved.age:
             network = Network(self._spec)
@@ -129,23 +135,29 @@ class ModelFollower:
                 return replace(found.saved, weights=weights)
         return Checkpoint(learner.initial(), None, None, 0, 0, 0)
 
-    def _agreed_spec(self, documents: Sequence[Document], node: Node) -> Spec | None:
-        """The best of the sites' specs that may replace this member's model."""
+    def _admissible_offers(self, documents: Sequence[Document], node: Node) -> dict[str, Offer]:
+        """The sites' specs that may replace this member's model, by site."""
         offers = self._offers.read(documents)
-        if node.state.age and self._config.fault_model == "byzantine":
-            return None  # any member could publish a spec, and sites pin theirs
-        if node.state.age and self._spec is None:
-            # the model is a table's only if a node that has shared it offers a spec
-            is_known = node.rpc.capabilities.is_known
-            offers = {site: offer for site, offer in offers.items() if is_known(site)}
-        elif node.state.age and self._spec is not None:
-            label = name_key(self._spec.label.name)
-            offers = {s: one for s, one in offers.items() if name_key(one.spec.label.name) == label}
-        best = best_offer(offers.values())
-        return None if best is None else best.spec
+        if not node.state.age:
+            return offers
+        if self._config.fault_model == "byzantine":
+            return {}  # any member could publish a spec, and sites pin theirs
+        if self._spec is not None:
+            labels = {name_key(self._spec.label.name)}
+        else:
+            # the model depends on a spec only if a node that has shared it offers one
+            shared = filter(node.rpc.capabilities.is_known, offers)
+            labels = {name_key(offers[site].spec.label.name) for site in shared}
+            labels.add(name_key(TASK_LABEL))
+        return {
+            site: one for site, one in offers.items() if name_key(one.spec.label.name) in labels
+        }
 
-    def _introduced(self, node: Node) -> tuple[str, int] | None:
-        called = node.puller.uploads.introduced
+    def _first_caller(self, node: Node) -> tuple[str, int] | None:
+        """The digest and size of a caller's model, while this member has none."""
+        if node.layout.digest != NO_MODEL:
+            return None
+        called = next(iter(node.puller.uploads.introduced.values()), None)
         if called is None or called[1] <= VALUES_MAX:
             return called
         if not self._has_warned:
@@ -156,6 +168,19 @@ class ModelFollower:
                 *(f"{called[1]:,}", f"{VALUES_MAX:,}"),
             )
         return None
+
+
+def _rescaled(
+    node: Node, offers: Mapping[str, Offer], best: Offer | None
+) -> tuple[str, int] | None:
+    """The digest and size of the same model under the best scaling, if no member has that yet."""
+    if best is None or best.spec.label.name != TASK_LABEL:
+        return None
+    sites = {site for site, offer in offers.items() if offer.spec == best.spec}
+    if not sites.isdisjoint(node.members.verified()):
+        return None
+    called = (model for site, model in node.puller.uploads.introduced.items() if site in sites)
+    return next((model for model in called if model[1] == node.layout.size), None)
 
 
 def _first_model(found: CheckpointFile | None, invitation: Invitation | None) -> tuple[str, int]:
@@ -169,8 +194,8 @@ def _first_model(found: CheckpointFile | None, invitation: Invitation | None) ->
         invited = invitation.layout, invitation.values
     if found is None or (invited and not found.saved.age):
         return invited or (NO_MODEL, 1)  # a node needs at least one value
-    # an invitation to a table is soon out of date
-    if invited and invited[0] != found.about["layout"] and found.layout.is_opaque:
+    # an invitation is out of date after every new spec, which changes the size only for a table
+    if invited and invited[1] != found.layout.size and found.layout.is_opaque:
         raise StateError(
             f"state directory {found.path.parent} holds another model ({found.layout.size:,} "
             f"values) than the invitation's ({invited[1]:,}); give another --state-dir, or delete "

@@ -95,3 +95,29 @@ def test_an_invitation_is_enough_and_torch_is_not_imported(tmp_path):
     )
     printed = subprocess.check_output([sys.executable, "-c", program, tmp_path, text], text=True)
     assert printed.split() == ["ab" * 8, "1234", "False"]
+
+
+SCALED_TASK = """
+import numpy as np
+from p2pfl.learning.numpy_learner import MLP
+swarm_scaling = True
+def model(): return MLP(2, 4, 2)
+def train_data():
+    x = np.random.default_rng(0).normal({mean}, 10, (100, 2))
+    return x, (x[:, 0] > x[:, 1]).astype(int)
+test_data = train_data
+"""
+
+
+async def test_it_follows_the_scaling_that_task_files_agree_on(tmp_path):
+    for mean in (0, 100):
+        (tmp_path / f"task{mean}.py").write_text(SCALED_TASK.format(mean=mean))
+    async with (
+        host(tmp_path) as relay,
+        site(tmp_path, tmp_path / "task0.py", "east", peers=relay.address) as east,
+    ):
+        await come_true(lambda: has_mixed(relay, east))
+        alone = east.node.layout.digest
+        async with site(tmp_path, tmp_path / "task100.py", "west", peers=relay.address) as west:
+            await come_true(lambda: has_mixed(relay, east, west))
+        assert relay.node.layout.digest != alone

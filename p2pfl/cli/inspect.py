@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -12,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 import p2pfl
+from p2pfl import system
 from p2pfl.cli.access import observer, observer_options
 from p2pfl.cli.completion import swarms, tasks
 from p2pfl.cli.options import F, FloatRange, combine, json_list_option, layout_of
@@ -82,7 +82,7 @@ def peers(
     layout = None if task is None else layout_of(task, swarm)
     credentials = observer(**keys)
     swarm = swarm if credentials is None else keyed_name(credentials.tag)
-    rows = [_peer(seen, swarm, layout) for seen in asyncio.run(browse(seconds, interfaces))]
+    rows = [_peer(seen, swarm, layout) for seen in system.run(browse(seconds, interfaces))]
     if as_json:
         echo(json.dumps([with_old_fields(row) for row in rows]))
     elif rows:
@@ -114,7 +114,8 @@ def _peer(seen: PeerAnnouncement, swarm: str | None, layout: str | None) -> dict
 
 @click.command(
     epilog="\b\nExample, on each of two devices that do not see each other:\n"
-    "  p2pfl doctor --swarm kitchen"
+    "  p2pfl doctor --swarm kitchen\nAt a site that is about to join others:\n"
+    "  p2pfl doctor --join p2pfl-invite-..."
 )
 @_browse_options(0.5, 3.0)
 @click.option(
@@ -123,21 +124,41 @@ def _peer(seen: PeerAnnouncement, swarm: str | None, layout: str | None) -> dict
     type=click.IntRange(1, 65_535),
     help="Port of the node on this device.",
 )
+@click.option(
+    "--peer",
+    "peers",
+    multiple=True,
+    metavar="HOST:PORT",
+    help="Try this node too, through the proxy if there is one. Repeatable.",
+)
+@click.option("--join", metavar="TEXT", help="Try the nodes of an invitation, with its key.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON list of findings.")
-def doctor(task: str | None, as_json: bool, **options: Any) -> None:
+def doctor(task: str | None, as_json: bool, join: str | None, **options: Any) -> None:
     """Explain why two nodes do not see each other, and what to do about it.
 
-    Checks interfaces, multicast, mDNS, ports, the nodes nearby and, with a key, the clocks
-    that certificates depend on. Exit code 1 if anything is wrong.
+    Checks interfaces, multicast, mDNS, ports, the nodes nearby, the proxy and the way to other
+    sites, and, with a key, the clocks that certificates depend on. Exit code 1 if anything is
+    wrong.
     """
     from p2pfl.core import wire
+    from p2pfl.lan import addresses
+    from p2pfl.lan.credentials.certificates import Credentials
+    from p2pfl.lan.credentials.invitation import Invitation
     from p2pfl.lan.discovery.diagnostics import diagnose, exit_code, render
 
     keys = {name: options.pop(name) for name in ("key", "key_file", "cert", "state_dir")}
+    credentials = observer(**keys)
+    if join is not None:
+        invitation = Invitation.parse(join)
+        options["swarm"] = options["swarm"] or invitation.swarm
+        options["peers"] += invitation.addresses
+        if credentials is None and invitation.key is not None:
+            credentials = Credentials.observer(invitation.key)
+    options["peers"] = [addresses.join(*addresses.parse(peer)) for peer in options["peers"]]
     layout = None if task is None else layout_of(task, options["swarm"])
     version = str(wire.VERSION)
-    diagnosis = diagnose(**options, layout=layout, version=version, credentials=observer(**keys))
-    findings = asyncio.run(diagnosis)
+    diagnosis = diagnose(**options, layout=layout, version=version, credentials=credentials)
+    findings = system.run(diagnosis)
     echo(json.dumps([asdict(finding) for finding in findings]) if as_json else render(findings))
     sys.exit(exit_code(findings))
 
@@ -161,9 +182,9 @@ def status(url: str | None, interfaces: tuple[str, ...], as_json: bool, **keys: 
     if url is not None:
         addresses = [address_of(url, credentials)]
     else:
-        seen = asyncio.run(discover(interfaces, credentials))
+        seen = system.run(discover(interfaces, credentials))
         addresses = [one.addresses[0] for one in seen]
-    answers = asyncio.run(request_statuses(addresses, credentials, _STATUS_TIMEOUT_S))
+    answers = system.run(request_statuses(addresses, credentials, _STATUS_TIMEOUT_S))
     # mDNS lists a crashed node for minutes
     failed = [answer for answer in answers if answer.outcome != "node"]
     if len(failed) == len(answers):
@@ -212,10 +233,13 @@ def _lines(status: Mapping[str, Any]) -> Iterator[str]:
         f"model      {status['parameters']:,} weights, layout {status['layout']}, "
         f"age {status['age']}"
     )
-    yield (
-        f"training   {status['state']}: {accuracy}{loss}, cycle {status['cycles']} "
-        f"({status['cycle_steps']} steps, {status['cycle_s']:.2f} s)"
-    )
+    if status["state"] == "no data":
+        yield "training   none: this member has no data; it mixes and keeps the model"
+    else:
+        yield (
+            f"training   {status['state']}: {accuracy}{loss}, cycle {status['cycles']} "
+            f"({status['cycle_steps']} steps, {status['cycle_s']:.2f} s)"
+        )
     yield (
         f"exchanges  initiated {_counts(initiated)}; answered {_counts(answered)}; "
         f"staleness {status['staleness_cycles']:.2f} cycles"

@@ -1,7 +1,7 @@
-"""How a member without data that was started first learns which model its swarm trains.
+"""How a member without data learns which model its swarm trains, where no invitation says so.
 
-Until then it has the layout `NO_MODEL`. A node that it refuses for that repeats its probe with the
-size of its model in an extension; the packet has the digest.
+A node that it refuses for its layout repeats the probe with the size of its model in an extension;
+the packet has the digest. A member that was started first has the layout `NO_MODEL` until then.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from p2pfl.core.capabilities import Capability
-from p2pfl.core.messages import Packet
+from p2pfl.core.messages import Packet, Reason, Refused
 
 NO_MODEL = "0" * 16
 VALUES_MAX = 1 << 28
@@ -19,9 +19,10 @@ _EXTENSION = "values"
 _BYTES = 8
 
 
-def awaits_model(reply: Packet) -> bool:
-    """Whether the sender is a member without data that does not know the model yet."""
-    return reply.layout == NO_MODEL and bool(reply.capabilities & Capability.NO_DATA.value)
+def asks_for_introduction(reply: Packet) -> bool:
+    """Whether a member without data refuses a node for its layout."""
+    is_refusal = isinstance(reply.body, Refused) and reply.body.reason is Reason.LAYOUT
+    return is_refusal and bool(reply.capabilities & Capability.NO_DATA.value)
 
 
 def with_size(packet: Packet, values: int) -> Packet:

@@ -490,13 +490,12 @@ class Membership:
     def _on_probe_failed(self, target: str, now: float) -> None:
         if self._detector.on_timeout(target, now):
             member = self._known[target]
-            if member.direct_version == UNKNOWN:
+            is_vouched_for = self.is_vouched_for(target)
+            if member.direct_version == UNKNOWN or is_vouched_for:
                 member.never_replied = True
                 self._transition(member, DEAD, "never answered", now)
-                return
-            if self.is_vouched_for(target):
-                member.never_replied = True
-                self._transition(member, DEAD, "out of reach", now)
+                if is_vouched_for:
+                    self._changes.pop()  # it is only out of reach, and shown as alive
                 return
             if member.status is ALIVE:
                 self._transition(member, SUSPECT, "no answer", now)

@@ -66,7 +66,6 @@ _MEMBERS: Mapping[str, str] = {
     "left": "it shut down gracefully",
     "no answer": "it does not answer",
     "suspicion confirmed": "it did not refute the suspicion in time",
-    "out of reach": "it does not answer here, but others hear from it",
     UNVOUCHED: "no member hears from it any more",
     "made room": "evicted from the full member list",
     "never answered": "it was only heard of, and does not answer",

@@ -11,8 +11,9 @@ from p2pfl.core.reachability import Indirect
 if TYPE_CHECKING:
     from p2pfl.node.node import Node
 
-CALLS_IN = "outbound-only"
-CALLED = "we call it"
+OUTBOUND_ONLY = "outbound-only"
+HOST = "cannot call us"
+"""The `reach` of a member over a one-way link; that of an indirect one is "via NAME"."""
 
 _CONNECTION_FAULTS = ("unreachable", "timeout", "another node answered")
 
@@ -37,9 +38,9 @@ def _row(node: Node, member: Member, now: float) -> dict[str, Any]:
     reachability = node.rpc.reachability
     reach = ""
     if member.node in reachability.outbound_only:
-        reach = CALLS_IN
+        reach = OUTBOUND_ONLY
     elif member.node in reachability.hosts:
-        reach = CALLED
+        reach = HOST
     return {
         "node": member.node,
         "name": member.name or reachability.vouched_names.get(member.node),

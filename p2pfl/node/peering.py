@@ -26,7 +26,7 @@ from p2pfl.core.exchange import GossipState
 from p2pfl.core.failure_detector import ProbeRequest
 from p2pfl.core.limits import RateLimiter
 from p2pfl.core.membership import Membership
-from p2pfl.core.messages import Ack, Probe, Reason, Refused, Status
+from p2pfl.core.messages import Ack, Packet, Probe, Reason, Refused, Status
 from p2pfl.node.catch_up import Puller
 from p2pfl.node.incompatible import Incompatible
 from p2pfl.node.one_way import METERED_SILENCE_S, OneWayLinks
@@ -37,6 +37,9 @@ from p2pfl.node.work import Spawn
 from p2pfl.ports import Clock, PeerAnnouncement
 
 log = logging.getLogger(__name__)
+
+GIVEN_AS_PEER = "given as a peer, but"
+"""Begins what the status says of a static address that does not answer."""
 
 _HELLO_S = 2.0
 _DESCRIPTION_S = 5.0
@@ -51,6 +54,8 @@ _COPY_CHECK_PAUSES_S, _MAX_COPY_CHECKS = (1.0, 4.0, 16.0), 4
 _MAX_REMEMBERED = 64
 """Maximum number of earlier peers to retry and to checkpoint; one is enough to rejoin."""
 _MAX_SEEDS = 32
+_PATIENCE_PAUSE_S = 2.0
+"""By this backoff, the other static addresses have had time to answer."""
 
 
 @dataclass(kw_only=True)
@@ -76,6 +81,8 @@ class Peering:
     """Node id -> addresses that discovery currently announces."""
     _backoff: dict[str, tuple[float, float]] = field(default_factory=dict)
     """Address -> (pause after the next attempt, time of that attempt)."""
+    _reported: set[str] = field(default_factory=set)
+    """Static addresses whose present silence has been warned of."""
     _due: float = -math.inf
     _rate: RateLimiter = field(init=False)
     _host_rate: RateLimiter = field(init=False)
@@ -237,8 +244,7 @@ class Peering:
         """Probe a peer that has another model, because its refusal describes that model."""
         packet = self.rpc.packet(Probe(), to=None)
         result = await self.rpc.send(address, packet, _DESCRIPTION_S)
-        if result.packet is not None and introduction.awaits_model(result.packet):
-            await self._introduce_model(address)
+        if result.packet is not None and await self._introduce_model(address, result.packet):
             return
         if isinstance(result.body, Ack):
             self.incompatible.unmark((address,))  # it has taken our model meanwhile
@@ -246,12 +252,18 @@ class Peering:
         description = result.body.description if isinstance(result.body, Refused) else b""
         self.incompatible.on_description(address, description)
 
-    async def _introduce_model(self, address: str) -> None:
-        """Tell a member without data which model to hold; the next refusal repeats this."""
-        self._forget_refusal(address)
+    async def _introduce_model(self, address: str, reply: Packet) -> bool:
+        """Tell a member without data of our model if it refused that; True if it had none."""
+        if not introduction.asks_for_introduction(reply):
+            return False
+        had_none = reply.layout == introduction.NO_MODEL
+        if had_none:
+            self._forget_refusal(address)
         packet = introduction.with_size(self.rpc.packet(Probe(), to=None), self.rpc.layout.size)
         await self.rpc.send(address, packet, _DESCRIPTION_S)
-        self._forget_refusal(address)
+        if had_none:
+            self._forget_refusal(address)
+        return had_none
 
     def _forget_refusal(self, address: str) -> None:
         self.incompatible.unmark((address,))
@@ -313,19 +325,17 @@ class Peering:
             self._due = now
         if result.packet is None:
             is_static = node is None
-            if is_static and address not in self.incompatible.others:
-                is_alone = len(self.members.verified()) == 1
-                then = "still trying" if is_alone else "this node has joined through others"
-                log.warning("peer %s does not answer: %s; %s", address, result.detail, then)
+            if is_static:
+                self._report_silence(address, result.detail, pause)
             if is_static or (node in self._discovered and node not in self.members.verified()):
-                how = "given as a peer, but" if is_static else "seen, but"
+                how = GIVEN_AS_PEER if is_static else "seen, but"
                 has_detail = (result.outcome, result.reason) != ("unreachable", Reason.UNREACHABLE)
                 why = result.detail if has_detail else result.outcome
                 self.incompatible.mark(address, Refused(result.reason, f"{how} {why}"[:200]))
             return
-        if introduction.awaits_model(result.packet) and not isinstance(result.body, Ack):
-            await self._introduce_model(address)
+        if await self._introduce_model(address, result.packet):
             return
+        self._reported.discard(address)
         sender = result.packet.sender
         if address in self._static:
             # an address that is ours now may be reassigned later
@@ -333,6 +343,18 @@ class Peering:
         if isinstance(result.body, Ack):
             self.incompatible.unmark((address, *self._discovered.get(sender, ())))
             await self.puller.catch_up(address, sender, result.body.age)
+
+    def _report_silence(self, address: str, why: str, pause: float) -> None:
+        """Warn once of a static address that does not answer, unless another does its job.
+
+        An invitation from a site lists that site's own address, which nobody else can reach.
+        """
+        is_only_one = len(self._static) == 1
+        has_answered = self._static.get(address) is not None
+        is_alone = len(self.members.verified()) == 1 and pause >= _PATIENCE_PAUSE_S
+        if (is_only_one or has_answered or is_alone) and address not in self._reported:
+            self._reported.add(address)
+            log.warning("peer %s does not answer: %s; still trying", address, why)
 
     async def send_leave(self, peer: str) -> None:
         """Notify a member of our shutdown; after `Membership.leave`, any packet does that."""

@@ -18,12 +18,14 @@ from p2pfl.core import introduction
 from p2pfl.core.catch_up import DOWNLOAD_FROM_AGE
 from p2pfl.core.codecs import NEAR
 from p2pfl.core.exchange import GossipState
+from p2pfl.core.limits import put_bounded
 from p2pfl.core.messages import Busy, Exchange, Model, Packet, Reason, Refused
 from p2pfl.core.reachability import Reachability
 
 _NEXT_EXCHANGE_S = 10.0
 """Longer than a node that waits for something pauses between its exchanges."""
 _NO_MODEL_RETRY_S = 0.5
+_INTRODUCTIONS_KEPT = 64
 
 
 @dataclass(kw_only=True)
@@ -33,19 +35,20 @@ class Uploads:
     Attributes:
         has_data: this node trains, and so begins with the swarm's initial weights.
         on_far_behind: starts the catching up of robust mode.
-        introduced: digest and size of the model that a peer of another layout has introduced last.
+        introduced: digest and size of the models of some peers with other layouts, newest last.
     """
 
     state: GossipState
     reachability: Reachability
     has_data: bool
     on_far_behind: Callable[[], None]
-    introduced: tuple[str, int] | None = None
+    introduced: dict[str, tuple[str, int]] = field(default_factory=dict)
     _awaited: dict[str, asyncio.Future[Model]] = field(default_factory=dict)
 
     def on_other_layout(self, packet: Packet) -> None:
         """Note the model of a peer that is refused for it."""
-        self.introduced = introduction.introduced(packet) or self.introduced
+        if not self.has_data and (model := introduction.introduced(packet)):
+            put_bounded(self.introduced, packet.sender, model, _INTRODUCTIONS_KEPT)
 
     def on_exchange(self, peer: str, request: Exchange) -> Refused | Busy | None:
         """Return the reply to an exchange that must not be mixed; None lets it go on."""

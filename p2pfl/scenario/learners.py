@@ -28,6 +28,7 @@ from p2pfl.learning import poison
 from p2pfl.learning.batched import TEST_ROWS, BatchedTrainer
 from p2pfl.learning.data import as_arrays, inputs_of, labels
 from p2pfl.learning.inversion import Target
+from p2pfl.learning.no_data import NoData
 from p2pfl.learning.partition import Shard, parse_partition, shards, shifted
 from p2pfl.learning.private import Mechanism
 from p2pfl.learning.quadratic import Quadratic
@@ -68,6 +69,7 @@ class Learners:
         self._trigger: Learner | None = None
         self._privacy, self.budgets = scenario.node.privacy, dict[int, Budget]()
         self._personal: dict[int, Learner] = {}
+        self._without_data = scenario.without_data
         self.has_data = spec.name not in MODELLED
         if spec.name in MODELLED:
             if self._trains in poison.KINDS:
@@ -103,7 +105,9 @@ class Learners:
         partition = replace(parse_partition(spec.partition), minimum=spec.minimum)
         y = labels(self._trainer.train, partition)
         samples = len(y) // (2 if is_poisoned else 1)
-        self._rows = shards(y[:samples], nodes, partition, self._seed)
+        self._rows = shards(y[:samples], nodes - len(self._without_data), partition, self._seed)
+        for index in sorted(self._without_data):
+            self._rows.insert(index, self._rows[0][:0])
         for index in self._byzantine if is_poisoned else ():
             self._rows[index] = poison.rows(self._trains, self._rows[index], samples)
         if partition.rule == "shift":  # shards are disjoint, so they can be shifted in place
@@ -114,6 +118,8 @@ class Learners:
     def create(self, index: int, starts: int) -> Learner:
         """Create the learner of a node that was started `starts` times before."""
         learner: Learner
+        if self._trainer is not None and index in self._without_data:
+            return NoData(self._trainer.layout)
         if self._trainer is None:
             start = self._points[index] if self.initial is not None else self._zero
             learner = Quadratic(self._points[index], start.copy(), self._rate)

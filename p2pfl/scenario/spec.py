@@ -105,6 +105,15 @@ def _check_selector(who: Any) -> Any:
 Who: TypeAlias = Annotated[int | float | tuple[str, ...], BeforeValidator(_check_selector)]
 
 
+def _check_names(who: Any) -> Any:
+    if isinstance(who, int | float):
+        raise ValueError("expected names and ranges (['n1', 'n5-n8'])")
+    return () if who in ([], ()) else _check_selector(who)
+
+
+Names: TypeAlias = Annotated[tuple[str, ...], BeforeValidator(_check_names)]
+
+
 def resolve_names(who: Sequence[str], nodes: int) -> list[int]:
     """Resolve names and ranges to indices, in the given order and without duplicates.
 
@@ -153,6 +162,7 @@ class TaskSpec(Table):
         description="iid, dirichlet:ALPHA, classes:K, quantity:ALPHA, shift:SIGMA, or drawn:ALPHA "
         "(exactly `minimum` samples each, in common with others)",
     )
+    no_data: Names = Field((), description="members without data; the others share all of it")
     minimum: Count = Field(10, description="samples every node has at least")
     learning_rate: Positive | None = Field(None, description="of plain SGD; None: the task's own")
     batch_size: Count | None = Field(None, description="samples a step; None: the task's own")
@@ -243,6 +253,12 @@ class NetworkSpec(Table):
     fifo: bool = Field(True, description="messages between two nodes do not overtake each other")
     sees: Count | None = Field(
         None, description="maximum peers that a node finds by discovery; None: all"
+    )
+    outbound_only: Names = Field(
+        (), description="nodes that are each behind a NAT: nobody can connect to them"
+    )
+    sites: tuple[Names, ...] = Field(
+        (), description="lists of nodes that share a NAT: they can connect to each other"
     )
     nodes: tuple[NodeLink, ...] = ()
     links: tuple[OneWay, ...] = ()
@@ -635,6 +651,12 @@ class Scenario(Table):
             raise ValueError(f"{self.adversary.attack} is simulated with whole models only")
         if len(self.byzantine) >= self.nodes:
             raise ValueError(f"adversary.who is {self.adversary.who!r}: nobody would be honest")
+        if self.task.no_data and (self.task.name in MODELLED or self.byzantine):
+            raise ValueError("task.no_data needs a task with data, and no adversary")
+        if len(self.without_data) >= self.nodes:
+            raise ValueError("task.no_data names all nodes: nobody would train")
+        if self.task.no_data and self.duration.cycles is not None:
+            raise ValueError("members without data complete no cycles; give duration.seconds")
         end = self.duration.seconds or math.inf
         for at in [event.at for event in self.churn.events] + [e.at for e in self.faults.events]:
             if at > end:
@@ -648,6 +670,7 @@ class Scenario(Table):
             found += [churn.kill, churn.stop, churn.start]
         for fault in self.faults.events:
             found += fault.who
+        found += [self.task.no_data, self.network.outbound_only, *self.network.sites]
         found += [node.who for node in self.network.nodes]
         for link in self.network.links:
             found += [link.from_, link.to]
@@ -657,6 +680,18 @@ class Scenario(Table):
     def names(self) -> tuple[str, ...]:
         """The nodes' names."""
         return names(self.nodes)
+
+    @property
+    def without_data(self) -> frozenset[int]:
+        """The indices of the members without data."""
+        return frozenset(resolve_names(self.task.no_data, self.nodes))
+
+    @property
+    def sites(self) -> dict[int, str]:
+        """A name for the NAT that a node is behind, by its index."""
+        alone = [[index] for index in resolve_names(self.network.outbound_only, self.nodes)]
+        together = [resolve_names(site, self.nodes) for site in self.network.sites]
+        return {at: f"site {n}" for n, site in enumerate(alone + together) for at in site}
 
     @property
     def byzantine(self) -> tuple[int, ...]:

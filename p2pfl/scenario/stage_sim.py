@@ -85,6 +85,12 @@ def simulate(
     return simulation.trace(time.monotonic() - began)
 
 
+def _count_peers(node: Node) -> int:
+    """The other members that a node takes for alive, first-hand or by a vouch."""
+    alive, indirect = node.members.alive(), node.rpc.reachability.indirect
+    return len({*alive, *indirect} if indirect else alive) - 1
+
+
 @contextmanager
 def _without_warnings() -> Iterator[None]:
     """Silence the warnings of simulated nodes, which are many and already in the event log.
@@ -161,7 +167,9 @@ class Simulation:
                 ends_s=adversary.ends_s,
                 adaptive=adversary.adaptive,
             )
+        sites = self.scenario.sites
         for host in self.world.hosts:
+            host.site = sites.get(host.place, "")
             host.up_bytes_per_s = network.up_bytes_per_s
             host.down_bytes_per_s = network.down_bytes_per_s
             host.disk.newest = learners.initial_checkpoint(host.place)
@@ -342,9 +350,7 @@ class SimulatedStage(Stage):
             accuracy=accuracy,
             cycles=self._honest(self._recorder.cycles),
             age=np.array([np.nan if node is None else node.state.age for node in nodes]),
-            peers=np.array(
-                [np.nan if node is None else len(node.members.alive()) - 1 for node in nodes]
-            ),
+            peers=np.array([np.nan if node is None else _count_peers(node) for node in nodes]),
             sent=self._honest(
                 [
                     h.bytes_out + (h.process.transport.traffic.bytes_out if h.process else 0)

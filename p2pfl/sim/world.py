@@ -28,7 +28,7 @@ from typing import Protocol, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.config import NodeConfig, StatusConfig
+from p2pfl.config import NodeConfig, PrivacyConfig, StatusConfig
 from p2pfl.core.events import Event, Fault
 from p2pfl.errors import P2pflError
 from p2pfl.node import Node, check_config
@@ -159,6 +159,8 @@ class World:
         disk.node = disk.node or _identity(self.seed, host.place, host.wiped)
         config = self._config.model_copy(update={"name": host.name})
         learner = self._learner(host.place, host.starts)
+        if not learner.has_data:
+            config = config.model_copy(update={"privacy": PrivacyConfig()})
         transport = self.network.attach(host.address, host.context)
         transport.latency_s = host.latency_s
         transport.loss_probability = host.loss_probability

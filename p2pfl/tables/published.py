@@ -16,6 +16,8 @@ log = logging.getLogger(__name__)
 
 SUMMARY, OFFER = "summary", "spec"
 """The names of the documents that hold a `Summary` and an `Offer`."""
+TASK_LABEL = "(the task's label)"
+"""The label of a spec that only scales the inputs of a task file's own model."""
 
 R = TypeVar("R", bound=Record)
 

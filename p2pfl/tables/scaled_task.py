@@ -24,7 +24,7 @@ from p2pfl.tables.agreement import Offer
 from p2pfl.tables.fitting import fit_spec
 from p2pfl.tables.follower import SpecFollower
 from p2pfl.tables.limits import COLUMNS_MAX
-from p2pfl.tables.published import OFFER, Published
+from p2pfl.tables.published import OFFER, TASK_LABEL, Published
 from p2pfl.tables.spec import NumberSpec, Spec
 from p2pfl.tables.summary import CELL_ROWS, NumberSummary, Summary, summarize_column
 from p2pfl.tables.table import Numbers, name_key
@@ -127,5 +127,5 @@ def _summarize(task: Task, shard: Shard | None, site: str) -> Summary:
         summarize_column(Numbers(name, values.astype(np.float64)))
         for name, values in zip(names, x.T, strict=True)
     )
-    label = NumberSummary(kind="number", name="(the task's label)")
+    label = NumberSummary(kind="number", name=TASK_LABEL)
     return Summary(site=site, rows=len(x), label=label, columns=columns)

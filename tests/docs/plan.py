@@ -21,6 +21,8 @@ ELSEWHERE: Mapping[str, str] = {
 """Never run."""
 
 PARSED: Mapping[str, str] = {
+    r"p2pfl (node .*(--no-data|invitation\.txt)|doctor --join|invite --swarm clinics)": "needs a "
+    "public host; tests/integration/test_sites.py",
     r"p2pfl demo": "takes a minute; tests/integration/test_demo.py runs it",
     r"p2pfl run thousand": "takes a minute; tests/scenario/test_shipped.py",
     r"p2pfl run blackout": "40 nodes; tests/scenario/test_shipped.py",

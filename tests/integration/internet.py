@@ -21,6 +21,7 @@ PROXY = "192.168.1.1:3128"
 """Where a site finds the proxy of `Internet.proxy_only`."""
 
 _CONNECT_PROXY = Path(__file__).parents[1] / "lan" / "transport" / "connect_proxy.py"
+_DELAY = Path(__file__).with_name("delay.py")
 _FIREWALL = """table ip nat {
     chain out { type nat hook postrouting priority 100; oifname eth0 masquerade; }
     chain in { type filter hook input priority 0; iifname eth0 ct state new drop; }
@@ -34,12 +35,16 @@ def needs_nat(test):
 
 
 class Internet(Lan):
-    """Hosts 0 to `public` - 1 are public; `router` and `site` give the numbers of the others."""
+    """Hosts 0 to `public` - 1 are public; `router` and `site` give the numbers of the others.
 
-    def __init__(self, public: int, sites: int) -> None:
+    `round_trip_s` is that between a site and a public host.
+    """
+
+    def __init__(self, public: int, sites: int, round_trip_s: float = 0.0) -> None:
         super().__init__(public + 2 * sites, ipv6=False)
         self._public = public
         self._sites = sites
+        self._round_trip_s = round_trip_s
 
     def router(self, number: int) -> int:
         return self._public + number
@@ -72,6 +77,16 @@ class Internet(Lan):
         self._ip(site, "route", "add", "default", "via", "192.168.1.1")
         self.run(gateway, ["nft", _FIREWALL])
         self._forward(gateway, is_on=True)
+
+    def _cable(self, host: int, port: str) -> None:
+        if host < self._public or not self._round_trip_s:
+            super()._cable(host, port)
+            return
+        ends = {self._switch: port, self._host(host): "eth0"}
+        for namespace, device in ends.items():
+            self._ip(namespace, "tuntap", "add", device, "mode", "tap")
+        places = [f"{namespace}/{device}" for namespace, device in ends.items()]
+        self.popen(host, [sys.executable, _DELAY, str(self._round_trip_s / 2), *places])
 
     def _forward(self, router: int, *, is_on: bool) -> None:
         self.run(router, ["sh", "-c", f"echo {int(is_on)} > /proc/sys/net/ipv4/ip_forward"])

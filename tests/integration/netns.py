@@ -204,8 +204,7 @@ class Lan:
     def _plug(self, host: int) -> None:
         name, port = self._host(host), f"port{host}"
         self._namespace(name)
-        pair = ["type", "veth", "peer", "name", "eth0", "netns", name]
-        self._ip(self._switch, "link", "add", port, *pair)
+        self._cable(host, port)
         self._ip(self._switch, "link", "set", port, "master", "br0", "up")
         self._ip(name, "link", "set", "eth0", "up")
         if self._ipv4:
@@ -215,6 +214,10 @@ class Lan:
             self._ip(name, "addr", "add", f"{self.address6(host)}/64", "dev", "eth0", "nodad")
         if host in self._rates:
             self.limit(host, self._rates[host])
+
+    def _cable(self, host: int, port: str) -> None:
+        pair = ["type", "veth", "peer", "name", "eth0", "netns", self._host(host)]
+        self._ip(self._switch, "link", "add", port, *pair)
 
     def _route(self, host: int) -> None:
         """A LAN without a gateway has no default route, and multicast needs one to leave by."""

@@ -28,6 +28,7 @@ from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZerocon
 from p2pfl.errors import NetworkError
 from p2pfl.lan.addresses import join, parse
 from p2pfl.lan.credentials.certificates import Credentials, format_utc
+from p2pfl.lan.discovery import site_diagnostics
 from p2pfl.lan.discovery.interfaces import (
     Interface,
     Verdict,
@@ -39,6 +40,7 @@ from p2pfl.lan.discovery.interfaces import (
 from p2pfl.lan.discovery.mdns import browse, incompatibility, is_keyed, keyed_name
 from p2pfl.lan.transport import status_request
 from p2pfl.lan.transport.status_request import OUTCOME_TEXTS, StatusReply, request_statuses
+from p2pfl.node.member_status import OUTBOUND_ONLY
 from p2pfl.ports import PeerAnnouncement
 from p2pfl.text import printable
 
@@ -91,6 +93,27 @@ copied | wrong | identity | the state of this device's node was copied to anothe
     again: it keeps its model
 time | info | clock | this device's clock says {now}
     → a day off keeps nodes of a strict swarm apart
+wsl nat | info | network | this is WSL 2 behind its own NAT: the LAN neither finds nor reaches a
+    node here
+    → set networkingMode=mirrored under [wsl2] in %UserProfile%\\.wslconfig, run `wsl --shutdown`,
+    and allow the node's port and UDP 5353 in the Hyper-V firewall; or join with --peer HOST:PORT
+wsl mirrored | info | network | this is WSL 2 in mirrored mode, whose Hyper-V firewall drops what
+    comes in
+    → allow the node's port and UDP 5353 with New-NetFirewallHyperVRule, in PowerShell
+proxy used | ok | proxy | {proxy} is used for nodes outside this LAN, except those in NO_PROXY
+proxy unused | info | proxy | {proxy} is used only by a swarm with a key, and no key was given
+    → to reach another site through it, give the nodes and this command a key ({key})
+proxy unusable | info | proxy | no proxy is used: {why}
+
+far | ok | members | this device's node is connected to {who}, which mDNS does not see
+calls out | ok | members | this device's node is outbound-only for {who}: it makes all connections,
+    and needs no open port
+callers | ok | members | {who} cannot be reached from here, and make all connections themselves
+indirect | ok | members | alive at other sites: {who}
+spare | info | peer | {why}; another address is enough to join
+not reached | wrong | peer | {why}
+    → one member must be reachable from every site: there, start it with --port {port} and allow or
+    forward TCP {port}; here, set HTTPS_PROXY if this site has no other way out
 
 nobody | info | peers | no other node was seen within {seconds:g} s
     → if one runs: start both with the same --interface network; switch off 'client isolation' (also
@@ -165,6 +188,10 @@ def _finding(check: str, *, port: int = 0, **facts: object) -> Finding:
     return Finding(topic.format(**facts), verdict, text.format(**facts), fix.format(**facts))
 
 
+def _findings(checks: Iterable[site_diagnostics.Check]) -> list[Finding]:
+    return [_finding(check, **facts) for check, facts in checks]
+
+
 def _parse_findings(table: str) -> Iterator[tuple[str, tuple[str, Any, str, str]]]:
     for entry in re.split(r"\n+(?=\S)", table.strip()):
         head, _, fix = " ".join(entry.split()).partition(" → ")
@@ -199,6 +226,7 @@ async def diagnose(
     version: str | None = None,
     seconds: float = BROWSE_S,
     credentials: Credentials | None = None,
+    peers: Sequence[str] = (),
 ) -> list[Finding]:
     """Run all checks; takes slightly longer than `seconds`.
 
@@ -208,6 +236,7 @@ async def diagnose(
         swarm, layout, version: what peers are compared with; None takes it from a local node.
         seconds: how long to browse for peers.
         credentials: if given, peers are compared with their tag instead of `swarm`.
+        peers: `host:port` of nodes that mDNS cannot find, to be tried too.
     """
     swarm = swarm if credentials is None else keyed_name(credentials.tag)
     try:
@@ -217,8 +246,9 @@ async def diagnose(
     used = [interface for interface in found if interface.verdict is Verdict.USED]
     # First of all, since the other checks open the mDNS port themselves.
     findings = [*interface_findings(found), daemon_finding()]
+    findings += _findings(site_diagnostics.wsl_checks(found))
     if not used:
-        return findings
+        return findings + await site_findings(peers, credentials)
     sources = [
         (interface, source) for interface in used for source in multicast_addresses(interface)
     ]
@@ -252,7 +282,11 @@ async def diagnose(
         # Compare with the local nodes only if they agree with each other.
         swarm, layout = swarm or local[0].swarm, layout or local[0].layout
         version = version or local[0].version
-    findings += await peer_findings(others, swarm, layout, version, seconds, credentials, ours)
+    near = await peer_findings(others, swarm, layout, version, seconds, credentials, ours)
+    far = await site_findings(peers, credentials, ours, [peer.node for peer in listening.result()])
+    if any(finding.topic != "proxy" for finding in far):
+        near = [finding for finding in near if finding != _finding("nobody", seconds=seconds)]
+    findings += near + far
     if credentials is not None and credentials.is_strict:
         findings.append(_finding("time", now=format_utc(time.time())))
     return findings
@@ -368,11 +402,21 @@ def own_findings(ours: StatusReply, theirs: Iterable[StatusReply]) -> list[Findi
     is_settled = isinstance(uptime_s, int | float) and uptime_s >= SETTLED_S
     if is_settled and not _status_table(ours, "exchanges", "responder"):
         node, failed = ours.text("node") or "", {"unreachable", "timeout"}
-        barred = [a.address for a in theirs if failed & _status_table(a, "refusals", node).keys()]
+        barred = [
+            reply.address
+            for reply in theirs
+            if failed & _status_table(reply, "refusals", node).keys() or _only_hears(reply, node)
+        ]
         if barred:
             port = parse(ours.address)[1]
             findings.append(_finding("barred", who=", ".join(barred), port=port))
     return findings
+
+
+def _only_hears(reply: StatusReply, node: str) -> bool:
+    """Whether a status says that `node` calls, but cannot be called."""
+    members = site_diagnostics.live_members(reply.status)
+    return any((one.get("node"), one.get("reach")) == (node, OUTBOUND_ONLY) for one in members)
 
 
 def _status_table(reply: StatusReply, *keys: str) -> Mapping[str, Any]:
@@ -437,6 +481,27 @@ async def peer_findings(
     if not others and not local_findings:
         findings.append(_finding("nobody", seconds=seconds))
     return findings + local_findings
+
+
+async def site_findings(
+    peers: Sequence[str],
+    credentials: Credentials | None,
+    ours: StatusReply | None = None,
+    nearby: Sequence[str | None] = (),
+) -> list[Finding]:
+    """Check the proxy, the given peers, and how this device's node reaches other sites.
+
+    Args:
+        ours: the status of this device's node.
+        nearby: ids of the nodes that mDNS sees.
+    """
+    checks = list(site_diagnostics.proxy_checks(credentials))
+    has_members = ours is not None and bool(site_diagnostics.live_members(ours.status))
+    if ours is not None:
+        checks += site_diagnostics.member_checks(ours, nearby)
+    addresses = [*peers, *site_diagnostics.silent_peers(ours)]
+    checks += await site_diagnostics.peer_checks(addresses, credentials, has_members=has_members)
+    return _findings(checks)
 
 
 def reachability_finding(

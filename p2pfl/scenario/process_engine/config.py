@@ -39,6 +39,9 @@ def check_supported(scenario: Scenario) -> None:
     unmeasurable = ("messages_per_cycle", "mass_drift", "optimum_distance")
     reasons: dict[str, tuple[object, str]] = {
         "network.sees": (network.sees, "cannot limit discovery"),
+        "network.outbound_only": (list(network.outbound_only) or None, "has no NATs"),
+        "network.sites": (list(map(list, network.sites)) or None, "has no NATs"),
+        "task.no_data": (list(scenario.task.no_data) or None, "gives every node a shard"),
         "churn.silent": (scenario.churn.silent or None, "ends processes, whose ports then refuse"),
         **{
             f"expect.{name}": (str(bound), "cannot measure that from outside")
