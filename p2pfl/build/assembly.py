@@ -1,0 +1,228 @@
+"""Opens a node's sockets and files, and connects its parts."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import numpy as np
+
+from p2pfl import system
+from p2pfl.build.options import state_path
+from p2pfl.build.preparation import Prepared
+from p2pfl.compat.checkpoints import upgrade_checkpoint
+from p2pfl.config import DeviceConfig
+from p2pfl.core.reply_cache import SEQS_PER_INCARNATION
+from p2pfl.dashboard.server import DashboardServer
+from p2pfl.dashboard.state import DashboardState
+from p2pfl.errors import NetworkError
+from p2pfl.lan import device
+from p2pfl.lan.addresses import StaticPeers
+from p2pfl.lan.credentials import revocations
+from p2pfl.lan.credentials.certificates import Credentials
+from p2pfl.lan.credentials.invitation import Invitation
+from p2pfl.lan.credentials.revocations import EVIDENCE, EvidenceFiles
+from p2pfl.lan.discovery import advertising
+from p2pfl.lan.discovery.mdns import Mdns
+from p2pfl.lan.model_change import convert_checkpoint
+from p2pfl.lan.storage import state_files, tensorboard
+from p2pfl.lan.storage.atomic_write import atomic_write
+from p2pfl.lan.storage.checkpoint_file import Checkpoints
+from p2pfl.lan.storage.documents_file import keep_documents, load_documents
+from p2pfl.lan.storage.identity import (
+    IDENTITY,
+    JOURNAL,
+    StateDir,
+    node_key,
+)
+from p2pfl.lan.storage.journal import SqliteJournal
+from p2pfl.lan.storage.kept_models import KeptModels
+from p2pfl.lan.storage.protection import protect
+from p2pfl.lan.transport.forward_proxy import configured_proxy
+from p2pfl.lan.transport.http import HttpTransport
+from p2pfl.lan.worker import Worker, background
+from p2pfl.node import Node
+from p2pfl.node.status import describe
+from p2pfl.ports import Discovery, Journal, Transport
+
+_PORT_FILE = "port"
+"""File in the state directory that holds the most recently used port."""
+
+_RENEWAL_S = 60.0
+"""Interval between checks for a renewed certificate."""
+
+
+TransportWrapper: TypeAlias = Callable[[HttpTransport], Transport]
+Job: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
+
+
+@dataclass(frozen=True, slots=True)
+class Assembled:
+    """A node that is ready to run.
+
+    Attributes:
+        services: its background tasks by name, such as the journal and the certificate renewal.
+    """
+
+    node: Node
+    services: Mapping[str, Job]
+
+    async def run(self) -> str:
+        """Run the node with its services; return the reason why it stopped."""
+        async with background(**{name: start() for name, start in self.services.items()}):
+            return await self.node.run()
+
+
+@asynccontextmanager
+async def assemble(
+    ready: Prepared, wrap_transport: TransportWrapper | None = None
+) -> AsyncIterator[Assembled]:
+    """Open a node's socket and files and connect its parts; close them on exit.
+
+    Args:
+        ready: the result of `prepare`.
+        wrap_transport: wraps the transport, for example to inject faults.
+
+    Raises:
+        ConfigError: the certificate, the deny list or TensorBoard's directory cannot be used.
+        StateError: the state directory cannot be used.
+        NetworkError: a port is taken.
+    """
+    config, learner, seed = ready.config, ready.learner, ready.seed
+    path = state_path(config)
+    services: dict[str, Job] = {}
+    system.allow_open_files(config.limits.connections)
+    async with AsyncExitStack() as stack:
+        if ready.budget is not None:
+            stack.callback(ready.budget.close)
+        credentials: Credentials | None = None
+        if ready.access.tag is not None:
+            credentials = ready.access.credentials(node_key(path, swarm=config.swarm))
+            services["certificate"] = partial(_renew_certificate, credentials)
+        deny_list = revocations.RevocationFiles(
+            path / revocations.DENIALS,
+            _no_admission_key if credentials is None else credentials.is_signed_by_admission_key,
+            own=ready.denied,
+            shared=None if config.deny_list is None else Path(config.deny_list),
+        )
+        journal = SqliteJournal(path / JOURNAL)
+        dashboard = DashboardState(journal)
+        page = DashboardServer(dashboard, is_shown=config.page, bind=config.bind)
+        transport = _open_transport(config, path / _PORT_FILE, credentials, page)
+        stack.callback(transport.close)
+        if credentials is not None:
+            transport.proxy = configured_proxy()
+        if config.advertise is not None:
+            services["advertised"] = partial(advertising.follow_name, config.advertise, transport)
+        fixed = learner.layout if ready.follower is None else None
+        state = stack.enter_context(StateDir.open(path, swarm=config.swarm, layout=fixed))
+        protected = protect(path, config, ready.access, ready.budget)
+        if ready.budget is not None:
+            ready.budget.record_start(learner.layout.facts, protected.history)
+        with suppress(OSError), atomic_write(path / _PORT_FILE, private=True) as file:
+            file.write(f"{transport.port}\n".encode())
+        seeds = partial(advertising.seed_addresses, transport.listening, config)
+        invitation = Invitation.to(config.swarm, learner.layout, ready.access, seeds(config.peers))
+        invitation.keep(path)
+        services["invitation"] = partial(
+            invitation.keep_current, path, lambda: seeds(node.peering.seeds())
+        )
+        checkpoints = Checkpoints(
+            path,
+            learner.layout,
+            swarm=config.swarm,
+            node=state.node,
+            incarnation=state.incarnation,
+            privacy=protected.mark,
+        )
+        upgrade_checkpoint(path, learner, checkpoints)
+        if ready.follower is not None:
+            convert_checkpoint(path, checkpoints, learner, ready.follower)
+        saved = checkpoints.load()
+        models = KeptModels(path, checkpoints, config.kept_models_bytes)
+        if ready.choose_start is not None:
+            saved = ready.choose_start(saved, models)
+        checkpoints.save_frozen(learner.frozen)
+        state_files.save_task(path, ready.recipe)
+        stack.callback(journal.close)
+        services["journal"] = journal.run
+        event_sink: Journal = dashboard
+        if config.tensorboard is not None:
+            folder = tensorboard.folder_of(Path(config.tensorboard), config.name, state.node)
+            event_sink = scalars = tensorboard.Scalars(dashboard, folder)
+            stack.callback(scalars.close)
+            services["scalars"] = partial(scalars.run, lambda: describe(node))
+        mdns: Discovery | None = None
+        if config.mdns:
+            ours = replace(ready.announcement, node=state.node)
+            mdns = Mdns(ours, lambda: transport.listening, interfaces=config.interfaces)
+        evidence = EvidenceFiles(path / EVIDENCE, config.swarm)
+        worker = Worker()
+        stack.callback(worker.close)
+        node: Node = Node(
+            node_id=state.node,
+            incarnation=state.incarnation,
+            config=config,
+            learner=learner,
+            transport=transport if wrap_transport is None else wrap_transport(transport),
+            discovery=StaticPeers(config.peers, mdns),
+            journal=event_sink,
+            store=checkpoints,
+            clock=time.monotonic,
+            executor=worker,
+            rng=np.random.default_rng([seed, state.incarnation]),
+            saved=saved,
+            models=models,
+            signer=credentials,
+            revocations=deny_list,
+            evidence=evidence,
+            monitor=device.Device(config.throttle),
+            plan=state_files.load_plan(path, text) if (text := config.throttle.data_plan) else None,
+            first_seq=secrets.randbits(31) * SEQS_PER_INCARNATION,
+            home=str(path / IDENTITY),
+        )
+        del saved  # or its arrays would live as long as the node
+        transport.is_banned = node.trust.is_banned
+        for offender in await asyncio.to_thread(lambda: list(evidence.offenders())):
+            node.trust.ban(offender)
+        node.documents.store.restore(load_documents(path))
+        node.documents.is_active = True
+        services["documents"] = partial(keep_documents, path, node.documents.store)
+        services["exports"] = partial(state_files.serve_exports, path, node.prepare_export)
+        if node.throttle.plan is not None:
+            services["plan"] = partial(state_files.keep_plan, path, node.throttle.plan)
+        yield Assembled(node, services)
+
+
+def _open_transport(
+    config: DeviceConfig, port_file: Path, credentials: Credentials | None, page: DashboardServer
+) -> HttpTransport:
+    """Open the transport, on the node's previous port if none is configured and that is free.
+
+    Open dashboards and peers then find the node again after a restart.
+    """
+    arguments = config.limits, config.advertise, credentials, [page.mount]
+    if config.port == 0:
+        with suppress(OSError, ValueError, NetworkError):
+            port = int(port_file.read_text(encoding="ascii"))
+            if 1024 <= port < 65536:
+                return HttpTransport(config.bind, port, *arguments)
+    return HttpTransport(config.bind, config.port, *arguments)
+
+
+async def _renew_certificate(credentials: Credentials) -> None:
+    while True:
+        credentials.renew(time.time())
+        await asyncio.sleep(_RENEWAL_S)
+
+
+def _no_admission_key(message: bytes, proof: bytes) -> bool:
+    """Reject every signature: an open swarm has no admission key."""
+    return False

@@ -1,0 +1,214 @@
+"""Validates a node's input and loads its task, before anything is written."""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, cast
+
+from p2pfl.build.options import TASK_OPTIONS, state_path
+from p2pfl.config import DeviceConfig, TableConfig
+from p2pfl.core import wire
+from p2pfl.errors import ConfigError
+from p2pfl.lan import device
+from p2pfl.lan.addresses import StaticPeers
+from p2pfl.lan.credentials import revocations
+from p2pfl.lan.credentials.invitation import Access, Invitation
+from p2pfl.lan.credentials.keys import parse_node
+from p2pfl.lan.discovery import advertising
+from p2pfl.lan.discovery.mdns import Announcement, keyed_name
+from p2pfl.lan.model_change import Follower
+from p2pfl.lan.storage import tensorboard
+from p2pfl.lan.storage.budget_file import BudgetFile
+from p2pfl.lan.storage.identity import (
+    device_path,
+)
+from p2pfl.lan.storage.kept_models import KeptModels
+from p2pfl.learning.partition import Shard, parse_partition, parse_shard
+from p2pfl.learning.private import Mechanism
+from p2pfl.learning.slow_device import SlowDevice
+from p2pfl.learning.task import Task, build_learner, find_task, with_hyperparameters
+from p2pfl.node import check_config
+from p2pfl.ports import Checkpoint, Learner
+from p2pfl.tables.reading import is_table
+
+if TYPE_CHECKING:
+    from p2pfl.tables.scaled_task import ScaledTask
+    from p2pfl.tables.task import TableTask
+
+
+log = logging.getLogger(__name__)
+
+_PLACEHOLDER_ID = "0" * 32
+"""Stands in for the node id until the state directory is opened."""
+
+
+@dataclass(frozen=True, slots=True)
+class Prepared:
+    """The validated configuration and loaded task of a node; nothing is written or opened yet.
+
+    Attributes:
+        seed: for the node's random generator.
+        announcement: its mDNS record, with a placeholder id.
+        access: the key or certificate of the swarm.
+        denied: node ids given with `--deny`.
+        chosen: explains the choice of state directory to the user; usually empty.
+        recipe: the `TASK_OPTIONS` as JSON; empty without a task.
+        budget: of a private node; the one thing that is open, until `assemble` ends.
+        follower: replaces the node when the swarm agrees on another model.
+        table: the task, if that is a table or is scaled like one.
+        choose_start: returns what the node starts from in place of its checkpoint.
+    """
+
+    config: DeviceConfig
+    learner: Learner
+    seed: int
+    announcement: Announcement
+    access: Access
+    denied: tuple[str, ...]
+    chosen: str = ""
+    recipe: str = ""
+    budget: BudgetFile | None = None
+    follower: Follower | None = None
+    table: TableTask | ScaledTask | None = None
+    choose_start: Callable[[Checkpoint | None, KeptModels], Checkpoint | None] | None = None
+
+    def with_learner(self, learner: Learner) -> Prepared:
+        """The same node with another model."""
+        announcement = replace(self.announcement, layout=learner.layout.digest)
+        return replace(self, learner=_slowed(learner, self.config), announcement=announcement)
+
+
+def prepare(
+    config: DeviceConfig,
+    key: str | None = None,
+    *,
+    join: str | None = None,
+    allow_code: bool = False,
+    make_learner: Callable[[Mechanism | None], Learner] | None = None,
+) -> Prepared:
+    """Validate the configuration and load the task and its data; blocks, and Ctrl-C interrupts.
+
+    Args:
+        config: the node's configuration.
+        key: the swarm key, if it was given as text.
+        join: an invitation, as text or the path of its file.
+        allow_code: whether the task may be a Python file, which is then executed.
+        make_learner: is used in place of a task.
+
+    Raises:
+        CodeError: the task is a Python file and `allow_code` is False.
+        ConfigError: the task, its data, a key, an invitation or an option cannot be used.
+    """
+    ours = Access.of(
+        key=key, key_file=config.key_file, cert=config.cert, swarm_cert=config.swarm_cert
+    )
+    invitation = None if join is None else Invitation.parse(join)
+    if invitation is not None:
+        config, ours = invitation.apply_to(config), invitation.access(ours)
+    denied = tuple(parse_node(text) for text in config.deny)
+    if config.deny_list is not None:
+        revocations.read(Path(config.deny_list))
+    StaticPeers(config.peers)
+    if config.advertise is not None:
+        advertising.check_advertised(config.advertise)
+    if config.tensorboard is not None:
+        tensorboard.check()
+    device.psutil_for(config.throttle)
+    if config.shard is None and "partition" in config.model_fields_set:
+        parse_partition(config.partition)
+        raise ConfigError(
+            f"partition {config.partition} does nothing without a shard; add --shard I/N, as in 1/3"
+        )
+    seed = secrets.randbits(63) if config.seed is None else config.seed
+    recipe, label = "", config.privacy.data
+    table: TableTask | ScaledTask | None = None
+    follower: Follower | None = None
+    if config.no_data:
+        from p2pfl import without_data
+
+        if make_learner is not None:
+            raise ConfigError("a training loop has data; start a member without data by itself")
+        config = without_data.without_training(config)
+        follower = without_data.ModelFollower(config, _likely_state_path(config), invitation)
+        make_learner = follower.first_learner
+    elif make_learner is None and is_table(config.task):
+        from p2pfl.tables.task import TableTask
+
+        table = TableTask(config, seed, _likely_state_path(config))
+        label = label or Path(config.task).name
+    elif config.table != TableConfig():
+        option = min(config.table.model_fields_set).replace("_", "-")
+        raise ConfigError(f"--{option} is for a table (csv, tsv, xlsx, parquet), not {config.task}")
+    elif make_learner is None:
+        task, shard = load_task(config, allow_code=allow_code)
+        make_learner = partial(
+            build_learner, task, swarm=config.swarm, seed=seed, shard=shard, threads=config.threads
+        )
+        if task.swarm_scaling:
+            from p2pfl.tables.scaled_task import ScaledTask
+
+            table = ScaledTask(task, shard, config, seed, _likely_state_path(config))
+        located = config.model_copy(update={"task": str(task.path or task.name)})
+        recipe = located.model_dump_json(include={"swarm", "privacy", *TASK_OPTIONS})
+        label = label or task.name + (f"-{shard.index + 1}-of-{shard.count}" if shard else "")
+    if table is not None:
+        make_learner = table.first_learner
+        follower = table.follower
+    assert make_learner is not None
+    check_config(config)  # after the task file, which may register rules and codecs
+    with ExitStack() as on_error:
+        budget = mechanism = None
+        if config.privacy.is_on:
+            budget = BudgetFile(config.privacy, label or config.task, config.swarm)
+            on_error.callback(budget.close)
+            mechanism = Mechanism(budget.budget, recognise=budget.recognise)
+        learner = make_learner(mechanism)
+        if invitation is not None and follower is None:
+            invitation.check_model(learner.layout)
+        swarm = config.swarm if ours.tag is None else keyed_name(ours.tag)
+        announcement = Announcement(
+            _PLACEHOLDER_ID, config.name, swarm, learner.layout.digest, str(wire.VERSION)
+        )
+        chosen = ""
+        if config.state_dir is None and "name" not in config.model_fields_set:
+            path, chosen = device_path(config.swarm, config.name, learner.layout)
+            config = config.model_copy(update={"state_dir": str(path)})
+        on_error.pop_all()
+    for warning in mechanism.warnings() if mechanism else ():
+        log.warning("privacy: %s", warning)
+    learner = _slowed(learner, config)
+    return Prepared(
+        config, learner, seed, announcement, ours, denied, chosen, recipe, budget, follower, table
+    )
+
+
+def _slowed(learner: Learner, config: DeviceConfig) -> Learner:
+    return learner if config.step_s is None else cast(Learner, SlowDevice(learner, config.step_s))
+
+
+def _likely_state_path(config: DeviceConfig) -> Path:
+    """The state directory, as far as it is known before the model is."""
+    if config.state_dir is None and "name" not in config.model_fields_set:
+        return device_path(config.swarm, config.name)[0]
+    return state_path(config)
+
+
+def load_task(config: DeviceConfig, *, allow_code: bool) -> tuple[Task, Shard | None]:
+    """Load the task of a configuration, and say which part of its data is this node's.
+
+    Raises:
+        as `prepare`.
+    """
+    shard = None
+    if config.shard is not None:
+        shard = parse_shard(config.shard, config.partition, config.data_seed)
+    settings = config.model_dump(include={"learning_rate", "batch_size", "device", "precision"})
+    settings["is_private"] = config.privacy.is_on
+    settings["is_precision_given"] = "precision" in config.model_fields_set
+    return with_hyperparameters(find_task(config.task, allow_code=allow_code), **settings), shard
