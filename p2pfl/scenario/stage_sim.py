@@ -31,8 +31,8 @@ from p2pfl.scenario.churn import scenario_step_times
 from p2pfl.scenario.learners import Learners
 from p2pfl.scenario.load import topology_rule
 from p2pfl.scenario.observe import Recorder, Sample
-from p2pfl.scenario.play import Run, Show, first_exception
 from p2pfl.scenario.replay import EventLog, LoggedEvent
+from p2pfl.scenario.run import Run, Show, first_exception
 from p2pfl.scenario.spec import FaultEvent, NodeLink, Scenario
 from p2pfl.scenario.stage import Stage, Undo
 from p2pfl.scenario.trace import Floats, Trace

@@ -38,7 +38,6 @@ from p2pfl.core.parameters import Vector
 from p2pfl.errors import ConfigError, NetworkError, WireError
 from p2pfl.scenario.churn import scenario_step_times
 from p2pfl.scenario.observe import Recorder, Sample, from_journals
-from p2pfl.scenario.play import Run, Show, first_exception
 from p2pfl.scenario.process_engine.config import (
     LOOPBACK_S,
     STATUS_S,
@@ -49,6 +48,7 @@ from p2pfl.scenario.process_engine.config import (
 from p2pfl.scenario.process_engine.faulty_transport import HOST, FaultyNetwork, free_ports
 from p2pfl.scenario.process_engine.guard import Guard
 from p2pfl.scenario.process_engine.processes import TICK_S, Condition, NodeProcess
+from p2pfl.scenario.run import Run, Show, first_exception
 from p2pfl.scenario.spec import FaultEvent, NodeLink, Scenario
 from p2pfl.scenario.stage import Stage, Undo
 from p2pfl.scenario.stage_sim import conditions

@@ -1,0 +1,181 @@
+"""Schedules and applies a scenario's churn and faults.
+
+Random churn removes only nodes that are up, and restores only those it removed. Byzantine nodes
+stay up, which is the worst case, unless an event names them.
+
+This module does not know whether nodes are simulated or real. An action that does not apply to a
+node's current state is skipped.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+
+from p2pfl.scenario.churn import ChurnAction, initially_absent, schedule, select_nodes
+from p2pfl.scenario.injectors import INJECTORS
+from p2pfl.scenario.spec import FAULTS, ChurnEvent, FaultEvent, Scenario, Who
+from p2pfl.scenario.stage import Stage, Undo
+from p2pfl.scenario.trace import Mark
+from p2pfl.sim.faults import Link
+from p2pfl.sim.world import rng_for
+
+_LISTED = 6
+
+
+class Director:
+    """Applies a scenario's churn and faults to a stage.
+
+    Args:
+        scenario: the experiment.
+        stage: runs the nodes.
+        announce: called with a description of each action.
+
+    Attributes:
+        marks: the actions so far, without random or traced churn.
+        done: how often nodes were killed, started again and so on, by all causes.
+    """
+
+    def __init__(self, scenario: Scenario, stage: Stage, announce: Callable[[str], None]) -> None:
+        self.marks: list[Mark] = []
+        self.done: Counter[str] = Counter()
+        self._scenario, self._stage, self._announce = scenario, stage, announce
+        self._rng = rng_for(scenario.seed, "faults")
+        self._all_nodes = range(scenario.nodes)
+        self._byzantine = frozenset(scenario.byzantine)
+        self._churned: dict[int, Undo] = {}
+        self._ever_started = set[int]()
+
+    def connect(self) -> None:
+        """Apply the scenario's per-node and per-link network settings."""
+        stage, network = self._stage, self._scenario.network
+        for line in network.nodes:
+            for index in self._select(line.who, self._all_nodes):
+                stage.connect(index, line)
+        for link in network.links:
+            ends = (self._select(who, self._all_nodes) for who in (link.from_, link.to))
+            sources, targets = (frozenset(map(stage.address, indices)) for indices in ends)
+            stage.change(
+                Link(sources, targets, link.latency_s, link.loss_probability, link.blocked)
+            )
+
+    def plan(self, horizon_s: float) -> None:
+        """Schedule all events, and random churn up to the horizon."""
+        scenario, at = self._scenario, self._stage.at
+        for action in schedule(scenario, horizon_s, rng_for(scenario.seed, "churn")):
+            if action.node not in self._byzantine:
+                at(action.at, partial(self._apply_action, action))
+        if self._byzantine:
+            at(scenario.adversary.begins_s, self._mark_attack)
+        for churn in scenario.churn.events:
+            at(churn.at, partial(self._apply_event, churn))
+        for event in scenario.faults.events:
+            at(event.at, partial(self._inject, event))
+
+    def start_first(self) -> list[int]:
+        """Start the initial nodes and return their indices."""
+        missing = set(initially_absent(self._scenario))
+        first = [index for index in self._all_nodes if index not in missing]
+        for index in first:
+            self._stage.start(index)
+        self._ever_started.update(first)
+        return first
+
+    def _apply_action(self, action: ChurnAction) -> None:
+        """Apply one action of random or traced churn."""
+        stage, index = self._stage, action.node
+        if action.what in ("kill", "pause"):
+            if not stage.is_up(index):
+                return
+            if action.what == "pause":
+                self._churned[index] = stage.pause(index, asleep=True)
+                self.done["fell asleep"] += 1
+            else:
+                self._churned[index] = partial(stage.start, index)
+                stage.kill(index)
+                self.done["killed"] += 1
+        elif index in self._churned:
+            if action.what == "wipe":
+                stage.wipe(index)
+                return
+            self._churned.pop(index)()
+            self.done["started again"] += action.what == "start"
+
+    def _apply_event(self, event: ChurnEvent) -> None:
+        stage = self._stage
+        if event.start is None:
+            kind, text, act = ("kill", "killed", stage.kill)
+            if event.kill is None:
+                kind, text, act = ("stop", "asked to stop", stage.stop)
+            honest = [index for index in self._alive() if index not in self._byzantine]
+            who = self._select(getattr(event, kind), honest)
+            affected = [index for index in who if stage.is_alive(index)]
+            for index in affected:
+                act(index)
+            self.done[text] += len(affected)
+        else:
+            kind, text = "start", "started"
+            down = [index for index in self._all_nodes if not stage.is_alive(index)]
+            # named nodes may be up already; those are neither wiped nor restarted
+            who = self._select(event.start, down)
+            affected = [index for index in who if stage.start(index, wiped=event.lost_state)]
+            for index in affected:
+                self._churned.pop(index, None)
+                self.done["started again" if index in self._ever_started else "joined late"] += 1
+            self._ever_started.update(affected)
+        self._mark(event.at, None, f"{self._names_text(affected)} {text}", affected, kind)
+
+    def _inject(self, event: FaultEvent) -> None:
+        """Inject a fault and schedule its repair."""
+        kind, stage = FAULTS[event.kind], self._stage
+        among = self._all_nodes if kind.who in ("two", "islands") else self._alive()
+        groups = [self._select(who, among) for who in event.who]
+        if kind.who == "islands":
+            groups = self._islands(groups)
+        elif kind.who == "running":
+            groups = [[index for index in groups[0] if stage.is_alive(index)]]
+        affected = [] if kind.who == "islands" else [index for group in groups for index in group]
+        listed = [self._names_text(group) for group in groups]
+        text = kind.message.format(*listed, all=" | ".join(listed), by_s=event.by_s)
+        if event.kind == "pause":
+            self.done["frozen"] += len(affected)
+        undo = INJECTORS[event.kind](stage, event, *groups)
+        self._mark(event.at, event.until, text, affected, event.kind)
+        if event.until is not None:
+            stage.at(event.until, partial(self._repair, undo, text))
+
+    def _repair(self, undo: Undo, text: str) -> None:
+        undo()
+        self._announce(f"over: {text}")
+
+    def _mark_attack(self) -> None:
+        """Mark the start of the attack; the byzantine nodes time it themselves."""
+        adversary, affected = self._scenario.adversary, self._scenario.byzantine
+        text = f"{adversary.attack} by {self._names_text(affected)}"
+        self._mark(adversary.begins_s, adversary.ends_s, text, affected, "attack")
+
+    def _alive(self) -> list[int]:
+        return [index for index in self._all_nodes if self._stage.is_alive(index)]
+
+    def _islands(self, groups: Iterable[Sequence[int]]) -> list[list[int]]:
+        """Make the groups disjoint, and add the remaining nodes as one more island."""
+        islands, rest = [], list(self._all_nodes)
+        for group in groups:
+            islands.append([index for index in group if index in rest])
+            rest = [index for index in rest if index not in islands[-1]]
+        return [island for island in (*islands, rest) if island]
+
+    def _select(self, who: Who, among: Sequence[int]) -> list[int]:
+        return select_nodes(who, self._scenario.nodes, among, self._rng)
+
+    def _names_text(self, indices: Sequence[int]) -> str:
+        if len(indices) > _LISTED:
+            return f"{len(indices)} nodes"
+        return ", ".join(self._scenario.names[index] for index in indices) or "nobody"
+
+    def _mark(
+        self, at: float, until: float | None, text: str, affected: Iterable[int], kind: str
+    ) -> None:
+        self.marks.append(Mark(at, until, text, tuple(affected), kind))
+        self._announce(text)

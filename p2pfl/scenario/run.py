@@ -1,0 +1,222 @@
+"""One scenario on one stage, from its first node to its last sample."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import fields
+from typing import Any, TypeAlias
+
+import numpy as np
+
+from p2pfl.config import NodeConfig
+from p2pfl.scenario.checks import worst_tenth
+from p2pfl.scenario.director import Director
+from p2pfl.scenario.load import topology_rule
+from p2pfl.scenario.observe import Recorder, Sample, topology_links
+from p2pfl.scenario.spec import Scenario
+from p2pfl.scenario.stage import Stage
+from p2pfl.scenario.trace import Floats, NodeProgress, Presence, Progress, Trace
+from p2pfl.sim.world import rng_for
+
+NODES_SHOWN = 16
+"""Progress lists individual nodes for swarms up to this size."""
+OVERRUN_FACTOR = 20
+"""A run measured in cycles is cut off after this multiple of its expected duration."""
+
+Show: TypeAlias = Callable[[Progress], None]
+
+
+def first_exception(group: BaseExceptionGroup[BaseException]) -> BaseException:
+    """Unwrap the first exception of nested exception groups."""
+    inner = group.exceptions[0]
+    return first_exception(inner) if isinstance(inner, BaseExceptionGroup) else inner
+
+
+class Run:
+    """One execution of a scenario on a stage.
+
+    Args:
+        scenario: the experiment.
+        stage: runs the nodes.
+        step_s: (n,) seconds of a local step of each node.
+        show: progress callback.
+
+    Attributes:
+        samples: in time order.
+        director: applies churn and faults.
+        notes: deviations from the scenario.
+    """
+
+    def __init__(
+        self, scenario: Scenario, stage: Stage, step_s: Floats, show: Show | None = None
+    ) -> None:
+        self.samples: list[Sample] = []
+        self.notes: list[str] = []
+        self.director = Director(scenario, stage, self.announce)
+        self._scenario, self._stage, self._show = scenario, stage, show
+        duration = scenario.duration
+        self._seconds = duration.seconds or expected_s(duration.cycles or 1, scenario.node, step_s)
+        self._last: Sample | None = None
+        self._starting_at: dict[str, float] = {}  # when each node was last seen starting
+        self._has_begun = False
+        privacy = scenario.node.privacy
+        if privacy.is_on and 3600 * privacy.hours > self._seconds:
+            self.notes.append(f"node.privacy.hours is {privacy.hours:g}, longer than the run")
+
+    async def play(self) -> None:
+        """Start the nodes and sample the swarm until the duration is over."""
+        stage, samples = self._stage, self._scenario.measure.samples
+        wanted, horizon_s = self._scenario.duration.cycles, self._seconds
+        if wanted is not None:
+            horizon_s *= OVERRUN_FACTOR
+        if stage.sample_s:
+            samples = min(samples, max(int(self._seconds / stage.sample_s), 1))
+        self.director.connect()
+        self.director.plan(horizon_s)
+        await stage.begin(self.director.start_first(), self.announce)
+        self._has_begun = True
+        every_s, number = self._seconds / samples, 0
+        while True:
+            await self._sleep_until(number * every_s)
+            self.samples.append(self._sample())
+            number = max(number + 1, math.ceil(stage.now() / every_s - 1e-6))
+            if wanted is None:
+                if number > samples:
+                    break
+            elif stage.cycles() >= wanted:
+                break
+            elif stage.now() >= horizon_s:
+                done = f"{stage.cycles():.0f} of {wanted} cycles"
+                self.notes.append(f"ended after {stage.now():.0f} s with {done}")
+                break
+        await self._wait_for_starting(every_s)
+        if self._scenario.measure.alone:
+            self.announce("training each node alone, for comparison ...")
+        asked = self._scenario.measure.samples
+        if max(samples, len(self.samples) - 1) < asked and wanted is None:
+            self.notes.append(
+                f"{len(self.samples)} samples instead of {asked}: real nodes are sampled every "
+                f"{stage.sample_s:g} s at most"
+            )
+
+    def trace(self, recorder: Recorder, ids: Mapping[int, str], **facts: Any) -> Trace:
+        """Combine the samples, actions and event counts of the finished run.
+
+        Args:
+            recorder: has counted all events.
+            ids: the nodes' ids by index, as far as they are known.
+            facts: the fields of `Trace` that only the stage knows.
+        """
+        scenario = self._scenario
+        for name in (one.name for one in fields(Sample)):
+            values = [getattr(sample, name) for sample in self.samples]
+            facts[name] = np.array([value for value in values if value is not None])
+        stalls = recorder.stalls.copy()
+        stalls[list(scenario.byzantine)] = np.nan
+        rng = rng_for(scenario.seed, "links")
+        return Trace(
+            scenario=scenario,
+            staleness=recorder.staleness,
+            outcomes=dict(sorted(recorder.outcomes.items())),
+            stalls=stalls,
+            steps=int(recorder.steps.sum()),
+            links=topology_links(topology_rule(scenario), ids, scenario.names, rng),
+            marks=tuple(self.director.marks),
+            done=dict(self.director.done),
+            byzantine=scenario.byzantine,
+            **facts,
+        )
+
+    async def _wait_for_starting(self, every_s: float) -> None:
+        """Extend the run until no node was starting in the samples behind the final figures.
+
+        A period of the same length before those samples lets the models settle. Once all nodes have
+        started, the run continues for at most its planned duration.
+        """
+        stage, planned_s = self._stage, self._stage.now()
+        share = 2 * self._scenario.measure.last_share
+
+        def unsettled() -> list[str]:
+            return [
+                name
+                for name, at in self._starting_at.items()
+                if stage.now() - at < min(share * stage.now(), planned_s)
+            ]
+
+        if names := ", ".join(stage.starting() or unsettled()):
+            self.announce(f"waiting for {names} to catch up")
+            while stage.starting() or unsettled():
+                await self._sleep_until(stage.now() + every_s)
+                self.samples.append(self._sample())
+            self.notes.append(f"ran {stage.now() - planned_s:.0f} s longer, waiting for {names}")
+
+    async def _sleep_until(self, seconds: float) -> None:
+        """Sleep until a time of the run, refreshing the progress display meanwhile."""
+        while True:
+            left_s = max(seconds - self._stage.now(), 0.0)
+            await asyncio.sleep(min(left_s, self._stage.refresh_s))
+            if left_s <= self._stage.refresh_s:
+                return
+            self._sample()
+
+    def _sample(self) -> Sample:
+        self._last = self._stage.sample()
+        self._starting_at |= dict.fromkeys(self._stage.starting(), self._last.times)
+        self._report()
+        return self._last
+
+    def announce(self, text: str = "") -> None:
+        """Report progress, with an optional message."""
+        if not self._has_begun:
+            self._last = self._stage.sample()
+        self._report(text)
+
+    def _report(self, message: str = "") -> None:
+        if self._show is None:
+            return
+        stage, last = self._stage, self._last or self._stage.sample()
+        is_known = bool(np.isfinite(last.accuracy).any())
+        cycles, wanted = stage.cycles(), self._scenario.duration.cycles
+        done = stage.now() / self._seconds if wanted is None else cycles / wanted
+        nodes: list[NodeProgress] = []
+        if self._scenario.nodes <= NODES_SHOWN:
+            rows = zip(self._scenario.names, last.accuracy, last.age, strict=True)
+            nodes = [
+                NodeProgress(
+                    name,
+                    stage.state(index),
+                    float(accuracy) if np.isfinite(accuracy) else None,
+                    int(age) if np.isfinite(age) else None,
+                )
+                for index, (name, accuracy, age) in enumerate(rows)
+            ]
+        self._show(
+            Progress(
+                done=min(done, 1.0) if self._has_begun else 0.0,
+                seconds=stage.now() if self._has_begun else 0.0,
+                up=int((last.presence == Presence.UP).sum()),
+                mean=float(np.nanmean(last.accuracy)) if is_known else None,
+                worst_tenth=float(worst_tenth(last.accuracy[None, :])[0]) if is_known else None,
+                distance=last.distance if np.isfinite(last.distance) else None,
+                cycles=cycles,
+                message=message,
+                nodes=tuple(nodes),
+                has_begun=self._has_begun,
+                page=stage.page,
+            )
+        )
+
+
+def expected_s(cycles: int, config: NodeConfig, step_s: Floats) -> float:
+    """Estimate the seconds until nodes with these step times average `cycles` cycles.
+
+    Args:
+        cycles: the target.
+        config: its `train` sets the steps and the minimum length of a cycle.
+        step_s: (n,) seconds.
+    """
+    train = config.train
+    steps = np.clip(np.rint(train.cycle_target_s / step_s), 1, train.steps_max)
+    return float(cycles / np.mean(1 / np.maximum(steps * step_s, train.cycle_min_s)))
