@@ -16,6 +16,7 @@ and in the simulator.
     work.py          chunked work on the event loop
     recorder.py      journal events and counters
     status.py        the status shown to peers, users and tools
+    shared_status.py its gossip
 """
 
 from p2pfl.node.node import Node, check_config

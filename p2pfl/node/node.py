@@ -24,7 +24,7 @@ from p2pfl.core.data_plan import DataPlan
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import LOSS_S, CheckpointPace
 from p2pfl.core.membership import Membership
-from p2pfl.core.messages import AGE_MAX
+from p2pfl.core.messages import AGE_MAX, Status
 from p2pfl.core.momentum import QuasiGlobalMomentum
 from p2pfl.core.parameters import Layout
 from p2pfl.core.parts import PART_VALUES
@@ -44,7 +44,8 @@ from p2pfl.node.peering import Peering
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.responder import Responder
 from p2pfl.node.rpc import Rpc
-from p2pfl.node.status import SharedStatus, describe
+from p2pfl.node.shared_status import SharedStatus
+from p2pfl.node.status import describe, read_fields
 from p2pfl.node.throttle import SAMPLE_EVERY_S, Throttle
 from p2pfl.node.trainer import Finished, Trainer
 from p2pfl.node.trust import Trust
@@ -201,7 +202,19 @@ class Node:
             recorder=recorder,
             clock=clock,
         )
-        self.status = SharedStatus(self) if config.status.enabled else None
+        self.status: SharedStatus | None = None
+        if config.status.enabled:
+            self.status = SharedStatus(
+                me=node_id,
+                incarnation=incarnation,
+                config=config,
+                layout=self.layout.digest,
+                state=state,
+                clock=clock,
+                read_fields=lambda: read_fields(self),
+                is_live=self._is_live,
+                relies_on_us=lambda peer: self.rpc.reachability.relies_on_us(peer),
+            )
         self.rpc = rpc = Rpc(
             me=node_id,
             incarnation=incarnation,
@@ -413,6 +426,11 @@ class Node:
             if member.node != self.id:
                 found.append(Progress(member.node, name, steps, member.node in live))
         return found
+
+    def _is_live(self, peer: str) -> bool:
+        """Whether a peer is alive, as seen by this node or by a member in between."""
+        is_heard = self.members.status_of(peer) in (Status.ALIVE, Status.SUSPECT)
+        return is_heard or peer in self.rpc.reachability.indirect
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
         """Start a per-peer task in the node's TaskGroup; does nothing during shutdown."""

@@ -61,7 +61,7 @@ from p2pfl.errors import (
 from p2pfl.node.incompatible import Incompatible
 from p2pfl.node.peer_settings import PeerSettings
 from p2pfl.node.recorder import Recorder
-from p2pfl.node.status import SharedStatus
+from p2pfl.node.shared_status import SharedStatus
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.trust import Trust
 from p2pfl.ports import Clock, Learner, Transport

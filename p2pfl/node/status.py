@@ -6,21 +6,16 @@ names are only labels. If `status.enabled` is off, no status is sent or stored.
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
-
 import p2pfl
 from p2pfl.core.events import STALENESS_EDGES, Evaluated
 from p2pfl.core.links import Basis
-from p2pfl.core.messages import Body, CaughtUp, NodeStatus, Status, payload_of
 from p2pfl.core.privacy import round_up
 from p2pfl.core.score_watch import CHANCE, FALL
-from p2pfl.core.sketch import BUCKETS, add_sketch, sketch_seed
-from p2pfl.core.status import StatusEntry, StatusGossip, consensus_distance, summary
+from p2pfl.core.status import StatusEntry
 from p2pfl.core.wire import Value
 from p2pfl.node import member_status
 from p2pfl.ports import Evaluation
@@ -31,11 +26,6 @@ if TYPE_CHECKING:
 
 NO_DATA = "no data"
 """The state of a member without data."""
-
-_RECENT = 3
-_SKETCH_EVERY_S, _LATE_S = 4.0, 0.1
-_REST_S_PER_WEIGHT = 5e-7
-"""Pause between sketches: 50 times a sketch's cost on a laptop, 10 times on a small device."""
 
 
 def state_of(node: Node) -> str:
@@ -104,85 +94,9 @@ FIELDS: Mapping[str, Callable[[Node], Value]] = {
 """The status fields that every node gossips; `dashboard.view` defines how they are shown."""
 
 
-def _fields(node: Node) -> dict[str, Value]:
+def read_fields(node: Node) -> dict[str, Value]:
+    """The present values of `FIELDS`."""
     return {key: read(node) for key, read in FIELDS.items()}
-
-
-class SharedStatus:
-    """Publishes this node's status and collects that of its peers.
-
-    Args:
-        node: the local node.
-
-    Attributes:
-        gossip: the states of all nodes.
-    """
-
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self.gossip = StatusGossip(
-            node.id,
-            node.incarnation,
-            max_forwarded=node.config.status.reports_per_message,
-            limit=node.config.limits.max_peers,
-            is_live=lambda peer: (
-                node.members.status_of(peer) in (Status.ALIVE, Status.SUSPECT)
-                or peer in node.rpc.reachability.indirect
-            ),
-        )
-        self._exchanged_at: dict[str, float] = {}
-        self._sketch: dict[str, Value] = {}
-        self._distance: float | None = None
-
-    def piggyback(self, to: str, body: Body) -> tuple[NodeStatus, ...]:
-        """Return the states for a message to a member, refreshing our own if it is due."""
-        now = self._node.clock()
-        if self.gossip.is_due(now):
-            recent = sorted(self._exchanged_at.items(), key=lambda item: -item[1])
-            values: dict[str, Value] = {
-                k: v for k, v in _fields(self._node).items() if v is not None
-            }
-            values["recent"] = [peer for peer, _ in recent]
-            values["recent_ago_s"] = [max(now - at, 0.0) for _, at in recent]
-            self.gossip.write(values | self._sketch, now)
-        if self._node.rpc.reachability.relies_on_us(to):
-            return self.gossip.missed_by(to, now)
-        return self.gossip.piggyback(to, now, brief=payload_of(body) is None)
-
-    def on_exchange(self, peer: str, reply: Body | None) -> None:
-        """Record a peer as a recent partner if the exchange transferred a model."""
-        if payload_of(reply) is None and not isinstance(reply, CaughtUp):
-            return
-        self._exchanged_at[peer] = self._node.clock()
-        if len(self._exchanged_at) > _RECENT:
-            del self._exchanged_at[min(self._exchanged_at, key=self._exchanged_at.__getitem__)]
-
-    async def sketch(self) -> None:
-        """Periodically sketch the weights and estimate the consensus distance, until cancelled.
-
-        All nodes sketch at the same time and compare the previous period's sketches. The work runs
-        in chunks on the event loop, and the period grows with the model size.
-        """
-        node, clock = self._node, self.gossip.shared_clock
-        seed = sketch_seed(node.config.swarm, node.layout.digest)
-        every_s = max(_SKETCH_EVERY_S, _REST_S_PER_WEIGHT * node.layout.size)
-        while True:
-            now_s = clock(node.clock())
-            moment = round(now_s / every_s) + 1
-            await asyncio.sleep(moment * every_s - now_s)
-            if abs(clock(node.clock()) - moment * every_s) > _LATE_S:
-                continue  # the device is busy, or the shared clock was set forward
-            self._distance = consensus_distance(self.gossip.live())
-            found = np.zeros(BUCKETS)
-            for _ in add_sketch(node.state.x, seed, found):
-                await asyncio.sleep(0)
-            self._sketch = {"moment": moment, "sketch": found.tolist()}
-
-    def overall(self) -> dict[str, Any]:
-        """Return swarm-wide statistics from the states known to this node."""
-        own = _fields(self._node)
-        _, *others = self.gossip.live()
-        return {**summary([own, *others]), "consensus_distance": self._distance}
 
 
 def describe(node: Node) -> dict[str, Any]:
@@ -191,7 +105,7 @@ def describe(node: Node) -> dict[str, Any]:
     measured, shared = node.trainer.evaluation, node.status
     of_score = node.keeper.public_warnings() if node.keeper else {}
     return {
-        **_fields(node),
+        **read_fields(node),
         "node": node.id,
         "swarm": node.config.swarm,
         "layout": node.layout.digest,

@@ -1,0 +1,109 @@
+"""Gossips this node's status fields, and keeps those of its peers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from p2pfl.config import NodeConfig
+from p2pfl.core.exchange import GossipState
+from p2pfl.core.messages import Body, CaughtUp, NodeStatus, payload_of
+from p2pfl.core.sketch import BUCKETS, add_sketch, sketch_seed
+from p2pfl.core.status import StatusGossip, consensus_distance, summary
+from p2pfl.core.wire import Value
+from p2pfl.ports import Clock
+
+_RECENT = 3
+_SKETCH_EVERY_S, _LATE_S = 4.0, 0.1
+_REST_S_PER_WEIGHT = 5e-7
+"""Pause between sketches: 50 times a sketch's cost on a laptop, 10 times on a small device."""
+
+
+@dataclass(kw_only=True)
+class SharedStatus:
+    """Publishes this node's status and collects that of its peers.
+
+    Attributes:
+        me, incarnation: of this node.
+        layout: the digest of its model's layout.
+        read_fields: returns its present status fields.
+        is_live: whether the status of a peer is current.
+        relies_on_us: whether a peer may get the statuses from nobody else.
+        gossip: the states of all nodes.
+    """
+
+    me: str
+    incarnation: int
+    config: NodeConfig
+    layout: str
+    state: GossipState
+    clock: Clock
+    read_fields: Callable[[], dict[str, Value]]
+    is_live: Callable[[str], bool]
+    relies_on_us: Callable[[str], bool]
+
+    def __post_init__(self) -> None:
+        self.gossip = StatusGossip(
+            self.me,
+            self.incarnation,
+            max_forwarded=self.config.status.reports_per_message,
+            limit=self.config.limits.max_peers,
+            is_live=self.is_live,
+        )
+        self._exchanged_at: dict[str, float] = {}
+        self._sketch: dict[str, Value] = {}
+        self._distance: float | None = None
+
+    def piggyback(self, to: str, body: Body) -> tuple[NodeStatus, ...]:
+        """Return the states for a message to a member, refreshing our own if it is due."""
+        now = self.clock()
+        if self.gossip.is_due(now):
+            recent = sorted(self._exchanged_at.items(), key=lambda item: -item[1])
+            values: dict[str, Value] = {
+                k: v for k, v in self.read_fields().items() if v is not None
+            }
+            values["recent"] = [peer for peer, _ in recent]
+            values["recent_ago_s"] = [max(now - at, 0.0) for _, at in recent]
+            self.gossip.write(values | self._sketch, now)
+        if self.relies_on_us(to):
+            return self.gossip.missed_by(to, now)
+        return self.gossip.piggyback(to, now, brief=payload_of(body) is None)
+
+    def on_exchange(self, peer: str, reply: Body | None) -> None:
+        """Record a peer as a recent partner if the exchange transferred a model."""
+        if payload_of(reply) is None and not isinstance(reply, CaughtUp):
+            return
+        self._exchanged_at[peer] = self.clock()
+        if len(self._exchanged_at) > _RECENT:
+            del self._exchanged_at[min(self._exchanged_at, key=self._exchanged_at.__getitem__)]
+
+    async def sketch(self) -> None:
+        """Periodically sketch the weights and estimate the consensus distance, until cancelled.
+
+        All nodes sketch at the same time and compare the previous period's sketches. The work runs
+        in chunks on the event loop, and the period grows with the model size.
+        """
+        clock = self.gossip.shared_clock
+        seed = sketch_seed(self.config.swarm, self.layout)
+        every_s = max(_SKETCH_EVERY_S, _REST_S_PER_WEIGHT * self.state.x.size)
+        while True:
+            now_s = clock(self.clock())
+            moment = round(now_s / every_s) + 1
+            await asyncio.sleep(moment * every_s - now_s)
+            if abs(clock(self.clock()) - moment * every_s) > _LATE_S:
+                continue  # the device is busy, or the shared clock was set forward
+            self._distance = consensus_distance(self.gossip.live())
+            found = np.zeros(BUCKETS)
+            for _ in add_sketch(self.state.x, seed, found):
+                await asyncio.sleep(0)
+            self._sketch = {"moment": moment, "sketch": found.tolist()}
+
+    def overall(self) -> dict[str, Any]:
+        """Return swarm-wide statistics from the states known to this node."""
+        own = self.read_fields()
+        _, *others = self.gossip.live()
+        return {**summary([own, *others]), "consensus_distance": self._distance}
