@@ -76,7 +76,10 @@ def parse_toml(text: str | bytes) -> dict[str, Any]:
     Raises:
         ConfigError: it is not TOML, or a value of it is out of bounds; without the file's name.
     """
-    document = decode_text(text) if isinstance(text, bytes) else text
+    try:
+        document = decode_text(text) if isinstance(text, bytes) else text
+    except ConfigError as error:
+        raise ConfigError(f"not TOML: {error}") from None
     if _LONG_KEY.search(document):
         raise ConfigError(f"not TOML: a key is nested deeper than {DEPTH_MAX}")
     try:

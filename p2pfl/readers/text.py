@@ -156,6 +156,8 @@ def _marked(data: bytes) -> str | None:
 
 def _wide(data: bytes) -> str | None:
     """Recognise UTF-16 without a mark by the zeros of its ASCII characters."""
+    if len(data) % 2:
+        return None
     even = data[0:4096:2].count(0)
     odd = data[1:4096:2].count(0)
     if max(even, odd) < min(len(data), 4096) / 8 or min(even, odd) > max(even, odd) / 8:
