@@ -119,8 +119,8 @@ def boosting(case: cases.Case) -> float:
     y = pooled.pop("y")
     for name in pooled.select_dtypes("datetime"):
         moment = pooled.pop(name).dt
-        parts = {"month": moment.month, "weekday": moment.dayofweek, "hour": moment.hour}
-        pooled = pooled.assign(**parts, day=moment.year * 366 + moment.dayofyear)
+        parts = {"month": moment.month, "weekday": moment.day_of_week, "hour": moment.hour}
+        pooled = pooled.assign(**parts, day=moment.year * 366 + moment.day_of_year)
     pooled = pooled.astype(dict.fromkeys(pooled.select_dtypes(exclude="number"), "category"))
     kind = HistGradientBoostingRegressor if case.is_regression else HistGradientBoostingClassifier
     end = len(pooled) - len(case.test)

@@ -7,6 +7,7 @@ schedule, and without any agreement on when to stop.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from functools import partial
 
 import numpy as np
@@ -14,12 +15,12 @@ from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector, chunks, squared
 from p2pfl.learning.batches import Batches, swarm_seed
-from p2pfl.learning.numpy_learner import Views
+from p2pfl.learning.numpy_learner import Floats, Views
 from p2pfl.learning.private import Mechanism, Sum
 from p2pfl.learning.validation import checked_update
 from p2pfl.ports import MODEL, Evaluation, Learner, State, Update, pack_json
 from p2pfl.tables import scores
-from p2pfl.tables.network import Network
+from p2pfl.tables.network import Network, Targets
 from p2pfl.tables.site import Examples, Site
 from p2pfl.tables.spec import Spec
 
@@ -34,6 +35,7 @@ _DECAY_MAX = 0.2
 _TINY = 1e-8
 """Decayed weights stop here; subnormal numbers would make every product slow."""
 _RELOAD_S = 1.0
+_ROWS_AT_ONCE = 1024
 
 
 class TableLearner(Learner):
@@ -136,13 +138,12 @@ class TableLearner(Learner):
         """Change `z` in place, and return the loss before each step."""
         examples = self.examples
         rows = examples.train[self._batches.next(steps)]
-        inputs = examples.encoder.encode(rows.ravel()).reshape(*rows.shape, -1)
         gradient = np.empty_like(z)
         views = self.layout.views(z)
         gradient_views = self.layout.views(gradient)
         kept = self._kept_share()
         losses = np.empty(steps)
-        for step, (x, y) in enumerate(zip(inputs, examples.targets[rows], strict=True)):
+        for step, (x, y) in enumerate(_batches(examples, rows)):
             losses[step] = self.network.gradient(views, x, y, gradient_views)
             if (norm := math.sqrt(squared(gradient))) > _CLIP_NORM:
                 gradient *= _CLIP_NORM / norm
@@ -161,9 +162,9 @@ class TableLearner(Learner):
     def _clipped_sum(self, weights: Views, records: NDArray[np.intp], clip: float) -> Sum:
         examples = self.examples
         total = np.zeros(self.layout.size)
-        for at in chunks(len(records), 1024):
+        for at in chunks(len(records), _ROWS_AT_ONCE):
             rows = examples.train[records[at]]
-            x = examples.encoder.encode(rows)
+            x = examples.inputs(rows)
             total += self.network.clipped_sum(weights, x, examples.targets[rows], clip)
         return total
 
@@ -174,3 +175,10 @@ class TableLearner(Learner):
         kept = np.full(self.layout.size, 1 - self._rate * decay, np.float32)
         self.layout.views(kept)[self.network.output_weights[-1]][:] = 1
         return kept
+
+
+def _batches(examples: Examples, rows: NDArray[np.intp]) -> Iterator[tuple[Floats, Targets]]:
+    """Inputs and targets for (steps, batch) rows; several batches are encoded together."""
+    for at in chunks(len(rows), max(_ROWS_AT_ONCE // rows.shape[1], 1)):
+        inputs = examples.inputs(rows[at].ravel()).reshape(*rows[at].shape, -1)
+        yield from zip(inputs, examples.targets[rows[at]], strict=True)

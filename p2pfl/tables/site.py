@@ -17,6 +17,7 @@ from p2pfl.config import TableConfig
 from p2pfl.configuring import explain
 from p2pfl.errors import TaskError
 from p2pfl.lan.storage.atomic_write import FileWatch
+from p2pfl.learning.numpy_learner import Floats
 from p2pfl.tables import holdout
 from p2pfl.tables.encoding import Encoder
 from p2pfl.tables.network import Targets
@@ -30,6 +31,7 @@ log = logging.getLogger(__name__)
 
 _UNKNOWN = -1
 _TARGET_MAX = 1e6
+_CACHED_INPUTS_MAX = 1 << 24
 
 
 @dataclass(frozen=True, eq=False)
@@ -48,6 +50,16 @@ class Examples:
     train: NDArray[np.intp]
     held_out: NDArray[np.intp]
     hashes: holdout.Hashes
+
+    def inputs(self, rows: NDArray[np.intp]) -> Floats:
+        """(n,) row indices -> (n, inputs); a small table is encoded only once."""
+        if self.table.rows * self.encoder.inputs > _CACHED_INPUTS_MAX:
+            return self.encoder.encode(rows)
+        return self._all_inputs[rows]
+
+    @cached_property
+    def _all_inputs(self) -> Floats:
+        return self.encoder.encode(np.arange(self.table.rows))
 
     @cached_property
     def truth(self) -> NDArray[Any]:
