@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Protocol
 
-from p2pfl.core.provenance import HISTORY, SHARED, UNKNOWN
+from p2pfl.core.provenance import HISTORY, SHARED, UNKNOWN, Provenance
 from p2pfl.errors import StateError
 from p2pfl.lan.storage import provenance_text
 from p2pfl.lan.storage.atomic_write import atomic_write
@@ -64,16 +64,20 @@ def convert_checkpoint(
     saved = follower.convert(found, learner)
     if saved is None:
         return
+    before = provenance_text.decode(found.about)
+    provenance = UNKNOWN
+    if saved.age > 0:
+        # a moment later, since the time is part of a kept model's id
+        provenance = replace(before, at=before.at + 1e-3, score=None)
     try:
-        _keep(found)
-        checkpoints.save(replace(saved, peers=found.saved.peers, provenance=UNKNOWN))
+        _keep(found, before)
+        checkpoints.save(replace(saved, peers=found.saved.peers, provenance=provenance))
     except OSError as error:
         raise StateError(f"the new model cannot be saved in {path}: {error.strerror}") from None
 
 
-def _keep(found: CheckpointFile) -> None:
-    """Add a checkpoint to the kept models; a shared one stays the result until there is a newer."""
-    provenance = provenance_text.decode(found.about)
+def _keep(found: CheckpointFile, provenance: Provenance) -> None:
+    """Add a checkpoint to the kept models."""
     model = replace(found.saved, peers={}, provenance=provenance)
     folder = found.path.with_name(MODELS)
     folder.mkdir(mode=0o700, exist_ok=True)

@@ -41,6 +41,15 @@ def blocks(spec: Spec) -> list[slice]:
     return [slice(start, end) for start, end in pairwise(ends)]
 
 
+def ramp_blocks(spec: Spec) -> list[slice]:
+    """Where the ramps of each numeric column lie."""
+    return [
+        slice(block.start + 2, block.start + 1 + len(column.knots))
+        for column, block in zip(spec.columns, blocks(spec), strict=True)
+        if isinstance(column, NumberSpec) and len(column.knots) > 1
+    ]
+
+
 class Encoder:
     """Encodes the rows of one table on demand, since all inputs at once may not fit in memory.
 

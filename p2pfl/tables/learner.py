@@ -1,7 +1,8 @@
 """Trains a table's model by SGD, with settings that need no tuning.
 
 The weight decay is a fixed prior divided by the rows of all sites. It stops overfitting without a
-schedule, and without any agreement on when to stop.
+schedule, and without any agreement on when to stop. The ramps of each column decay as a group, by
+a group lasso (Yuan and Lin, JRSS B 68(1), 2006): a column's effect bends only where the data insist.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from p2pfl.learning.private import Mechanism, Sum
 from p2pfl.learning.validation import checked_update
 from p2pfl.ports import MODEL, Evaluation, Learner, State, Update, pack_json
 from p2pfl.tables import scores
+from p2pfl.tables.encoding import ramp_blocks
 from p2pfl.tables.network import Network, Targets
 from p2pfl.tables.site import Examples, Site
 from p2pfl.tables.spec import Spec
@@ -27,9 +29,14 @@ from p2pfl.tables.spec import Spec
 READING = "reading"
 """The JSON entry of a saved model that says how its site read the table."""
 
-RATE, PRIVATE_RATE = 0.03, 0.5
-BATCH_ROWS = 32
-CLASS_PRIOR, QUANTITY_PRIOR = 20.0, 10.0
+RATE = 0.06
+PRIVATE_RATE = 0.5
+BATCH_ROWS = 64
+CLASS_PRIOR = 20.0
+QUANTITY_PRIOR = 10.0
+_GROUP_LASSO = 2.0
+_GROUP_NORM_MIN = 0.02
+_SHRINK_MAX = 0.05
 _CLIP_NORM = 5.0
 _DECAY_MAX = 0.2
 _TINY = 1e-8
@@ -75,6 +82,7 @@ class TableLearner(Learner):
         self.swarm_rows = spec.rows
         self.budget = mechanism.budget if mechanism else None
         self.reload_every_s = _RELOAD_S
+        self._ramps = ramp_blocks(spec)
         self._swarm = swarm
         self._mechanism = mechanism
         self._rng = np.random.default_rng(seed)
@@ -141,7 +149,7 @@ class TableLearner(Learner):
         gradient = np.empty_like(z)
         views = self.layout.views(z)
         gradient_views = self.layout.views(gradient)
-        kept = self._kept_share()
+        kept = self._kept_share(views)
         losses = np.empty(steps)
         for step, (x, y) in enumerate(_batches(examples, rows)):
             losses[step] = self.network.gradient(views, x, y, gradient_views)
@@ -168,12 +176,19 @@ class TableLearner(Learner):
             total += self.network.clipped_sum(weights, x, examples.targets[rows], clip)
         return total
 
-    def _kept_share(self) -> Vector:
+    def _kept_share(self, weights: Views) -> Vector:
         """(d,) what the decay leaves of each weight in one step; all of the output's bias."""
         prior = CLASS_PRIOR if self.spec.classes else QUANTITY_PRIOR
         decay = min(prior / self.swarm_rows, _DECAY_MAX)
         kept = np.full(self.layout.size, 1 - self._rate * decay, np.float32)
-        self.layout.views(kept)[self.network.output_weights[-1]][:] = 1
+        views = self.layout.views(kept)
+        views[self.network.output_weights[-1]][:] = 1
+        names = self.network.input_weights
+        for ramps in self._ramps:
+            norm = math.sqrt(sum(squared(weights[name][ramps]) for name in names))
+            shrink = self._rate * decay * _GROUP_LASSO / (norm + _GROUP_NORM_MIN)
+            for name in names:
+                views[name][ramps] = 1 - min(shrink, _SHRINK_MAX)
         return kept
 
 

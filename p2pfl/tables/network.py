@@ -21,6 +21,8 @@ Targets = NDArray[np.int64] | Floats
 
 LINEAR = "linear"
 _OUTPUT_DEVIATION = 0.05
+_FIRST_LAYER_GAIN = 0.3
+"""Of He's weights; random bends in thousands of ramps would take long to decay."""
 _INPUTS_AT_ONCE = 1 << 21
 """Bounds the memory of a prediction."""
 
@@ -55,6 +57,8 @@ class Network:
             if view.ndim == 2 and self.spec.hidden and name != LINEAR:
                 is_output = name in self.output_weights
                 deviation = _OUTPUT_DEVIATION if is_output else math.sqrt(2 / len(view))
+                if name in self.input_weights:
+                    deviation *= _FIRST_LAYER_GAIN
                 view[:] = rng.normal(0, deviation, view.shape)
         return vector
 
