@@ -13,6 +13,7 @@ exclude_docs: |
 nav:
   - Home: index.md
   - Tutorial: tutorial.md
+  - Tables: tables.md
   - Your own model: your-model.md
   - Real models: real-models.md
   - The result of a swarm: results.md

@@ -5,6 +5,7 @@
     public     heart, adult and housing in the simulator, beside pooled training and boosting
     others     tables of other kinds, likewise; needs no DIR
     private    heart at epsilon 3
+    day        heart after half a minute and after a simulated day, with the first seed
     processes  four real nodes on heart: seconds from their start to the score
     scale      seconds and memory until a node trains on a large file, beside pandas.read_csv
 
@@ -162,6 +163,15 @@ def private(arguments: argparse.Namespace) -> Rows:
     return [{"table": "heart", "epsilon": 3, "swarm": float(np.mean(scores))}]
 
 
+def day(arguments: argparse.Namespace) -> Rows:
+    case = cases.heart(arguments.data, np.random.default_rng(0))
+    rows = []
+    for seconds in (30, 86_400):
+        scores = [score(case, model) for model in train(case.sites, 0, seconds)]
+        rows.append({"table": "heart", "after s": seconds, "swarm": float(np.mean(scores))})
+    return rows
+
+
 def processes(arguments: argparse.Namespace) -> Rows:
     rows = []
     for seed in range(arguments.seeds):
@@ -233,7 +243,7 @@ def _write_large(path: Path, count: int) -> None:
 
 
 def main() -> None:
-    parts = {part.__name__: part for part in (public, others, private, processes, scale)}
+    parts = {part.__name__: part for part in (public, others, private, day, processes, scale)}
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

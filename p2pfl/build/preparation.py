@@ -141,6 +141,7 @@ def prepare(
         from p2pfl.tables.task import TableTask
 
         table = TableTask(config, seed, _likely_state_path(config))
+        config = table.config
         label = label or Path(config.task).name
     elif config.table != TableConfig():
         option = min(config.table.model_fields_set).replace("_", "-")

@@ -115,7 +115,12 @@ def export(
         from p2pfl.learning.personal import fine_tune
         from p2pfl.learning.scaling import Scaling
         from p2pfl.learning.task import prepare
+        from p2pfl.tables.spec import FACT
 
+        if FACT in found.about:
+            raise ConfigError(
+                "--mine and --pretrained need a task file; export a table's model plainly"
+            )
         config = task_config(state_dir, task)
         loaded, shard = load_task(config, allow_code=allow_code or task is not None)
         if mine and loaded.is_private:

@@ -126,7 +126,10 @@ def read_config(path: str | Path | None) -> dict[str, Any]:
 def layout_of(task: str, swarm: str | None) -> str:
     """The digest of a task's model in a swarm; a task file is executed."""
     from p2pfl.learning.task import build_learner, find_task
+    from p2pfl.tables.reading import is_table
 
+    if is_table(task):
+        raise ConfigError(f"the model of {task} depends on all sites' tables; leave --task out")
     learner = build_learner(find_task(task, allow_code=True), swarm=swarm or "default", seed=0)
     return learner.layout.digest
 

@@ -6,7 +6,7 @@ that this spec lacks, it fits a new one to them, of the next generation. Sites t
 summaries fit the same spec, so they need not take turns.
 
 This ends, because a site that lacks some of a spec's summaries only ever adds to that spec: a site,
-a class, or a quarter more rows.
+a class, an optional column, or a quarter more rows.
 """
 
 from __future__ import annotations
@@ -148,7 +148,9 @@ def _listed(names: list[str]) -> str:
 
 def _has_grown(spec: Spec, fitted: Spec) -> bool:
     has_new_class = not _class_keys(fitted) <= _class_keys(spec)
-    return has_new_class or fitted.rows >= GROWTH * spec.rows
+    optional = {key for key, column in fitted.features.items() if column.optional}
+    has_new_gap = any(key in optional and not one.optional for key, one in spec.features.items())
+    return has_new_class or has_new_gap or fitted.rows >= GROWTH * spec.rows
 
 
 def _class_keys(spec: Spec) -> set[str]:

@@ -115,8 +115,8 @@ class SpecFollower:
         if self._is_pinned:
             return Offer(spec=self.spec, is_pinned=True)
         before = self._offers.read(node.documents.store).get(node.id)
-        if before is not None and before.spec == self.spec and not before.is_pinned:
-            return before
+        if before is not None and before.sites and self._is_resumed:
+            return before.model_copy(update={"spec": self.spec})
         sites = (node.id, _UNKNOWN_SITE) if self._is_resumed else (node.id,)
         return Offer(spec=self.spec, sites=sites)
 

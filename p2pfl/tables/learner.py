@@ -2,7 +2,7 @@
 
 The weight decay is a fixed prior divided by the rows of all sites. It stops overfitting without a
 schedule, and without any agreement on when to stop. The ramps of each column decay as a group, by
-a group lasso (Yuan and Lin, JRSS B 68(1), 2006): a column's effect bends only where the data insist.
+a group lasso (Yuan and Lin, JRSS B 68(1), 2006): an effect bends only where the data insist.
 """
 
 from __future__ import annotations
@@ -28,6 +28,8 @@ from p2pfl.tables.spec import Spec
 
 READING = "reading"
 """The JSON entry of a saved model that says how its site read the table."""
+OPTIONS = "table options"
+"""The JSON entry of a checkpoint with all options of the table; it is not exported."""
 
 RATE = 0.06
 PRIVATE_RATE = 0.5
@@ -81,7 +83,8 @@ class TableLearner(Learner):
         self.layout = self.network.layout
         self.swarm_rows = spec.rows
         self.budget = mechanism.budget if mechanism else None
-        self.reload_every_s = _RELOAD_S
+        # with privacy, one unreadable new row must not decide whether the others are used
+        self.reload_every_s = None if mechanism else _RELOAD_S
         self._ramps = ramp_blocks(spec)
         self._swarm = swarm
         self._mechanism = mechanism
@@ -121,7 +124,8 @@ class TableLearner(Learner):
     def state(self) -> State:
         """How the table was read, so that new rows are read the same way."""
         reading = self.site.config.model_dump(include={"missing", "decimal", "dates"})
-        return {MODEL + READING: pack_json(reading)}
+        options = self.site.config.model_dump(exclude_defaults=True)
+        return {MODEL + READING: pack_json(reading), OPTIONS: pack_json(options)}
 
     def reload(self) -> str:
         """Train on the file's present rows, if it has changed.

@@ -23,9 +23,13 @@ from p2pfl.tables.network import Network
 from p2pfl.tables.options import ReadOptions
 from p2pfl.tables.reading import read_for_prediction
 from p2pfl.tables.site import read_options
-from p2pfl.tables.spec import CategorySpec, Spec
+from p2pfl.tables.spec import CategorySpec, NumberSpec, Spec
 from p2pfl.tables.spec_file import spec_of_model
 from p2pfl.tables.table import Categories, Cells, Table, level_key, name_key
+
+_FAR = 10
+_FAR_SHARE = 0.01
+"""No more of a column lies so many deviations from its mean (Chebyshev's inequality)."""
 
 
 class Predictor:
@@ -111,6 +115,14 @@ class Predictor:
                         f"'{spec.name}' has values that were rare or unseen in training, such as "
                         f"'{column.levels[new[0]][:40]}', in {column.counts[new].sum():,} of "
                         f"{table.rows:,} rows"
+                    )
+            elif isinstance(spec, NumberSpec) and not isinstance(column, Categories):
+                far = np.flatnonzero(np.abs(column.values - spec.mean) > _FAR * spec.deviation)
+                if len(far) > _FAR_SHARE * table.rows:
+                    sentences.append(
+                        f"'{spec.name}' lies far from its values in training in {len(far):,} of "
+                        f"{table.rows:,} rows, such as row {table.row_numbers[far[0]]}; "
+                        "is it in another unit?"
                     )
         return sentences
 

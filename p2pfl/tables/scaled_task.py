@@ -10,7 +10,7 @@ import numpy as np
 
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError, TaskError
-from p2pfl.lan.storage.checkpoint_file import CheckpointFile, newest
+from p2pfl.lan.storage.checkpoint_file import CheckpointFile
 from p2pfl.lan.storage.documents_file import load_documents
 from p2pfl.learning.data import shard_of
 from p2pfl.learning.factory import build_learner
@@ -25,6 +25,7 @@ from p2pfl.tables.fitting import fit_spec
 from p2pfl.tables.follower import SpecFollower
 from p2pfl.tables.limits import COLUMNS_MAX
 from p2pfl.tables.published import OFFER, TASK_LABEL, Published
+from p2pfl.tables.resuming import last_checkpoint
 from p2pfl.tables.spec import NumberSpec, Spec
 from p2pfl.tables.summary import CELL_ROWS, NumberSummary, Summary, summarize_column
 from p2pfl.tables.table import Numbers, name_key
@@ -107,7 +108,7 @@ class ScaledTask:
 
     def _resumed_spec(self, state_dir: Path) -> Spec | None:
         """The saved spec that gives the scaling of the checkpoint."""
-        found = newest(state_dir, training=False) if state_dir.is_dir() else None
+        found = last_checkpoint(state_dir)
         saved = Scaling.of_model(found.about) if found else None
         if saved is None:
             return None

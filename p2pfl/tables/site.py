@@ -31,6 +31,8 @@ log = logging.getLogger(__name__)
 
 _UNKNOWN = -1
 _TARGET_MAX = 1e6
+_CHANGES_UNREAD_MAX = 30
+"""A file that is written to all the time is read without waiting for it to rest."""
 _CACHED_INPUTS_MAX = 1 << 24
 
 
@@ -108,7 +110,7 @@ class Site:
         self._is_private = is_private
         self._options = read_options(config)
         self._watch = FileWatch(Path(source)) if isinstance(source, str | os.PathLike) else None
-        self._is_stale = False
+        self._changes_unread = 0
         self._latest = self._read()
         self.summary = self._summarize(self.table)
         self._summarized = self._latest[1]
@@ -124,10 +126,13 @@ class Site:
         Raises:
             TaskError: it cannot be used; the previous table stays.
         """
-        was_stale = self._is_stale
-        self._is_stale = self._watch is not None and self._watch.has_changed()
-        if self._is_stale or not was_stale:
+        if self._watch is not None and self._watch.has_changed():
+            self._changes_unread += 1
+            if self._changes_unread < _CHANGES_UNREAD_MAX:
+                return ""
+        if not self._changes_unread:
             return ""
+        self._changes_unread = 0
         table, hashes = self._read()
         if len(np.setxor1d(hashes, self._summarized, assume_unique=True)) >= CELL_ROWS:
             self.summary = self._summarize(table)

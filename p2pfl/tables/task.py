@@ -9,16 +9,16 @@ from pathlib import Path
 
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError
-from p2pfl.lan.storage.checkpoint_file import CheckpointFile, newest
+from p2pfl.lan.storage.checkpoint_file import CheckpointFile
 from p2pfl.learning.private import Mechanism
 from p2pfl.ports import Checkpoint, Learner
-from p2pfl.tables.agreement import misfit
 from p2pfl.tables.carry_over import carry_over
 from p2pfl.tables.fitting import fit_spec
 from p2pfl.tables.follower import SpecFollower
 from p2pfl.tables.learner import TableLearner
 from p2pfl.tables.network import Network
 from p2pfl.tables.reading import describe
+from p2pfl.tables.resuming import earlier_spec, last_checkpoint, with_earlier_options
 from p2pfl.tables.site import Site
 from p2pfl.tables.spec import ClassLabel, Spec
 from p2pfl.tables.spec_file import read_spec, spec_of_model
@@ -37,6 +37,7 @@ class TableTask:
         state_dir: where a checkpoint may have the spec to go on with.
 
     Attributes:
+        config: with the table's options of the last start.
         follower: agrees on the spec with other sites.
         latest: the learner that was built last.
 
@@ -47,7 +48,9 @@ class TableTask:
     latest: TableLearner
 
     def __init__(self, config: DeviceConfig, seed: int, state_dir: Path) -> None:
-        self._config = config
+        found = last_checkpoint(state_dir)
+        config = config.model_copy(update={"table": with_earlier_options(config.table, found)})
+        self.config = config
         self._seed = seed
         self._shares = config.table.share_stats and not config.privacy.is_on
         pinned = pinned_spec(config)
@@ -61,7 +64,7 @@ class TableTask:
         )
         for warning in self.site.table.warnings:
             log.warning("%s", warning)
-        resumed = None if pinned else self._resumed_spec(state_dir)
+        resumed = None if pinned else earlier_spec(found, self.summary)
         spec = pinned or resumed
         self.follower = SpecFollower(
             self,
@@ -90,7 +93,7 @@ class TableTask:
         Raises:
             TaskError: the table does not fit it.
         """
-        config = self._config
+        config = self.config
         learner = TableLearner(
             self.site,
             spec,
@@ -122,7 +125,7 @@ class TableTask:
 
     def on_summaries(self, summaries: Sequence[Summary]) -> None:
         """Fit the weight decay to the rows of all sites, unless their claims are not trusted."""
-        if self._config.fault_model == "crash":
+        if self.config.fault_model == "crash":
             rows = sum(site.rows for site in summaries)
             self.latest.swarm_rows = max(self.latest.spec.rows, rows)
 
@@ -132,7 +135,7 @@ class TableTask:
         return {"table: ": understood, "shares:": self._shared(readers)}
 
     def _shared(self, readers: str) -> str:
-        if self._config.privacy.is_on:
+        if self.config.privacy.is_on:
             return (
                 f"the spec, with {readers}, and without noise: epsilon does not cover figures in "
                 "it that came from your rows"
@@ -149,11 +152,6 @@ class TableTask:
             f"the names of columns and classes and the number of rows, with {readers}; the model "
             "needs the statistics of one other site, or --spec"
         )
-
-    def _resumed_spec(self, state_dir: Path) -> Spec | None:
-        found = newest(state_dir, training=False) if state_dir.is_dir() else None
-        spec = spec_of_model(found.about, found.path) if found else None
-        return None if spec is None or misfit(self.summary, spec) else spec
 
 
 def pinned_spec(config: DeviceConfig) -> Spec | None:

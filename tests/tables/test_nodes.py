@@ -13,6 +13,7 @@ from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage.kept_models import list_models
 from p2pfl.tables import follower
 from p2pfl.tables.spec_file import read_spec
+from p2pfl.tables.summary import Summary
 from tests.cli.commands import json_output, output, refusal
 from tests.tables.made_up import patients, write
 
@@ -76,6 +77,18 @@ def test_two_sites_with_other_classes_agree_keep_their_earlier_models_and_resume
     assert (resumed.layout, resumed.id) == (first.layout, first.id)
     with pytest.raises(StateError, match="do not fit this node"):
         train(east, label="cost")
+
+
+def test_a_restart_keeps_forgotten_options_and_survives_a_deleted_column(tmp_path, caplog):
+    rows = patients(100)
+    table = write(tmp_path / "a.csv", rows)
+    first = train(table, share_stats=False, **STATE)
+    write(table, [{key: row[key] for key in row if key != "pulse"} for row in rows])
+    second = train(table)
+    assert "going on with --label state --ignore cost --no-share-stats" in caplog.text
+    summary = Summary.unpack(second.documents.store.named("summary")[second.id].data)
+    assert (summary.is_withheld, list(summary.features)) == (True, ["age", "ward"])
+    assert second.state.age > first.state.age
 
 
 def test_python_tasks_agree_on_one_scaling_and_resume_with_it(tmp_path):
