@@ -59,7 +59,22 @@ class TrainConfig(_Frozen):
         20, description="upper bound of K; more local steps drift apart on non-IID data"
     )
     momentum: float = Field(
-        0.9, ge=0, lt=1, description="beta of quasi-global momentum; 0 switches it off"
+        0.9,
+        ge=0,
+        lt=1,
+        description="beta of quasi-global momentum, which lengthens steps up to 1 / (1 - beta) "
+        "times; unless it is set, at most 1 - 1 / members. 0 switches it off",
+    )
+    drift_correction: bool = Field(
+        True,
+        description="learn from the exchanges how own data pull away from the swarm, and cancel "
+        "that in every step; costs a model of memory. Off with privacy or the "
+        "byzantine fault model",
+    )
+    share_moments: bool = Field(
+        True,
+        description="average Adam's second moments with peers, for 6 to 13 % more bytes. Off with "
+        "privacy or the byzantine fault model",
     )
     evaluate_every_s: Positive = Field(
         2.0, description="shortest pause between evaluations; they take a tenth of the time at most"
@@ -542,6 +557,25 @@ class NodeConfig(_Frozen):
     def momentum(self) -> float:
         """beta of quasi-global momentum, as it is used."""
         return 0.0 if self._is_guarded else self.train.momentum
+
+    def momentum_among(self, members: int) -> float:
+        """beta in a swarm of so many members.
+
+        By default the swarm moves no farther than one machine that took the steps of all members.
+        """
+        if "momentum" in self.train.model_fields_set:
+            return self.momentum
+        return min(self.momentum, 1 - 1 / max(members, 2))
+
+    @property
+    def corrects_drift(self) -> bool:
+        """Whether drift correction is used."""
+        return self.train.drift_correction and not self._is_guarded
+
+    @property
+    def shares_moments(self) -> bool:
+        """Whether an optimizer's second moments are shared."""
+        return self.train.share_moments and not self._is_guarded
 
     @property
     def weighting(self) -> str:

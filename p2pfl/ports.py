@@ -20,6 +20,7 @@ from p2pfl.core.codecs import Bytes
 from p2pfl.core.events import Event
 from p2pfl.core.messages import Packet, Revocation
 from p2pfl.core.mixing import Mixing
+from p2pfl.core.moments import SharedMoments
 from p2pfl.core.parameters import Layout, Vector
 from p2pfl.core.provenance import UNKNOWN, Provenance
 from p2pfl.core.settings import Settings
@@ -114,6 +115,7 @@ class Learner(Protocol):
         budget: what its steps are charged to, if they are differentially private.
         has_data: False for a member that only mixes; its `initial` weights are never used.
         has_private: the model has values of its own, so equal weights give unequal models.
+        moments: shares the second moments of its optimizer, if that has some.
         samples: size of the training data; 0 if it is not known.
         evaluation_steps: estimated cost of `evaluate`, in local steps; None if it is never called.
         reload_every_s: pause between calls of `reload`.
@@ -125,6 +127,7 @@ class Learner(Protocol):
     budget: Budget | None = None
     has_data: bool = True
     has_private: bool = False
+    moments: SharedMoments | None = None
     samples: int = 0
     evaluation_steps: float | None = 0.0
     reload_every_s: float | None = None
@@ -439,6 +442,7 @@ class Checkpoint:
         is_last: written at shutdown; otherwise a crash lost later progress.
         learner: the result of `Learner.state`.
         provenance: who trained the weights, and their score.
+        correction: c of PROTOCOL section 3, None where not used yet.
     """
 
     weights: Vector
@@ -451,6 +455,7 @@ class Checkpoint:
     is_last: bool = True
     learner: State = field(default_factory=dict)
     provenance: Provenance = UNKNOWN
+    correction: Vector | None = None
 
 
 class Store(Protocol):

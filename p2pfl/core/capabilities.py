@@ -21,6 +21,8 @@ class Capability(IntFlag):
     """Answers `Sync`, whatever the sender's layout."""
     NO_DATA = 1 << 8
     """Mixes without training. Only a member without data announces it."""
+    MOMENTS = 1 << 3
+    """Answers `SwapMoments`; announced only while its optimizer's moments are shared."""
 
 
 ALL = sum(Capability) - Capability.NO_DATA.value

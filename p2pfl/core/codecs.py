@@ -186,8 +186,15 @@ RELATIVE = {
 """The request and the reply of `near.py`, which cannot carry a model by themselves."""
 
 
+MOMENTS = "moments"
+_MOMENTS = Codec(1, 1, _needs_model, _needs_model, lambda _: True)
+"""The codes of `moments.py`, which are no weights."""
+
+
 def codec_of(name: str) -> Codec:
     """The codec of a payload."""
+    if name == MOMENTS:
+        return _MOMENTS
     return RELATIVE.get(name) or CODECS[name]
 
 

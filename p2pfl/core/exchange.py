@@ -34,6 +34,7 @@ from p2pfl.core.codecs import (
     codec_of,
     largest_nbytes,
 )
+from p2pfl.core.correction import DriftCorrection
 from p2pfl.core.events import REFUSED, REJECTED
 from p2pfl.core.limits import smoothed
 from p2pfl.core.link_policy import LinkPolicy
@@ -59,6 +60,7 @@ from p2pfl.core.mixing import (
     Mixing,
     MixingBudget,
     MixResult,
+    Step,
     add_flow_step,
     add_near_flow_step,
     mixing_weight,
@@ -66,7 +68,7 @@ from p2pfl.core.mixing import (
     subtract_flow_step,
 )
 from p2pfl.core.momentum import QuasiGlobalMomentum
-from p2pfl.core.parameters import Vector, chunks, squared
+from p2pfl.core.parameters import Vector, chunks, read_only, squared
 from p2pfl.core.parts import Part, Values, size_of
 from p2pfl.core.reply_cache import OpenExchange, OpenExchanges, ReplyCache
 
@@ -87,6 +89,7 @@ class GossipState:
         momentum: quasi-global momentum, restored or fresh.
         rng: for codecs with stochastic rounding.
         robust: settings of robust mode; None under the crash fault model.
+        correction: drift correction, restored or fresh; None switches it off.
         age, own_steps: u and h, when continuing from a checkpoint.
         first_seq: see `OpenExchanges`.
 
@@ -106,6 +109,7 @@ class GossipState:
         rng: np.random.Generator,
         *,
         robust: RobustConfig | None = None,
+        correction: DriftCorrection | None = None,
         age: int = 0,
         own_steps: int = 0,
         first_seq: int = 0,
@@ -119,6 +123,7 @@ class GossipState:
         self.lineage = 0
         self.catching_up = CatchUpState(config.catch_up_ratio)
         self.momentum = momentum
+        self.correction = correction
         self.snapshots = Snapshots(rng)
         is_adaptive = config.codec == AUTO and robust is None
         slow_rate = slow_bytes_per_s(weights.size) if is_adaptive else 0.0
@@ -180,17 +185,31 @@ class GossipState:
     # --- changes of the model -------------------------------------------------------------------
 
     def drift(self) -> Vector | None:
-        """Return the momentum for the next cycle; None if nothing mixed since the last one
-        began.
+        """Return what the next cycle's steps subtract: the correction, plus the momentum if
+        something mixed since the last cycle began.
 
         Mixes are counted from start to start because most exchanges finish during training: a node
         that trains without pauses has almost none between two cycles.
         """
         mixed, self._mixes_at_start = self.mixes > self._mixes_at_start, self.mixes
-        return self.momentum.gated(mixed)
+        drift = self.momentum.gated(mixed)
+        if drift is None and self.correction is not None and self.correction.term is not None:
+            return read_only(self.correction.term)
+        return drift
+
+    def pace(self, now: float) -> float:
+        """Return the local steps per second; 0 unless the node trains with drift correction."""
+        return 0.0 if self.correction is None else self.correction.pace.steps_per_s(now)
+
+    def on_cycle(self, seconds: float, learning_rate: float, now: float) -> None:
+        """Record the time since the previous cycle, after `apply`."""
+        self.cycle_s = smoothed(self.cycle_s, seconds)
+        if self.correction is not None:
+            steps = self.cycle_steps if learning_rate > 0 else 0
+            self.correction.pace.on_cycle(steps, self.cycle_s, now)
 
     def apply(
-        self, delta: Vector, steps: int, learning_rate: float, lineage: int
+        self, delta: Vector, steps: int, learning_rate: float, lineage: int, share: float = 1.0
     ) -> Iterator[None]:
         """Add a training update: x += delta, u += K, h += K.
 
@@ -199,6 +218,7 @@ class GossipState:
             steps: K.
             learning_rate: eta.
             lineage: `self.lineage` when the cycle began; an update of replaced weights is dropped.
+            share: by which `delta` has been scaled.
         """
         if lineage != self.lineage:
             return
@@ -214,7 +234,10 @@ class GossipState:
             self.distances.record_norm(norm)
             self.distances.update_norm = smoothed(self.distances.update_norm, update_norm)
         if self.mixes or self.momentum.previous is not None:  # it costs a model of memory
-            yield from self.momentum.learn(x, learning_rate, steps, mixed, update_norm)
+            update = None
+            if self.correction is not None:
+                update = self.correction.begin_update(delta, learning_rate * steps * share)
+            yield from self.momentum.learn(x, learning_rate, steps, mixed, update_norm, update)
         if lineage != self.lineage:
             self.momentum.reset()
 
@@ -247,6 +270,8 @@ class GossipState:
         self.age = min(age, AGE_MAX)
         self._mixes_at_start = self._mixes_at_end = self.mixes
         self.momentum.reset()
+        if self.correction is not None:
+            self.correction.reset()
         self._version += 1
 
     def _replace(self, model: Encoded, age: int) -> Mixing:
@@ -353,8 +378,13 @@ class GossipState:
             clip=exchange.clip,
         )
 
-    def settle(self, exchange: OpenExchange, reply: Reply) -> tuple[MixResult, Mixing | None]:
+    def settle(
+        self, exchange: OpenExchange, reply: Reply, peers_pace: float = 0.0
+    ) -> tuple[MixResult, Mixing | None]:
         """Process the reply to an exchange or to its `QueryOutcome`.
+
+        Args:
+            peers_pace: the responder's `pace`, if it learns from the flow; else 0.
 
         Returns:
             The result, and the arithmetic that the caller still has to run.
@@ -386,7 +416,7 @@ class GossipState:
             self.distances.refused_by.clear()
             self.mixes += 1
             mixed = MixResult("flow", reply.weight, reply.staleness, norm)
-            return mixed, self._subtract(exchange, reply, norm)
+            return mixed, self._subtract(exchange, reply, norm, peers_pace)
         self.open_exchanges.close(exchange)
         match reply:
             case Flow():
@@ -408,7 +438,9 @@ class GossipState:
             case _:
                 return MixResult(type(reply).__name__.lower()), None
 
-    def _subtract(self, exchange: OpenExchange, flow: Flow, norm: FlowNorm) -> Mixing | None:
+    def _subtract(
+        self, exchange: OpenExchange, flow: Flow, norm: FlowNorm, peers_pace: float
+    ) -> Mixing | None:
         """Start or resume subtracting a flow; return None if that is already in progress.
 
         If it is aborted, the exchange stays open and `QueryOutcome` fetches the flow again.
@@ -416,7 +448,7 @@ class GossipState:
         if exchange.is_settling:
             return None
         x, payload = self._values(exchange.part), flow.payload
-        subtract = subtract_flow_step(x, payload, norm)
+        subtract = self._accounted(subtract_flow_step(x, payload, norm), exchange.part, peers_pace)
         if payload.codec == TERNARY:
             x = Part(self.x, exchange.part)
         exchange.is_settling = True
@@ -437,6 +469,27 @@ class GossipState:
             self._version += 1
 
         return Mixing(flow.payload, step, finalize, done=exchange.settled)
+
+    def _accounted(self, step: Step, part: bytes, peers_pace: float) -> Step:
+        """Return a flow's step, which keeps the flow from the correction unless both ends learn."""
+        correction = self.correction
+        if correction is None:
+            return step
+        if peers_pace:
+            correction.count(peers_pace)
+            return step
+        x = self._values(part)
+        lineage = self.lineage
+
+        def excluding(at: slice) -> bool:
+            if correction.term is None or lineage != self.lineage:
+                return step(at)
+            before = x[at].copy()
+            flows = step(at)
+            correction.exclude(part, at, x[at] - before)
+            return flows
+
+        return excluding
 
     def unanswered(self, exchange: OpenExchange, now: float) -> None:
         """Free the exchange's slot and schedule a `QueryOutcome`, with exponential backoff."""
@@ -476,6 +529,7 @@ class GossipState:
         *,
         newest_steps: int,
         now: float,
+        peers_pace: float = 0.0,
     ) -> tuple[Reply, MixResult, Mixing | None]:
         """Handle an exchange request; the reply reuses the request's payload buffer.
 
@@ -484,6 +538,7 @@ class GossipState:
             request: its payload may still be arriving, except in robust mode.
             newest_steps: the newest own-step count known of the peer, by any route.
             now: seconds.
+            peers_pace: the initiator's `pace`.
 
         Returns:
             The reply, the result, and the arithmetic that completes the reply's payload.
@@ -530,7 +585,15 @@ class GossipState:
             cache.keep(peer, incarnation, caught_up, now)
             return caught_up, MixResult("caught-up"), self._replace(request.payload, request.age)
         max_distance = min(self.distances.farthest(), request.clip or math.inf)
-        return self._mix(peer, incarnation, request, newest_steps, now, max_distance=max_distance)
+        return self._mix(
+            peer,
+            incarnation,
+            request,
+            newest_steps,
+            now,
+            max_distance=max_distance,
+            peers_pace=peers_pace if self.pace(now) else 0.0,
+        )
 
     def _mix(
         self,
@@ -542,12 +605,14 @@ class GossipState:
         *,
         max_distance: float = math.inf,
         scale: float = 1.0,
+        peers_pace: float = 0.0,
     ) -> tuple[Reply, MixResult, Mixing | None]:
         """Mix the request's model into ours, weighted by staleness.
 
         Args:
             max_distance: the flow is cut off once the model proves to be farther away.
             scale: clipping factor for the weight.
+            peers_pace: of the initiator, if both ends learn from the flow; else 0.
         """
         times = self.times.of(peer)
         tau = staleness(
@@ -598,6 +663,7 @@ class GossipState:
             step = add_near_flow_step(x, received, payload, weight, self.ranges, norm)
         else:
             step = add_flow_step(self._values(received.part), received, weight, self._rng, norm)
+        step = self._accounted(step, received.part, peers_pace)
         mixing = Mixing(received, step, finalize, is_reply=payload is received)
         return flow, MixResult("flow", weight, tau, norm), mixing
 

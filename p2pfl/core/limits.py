@@ -228,8 +228,9 @@ class CheckpointPace:
         per_byte_s = _DAY_S / config.checkpoint_bytes_per_day
         self._per_byte_s = per_byte_s
         weights_s = 4 * size * per_byte_s
-        # with momentum and the weights that belong to it
-        whole_s = 3 * weights_s if config.momentum else weights_s
+        # with momentum, drift correction, and the previous weights that they learn from
+        terms = sum(map(bool, (config.momentum, config.corrects_drift)))
+        whole_s = (2 + terms) * weights_s if terms else weights_s
         self.is_whole = whole_s <= LOSS_S
         self._size_s = self._cost_s = whole_s if self.is_whole else weights_s
         self._paid = now - CHECKPOINT_BURST_S

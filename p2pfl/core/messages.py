@@ -284,6 +284,22 @@ class Pull:
 
 
 @frozen
+class SwapMoments:
+    """Request to swap Adam's second moments; the payload is the sender's, from value `start` on."""
+
+    start: Count
+    payload: Encoded
+
+
+@frozen
+class Moments:
+    """Reply to `SwapMoments`: the responder's moments of the same values."""
+
+    start: Count
+    payload: Encoded
+
+
+@frozen
 class Flow:
     """Reply: the responder added `payload` to its weights, and the initiator must subtract it."""
 
@@ -368,9 +384,19 @@ class Model:
     payload: Encoded | None
 
 
-Request: TypeAlias = Exchange | QueryOutcome | Probe | Pull | Sync
+Request: TypeAlias = Exchange | QueryOutcome | Probe | Pull | Sync | SwapMoments
 Reply: TypeAlias = (
-    Flow | ModelReply | CatchUp | CaughtUp | Cancelled | Busy | Refused | Ack | Model | Synced
+    Flow
+    | ModelReply
+    | CatchUp
+    | CaughtUp
+    | Cancelled
+    | Busy
+    | Refused
+    | Ack
+    | Model
+    | Synced
+    | Moments
 )
 Body: TypeAlias = Request | Reply
 

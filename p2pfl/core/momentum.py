@@ -18,6 +18,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from p2pfl.core.correction import CorrectionUpdate
 from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import Vector, chunks, read_only, squared
 
@@ -26,13 +27,16 @@ JUMP = 2.0
 
 
 class QuasiGlobalMomentum:
-    """The momentum m of PROTOCOL section 3, stored as `drift` = beta m, the term a step uses."""
+    """The momentum m of PROTOCOL section 3, stored as `drift`, the term a step uses.
+
+    That is beta m, plus the drift correction if there is one: their sum costs no further array.
+    """
 
     def __init__(
         self, beta: float, drift: Vector | None = None, previous: Vector | None = None
     ) -> None:
         self.beta = beta
-        self.drift = drift
+        self.drift = drift if beta else None
         self.previous = previous
         self.update_norm = 0.0
 
@@ -52,6 +56,7 @@ class QuasiGlobalMomentum:
         steps: int,
         mixed: bool,
         update_norm: float = math.inf,
+        correction: CorrectionUpdate | None = None,
     ) -> Iterator[None]:
         """Update the momentum with the movement since the previous cycle.
 
@@ -63,36 +68,52 @@ class QuasiGlobalMomentum:
             steps: K.
             mixed: whether an exchange happened in this cycle.
             update_norm: l2 norm of the update.
+            correction: is updated in the same passes, because it needs `previous` too.
         """
-        if self.beta == 0:
+        if self.beta == 0 and correction is None:
             return
         self.update_norm = smoothed(self.update_norm, update_norm)
-        previous, drift = self.previous, self.drift
+        previous = self.previous
         if previous is None:
             previous = np.empty_like(x)
-            mixed = False
-        if mixed and drift is None:
-            drift = np.zeros(x.size, np.float32)  # unlike zeros_like, it touches no page yet
-        # at a learning rate of zero, any movement is noise
-        mixed = mixed and learning_rate > 0
-        scale = 1.0
-        if mixed and math.isfinite(self.update_norm):
-            moved_squared = 0.0
             for at in chunks(x.size):
-                moved_squared += squared(previous[at] - x[at])
+                previous[at] = x[at]
                 yield
+            self.previous = previous  # only now, so that no checkpoint sees it uninitialised
+            return
+        drift = self.drift
+        if mixed and self.beta and drift is None:
+            # unlike zeros_like, zeros touches no page yet
+            drift = np.zeros(x.size, np.float32) if correction is None else correction.term.copy()
+        # at a learning rate of zero, any movement is noise
+        mixed = mixed and self.beta > 0 and learning_rate > 0
+        moved_squared = 0.0
+        for at in chunks(x.size) if mixed or correction is not None else ():
+            moved_squared += squared(previous[at] - x[at])
+            if correction is not None:
+                correction.measure(at, x, previous)
+            yield
+        if correction is not None:
+            correction.clip(self.update_norm)
+        share = 0.0
+        if mixed:
+            scale = 1.0
             if moved_squared > (JUMP * self.update_norm) ** 2:
                 scale = JUMP * self.update_norm / math.sqrt(moved_squared)
-        share = np.float32(
-            scale * self.beta * (1 - self.beta) / (learning_rate * steps) if mixed else 0
-        )
+            share = scale * self.beta * (1 - self.beta) / (learning_rate * steps)
         for at in chunks(x.size):
-            if mixed and drift is not None:
+            if correction is not None:
+                if drift is not None:
+                    drift[at] -= correction.term[at]
+                correction.learn(at, x, previous)
+            if drift is not None and mixed:
                 moved = previous[at] - x[at]
-                moved *= share
+                moved *= np.float32(share)
                 drift[at] *= np.float32(self.beta)
                 drift[at] += moved
+            if drift is not None and correction is not None:
+                drift[at] += correction.term[at]
             previous[at] = x[at]
             yield
-        # assigned last, so that a concurrent checkpoint never sees uninitialised arrays
-        self.previous, self.drift = previous, drift
+        self.previous = previous
+        self.drift = drift

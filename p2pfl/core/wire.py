@@ -27,7 +27,7 @@ from typing import Any, TypeAlias, get_args
 import msgpack
 import numpy as np
 
-from p2pfl.core.codecs import NEAR, TERNARY, Bytes, Encoded, codec_of
+from p2pfl.core.codecs import MOMENTS, NEAR, TERNARY, Bytes, Encoded, codec_of
 from p2pfl.core.fields import brief_repr, checks_of, codec_name, count, many, parsed, record
 from p2pfl.core.messages import (
     BITMAP,
@@ -39,6 +39,7 @@ from p2pfl.core.messages import (
     Holding,
     Model,
     ModelReply,
+    Moments,
     NodeStatus,
     Packet,
     Piece,
@@ -47,8 +48,10 @@ from p2pfl.core.messages import (
     Revocation,
     Rumour,
     SignedDigest,
+    SwapMoments,
     payload_of,
 )
+from p2pfl.core.moments import SLICE_MAX
 from p2pfl.errors import UnknownMessageError, VersionError, WireError
 from p2pfl.text import printable
 
@@ -120,7 +123,9 @@ class Head:
         """Return the packet with validated `data`, (payload_bytes,) uint8, without copying it."""
         body = self.packet.body
         if (
-            not isinstance(body, Exchange | Flow | ModelReply | CatchUp | Model)
+            not isinstance(
+                body, Exchange | Flow | ModelReply | CatchUp | Model | SwapMoments | Moments
+            )
             or body.payload is None
         ):
             return self.packet
@@ -282,6 +287,11 @@ def _payload(kind: str, shape: Any) -> Encoded | None:
         raise WireError(f"{kind} has no payload")
     if not isinstance(shape, list) or len(shape) < 2:
         raise WireError(f"payload is {brief_repr(shape)}, expected [codec, size]")
+    if kind in ("swapmoments", "moments"):
+        size = count("size", shape[1])
+        if shape[0] != MOMENTS or not 0 < size <= SLICE_MAX:
+            raise WireError(f"payload is {brief_repr(shape)}, expected 1 to {SLICE_MAX} {MOMENTS}")
+        return Encoded(MOMENTS, size, np.empty(0, np.uint8))
     is_relative = (kind, shape[0]) in (("exchange", NEAR), ("flow", TERNARY))
     codec = shape[0] if is_relative else codec_name("codec", shape[0])
     size, part = count("size", shape[1]), BITMAP("part", shape[2]) if shape[2:] else b""

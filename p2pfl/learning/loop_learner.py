@@ -85,9 +85,12 @@ class LoopLearner(Learner):
         self._optimizers: LoopOptimizers | None = None
         if optimizers := as_list(optimizer):
             from p2pfl.learning.pytorch.loop_optimizers import LoopOptimizers
+            from p2pfl.learning.pytorch.second_moments import shared_moments
 
             self._optimizers = LoopOptimizers(optimizers)
             self._rate = self._optimizers.learning_rate
+            if not isinstance(weights, ArrayWeights):
+                self.moments = shared_moments(lambda: optimizers, weights)
         self._capture()
 
     # --- called by the node -----------------------------------------------------------------------
@@ -213,6 +216,8 @@ class LoopLearner(Learner):
         base, self._x, mixes = self._x, None, mixed.mixes
         if is_valid := is_finite(delta):
             self.weights.after_training()
+            if self.moments is not None:
+                self.moments.merge()
         if not (is_valid and self._capture()):
             update, base = LearnerError("the loop's weights are not finite"), None
             self.weights.restore(self._captured)

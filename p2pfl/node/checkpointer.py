@@ -78,14 +78,24 @@ class Checkpointer:
             return 0
         provenance = UNKNOWN if self.keeper is None else await self.keeper.before_checkpoint()
         drift, previous = self.state.momentum.drift, self.state.momentum.previous
+        correction = self.state.correction.term if self.state.correction else None
         if not (is_last or self.pace.is_whole):
-            drift = previous = None
+            drift = previous = correction = None
         state, peers = self.state, self.peers()
         # a large model is written as it changes: each of its values is valid by itself
         x = state.x if state.x.size > PART_VALUES else state.x.copy()
         counts = state.age, state.own_steps, self.cycles()
         try:
-            saved = Checkpoint(x, drift, previous, *counts, peers, is_last, provenance=provenance)
+            saved = Checkpoint(
+                x,
+                drift,
+                previous,
+                *counts,
+                peers,
+                is_last,
+                provenance=provenance,
+                correction=correction,
+            )
             return await self.executor(self._write, self.store, saved)
         except OSError as error:
             self.recorder.fault("checkpoint", f"not written, the previous one is intact: {error}")

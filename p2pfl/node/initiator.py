@@ -24,6 +24,7 @@ from p2pfl.core.codecs import (
     Snapshot,
     round_trip_nbytes,
 )
+from p2pfl.core.correction import pack_pace, unpack_pace
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.link_policy import is_lossy
 from p2pfl.core.links import Choice
@@ -50,6 +51,7 @@ from p2pfl.core.parts import PART_VALUES, size_of, span, unit_of
 from p2pfl.core.reply_cache import OpenExchange
 from p2pfl.core.topology import Rule
 from p2pfl.core.trust import new_digest, statement_bytes
+from p2pfl.node.moments import MomentSwaps
 from p2pfl.node.one_way import METERED_SILENCE_S
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.rpc import Rpc, RpcResult
@@ -96,6 +98,7 @@ class Initiator:
     trust: Trust
     throttle: Throttle
     rpc: Rpc
+    swaps: MomentSwaps
     recorder: Recorder
     clock: Clock
     rng: np.random.Generator
@@ -322,14 +325,15 @@ class Initiator:
             def begin(packet: Packet) -> Mixing | None:
                 if not isinstance(packet.body, Flow) or state.robust is not None or codec == NEAR:
                     return None  # settled once the whole reply is there
-                mixed, mixing = state.settle(exchange, packet.body)
+                mixed, mixing = state.settle(exchange, packet.body, unpack_pace(packet.extensions))
                 settled.append(mixed)
                 return mixing
 
             nbytes = request.payload.nbytes
             throttle.reserve(nbytes)
             timeout_s = self.rpc.timeout_s(peer, request) + throttle.transfer_s(nbytes)
-            result = await self.rpc.call(peer, request, timeout_s, room, begin)
+            pace = pack_pace(state.pace(self.clock()))
+            result = await self.rpc.call(peer, request, timeout_s, room, begin, pace)
             reply = result.body
             is_refused = isinstance(reply, Busy | Refused)
             self._measure_link(peer, request, result)
@@ -354,6 +358,8 @@ class Initiator:
                 self._record(exchange, settled[0], request, result)
             else:
                 await self._settle(exchange, request, result)
+            if isinstance(reply, Flow):
+                self.swaps.after_exchange(peer, request.payload)
             return Outcome.NOTHING if is_refused or isinstance(reply, Cancelled) else Outcome.MIXED
 
     def _on_too_far(self, peer: str) -> None:
@@ -428,7 +434,8 @@ class Initiator:
         request, peer = QueryOutcome(exchange.seq), exchange.peer
         nbytes = exchange.nbytes  # the reply may be the lost flow
         timeout_s = self.rpc.timeout_s(peer, request, nbytes) + self.throttle.transfer_s(nbytes)
-        result = await self.rpc.call(peer, request, timeout_s)
+        pace = pack_pace(self.state.pace(self.clock()))
+        result = await self.rpc.call(peer, request, timeout_s, extensions=pace)
         if payload_of(result.body) is not None:
             # lets the timeout adapt to a link that has become slow
             self.state.times.of(peer).whole.on_reply(result.seconds)
@@ -444,7 +451,8 @@ class Initiator:
             return
         if isinstance(reply, CatchUp) and self.trust.is_blocked(exchange.peer):
             reply = Cancelled(exchange.seq)
-        mixed, mixing = self.state.settle(exchange, reply)
+        peers_pace = unpack_pace(result.packet.extensions) if result.packet else 0.0
+        mixed, mixing = self.state.settle(exchange, reply, peers_pace)
         await drive(mixing)
         self._record(exchange, mixed, request, result)
 

@@ -20,6 +20,7 @@ from p2pfl.config import NodeConfig
 from p2pfl.core import aggregation, events
 from p2pfl.core.codecs import AUTO, round_trip_nbytes, standalone
 from p2pfl.core.contributors import Progress
+from p2pfl.core.correction import DriftCorrection
 from p2pfl.core.data_plan import DataPlan
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import LOSS_S, CheckpointPace
@@ -39,6 +40,7 @@ from p2pfl.node.documents import DocumentGossip
 from p2pfl.node.incompatible import Incompatible
 from p2pfl.node.initiator import Initiator
 from p2pfl.node.keeper import Keeper
+from p2pfl.node.moments import MomentSwaps
 from p2pfl.node.one_way import OneWayLinks
 from p2pfl.node.peering import Peering
 from p2pfl.node.recorder import Recorder
@@ -160,6 +162,9 @@ class Node:
             QuasiGlobalMomentum(config.momentum, saved.momentum, saved.previous),
             rng,
             robust=config.robust if config.fault_model == "byzantine" else None,
+            correction=DriftCorrection(self.layout.size, saved.correction)
+            if config.corrects_drift
+            else None,
             age=min(saved.age, AGE_MAX),
             own_steps=saved.own_steps,
             first_seq=first_seq,
@@ -233,6 +238,8 @@ class Node:
             clock=clock,
             last_addresses=dict(saved.peers),
         )
+        moments = learner.moments if config.shares_moments else None
+        swaps = MomentSwaps(moments=moments, rpc=rpc, rng=rng, spawn=self._spawn)
         self.initiator = Initiator(
             me=node_id,
             config=config,
@@ -242,6 +249,7 @@ class Node:
             trust=trust,
             throttle=throttle,
             rpc=rpc,
+            swaps=swaps,
             recorder=recorder,
             clock=clock,
             rng=rng,
@@ -304,6 +312,7 @@ class Node:
             one_way=self.one_way,
             uploads=self.puller.uploads,
             rpc=rpc,
+            swaps=swaps,
             recorder=recorder,
             clock=clock,
             describe=lambda: describe(self),
@@ -342,6 +351,7 @@ class Node:
             claims=rpc.claims,
             rest=rest,
             before_end=self.initiator.mix_whole,
+            count_members=lambda: len(members.live()),
             count_others=rpc.reachability.count_with_data,
             rng=rng,
             executor=executor,

@@ -17,6 +17,7 @@ from typing import Any
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import Bytes, codec_of
+from p2pfl.core.correction import pack_pace, unpack_pace
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import RateLimiter
 from p2pfl.core.membership import Membership
@@ -32,6 +33,7 @@ from p2pfl.core.messages import (
     Reason,
     Refused,
     SignedDigest,
+    SwapMoments,
     Sync,
     mismatch,
     payload_of,
@@ -42,6 +44,7 @@ from p2pfl.core.parts import size_of
 from p2pfl.core.trust import new_digest
 from p2pfl.node.documents import DocumentGossip
 from p2pfl.node.incompatible import Incompatible
+from p2pfl.node.moments import MomentSwaps
 from p2pfl.node.one_way import OneWayLinks
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.rpc import Rpc
@@ -77,6 +80,7 @@ class Responder:
     one_way: OneWayLinks
     uploads: Uploads
     rpc: Rpc
+    swaps: MomentSwaps
     recorder: Recorder
     clock: Clock
     describe: Callable[[], dict[str, Any]]
@@ -161,6 +165,8 @@ class Responder:
             self.throttle.on_download()
             if not self.throttle.can_afford(codec_of(body.codec).nbytes(size)):
                 return Refused(Reason.METERED, "this node's data plan is used up")
+        if isinstance(body, SwapMoments):
+            return self.swaps.refusal(body)
         payload = payload_of(body)
         if payload is None:
             return None
@@ -183,7 +189,7 @@ class Responder:
         trust, sender = self.trust, packet.sender
         if sender in trust.denied:
             return Refused(Reason.DENIED, "the sender is revoked or on the deny list")
-        is_about_models = isinstance(packet.body, Exchange | Pull)
+        is_about_models = isinstance(packet.body, Exchange | Pull | SwapMoments)
         if trust.is_blocked(sender) if is_about_models else trust.is_banned(sender):
             return Refused(Reason.SUSPENDED, "the sender is suspended or banned for its faults")
         return None
@@ -267,6 +273,7 @@ class Responder:
             self.one_way.on_call(packet)
         reply: Body
         mixing: Mixing | None = None
+        peers_pace = unpack_pace(packet.extensions)
         match body:
             case Exchange() if (declined := self.uploads.on_exchange(sender, body)) is not None:
                 state.decline(sender, packet.incarnation, body.seq, now)
@@ -274,13 +281,21 @@ class Responder:
             case Exchange():
                 steps = self.members.steps_of(sender)
                 reply, mixed, mixing = state.on_request(
-                    sender, packet.incarnation, body, newest_steps=steps, now=now
+                    sender,
+                    packet.incarnation,
+                    body,
+                    newest_steps=steps,
+                    now=now,
+                    peers_pace=peers_pace,
                 )
                 self.one_way.on_exchange(sender, reply)
                 mixing = mixing or Mixing(body.payload)
                 self._attach_hooks(mixing, sender, body, mixed, reply)
             case QueryOutcome():
                 reply = state.on_query_outcome(sender, packet.incarnation, body, now)
+            case SwapMoments():
+                reply, mixing = self.swaps.on_request(body)
+                mixing.on_done = lambda error: self._record_bug("the reply to", sender, error)
             case Probe(target=None):
                 reply = Ack(state.age, state.own_steps)
             case Probe(target=str(target)) if (
@@ -303,7 +318,8 @@ class Responder:
                 self.trust.record_fault(sender, Reason.MALFORMED)
                 reply = Refused(Reason.MALFORMED, f"{type(body).__name__} is not a request")
         try:
-            return Response(self.rpc.packet(reply, to=sender), mixing)
+            extensions = pack_pace(state.pace(now)) if peers_pace else None
+            return Response(self.rpc.packet(reply, sender, extensions), mixing)
         except BaseException:
             if mixing is not None:
                 mixing.abort()  # nobody will drive it

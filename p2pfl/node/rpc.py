@@ -30,6 +30,7 @@ from p2pfl.core.messages import (
     Flow,
     Model,
     ModelReply,
+    Moments,
     Packet,
     Probe,
     Pull,
@@ -37,6 +38,7 @@ from p2pfl.core.messages import (
     Reason,
     Refused,
     Status,
+    SwapMoments,
     Sync,
     Synced,
     mismatch,
@@ -77,6 +79,7 @@ _VALID_REPLIES: Mapping[type[Body], tuple[type[Body], ...]] = {
     Probe: (Ack, Refused),
     Pull: (Model, Refused),
     Sync: (Synced, Refused),
+    SwapMoments: (Moments, Busy, Refused),
 }
 """Valid reply types per request type, in any mode; any other reply is the peer's fault."""
 
@@ -455,6 +458,9 @@ class Rpc:
             return Reason.MALFORMED
         if (payload := payload_of(reply)) is None:
             return None
+        if isinstance(request, SwapMoments) and isinstance(reply, Moments):
+            is_same = reply.start == request.start and payload.size == request.payload.size
+            return None if is_same else Reason.SHAPE
         size, part = self.layout.size, payload.part
         # a flow's part is compared with its open exchange
         is_asked = isinstance(reply, Flow) or part == getattr(request, "part", b"")

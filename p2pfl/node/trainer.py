@@ -25,7 +25,7 @@ from p2pfl.core import events
 from p2pfl.core.aggregation import aggregate, is_enough
 from p2pfl.core.codecs import Encoded, Snapshot
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.limits import StepController, smoothed
+from p2pfl.core.limits import StepController
 from p2pfl.core.parameters import Vector, chunks, is_finite, read_only, squared
 from p2pfl.core.parts import PART_VALUES
 from p2pfl.core.rest import Rest
@@ -72,6 +72,7 @@ class Trainer:
 
     Attributes:
         claims: returns what peers say of their data; see `Rpc.claims`.
+        count_members: returns how many members are not dead, including this node.
         count_others: returns how many other members train and are alive.
         executor: runs the learner off the event loop.
         neighbours: returns the peers that can contribute models to robust aggregation.
@@ -91,6 +92,7 @@ class Trainer:
 
     config: NodeConfig
     learner: Learner
+    count_members: Callable[[], int]
     claims: Callable[[], list[tuple[int, float | None]]]
     count_others: Callable[[], int]
     rest: Rest
@@ -243,15 +245,17 @@ class Trainer:
         self._step_s = seconds / update.steps
         counts = [samples for samples, _ in self.claims() if samples]
         self.share = update_share(self.config.weighting, self.learner.samples, counts)
+        state.momentum.beta = self.config.momentum_among(self.count_members())
         if self.share < 1:
             await drive(_scale(update.delta, self.share))
         if self.keeper is not None:
             await self.keeper.before_update()
         await drive(
-            state.apply(update.delta, update.steps, update.learning_rate, lineage), passes=3
+            state.apply(update.delta, update.steps, update.learning_rate, lineage, self.share),
+            passes=3,
         )
         await self._aggregate()
-        state.cycle_s = smoothed(state.cycle_s, now - self.last_cycle_at)
+        state.on_cycle(now - self.last_cycle_at, update.learning_rate, now)
         self.last_cycle_at = now
         self.cycles += 1
         loss = math.nan if self.spending else update.loss

@@ -149,6 +149,7 @@ def _copy(checkpoint: Checkpoint) -> Checkpoint:
         learner={name: array.copy() for name, array in checkpoint.learner.items()},
         momentum=None if checkpoint.momentum is None else checkpoint.momentum.copy(),
         previous=None if checkpoint.previous is None else checkpoint.previous.copy(),
+        correction=None if checkpoint.correction is None else checkpoint.correction.copy(),
     )
 
 

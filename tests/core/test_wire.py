@@ -30,6 +30,7 @@ from p2pfl.core.messages import (
     Holding,
     Model,
     ModelReply,
+    Moments,
     NodeStatus,
     Packet,
     Piece,
@@ -42,6 +43,7 @@ from p2pfl.core.messages import (
     Rumour,
     SignedDigest,
     Status,
+    SwapMoments,
     Sync,
     Synced,
     mismatch,
@@ -81,6 +83,9 @@ DOCUMENT = NODE, st.just("summary"), COUNT
 INVENTORY = st.none() | st.lists(st.builds(Holding, *DOCUMENT, COUNT), max_size=3).map(tuple)
 PIECE = st.builds(Piece, *DOCUMENT, st.integers(0, 2**20), REAL, exactly(96), COUNT, st.binary())
 PIECES = st.lists(PIECE, max_size=2).map(tuple)
+CODES = st.binary(min_size=1, max_size=40).map(
+    lambda data: Encoded("moments", len(data), np.frombuffer(data, np.uint8))
+)
 BODIES: dict[type, st.SearchStrategy[Body]] = {
     Exchange: st.builds(
         Exchange,
@@ -110,6 +115,8 @@ BODIES: dict[type, st.SearchStrategy[Body]] = {
     Model: st.builds(Model, AGE, st.none() | payloads()),
     Sync: st.builds(Sync, exactly(16), INVENTORY, PIECES),
     Synced: st.builds(Synced, exactly(16), INVENTORY, PIECES),
+    SwapMoments: st.builds(SwapMoments, COUNT, CODES),
+    Moments: st.builds(Moments, COUNT, CODES),
 }
 RUMOUR = st.builds(
     Rumour,

@@ -2,7 +2,8 @@
 
     8 bytes   length of the header
     header    JSON, padded to 8 bytes: `__metadata__` (who, when, ages, checksum), then the tensors
-    data      the weights in the layout's order, then `p2pfl:momentum` and `p2pfl:previous` if used,
+    data      the weights in the layout's order, then `p2pfl:momentum`, `p2pfl:previous` and
+              `p2pfl:correction` if used,
               then the learner's state as `p2pfl:learner:...`
 
 The two most recent checkpoints are kept, and one of them is valid at every instant. A checksum
@@ -234,7 +235,7 @@ def _content(
     layout: Layout, saved: Checkpoint, constants: Mapping[str, str]
 ) -> tuple[State, dict[str, str]]:
     """Return the tensors and the metadata of a file."""
-    own = {"momentum": saved.momentum, "previous": saved.previous}
+    own = {"momentum": saved.momentum, "previous": saved.previous, "correction": saved.correction}
     more = {RESERVED + name: vector for name, vector in own.items() if vector is not None}
     for vector in (saved.weights, *more.values()):
         if vector.shape != (layout.size,):
@@ -414,7 +415,16 @@ def _read(path: Path, file: BinaryIO, total: int, *, training: bool) -> Checkpoi
     peers = {str(node): str(at) for node, at in json.loads(about.get("peers", "{}")).items()}
     momentum, previous, is_last = more.get("momentum"), more.get("previous"), about.get("is_last")
     saved = Checkpoint(
-        weights, momentum, previous, age, own_steps, cycles, peers, is_last != "0", state
+        weights,
+        momentum,
+        previous,
+        age,
+        own_steps,
+        cycles,
+        peers,
+        is_last != "0",
+        state,
+        correction=more.get("correction"),
     )
     if provenance_text.KEY in about:
         saved = replace(saved, provenance=provenance_text.decode(about))

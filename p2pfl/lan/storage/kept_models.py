@@ -287,7 +287,7 @@ class KeptModels:
 
 def _without_training(saved: Checkpoint) -> Checkpoint:
     own = {name: array for name, array in saved.learner.items() if not name.startswith(OPTIMIZER)}
-    return replace(saved, momentum=None, previous=None, peers={}, learner=own)
+    return replace(saved, momentum=None, previous=None, correction=None, peers={}, learner=own)
 
 
 def _surplus(listing: Listing, budget_bytes: float, now: float) -> list[Listed]:

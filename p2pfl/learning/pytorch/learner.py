@@ -40,6 +40,7 @@ from p2pfl.learning.pytorch.moments import Moments, restore_moments
 from p2pfl.learning.pytorch.norms import channel_sizes, needs_two_samples, without_leftovers
 from p2pfl.learning.pytorch.optimizer import Optimizer, learning_rate
 from p2pfl.learning.pytorch.private import PrivateBackward
+from p2pfl.learning.pytorch.second_moments import shared_moments
 from p2pfl.learning.pytorch.tensors import abbreviated
 from p2pfl.learning.pytorch.weights import ModuleWeights, check_parameters
 from p2pfl.learning.task import Prepared
@@ -107,6 +108,7 @@ class TorchLearner(Learner):
             self._device.allocating(*_MOMENTS),
         ):
             self._optimizer = Optimizer(task, module, self._device.scaler)
+        self.moments = shared_moments(lambda: [self._optimizer.inner], self._weights)
         self._rng, self._order_rng = np.random.default_rng((seed, 1)), np.random.default_rng(seed)
         self.use(train)
         self._batches = (batch for _ in count() for batch in self._next_batches())
@@ -187,6 +189,8 @@ class TorchLearner(Learner):
             self._moments.capture(self._optimizer.inner)
             raise
         self._weights.after_training()
+        if self.moments is not None:
+            self.moments.merge()
         self._capture(private)
         return update
 

@@ -1,6 +1,6 @@
 """A task's optimizer, with its schedule and gradient clipping, and their state across restarts.
 
-Optimizer state never travels: each node keeps moments of its own.
+Of an optimizer's state, only Adam's second moments travel (`second_moments.py`).
 """
 
 from __future__ import annotations

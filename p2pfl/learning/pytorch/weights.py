@@ -169,6 +169,10 @@ class ModuleWeights:
 
         return descend
 
+    def parameters(self) -> list[Tensor]:
+        """The shared parameters, in the layout's order."""
+        return [self[name] for name in self._trained]
+
     def wait(self) -> None:
         """Wait for the work that is queued on an accelerator."""
         self[self._trained[0]].detach().reshape(-1)[:1].cpu()
