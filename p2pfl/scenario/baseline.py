@@ -1,27 +1,107 @@
-"""Local-only baseline: the accuracy that nodes reach by training on their own data alone.
+"""The baselines that a scenario asks for: each node alone, pooled data, and FedAvg (`central.py`).
 
-It uses the run's learners, shards and test set, and no more steps than the run's nodes took.
+They use the run's learners, shards and test set, and no more steps than the run's nodes took.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import replace
 from statistics import fmean
 
+import numpy as np
+
+from p2pfl.core.parameters import Vector
 from p2pfl.errors import LearnerError
 from p2pfl.ports import Clock, Learner
+from p2pfl.scenario import central
 from p2pfl.scenario.learners import Learners
 from p2pfl.scenario.trace import Trace
 from p2pfl.sim.host import Batchable
 
 STEPS_MAX = 2000
 TIME_LIMIT_S = 10.0
-"""Time limit of the baseline; a slow model gets fewer steps."""
+"""Time limit of training alone; a slow model gets fewer steps."""
+CENTRAL_LIMIT_S = 120.0
+CENTRAL_LIMIT_RUNS = 20.0
+"""A centralised baseline is given up after so many seconds, or so many times the run's, if more."""
 
 _BLOCK = 100
+_EVALUATIONS = 100
+
+
+def with_baselines(trace: Trace, clock: Clock = time.monotonic) -> Trace:
+    """Return the trace with the baselines of its scenario, and notes on how they were measured.
+
+    Raises:
+        TaskError: the task cannot be used.
+    """
+    measure = trace.scenario.measure
+    if measure.alone:
+        trace = with_baseline(trace)
+    if measure.pooled or measure.fedavg:
+        trace = _with_central(trace, clock)
+    return trace
+
+
+def _with_central(trace: Trace, clock: Clock) -> Trace:
+    scenario = trace.scenario
+    measure = scenario.measure
+    nodes = [at for at, steps in enumerate(trace.node_steps) if steps and at not in trace.byzantine]
+    if not nodes:
+        return replace(trace, notes=(*trace.notes, "no baseline: no node took a step"))
+    steps = central.steps_so_far(trace, nodes)
+    with closing(Learners(scenario)) as learners:
+        if measure.pooled:
+            pooled = learners.pooled(nodes)
+            how = f"pooled, one learner took {steps[-1].sum():,} steps on the data of all nodes"
+            models = central.train_pooled(pooled, steps)
+            trace = _with_curve(trace, "pooled", how, models, [pooled], clock)
+        if measure.fedavg:
+            clients = [learners.create(index, 0) for index in nodes]
+            round_steps = measure.fedavg_steps or _steps_per_exchange(trace, nodes)
+            name = f"FedProx (mu {measure.fedprox_mu:g})" if measure.fedprox_mu else "FedAvg"
+            how = f"{name}, the nodes took their steps again in rounds of about {round_steps:.3g}"
+            models = central.train_fedavg(clients, steps, round_steps, measure.fedprox_mu)
+            trace = _with_curve(trace, "fedavg", how, models, clients, clock)
+    return trace
+
+
+def _steps_per_exchange(trace: Trace, nodes: Sequence[int]) -> float:
+    """The steps of the busiest node for each exchange that it may initiate."""
+    busiest = max(nodes, key=lambda index: trace.node_steps[index])
+    cycles = max(float(np.nan_to_num(trace.cycles[:, busiest]).max()), 1.0)
+    exchanges = cycles * trace.scenario.node.gossip.exchanges_per_cycle
+    return max(trace.node_steps[busiest] / exchanges, 1.0)
+
+
+def _with_curve(
+    trace: Trace,
+    name: str,
+    how: str,
+    models: Iterator[Vector],
+    learners: Sequence[Learner],
+    clock: Clock,
+) -> Trace:
+    """Evaluate a baseline's models, one for each sample; the curve ends where training does."""
+    curve = np.full(len(trace.times), np.nan)
+    every = -(-len(curve) // _EVALUATIONS)
+    limit_s = max(CENTRAL_LIMIT_S, CENTRAL_LIMIT_RUNS * trace.wall_s)
+    deadline = clock() + limit_s
+    try:
+        for sample, weights in enumerate(models):
+            is_last = sample == len(curve) - 1
+            if is_last or sample % every == 0:
+                curve[sample] = central.accuracy_of(learners, weights)
+            if clock() > deadline and not is_last:
+                how = f"the {name} baseline was given up after {limit_s:.0f} s of computing"
+                break
+    except LearnerError as error:
+        how = f"the {name} baseline diverged: {error}"
+    baselines = {**trace.baselines, name: central.filled(curve)}
+    return replace(trace, baselines=baselines, notes=(*trace.notes, how))
 
 
 def with_baseline(trace: Trace) -> Trace:

@@ -55,6 +55,8 @@ def figures(trace: Trace) -> dict[str, float | None]:
         "worst_tenth_accuracy": _mean(worst_tenth(accuracy)),
         "final_accuracy": trace.final_accuracy,
         "alone_accuracy": None if math.isnan(trace.alone) else trace.alone,
+        "pooled_accuracy": _baseline(trace, "pooled"),
+        "fedavg_accuracy": _baseline(trace, "fedavg"),
         "std_accuracy": _mean(nodewise(np.nanstd, accuracy)),
         "consensus_distance": _mean(trace.distance[last]),
         "optimum_distance": _mean(trace.optimum[last]),
@@ -70,6 +72,12 @@ def figures(trace: Trace) -> dict[str, float | None]:
         "backdoor_success": _mean(trace.backdoor[last]) if len(trace.backdoor) else None,
         "suspended": _mean(trace.suspended[last]) if len(trace.suspended) else None,
     }
+
+
+def _baseline(trace: Trace, name: str) -> float | None:
+    """A baseline's accuracy in the final samples; None unless it lasted to the end."""
+    curve = trace.baselines.get(name)
+    return None if curve is None or np.isnan(curve[-1]) else _mean(curve[_final_mask(trace)])
 
 
 def mean_accuracy(trace: Trace) -> Floats:

@@ -134,6 +134,12 @@ class Learners:
         is_idle = index in self._byzantine and self._trains == "idle"
         return cast(Learner, poison.Idle(learner)) if is_idle else learner
 
+    def pooled(self, indices: Sequence[int]) -> Learner:
+        """Create a learner with the data of all these nodes; the task must have data."""
+        assert self._trainer is not None
+        rows = np.unique(np.concatenate([self._rows[index] for index in indices]))
+        return self._trainer.learner(seed=_seed(self._seed), rows=rows)
+
     def curious(self, world: World, scenario: Scenario) -> Curious:
         """Set attackers that read records on a world.
 

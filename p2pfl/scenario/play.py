@@ -48,4 +48,4 @@ def play(
 
         require_posix("a run with real processes")
         trace = asyncio.run(run_processes(scenario, folder or Path("run"), show))
-    return with_baseline(trace) if scenario.measure.alone else trace
+    return with_baselines(trace)

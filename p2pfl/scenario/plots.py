@@ -23,6 +23,7 @@ from p2pfl.core.topology_analysis import Shape, adjacency
 from p2pfl.scenario.checks import nodewise, passed
 from p2pfl.scenario.tables import series
 from p2pfl.scenario.trace import Floats, Trace
+from p2pfl.scenario.wording import baseline_curves
 from p2pfl.units import count_text
 
 BLUE, ORANGE, RED = "#33669c", "#b8560f", "#cc3311"
@@ -37,6 +38,12 @@ _SPRINGS = 499
 """Maximum nodes for the spring layout; above it networkx needs scipy."""
 _BENT = {"arrows": True, "arrowstyle": "-", "connectionstyle": "arc3,rad=0.15"}
 _CIRCLES = ("ring", "exponential", "small-world", "full", "random")
+_BASELINES = {
+    "alone": (_FAINT, "--"),
+    "pooled": ("#19692f", "-."),
+    "FedAvg": ("#a8171c", ":"),
+    "FedProx": ("#a8171c", ":"),
+}
 
 
 def _escape(text: str, most: int) -> str:
@@ -87,8 +94,9 @@ def _accuracy(trace: Trace, columns: dict[str, Floats], axes: Axes) -> None:
         axes.fill_between(times, low, high, color=BLUE, alpha=0.25, lw=0, label="90 % of nodes")
     axes.plot(times, columns["worst_tenth_accuracy"], color=ORANGE, lw=1.8, label="worst tenth")
     axes.plot(times, columns["mean_accuracy"], color=_INK, lw=2.6, label="mean")
-    if math.isfinite(trace.alone):
-        axes.axhline(trace.alone, color=_FAINT, ls="--", lw=1.3, label=f"alone {trace.alone:.2f}")
+    for name, curve in baseline_curves(trace).items():
+        colour, style = _BASELINES[name]
+        axes.plot(times, curve, color=colour, ls=style, lw=1.3, label=f"{name} {curve[-1]:.2f}")
     axes.set(ylim=(0, 1.02), ylabel="accuracy on the\ncommon test set")
     axes.legend(loc="lower right", edgecolor="none", fontsize=9)
 

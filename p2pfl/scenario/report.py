@@ -28,7 +28,14 @@ from p2pfl.scenario.checks import check_expectations
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.tables import series, summary
 from p2pfl.scenario.trace import STALENESS_EDGES, Floats, Trace
-from p2pfl.scenario.wording import bound_text, figure_text, other_figures, percent, title
+from p2pfl.scenario.wording import (
+    baseline_curves,
+    bound_text,
+    figure_text,
+    other_figures,
+    percent,
+    title,
+)
 
 SAMPLES, NODES, LINKS, MARKS = 1000, 1000, 6000, 1000
 """Maximum samples, nodes, links and marks in a report."""
@@ -165,6 +172,10 @@ def _curves(trace: Trace) -> dict[str, Any]:
     rates = np.stack([times, recent * np.nan, recent, so_far], axis=1)
     return {
         "overall": [_rounded(row, 5) for row in np.stack(columns, axis=1)],
+        "baselines": {
+            name: [_rounded(row, 5) for row in np.stack([times, curve[rows]], axis=1)]
+            for name, curve in baseline_curves(trace).items()
+        },
         "rates": [_rounded(row, 5) for row in rates[1:]],
     }
 

@@ -94,6 +94,8 @@ class Run:
         await self._wait_for_starting(every_s)
         if self._scenario.measure.alone:
             self.announce("training each node alone, for comparison ...")
+        elif self._scenario.measure.pooled or self._scenario.measure.fedavg:
+            self.announce("training the baselines, for comparison ...")
         asked = self._scenario.measure.samples
         if max(samples, len(self.samples) - 1) < asked and wanted is None:
             self.notes.append(
@@ -122,6 +124,7 @@ class Run:
             outcomes=dict(sorted(recorder.outcomes.items())),
             stalls=stalls,
             steps=int(recorder.steps.sum()),
+            node_steps=tuple(recorder.steps.astype(int).tolist()),
             links=topology_links(topology_rule(scenario), ids, scenario.names, rng),
             marks=tuple(self.director.marks),
             done=dict(self.director.done),

@@ -504,6 +504,26 @@ class Measure(Table):
     alone: bool = Field(
         False, description="afterwards train each node on its own data alone, as a baseline"
     )
+    pooled: bool = Field(
+        False, description="afterwards train one model on all data for the steps of all nodes"
+    )
+    fedavg: bool = Field(
+        False, description="afterwards let the nodes take the same steps in synchronous FedAvg"
+    )
+    fedavg_steps: int | None = Field(
+        None,
+        ge=1,
+        description="local steps of the busiest node in a round of FedAvg; by default a round for "
+        "each exchange that it initiates",
+    )
+    fedprox_mu: NonNegative = Field(0.0, description="weight of FedProx's proximal term in FedAvg")
+
+    @model_validator(mode="after")
+    def _check_keys(self) -> Measure:
+        for key in ("fedavg_steps", "fedprox_mu"):
+            if getattr(self, key) and not self.fedavg:
+                raise ValueError(f"{key} does nothing without fedavg = true")
+        return self
 
 
 _SIGNS: dict[str, Callable[[float, float], bool]]
@@ -552,6 +572,8 @@ class Expect(Table):
     alone_accuracy: Bound | None = _figure(
         "measure.alone: mean over the nodes if each learnt from its own data"
     )
+    pooled_accuracy: Bound | None = _figure("measure.pooled: of one model trained on all data")
+    fedavg_accuracy: Bound | None = _figure("measure.fedavg: of the server's model in FedAvg")
     std_accuracy: Bound | None = _figure("standard deviation over nodes")
     consensus_distance: Bound | None = _figure("Ξ of the models that are up")
     optimum_distance: Bound | None = _figure(
@@ -640,8 +662,15 @@ class Scenario(Table):
                 resolve_names(who, self.nodes)
             elif isinstance(who, int) and who > self.nodes:
                 raise ValueError(f"{who} nodes are selected, there are {self.nodes}")
-        if self.measure.alone and self.task.name in MODELLED:
-            raise ValueError(f"measure.alone is true: {self.task.name} has no data to learn from")
+        for key in ("alone", "pooled", "fedavg"):
+            if getattr(self.measure, key) and self.task.name in MODELLED:
+                raise ValueError(
+                    f"measure.{key} is true: {self.task.name} has no data to learn from"
+                )
+        if self.node.privacy.is_on and (self.measure.pooled or self.measure.fedavg):
+            raise ValueError(
+                "measure.pooled and measure.fedavg are not private: remove them, or node.privacy"
+            )
         if (
             self.node.privacy.is_on or self.adversary.definition.reads
         ) and self.task.name in MODELLED:

@@ -77,6 +77,8 @@ class Trace:
         events, event_hash: how many events the run had and their hash; None with processes.
         byzantine: indices of the byzantine nodes, which count in no figure but `deaths`.
         alone: mean accuracy of the local-only baseline; NaN unless `measure.alone` is set.
+        baselines: (T,) accuracy of "pooled" and "fedavg", if `measure` asks for them.
+        node_steps: local steps taken by each node.
         final_accuracy, records_read, epsilon: as in `spec.Expect`; None where they do not apply.
         wall_s: real seconds that the run took.
         notes: deviations from the scenario.
@@ -112,6 +114,8 @@ class Trace:
     backdoor: Floats = field(default_factory=lambda: np.zeros(0))
     suspended: Floats = field(default_factory=lambda: np.zeros(0))
     alone: float = math.nan
+    baselines: Mapping[str, Floats] = field(default_factory=dict)
+    node_steps: tuple[int, ...] = ()
     final_accuracy: float | None = None
     records_read: int | None = None
     epsilon: float | None = None

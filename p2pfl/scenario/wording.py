@@ -7,13 +7,17 @@ from __future__ import annotations
 
 import math
 
+import numpy as np
+
 from p2pfl.scenario.checks import figures
 from p2pfl.scenario.spec import Bound
-from p2pfl.scenario.trace import Trace
+from p2pfl.scenario.trace import Floats, Trace
 from p2pfl.units import count_text, size_text
 
 _TITLES = {
     "alone_accuracy": "accuracy alone",
+    "pooled_accuracy": "accuracy pooled",
+    "fedavg_accuracy": "accuracy of FedAvg",
     "std_accuracy": "spread of accuracy",
     "worst_tenth_accuracy": "worst tenth's accuracy",
     "consensus_distance": "mean consensus distance",
@@ -36,6 +40,15 @@ def number(value: float | None) -> str:
 def title(name: str) -> str:
     """A figure's name in words: `stall_s` is the longest stall."""
     return _TITLES.get(name, name.replace("_", " "))
+
+
+def baseline_curves(trace: Trace) -> dict[str, Floats]:
+    """The accuracy, (T,), of each baseline that was measured, by its name in a legend."""
+    names = {"fedavg": "FedProx" if trace.scenario.measure.fedprox_mu else "FedAvg"}
+    curves = {names.get(name, name): curve for name, curve in trace.baselines.items()}
+    if math.isfinite(trace.alone):
+        curves["alone"] = np.full(len(trace.times), trace.alone)
+    return curves
 
 
 def figure_text(name: str, value: float | None) -> str:

@@ -1,4 +1,4 @@
-"""The local-only baseline and its step limit."""
+"""The baselines: alone, pooled and FedAvg."""
 
 from __future__ import annotations
 
@@ -8,11 +8,17 @@ from statistics import fmean
 import numpy as np
 import pytest
 
+from p2pfl.errors import ConfigError
 from p2pfl.learning.partition import Shard, parse_partition
+from p2pfl.learning.quadratic import Quadratic
 from p2pfl.learning.task import BUILT_IN, build_learner
 from p2pfl.ports import Learner
-from p2pfl.scenario.baseline import TIME_LIMIT_S, train_alone, with_baseline
+from p2pfl.scenario.baseline import TIME_LIMIT_S, train_alone, with_baseline, with_baselines
+from p2pfl.scenario.central import train_fedavg, train_pooled
 from p2pfl.scenario.checks import figures
+from p2pfl.scenario.load import load
+from p2pfl.scenario.report import recording
+from p2pfl.scenario.stage_sim import simulate
 from tests.scenario.traces import made, made_scenario
 
 
@@ -58,3 +64,56 @@ def test_a_model_that_breaks_has_no_figure() -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(broken[0], "initial", lambda: initial)
         assert train_alone(broken, 100)[1] is None
+
+
+def quadratic(target, samples):
+    learner = Quadratic(np.full(1, target, np.float32), np.zeros(1, np.float32), 0.1)
+    learner.samples = samples
+    return learner
+
+
+@pytest.mark.parametrize("mu", [0.0, 2.0])
+def test_fedavg_is_the_papers_algorithm_and_absent_nodes_sit_out(mu):
+    targets = [1.0, -3.0]
+    samples = [30, 10]
+    server = 0.0
+    expected = [server]
+    for steps in ([4, 2], [4, 0]):
+        moved = total = 0.0
+        for target, weight, taken in zip(targets, samples, steps, strict=True):
+            z = server
+            for _ in range(taken):
+                z -= 0.1 * (z - target + mu * (z - server))
+            moved += weight * (z - server)
+            total += weight if taken else 0
+        server += moved / total
+        expected.append(server)
+    nodes = [quadratic(*pair) for pair in zip(targets, samples, strict=True)]
+    found = train_fedavg(nodes, np.array([[0, 0], [4, 2], [8, 2]]), 4, mu)
+    np.testing.assert_allclose(np.ravel(list(found)), expected, rtol=1e-5)
+
+
+def test_pooled_training_takes_the_steps_of_all_nodes():
+    found = train_pooled(quadratic(1.0, 1), np.array([[0, 0], [4, 2], [8, 2]]))
+    np.testing.assert_allclose(np.ravel(list(found)), 1 - 0.9 ** np.array([0, 6, 10]), rtol=1e-5)
+
+
+def test_a_run_reports_and_draws_its_baselines_unless_they_are_given_up():
+    changes = ["nodes=4", "task.name=digits-numpy", "duration.seconds=1.5", "measure.samples=4"]
+    run = simulate(load("hello-8", [*changes, "measure.pooled=true", "measure.fedavg=true"]))
+    trace = with_baselines(run)
+    found = figures(trace)
+    assert found["pooled_accuracy"] > found["fedavg_accuracy"] > 0.7
+    assert f"{run.steps:,} steps" in trace.notes[-2]
+    drawn = recording(trace, "")["baselines"]
+    assert list(drawn) == ["pooled", "FedAvg"]
+    assert drawn["pooled"][-1][1] == pytest.approx(trace.baselines["pooled"][-1], abs=1e-4)
+    slow_clock = count(0.0, 1e4)
+    given_up = with_baselines(run, lambda: next(slow_clock))
+    assert figures(given_up)["pooled_accuracy"] is None
+    assert "given up" in given_up.notes[-1]
+
+
+def test_the_proximal_term_needs_fedavg():
+    with pytest.raises(ConfigError, match="fedprox_mu does nothing without fedavg = true"):
+        load("hello-8", ["measure.fedprox_mu=0.1"])

@@ -78,12 +78,15 @@ export class Figures {
     }
   }
 
-  // A line per node; the hovered or selected node is highlighted.
+  // A line per node, and per baseline of a run; the hovered or selected node is highlighted.
   accuracy() {
-    const { curves, pointed, chosen } = this.swarm;
+    const { curves, pointed, chosen, run } = this.swarm;
     const every = Math.ceil(curves.size / LINES);
     const each = [...curves.values()].filter((_, at) => at % every === 0);
     const lines = each.map((points) => ({ points, column: 1, kind: "each" }));
+    for (const [name, points] of Object.entries(run?.baselines ?? {})) {
+      lines.push({ name, points, column: 1, kind: `baseline ${name.toLowerCase()}` });
+    }
     const id = [pointed, chosen].find((one) => curves.has(one));
     const name = shortened(this.swarm.nameOf(id), 24);
     if (id) lines.push({ name, points: curves.get(id), column: 1, kind: "chosen" });

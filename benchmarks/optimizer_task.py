@@ -1,0 +1,95 @@
+"""The learner of `optimizer.py`: AdamW as torch has it, in numpy, which is faster at this size."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from p2pfl.core.moments import SharedMoments
+from p2pfl.core.parameters import Vector
+from p2pfl.learning.batches import Batches
+from p2pfl.learning.numpy_learner import MLP
+from p2pfl.ports import Evaluation, Learner, State, Update
+
+RATE = 1e-3
+BETA1 = 0.9
+BETA2 = 0.999
+EPSILON = 1e-8
+WEIGHT_DECAY = 0.01
+BATCH_SIZE = 16
+_TINY = np.float32(1e-25)
+"""Keeps the moments of dead units out of the slow range of denormal numbers."""
+
+
+class AdamW(Learner):
+    """Trains a perceptron, and shares its second moments as any learner can."""
+
+    def __init__(self, model: MLP, train: Any, test: Any, swarm_seed: int, seed: int) -> None:
+        self.layout = model.layout
+        self.moments = self._shared = SharedMoments(self, self.layout.size)
+        self._model = model
+        self._train = train
+        self._test = test
+        self._swarm_seed = swarm_seed
+        self._batches = Batches(len(train[1]), BATCH_SIZE, np.random.default_rng(seed))
+        self._first = np.zeros(self.layout.size, np.float32)
+        self._second = np.zeros(self.layout.size, np.float32)
+        self._steps = 0
+
+    def initial(self) -> Vector:
+        """The model's, from the swarm's seed."""
+        return self._model.initial(np.random.default_rng(self._swarm_seed))
+
+    def step(self, weights: Vector, steps: int, momentum: Vector | None) -> Update:
+        """Take local steps, then average in the moments that peers have sent."""
+        x, y = self._train
+        z = weights.copy()
+        gradient = np.empty_like(z)
+        views = self.layout.views(z)
+        gradients = self.layout.views(gradient)
+        push = 0 if momentum is None else RATE * momentum
+        self._first += _TINY
+        self._second += _TINY
+        loss = 0.0
+        for rows in self._batches.next(steps):
+            loss += self._model.gradient(views, x[rows], y[rows], gradients)
+            self._steps += 1
+            self._first += (1 - BETA1) * (gradient - self._first)
+            self._second += (1 - BETA2) * (gradient * gradient - self._second)
+            scale = np.sqrt(self._second / self._bias_correction) + EPSILON
+            z *= 1 - RATE * WEIGHT_DECAY
+            z -= RATE / (1 - BETA1**self._steps) * self._first / scale
+            z -= push
+        self._shared.merge()
+        return Update(z - weights, steps, float(loss) / steps, RATE)
+
+    def evaluate(self, weights: Vector) -> Evaluation:
+        """Accuracy only."""
+        x, y = self._test
+        outputs = self._model.outputs(self.layout.views(weights), x)
+        return Evaluation(0.0, float(np.mean(outputs.argmax(axis=1) == y)), len(y))
+
+    def state(self) -> State:
+        """The optimizer's."""
+        return {"first": self._first, "second": self._second, "steps": np.array([self._steps])}
+
+    def restore(self, state: State) -> None:
+        """Continue with a saved optimizer."""
+        self._first = state["first"].copy()
+        self._second = state["second"].copy()
+        self._steps = int(state["steps"][0])
+
+    def read(self, at: slice) -> Vector:
+        """See `SecondMoments`."""
+        return self._second[at] / (self._bias_correction or np.nan)
+
+    def average(self, at: slice, theirs: Vector) -> None:
+        """As `AdamMoments.average` does for torch."""
+        own = self._second[at]
+        mean = (own + self._bias_correction * theirs) / 2
+        own[:] = np.maximum(mean, np.minimum(own, self._bias_correction * self._first[at] ** 2))
+
+    @property
+    def _bias_correction(self) -> float:
+        return 1 - BETA2**self._steps

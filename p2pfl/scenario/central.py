@@ -1,0 +1,126 @@
+"""Centralised baselines of a run: pooled training, and synchronous FedAvg.
+
+Both use the run's task, shards and test set, and take the local steps that its honest nodes took,
+at the times at which they took them, so their curves can be drawn beside the swarm's.
+
+    pooled   one learner has all data and takes the steps of all nodes
+    FedAvg   in each round every node takes its steps from the server's model, and the server
+             averages by samples (McMahan et al., arXiv:1602.05629). Nodes keep their optimizer's
+             state. The server never fails and never waits: a slow node takes fewer steps, and an
+             absent one none. With mu > 0, each step also subtracts eta mu (z - server's model)
+             (FedProx: Li et al., arXiv:1812.06127)
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from statistics import fmean
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.core.parameters import Vector, read_only
+from p2pfl.ports import Learner
+from p2pfl.scenario.trace import Floats, Trace
+from p2pfl.sim.host import Batchable
+
+_BLOCK = 100
+
+Steps = NDArray[np.int64]
+
+
+def steps_so_far(trace: Trace, nodes: Sequence[int]) -> Steps:
+    """(T, len(nodes)) the local steps that these nodes had taken by each sample.
+
+    A node's total is exact; it is spread over the samples as its cycles were.
+    """
+    cycles = np.nan_to_num(trace.cycles[:, nodes])
+    cycles = np.maximum.accumulate(cycles)  # a crash may set the counter back
+    totals = np.array(trace.node_steps)[list(nodes)]
+    steps: Steps = np.rint(cycles / np.maximum(cycles[-1], 1) * totals).astype(np.int64)
+    return steps
+
+
+def train_pooled(learner: Learner, steps: Steps) -> Iterator[Vector]:
+    """Yield the weights, (d,), at each sample.
+
+    Args:
+        learner: has the data of all nodes.
+        steps: (T, n) as of `steps_so_far`.
+
+    Raises:
+        LearnerError: training diverged.
+    """
+    weights = learner.initial()
+    done = 0
+    for due in steps.sum(axis=1).tolist():
+        while done < due:
+            block = min(_BLOCK, due - done)
+            weights = weights + learner.step(weights, block, None).delta
+            done += block
+        yield weights
+
+
+def train_fedavg(
+    learners: Sequence[Learner], steps: Steps, round_steps: float, mu: float = 0.0
+) -> Iterator[Vector]:
+    """Yield the server's weights, (d,), at each sample: those of the latest round that is over.
+
+    Args:
+        learners: of the n nodes.
+        steps: (T, n) as of `steps_so_far`.
+        round_steps: what the node with the most steps takes in a round, on average.
+        mu: weight of FedProx's proximal term.
+
+    Raises:
+        LearnerError: training diverged.
+    """
+    samples = np.arange(len(steps))
+    rounds = max(math.ceil(steps[-1].max() / round_steps), 1)
+    ends = np.linspace(0, samples[-1], rounds + 1)[1:]
+    due = np.stack([np.interp(ends, samples, of_node) for of_node in steps.T], axis=1)
+    of_rounds = np.diff(np.rint(due).astype(np.int64), axis=0, prepend=0)
+    weights = learners[0].initial()
+    done = 0
+    for sample in samples:
+        while done < rounds and ends[done] <= sample:
+            weights = _round(learners, read_only(weights), of_rounds[done].tolist(), mu)
+            done += 1
+        yield weights
+
+
+def _round(learners: Sequence[Learner], weights: Vector, steps: list[int], mu: float) -> Vector:
+    taking_part = [pair for pair in zip(learners, steps, strict=True) if pair[1]]
+    for learner, count in taking_part:
+        if isinstance(learner, Batchable) and not mu:
+            learner.begin(weights, count, None)
+    total = sum(learner.samples or 1 for learner, _ in taking_part)
+    mean = weights.copy()
+    for learner, count in taking_part:
+        mean += np.float32((learner.samples or 1) / total) * _delta(learner, weights, count, mu)
+    return mean
+
+
+def _delta(learner: Learner, weights: Vector, steps: int, mu: float) -> Vector:
+    if not mu:
+        return learner.step(weights, steps, None).delta
+    delta = np.zeros_like(weights)
+    for _ in range(steps):
+        delta += learner.step(weights + delta, 1, np.float32(mu) * delta).delta
+    return delta
+
+
+def accuracy_of(learners: Sequence[Learner], weights: Vector) -> float:
+    """The test accuracy of shared weights with each learner's private values; NaN if unknown."""
+    judges = learners if learners[0].has_private else learners[:1]
+    found = (learner.evaluate(weights).accuracy for learner in judges)
+    return fmean(math.nan if accuracy is None else accuracy for accuracy in found)
+
+
+def filled(curve: Floats) -> Floats:
+    """Interpolate the unknown values, (T,), that lie between known ones."""
+    known = np.flatnonzero(np.isfinite(curve))
+    if not len(known):
+        return curve
+    return np.interp(np.arange(len(curve)), known, curve[known], left=np.nan, right=np.nan)
