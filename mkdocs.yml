@@ -27,6 +27,7 @@ nav:
       - The simulator: simulator.md
       - Keys of a scenario: scenario-keys.md
   - Robustness:
+      - Learning on skewed data: optimizer.md
       - Hostile members: robustness.md
       - Robust rules: robust-rules.md
   - Security: security.md
