@@ -69,7 +69,7 @@ class TrainConfig(_Frozen):
         True,
         description="learn from the exchanges how own data pull away from the swarm, and cancel "
         "that in every step; costs a model of memory. Off with privacy or the "
-        "byzantine fault model",
+        "byzantine fault model, and with `momentum = 0` unless it is set",
     )
     share_moments: bool = Field(
         True,
@@ -569,7 +569,9 @@ class NodeConfig(_Frozen):
 
     @property
     def corrects_drift(self) -> bool:
-        """Whether drift correction is used."""
+        """Whether drift correction is used; `momentum = 0` by itself asks for plain steps."""
+        if "drift_correction" not in self.train.model_fields_set and not self.train.momentum:
+            return False
         return self.train.drift_correction and not self._is_guarded
 
     @property

@@ -40,6 +40,8 @@ SETTLING_CYCLES = 2
 _FASTEST_KEPT = 0.95
 _STEPPING_CYCLES = 4.0
 _GAP_SMOOTHING = 0.2
+_ROUNDING = np.float32(1e-6)
+"""What rounding may leave of an excluded flow's square."""
 _FADED_CYCLES = 50
 """Then c is cleared, before it reaches the slow range of denormal numbers."""
 _PACE_EXTENSION = "pace"
@@ -189,9 +191,9 @@ class CorrectionUpdate:
         waited = self._waited[blocks]
         gap = self._gap[blocks]
         flow, excluded = self._flow(at, x, previous)
-        least = 0.0
+        least: Vector | float = 0.0
         if excluded is not None:
-            least = 1e-6 * _block_squares(excluded)  # what rounding leaves of an excluded flow
+            least = _ROUNDING * _block_squares(excluded)
             excluded[:] = 0
         has_flow = _block_squares(flow) > least
         kept = np.where(has_flow, np.float32(1 - LEAK), np.float32(1))
@@ -202,7 +204,7 @@ class CorrectionUpdate:
         gap += _GAP_SMOOTHING * np.where(has_flow, waited - gap, 0)
         waited[has_flow] = 0
         _scale_blocks(self.term[at], kept)
-        _scale_blocks(flow, np.float32(self._gain) / self._span[blocks])
+        _scale_blocks(flow, np.divide(self._gain, self._span[blocks], dtype=np.float32))
         self.term[at] -= flow
 
     def _flow(self, at: slice, x: Vector, previous: Vector) -> tuple[Vector, Vector | None]:

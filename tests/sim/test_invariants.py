@@ -150,7 +150,7 @@ def test_5_twin_sixteen_in_flight_diverge_without_the_mixing_budget(
 # --- 6: where learning and averaging end ---------------------------------------------------------
 
 
-def bias(momentum: float, **compute: Any) -> float:
+def bias(momentum: float, *, corrects: bool = False, **compute: Any) -> float:
     """How far the mean model ends from the mean of all optima; their spread is about 9.5."""
     trace = ran(
         36.0,
@@ -163,6 +163,7 @@ def bias(momentum: float, **compute: Any) -> float:
                 "cycle_target_s": 0.1,
                 "steps_max": 5,
                 "momentum": momentum,
+                "drift_correction": corrects,
             }
         },
     )
@@ -176,9 +177,12 @@ def test_6_equal_speeds_end_at_the_mean_of_all_optima(momentum: float) -> None:
 
 
 def test_6_twin_unequal_speeds_bias_the_mean() -> None:
-    """Ours is between 1.4 and 2.3 (PROTOCOL: 1.8). There is no option that scales steps by elapsed
-    time, which would remove it; the core's arithmetic of that is in tests/core/test_exchange.py."""
+    """Ours is between 1.4 and 2.3 (PROTOCOL: 1.8), without drift correction."""
     assert 1.0 < bias(0.9, distribution="lognormal", sigma=0.8) < 3.0
+
+
+def test_6_drift_correction_removes_most_of_the_bias_of_unequal_speeds() -> None:
+    assert bias(0.9, corrects=True, distribution="lognormal", sigma=0.8) < 0.5
 
 
 # --- 8: nothing is left over ---------------------------------------------------------------------

@@ -96,8 +96,9 @@ def node_config(scenario: Scenario, index: int, step_s: float) -> dict[str, Any]
     values: dict[str, Any] = node.model_dump(
         mode="json", exclude_defaults=True, exclude_none=True, exclude={"swarm", "name", "topology"}
     )
-    if "momentum" in node.train.model_fields_set:  # if it is set, it holds in small swarms too
-        values.setdefault("train", {})["momentum"] = node.train.momentum
+    for key in sorted(node.train.model_fields_set & {"momentum", "drift_correction"}):
+        # setting these to their defaults means more than leaving them out
+        values.setdefault("train", {})[key] = getattr(node.train, key)
     if "evaluate_every_s" not in node.train.model_fields_set:
         # evaluate as often as the swarm is sampled
         seconds = scenario.duration.seconds or 0.0
