@@ -37,7 +37,7 @@ def play(
         ConfigError: the task or a file cannot be used, or the engine cannot play all of it.
         NetworkError: real nodes did not find each other.
     """
-    from p2pfl.scenario.baseline import with_baseline  # the stages import this module
+    from p2pfl.scenario.baseline import with_baselines  # the stages import this module
 
     if engine == "virtual":
         from p2pfl.scenario.stage_sim import simulate
