@@ -6,25 +6,24 @@ torch is imported only by tasks that use it.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any, cast
 
 import numpy as np
 
-from p2pfl.core.budget import Hashes
 from p2pfl.core.parameters import Layout
 from p2pfl.errors import TaskError
 from p2pfl.learning import private_data
 from p2pfl.learning.batches import swarm_seed
 from p2pfl.learning.data import (
     Data,
-    Schema,
     as_arrays,
     count,
     shard_of,
     subset,
 )
+from p2pfl.learning.loaded_task import LoadedTask
 from p2pfl.learning.loading import (
     PrivateReloading,
     Reloading,
@@ -84,29 +83,8 @@ def build_learner(
 
 
 @dataclass(frozen=True, slots=True)
-class Prepared:
-    """A task's loaded and validated model and data, from which learners are built.
-
-    Attributes:
-        task: what to learn.
-        swarm_seed: of the initial weights, equal at all nodes of a swarm.
-        model: what `model()` gave.
-        train, test: all samples.
-        schema: the names of their classes and columns.
-        facts: what must be equal on all nodes besides the weights' shapes; see `Layout`.
-        ids: (n,) hashes of the ids of the training records, if a private task gives them.
-        revealing: why `facts` would reveal records; empty if they would not.
-    """
-
-    task: Task
-    swarm_seed: int
-    model: Any
-    train: Data
-    test: Data
-    schema: Schema
-    facts: Mapping[str, str]
-    ids: Hashes | None = None
-    revealing: str = ""
+class Prepared(LoadedTask):
+    """A task's loaded and validated model and data, from which learners are built."""
 
     def learner(
         self, train: Data, seed: int, model: Any = None, mechanism: Mechanism | None = None

@@ -27,7 +27,7 @@ from p2pfl.learning.validation import IGNORED, checked_metrics
 from p2pfl.ports import Evaluation
 
 if TYPE_CHECKING:
-    from p2pfl.learning.task import Task
+    from p2pfl.learning.task_type import Task
 
 BLOCK_BYTES = 64 << 20
 """Outputs that a task's `metrics` gets at once; the results of several blocks are averaged."""

@@ -29,7 +29,8 @@ from p2pfl.learning.validation import Arrays, checked_update, labelled
 from p2pfl.ports import PROGRESS, Evaluation, Learner, State, Update, pack_json, unpack_json
 
 if TYPE_CHECKING:
-    from p2pfl.learning.task import Prepared, Task
+    from p2pfl.learning.loaded_task import LoadedTask
+    from p2pfl.learning.task_type import Task
 
 Floats: TypeAlias = NDArray[np.float32]
 Classes: TypeAlias = NDArray[np.int64]
@@ -238,7 +239,7 @@ class NumpyLearner(Learner):
     """
 
     def __init__(
-        self, parts: Prepared, train: Data, seed: int, mechanism: Mechanism | None = None
+        self, parts: LoadedTask, train: Data, seed: int, mechanism: Mechanism | None = None
     ) -> None:
         self._mechanism, self.budget = mechanism, mechanism.budget if mechanism else None
         self._task, self._model, self._swarm_seed = parts.task, parts.model, parts.swarm_seed

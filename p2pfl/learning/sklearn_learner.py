@@ -16,9 +16,9 @@ from p2pfl.core.parameters import Entry, Layout, Vector, chunks
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.batches import Batches
 from p2pfl.learning.data import Data, as_arrays
+from p2pfl.learning.loaded_task import LoadedTask
 from p2pfl.learning.metrics import Scores
 from p2pfl.learning.numpy_learner import EVALUATION_ROWS, cross_entropy
-from p2pfl.learning.task import Prepared
 from p2pfl.learning.validation import Arrays, checked_update, labelled
 from p2pfl.ports import (
     OPTIMIZER,
@@ -47,7 +47,7 @@ class SklearnLearner(Learner):
         TaskError: it has no weights that can be averaged, or the data do not fit.
     """
 
-    def __init__(self, parts: Prepared, train: Data, seed: int, model: Any) -> None:
+    def __init__(self, parts: LoadedTask, train: Data, seed: int, model: Any) -> None:
         self._task, self._model, self._name = parts.task, model, type(model).__name__
         is_averageable = type(model).__module__.split(".")[1] in ("linear_model", "neural_network")
         has_plain_weights = is_averageable and not getattr(model, "average", False)

@@ -30,6 +30,7 @@ from p2pfl.core.parameters import Vector
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.batches import Batches
 from p2pfl.learning.data import Data
+from p2pfl.learning.loaded_task import LoadedTask
 from p2pfl.learning.metrics import Scores
 from p2pfl.learning.private import Mechanism
 from p2pfl.learning.pytorch.arrays import as_array
@@ -43,7 +44,6 @@ from p2pfl.learning.pytorch.private import PrivateBackward
 from p2pfl.learning.pytorch.second_moments import shared_moments
 from p2pfl.learning.pytorch.tensors import abbreviated
 from p2pfl.learning.pytorch.weights import ModuleWeights, check_parameters
-from p2pfl.learning.task import Prepared
 from p2pfl.learning.user_code import user_errors
 from p2pfl.learning.validation import checked_update
 from p2pfl.ports import PROGRESS, Evaluation, Learner, State, Update, pack_json, unpack_json
@@ -75,7 +75,7 @@ class TorchLearner(Learner):
 
     def __init__(
         self,
-        parts: Prepared,
+        parts: LoadedTask,
         train: Data,
         seed: int,
         module: nn.Module,

@@ -24,7 +24,7 @@ from p2pfl.learning.user_code import user_errors
 from p2pfl.learning.validation import IGNORED, describe
 
 if TYPE_CHECKING:
-    from p2pfl.learning.task import Task
+    from p2pfl.learning.task_type import Task
 
 
 class Result(NamedTuple):

@@ -19,7 +19,7 @@ from p2pfl.learning.pytorch.moments import decode, encode
 from p2pfl.learning.validation import describe
 
 if TYPE_CHECKING:
-    from p2pfl.learning.task import Task
+    from p2pfl.learning.task_type import Task
 
 log = logging.getLogger(__name__)
 

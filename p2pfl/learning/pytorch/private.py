@@ -28,7 +28,7 @@ from p2pfl.learning.private import Mechanism, Sum, is_out_of_memory, sum_clipped
 from p2pfl.learning.pytorch.data import Loader
 from p2pfl.learning.pytorch.device import Device, seeded
 from p2pfl.learning.pytorch.loss import Forward
-from p2pfl.learning.task import Task
+from p2pfl.learning.task_type import Task
 from p2pfl.learning.user_code import user_errors
 
 log = logging.getLogger(__name__)

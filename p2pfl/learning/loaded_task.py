@@ -1,0 +1,43 @@
+"""A task's loaded and validated model and data, which is all that a learner needs of it."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from p2pfl.core.budget import Hashes
+from p2pfl.learning.data import Data, Schema
+from p2pfl.learning.task_type import Task
+from p2pfl.ports import Learner
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedTask(ABC):
+    """What a task's functions gave.
+
+    Attributes:
+        task: what to learn.
+        swarm_seed: of the initial weights, equal at all nodes of a swarm.
+        model: what `model()` gave.
+        train, test: all samples.
+        schema: the names of their classes and columns.
+        facts: what must be equal on all nodes besides the weights' shapes; see `Layout`.
+        ids: (n,) hashes of the ids of the training records, if a private task gives them.
+        revealing: why `facts` would reveal records; empty if they would not.
+    """
+
+    task: Task
+    swarm_seed: int
+    model: Any
+    train: Data
+    test: Data
+    schema: Schema
+    facts: Mapping[str, str]
+    ids: Hashes | None = None
+    revealing: str = ""
+
+    @abstractmethod
+    def learner(self, train: Data, seed: int) -> Learner:
+        """Build a learner for these training data, with a new model."""
