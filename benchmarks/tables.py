@@ -40,6 +40,7 @@ from p2pfl.config import NodeConfig, TableConfig
 from p2pfl.core.budget import Budget
 from p2pfl.errors import ConfigError
 from p2pfl.learning.private import Mechanism
+from p2pfl.learning.threads import one_thread
 from p2pfl.sim.world import World
 from p2pfl.tables.fitting import fit_spec
 from p2pfl.tables.learner import TableLearner
@@ -100,7 +101,8 @@ def train(
         states = [host.process.node.state for host in world.hosts]
         return [Predictor(spec, state.x.copy()) for state in states]
 
-    return world.play(script)
+    with one_thread():
+        return world.play(script)
 
 
 def score(case: cases.Case, model: Any, rows: pd.DataFrame | None = None) -> float:

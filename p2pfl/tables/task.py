@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from threadpoolctl import threadpool_limits
+
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError
 from p2pfl.lan.storage.checkpoint_file import CheckpointFile
@@ -52,6 +54,8 @@ class TableTask:
         config = config.model_copy(update={"table": with_earlier_options(config.table, found)})
         self.config = config
         self._seed = seed
+        # as for torch, in the whole process: BLAS threads that wait for a busy core stall training
+        threadpool_limits(config.threads, user_api="blas")
         self._shares = config.table.share_stats and not config.privacy.is_on
         pinned = pinned_spec(config)
         _check_options(config, pinned)
