@@ -1,4 +1,4 @@
-"""Converts the cells of one column to numbers, dates or categories, and guesses which they are.
+"""Converts the cells of one column to numbers or dates, and guesses what they are.
 
 What a column does not show by itself, its decimal mark or its order of day and month, it takes from
 the other columns. What none shows is an error that names the cell and the option.
@@ -26,7 +26,6 @@ from p2pfl.readers.numbers import (
     parse_numbers,
     proven_marks,
 )
-from p2pfl.tables import limits
 from p2pfl.tables.dates import (
     ORDERS,
     Order,
@@ -39,7 +38,7 @@ from p2pfl.tables.dates import (
 from p2pfl.tables.identifiers import name_words
 from p2pfl.tables.missing import Missing
 from p2pfl.tables.options import ReadOptions
-from p2pfl.tables.table import MISSING, Categories, Dates, Kind, Numbers, level_key
+from p2pfl.tables.table import Dates, Kind, Numbers
 
 _SAMPLE_CELLS = 200
 _DATE_WORDS = {"date", "datum", "fecha", "dob", "birthdate", "birthday", "timestamp", "at"}
@@ -265,40 +264,3 @@ def stray_error(
     if is_guess:
         fix += f", or {column.option('--kind', 'category')} if the values are codes"
     return column.error(row, f"is not {what}{more}; correct it, or give {fix}")
-
-
-@dataclass(frozen=True)
-class Levels:
-    """The different texts of a column, as far as they were counted.
-
-    Attributes:
-        column: of the rows that were counted.
-        is_whole: False if counting stopped, far beyond `limits.LEVELS_MAX`.
-    """
-
-    column: Categories
-    is_whole: bool
-
-
-def count_levels(column: Field, *, limit: int | None = 2 * limits.LEVELS_MAX) -> Levels:
-    """Read a column as categories; spellings with one `level_key` are one level.
-
-    Args:
-        column: its cells.
-        limit: counting stops after the piece that brings more different texts than this.
-    """
-    spellings, codes = column.cells.distinct(limit)
-    rows = np.bincount(codes, minlength=len(spellings))
-    keys = [level_key(spelling) for spelling in spellings]
-    missing = column.missing.among(keys, are_numbers=column.look == "number")
-    commonest = {keys[at]: spellings[at] for at in np.argsort(-rows, kind="stable")[::-1].tolist()}
-    ordered = sorted(commonest.keys() - missing, key=_numbers_first)
-    index = {key: code for code, key in enumerate(ordered)}
-    recoded = np.array([index.get(key, MISSING) for key in keys], np.int32)[codes]
-    levels = tuple(" ".join(commonest[key].split()) for key in ordered)
-    return Levels(Categories(column.name, levels, recoded), len(codes) == len(column.cells))
-
-
-def _numbers_first(key: str) -> tuple[bool, float, str]:
-    value = parse_number(key)
-    return value is None, value or 0.0, key

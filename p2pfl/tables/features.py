@@ -12,7 +12,8 @@ from p2pfl.errors import ConfigError
 from p2pfl.readers.grid import quoted
 from p2pfl.readers.numbers import ParsedNumbers
 from p2pfl.tables import identifiers, limits
-from p2pfl.tables.conversion import Converter, Field, Levels, count_levels, stray_error
+from p2pfl.tables.conversion import Converter, Field, stray_error
+from p2pfl.tables.levels import Levels, count_levels
 from p2pfl.tables.table import Categories, Column, Dates, Kind, Numbers
 
 _SCALE_STEPS = 12

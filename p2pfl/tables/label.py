@@ -9,8 +9,9 @@ import numpy as np
 from p2pfl.errors import ConfigError
 from p2pfl.readers.grid import quoted
 from p2pfl.tables import limits
-from p2pfl.tables.conversion import Converter, Field, count_levels, stray_error
+from p2pfl.tables.conversion import Converter, Field, stray_error
 from p2pfl.tables.features import has_slips
+from p2pfl.tables.levels import count_levels
 from p2pfl.tables.table import MISSING, Categories, Kind, Numbers, level_key
 
 BINARY = ("negative", "positive")
