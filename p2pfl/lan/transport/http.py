@@ -205,7 +205,7 @@ class HttpTransport:
         begin: Callable[[Packet], Mixing | None] | None = None,
     ) -> Packet:
         """Send a packet and await the reply; see `ports.Transport`."""
-        if self._session is None:
+        if self._session is None or self._session.closed:
             raise PeerUnreachable("this node is not serving any more")
         body = Body(packet, self.traffic, uses_tls=self.authenticates)
         headers = {hdrs.CONTENT_TYPE: "application/msgpack", hdrs.CONTENT_LENGTH: str(body.size)}
