@@ -23,9 +23,11 @@ class Capability(IntFlag):
     """Mixes without training. Only a member without data announces it."""
     MOMENTS = 1 << 3
     """Answers `SwapMoments`; announced only while its optimizer's moments are shared."""
+    ROBUST = 1 << 9
+    """Runs under the byzantine fault model. Only such a node announces it."""
 
 
-ALL = sum(Capability) - Capability.NO_DATA.value
+ALL = sum(Capability) - (Capability.NO_DATA | Capability.ROBUST).value
 """The capabilities of every node of this release."""
 
 

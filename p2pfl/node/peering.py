@@ -100,6 +100,8 @@ class Peering:
         """
         members, clock = self.members, self.clock
         if request.via:
+            if self.rpc.reachability.is_vouched_for(request.target):
+                members.on_nack(request.target)  # its silence says nothing of our own health
             for relay, address in request.via:
                 if relay in self.rpc.reachability.outbound_only:
                     continue

@@ -43,6 +43,7 @@ from p2pfl.core.parameters import Layout
 from p2pfl.core.parts import size_of
 from p2pfl.core.trust import new_digest
 from p2pfl.node.documents import DocumentGossip
+from p2pfl.node.fault_models import FaultModelWatch
 from p2pfl.node.incompatible import Incompatible
 from p2pfl.node.moments import MomentSwaps
 from p2pfl.node.one_way import OneWayLinks
@@ -86,9 +87,12 @@ class Responder:
     describe: Callable[[], dict[str, Any]]
     is_leaving: bool = False
     _arriving: Counter[str] = field(default_factory=Counter)
+    fault_models: FaultModelWatch = field(init=False)
     _rates: RateLimiter = field(init=False)
 
     def __post_init__(self) -> None:
+        is_watching = not self.rpc.learner.has_data and self.state.robust is None
+        self.fault_models = FaultModelWatch(is_on=is_watching)
         limits = self.config.limits
         self._rates = RateLimiter(limits.requests_per_peer_per_s, limits.max_peers)
 
@@ -271,6 +275,7 @@ class Responder:
             # a node that only pulls may not be reachable yet, so it is not a member yet
             self.rpc.on_message(packet, (packet.address,))
             self.one_way.on_call(packet)
+            self.fault_models.on_call(packet)
         reply: Body
         mixing: Mixing | None = None
         peers_pace = unpack_pace(packet.extensions)

@@ -156,6 +156,8 @@ class Rpc:
         self.settings = PeerSettings(self.learner, self.recorder, self.config.limits.max_peers)
         if not self.learner.has_data:
             self.announced |= Capability.NO_DATA.value
+        if self.state.robust is not None:
+            self.announced |= Capability.ROBUST.value
         self.reachability = Reachability(
             self.members,
             limit=self.config.limits.max_peers,

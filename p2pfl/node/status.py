@@ -143,6 +143,7 @@ def describe(node: Node) -> dict[str, Any]:
         "faults": dict(counters.faults),
         "warnings": [
             *node.incompatible.warnings(),
+            *node.responder.fault_models.warnings,
             *node.rpc.settings.warnings(node.members.live()),
             *of_score.values(),
         ],

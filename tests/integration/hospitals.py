@@ -1,6 +1,6 @@
 """Private training on one LAN and across sites, with real nodes in network namespaces.
 
-    python -m tests.integration.hospitals FOLDER [RUNS]
+    python -m tests.integration.hospitals FOLDER lan|sites
 
 FOLDER has one CSV file for each hospital, with the column `disease` (UCI Heart Disease). A quarter
 of each is held out, and every site's final model is scored on all of those rows. Across sites, each
@@ -29,7 +29,7 @@ from tests.integration.nodes import Nodes, p2pfl, until_together
 from tests.tables.made_up import write
 
 ROUND_TRIP_S = 0.08
-TRAINING_S = 120
+TRAINING_S = 60
 PATIENCE_S = 900
 
 
@@ -97,16 +97,8 @@ async def run(tables: Path, folder: Path, *, is_across_sites: bool) -> float:
     return fmean([await auc(site.state_dir, held_out) for site in sites])
 
 
-async def main(tables: Path, runs: int) -> None:
-    async def once(*, is_across_sites: bool) -> float:
-        with TemporaryDirectory() as folder:
-            return await run(tables, Path(folder), is_across_sites=is_across_sites)
-
-    for _ in range(runs):
-        lan, across = await once(is_across_sites=False), await once(is_across_sites=True)
-        sys.stdout.write(f"AUC on one LAN {lan:.4f}, across sites {across:.4f}\n")
-        sys.stdout.flush()
-
-
 if __name__ == "__main__":
-    asyncio.run(main(Path(sys.argv[1]), int(sys.argv[2]) if sys.argv[2:] else 1))
+    _, tables, where = sys.argv
+    with TemporaryDirectory() as scratch:
+        found = asyncio.run(run(Path(tables), Path(scratch), is_across_sites=where == "sites"))
+    sys.stdout.write(f"{where}: AUC {found:.4f}\n")

@@ -26,6 +26,7 @@ def start_site(swarm: Swarm, name: str, learner: Any = None, site: str = "", **o
         transport.site = site or name
         return transport
 
+    options.setdefault("gossip", {"exchanges_per_cycle": 1})  # half the cost
     return swarm.start(name, learner or Quadratic(GOAL, 0.02), around=behind_nat, **options)
 
 

@@ -71,3 +71,12 @@ async def test_either_of_two_may_die(swarm):
     assert row(sites[0], dying)["status"] == "dead"
     models = np.stack([site.state.x for site in sites])
     assert np.ptp(models, axis=0).max() < 0.1
+
+
+@virtual
+async def test_it_names_the_option_that_robust_sites_need(swarm):
+    host = start_host(swarm)
+    start_site(swarm, "a1", fault_model="byzantine")
+    await asyncio.sleep(1)
+    (warning,) = describe(host)["warnings"]
+    assert warning.startswith("'a1' runs with --fault-model byzantine")

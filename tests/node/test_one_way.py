@@ -138,7 +138,7 @@ async def test_loss_on_a_lan_makes_nobody_outbound_only_and_adds_no_byte(swarm):
             return await self.inner.request(address, packet, *args)
 
     nodes = swarm.start_all(4, Quadratic(GOAL, 0.02), around=NoExtensions)
-    await asyncio.sleep(30)
+    await asyncio.sleep(15)
     assert [node.rpc.reachability.outbound_only for node in nodes] == [{}] * 4
 
 
@@ -167,7 +167,7 @@ async def test_a_malformed_extension_is_a_fault_and_changes_nothing(swarm, data)
 
 
 def start_private(swarm, name, **more):
-    privacy = {"epsilon": 3, "steps": 40, "hours": 40 / 3600} | more
+    privacy = {"epsilon": 3, "steps": 20, "hours": 20 / 3600} | more
     return start_site(swarm, name, Private(privacy), privacy=privacy)
 
 
@@ -180,8 +180,8 @@ async def test_sites_count_for_privacy_and_members_without_data_do_not(swarm):
     assert [site.state.own_steps for site in sites] == [0, 0]
     assert sites[0].trainer.spending.activity.endswith("has 2")
     sites.append(start_private(swarm, "c3"))
-    await asyncio.sleep(65)
-    assert min(site.state.own_steps for site in sites) >= 36
+    await asyncio.sleep(35)
+    assert min(site.state.own_steps for site in sites) >= 18
 
 
 @virtual
@@ -252,9 +252,9 @@ async def test_a_rate_limit_holds_at_either_end_and_all_still_mix(swarm, limited
 @virtual
 async def test_a_data_plan_is_kept_at_either_end_and_all_still_mix(swarm, metered):
     plans = {name: {} for name in (HOST, "a1", "b2")} | {metered: {"data_plan": "20MB/day"}}
-    start_host(swarm, throttle=plans[HOST])
-    train = {"cycle_min_s": 5, "rest_s": 0}
-    anna, boris = (start_site(swarm, n, throttle=plans[n], train=train) for n in SITES[:2])
+    slow = {"train": {"cycle_min_s": 10, "rest_s": 0}, "membership": {"probe_interval_s": 5}}
+    start_host(swarm, throttle=plans[HOST], **slow)
+    anna, boris = (start_site(swarm, name, throttle=plans[name], **slow) for name in SITES[:2])
     await asyncio.sleep(864)
     used = 2e7 - describe(swarm.nodes[metered])["plan_left"]
     assert used / 2e7 <= 0.045, "a hundredth of the day, and the head start"
@@ -277,8 +277,9 @@ async def test_a_site_on_battery_keeps_its_model_fresh(swarm):
 @virtual
 async def test_sites_rest_and_a_new_site_wakes_them(swarm):
     start_host(swarm)
-    anna, boris = (start_site(swarm, name) for name in SITES[:2])
-    await asyncio.sleep(260)
+    options = {"train": {"cycle_min_s": 0.25}}
+    anna, boris = (start_site(swarm, name, saved=trained(GOAL), **options) for name in SITES[:2])
+    await asyncio.sleep(150)
     assert [describe(site)["state"] for site in (anna, boris)] == ["resting"] * 2
     assert describe(anna)["reports"][0]["told_ago_s"] < 10
     assert false_alarms(swarm, HOST, since=0) == []

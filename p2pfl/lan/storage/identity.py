@@ -333,8 +333,8 @@ def _check_owner(stored: Identity | None, path: Path, swarm: str, layout: Layout
     Raises:
         StateError: it does not.
     """
-    if stored is None or stored.incarnation == 0:
-        return  # `p2pfl id` may have made the key without knowing the swarm
+    if stored is None or (stored.incarnation, stored.swarm) == (0, "default"):
+        return  # `p2pfl id` has made the key without being told the swarm
     if stored.swarm != swarm:
         owner = f"swarm '{stored.swarm}', but this node has swarm '{swarm}'"
     elif layout is None or stored.layout in ("", layout.digest):

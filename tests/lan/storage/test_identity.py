@@ -188,6 +188,13 @@ def test_a_node_that_never_ran_has_a_key_to_be_admitted_with_and_starts_with_it(
         assert contents(tmp_path) == before, "it runs, and is not disturbed"
 
 
+def test_a_key_that_was_made_without_a_swarm_serves_the_swarm_of_the_first_start(tmp_path):
+    key = node_key(tmp_path, swarm="default")
+    assert opened(tmp_path, swarm="attic") == (key.node, 1)
+    with pytest.raises(StateError, match="belongs to swarm 'attic'"):
+        opened(tmp_path, swarm="default")
+
+
 # --- one swarm and model, one process -------------------------------------------------------------
 
 

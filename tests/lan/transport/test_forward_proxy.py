@@ -7,19 +7,24 @@ from base64 import b64decode
 from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 
+import numpy as np
 import pytest
 
 from p2pfl.config import LimitsConfig
 from p2pfl.core.messages import Ack, Rumour, Status
 from p2pfl.errors import ConfigError, PeerUnreachable
+from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.transport import forward_proxy
 from p2pfl.lan.transport.forward_proxy import ForwardProxy, Route, configured_proxy, routes_to
 from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.lan.transport.status_request import request_statuses
+from p2pfl.ports import Checkpoint
+from tests.lan.live import running
 from tests.lan.names import resolve_only
 from tests.lan.test_tls import ANNA, BORIS, THEIRS, keyed, member, probe_from, service_of
 from tests.lan.transport.connect_proxy import ConnectProxy
-from tests.lan.transport.test_http import closed_port
+from tests.lan.transport.test_http import closed_port, come_true
+from tests.node.swarm import Quadratic
 
 HUB = "hub.test:443"
 LOGIN = "clinic:p@ss/w#rd"
@@ -107,6 +112,26 @@ async def test_a_name_that_only_the_proxy_knows_is_reached_over_one_tunnel():
             assert (reply.address, type(reply.body)) == (HUB, Ack)
         await anna.request(hub.address, probe_from(ANNA))
     assert proxy.asked == [HUB], "one tunnel, and none for the peer on this device"
+
+
+async def test_a_large_model_is_mixed_through_the_tunnel():
+    ones = np.ones(1_000_000, np.float32)
+    config = {"gossip": {"codec": "float32"}}
+    anna = HttpTransport("127.0.0.1", 0, LimitsConfig(), credentials=member("anna"))
+    async with (
+        running(config, member("boris"), **resting_at(ones)) as hub,
+        ConnectProxy({HUB: hub.transport.address}).serving() as proxy,
+    ):
+        anna.proxy = ForwardProxy.parse(proxy.address)
+        site = {"transport": anna, "discovery": StaticPeers([HUB])}
+        async with running(config, member("anna"), **site, **resting_at(3 * ones)) as node:
+            await come_true(lambda: np.allclose(node.state.x, 2, atol=0.5))
+    assert set(proxy.asked) == {HUB}
+
+
+def resting_at(model):
+    saved = Checkpoint(model.copy(), None, None, 1000, 1000, 10)
+    return {"learner": Quadratic(model, 0.0), "saved": saved}
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,38 @@
+"""Warns a member without data whose sites are in robust mode, and it is not.
+
+An invitation does not hold the fault model. Under the crash fault model this member would take the
+sites' clipping for corrupt models, and suspend them all.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from p2pfl.core.capabilities import Capability
+from p2pfl.core.messages import Packet
+
+log = logging.getLogger(__name__)
+
+
+class FaultModelWatch:
+    """Compares the fault model of callers with this node's.
+
+    Args:
+        is_on: this node has no data, and the crash fault model.
+
+    Attributes:
+        warnings: at most one sentence.
+    """
+
+    def __init__(self, *, is_on: bool) -> None:
+        self.warnings: list[str] = []
+        self._is_on = is_on
+
+    def on_call(self, packet: Packet) -> None:
+        """Warn once if the sender is in robust mode."""
+        if self._is_on and not self.warnings and packet.capabilities & Capability.ROBUST.value:
+            self.warnings.append(
+                f"'{packet.name}' runs with --fault-model byzantine and cannot mix with this "
+                "member; start this one with that option too"
+            )
+            log.warning("%s", self.warnings[0])
