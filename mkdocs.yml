@@ -14,6 +14,7 @@ nav:
   - Home: index.md
   - Tutorial: tutorial.md
   - Tables: tables.md
+  - Table files: table-files.md
   - Your own model: your-model.md
   - Real models: real-models.md
   - The result of a swarm: results.md
