@@ -32,6 +32,7 @@ from p2pfl.core.provenance import (
     is_negligible,
 )
 from p2pfl.core.score_watch import ScoreWatch
+from p2pfl.node.model_writer import ModelWriter
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.work import drive
 from p2pfl.ports import Checkpoint, Clock, Evaluation, Executor, Learner, ModelStore
@@ -39,17 +40,13 @@ from p2pfl.ports import Checkpoint, Clock, Evaluation, Executor, Learner, ModelS
 log = logging.getLogger(__name__)
 
 _TICK_S = 0.5
-_DAY_S = 86_400.0
-_REGROUP_S = _DAY_S
+_REGROUP_S = 86_400.0
 """After so long without the missing members, those who are left are the swarm."""
 _USUAL_GAPS = 3
 """The swarm has parted when it is so many times overdue to have trained together."""
 _CATCH_UP_JUMP = 10
 _HISTORY_PER_UPTIME = 4
 _HISTORY_PAUSE_MAX_S = 3600.0
-_WEAR_SHARE = 1 / 3
-"""Of `checkpoint_bytes_per_day`, that kept models may write in addition."""
-_BURST_MODELS = 8
 
 
 class Keeper:
@@ -96,13 +93,18 @@ class Keeper:
         self._is_together = self._shared is not None and saved.provenance.is_shared
         self._usual_gap = 0.0
         self._score = saved.provenance.score
-        self._pending: dict[str, Checkpoint] = {}
+        self._writer = ModelWriter(
+            config=config,
+            store=store,
+            model_bytes=state.x.nbytes,
+            recorder=recorder,
+            clock=clock,
+            executor=executor,
+        )
         self._changes_at_update = self._changes_at_copy = self._changes()
         self._observed_age = self._history_age = state.age
-        self._started_at = self._updated_at = self._regrouped_at = self._paid_at = clock()
-        self._written_at = dict.fromkeys((SHARED, BEST, HISTORY), -math.inf)
+        self._started_at = self._updated_at = self._regrouped_at = clock()
         self._history_due = clock() + config.checkpoint_every_s
-        self._allowance = float(_BURST_MODELS)
 
     # --- the shared model -------------------------------------------------------------------------
 
@@ -168,7 +170,7 @@ class Keeper:
         shared = self._shared
         if shared is not None and has_joined and not self._is_shared_written:
             self._is_shared_lent = True
-            self._pending.setdefault(HISTORY, shared)  # the newcomer may spoil the model
+            self._writer.pending.setdefault(HISTORY, shared)  # the newcomer may spoil the model
         if shared is not None and self._contributors.last:
             is_replaced = age > _CATCH_UP_JUMP * self._observed_age
             is_overdue = now - self._regrouped_at > _REGROUP_S
@@ -223,7 +225,7 @@ class Keeper:
         self._warn(score, found.chance, age)
         if self.is_best(found):
             self._best = replace(self.latest(), age=age, score=score)
-            self._pending[BEST] = self._model(weights(), self._best)
+            self._writer.pending[BEST] = self._model(weights(), self._best)
 
     def is_best(self, found: Evaluation) -> bool:
         """Whether a model with this evaluation is to be kept as the best; any thread may ask."""
@@ -298,26 +300,16 @@ class Keeper:
 
     async def flush(self) -> None:
         """Write all that waits in memory."""
-        for reason in list(self._pending):
-            await self._write_pending(reason)
+        await self._writer.write_pending(at_once=True)
 
     async def _write_due(self) -> None:
-        now, config = self._clock(), self._config
-        per_s = _WEAR_SHARE * config.checkpoint_bytes_per_day / _DAY_S / self._state.x.nbytes
-        self._allowance = min(self._allowance + per_s * (now - self._paid_at), _BURST_MODELS)
-        self._paid_at = now
-
-        def may_write(reason: str) -> bool:
-            is_rested = now - self._written_at[reason] >= config.checkpoint_every_s
-            return is_rested and self._allowance >= (1 if reason == SHARED else 2)
-
-        if may_write(SHARED) and not self.latest().is_shared:
+        now = self._clock()
+        if self._writer.may_write(SHARED) and not self.latest().is_shared:
             await self._write_shared()
-        if may_write(HISTORY) and now >= self._history_due and self._state.age != self._history_age:
+        is_due = now >= self._history_due and self._state.age != self._history_age
+        if is_due and self._writer.may_write(HISTORY):
             await self._take_history(now)
-        for reason in list(self._pending):
-            if may_write(reason):
-                await self._write_pending(reason)
+        await self._writer.write_pending()
 
     async def _take_history(self, now: float) -> None:
         pause_s = max(
@@ -328,36 +320,19 @@ class Keeper:
         latest = self.latest()
         if self._shared is not None and latest.is_shared:
             self._is_shared_lent = True
-            self._pending.setdefault(HISTORY, self._shared)
+            self._writer.pending.setdefault(HISTORY, self._shared)
         else:
             x = self._state.x  # a large model is written as it changes, like a checkpoint
-            await self._write(self._model(x if x.size > PART_VALUES else x.copy(), latest), HISTORY)
+            await self._writer.write(
+                self._model(x if x.size > PART_VALUES else x.copy(), latest), HISTORY
+            )
 
     async def _write_shared(self) -> None:
         shared = self._shared
         if shared is not None and not self._is_shared_written:
             self._is_shared_lent = True
-            if await self._write(shared, SHARED) and shared is self._shared:
+            if await self._writer.write(shared, SHARED) and shared is self._shared:
                 self._is_shared_written = True
-
-    async def _write_pending(self, reason: str) -> None:
-        model = self._pending.get(reason)
-        is_written = model is not None and await self._write(model, reason)
-        if is_written and self._pending.get(reason) is model:
-            del self._pending[reason]
-
-    async def _write(self, model: Checkpoint, reason: str) -> bool:
-        self._allowance -= 1
-        self._written_at[reason] = self._clock()
-        try:
-            await self._executor(self._store.keep, model, reason)
-        except OSError as error:
-            if self._config.hides_test_results:  # whether there is a new best depends on them
-                log.warning("the %s model is not kept: %s", reason, error)
-            else:
-                self._recorder.fault("checkpoint", f"the {reason} model is not kept: {error}")
-            return False
-        return True
 
 
 def _finite(figure: float | None) -> float | None:

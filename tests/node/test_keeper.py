@@ -175,3 +175,19 @@ async def test_what_private_test_data_say_stays_on_the_device(swarm, tmp_path, c
     for choice in ("best", list_models(tmp_path / "a1").best.id):
         with pytest.raises(ConfigError, match="picked by this node's private test data"):
             restore(tmp_path / "a1", choice)
+
+
+@virtual
+async def test_kept_models_respect_the_disks_wear_and_still_save_the_shared_one(swarm, tmp_path):
+    rare = {"checkpoint_bytes_per_day": 1.0, "checkpoint_every_s": 0.5}
+    for name in ("a1", "b2"):
+        start(swarm, tmp_path, name, learner(), **rare)
+    seen = set()
+    for _ in range(40):
+        await asyncio.sleep(0.25)
+        seen |= {model.id for model in list_models(tmp_path / "a1").models}
+    assert 0 < len(seen) <= 7
+    age = swarm.nodes["a1"].state.age
+    await swarm.stop("b2")
+    await asyncio.sleep(2)
+    assert list_models(tmp_path / "a1").shared.provenance.age > 0.9 * age
