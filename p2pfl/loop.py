@@ -429,6 +429,9 @@ class Swarm:
         finally:
             del _joined[self._identity]
             self._thread.stop()
+        is_latest = sync and self._shown is None and not self._learner.has_steps
+        if is_latest and self._state.mixes:  # exchanges have gone on until the node stopped
+            self._weights.write(self._state.x)
 
     def __enter__(self) -> Swarm:
         return self

@@ -202,6 +202,21 @@ def test_a_loop_that_goes_on_alone_ends_with_the_shared_model(join, tmp_path, ca
     assert choose_model(tmp_path / "a", "latest").saved.weights[0] == pytest.approx(24, abs=1)
 
 
+def test_the_final_model_has_what_was_mixed_in_while_the_node_stopped(join, tmp_path, monkeypatch):
+    model = Counter()
+    swarm = join("a", model)
+    stop = swarm._thread.stop
+
+    def mix_and_stop():
+        swarm._state.x += 5
+        swarm._state.mixes += 1
+        stop()
+
+    monkeypatch.setattr(swarm._thread, "stop", mix_and_stop)
+    swarm.close()
+    assert model.w.tolist() == choose_model(tmp_path / "a").saved.weights.tolist() == [5, 5]
+
+
 def fit_transformers(folder, callback, checkpoint=None, before_step=None, **options):
     import transformers
 
