@@ -14,7 +14,7 @@ IS_WHOLE = $(BIN)/python -c 'import pip, shlex, sys; at = sys.prefix; \
 	text = open(at + "/bin/activate").read(); \
 	sys.exit(at not in text and shlex.quote(at) not in text)' 2>/dev/null
 
-.PHONY: install demo test check format fuzz bench docs dist clean
+.PHONY: install demo test test-extended check format fuzz bench docs dist clean
 ifneq ($(wildcard $(STAMP) $(DEMO_STAMP)),)
 ifneq ($(shell $(IS_WHOLE) && echo whole),whole)
 .PHONY: $(STAMP) $(DEMO_STAMP)  # installed once, and broken since
@@ -64,6 +64,11 @@ test: install  ## all tests, three at a time as many wait; those with real proce
 		echo "$(BIN)/pytest -n 3 --ignore=tests/integration && $(BIN)/pytest -n 3 tests/integration"; \
 		$(BIN)/pytest -n 3 --dist worksteal --ignore=tests/integration && \
 			$(BIN)/pytest -n 3 --dist worksteal tests/integration; fi
+
+test-extended: install  ## before a release, about an hour: all scenarios, JAX, Keras, pretrained models
+	@$(PIP_INSTALL) -c constraints.txt -e '.[frameworks]'
+	$(BIN)/pytest -n 2 tests/extended
+	$(BIN)/python benchmarks/result.py
 
 check: install  ## format, lint, import rules, security, types
 	$(BIN)/ruff format --check .

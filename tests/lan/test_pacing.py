@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from contextlib import AsyncExitStack
 
@@ -14,7 +15,7 @@ from p2pfl.node.throttle import THROTTLED
 from p2pfl.ports import Checkpoint
 from tests.lan.live import running
 from tests.lan.transport.test_http import come_true
-from tests.node.swarm import Memory, Quadratic
+from tests.node.swarm import Memory, Quadratic, virtual
 
 SIZE, RATE, MOVED = 1_000_000, 1e6, 12e6
 QUICK = {
@@ -53,10 +54,21 @@ async def test_a_model_of_4_mb_takes_1_mb_a_second_and_arrives_whole() -> None:
         assert np.abs(mass - np.sum(given, axis=0, dtype=np.float64)).max() < 1e-5
         # with the socket buffers drained, the other end has counted the same, plus the requests
         # that it had written before it got Busy
-        in_vain = sum(e.outcome == "busy" for e in journals[1].of(Exchanged))
-        assert in_vain <= 3
+        in_vain = sum(e.outcome != "flow" for e in journals[1].of(Exchanged))
         assert _moved(free) <= 1.1 * RATE * (time.monotonic() - began) + in_vain * 4 * SIZE
-    for journal in journals:
+
+
+@virtual
+async def test_a_paced_model_causes_no_timeout_no_suspicion_and_few_requests_in_vain(swarm):
+    rng = np.random.default_rng(1)
+    for name, throttle in (("a1", {"rate_bytes_per_s": RATE}), ("b2", {})):
+        model = rng.standard_normal(SIZE).astype(np.float32)
+        swarm.start_averaging(name, model, **QUICK, throttle=throttle)
+    bounded = swarm.nodes["a1"]
+    await asyncio.sleep(2 * MOVED / RATE)
+    assert bounded.state.mixes
+    assert sum(e.outcome == "busy" for e in swarm.memories["b2"].of(Exchanged)) <= 3
+    for journal in swarm.memories.values():
         outcomes = {e.outcome for e in journal.events if isinstance(e, Exchanged)}
         assert outcomes <= {"flow", "busy"}
         assert {e.kind for e in journal.events if isinstance(e, Fault | Notice)} <= {THROTTLED}

@@ -94,12 +94,12 @@ def test_poisoning_changes_only_the_data_of_byzantine_nodes() -> None:
 
 
 def test_the_success_of_a_backdoor_is_measured_and_can_be_bounded() -> None:
-    spec = scenario({"expect": {"backdoor_success": "<= 1"}}, attack="backdoor", who=2, strength=1)
-    trace = simulate(spec)
-    found = figures(trace)
-    assert found["backdoor_success"] is not None
-    assert 0 <= found["backdoor_success"] <= 1
-    assert passed(trace)
+    bounded = {"expect": {"backdoor_success": "<= 0.3"}, "duration": {"cycles": 20}}
+    trace = simulate(scenario(bounded, attack="backdoor", who=2, strength=1))
+    assert figures(trace)["backdoor_success"] > 0.5
+    assert not passed(trace)
+    defended = bounded | {"node": {"fault_model": "byzantine"}}
+    assert passed(simulate(scenario(defended, attack="backdoor", who=1, strength=1)))
     assert {"backdoor_success", "suspended"} <= set(series(trace))
     assert len(summary(trace, "")["hostile"]) == 2
 

@@ -1,8 +1,7 @@
 """The shipped scenarios hold what they expect: PROTOCOL section 7.7 among them.
 
 Most must reach their bounds in a shorter run here, with the numpy model of the same size, which
-converges sooner. `benchmarks/learning.py` and `benchmarks/simulator.py` run scenarios at full size
-and with more seeds.
+converges sooner. `make test-extended` runs all of them at full size.
 """
 
 from __future__ import annotations
@@ -46,8 +45,9 @@ OTHERS = {
 SHIPPED = sorted(path.stem for path in Path("scenarios").glob("*.toml"))
 
 
-def holds(name: str, *changes: str) -> None:
-    trace = simulate(load(name, [*changes, "measure.samples=30"]))
+def holds(name: str, *changes: str, samples: int | None = 30) -> None:
+    sampling = [f"measure.samples={samples}"] if samples else []
+    trace = simulate(load(name, [*changes, *sampling]))
     verdicts = check_expectations(trace)
     missed = [f"{v.name} {v.bound}: {v.value}" for v in verdicts if not v.held]
     assert verdicts

@@ -1,0 +1,111 @@
+"""Loops in JAX and in Keras, each with five of the ten digits, learn all ten together."""
+
+import os
+import time
+from itertools import count
+from typing import NamedTuple
+
+import numpy as np
+import pytest
+
+import p2pfl
+from p2pfl.learning.datasets import digits
+
+os.environ["KERAS_BACKEND"] = "jax"
+jax = pytest.importorskip("jax", reason="needs jax: pip install '.[frameworks]'")
+keras = pytest.importorskip("keras", reason="needs keras: pip install '.[frameworks]'")
+
+STEPS = 20
+DEADLINE_S = 240
+
+
+@pytest.fixture
+def swarms(tmp_path, request):
+    def start(first_weights):
+        found = []
+        for name in "ab":
+            peers = [swarm.address for swarm in found]
+            options = {"bind": "127.0.0.1", "mdns": False, "state_dir": tmp_path / name}
+            found.append(p2pfl.join("digits", first_weights, peers=peers, quiet=True, **options))
+            request.addfinalizer(found[-1].close)
+        return found
+
+    return start
+
+
+def batches(half, rng):
+    x, y = digits().train
+    rows = np.flatnonzero(y // 5 == half)
+    for _ in range(STEPS):
+        batch = rng.choice(rows, 16)
+        yield x[batch], y[batch]
+
+
+def until_learnt(cycle, accuracy):
+    deadline = time.monotonic() + DEADLINE_S
+    for done in count(1):
+        cycle()
+        if done % 10 == 0 and min(accuracy(0), accuracy(1)) > 0.9:
+            return
+        assert time.monotonic() < deadline, (accuracy(0), accuracy(1))
+
+
+class Linear(NamedTuple):
+    weight: np.ndarray
+    bias: np.ndarray
+
+
+@jax.jit
+def sgd_step(model, x, y):
+    def loss(model):
+        scores = jax.nn.log_softmax(x @ model.weight + model.bias)
+        return -(scores * jax.nn.one_hot(y, 10)).sum(axis=1).mean()
+
+    return jax.tree.map(lambda value, slope: value - 0.05 * slope, model, jax.grad(loss)(model))
+
+
+def test_two_jax_loops_learn_all_digits_and_keep_their_pytree(swarms):
+    models = [Linear(jax.numpy.zeros((64, 10)), jax.numpy.zeros(10))] * 2
+    nodes = swarms(models[0])
+    rng = np.random.default_rng(0)
+
+    def cycle():
+        for half, swarm in enumerate(nodes):
+            for x, y in batches(half, rng):
+                models[half] = sgd_step(models[half], x, y)
+            models[half] = swarm.mix(models[half], steps=STEPS)
+
+    def accuracy(half):
+        x, y = digits().test
+        mixed = nodes[half].sync()
+        return ((x @ mixed.weight + mixed.bias).argmax(axis=1) == y).mean()
+
+    until_learnt(cycle, accuracy)
+    assert isinstance(models[0], Linear)
+
+
+def test_two_keras_loops_learn_all_digits(swarms):
+    def build():
+        keras.utils.set_random_seed(0)
+        layers = [keras.layers.Dense(32, activation="relu"), keras.layers.Dense(10)]
+        model = keras.Sequential([keras.Input((64,)), *layers])
+        loss = keras.losses.SparseCategoricalCrossentropy(from_logits=True)
+        model.compile(keras.optimizers.SGD(0.05), loss)
+        return model
+
+    *models, tested = (build() for _ in range(3))
+    nodes = swarms(tested.weights)
+    rng = np.random.default_rng(0)
+
+    def cycle():
+        for half, (model, swarm) in enumerate(zip(models, nodes, strict=True)):
+            for x, y in batches(half, rng):
+                model.train_on_batch(x, y)
+            model.set_weights(swarm.mix(model.weights, steps=STEPS))
+
+    def accuracy(half):
+        x, y = digits().test
+        tested.set_weights(nodes[half].sync())
+        return (np.asarray(tested(x)).argmax(axis=1) == y).mean()
+
+    until_learnt(cycle, accuracy)
