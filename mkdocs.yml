@@ -12,39 +12,45 @@ exclude_docs: |
 
 nav:
   - Home: index.md
-  - Tutorial: tutorial.md
-  - Tables: tables.md
-  - Table files: table-files.md
-  - Your own model: your-model.md
-  - Real models: real-models.md
-  - The result of a swarm: results.md
-  - Across sites: across-sites.md
-  - Privacy: privacy.md
-  - Few bytes: few-bytes.md
-  - Understand the picture: picture.md
-  - Scenarios:
+  - First steps:
+      - Installation: install.md
+      - Tutorial: tutorial.md
+      - Upgrading: upgrading.md
+  - Training:
+      - Tables: tables.md
+      - Table formats: table-files.md
+      - Models and task files: models.md
+      - Your training loop: training-loop.md
+      - Non-IID data: optimizer.md
+      - Results and checkpoints: results.md
+  - Running nodes:
+      - Deployment: deployment.md
+      - Across sites: across-sites.md
+      - Monitoring: monitoring.md
+      - Troubleshooting: troubleshooting.md
+  - Protection:
+      - Keys and certificates: keys.md
+      - Differential privacy: privacy.md
+      - Byzantine robustness: robustness.md
+      - Threat model: security.md
+  - Experiments:
       - Scenarios: scenarios.md
-      - A churn experiment, step by step: churn-experiment.md
-      - The simulator: simulator.md
-      - Keys of a scenario: scenario-keys.md
-  - Robustness:
-      - Learning on skewed data: optimizer.md
-      - Hostile members: robustness.md
-      - Robust rules: robust-rules.md
-  - Security: security.md
-  - How it works:
-      - The equations, and their tests: equations.md
-      - The protocol: protocol.md
-  - Troubleshooting: troubleshooting.md
-  - Upgrading: upgrading.md
+      - Sweeps, replays and recordings: sweeps.md
+      - Simulator: simulator.md
+      - Benchmarks: benchmarks.md
   - Reference:
       - Configuration: configuration.md
+      - Scenario keys: scenario-keys.md
       - Command line: reference/cli.md
       - Python: reference/python.md
       - Learning in Python: reference/learning.md
       - Protocol in Python: reference/core.md
-  - Glossary: glossary.md
-  - Changelog: changelog.md
+      - Glossary: glossary.md
+      - Changelog: changelog.md
+  - Development:
+      - Protocol: protocol.md
+      - Extending: extending.md
+      - Contributing: contributing.md
 
 theme:
   name: material
@@ -94,6 +100,10 @@ plugins:
           inventories: []
           options:
             docstring_style: google
+            # one entry may describe several arguments ("x, y: ...")
+            docstring_options:
+              warn_unknown_params: false
+              warn_missing_types: false
             docstring_section_style: list
             members_order: source
             separate_signature: true

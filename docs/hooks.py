@@ -1,11 +1,11 @@
 """What the site's pages take from elsewhere while they are built, so that it cannot differ.
 
     <!-- include: SECURITY.md -->            a document of the repository, without its title
-    <!-- include: README.md#Glossary -->      one section of it, without its heading
     <!-- include: examples/a.py -->           a file, as code
     <!-- commands -->                         the --help of every command
 
 Links that lead out of docs/ (right in the repository) are led to the page that shows the same.
+Those to other files of the repository become plain text, because the site does not hold them.
 
 Rule of the file: what cannot be found ends the build.
 """
@@ -28,26 +28,27 @@ PAGES = {
     "README.md": "docs/index.md",
     "SECURITY.md": "docs/security.md",
     "CHANGELOG.md": "docs/changelog.md",
+    "CONTRIBUTING.md": "docs/contributing.md",
 }
 """Documents of the repository, and the pages that show them."""
 
-_INCLUDE = re.compile(r"^<!-- include: ([\w./-]+)(?:#([\w -]+))? -->$", re.M)
-_LINK = re.compile(r"(\]\()([^)#:\s]+)((?:#[^)\s]*)?\))")
+_INCLUDE = re.compile(r"^<!-- include: ([\w./-]+) -->$", re.M)
+_LINK = re.compile(r"\[(?P<text>[^][]*)\]\((?P<path>[^)#:\s]+)(?P<anchor>#[^)\s]*)?\)")
 
 
 def on_page_markdown(markdown: str, *, page: Any, **_: Any) -> str:
     """What mkdocs is given in place of a page's text."""
     here = f"docs/{page.file.src_uri}"
     text = _relinked(markdown, here, here)
-    text = _INCLUDE.sub(lambda found: included(found[1], found[2], here), text)
+    text = _INCLUDE.sub(lambda found: included(found[1], here), text)
     return text.replace("<!-- commands -->", "\n".join(helped()))
 
 
-def included(name: str, section: str | None, here: str) -> str:
-    """The file `name` of the repository, or a section of it, as the page `here` shows it.
+def included(name: str, here: str) -> str:
+    """The file `name` of the repository as the page `here` shows it.
 
     Raises:
-        PluginError: there is no such file or section.
+        PluginError: there is no such file.
     """
     try:
         text = (ROOT / name).read_text(encoding="utf-8")
@@ -55,30 +56,20 @@ def included(name: str, section: str | None, here: str) -> str:
         raise PluginError(f"{here} includes {name}: {error.strerror}") from None
     if not name.endswith(".md"):
         return f"```{name.rpartition('.')[2].replace('py', 'python')}\n{text.rstrip()}\n```"
-    return _relinked(part(text, section, f"{here} includes {name}"), name, here)
-
-
-def part(text: str, section: str | None, where: str) -> str:
-    """A document below its title, or what stands below one of its headings.
-
-    Raises:
-        PluginError: there is no such heading.
-    """
-    if section is None:
-        return re.sub(r"\A# .*\n", "", text)
-    found = re.search(rf"^## {re.escape(section)}\n(.*?)(?=^## |\Z)", text, re.M | re.S)
-    if found is None:
-        raise PluginError(f"{where}: it has no section '## {section}'")
-    return found[1]
+    below_title = re.sub(r"\A# .*\n", "", text)
+    return _relinked(below_title, name, here)
 
 
 def _relinked(text: str, origin: str, here: str) -> str:
     """The text of `origin` with links that are right on the page `here`."""
 
-    def right(found: re.Match[str]) -> str:
-        target = posixpath.normpath(posixpath.join(posixpath.dirname(origin), found[2]))
+    def right(link: re.Match[str]) -> str:
+        target = posixpath.normpath(posixpath.join(posixpath.dirname(origin), link["path"]))
         target = PAGES.get(target, target)
-        return found[1] + posixpath.relpath(target, posixpath.dirname(here)) + found[3]
+        if not target.startswith("docs/") and (ROOT / target).exists():
+            return link["text"] if target in link["text"] else f"{link['text']} (`{target}`)"
+        path = posixpath.relpath(target, posixpath.dirname(here))
+        return f"[{link['text']}]({path}{link['anchor'] or ''})"
 
     return _LINK.sub(right, text)
 

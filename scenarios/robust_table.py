@@ -1,4 +1,4 @@
-"""The table of docs/robustness.md: every rule against every attack, with and without churn.
+"""The table of docs/benchmarks.md: every rule against every attack, with and without churn.
 
     python scenarios/robust_table.py                 three seeds for four rows, one for the others
     python scenarios/robust_table.py --seeds 3       three for every row; finished runs are kept
@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 BASE = Path(__file__).with_name("adversary-none.toml")
-PAGE = Path(__file__).parent.parent / "docs" / "robustness.md"
+PAGE = Path(__file__).parent.parent / "docs" / "benchmarks.md"
 FOLDER = Path("sweeps", "robust-table")
 BEGIN, END = "<!-- table: scenarios/robust_table.py -->", "<!-- end of table -->"
 

@@ -40,7 +40,7 @@ from p2pfl.cli.topology import resolve_rule
 from p2pfl.errors import P2pflError
 from p2pfl.scenario.load import load
 from p2pfl.scenario.sweep import plan_sweep
-from tests.docs.plan import BEFORE, CODES, ELSEWHERE, PARSED, SHORT, matching
+from tests.docs.plan import ELSEWHERE, PARSED, SHORT, matching
 from tests.docs.reading import ROOT, Cell, Command, Listing, Step
 from tests.integration.netns import Lan
 
@@ -56,7 +56,7 @@ STANDARD, STANDARD_PORT = f"{ADDRESSES[0]}:4000", "--port 4000"
 QUERIES = ("peers", "status", "doctor", "page")
 RUNNING = ("node", "watch")
 """Commands that need a network: those that end by themselves, and those that run until Ctrl-C."""
-READING = ("export", "record")
+READING = ("export", "predict", "record")
 """Commands that read a node's state directory."""
 
 _CRASH_OR_WARNING = re.compile(r"Traceback|Exception ignored|Warning: ")
@@ -240,8 +240,6 @@ class Session:
     # --- kinds of steps --------------------------------------------------------------------------
 
     def _cell(self, cell: Cell) -> None:
-        if "__builtins__" not in self.cells:
-            exec(BEFORE.get(self._document, ""), self.cells)
         out = io.StringIO()
         with contextlib.redirect_stdout(out):
             exec(compile(cell.code, f"{self._document}:{cell.line}", "exec"), self.cells)
@@ -296,15 +294,13 @@ class Session:
         if short:
             assert code in (0, 1), f"{command}: exit code {code}\n{self.printed}"
             return
-        expected = CODES[wanted] if (wanted := matching(text, CODES)) else 0
-        assert code == expected, f"{command}: exit code {code}\n{self.printed}"
+        assert code == 0, f"{command}: exit code {code}\n{self.printed}"
         assert_printed(command, command.shown, self.printed)
 
     # --- on the laptops --------------------------------------------------------------------------
 
     def _query(self, command: Command, text: str) -> None:
         """Repeat a command until it prints the documented output."""
-        expected = CODES[wanted] if (wanted := matching(text, CODES)) else 0
         host, until = self._host(command), time.monotonic() + TIMEOUT_S
         while True:
             done = self._popen(host, text, subprocess.PIPE, subprocess.STDOUT)
@@ -312,7 +308,7 @@ class Session:
             self.printed = self._relative_paths(out.decode())
             assert not _CRASH_OR_WARNING.search(self.printed), f"{command}:\n{self.printed}"
             lost = missing_lines(command.shown or (), self.printed)
-            if done.returncode == expected and not lost:
+            if done.returncode == 0 and not lost:
                 return
             if time.monotonic() > until:
                 raise AssertionError(

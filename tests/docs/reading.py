@@ -4,8 +4,9 @@
     ```sh              commands, one a line; a comment may say on which device
     ```toml, python    a file, if its first line is "# name.toml" (", continued" appends to it);
                        Python without a name is a cell: it is run
+    ```py              a fragment of Python: never run
     ```text            output, formulas: never run; with title="Output" what the cell above prints
-        p2pfl ...      indented, as in the README: commands
+        p2pfl ...      indented: commands
 
 Rule of the file: it only reads.
 """
@@ -26,7 +27,7 @@ DOCUMENTS = tuple(
 PROGRAMS = ("p2pfl", "make", "python", "pip", "git", "sudo", "curl", "tensorboard", "prometheus")
 """What a command begins with, where nothing else says that it is one."""
 
-LANGUAGES = {"console", "sh", "toml", "python", "text", "json", "yaml"}
+LANGUAGES = {"console", "sh", "toml", "python", "py", "text", "json", "yaml"}
 OUTPUT = 'title="Output"'
 
 _NAMED = re.compile(r"# ([\w-]+\.\w+)(, continued)?\n")

@@ -13,8 +13,7 @@ import click
 import pytest
 
 from p2pfl.errors import P2pflError
-from tests.docs.claims import CLAIMS
-from tests.docs.plan import CODES, ELSEWHERE, PARSED, SHORT, STOP_NODES_AFTER, matching
+from tests.docs.plan import ELSEWHERE, PARSED, SHORT
 from tests.docs.playing import (
     Session,
     find_command,
@@ -37,7 +36,8 @@ from tests.docs.reading import (
 )
 from tests.integration.netns import missing
 
-RUNNABLE = [document for document in DOCUMENTS if steps(document)]
+RUNNABLE = [name for name in DOCUMENTS if steps(name) and name != "docs/extending.md"]
+"""`test_extending.py` runs that page, and removes what it registers."""
 
 
 @pytest.mark.parametrize("document", RUNNABLE)
@@ -52,11 +52,9 @@ def test_a_documents_commands_run_and_print_the_documented_output(
     with Session(document, tmp_path, monkeypatch) as session:
         for step in steps(document):
             session.play(step)
-            if step in needing and (step == needing[-1] or matching(step.text, STOP_NODES_AFTER)):
+            if needing and step == needing[-1]:
                 session.end()  # the nodes would only slow down what follows
         session.end()
-        if document in CLAIMS:
-            CLAIMS[document](session.cells)
 
 
 def needs_network(command: Command) -> bool:
@@ -74,17 +72,17 @@ def test_a_command_that_needs_a_network_parses_without_one(command: Command) -> 
 
 def test_there_are_commands_in_every_kind_of_block() -> None:
     assert {"README.md", "docs/tutorial.md", "docs/scenarios.md"} <= set(RUNNABLE)
-    assert len(commands()) > 60
+    assert {command.shown is None for command in commands()} == {True, False}
 
 
-@pytest.mark.parametrize("table", [ELSEWHERE, PARSED, SHORT, CODES, STOP_NODES_AFTER])
+@pytest.mark.parametrize("table", [ELSEWHERE, PARSED, SHORT])
 def test_every_pattern_of_the_plan_matches_a_documented_command(table: dict[str, object]) -> None:
     shown = [text for command in commands() for text in command.text.split(" && ")]
     unused = [pattern for pattern in table if not any(re.match(pattern, text) for text in shown)]
     assert not unused
 
 
-@pytest.mark.parametrize("document", [name for name in DOCUMENTS if name != "README.md"])
+@pytest.mark.parametrize("document", DOCUMENTS)
 def test_every_code_block_has_a_language_and_hides_no_command(document: str) -> None:
     for block in blocks((ROOT / document).read_text(encoding="utf-8")):
         where = f"{document}:{block.line}"

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
+import ast
 import re
 import runpy
-import subprocess
-import sys
 
 import pytest
 from pydantic import BaseModel
@@ -18,8 +17,9 @@ GENERATED = runpy.run_path(str(ROOT / "docs" / "generate.py"))
 
 
 def test_generated_pages_are_up_to_date() -> None:
-    done = subprocess.run([sys.executable, ROOT / "docs" / "generate.py", "--check"], check=False)
-    assert done.returncode == 0, "run: python docs/generate.py"
+    for name, make in (("configuration.md", "page"), ("scenario-keys.md", "scenario_page")):
+        written = (ROOT / "docs" / name).read_text(encoding="utf-8")
+        assert written == GENERATED[make](), "run: python docs/generate.py"
 
 
 def test_the_page_on_configuration_names_every_key_with_a_description() -> None:
@@ -56,18 +56,38 @@ def test_every_figure_that_can_be_expected_is_explained() -> None:
 
 @pytest.mark.parametrize(
     "document",
-    [*DOCUMENTS, "CONTRIBUTING.md", "SECURITY.md"],
+    [*DOCUMENTS, "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"],
 )
 def test_files_that_a_document_names_exist(document: str) -> None:
     text = (ROOT / document).read_text(encoding="utf-8")
     linked = re.findall(r"\]\(([^)#:]+)\)", text)
     code = re.findall(
-        r"`((?:core|node|lan|dashboard|learning|sim)/\w+\.py|(?:tests|docs|examples)/[\w/]+\.\w+)",
+        r"`((?:core|node|lan|dashboard|learning|sim)/(?!test_)\w+\.py|(?:tests|docs|examples)/[\w/]+\.\w+)",
         text,
     )
     for name in [*linked, *code]:
         places = [ROOT / name, ROOT / "p2pfl" / name, (ROOT / document).parent / name]
         assert any(place.exists() for place in places), f"{document} names {name}"
+
+
+@pytest.mark.parametrize("document", DOCUMENTS)
+def test_tests_that_a_document_names_exist(document: str) -> None:
+    text = (ROOT / document).read_text(encoding="utf-8")
+    for path, name in re.findall(r"`(tests/[\w/]+\.py)::(\w+)`", text):
+        tree = ast.parse((ROOT / path).read_text(encoding="utf-8"))
+        kinds = (ast.FunctionDef, ast.AsyncFunctionDef)
+        defined = {node.name for node in ast.walk(tree) if isinstance(node, kinds)}
+        assert name in defined, f"{document} names {name}, which is not in {path}"
+
+
+def test_every_defence_names_tests_that_exist() -> None:
+    section = (ROOT / "SECURITY.md").read_text(encoding="utf-8").split("\n## ")[1]
+    _header, _rule, *rows = (line for line in section.splitlines() if line.startswith("|"))
+    assert rows
+    for row in rows:
+        named = re.findall(r"`(.+?)`", row.split(" | ")[-1])
+        assert named, row
+        assert [name for name in named if not (ROOT / "tests" / name).exists()] == []
 
 
 def test_sections_that_the_code_cites_exist() -> None:

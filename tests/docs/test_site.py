@@ -49,7 +49,8 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The site, built where there is no network, if this machine can take it away."""
     folder = tmp_path_factory.mktemp("site")
     alone = ["unshare", "--net"] if missing() is None else []
-    build = [sys.executable, "-m", "mkdocs", "build", "--strict", "--quiet", "--site-dir", folder]
+    # not --quiet, which hides warnings from --strict too
+    build = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", folder]
     done = subprocess.run(
         [*alone, *build],
         cwd=ROOT,
@@ -58,7 +59,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
         text=True,
     )
     assert done.returncode == 0, done.stderr
-    assert not done.stderr.strip(), done.stderr
+    assert "WARNING" not in done.stderr, done.stderr
     return folder
 
 
@@ -113,8 +114,8 @@ def test_included_files_are_complete(site: Path) -> None:
     security = _text(site / "security.html")
     for heading in re.findall(r"^## (.*)$", (ROOT / "SECURITY.md").read_text("utf-8"), re.M):
         assert heading in security
-    assert "unreleased" in _text(site / "changelog.html")
-    assert "consensus distance" in _text(site / "glossary.html")
+    assert "0.1.0" in _text(site / "changelog.html")
+    assert "make demo" in _text(site / "index.html")
     summary = start_node.__doc__.splitlines()[0].replace("`", "")
     assert summary in _text(site / "reference/python.html")
 
@@ -124,8 +125,6 @@ def test_a_missing_include_fails_the_build() -> None:
 
     with pytest.raises(PluginError, match=r"docs/some\.md includes NOWHERE\.md: No such file"):
         on_page_markdown("<!-- include: NOWHERE.md -->", "some.md")
-    with pytest.raises(PluginError, match="no section '## Nothing'"):
-        on_page_markdown("<!-- include: README.md#Nothing -->", "some.md")
 
 
 def test_links_to_repository_files_lead_to_their_pages() -> None:
@@ -134,6 +133,11 @@ def test_links_to_repository_files_lead_to_their_pages() -> None:
     assert made == (
         "[a](../security.md#what) [b](../protocol.md) [c](https://example.org/x) [d](#here)"
     )
+
+
+def test_a_link_to_a_file_that_the_site_lacks_names_the_file() -> None:
+    made = on_page_markdown("[the licence](../LICENSE), [gone](../GONE.md)", "some.md")
+    assert made == "the licence (`LICENSE`), [gone](../GONE.md)"
 
 
 @pytest.mark.skipif(not CHROMIUM.exists(), reason=f"no {CHROMIUM}: install chromium")

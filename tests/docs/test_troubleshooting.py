@@ -15,7 +15,7 @@ from p2pfl.lan.transport.status_request import OUTCOME_TEXTS
 from tests.docs.reading import ROOT
 
 PAGE = (ROOT / "docs/troubleshooting.md").read_text(encoding="utf-8")
-FINDINGS = PAGE.split("## What it may find")[1].split("## Symptoms")[0]
+FINDINGS = PAGE.split("## Findings of the doctor")[1].split("## Symptoms")[0]
 """What the doctor may find."""
 SYMPTOMS = PAGE.split("## Symptoms")[1].split("## Exit codes")[0]
 HOLE = "\0"

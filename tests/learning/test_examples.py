@@ -1,4 +1,4 @@
-"""Templates, examples and the learner that CONTRIBUTING.md shows learn as they are."""
+"""Templates, examples and the learner that docs/extending.md shows learn as they are."""
 
 import json
 import runpy
@@ -46,9 +46,9 @@ def learnt(path, steps=200):
 
 
 def test_each_task_learns_and_imports_only_what_it_uses(tmp_path):
-    template, own = tmp_path / "my_task.py", tmp_path / "sklearn_task.py"
+    template, own = tmp_path / "my_task.py", tmp_path / "logistic_task.py"
     write_template(template, "numpy")
-    shown = blocks((ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8"))
+    shown = blocks((ROOT / "docs/extending.md").read_text(encoding="utf-8"))
     (block,) = (one for one in shown if one.content.startswith(f"# {own.name}"))
     own.write_text(block.content)
     expected = {
@@ -56,7 +56,7 @@ def test_each_task_learns_and_imports_only_what_it_uses(tmp_path):
         "breast-cancer": ([], 4, []),
         str(EXAMPLES / "softmax_numpy.py"): (["malignant_found"], 4, []),
         str(template): (["wrong"], 4, []),
-        str(own): ([], 1, ["sklearn"]),
+        str(own): ([], 1, []),
         "digits": ([], 4, ["sklearn", "torch"]),
     }
     command = [sys.executable, "-B", "-c", LEARN, *expected]

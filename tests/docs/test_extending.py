@@ -1,4 +1,4 @@
-"""The examples in CONTRIBUTING.md work as written."""
+"""The examples in docs/extending.md work as written."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from tests.docs.reading import ROOT, Cell, blocks, steps
 from tests.node.swarm import Quadratic, Swarm, virtual
 from tests.sim.test_attacks import ran
 
+PAGE = "docs/extending.md"
 REGISTRIES: tuple[dict[str, Any], ...] = (
     aggregation.RULES,
     topology.RULES,
@@ -31,11 +32,11 @@ REGISTRIES: tuple[dict[str, Any], ...] = (
 @pytest.fixture(autouse=True)
 def _registered() -> Iterator[None]:
     """Run the examples, and forget them afterwards."""
-    text = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
+    text = (ROOT / PAGE).read_text(encoding="utf-8")
     before = [set(registry) for registry in REGISTRIES]
     for block in blocks(text):
         if block.language == "python" and not block.content.startswith("#"):
-            exec(compile(block.content, "CONTRIBUTING.md", "exec"), {})
+            exec(compile(block.content, PAGE, "exec"), {})
     yield
     for registry, known in zip(REGISTRIES, before, strict=True):
         for name in registry.keys() - known:
@@ -59,8 +60,8 @@ def test_the_topology_rule_is_symmetric_and_connected(n: int) -> None:
 
 
 def test_the_example_fault_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with Session("CONTRIBUTING.md", tmp_path, monkeypatch) as session:
-        for step in steps("CONTRIBUTING.md"):
+    with Session(PAGE, tmp_path, monkeypatch) as session:
+        for step in steps(PAGE):
             if not isinstance(step, Cell):
                 session.play(step)
     assert FAULTS["update"].until == "must"
