@@ -150,6 +150,7 @@ class SpecFollower:
             store.publish(SUMMARY, self._shared(summary).pack(), node.clock())
         except ConfigError as error:
             self._warn(f"{error}; only its names are, so --ignore some columns")
+            self._shares = False
             store.publish(SUMMARY, summary.withheld().pack(), node.clock())
 
     def _shared(self, summary: Summary) -> Summary:

@@ -27,7 +27,7 @@ from p2pfl.tables.limits import COLUMNS_MAX
 from p2pfl.tables.published import OFFER, TASK_LABEL, Published
 from p2pfl.tables.resuming import last_checkpoint
 from p2pfl.tables.spec import NumberSpec, Spec
-from p2pfl.tables.summary import CELL_ROWS, NumberSummary, Summary, summarize_column
+from p2pfl.tables.summary import CELL_ROWS, NumberSummary, Summary, summarize_columns
 from p2pfl.tables.table import Numbers, name_key
 
 
@@ -124,9 +124,7 @@ def _summarize(task: Task, shard: Shard | None, site: str) -> Summary:
     names: Sequence[str] = schema.columns
     if len(set(map(name_key, names))) != x.shape[1]:
         names = [f"x{place}" for place in range(x.shape[1])]
-    columns = tuple(
-        summarize_column(Numbers(name, values.astype(np.float64)))
-        for name, values in zip(names, x.T, strict=True)
-    )
+    values = x.T.astype(np.float64)
+    columns = summarize_columns([Numbers(*column) for column in zip(names, values, strict=True)])
     label = NumberSummary(kind="number", name=TASK_LABEL)
     return Summary(site=site, rows=len(x), label=label, columns=columns)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Annotated, Literal, NamedTuple, TypeAlias
 
 import numpy as np
@@ -28,6 +28,8 @@ LEVELS_MAX = 256
 
 _GROUPS = 64
 """Groups of about equal size; frequent values can double their number."""
+_GROUPS_IN_ALL = 16_384
+"""A wide table gets fewer for each column, or its summary could not be published."""
 
 
 class Group(NamedTuple):
@@ -168,14 +170,20 @@ def summarize(table: Table, site: str = "", negative: Sequence[str] = ()) -> Sum
         site=site,
         rows=table.rows,
         label=label,
-        columns=tuple(map(summarize_column, table.features.values())),
+        columns=summarize_columns(table.features.values()),
         left_out=tuple(table.left_out)[:COLUMNS_MAX],
         negative=tuple(negative),
     )
 
 
-def summarize_column(column: Column) -> ColumnSummary:
-    """Summarize one column."""
+def summarize_columns(columns: Collection[Column]) -> tuple[ColumnSummary, ...]:
+    """Summarize the features of a table."""
+    groups = min(_GROUPS, _GROUPS_IN_ALL // max(len(columns), 1))
+    return tuple(summarize_column(column, groups) for column in columns)
+
+
+def summarize_column(column: Column, groups: int = _GROUPS) -> ColumnSummary:
+    """Summarize one column; a numeric one in about so many groups."""
     missing = int(column.is_missing.sum())
     if isinstance(column, Categories):
         counts = column.counts
@@ -191,7 +199,7 @@ def summarize_column(column: Column) -> ColumnSummary:
         kind=column.kind,
         name=column.name,
         missing=missing,
-        groups=tuple(_groups(values)),
+        groups=tuple(_groups(values, groups)),
         squares=float(values.var() * len(values)),
     )
 
@@ -226,10 +234,10 @@ def merge_categories(columns: Sequence[CategorySummary]) -> CategorySummary:
     )
 
 
-def _groups(values: NDArray[np.float64]) -> Iterator[Group]:
+def _groups(values: NDArray[np.float64], count: int) -> Iterator[Group]:
     """Cut sorted values into groups; equal values stay together, a frequent one stands alone."""
     ties = np.diff(np.flatnonzero(np.r_[True, values[1:] != values[:-1], True]))
-    size = max(CELL_ROWS, math.ceil(np.minimum(ties, len(values) / _GROUPS).sum() / _GROUPS))
+    size = max(CELL_ROWS, math.ceil(np.minimum(ties, len(values) / count).sum() / count))
     start = 0
     while start < len(values):
         last = values[min(start + size, len(values)) - 1]

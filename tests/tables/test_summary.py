@@ -8,7 +8,14 @@ from hypothesis import strategies as st
 
 from p2pfl.errors import WireError
 from p2pfl.tables.fitting import fit_spec
-from p2pfl.tables.summary import CELL_ROWS, Summary, merge_numbers, summarize, summarize_column
+from p2pfl.tables.summary import (
+    CELL_ROWS,
+    Summary,
+    merge_numbers,
+    summarize,
+    summarize_column,
+    summarize_columns,
+)
 from p2pfl.tables.table import Numbers, Table
 from tests.tables.made_up import patients, site
 
@@ -37,6 +44,12 @@ def test_merged_summaries_give_the_exact_mean_and_deviation_and_close_quantiles(
     shares = [0.1, 0.5, 0.9]
     ranks = [(pooled < value).mean() for value in merged.quantiles(shares)]
     assert ranks == pytest.approx(shares, abs=0.02)
+
+
+def test_a_wide_table_is_summarized_in_fewer_groups():
+    values = np.random.default_rng(0).normal(size=1000)
+    columns = summarize_columns([Numbers(f"x{at}", values) for at in range(512)])
+    assert {len(column.groups) for column in columns} == {31}
 
 
 def test_a_rare_level_is_not_published_and_a_site_can_withhold_all_figures():
