@@ -32,7 +32,6 @@ OPTIONS = "table options"
 """The JSON entry of a checkpoint with all options of the table; it is not exported."""
 
 RATE = 0.06
-PRIVATE_RATE = 0.5
 BATCH_ROWS = 64
 CLASS_PRIOR = 20.0
 QUANTITY_PRIOR = 10.0
@@ -89,7 +88,7 @@ class TableLearner(Learner):
         self._swarm = swarm
         self._mechanism = mechanism
         self._rng = np.random.default_rng(seed)
-        self._rate = learning_rate or (PRIVATE_RATE if mechanism else RATE)
+        self._rate = learning_rate or (_private_rate(spec.rows) if mechanism else RATE)
         self._batch_rows = batch_size or BATCH_ROWS
         self._use(site.examples(spec))
 
@@ -194,6 +193,11 @@ class TableLearner(Learner):
             for name in names:
                 views[name][ramps] = 1 - min(shrink, _SHRINK_MAX)
         return kept
+
+
+def _private_rate(rows: int) -> float:
+    """The fewer the rows, the more of a private gradient is noise, and the shorter the steps."""
+    return min(max(0.004 * math.sqrt(rows), 0.1), 0.5)
 
 
 def _batches(examples: Examples, rows: NDArray[np.intp]) -> Iterator[tuple[Floats, Targets]]:
