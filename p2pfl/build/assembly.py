@@ -20,6 +20,7 @@ from p2pfl.build.preparation import Prepared
 from p2pfl.compat.checkpoints import upgrade_checkpoint
 from p2pfl.config import DeviceConfig
 from p2pfl.core.reply_cache import SEQS_PER_INCARNATION
+from p2pfl.dashboard.data import DataReport
 from p2pfl.dashboard.server import DashboardServer
 from p2pfl.dashboard.state import DashboardState
 from p2pfl.errors import NetworkError
@@ -126,6 +127,8 @@ async def assemble(
         protected = protect(path, config, ready.access, ready.budget)
         if ready.budget is not None:
             ready.budget.record_start(learner.layout.facts, protected.history)
+            if ready.analyst is not None:
+                ready.analyst.release(ready.budget)
         with suppress(OSError), atomic_write(path / _PORT_FILE, private=True) as file:
             file.write(f"{transport.port}\n".encode())
         seeds = partial(advertising.seed_addresses, transport.listening, config)
@@ -195,6 +198,9 @@ async def assemble(
         node.documents.store.restore(load_documents(path))
         node.documents.is_active = True
         services["documents"] = partial(keep_documents, path, node.documents.store)
+        dashboard.data = DataReport(node)
+        if ready.analyst is not None:
+            services["analytics"] = partial(ready.analyst.run, node, path)
         services["exports"] = partial(state_files.serve_exports, path, node.prepare_export)
         if node.throttle.plan is not None:
             services["plan"] = partial(state_files.keep_plan, path, node.throttle.plan)

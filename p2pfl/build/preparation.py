@@ -38,6 +38,7 @@ from p2pfl.ports import Checkpoint, Learner
 from p2pfl.tables.reading import is_table
 
 if TYPE_CHECKING:
+    from p2pfl.analytics.analyst import Analyst
     from p2pfl.tables.scaled_task import ScaledTask
     from p2pfl.tables.task import TableTask
 
@@ -63,6 +64,7 @@ class Prepared:
         follower: replaces the node when the swarm agrees on another model.
         table: the task, if that is a table or is scaled like one.
         choose_start: returns what the node starts from in place of its checkpoint.
+        analyst: scores and checks a table beside its node.
     """
 
     config: DeviceConfig
@@ -77,6 +79,7 @@ class Prepared:
     follower: Follower | None = None
     table: TableTask | ScaledTask | None = None
     choose_start: Callable[[Checkpoint | None, KeptModels], Checkpoint | None] | None = None
+    analyst: Analyst | None = None
 
     def with_learner(self, learner: Learner) -> Prepared:
         """The same node with another model."""
@@ -129,6 +132,7 @@ def prepare(
     recipe, label = "", config.privacy.data
     table: TableTask | ScaledTask | None = None
     follower: Follower | None = None
+    analyst = None
     if config.no_data:
         from p2pfl import without_data
 
@@ -138,10 +142,12 @@ def prepare(
         follower = without_data.ModelFollower(config, _likely_state_path(config), invitation)
         make_learner = follower.first_learner
     elif make_learner is None and is_table(config.task):
+        from p2pfl.analytics.analyst import Analyst
         from p2pfl.tables.task import TableTask
 
         table = TableTask(config, seed, _likely_state_path(config))
         config = table.config
+        analyst = Analyst(table, config)
         label = label or Path(config.task).name
     elif config.table != TableConfig():
         option = min(config.table.model_fields_set).replace("_", "-")
@@ -184,9 +190,10 @@ def prepare(
     for warning in mechanism.warnings() if mechanism else ():
         log.warning("privacy: %s", warning)
     learner = _slowed(learner, config)
-    return Prepared(
+    ready = Prepared(
         config, learner, seed, announcement, ours, denied, chosen, recipe, budget, follower, table
     )
+    return replace(ready, analyst=analyst)
 
 
 def _slowed(learner: Learner, config: DeviceConfig) -> Learner:

@@ -51,6 +51,7 @@ _COMMANDS = {
     "restore": ("p2pfl.cli.models", "Continue the swarm from a kept model."),
     "samples": ("p2pfl.cli.tables", "Write sample tables for a first try."),
     "spec": ("p2pfl.cli.tables", "Write a file that pins how a table's columns are encoded."),
+    "stats": ("p2pfl.cli.stats", "Show all sites' data, and whether the swarm beats each alone."),
     "predict": ("p2pfl.cli.tables", "Apply the model of a table to new rows."),
     "export": ("p2pfl.cli.files", "Save a node's trained model for use elsewhere."),
     "completion": ("p2pfl.cli.completion", "Print the Tab completion script for a shell."),

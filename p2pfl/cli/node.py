@@ -270,6 +270,8 @@ async def _print_progress(started: RunningNode, ready: Prepared) -> None:
         if found is not None:  # a private node tells only its terminal
             status |= {"accuracy": found.accuracy, "test": format_metrics(found)}
         _report(_progress(status))
+        for line in ready.analyst.news() if ready.analyst else ():
+            _report(f"  {line}")
         if status["plan_left"] is not None:
             _report(f"  data plan: {size_text(status['plan_left'])} left")
         if status["state"] == "downloading":

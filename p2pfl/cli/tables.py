@@ -186,6 +186,7 @@ def samples(folder: Path, overwrite: bool, as_json: bool, quiet: bool) -> None:
             echo(f"  p2pfl node {table} --label {LABEL} --swarm clinics {where}")
         model = _quoted(folder / CLINICS[0])
         echo("Half a minute later:")
+        echo("  p2pfl stats --swarm clinics")
         echo(f"  p2pfl predict {model} {_quoted(folder / NEW_PATIENTS)} --out predictions.csv")
 
 

@@ -25,14 +25,14 @@ from http import HTTPStatus
 import aiohttp
 from aiohttp import hdrs, web
 
-from p2pfl.dashboard.server import EVENTS, HEADERS, INDEX, METRICS, asset, error_response
+from p2pfl.dashboard.server import DATA_VIEW, EVENTS, HEADERS, INDEX, METRICS, asset, error_response
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.transport.browsers import refusal
 from p2pfl.lan.transport.listener import abort, listen
 from p2pfl.lan.transport.status_request import session
 
 _JSON = "application/json"
-_CONTENT_TYPES = {"view": _JSON, "status": _JSON, "live": EVENTS, "metrics": METRICS}
+_CONTENT_TYPES = {"view": _JSON, "data": _JSON, "status": _JSON, "live": EVENTS, "metrics": METRICS}
 """The content type that is forced on each relayed endpoint."""
 _SECRET_BYTES = 16
 _CONNECT_S, _WRITE_TIMEOUT_S = 5.0, 10.0
@@ -77,8 +77,9 @@ class Proxy:
         app = web.Application(client_max_size=0, middlewares=[self._guard])
         app.router.add_get("/once/{token}", self._redirect, allow_head=False)
         app.router.add_get("/{secret}/{address}/", self._file)
+        app.router.add_get("/{secret}/{address}/data", self._data_view)
         app.router.add_get("/{secret}/{address}/assets/{name}", self._file)
-        endpoints = "{path:v1/(?:view|status|live)|metrics}"
+        endpoints = "{path:v1/(?:view|data|status|live)|metrics}"
         app.router.add_get(f"/{{secret}}/{{address}}/{endpoints}", self._relay)
         runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.2)
         async with session(self._credentials, _CONNECT_S) as self._client:
@@ -114,6 +115,9 @@ class Proxy:
 
     async def _file(self, request: web.Request) -> web.StreamResponse:
         return asset(request, request.match_info.get("name", INDEX))
+
+    async def _data_view(self, request: web.Request) -> web.StreamResponse:
+        return asset(request, DATA_VIEW)
 
     async def _relay(self, request: web.Request) -> web.StreamResponse:
         """Stream the node's response to the browser."""

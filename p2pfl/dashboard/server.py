@@ -1,9 +1,11 @@
 """The dashboard's HTTP routes, served at the same port as the protocol.
 
     GET  /              the page
-    GET  /assets/NAME   its scripts, styles and icon
+    GET  /data          its Data view
+    GET  /assets/NAME   their scripts, styles and icon
     GET  /v1/view       everything that this node knows of the swarm, as JSON
     GET  /v1/live       the same, as it happens: server-sent events
+    GET  /v1/data       statistics, warnings and scores of the sites' tables, as JSON
     GET  /metrics       for Prometheus
 
 A stream begins with a whole view. Then one comes every second, the curves with new points only, and
@@ -13,7 +15,7 @@ https://html.spec.whatwg.org/multipage/server-sent-events.html
 In an open swarm any client may read them, except pages of other sites (see
 `lan.transport.browsers`). The Content Security Policy keeps the page from loading anything
 external. A swarm with a key requires a client certificate, so browsers go through `p2pfl page` (see
-`proxy`). `--no-page` removes only the first two routes.
+`proxy`). `--no-page` removes only the first three routes.
 
 All routes are read-only. A connection buffers about `_CHUNK_BYTES` at most, and
 `lan.transport.listener` disconnects clients that stop reading.
@@ -68,7 +70,7 @@ when the send buffer is full."""
 _RETRY = b"retry: 1000\n\n"
 _CHUNK_BYTES = 1 << 16
 
-INDEX = "index.html"
+INDEX, DATA_VIEW = "index.html", "data.html"
 _TYPES = {
     ".html": "text/html; charset=utf-8",
     ".css": "text/css; charset=utf-8",
@@ -113,6 +115,14 @@ class DashboardServer:
         async def view(request: web.Request) -> web.StreamResponse:
             return await _respond(request, state.json()[0], "application/json")
 
+        async def data(request: web.Request) -> web.StreamResponse:
+            if state.data is None:
+                return error_response(HTTPStatus.SERVICE_UNAVAILABLE, "the node is starting")
+            return await _respond(request, await state.data.json(), "application/json")
+
+        async def data_view(request: web.Request) -> web.StreamResponse:
+            return asset(request, DATA_VIEW)
+
         async def scrape(request: web.Request) -> web.StreamResponse:
             render = metrics()
             return await _respond(request, render(), METRICS)
@@ -122,9 +132,11 @@ class DashboardServer:
 
         app.router.add_get("/v1/view", self._guard(view))
         app.router.add_get("/v1/live", self._guard(self._live), allow_head=False)
+        app.router.add_get("/v1/data", self._guard(data))
         app.router.add_get("/metrics", self._guard(scrape))
         if self._is_shown:
             app.router.add_get("/", self._guard(page))
+            app.router.add_get("/data", self._guard(data_view))
             app.router.add_get("/assets/{name}", self._guard(page))
 
         async def end(_: web.Application) -> None:

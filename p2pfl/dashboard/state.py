@@ -36,6 +36,7 @@ from p2pfl.core.messages import Status
 from p2pfl.core.reachability import VIA
 from p2pfl.dashboard import wording
 from p2pfl.dashboard.curves import Curves
+from p2pfl.dashboard.data import DataReport
 from p2pfl.dashboard.view import LINK_S, listed, number, reports, view
 from p2pfl.lan.transport.cache import Cached
 from p2pfl.ports import Clock, Journal
@@ -106,6 +107,7 @@ class DashboardState:
     Attributes:
         journal: as given.
         status: returns the node's `/v1/status`; set by `DashboardServer.mount`.
+        data: the report on the sites' tables; set once there is a node.
         watchers: the open live streams, the newest last.
         nodes: how many are in the latest view.
     """
@@ -119,6 +121,7 @@ class DashboardState:
     ) -> None:
         self.journal = journal
         self.status: Callable[[], Mapping[str, Any]]
+        self.data: DataReport | None = None
         self.watchers: list[Watcher] = []
         self.nodes = 0
         self._wall, self._clock = wall, clock
@@ -236,6 +239,7 @@ class DashboardState:
             del self._exchanged_at[peer]
         data = view(status, now=now, started=self._started, exchanged_at=self._exchanged_at) | {
             "rates": self._rates(),
+            "has_tables": self.data is not None and self.data.has_sites,
             "merges": [wording.merge(at, event) for at, event in reversed(self._merges)],
             "timeline": list(reversed(self._timeline)),
         }

@@ -45,7 +45,7 @@ PRESENCE = ("not there yet", "up", "paused", "down")
 """Labels of the values of `Presence`."""
 _RATE_SHARE = 0.1
 """The traffic curve is a moving average over this share of the run."""
-_MODULES = "dom format swarm chart figures graph table panels live playback main"
+_MODULES = "dom format swarm chart figures graph table panels live playback theme main"
 """The script's modules in dependency order; they are concatenated, so names must not clash."""
 
 

@@ -86,7 +86,7 @@ class TableLearner(Learner):
         self.reload_every_s = None if mechanism else _RELOAD_S
         self._ramps = ramp_blocks(spec)
         self._swarm = swarm
-        self._mechanism = mechanism
+        self.mechanism = mechanism
         self._rng = np.random.default_rng(seed)
         self._rate = learning_rate or (_private_rate(spec.rows) if mechanism else RATE)
         self._batch_rows = batch_size or BATCH_ROWS
@@ -104,10 +104,10 @@ class TableLearner(Learner):
         """
         z = weights.copy()
         with np.errstate(all="ignore"):
-            if self._mechanism is None:
+            if self.mechanism is None:
                 losses = self._steps(z, steps, momentum)
             else:
-                losses = self._private_steps(z, steps, self._mechanism)
+                losses = self._private_steps(z, steps, self.mechanism)
         z[np.abs(z) < _TINY] = _TINY
         return checked_update(z - weights, losses, self._rate)
 
@@ -139,8 +139,8 @@ class TableLearner(Learner):
 
     def _use(self, examples: Examples) -> None:
         train = examples.train
-        if self._mechanism is not None:
-            self._mechanism.use((examples.hashes[train, None], examples.targets[train]))
+        if self.mechanism is not None:
+            self.mechanism.use((examples.hashes[train, None], examples.targets[train]))
         self.examples = examples
         self.samples = len(train)
         self._batches = Batches(len(train), self._batch_rows, self._rng)

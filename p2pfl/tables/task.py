@@ -140,21 +140,27 @@ class TableTask:
 
     def _shared(self, readers: str) -> str:
         if self.config.privacy.is_on:
+            spec = "the spec, without noise: epsilon does not cover figures in it from your rows"
+            if not self.config.table.share_stats:
+                return f"with {readers}: {spec}; no statistics"
             return (
-                f"the spec, with {readers}, and without noise: epsilon does not cover figures in "
-                "it that came from your rows"
+                f"with {readers}: {spec}; a noised histogram of each column, paid from the budget "
+                "once; --no-share-stats refuses"
             )
         if self._shares:
             return (
-                f"with {readers}: the names of columns and classes, the number of rows, and counts "
-                f"and means of groups of {CELL_ROWS} rows or more, which is no privacy guarantee; "
-                "--no-share-stats refuses"
+                f"with {readers}: the names of columns and classes, the number of rows, counts "
+                f"and means of groups of {CELL_ROWS} rows or more, each column's correlation with "
+                "the label, drift, and scores alone and in the swarm. That is no privacy "
+                "guarantee; --no-share-stats refuses"
             )
         if self.site.pinned is not None:
-            return f"the spec and the number of rows, with {readers}; no statistics"
+            return (
+                f"with {readers}: the spec, the number of rows and the model's score; no statistics"
+            )
         return (
-            f"the names of columns and classes and the number of rows, with {readers}; the model "
-            "needs the statistics of one other site, or --spec"
+            f"with {readers}: the names of columns and classes, the number of rows and the model's "
+            "score; the model needs the statistics of one other site, or --spec"
         )
 
 

@@ -111,7 +111,7 @@ def test_a_private_site_needs_a_pinned_spec_and_publishes_no_summary(tmp_path):
     output("spec", table, "--label", "state", "--ignore", "cost", "--out", tmp_path / "spec.toml")
     node = train(table, spec=tmp_path / "spec.toml", privacy=privacy)
     assert node.trainer.learner.budget.spent > 0
-    assert [document.name for document in node.documents.store] == ["spec"]
+    assert {document.name for document in node.documents.store} == {"spec", "findings"}
 
 
 @pytest.mark.parametrize("suffix", [".safetensors", ".npz"])

@@ -9,6 +9,7 @@ import { Panels } from "./panels.js";
 import { Playback } from "./playback.js";
 import { Swarm } from "./swarm.js";
 import { Table } from "./table.js";
+import { followTheme } from "./theme.js";
 
 const swarm = new Swarm();
 const [graph, panels] = [new Graph(swarm), new Panels(swarm)];
@@ -49,21 +50,7 @@ byId("timeline").addEventListener("click", (event) => {
 byId("window").addEventListener("change", draw);
 addEventListener("resize", draw);
 
-// Store and return the theme; localStorage throws if storage is disabled.
-function storedTheme(chosen) {
-  try {
-    if (chosen) localStorage.setItem("p2pfl-theme", chosen);
-    return localStorage.getItem("p2pfl-theme") ?? "auto";
-  } catch {
-    return chosen ?? "auto";
-  }
-}
-
-function applyTheme(chosen) {
-  byId("theme").value = document.documentElement.dataset.theme = storedTheme(chosen);
-}
-byId("theme").addEventListener("change", () => applyTheme(byId("theme").value));
-applyTheme();
+followTheme();
 
 const recorded = byId("recorded"); // only the report of a run has it
 if (recorded) playback = new Playback(JSON.parse(recorded.textContent), swarm, draw);
@@ -71,6 +58,7 @@ else {
   follow({
     view(view) {
       graph.light(swarm.take(view));
+      byId("views").hidden = !view.has_tables;
       draw();
     },
     merge(one) {

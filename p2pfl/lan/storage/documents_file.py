@@ -25,7 +25,8 @@ log = logging.getLogger(__name__)
 DOCUMENTS = "documents.msgpack"
 _FORMAT = "p2pfl-documents-1"
 _FIELDS = TypeAdapter(tuple[tuple[str, str, int, int, bytes, bytes, FiniteFloat], ...])
-_POLL_S, _PAUSE_S = 2.0, 60.0
+_POLL_S, _PAUSE_MAX_S = 1.0, 60.0
+_BYTES_PER_S = 20_000
 
 
 def load_documents(directory: Path) -> list[Document]:
@@ -45,7 +46,7 @@ def load_documents(directory: Path) -> list[Document]:
 
 
 async def keep_documents(directory: Path, store: DocumentStore) -> None:
-    """Save the documents after they have changed, once a minute at most, and when cancelled."""
+    """Save the documents after they have changed, large ones less often, and when cancelled."""
     saved = store.changes
     try:
         while True:
@@ -53,7 +54,8 @@ async def keep_documents(directory: Path, store: DocumentStore) -> None:
             if store.changes != saved:
                 saved = store.changes
                 await asyncio.to_thread(_save, directory, list(store))
-                await asyncio.sleep(_PAUSE_S)
+                size = sum(one.size for one in store)
+                await asyncio.sleep(min(size / _BYTES_PER_S, _PAUSE_MAX_S))
     finally:
         if store.changes != saved:
             _save(directory, list(store))

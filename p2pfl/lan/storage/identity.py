@@ -226,6 +226,21 @@ def _can_resume(path: Path, swarm: str, layout: Layout | None) -> bool:
     return True
 
 
+def swarm_of(path: Path) -> str:
+    """The swarm of a state directory.
+
+    Raises:
+        StateError: it is none, or cannot be read.
+    """
+    with _as_state_error(path):
+        stored = _read_identity(path)
+    if stored is None:
+        raise StateError(
+            f"{path} is not the state directory of a node; `p2pfl node` prints its own"
+        )
+    return stored.swarm
+
+
 def is_in_use(path: Path) -> bool:
     """Whether a node runs in a state directory.
 

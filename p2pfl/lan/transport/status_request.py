@@ -101,17 +101,17 @@ def session(credentials: Credentials | None, seconds: float) -> aiohttp.ClientSe
     )
 
 
-async def read_body(response: aiohttp.ClientResponse) -> bytes:
+async def read_body(response: aiohttp.ClientResponse, limit: int = STATUS_BYTES) -> bytes:
     """Read an untrusted response body.
 
     Raises:
-        ValueError: it exceeds `STATUS_BYTES`.
+        ValueError: it has more bytes than the limit.
     """
     body = bytearray()
     async for chunk in response.content.iter_chunked(1 << 16):
         body += chunk
-        if len(body) > STATUS_BYTES:
-            raise ValueError(f"more than {STATUS_BYTES:,} bytes, expected a status")
+        if len(body) > limit:
+            raise ValueError(f"more than {limit:,} bytes, expected a status")
     return bytes(body)
 
 

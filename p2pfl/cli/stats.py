@@ -1,0 +1,198 @@
+"""`p2pfl stats`: the report on all sites' tables, from any member or from its state directory."""
+
+from __future__ import annotations
+
+import difflib
+import json
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from p2pfl import system
+from p2pfl.cli.access import KEY_FIX, observer, observer_options
+from p2pfl.cli.completion import state_dirs
+from p2pfl.cli.options import json_option
+from p2pfl.cli.output import echo
+from p2pfl.errors import ConfigError, NetworkError, StateError
+
+if TYPE_CHECKING:
+    from p2pfl.analytics.report import Report
+    from p2pfl.lan.credentials.certificates import Credentials
+
+_TIMEOUT_S = 20.0
+_ASKED_MAX = 8
+_REPORT_BYTES_MAX = 64 << 20
+_NO_TABLES = "start a node with `p2pfl node TABLE --label COLUMN`, or wait until one has been heard"
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  p2pfl stats --swarm heart            from any node that mDNS finds
+  p2pfl stats 192.168.1.5:4000 --key-file swarm.key
+  p2pfl stats state --column chol      from a state directory, without a network
+"""
+)
+@click.argument(
+    "which", metavar="[ADDRESS|STATE_DIR|NAME]", required=False, shell_complete=state_dirs
+)
+@click.option("--swarm", metavar="NAME", help="The swarm; needed if mDNS finds several.")
+@click.option(
+    "--column", "columns", multiple=True, metavar="NAME", help="Show this column only (repeatable)."
+)
+@observer_options
+@json_option
+def stats(
+    which: str | None,
+    swarm: str | None,
+    columns: tuple[str, ...],
+    interfaces: tuple[str, ...],
+    as_json: bool,
+    **keys: str | None,
+) -> None:
+    """Show what all sites' tables look like, and whether the swarm beats training alone.
+
+    Any member has the figures of all sites. A site's own state directory also has the scores that
+    it does not publish.
+    """
+    from p2pfl.cli.stats_text import report_lines
+
+    if which is None and keys["cert"] is None and keys["state_dir"] is not None:
+        which = keys["state_dir"]
+    if which is not None and os.path.isdir(folder := os.path.expanduser(which)):  # noqa: PTH111
+        report = _saved_report(Path(folder))
+    else:
+        report = system.run(_ask(which, swarm, interfaces, observer(**keys)))
+    if swarm not in (None, report.swarm):
+        raise ConfigError(f"that node is of swarm '{report.swarm}', not '{swarm}'; omit --swarm")
+    if columns:
+        report = _only(report, columns)
+    if as_json:
+        echo(json.dumps(report.model_dump(mode="json")))
+        return
+    for line in report_lines(report):
+        echo(line)
+
+
+def _saved_report(folder: Path) -> Report:
+    """The report on the documents that a node has saved.
+
+    Raises:
+        StateError: it has none.
+    """
+    from p2pfl.analytics.own_findings import load_own, with_own
+    from p2pfl.analytics.report import make_report
+    from p2pfl.analytics.sites import SiteReader
+    from p2pfl.lan.storage.documents_file import load_documents
+    from p2pfl.lan.storage.identity import is_in_use, swarm_of
+
+    swarm = swarm_of(folder)
+    published = SiteReader().read(load_documents(folder))
+    if not published:
+        raise StateError(f"{folder} has no statistics of a table; {_NO_TABLES}")
+    own = load_own(folder)
+    sites = published if own is None else with_own(published, own.node, own.findings)
+    report = make_report(swarm, sites)
+    notes = []
+    if not is_in_use(folder):
+        notes.append("This node is not running; these figures are from when it stopped.")
+    if own is not None and not own.is_published:
+        notes.append("This site's own scores and drift are shown here, but not published.")
+    return report.model_copy(update={"notes": (*notes, *report.notes)})
+
+
+async def _ask(
+    which: str | None, swarm: str | None, interfaces: Sequence[str], credentials: Credentials | None
+) -> Report:
+    """The report of the first node that has one.
+
+    Raises:
+        ConfigError: the arguments name no node, or nodes of several swarms.
+        NetworkError: no node has one.
+    """
+    failures = []
+    for address in (await _addresses(which, swarm, interfaces, credentials))[:_ASKED_MAX]:
+        try:
+            return await _request(address, credentials)
+        except NetworkError as error:
+            failures.append(error)
+    raise failures[0]
+
+
+async def _addresses(
+    which: str | None, swarm: str | None, interfaces: Sequence[str], credentials: Credentials | None
+) -> list[str]:
+    from p2pfl.cli.resolve import address_of, discover
+
+    if which is not None and ":" in which:
+        return [address_of(which, credentials)]
+    if which is not None and ("/" in which or os.sep in which):
+        raise ConfigError(
+            f"'{which}' is neither a directory nor an address; give HOST:PORT, the state directory "
+            "of a node that was started on a table, or --swarm NAME"
+        )
+    seen = await discover(interfaces, credentials, swarm=swarm, name=which)
+    if len(swarms := sorted({one.swarm or "?" for one in seen})) > 1:
+        raise ConfigError(f"there are several swarms ({', '.join(swarms)}); give --swarm NAME")
+    return [one.addresses[0] for one in seen]
+
+
+async def _request(address: str, credentials: Credentials | None) -> Report:
+    """Fetch and validate one node's report.
+
+    Raises:
+        NetworkError: it gives none, or knows no site.
+    """
+    import aiohttp
+
+    from p2pfl.analytics.report import Report
+    from p2pfl.lan.transport.status_request import read_body, request_statuses, session
+
+    (reply,) = await request_statuses([address], credentials, _TIMEOUT_S / 4)
+    if reply.outcome == "keyed":
+        raise NetworkError(f"{reply}; give its key: {KEY_FIX}")
+    if reply.outcome != "node":
+        raise NetworkError(f"{reply}; give the address that a node prints, or its state directory")
+    url = f"{'http' if credentials is None else 'https'}://{address}/v1/data"
+    try:
+        async with (
+            session(credentials, _TIMEOUT_S) as client,
+            client.get(url, allow_redirects=False) as response,
+        ):
+            if response.status in (404, 405):
+                raise NetworkError(f"{address} runs a p2pfl without statistics; upgrade it")
+            response.raise_for_status()
+            report = Report.model_validate_json(await read_body(response, _REPORT_BYTES_MAX))
+    except (aiohttp.ClientError, OSError) as error:
+        why = str(error) or "it does not answer in time"
+        raise NetworkError(f"{address} gives no statistics: {why}; try another node") from None
+    except ValueError:
+        raise NetworkError(
+            f"the statistics of {address} cannot be read; upgrade p2pfl here, or ask another node"
+        ) from None
+    if not report.sites:
+        raise NetworkError(f"no site of swarm '{report.swarm}' has a table; {_NO_TABLES}")
+    return report
+
+
+def _only(report: Report, names: Sequence[str]) -> Report:
+    """The report with only these columns besides the label, and their warnings.
+
+    Raises:
+        ConfigError: it has no such column.
+    """
+    from p2pfl.tables.table import name_key
+
+    known = [name_key(column.name) for column in (report.label, *report.columns) if column]
+    keys = [*map(name_key, names)]
+    for name, key in zip(names, keys, strict=True):
+        if key not in known:
+            near = difflib.get_close_matches(key, known, n=1)
+            hint = f"did you mean '{near[0]}'?" if near else "omit --column to see them all"
+            raise ConfigError(f"no site has statistics of a column '{name}'; {hint}")
+    columns = tuple(one for one in report.columns if name_key(one.name) in keys)
+    warnings = tuple(one for one in report.warnings if name_key(one.column) in keys)
+    return report.model_copy(update={"columns": columns, "warnings": warnings})

@@ -1,0 +1,53 @@
+"""The report on the sites' tables that `/v1/data` serves; it holds published documents only."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from typing import TYPE_CHECKING
+
+from p2pfl.core.documents import Document
+from p2pfl.lan.transport.cache import TTL_FACTOR
+
+if TYPE_CHECKING:
+    from p2pfl.analytics.sites import SiteReader
+    from p2pfl.node import Node
+
+
+class DataReport:
+    """Makes a node's report on request, off the event loop, and again only after a change."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._reader: SiteReader | None = None
+        self._json = b""
+        self._made_from: tuple[int, set[str]] | None = None
+        self._fresh_until = 0.0
+        self._making = asyncio.Lock()
+
+    @property
+    def has_sites(self) -> bool:
+        """Whether some member has published anything."""
+        return len(self._node.documents.store) > 0
+
+    async def json(self) -> bytes:
+        """The `analytics.report.Report`."""
+        node = self._node
+        async with self._making:
+            live = {node.id, *node.members.live()}
+            sources = node.documents.store.changes, live
+            began = node.clock()
+            if sources != self._made_from and began >= self._fresh_until:
+                self._json = await asyncio.to_thread(self._make, list(node.documents.store), live)
+                self._made_from = sources
+                self._fresh_until = began + TTL_FACTOR * (node.clock() - began)
+        return self._json
+
+    def _make(self, documents: Collection[Document], live: Collection[str]) -> bytes:
+        # imported at the first request, because most swarms have no tables
+        from p2pfl.analytics.report import make_report
+        from p2pfl.analytics.sites import SiteReader
+
+        self._reader = self._reader or SiteReader()
+        report = make_report(self._node.config.swarm, self._reader.read(documents), live)
+        return report.model_dump_json().encode()
