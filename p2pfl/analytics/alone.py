@@ -15,6 +15,9 @@ from p2pfl.tables.fitting import fit_spec
 from p2pfl.tables.learner import TableLearner
 from p2pfl.tables.spec import Spec
 
+STEPS_MIN = 3000
+"""Before it is compared with the swarm."""
+
 
 class Alone:
     """A site's own model, for the rows and the label that a learner of the swarm has now.

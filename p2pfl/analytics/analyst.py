@@ -11,11 +11,11 @@ import logging
 import time
 from pathlib import Path
 
-from p2pfl.analytics.alone import Alone
+from p2pfl.analytics.alone import STEPS_MIN, Alone
 from p2pfl.analytics.checks import find_warnings
-from p2pfl.analytics.comparison import main_name, verdict_text
+from p2pfl.analytics.comparison import main_name, scores_text
 from p2pfl.analytics.drift import DriftWatch
-from p2pfl.analytics.findings import FINDINGS, Findings, Noised, Scores
+from p2pfl.analytics.findings import FINDINGS, Findings, Noised
 from p2pfl.analytics.label_profile import label_profile
 from p2pfl.analytics.noised import release_once
 from p2pfl.analytics.own_findings import Saved, load_own, save_own, with_own
@@ -35,8 +35,8 @@ log = logging.getLogger(__name__)
 _POLL_S = 1.0
 _PAUSE_MIN_S, _PAUSE_MAX_S = 3.0, 30.0
 _PAUSE_PER_UPTIME = 0.2
-_ALONE_STEPS_MIN, _ALONE_STEPS_MAX = 3000, 100_000
-"""Between these, the model alone takes as many steps as the node has, the least at a time."""
+_ALONE_STEPS_MAX = 100_000
+"""Up to these, the model alone takes as many steps as the node has, `STEPS_MIN` at a time."""
 _BLOCK_STEPS = 250
 _SITES_SHOWN = 6
 _WARNINGS_MAX = 20
@@ -150,8 +150,8 @@ class Analyst:
             alone = self._alone
             if alone is None or alone.examples is not learner.examples:
                 alone = self._alone = await asyncio.to_thread(Alone, learner, alone)
-            wanted = min(max(node.state.own_steps, _ALONE_STEPS_MIN), _ALONE_STEPS_MAX)
-            for _ in range(min(wanted - alone.steps, _ALONE_STEPS_MIN) // _BLOCK_STEPS):
+            wanted = min(max(node.state.own_steps, STEPS_MIN), _ALONE_STEPS_MAX)
+            for _ in range(min(wanted - alone.steps, STEPS_MIN) // _BLOCK_STEPS):
                 await asyncio.to_thread(alone.train, _BLOCK_STEPS)
             scores = await asyncio.to_thread(alone.score, node.state.x.copy())
         except (TaskError, LearnerError) as error:
@@ -159,7 +159,7 @@ class Analyst:
             return
         if scores is not None:
             self._update(scores=scores)
-            self._news["home"] = _home_line(scores)
+            self._news["home"] = scores_text(scores)
 
     def _review(self, me: str, documents: list[Document]) -> None:
         """Warn of this site's mistakes and of others' that harm it, and rank the sites."""
@@ -180,26 +180,6 @@ class Analyst:
         if count <= _WARNINGS_MAX:
             more = " (`p2pfl stats` lists further ones)" if count == _WARNINGS_MAX else ""
             log.warning("%s%s", text, more)
-
-
-def _home_line(scores: Scores) -> str:
-    assert scores.alone is not None
-    alone = scores.alone
-    swarm = scores.swarm
-    pairs = {
-        "AUC": (alone.auc, swarm.auc),
-        "precision": (alone.precision, swarm.precision),
-        "recall": (alone.recall, swarm.recall),
-        "R²": (alone.r2, swarm.r2),
-        "RMSE": (alone.rmse, swarm.rmse),
-    }
-    figures = [
-        f"{name} {first:g} / {second:g}"
-        for name, (first, second) in pairs.items()
-        if first is not None and second is not None
-    ]
-    known = f"{', '.join(figures)}; " if figures else ""
-    return f"alone / swarm on {scores.rows:,} held-out rows: {known}{verdict_text(scores)}"
 
 
 def _ranking_line(sites: list[KnownSite]) -> str:

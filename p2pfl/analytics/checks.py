@@ -25,6 +25,8 @@ _CONTINUOUS_GROUPS = 4
 _UNIT_FACTOR = 1.8
 _GAP_RANGES = 2.0
 """A repeated value is suspect so many interquartile ranges away from the next."""
+_SPARSE_SHARE = 0.75
+"""A value in more of the rows is the usual one, as 0 is for a fee that few pay."""
 _CONSTANT_SHARE = 0.9
 """Another site's column varies if no value has that share of its rows."""
 _LISTED = 5
@@ -198,7 +200,8 @@ def _missing_code(column: NumberSummary) -> Group | None:
         return None
     for end, neighbour in ((groups[0], groups[1]), (groups[-1], groups[-2])):
         low, high = _without(column, end).quantiles([0.25, 0.75])
-        if end.is_constant and abs(end.mean - neighbour.mean) > _GAP_RANGES * (high - low) > 0:
+        is_repeated = end.is_constant and end.rows < _SPARSE_SHARE * column.rows
+        if is_repeated and abs(end.mean - neighbour.mean) > _GAP_RANGES * (high - low) > 0:
             return end
     return None
 

@@ -47,8 +47,11 @@ def compare(
     influence = _auc_influence if classes else _r2_influence
     differences = influence(truth, swarm) - influence(truth, alone)
     gain = _rounded(scores.swarm.main - scores.alone.main)
-    margin = _rounded(_Z * math.hypot(*differences))
-    return scores.model_copy(update={"gain": gain, "margin": margin})
+    margin = _Z * math.hypot(*differences)
+    if classes:
+        # two perfect scores show no variance, yet one more row could cost either of them this much
+        margin = max(margin, fmean(0.5 / _minority(truth == one) for one in _rankable(truth)))
+    return scores.model_copy(update={"gain": gain, "margin": _rounded(margin)})
 
 
 def verdict(scores: Scores) -> Verdict:
@@ -77,6 +80,26 @@ def verdict_text(scores: Scores) -> str:
         "unclear": "too few held-out rows to tell them apart",
     }[found]
     return f"{phrase} ({main_name(scores)} {scores.gain:+.3f} ± {scores.margin:.3f})"
+
+
+def scores_text(scores: Scores) -> str:
+    """The figures that both models have, and the verdict, as one line."""
+    alone = scores.alone or Metrics()
+    swarm = scores.swarm
+    pairs = {
+        "AUC": (alone.auc, swarm.auc),
+        "precision": (alone.precision, swarm.precision),
+        "recall": (alone.recall, swarm.recall),
+        "R²": (alone.r2, swarm.r2),
+        "RMSE": (alone.rmse, swarm.rmse),
+    }
+    figures = [
+        f"{name} {first:g} / {second:g}"
+        for name, (first, second) in pairs.items()
+        if first is not None and second is not None
+    ]
+    known = f"{', '.join(figures)}; " if figures else ""
+    return f"alone / swarm on {scores.rows:,} held-out rows: {known}{verdict_text(scores)}"
 
 
 def main_name(scores: Scores) -> str:
@@ -120,6 +143,10 @@ def _rankable(truth: NDArray[Any]) -> list[int]:
     """The classes with enough rows, and enough other rows, for an AUC against the rest."""
     counts = np.bincount(truth)
     return list(np.flatnonzero((counts >= CELL_ROWS) & (len(truth) - counts >= CELL_ROWS)))
+
+
+def _minority(is_positive: NDArray[np.bool_]) -> int:
+    return int(min(is_positive.sum(), (~is_positive).sum()))
 
 
 def _auc_influence(truth: NDArray[Any], probabilities: Predictions) -> NDArray[np.float64]:

@@ -247,6 +247,12 @@ def _groups(values: NDArray[np.float64], count: int) -> Iterator[Group]:
             end = tie_start
         if len(values) - end < CELL_ROWS:
             end = len(values)
+        elif values[start] != values[end - 1]:
+            # a few values before a frequent one would hide it, as they would 999 for "missing"
+            ahead = values[end + CELL_ROWS - 1]
+            ahead_start = int(np.searchsorted(values, ahead, "left"))
+            if np.searchsorted(values, ahead, "right") - ahead_start >= size:
+                end = ahead_start
         group = values[start:end]
         # the clip undoes rounding, which could put neighbouring means out of order
         mean = float(np.clip(group.mean(), group[0], group[-1]))

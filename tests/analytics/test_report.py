@@ -1,0 +1,108 @@
+"""The merged figures, and the warnings that made-up mistakes cause."""
+
+import zlib
+
+import numpy as np
+import pytest
+
+from p2pfl.analytics.findings import FINDINGS, Findings, Metrics, Scores
+from p2pfl.cli.stats_text import report_lines
+from p2pfl.tables.published import SUMMARY
+from tests.analytics.published import changed, document, documents, report_on
+from tests.tables.made_up import patients, site
+
+ROWS = [patients(200, seed) for seed in range(3)]
+SWAPPED = {"ill": "well", "well": "ill"}
+
+
+def warnings_with(rows, **options):
+    sites = documents("a", ROWS[0], **options), documents("b", ROWS[1], **options)
+    return report_on(*sites, documents("odd", rows, **options)).warnings
+
+
+def test_overall_figures_are_those_of_the_pooled_rows():
+    report = report_on(*map(documents, "abc", ROWS))
+    pooled = [row for rows in ROWS for row in rows]
+    pulses = np.array([row["pulse"] for row in pooled if row["pulse"] != ""])
+    pulse = next(column for column in report.columns if column.name == "pulse")
+    assert (report.rows, pulse.overall.missing) == (600, 600 - len(pulses))
+    assert pulse.overall.mean == pytest.approx(pulses.mean())
+    assert pulse.overall.deviation == pytest.approx(pulses.std())
+    assert pulse.overall.quantiles["p75"] == pytest.approx(np.quantile(pulses, 0.75), abs=1.5)
+    below = [(pulses < edge).sum() for edge in pulse.edges[1:-1]]
+    assert np.cumsum(pulse.overall.counts) == pytest.approx([*below, len(pulses)], abs=20)
+    ill = sum(row["state"] == "ill" for row in pooled)
+    assert (report.label.levels, report.label.overall.counts) == (("ill", "well"), (ill, 600 - ill))
+    assert report.warnings == ()
+
+
+@pytest.mark.parametrize(
+    ("column", "change", "kind", "said"),
+    [
+        ("age", lambda age: 12 * age, "units", "convert it"),
+        ("pulse", lambda pulse: pulse / 2.2, "units", "about 1/2."),
+        ("pulse", lambda pulse: 0, "constant", "--missing pulse=0"),
+        ("pulse", lambda pulse: pulse * (pulse % 4 > 0), "missing-code", "--missing pulse=0"),
+        ("pulse", lambda pulse: pulse if pulse % 4 else 999, "missing-code", "pulse=999"),
+        ("ward", lambda ward: ward[0], "coding", "e, w, but east, west"),
+        ("ward", lambda ward: int(ward == "east"), "coding", "numbers, but east, west"),
+        ("state", lambda state: int(state == "ill"), "label-coding", "0, 1, but ill, well"),
+        ("state", SWAPPED.get, "label-inverted", "correlation with 'age'"),
+    ],
+)
+def test_a_mistake_gets_one_warning_at_its_site(column, change, kind, said):
+    (warning,) = warnings_with(changed(ROWS[2], column, change))
+    assert (warning.site, warning.column, warning.kind) == ("odd", column, kind)
+    assert said in str(warning)
+
+
+def test_a_quantity_that_runs_the_other_way_is_found():
+    rows = [[row | {"cost": 100 + row["age"]} for row in one] for one in ROWS]
+    rows[2] = changed(rows[2], "cost", lambda cost: 300 - cost)
+    report = report_on(
+        *(documents(name, one, label="cost") for name, one in zip("abc", rows, strict=True))
+    )
+    assert [(one.site, one.kind) for one in report.warnings] == [("c", "label-inverted")]
+
+
+def test_grades_against_yes_and_no_ask_for_negative_which_then_holds_for_all():
+    graded = [
+        row | {"state": (row["state"] == "ill") * (1 + at % 3)} for at, row in enumerate(ROWS[0])
+    ]
+    binary = changed(ROWS[1], "state", lambda state: int(state == "ill"))
+    (warning,) = report_on(documents("a", graded), documents("b", binary)).warnings
+    assert warning.site == "b"
+    assert "--negative 0" in warning.fix
+    report = report_on(documents("a", graded), documents("b", binary, negative="0"))
+    assert (report.label.levels, report.warnings) == (("negative", "positive"), ())
+
+
+def test_a_site_with_another_label_is_listed_but_not_counted():
+    sites = documents("a", ROWS[0]), documents("b", ROWS[1]), documents("c", ROWS[2], label="cost")
+    report = report_on(*sites)
+    assert (len(report.sites), report.rows) == (3, 400)
+    assert [(one.site, one.kind) for one in report.warnings] == [("c", "apart")]
+
+
+def test_sites_are_ranked_worst_first_and_equal_names_told_apart():
+    found = []
+    for node, auc in (("aaaa1", 0.9), ("bbbb2", None), ("cccc3", 0.7)):
+        scores = Scores(task="classification", rows=50, swarm=Metrics(auc=auc))
+        found.append(document(node, FINDINGS, Findings(site="pc", scores=scores).pack()))
+    assert [one.site for one in report_on(found).scores] == ["pc (cccc)", "pc (aaaa)", "pc (bbbb)"]
+
+
+def test_invalid_documents_are_skipped_and_odd_ones_stay_text():
+    name = "\x1b[2J\u202e$(x)\nfake"
+    rows = [{name: 0, "big": 1e100 * (at % 7 - 3) / 3} | row for at, row in enumerate(ROWS[1])]
+    impossible = b'{"scores": {"task": "classification", "rows": 5, "swarm": {"auc": 7}}}'
+    report = report_on(
+        documents("a", [row | {name: row["age"], "big": 1e-90 * row["age"]} for row in ROWS[0]]),
+        documents(name, rows),
+        [document("quiet", SUMMARY, site(ROWS[2]).summary.withheld().pack())],
+        [document("x", SUMMARY, b"junk"), document("x", FINDINGS, zlib.compress(impossible))],
+    )
+    assert [one.statistics for one in report.sites] == ["exact", "exact", "withheld"]
+    lines = list(report_lines(report))
+    assert all(line.isprintable() and not line.startswith("fake") for line in lines)
+    assert any("--missing '" in line for line in lines)

@@ -1,0 +1,61 @@
+"""The Data view in a browser, with the report on made-up sites."""
+
+import re
+
+import pytest
+
+from p2pfl.analytics.findings import Metrics, Scores
+from p2pfl.dashboard.server import DATA_VIEW, HEADERS, assets
+from tests.analytics.published import changed, documents, report_on
+from tests.page.visit import CONTRASTS, texts, visit
+from tests.tables.made_up import patients
+
+URL = "http://127.0.0.1/"
+MARKUP = "<img src=x onerror=alert(1)>"
+
+
+class Mocked:
+    """A browser in whose windows this test answers every request."""
+
+    def __init__(self, browser, report):
+        self._browser = browser
+        self._report = report
+
+    def new_context(self, **options):
+        window = self._browser.new_context(**options)
+        window.route("**/*", self._answer)
+        return window
+
+    def _answer(self, route):
+        path = route.request.url.removeprefix(URL)
+        if path == "v1/data":
+            route.fulfill(body=self._report.model_dump_json(), content_type="application/json")
+        else:
+            file = assets()[path.removeprefix("assets/") or DATA_VIEW]
+            route.fulfill(body=file.data, content_type=file.content_type, headers=dict(HEADERS))
+
+
+@pytest.mark.parametrize(("width", "theme"), [(1440, "light"), (360, "dark")])
+def test_the_data_view_shows_scores_warnings_and_columns_as_text(browser, width, theme):
+    worse = Scores(
+        task="classification",
+        rows=400,
+        swarm=Metrics(auc=0.7),
+        alone=Metrics(auc=0.8),
+        gain=-0.1,
+        margin=0.02,
+    )
+    odd = changed(changed(patients(100, 1), "pulse", lambda pulse: 0), "ward", lambda w: w + MARKUP)
+    report = report_on(documents("north", patients(200), worse), documents(MARKUP, odd))
+    options = {"viewport": {"width": width, "height": 800}, "color_scheme": theme}
+    with visit(Mocked(browser, report), URL, **options) as page:
+        assert "0.800 / 0.700" in page.text_content("#scores")
+        assert "worse here" in page.text_content("#scores")
+        assert f"{MARKUP}: 'pulse' is 0" in page.text_content("#warnings")
+        assert texts(page, "#columns h3 bdi") == ["age", "ward", "pulse"]
+        assert page.locator("img").count() == 0
+        assert not re.search("NaN|undefined|null", page.inner_text("main"))
+        assert page.evaluate("document.documentElement.scrollWidth") <= width
+        assert page.evaluate(CONTRASTS)[1] == []
+        page.fill("#filter", "PUL")
+        assert texts(page, "#columns .warned th") == [MARKUP]
