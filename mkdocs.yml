@@ -18,6 +18,7 @@ nav:
       - Upgrading: upgrading.md
   - Training:
       - Tables: tables.md
+      - Statistics of tables: statistics.md
       - Table formats: table-files.md
       - Models and task files: models.md
       - Your training loop: training-loop.md

@@ -320,7 +320,8 @@ def _write_results(
     again = f"run it again with: {command}"
     if trace.event_hash is not None:
         again = f"replay it with: {shlex.join(['p2pfl', 'replay', str(folder)])}"
-        again += " --allow-code" * (task_file(trace.scenario.task.name) is not None)
+        if not trace.scenario.task.has_tables and task_file(trace.scenario.task.name):
+            again += " --allow-code"
     try:
         files = write_tables(trace, folder, command=command)
         if not no_report:

@@ -2,6 +2,7 @@
 
     averaging    nothing is learnt: every node starts with a vector of its own
     quadratic    f_i(x) = |x - b_i|^2 / 2: every node has its own optimum, the swarm's is their mean
+    tables       a table per node, see `table_learners.py`
     others       a task with data, as `p2pfl node` takes it, split as the scenario says
 
 In data poisoning attacks byzantine nodes get poisoned rows; free riders get an idle learner.
@@ -37,6 +38,7 @@ from p2pfl.node.status import format_metrics
 from p2pfl.ports import Checkpoint, Evaluation, Learner
 from p2pfl.scenario.curious import Curious
 from p2pfl.scenario.spec import MODELLED, Scenario, TaskSpec
+from p2pfl.scenario.table_learners import TableLearners
 from p2pfl.sim.world import World
 
 _RATE = 0.02
@@ -64,6 +66,7 @@ class Learners:
         self._seed, spec = scenario.seed, scenario.task
         self.optimum: Vector | None = None
         self.initial: NDArray[np.float32] | None = None
+        self._tables: TableLearners | None = None
         self._trainer: BatchedTrainer | None = None
         self._byzantine, self._trains = scenario.byzantine, scenario.adversary.definition.trains
         self._trigger: Learner | None = None
@@ -75,6 +78,10 @@ class Learners:
             if self._trains in poison.KINDS:
                 raise TaskError(f"{self._trains} needs a task with data, {spec.name} has none")
             self._init_synthetic(scenario.nodes, spec)
+        elif spec.has_tables:
+            if self._trains in poison.KINDS or scenario.adversary.definition.reads:
+                raise TaskError(f"{scenario.adversary.attack} is not simulated on tables")
+            self._tables = TableLearners(scenario)
         else:
             self._init_with_data(scenario.nodes, spec, f"{scenario.name} {scenario.seed}")
 
@@ -118,24 +125,33 @@ class Learners:
     def create(self, index: int, starts: int) -> Learner:
         """Create the learner of a node that was started `starts` times before."""
         learner: Learner
-        if self._trainer is not None and index in self._without_data:
-            return NoData(self._trainer.layout)
-        if self._trainer is None:
+        source = self._tables or self._trainer
+        if source is not None and index in self._without_data:
+            return NoData(source.layout)
+        seed = _seed(self._seed, index, starts)
+        if self._tables is not None:
+            learner = self._tables.create(index, seed, self._mechanism(index, seed))
+        elif self._trainer is not None:
+            mechanism = self._mechanism(index, seed)
+            learner = self._trainer.learner(seed=seed, rows=self._rows[index], mechanism=mechanism)
+        else:
             start = self._points[index] if self.initial is not None else self._zero
             learner = Quadratic(self._points[index], start.copy(), self._rate)
-        else:
-            seed, mechanism = _seed(self._seed, index, starts), None
-            if self._privacy.is_on:
-                budget = self.budgets[index] = self.budgets.get(index) or Budget(self._privacy)
-                mechanism = Mechanism(budget, np.random.default_rng([seed, 2]).bytes)
-            learner = self._trainer.learner(seed=seed, rows=self._rows[index], mechanism=mechanism)
         if learner.has_private:
             self._personal[index] = learner
         is_idle = index in self._byzantine and self._trains == "idle"
         return cast(Learner, poison.Idle(learner)) if is_idle else learner
 
+    def _mechanism(self, index: int, seed: int) -> Mechanism | None:
+        if not self._privacy.is_on:
+            return None
+        budget = self.budgets[index] = self.budgets.get(index) or Budget(self._privacy)
+        return Mechanism(budget, np.random.default_rng([seed, 2]).bytes)
+
     def pooled(self, indices: Sequence[int]) -> Learner:
         """Create a learner with the data of all these nodes; the task must have data."""
+        if self._tables is not None:
+            return self._tables.pooled(indices, _seed(self._seed))
         assert self._trainer is not None
         rows = np.unique(np.concatenate([self._rows[index] for index in indices]))
         return self._trainer.learner(seed=_seed(self._seed), rows=rows)
@@ -170,6 +186,8 @@ class Learners:
         Args:
             nodes: whose models they are; needed where nodes have private values.
         """
+        if self._tables is not None:
+            return np.array([self._tables.evaluate(one).accuracy for one in models], np.float64)
         if self._trainer is None or not len(models):
             return np.full(len(models), np.nan)
         if self._personal:
@@ -179,11 +197,15 @@ class Learners:
 
     def evaluate(self, index: int, model: Vector) -> Evaluation:
         """Evaluate a node's (d,) weights, with its private values; the task must have data."""
+        if self._tables is not None:
+            return self._tables.evaluate(model)
         assert self._trainer is not None
         return self._personal.get(index, self._trainer).evaluate(model)
 
     def notes(self, models: Mapping[int, Vector]) -> list[str]:
         """What a trace does not show of a task file: further metrics of these nodes' models."""
+        if self._tables is not None:
+            return self._tables.notes(models)
         if self._trainer is None or self._trainer.task.path is None or not models:
             return []
         found = [self.evaluate(*item) for item in islice(models.items(), _EVALUATED)]

@@ -25,6 +25,7 @@ from p2pfl.files import read_bounded
 from p2pfl.learning.task import check_code, find_task, task_file
 from p2pfl.learning.user_code import user_errors
 from p2pfl.scenario.spec import Scenario
+from p2pfl.tables.reading import is_table
 from p2pfl.toml import files_by_name, parse_toml
 
 log = logging.getLogger(__name__)
@@ -60,14 +61,15 @@ def load(
         values["seed"] = seed
     _resolve_paths(values, path.parent)
     task, wanted = values.get("task"), typed.get("task")
-    is_digits = isinstance(task, dict) and task.get("name") == "digits"
+    is_digits = isinstance(task, dict) and task.get("name") == "digits" and not task.get("tables")
     if is_digits and importlib.util.find_spec("torch") is None:
         log.warning("torch is not installed: the task is digits-numpy instead of digits")
         values["task"]["name"] = "digits-numpy"  # a model of the same size
     found = from_mapping(values, Scenario, where=str(path))
     # a file beside the scenario that shadows the typed one does not inherit its permission
     is_typed = found.task.name == (wanted.get("name") if isinstance(wanted, dict) else wanted)
-    check_code(found.task.name, allow_code=allow_code or is_typed or path.suffix == ".py")
+    if not found.task.has_tables:
+        check_code(found.task.name, allow_code=allow_code or is_typed or path.suffix == ".py")
     return found
 
 
@@ -107,7 +109,7 @@ def topology_rule(scenario: Scenario) -> Rule:
     try:
         rule = load_rule(scenario.topology)
     except ConfigError:
-        if task_file(scenario.task.name) is None:
+        if scenario.task.has_tables or task_file(scenario.task.name) is None:
             raise
         find_task(scenario.task.name, allow_code=True)  # it may register the rule
         rule = load_rule(scenario.topology)
@@ -183,4 +185,20 @@ def _resolve_paths(values: dict[str, Any], folder: Path) -> None:
     for table, key in tables:
         name = table.get(key) if isinstance(table, dict) else None
         if isinstance(table, dict) and isinstance(name, str) and name.lower().endswith(_FILES):
-            table[key] = str(folder / name) if isfile(folder / name) else name
+            table[key] = _beside(folder, name)
+    task = values.get("task")
+    if isinstance(task, dict):
+        _resolve_tables(task, folder)
+
+
+def _resolve_tables(task: dict[str, Any], folder: Path) -> None:
+    if isinstance(name := task.get("name"), str) and is_table(name):
+        task["name"] = _beside(folder, name)
+    if isinstance(task.get("tables"), list):
+        task["tables"] = [_beside(folder, name) for name in task["tables"]]
+    if isinstance(table := task.get("table"), dict) and "spec" in table:
+        table["spec"] = _beside(folder, table["spec"])
+
+
+def _beside(folder: Path, name: Any) -> Any:
+    return str(folder / name) if isinstance(name, str) and isfile(folder / name) else name

@@ -234,7 +234,8 @@ def read_manifest(folder: Path, *, allow_code: bool) -> tuple[Scenario, dict[str
         raise ConfigError(f"{folder} is a run that did not end, there is no hash to compare with")
     with silently():
         found = from_mapping(values, Scenario, where=str(path))
-    check_code(found.task.name, allow_code=allow_code)
+    if not found.task.has_tables:
+        check_code(found.task.name, allow_code=allow_code)
     return found, manifest
 
 

@@ -39,11 +39,12 @@ from pydantic import (
     model_validator,
 )
 
-from p2pfl.config import Count, NodeConfig, NonNegative, Positive
+from p2pfl.config import Count, NodeConfig, NonNegative, Positive, TableConfig
 from p2pfl.core.codecs import NEAR, standalone
 from p2pfl.errors import ConfigError
 from p2pfl.formats import check_format
 from p2pfl.sim.attacks import ATTACKS, Attack
+from p2pfl.tables.reading import is_table
 
 Probability = Annotated[float, Field(ge=0, lt=1)]
 Share = Annotated[float, Field(ge=0, le=1)]
@@ -147,6 +148,8 @@ def names(nodes: int) -> tuple[str, ...]:
 
 MODELLED = ("averaging", "quadratic")
 """Synthetic tasks without data, available only in the simulator."""
+CLINICS = "clinics"
+"""The task with the three tables of `p2pfl samples`."""
 
 
 class TaskSpec(Table):
@@ -155,7 +158,8 @@ class TaskSpec(Table):
     name: str = Field(
         "digits",
         min_length=1,
-        description="built-in task, path of a task file, or without data: averaging, quadratic",
+        description="built-in task, path of a task file or a table, clinics (three sample "
+        "tables), or without data: averaging, quadratic",
     )
     partition: str = Field(
         "dirichlet:0.1",
@@ -170,6 +174,36 @@ class TaskSpec(Table):
         100, ge=1, le=10**8, description="values of the model of averaging and quadratic"
     )
     spread: Positive = Field(3.0, description="of the nodes' optima in averaging and quadratic")
+    tables: tuple[str, ...] = Field((), description="one table per node, in place of `name`")
+    split_by: str | None = Field(
+        None,
+        description="column of the table `name`: a node for each value, or for each band of "
+        "numbers; None: by `partition`",
+    )
+    table: TableConfig = Field(
+        TableConfig(), description="how tables are read: the keys of a node's [table], as label"
+    )
+
+    @property
+    def has_tables(self) -> bool:
+        """Whether the nodes learn from tables."""
+        return bool(self.tables) or self.name == CLINICS or is_table(self.name)
+
+    @model_validator(mode="after")
+    def _check_tables(self) -> TaskSpec:
+        if self.tables and self.name != TaskSpec.model_fields["name"].default:
+            raise ValueError("give either name or tables")
+        for file in self.tables:
+            if not is_table(file):
+                raise ValueError(f"tables has '{file}', which is no csv, tsv, xlsx or parquet file")
+        if self.split_by is not None and not is_table(self.name):
+            raise ValueError("split_by needs a table (csv, tsv, xlsx, parquet) as name")
+        if not self.has_tables and self.table != TableConfig():
+            raise ValueError(f"[task.table] is for tables, not for {self.name}")
+        has_label = self.table.label or self.table.spec or self.name == CLINICS
+        if self.has_tables and not has_label:
+            raise ValueError("name the column to predict as task.table.label")
+        return self
 
 
 class Duration(Table):

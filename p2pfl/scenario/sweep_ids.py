@@ -25,7 +25,8 @@ _SCHEME = "0.2.0"
 def scenario_digest(scenario: Scenario) -> str:
     """Hash a scenario and the files that it names, without its seed and description."""
     named = (scenario.task.name, scenario.topology, scenario.compute.trace, scenario.churn.trace)
-    paths = [Path(name) for name in named if name is not None and isfile(name)]
+    tables = (*scenario.task.tables, scenario.task.table.spec)
+    paths = [Path(name) for name in (*named, *tables) if name is not None and isfile(name)]
     files = [hashlib.sha256(path.read_bytes()).hexdigest() for path in paths]
     values = settings(scenario, defaults_of_0_2())
     return digest([values, dump(scenario).get("node"), files, _SCHEME])

@@ -52,6 +52,7 @@ from p2pfl.scenario.run import Run, Show, first_exception
 from p2pfl.scenario.spec import FaultEvent, NodeLink, Scenario
 from p2pfl.scenario.stage import Stage, Undo
 from p2pfl.scenario.stage_sim import conditions
+from p2pfl.scenario.table_files import node_tables
 from p2pfl.scenario.trace import Floats, Presence, Trace
 from p2pfl.sim.faults import Link
 from p2pfl.system import posix_signal
@@ -171,6 +172,10 @@ class ProcessStage(Stage):
             self._network = FaultyNetwork(folder / "network.npy", list(ports.values()))
             for key in ("up_bytes_per_s", "down_bytes_per_s"):
                 self._network.lines[key] = getattr(scenario.network, key) or np.nan
+        self._tables = None
+        if scenario.task.has_tables:
+            self._tables = node_tables(scenario, folder).with_spec(folder / "spec.toml")
+            self.notes.append("each node is scored on its own held-out rows")
         self.nodes = [
             self._create_node(index, port, folder, guard, program)
             for index, port in enumerate(ports.values())
@@ -197,9 +202,14 @@ class ProcessStage(Stage):
         if "privacy" in values:  # an experiment on this device spends no real budget
             values["privacy"] |= {"directory": str(folder / f"{name}.privacy"), "test": "public"}
             values["privacy"]["data"] = name
+        task = self._scenario.task.name
+        if self._tables is not None:
+            task = str(self._tables.files[index])
+            values["table"] = self._tables.config.model_dump(mode="json", exclude_defaults=True)
+            del values["shard"], values["partition"], values["data_seed"]
         file = folder / f"{name}.toml"
         file.write_text(tomli_w.dumps(values), encoding="utf-8")
-        command = [*program, "node", self._scenario.task.name]
+        command = [*program, "node", task]
         command += ["--name", name, "--config", str(file), "--quiet"]
         if self._network is not None:
             command += ["--network", str(self._network.path)]
