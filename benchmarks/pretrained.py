@@ -1,0 +1,269 @@
+"""Pretrained models under `Trainer`: alone, in a swarm of two, and with the data pooled.
+
+python benchmarks/pretrained.py minilm                   downloads the model
+python benchmarks/pretrained.py gpt2 resnet --json
+python benchmarks/pretrained.py minilm --runs alone swarm before --before ../p2pfl-0.2
+
+minilm   all-MiniLM-L6-v2 tells four packages of Python by their docstrings; a node knows two
+gpt2     distilgpt2 with LoRA continues those docstrings; a node knows two packages
+resnet   a head on a frozen resnet-50 reads digits; a node knows five
+
+alone    the plain `Trainer` on one node's data: the reference for CPU time
+pooled   the plain `Trainer` on all data, with the steps of both nodes
+swarm    two processes with `SwarmCallback`
+late     the same, but the second begins when the first has taken a third of its steps
+before   as swarm, with the source tree that --before names
+
+CPU time is that of `Trainer.train`, all threads, with joining and leaving.
+"""
+
+from __future__ import annotations
+
+import argparse
+import ast
+import multiprocessing
+import re
+import sys
+import sysconfig
+import tempfile
+import time
+import uuid
+from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+from threading import Event
+from typing import Any
+
+import numpy as np
+import torch
+from _report import finish, progress, table
+from sklearn.datasets import load_digits
+from transformers import (
+    AutoModelForCausalLM,
+    AutoModelForImageClassification,
+    AutoModelForSequenceClassification,
+    AutoTokenizer,
+    PrinterCallback,
+    Trainer,
+    TrainerCallback,
+    TrainingArguments,
+    default_data_collator,
+)
+from transformers.utils import logging
+
+MINILM = "sentence-transformers/all-MiniLM-L6-v2"
+GPT2 = "distilbert/distilgpt2"
+RESNET = "microsoft/resnet-50"
+PACKAGES = ("email", "asyncio", "tkinter", "unittest")
+TOKENS = 20
+TEST_EVERY = 4
+RUNS = ("alone", "pooled", "swarm", "late", "before")
+WAIT_S = 600.0
+
+Samples = list[dict[str, Any]]
+
+
+@dataclass(frozen=True)
+class Case:
+    """A model, its samples by class, and the recipe; each node has half of the classes."""
+
+    model: Callable[[], Any]
+    classes: Callable[[], list[Samples]]
+    learning_rate: float
+    batch_size: int
+    steps: int
+
+
+@cache
+def sentences(package: str) -> list[str]:
+    """Up to 480 sentences from the docstrings of a package of the standard library."""
+    found = set()
+    for file in Path(sysconfig.get_path("stdlib"), package).glob("*.py"):
+        for node in ast.walk(ast.parse(file.read_bytes())):
+            if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
+                text = " ".join((ast.get_docstring(node) or "").split())
+                found.update(one for one in re.split(r"(?<=\.) ", text) if len(one.split()) > 7)
+    return np.random.default_rng(0).permutation(sorted(found))[:480].tolist()
+
+
+def labelled_sentences() -> list[Samples]:
+    tokenizer = AutoTokenizer.from_pretrained(MINILM)
+    shape = {"padding": "max_length", "truncation": True, "max_length": TOKENS}
+    return [
+        [{**tokenizer(text, **shape), "labels": label} for text in sentences(package)]
+        for label, package in enumerate(PACKAGES)
+    ]
+
+
+def running_text() -> list[Samples]:
+    tokenizer = AutoTokenizer.from_pretrained(GPT2)
+    classes = []
+    for package in PACKAGES:
+        tokens = tokenizer(" ".join(sentences(package)))["input_ids"][: 120 * TOKENS]
+        rows = np.reshape(tokens, (-1, TOKENS)).tolist()
+        classes.append([{"input_ids": row, "labels": row} for row in rows])
+    return classes
+
+
+def digit_images() -> list[Samples]:
+    pixels, labels = load_digits(return_X_y=True)
+    small = torch.tensor(pixels, dtype=torch.float32).view(-1, 1, 8, 8) / 4 - 2
+    images = torch.nn.functional.interpolate(small, 32, mode="bilinear").expand(-1, 3, -1, -1)
+    return [
+        [{"pixel_values": image, "labels": digit} for image in images[labels == digit]]
+        for digit in range(10)
+    ]
+
+
+def minilm() -> Any:
+    return AutoModelForSequenceClassification.from_pretrained(MINILM, num_labels=len(PACKAGES))
+
+
+def gpt2() -> Any:
+    from peft import LoraConfig, get_peft_model
+
+    adapter = LoraConfig(task_type="CAUSAL_LM", r=8, lora_alpha=16, fan_in_fan_out=True)
+    return get_peft_model(AutoModelForCausalLM.from_pretrained(GPT2), adapter)
+
+
+def resnet() -> Any:
+    model = AutoModelForImageClassification.from_pretrained(
+        RESNET, num_labels=10, ignore_mismatched_sizes=True
+    )
+    model.resnet.requires_grad_(False)
+    # a joined model's frozen norm layers stay in eval mode; so must those of the references
+    model.resnet.eval().train = lambda *_: model.resnet
+    return model
+
+
+CASES = {
+    "minilm": Case(minilm, labelled_sentences, 1e-4, 8, 60),
+    "gpt2": Case(gpt2, running_text, 2e-3, 4, 40),
+    "resnet": Case(resnet, digit_images, 5e-3, 16, 80),
+}
+
+
+class Start(TrainerCallback):
+    """Has the second node begin at a step of the first, and both wait until they have met."""
+
+    def __init__(self, joined: Any, meets_at: int, signal: Path) -> None:
+        self._joined = joined
+        self._meets_at = meets_at
+        self._signal = signal
+
+    def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if state.global_step == self._meets_at:
+            self._signal.touch()
+            wait_until(lambda: bool(self._joined.swarm.status()["members"]))
+
+
+def wait_until(holds: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + WAIT_S
+    while not holds():
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"the other node did not come within {WAIT_S:g} s")
+        Event().wait(0.2)
+
+
+@torch.no_grad()
+def evaluate(model: Any, samples: Samples) -> dict[str, float]:
+    """The loss, and the accuracy per sample or per token."""
+    loss = accuracy = 0.0
+    for at in range(0, len(samples), 32):
+        batch = default_data_collator(samples[at : at + 32])
+        labels = batch["labels"]
+        output = model.eval()(**batch)
+        guesses = output.logits.argmax(-1)
+        hits = guesses == labels if labels.ndim == 1 else guesses[:, :-1] == labels[:, 1:]
+        loss += float(output.loss) * len(labels) / len(samples)
+        accuracy += float(hits.float().mean()) * len(labels) / len(samples)
+    return {"accuracy": accuracy, "loss": loss}
+
+
+def train(name: str, run: str, node: int, folder: Path, options: argparse.Namespace) -> Any:
+    """One process of a run; returns its figures."""
+    case = CASES[name]
+    seed = 2 * options.seed + node
+    torch.manual_seed(seed)
+    classes = case.classes()
+    half = len(classes) // 2
+    own = classes if run == "pooled" else classes[node * half : (node + 1) * half]
+    data = [row for rows in own for at, row in enumerate(rows) if at % TEST_EVERY]
+    steps = options.steps or case.steps
+    arguments = TrainingArguments(
+        str(folder / f"out-{node}"),
+        max_steps=2 * steps if run == "pooled" else steps,
+        learning_rate=case.learning_rate,
+        per_device_train_batch_size=case.batch_size,
+        seed=seed,
+        save_strategy="no",
+        use_cpu=True,
+        report_to=[],
+        disable_tqdm=True,
+    )
+    trainer = Trainer(case.model(), arguments, train_dataset=data)
+    trainer.remove_callback(PrinterCallback)
+    joined = None
+    if run not in ("alone", "pooled"):
+        if run == "before":
+            sys.path.insert(0, options.before)
+        from p2pfl.integrations.transformers import SwarmCallback
+
+        local = {"interfaces": ["lo"], "bind": "127.0.0.1", "quiet": True}
+        joined = SwarmCallback(folder.name, name=f"n{node}", state_dir=folder / f"n{node}", **local)
+        is_early = run == "late" and node == 0
+        trainer.add_callback(joined)
+        trainer.add_callback(Start(joined, steps // 3 if is_early else 0, folder / "begin"))
+        if node:
+            wait_until((folder / "begin").exists)
+    began = time.process_time()
+    trainer.train()
+    cpu_s = time.process_time() - began
+    sent = joined.swarm.status()["bytes_out"] if joined else 0
+    scores = evaluate(trainer.model, [row for rows in classes for row in rows[::TEST_EVERY]])
+    return {"model": name, "run": run, "node": node, **scores, "cpu_s": cpu_s, "MB": sent / 1e6}
+
+
+def play(name: str, run: str, options: argparse.Namespace) -> list[dict[str, Any]]:
+    progress(f"{name}, {run}")
+    count = 1 if run in ("alone", "pooled") else 2
+    with (
+        tempfile.TemporaryDirectory() as scratch,
+        ProcessPoolExecutor(count, multiprocessing.get_context("fork")) as pool,
+    ):
+        folder = Path(scratch, f"pretrained-{uuid.uuid4().hex[:8]}")
+        folder.mkdir()
+        jobs = [pool.submit(train, name, run, node, folder, options) for node in range(count)]
+        return [job.result() for job in jobs]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("models", nargs="+", choices=CASES)
+    parser.add_argument("--runs", nargs="+", choices=RUNS, default=RUNS[:3])
+    parser.add_argument("--before", metavar="FOLDER", help="a checkout of another release")
+    parser.add_argument("--steps", type=int, help="of each node")
+    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
+    options = parser.parse_args()
+    if "before" in options.runs and not Path(options.before or "", "p2pfl", "loop.py").exists():
+        parser.error("the run 'before' needs --before with a checkout of p2pfl 0.2 or later")
+    torch.set_num_threads(1)
+    logging.set_verbosity_error()
+    logging.disable_progress_bar()
+    figures = {}
+    for name in options.models:
+        rows = [row for run in options.runs for row in play(name, run, options)]
+        for plain in [row["cpu_s"] for row in rows if row["run"] == "alone"]:
+            rows = [{**row, "cpu / alone": row["cpu_s"] / plain} for row in rows]
+        figures[name] = rows
+        print(table(rows), flush=True)
+    finish(figures, as_json=options.json, packages=("torch", "transformers"))
+
+
+if __name__ == "__main__":
+    main()
