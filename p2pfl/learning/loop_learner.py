@@ -39,6 +39,9 @@ if TYPE_CHECKING:
 TIME_SHARE, TIME_SHARE_ALONE = 0.015, 0.001
 """Of the loop's time for hand-overs; a node that is alone needs them for checkpoints only."""
 ALONE_EVERY_S = 2.0
+LONG_S = 0.02
+"""A hand-over of more CPU time is slowed by a busy machine as the steps are, so its wall time
+counts. That of a shorter one is mostly chance."""
 SMALL = 1 << 20
 """Up to this many weights get momentum with every step; more get it once per hand-over."""
 
@@ -205,6 +208,7 @@ class LoopLearner(Learner):
     def _hand_over(self, mixed: GossipState, *, keeps_own: bool = False) -> None:
         self.weights.wait()  # before the cost is timed
         loss = float(self._loss)
+        began_at = self._clock()
         began, x, is_current = time.thread_time(), mixed.x, self.is_current(mixed)
         delta = self.weights.read()
         # Momentum is measured and applied per usual cycle. Cycles vary widely in their steps, and
@@ -237,6 +241,8 @@ class LoopLearner(Learner):
                 self.weights.write(self._start, read_back=True)
             self._x, self._mixes = x, mixes
         self._handed_at, self._cost_s = self._clock(), time.thread_time() - began
+        if self._cost_s > LONG_S:
+            self._cost_s = max(self._cost_s, self._handed_at - began_at)
 
     def _subtract_start(self, z: Vector, x: Vector | None) -> None:
         """Turn z into the delta, and `start` into x + delta (z if x is None), in one pass."""

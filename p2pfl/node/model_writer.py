@@ -6,7 +6,7 @@ import logging
 import math
 
 from p2pfl.config import NodeConfig
-from p2pfl.core.provenance import SHARED
+from p2pfl.core.provenance import HISTORY, SHARED
 from p2pfl.node.recorder import Recorder
 from p2pfl.ports import Checkpoint, Clock, Executor, ModelStore
 
@@ -16,6 +16,10 @@ _DAY_S = 86_400.0
 _WEAR_SHARE = 1 / 3
 """Of `checkpoint_bytes_per_day`, that kept models may write in addition."""
 _BURST_MODELS = 8.0
+_HISTORY_TIME_SHARE = 0.005
+"""Of the time, that writing the history may take."""
+_WRITE_MAX_S = 10.0
+"""A longer write counts as this long, since the device may have slept."""
 
 
 class ModelWriter:
@@ -44,6 +48,7 @@ class ModelWriter:
         self._tokens_per_s = _WEAR_SHARE * config.checkpoint_bytes_per_day / _DAY_S / model_bytes
         self._tokens = _BURST_MODELS
         self._refilled_at = clock()
+        self._write_s = 0.0
         self._written_at: dict[str, float] = {}
 
     def may_write(self, reason: str) -> bool:
@@ -52,7 +57,10 @@ class ModelWriter:
         earned = self._tokens_per_s * (now - self._refilled_at)
         self._tokens = min(self._tokens + earned, _BURST_MODELS)
         self._refilled_at = now
-        is_rested = now - self._written_at.get(reason, -math.inf) >= self._config.checkpoint_every_s
+        pause_s = self._config.checkpoint_every_s
+        if reason == HISTORY:
+            pause_s = max(pause_s, self._write_s / _HISTORY_TIME_SHARE)
+        is_rested = now - self._written_at.get(reason, -math.inf) >= pause_s
         return is_rested and self._tokens >= (1 if reason == SHARED else 2)
 
     async def write_pending(self, *, at_once: bool = False) -> None:
@@ -74,4 +82,5 @@ class ModelWriter:
             else:
                 self._recorder.fault("checkpoint", f"the {reason} model is not kept: {error}")
             return False
+        self._write_s = min(self._clock() - self._written_at[reason], _WRITE_MAX_S)
         return True
