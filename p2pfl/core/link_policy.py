@@ -11,8 +11,10 @@ import math
 from p2pfl.config import GossipConfig, LimitsConfig
 from p2pfl.core import links
 from p2pfl.core.codecs import AUTO, NEAR, Encoded, round_trip_nbytes, standalone
+from p2pfl.core.cpu_load import LoadMeter
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.links import Basis, Choice, PeerTimes
+from p2pfl.core.repeats import Repeats
 
 LARGE_BYTES = 1 << 15
 
@@ -28,6 +30,10 @@ _SLOW_REFUSAL_S = 0.5
 """A refusal may overtake the payload, so only one that takes this long tells a link's rate."""
 _REMEASURE_EVERY = 16
 """So often a part goes uncompressed, in case the codec's own time makes a link seem slow."""
+_CPU_MARGIN = 2.0
+"""A transfer measures its link only if it takes so many times what the processors explain."""
+_HEADROOM = 2
+"""So many transfers in a row must show that a link is the limit, where it was not before."""
 
 
 class LinkPolicy:
@@ -37,6 +43,10 @@ class LinkPolicy:
         size: of the model, in values.
         times: the estimates of the links.
         is_robust: robust mode judges whole models only.
+
+    Attributes:
+        meter: of this node's processor.
+        repeats: tells exchanges that would bring nothing.
     """
 
     def __init__(
@@ -48,6 +58,8 @@ class LinkPolicy:
         *,
         is_robust: bool,
     ) -> None:
+        self.meter = LoadMeter()
+        self.repeats = Repeats(size)
         self._size = size
         self._times = times
         self._config = config
@@ -86,11 +98,13 @@ class LinkPolicy:
             rate = self._times.rate(peer)
             budget = self.budget_bytes(peer, cycle_s)
             basis = self._basis_of_rate(peer)
+            if basis is Basis.LINK_RATE and (link := self._times.known(peer)) and link.headroom:
+                rate = math.inf
             if plan_bytes_per_s is not None:
                 rate = 0.0
                 budget = min(budget, _PLAN_EVERY_S * plan_bytes_per_s)
                 basis = Basis.DATA_PLAN
-            codec, share = links.choose(self._size, budget, rate)
+            codec, share = links.choose(self._size, budget, rate * self._slowdown(peer))
         if self.needs_whole(peer):
             return Choice(standalone(codec), 1.0, basis)
         return Choice(codec, min(share, self._config.part), basis)
@@ -122,12 +136,25 @@ class LinkPolicy:
         seconds = cycle_s / self._config.exchanges_per_cycle
         # an exchange cannot be much shorter than the latency, however small it is
         seconds = max(seconds, links.SHORTEST_S, link.latency_s / 2)
+        # nor should it be too short to measure the link
+        seconds = max(seconds, _CPU_MARGIN * self._cpu_s(peer, "float32", 0))
         if rate >= links.FAST_BYTES_PER_S:
             seconds = max(seconds, links.FAST_S)
         budget = rate * min(seconds, links.LONGEST_S)
         if not link.rates:
             return min(budget, self._latest_budget, links.NEW_PEER_BYTES)
         return budget
+
+    def _slowdown(self, peer: str) -> float:
+        """Compressing on slow processors pays only on links that are as much slower."""
+        link = self._times.known(peer)
+        return max(self.meter.load.slowdown, link.load.slowdown if link else 0.0, 1.0)
+
+    def _cpu_s(self, peer: str, codec: str, size: int) -> float:
+        """The time of an exchange that the processors of both ends explain."""
+        own_s = self.meter.load.exchange_s(codec, size)
+        link = self._times.known(peer)
+        return own_s + (link.load.exchange_s(codec, size) if link else 0.0)
 
     def _basis_of_rate(self, peer: str) -> Basis:
         link = self._times.known(peer)
@@ -140,7 +167,7 @@ class LinkPolicy:
     def on_payload(self, peer: str, sent: Encoded, seconds: float) -> None:
         """An exchange was answered with a payload."""
         self._times.of(peer).whole.on_reply(seconds)
-        self._times.on_transfer(peer, round_trip_nbytes(sent.codec, sent.size), seconds)
+        self._on_transfer(peer, sent, round_trip_nbytes(sent.codec, sent.size), seconds)
 
     def on_timeout(self, peer: str, sent: Encoded, seconds: float) -> None:
         """An exchange timed out, which lowers the link's rate unless it is a mere loss."""
@@ -148,14 +175,24 @@ class LinkPolicy:
         both = round_trip_nbytes(sent.codec, sent.size)
         is_large = sent.nbytes > LARGE_BYTES
         if link.whole.misses >= _LOSSES_IN_A_ROW or (is_large and not link.rates):
+            link.headroom = 0
             self._times.on_congestion(peer, both, seconds)
         elif is_large:
-            self._times.on_transfer(peer, both, seconds)
+            self._on_transfer(peer, sent, both, seconds)
 
     def on_refusal(self, peer: str, sent: Encoded, seconds: float) -> None:
         """An exchange was answered without a payload."""
         if not self._times.of(peer).rates and seconds > _SLOW_REFUSAL_S:
-            self._times.on_transfer(peer, sent.nbytes, seconds)
+            self._on_transfer(peer, sent, sent.nbytes, seconds)
+
+    def _on_transfer(self, peer: str, sent: Encoded, nbytes: int, seconds: float) -> None:
+        is_cpu_bound = seconds < _CPU_MARGIN * self._cpu_s(peer, sent.codec, sent.size)
+        self._times.on_transfer(peer, nbytes, seconds, is_cpu_bound=is_cpu_bound)
+        link = self._times.of(peer)
+        if is_cpu_bound and sent.codec == "float32":
+            link.headroom = _HEADROOM
+        elif link.headroom:
+            link.headroom -= 1
 
     # --- what to tell peers ---------------------------------------------------------------------
 
@@ -180,11 +217,13 @@ class LinkPolicy:
         longest = config.exchange_timeout_s + 2 * nbytes / self._limits.body_min_bytes_per_s
         longest = min(longest, config.dedup_window_s)
         usual = self._times.timeout_s(peer, whole=nbytes > 0)
+        # a rate that was raised for busy processors does not allow for them
+        busy_s = 2 * _CPU_MARGIN * self._cpu_s(peer, "float32", nbytes // 4) if nbytes else 0.0
         if usual == 0:
             first = _FIRST_TIMEOUT_S + 2 * nbytes / _FIRST_RATE_BYTES_PER_S
-            return min(first * 2.0 ** self._times.of(peer).whole.misses, longest)
+            return min(first * 2.0 ** self._times.of(peer).whole.misses + busy_s, longest)
         if nbytes:  # parts vary in size
-            usual = max(usual, self._transfer_timeout_s(peer, nbytes))
+            usual = max(usual, self._transfer_timeout_s(peer, nbytes) + busy_s)
         return min(max(usual, _TIMEOUT_MIN_S), longest)
 
     def _transfer_timeout_s(self, peer: str, nbytes: int) -> float:

@@ -1,7 +1,9 @@
 """Link estimates: timeouts as in TCP (RFC 6298), rates, and what `codec = "auto"` sends.
 
 A link's rate is the median of its last three exchanges, less its latency, so that one busy moment
-or burst changes nothing. Timeouts that indicate congestion lower it at once.
+or burst changes nothing. Timeouts that indicate congestion lower it at once. A transfer that the
+processors held up can only raise it, like an application-limited sample in BBR (Cardwell et al.,
+ACM Queue 14(5), 2016).
 
 Many peers that each filled one slow line would all time out. So a node whose links are all slow
 tells its bandwidth and runs one exchange at a time, and faster peers rarely pick it.
@@ -15,6 +17,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from p2pfl.core.codecs import NEAR, round_trip_nbytes
+from p2pfl.core.cpu_load import Load
 from p2pfl.core.limits import put_bounded, smoothed
 
 FAST_BYTES_PER_S, MEDIUM_BYTES_PER_S = 40e6, 8e6
@@ -25,6 +28,8 @@ SHORTEST_S, FAST_S, LONGEST_S = 0.1, 2.0, 10.0
 """The time that an exchange gets: at least, at least on a fast link, and at most."""
 
 _MISSES_MAX, _SLOWNESS_MAX = 4, 400.0
+_PROBING_GAIN = 2.0
+_PROBED_MAX_BYTES_PER_S = 1e9
 _MEDIAN_KEPT = 32
 """Calls that reuse the cached median, because sorting all peers is expensive."""
 
@@ -117,6 +122,8 @@ class PeerRtt:
         rate_limit: the lower of both ends' rate limits; bursts hide it from `rates`.
         claimed_bandwidth: the peer's `PeerTimes.bandwidth`.
         choice: codec and share of the latest exchange.
+        load: of the peer's processor, as it said last.
+        headroom: above 0 while the link has not held up uncompressed transfers.
     """
 
     small: RttEstimator = field(default_factory=RttEstimator)
@@ -127,6 +134,8 @@ class PeerRtt:
     rate_limit: float = math.inf
     claimed_bandwidth: float = math.inf
     choice: Choice | None = None
+    load: Load = field(default_factory=Load)
+    headroom: int = 0
 
     @property
     def rate(self) -> float:
@@ -145,6 +154,13 @@ class PeerRtt:
         self.latency_s = min(self.latency_s, seconds)
         net_s = seconds - self.latency_s
         self.rates = (*self.rates[-2:], nbytes / max(net_s, seconds / 4, 0.005))
+
+    def on_cpu_bound(self, nbytes: float, seconds: float) -> None:
+        """Record a round trip that says only that the link can do more: try a higher rate."""
+        known = self.rates
+        self.on_transfer(nbytes, seconds)
+        least = max((*known, self.rates[-1]))
+        self.rates = (max(least, min(_PROBING_GAIN * least, _PROBED_MAX_BYTES_PER_S)),)
 
 
 class PeerTimes:
@@ -179,10 +195,15 @@ class PeerTimes:
         """Return a peer's estimators, if it has some."""
         return self._peers.get(peer)
 
-    def on_transfer(self, peer: str, nbytes: float, seconds: float) -> None:
-        """As `PeerRtt.on_transfer`, and update `bandwidth`."""
+    def on_transfer(
+        self, peer: str, nbytes: float, seconds: float, *, is_cpu_bound: bool = False
+    ) -> None:
+        """As `PeerRtt.on_transfer` or `PeerRtt.on_cpu_bound`, and update `bandwidth`."""
         link = self.of(peer)
-        link.on_transfer(nbytes, seconds)
+        if is_cpu_bound:
+            link.on_cpu_bound(nbytes, seconds)
+        else:
+            link.on_transfer(nbytes, seconds)
         if link.rate_limit < link.rates[-1] < self._slow_bytes_per_s:
             return  # a rate limit kept the transfer too small to measure the line
         self._latest_rates = (*self._latest_rates[-3:], link.rates[-1])

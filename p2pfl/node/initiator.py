@@ -260,9 +260,26 @@ class Initiator:
     async def exchange(self, peer: str) -> Outcome:
         """Exchange with `peer`, a large model part after part; requires `can_initiate`."""
         state = self.state
-        size = state.x.size
         policy = state.link_policy
         choice = policy.commit(peer, state.cycle_s, self._plan_bytes_per_s())
+        own_steps = state.own_steps
+        if not policy.needs_whole(peer) and (
+            sample := policy.repeats.sample(choice, own_steps, self.rng)
+        ):
+            outcome = await self._exchange_part(peer, choice.codec, sample)
+            if not outcome or policy.repeats.is_equal(sample, state.distances.update_norm):
+                return outcome
+            if not state.can_initiate():
+                return outcome
+        outcome = await self._exchange_share(peer, choice)
+        if outcome and choice.share == 1:
+            policy.repeats.on_told(own_steps)
+        return outcome
+
+    async def _exchange_share(self, peer: str, choice: Choice) -> Outcome:
+        state = self.state
+        size = state.x.size
+        policy = state.link_policy
         if policy.needs_whole(peer) or (choice.share == 1 and size <= PART_VALUES):
             return await self._exchange_part(peer, choice.codec, b"")
         codec, share, _ = policy.on_partial_exchange(choice)
@@ -313,7 +330,9 @@ class Initiator:
         state, peer, throttle = self.state, exchange.peer, self.throttle
         settled: list[MixResult] = []
         with state.part_snapshot(codec, part, self.clock()) as snapshot:
+            began = self.clock()
             await drive(snapshot.work)
+            state.link_policy.meter.on_encoded(codec, snapshot.encoded.size, self.clock() - began)
             request = state.build_request(exchange, snapshot, self.clock())
             if self.trust.signer is not None:
                 request = await self._sign(self.trust.signer, request, snapshot)
@@ -460,6 +479,7 @@ class Initiator:
         self, exchange: OpenExchange, mixed: MixResult, request: Body, result: RpcResult
     ) -> None:
         peer, reply = exchange.peer, result.body
+        self.state.link_policy.repeats.on_result(exchange.part, mixed)
         self.rpc.exchanged(
             peer, "initiator", mixed, received=reply, sent=request, seconds=result.seconds
         )

@@ -509,7 +509,9 @@ class Node:
                 self.recorder.fault("unresolved", detail)
             self.throttle.report()
             self.incompatible.warn_if_alone()
+            due = self.clock() + _UPKEEP_S
             await asyncio.sleep(_UPKEEP_S)
+            state.link_policy.meter.on_timer(self.clock() - due)
 
     async def _sample_device(self, monitor: DeviceMonitor) -> None:
         """Sample the device for the throttle; return if nothing uses the samples."""

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from p2pfl.config import NodeConfig
 from p2pfl.core.capabilities import ALL, Capability, PeerCapabilities
 from p2pfl.core.codecs import Bytes, largest_nbytes
+from p2pfl.core.cpu_load import claimed_load
 from p2pfl.core.events import REJECTED
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import FREE_PER_ADDRESS, FREE_PER_HOST, ContactBackoff, put_bounded
@@ -185,6 +186,8 @@ class Rpc:
         """
         if isinstance(body, Exchange | Pull | Probe):
             extensions = {**self.settings.extensions(), **(extensions or {})}
+        if isinstance(body, Flow) and self.learner.budget is None:  # load may depend on records
+            extensions = {**self.state.link_policy.meter.load.extensions(), **(extensions or {})}
         if to and self.supports(to, Capability.EXTENSIONS):
             extensions = {**self.reachability.extensions_for(to), **(extensions or {})}
         else:
@@ -247,6 +250,8 @@ class Rpc:
         self.rest.on_news(packet.quiet_s, now)
         link = self.state.times.of(packet.sender)
         link.rate_limit = min(packet.rate_limit or math.inf, self._rate_limit or math.inf)
+        if isinstance(packet.body, Flow):
+            link.load = claimed_load(packet.extensions)
         # exchanges cannot be left to a slow peer that cannot start them
         is_host = packet.sender in self.reachability.hosts
         link.claimed_bandwidth = math.inf if is_host else packet.bandwidth or math.inf
