@@ -35,6 +35,11 @@ CLIP_FRACTION = 0.6
 """The clip radius as a fraction of the quantile (accuracy under ALIE 0.93; 0.88 without). A lower
 quantile would work too, but attackers control one below their share: at 12 % with 20 % byzantine
 nodes, `mimic` lowers accuracy from 0.95 to 0.41."""
+CLIP_OF_PEERS = 1.25
+"""The clip radius is at most this multiple of the peers' median radius.
+
+All distances of a node that has strayed are large, and so is their quantile. Honest peers would
+pull it back by their small radius while attackers push by its large one, ever farther."""
 ROUNDING = 1.05
 """Tolerance on the clip radius for a codec's rounding."""
 
@@ -76,6 +81,7 @@ class DistanceFilter:
         self.witnesses = config.rescue_after
         self._config, self._limit = config, limit
         self._peers: dict[str, tuple[float, int]] = {}
+        self._radii: dict[str, float] = {}
         self._mean_distance = 0.0
 
     def record_peer(self, peer: str, distance: float, age: int) -> None:
@@ -83,6 +89,10 @@ class DistanceFilter:
         self.record_distance(distance)
         put_bounded(self._peers, peer, (distance, age), self._limit)
         self.refused_by.clear()
+
+    def record_radius(self, peer: str, radius: float) -> None:
+        """Record the clip radius in an accepted request of `peer`; 0 stands for none."""
+        put_bounded(self._radii, peer, radius or math.inf, self._limit)
 
     def record_norm(self, norm: float) -> None:
         """Record the current norm of our own weights."""
@@ -115,7 +125,9 @@ class DistanceFilter:
         # interpolates like np.quantile, which is ten times slower for so few values
         below, part = divmod(self._config.quantile * (len(distances) - 1), 1)
         near, far = (distances[min(int(below) + i, len(distances) - 1)] for i in (0, 1))
-        return min(CLIP_FRACTION * (near + part * (far - near)), self.reach)
+        radii = sorted(self._radii.values()) or [math.inf]
+        of_peers = CLIP_OF_PEERS * radii[len(radii) // 2]
+        return min(CLIP_FRACTION * (near + part * (far - near)), of_peers, self.reach)
 
     def plausible_age(self, claimed: int) -> int:
         """Cap a claimed age at the peers' median age; 0 while too few peers are known."""
@@ -182,6 +194,7 @@ class ByzantineFilter:
             return MixResult(f"{REJECTED}{Reason.DISTANCE}", distance=distance, reach=reach)
         clip = min(self._distances.clip(), request.clip or math.inf)
         self._distances.record_peer(peer, distance, request.age)
+        self._distances.record_radius(peer, request.clip)
         return min(1.0, clip / distance) if distance > 0 else 1.0
 
     def keep(self, peer: str, x: Vector, model: Encoded, age: int) -> MixResult:

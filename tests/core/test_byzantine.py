@@ -10,7 +10,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.config import RobustConfig
-from p2pfl.core.byzantine import CLIP_FRACTION, CORRUPT_FACTOR, DistanceFilter, distance_and_norm
+from p2pfl.core.byzantine import (
+    CLIP_FRACTION,
+    CLIP_OF_PEERS,
+    CORRUPT_FACTOR,
+    DistanceFilter,
+    distance_and_norm,
+)
 from p2pfl.core.codecs import encode
 from p2pfl.core.parameters import CHUNK
 
@@ -96,3 +102,12 @@ def test_no_more_peers_are_remembered_than_the_limit():
         checker.record_peer(str(number), float(number), 1)
     assert len(checker._peers) == 5
     assert checker.clip() == pytest.approx(3.0)  # of 45 .. 49, within reach
+
+
+def test_a_node_that_has_strayed_clips_as_its_peers_do_whatever_a_minority_claims():
+    """With a radius of its own, dissensus pushes it away faster than honest peers pull it back."""
+    strayed = make_filter()
+    for peer, radius in zip("abcdefg", [0.2] * 5 + [1e-9, 1e9], strict=True):
+        strayed.record_peer(peer, 2.0, 100)
+        strayed.record_radius(peer, radius)
+    assert strayed.clip() == pytest.approx(CLIP_OF_PEERS * 0.2)
