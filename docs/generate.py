@@ -39,15 +39,11 @@ codec = "int8"
 ```
 """
 
-SCENARIO_HEAD = """# Keys of a scenario
+SCENARIO_HEAD = """# Scenario keys
 
-Every key of a scenario, with its unit, its default and its bounds. How to write one, who is meant
-by *who*, and what each figure of `[expect]` is: [scenarios.md](scenarios.md). An unknown key or a
-value out of bounds is an error that names the key and what is allowed.
-
-"none" stands for a key that is not there. `--set KEY=VALUE` changes any of them on the command
-line, keys dotted (`--set churn.offline=0.5`); what `p2pfl run` cannot find in a scenario it seeks
-in `[node]` (`--set gossip.codec=int8`).
+Every key of a [scenario](scenarios.md). *who* [selects nodes](scenarios.md#selecting-nodes), and
+`none` stands for a key that is left out. `--set KEY=VALUE` changes any of them
+(`--set churn.offline=0.5`); keys of `[node]` may omit `node.` (`--set gossip.codec=int8`).
 """
 
 # (table as TOML writes it, its model, what is to be said of it)
@@ -62,17 +58,23 @@ TABLES: tuple[tuple[str, type[BaseModel], str], ...] = (
     ("[[churn.events]]", spec.ChurnEvent, ""),
     ("[faults]", spec.Faults, ""),
     ("[[faults.events]]", spec.FaultEvent, ""),
-    ("[adversary]", spec.Adversary, "What each attack does: [robustness.md](robustness.md)."),
+    ("[adversary]", spec.Adversary, "See [the attacks](robustness.md#simulate-an-attack)."),
     ("[measure]", spec.Measure, ""),
-    ("[expect]", spec.Expect, "Nothing is expected of a figure that is not named."),
 )
 NODE = """## `[node]`
 
-Of every node: the tables `[node.train]`, `[node.gossip]`, `[node.membership]`, `[node.limits]` and
-`[node.stop]`, and `checkpoint_every_s`, all as in [configuration.md](configuration.md). `swarm`,
-`name` and `topology` are accepted and replaced: by the scenario's name, the node's (n1 ..) and the
-scenario's own `topology`.
+The [configuration](configuration.md) of every node: `fault_model`, the `checkpoint_*` keys, and
+every table but `[table]`, as in `[node.train]`, `[node.privacy]` or `[node.status]`. `swarm`,
+`name` and `topology` are replaced by the scenario's.
 """
+EXPECT = """## `[expect]`
+
+Each key is [a figure](scenarios.md#what-is-measured), and its value a bound: `">= 0.9"`, or with
+`<=`, `>` or `<`. Nothing is expected of a figure that is not named.
+"""
+
+DEFAULTS_AT_START = {"name": "the host name"}
+"""Of keys whose default in the model is replaced when a node starts."""
 
 UNITS = {
     "seconds": "s",
@@ -91,18 +93,6 @@ UNITS = {
     "last_share": "share",
     "factors": "x step_s",
     "recovered_within": "accuracy",
-    "mean_accuracy": "accuracy",
-    "worst_tenth_accuracy": "accuracy",
-    "alone_accuracy": "accuracy",
-    "std_accuracy": "accuracy",
-    "consensus_distance": "l2 norm",
-    "optimum_distance": "l2 norm",
-    "mass_drift": "l2 norm",
-    "messages_per_cycle": "messages",
-    "pending": "exchanges",
-    "deaths": "nodes",
-    "backdoor_success": "share",
-    "suspended": "share",
 }
 """Of keys whose name does not say it."""
 ENDINGS = {"_bytes_per_s": "bytes/s", "_per_s": "bytes/s", "_probability": "chance", "_s": "s"}
@@ -142,7 +132,7 @@ def scenario_page() -> str:
         found += ["", f"## `{name}`", "", what, "", *scenario_rows(model)]
         if model is spec.Duration:
             found += ["", NODE.rstrip("\n")]
-    return "\n".join(found) + "\n"
+    return "\n".join([*found, "", EXPECT])
 
 
 def rows(model: type[BaseModel]) -> list[str]:
@@ -152,6 +142,7 @@ def rows(model: type[BaseModel]) -> list[str]:
         if isinstance(field.annotation, type) and issubclass(field.annotation, BaseModel):
             continue
         default = "required" if field.is_required() else f"`{shown(field.default)}`"
+        default = DEFAULTS_AT_START.get(name, default)
         lines.append(f"| `{name}` | {default} | {bounds(field)} | {field.description} |")
     return lines
 
@@ -160,7 +151,7 @@ def scenario_rows(model: type[BaseModel]) -> list[str]:
     """One table of a scenario: a row for each key that is not a table, or a list of tables."""
     lines = ["| key | unit | default | bounds | what it does |", "|---|---|---|---|---|"]
     for name, field in model.model_fields.items():
-        if any(issubclass(inner, BaseModel) for inner in classes(field.annotation) - {spec.Bound}):
+        if any(issubclass(inner, BaseModel) for inner in classes(field.annotation)):
             continue
         key = field.alias or name
         default = "required" if field.is_required() else f"`{shown(field.default)}`"
@@ -178,9 +169,7 @@ def unit_of(key: str) -> str:
 
 
 def scenario_bounds(field: FieldInfo) -> str:
-    """As `bounds`; nodes are *who*, and bounds of figures are written as such."""
-    if spec.Bound in classes(field.annotation):
-        return '`">= X"`, or with `<=`, `>`, `<`'
+    """As `bounds`; nodes are *who*."""
     found = [bounds(field)] if bounds(field) else []
     patterns = [item.pattern for item in field.metadata if getattr(item, "pattern", None)]
     found += [f"`{pattern}`" for pattern in patterns]

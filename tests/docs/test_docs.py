@@ -25,6 +25,7 @@ def test_generated_pages_are_up_to_date() -> None:
 def test_the_page_on_configuration_names_every_key_with_a_description() -> None:
     page = GENERATED["page"]()
     assert "| `reply_cache_bytes` | `67108864` | ≥ 0 |" in page
+    assert "| `name` | the host name |" in page
     assert "None |" not in page.replace("None: chance |", "")
 
 
