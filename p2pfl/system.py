@@ -51,15 +51,6 @@ def require_posix(what: str) -> None:
 # --- files ---------------------------------------------------------------------------------------
 
 
-def open_without_waiting(name: str, flags: int) -> int:
-    """An opener for `open` that does not wait for the writer of a named pipe."""
-    nonblocking = getattr(os, "O_NONBLOCK", 0)
-    descriptor = os.open(name, flags | nonblocking)
-    if nonblocking and hasattr(os, "set_blocking"):
-        os.set_blocking(descriptor, True)
-    return descriptor
-
-
 class LockFile:
     """A file that one process holds at a time; the lock ends with that process, however it ends.
 
