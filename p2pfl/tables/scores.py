@@ -29,12 +29,12 @@ def evaluate(truth: NDArray[Any], predicted: NDArray[np.float64]) -> Evaluation:
     right = predicted[np.arange(len(truth)), truth]
     loss = -float(np.log(right.clip(1e-15)).mean())
     accuracy = float(np.mean(predicted.argmax(axis=1) == truth))
-    shares = np.bincount(truth, minlength=predicted.shape[1]) / len(truth)
     metrics = {}
-    if len(present := np.flatnonzero(shares)) > 1:
+    if len(present := np.unique(truth)) > 1:
         # each class against the rest; both give the same where there are two
         metrics["auc"] = float(np.mean([auc(truth == one, predicted[:, one]) for one in present]))
-    return Evaluation(loss, accuracy, len(truth), metrics, chance=float(shares.max()))
+    # no `chance`: where nearly all of a site's rows have one class, a good model can stay below it
+    return Evaluation(loss, accuracy, len(truth), metrics)
 
 
 def auc(is_positive: NDArray[np.bool_], scores: NDArray[np.float64]) -> float:
