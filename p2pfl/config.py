@@ -116,6 +116,11 @@ class GossipConfig(_Frozen):
     staleness_exponent: NonNegative = Field(
         0.5, description="a in s(tau) = (tau / fresh_cycles)^-a beyond `fresh_cycles`; 0 ignores it"
     )
+    missed_cycles: NonNegative = Field(
+        60.0,
+        description="a model that stood still while a peer's age grew by so many cycles of steps "
+        "is replaced, not averaged; off if this, `staleness_exponent` or `catch_up_ratio` is 0",
+    )
     catch_up_ratio: float = Field(
         0.1,
         ge=0,

@@ -61,7 +61,7 @@ class CatchUpState:
         return age < (1 if self._is_behind else self._ratio) * others_age
 
     def fall_behind(self) -> None:
-        """A crash lost much training, or the model may stem from a revoked node."""
+        """A crash or an absence cost much training, or the model may stem from a revoked node."""
         self._is_behind = True
 
     def on_current(self) -> None:

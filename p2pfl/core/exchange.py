@@ -22,6 +22,7 @@ import numpy as np
 
 from p2pfl.config import GossipConfig, LimitsConfig, RobustConfig
 from p2pfl.core import near
+from p2pfl.core.absence import Absences
 from p2pfl.core.byzantine import ROUNDING, ByzantineFilter, DistanceFilter
 from p2pfl.core.catch_up import DOWNLOAD_FROM_AGE, CatchUpState
 from p2pfl.core.codecs import (
@@ -144,6 +145,8 @@ class GossipState:
             limit_bytes=max(limits.reply_cache_bytes, 2 * largest_nbytes(weights.size)),
             limit_peers=limits.max_peers,
         )
+        replaces = robust is None and config.staleness_exponent and config.catch_up_ratio
+        self._absences = Absences(config.missed_cycles if replaces else 0, limits.max_peers)
         self._config = config
         self._rng = rng
         self._version = 0
@@ -230,6 +233,7 @@ class GossipState:
         self.age = min(self.age + steps, AGE_MAX)
         self.own_steps += steps
         self.cycle_steps = steps
+        self._absences.on_cycle(steps, has_moved=update_norm > 0)
         if self._has_scale:
             self.distances.record_norm(norm)
             self.distances.update_norm = smoothed(self.distances.update_norm, update_norm)
@@ -319,6 +323,10 @@ class GossipState:
         """Whether this model's age is negligible compared with `others_age` steps."""
         return self.catching_up.is_due(self.age, others_age)
 
+    def _notice_absence(self, peer: str, others_age: int) -> None:
+        if self._absences.have_we_missed(peer, others_age - self.age):
+            self.catching_up.fall_behind()
+
     def _raise_age(self, age: int) -> None:
         """Raise the age to that of a mixed-in model; in robust mode only as far as plausible."""
         self.catching_up.on_current()
@@ -399,6 +407,8 @@ class GossipState:
         if isinstance(reply, Flow) and reply.payload.part != exchange.part:
             self.open_exchanges.close(exchange)
             return MixResult(f"{REJECTED}{Reason.SHAPE}"), None
+        if isinstance(reply, CatchUp):
+            self._notice_absence(exchange.peer, reply.age)
         if isinstance(reply, Cancelled) and self.should_catch_up(reply.age):
             self.catching_up.on_older_model(exchange.peer, reply.age)
         times = self.times.of(exchange.peer)
@@ -412,6 +422,7 @@ class GossipState:
         if isinstance(reply, Flow) and exchange.lineage == self.lineage:
             limit = ROUNDING * exchange.weight * exchange.clip if exchange.clip else math.inf
             norm = FlowNorm(limit)
+            self._absences.on_flow(exchange.peer, reply.age - self.age)
             self._raise_age(reply.age)
             self.distances.refused_by.clear()
             self.mixes += 1
@@ -568,8 +579,12 @@ class GossipState:
                 self.robust, peer, incarnation, request, newest_steps, now
             )
         is_ahead = request.age < self._config.catch_up_ratio * self.age
+        is_whole = not request.payload.part and request.payload.codec != NEAR
+        if is_whole:  # waiting for a download would cost more than averaging a stale part
+            self._notice_absence(peer, request.age)
+            is_ahead |= self._absences.should_offer(peer, request, self.age - request.age)
         is_behind = self.should_catch_up(request.age)
-        if request.payload.part or request.payload.codec == NEAR:
+        if not is_whole:
             if (is_ahead or is_behind) and max(self.age, request.age) >= DOWNLOAD_FROM_AGE:
                 if is_behind:
                     self.catching_up.on_older_model(peer, request.age)
@@ -641,6 +656,7 @@ class GossipState:
         if self._may_over_relax(request):
             weight *= near.OVER_RELAXATION
         self._budget.answered(weight)
+        self._absences.on_flow(peer, request.age - self.age, request)
         self._raise_age(request.age)
         self.mixes += 1
         payload = received = request.payload
