@@ -59,8 +59,9 @@ async def test_nodes_that_end_one_after_another_all_keep_the_swarms_model(
     swarm, tmp_path, own_test
 ):
     classes = {"a1": range(3), "b2": range(3, 6), "c3": range(6, 10)}
+    forgetful = PACE | {"momentum": 0.9, "drift_correction": False}
     for name, own in classes.items():
-        start(swarm, tmp_path, name, learner(own, own_test=own_test))
+        start(swarm, tmp_path, name, learner(own, own_test=own_test), train=forgetful)
     await asyncio.sleep(20)
     for name in classes:
         await swarm.stop(name)

@@ -137,7 +137,8 @@ async def test_loss_on_a_lan_makes_nobody_outbound_only_and_adds_no_byte(swarm):
             assert not packet.extensions
             return await self.inner.request(address, packet, *args)
 
-    nodes = swarm.start_all(4, Quadratic(GOAL, 0.02), around=NoExtensions)
+    train = {"drift_correction": False}  # which has an extension of its own
+    nodes = swarm.start_all(4, Quadratic(GOAL, 0.02), around=NoExtensions, train=train)
     await asyncio.sleep(15)
     assert [node.rpc.reachability.outbound_only for node in nodes] == [{}] * 4
 
