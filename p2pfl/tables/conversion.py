@@ -1,7 +1,8 @@
 """Converts the cells of one column to numbers or dates, and guesses what they are.
 
 What a column does not show by itself, its decimal mark or its order of day and month, it takes from
-the other columns. What none shows is an error that names the cell and the option.
+the other columns. What none shows is an error that names the cell and the option. With
+privacy no row may change how another is read, so any spelling but the default needs its option.
 """
 
 from __future__ import annotations
@@ -39,6 +40,8 @@ from p2pfl.tables.identifiers import name_words
 from p2pfl.tables.missing import Missing
 from p2pfl.tables.options import ReadOptions
 from p2pfl.tables.table import Dates, Kind, Numbers
+
+PRIVATE_HINT = "with --epsilon that is not taken from the rows, so give"
 
 _SAMPLE_CELLS = 200
 _DATE_WORDS = {"date", "datum", "fecha", "dob", "birthdate", "birthday", "timestamp", "at"}
@@ -155,7 +158,7 @@ class Converter:
         """Read a column as numbers, with its strays.
 
         Raises:
-            CellError: the decimal mark is ambiguous.
+            ConfigError: the decimal mark is ambiguous.
         """
         mark = self.options.decimal or decide_mark(
             column.cells, column.marks, self.marks, self.separator
@@ -166,6 +169,8 @@ class Converter:
                 "can be read in two ways, with decimals or with thousands; name the decimal mark "
                 "with --decimal . or --decimal ,",
             )
+        if mark == "," and self.options.is_private and not self.options.decimal:
+            raise ConfigError(f"it seems to have decimal commas; {PRIVATE_HINT} --decimal ,")
         if mark == "," and (self.options.decimal or "," in column.marks):
             self._note("numbers have a decimal comma")
         parsed = parse_numbers(column.cells, mark, column.missing.blanks)
@@ -225,6 +230,8 @@ class Converter:
         possible, doubtful = column.orders
         if len(possible) == len(ORDERS) and doubtful is None:
             return "dmy"  # every cell shows its own order
+        if self.options.is_private:
+            return self._given_order(column)
         choices = [_likely(possible, doubtful), possible & self.orders]
         if self.options.dates in possible or (self.options.dates and doubtful):
             choices.insert(0, {self.options.dates})
@@ -238,12 +245,23 @@ class Converter:
                 self._note(f"dates in {quoted(column.name)} have the {ORDERS[order]}")
                 return order
         row = next(at for at, cell in enumerate(column.cells) if str(doubtful) in cell)
-        options = " or ".join(f"--dates {order} ({ORDERS[order]})" for order in sorted(choices[0]))
-        raise column.error(row, f"can be read in more than one way; give {options}")
+        raise column.error(row, f"can be read in more than one way; give {_options(choices[0])}")
+
+    def _given_order(self, column: Field) -> Order:
+        if self.options.dates is None:
+            raise ConfigError(
+                f"the dates in {quoted(column.name)} need an order; {PRIVATE_HINT} "
+                f"{_options(_likely(*column.orders))}"
+            )
+        return self.options.dates
 
     def _note(self, text: str) -> None:
         if text not in self.notes:
             self.notes.append(text)
+
+
+def _options(orders: set[Order]) -> str:
+    return " or ".join(f"--dates {order} ({ORDERS[order]})" for order in sorted(orders))
 
 
 def _likely(orders: set[Order], doubtful: str | None) -> set[Order]:

@@ -32,7 +32,7 @@ def as_kind(column: Field, kind: Kind, converter: Converter) -> Column:
         return converter.numbers(column)
     if kind == "date":
         return converter.dates(column)
-    return count_levels(column, limit=None).column
+    return count_levels(column, limit=None, is_private=converter.options.is_private).column
 
 
 def guess(column: Field, converter: Converter) -> Column | str:

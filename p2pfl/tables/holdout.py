@@ -27,10 +27,19 @@ def usual_share(rows: int) -> float:
     return min(SHARE, max(_ENOUGH_ROWS / rows, _LEAST_SHARE), _MOST_ROWS / rows)
 
 
-def row_hashes(table: Table) -> Hashes:
-    """(rows,) a hash of each row's features; equal rows are numbered, so they differ too."""
+def row_hashes(table: Table, *, with_label: bool = False) -> Hashes:
+    """(rows,) a hash of each row's features; equal rows are numbered, so they differ too.
+
+    Args:
+        table: the rows.
+        with_label: hash it too, as privacy needs. One row more renumbers the rows that are equal
+            to it, which changes the training rows by only one if they are equal in everything.
+    """
+    columns = dict(table.features)
+    if with_label and table.label is not None:
+        columns[""] = table.label
     hashes = np.zeros(table.rows, np.uint64)
-    for key, column in table.features.items():
+    for key, column in columns.items():
         if isinstance(column, Categories):
             cells = np.array([*map(_text_hash, column.keys), 0], np.uint64)[column.codes]
         else:

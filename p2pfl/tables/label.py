@@ -46,7 +46,7 @@ def read_label(column: Field, kind: Kind | None, converter: Converter) -> Number
         numbers = Numbers(column.name, parsed.values)
         if not len(parsed.strays) and not _are_codes(numbers):
             return numbers
-    classes = _classes(column, is_guess=kind is None)
+    classes = _classes(column, is_guess=kind is None, is_private=converter.options.is_private)
     if kind is None and column.look == "number" and len(classes.levels) > 2:
         converter.notes.append(
             f"the numbers in {quoted(column.name)} are taken as classes; --negative "
@@ -64,8 +64,8 @@ def _are_codes(label: Numbers) -> bool:
     return is_small and len(values) <= min(_CODES_MAX, max(5, len(known) / 3))
 
 
-def _classes(column: Field, *, is_guess: bool) -> Categories:
-    levels = count_levels(column)
+def _classes(column: Field, *, is_guess: bool, is_private: bool) -> Categories:
+    levels = count_levels(column, is_private=is_private)
     found = levels.column
     if not levels.is_whole or len(found.levels) > limits.CLASSES_MAX:
         raise ConfigError(

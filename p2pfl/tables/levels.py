@@ -25,17 +25,20 @@ class Levels:
     is_whole: bool
 
 
-def count_levels(column: Field, *, limit: int | None = 2 * limits.LEVELS_MAX) -> Levels:
+def count_levels(
+    column: Field, *, limit: int | None = 2 * limits.LEVELS_MAX, is_private: bool = False
+) -> Levels:
     """Read a column as categories; spellings with one `level_key` are one level.
 
     Args:
         column: its cells.
         limit: counting stops after the piece that brings more different texts than this.
+        is_private: see `ReadOptions`.
     """
     spellings, codes = column.cells.distinct(limit)
     rows = np.bincount(codes, minlength=len(spellings))
     keys = [level_key(spelling) for spelling in spellings]
-    missing = column.missing.among(keys, are_numbers=column.look == "number")
+    missing = column.missing.among(keys, are_numbers=column.look == "number", is_private=is_private)
     commonest = {keys[at]: spellings[at] for at in np.argsort(-rows, kind="stable")[::-1].tolist()}
     ordered = sorted(commonest.keys() - missing, key=_numbers_first)
     index = {key: code for code, key in enumerate(ordered)}

@@ -36,15 +36,18 @@ class Missing:
         """Whether a cell among numbers or dates has no value, by its text alone."""
         return cell.strip().casefold() in self.blanks
 
-    def among(self, keys: Iterable[str], *, are_numbers: bool) -> set[str]:
+    def among(self, keys: Iterable[str], *, are_numbers: bool, is_private: bool) -> set[str]:
         """Return those of a category's level keys that are no levels.
 
         Args:
             keys: all that the column has.
             are_numbers: the levels are numbers, so a word such as "none" is not one of them.
+            is_private: what one key means must not depend on the others.
         """
         found = set(keys)
         missing = found & self._keys
+        if is_private:
+            return missing
         if are_numbers:
             return missing | (found & _AMONG_NUMBERS)
         is_sign = any("+" in key for key in found) or found - missing == {"-"}

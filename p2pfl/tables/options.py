@@ -8,7 +8,7 @@ from typing import Literal
 
 @dataclass(frozen=True, kw_only=True)
 class ReadOptions:
-    """How to read a table; each field is the command-line option of the same name.
+    """How to read a table; a field is the command-line option of the same name.
 
     Attributes:
         label: the column to predict.
@@ -21,6 +21,8 @@ class ReadOptions:
         dates: the order of day, month and year, for dates such as 01/02/2024.
         encoding: of a text file that is neither Unicode nor Windows-1252.
         sheet: of a workbook, by name; None takes the one that has the expected columns.
+        is_private: of --epsilon: a cell means the same whatever the other rows hold, so a spelling
+            that only they would show must be given.
     """
 
     label: str | None = None
@@ -33,3 +35,4 @@ class ReadOptions:
     dates: Literal["dmy", "mdy", "ymd"] | None = None
     encoding: str | None = None
     sheet: str | None = None
+    is_private: bool = False

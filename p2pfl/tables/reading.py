@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 from p2pfl.errors import ConfigError, TaskError
 from p2pfl.readers.grid import Grid, quoted
 from p2pfl.tables import features, identifiers, limits
-from p2pfl.tables.conversion import CellError, Converter, Field
+from p2pfl.tables.conversion import PRIVATE_HINT, CellError, Converter, Field
 from p2pfl.tables.description import describe as describe
 from p2pfl.tables.description import listed
 from p2pfl.tables.frames import read_objects
@@ -120,6 +120,8 @@ def _read_grid(source: Any, names: Iterable[str], options: ReadOptions) -> Grid:
         grid = read_objects(source, expected)
     if not len(grid.row_numbers):
         raise ConfigError("it has no data rows")
+    if options.is_private and not (options.encoding or (grid.encoding or "utf").startswith("utf")):
+        raise ConfigError(f"it seems not to be UTF-8; {PRIVATE_HINT} --encoding {grid.encoding}")
     return grid
 
 

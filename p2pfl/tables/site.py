@@ -108,7 +108,7 @@ class Site:
         self._source = source
         self._name = name
         self._is_private = is_private
-        self._options = read_options(config)
+        self._options = replace(read_options(config), is_private=is_private)
         self._watch = FileWatch(Path(source)) if isinstance(source, str | os.PathLike) else None
         self._changes_unread = 0
         self._latest = self._read()
@@ -174,7 +174,7 @@ class Site:
             table = read_table(self._source, self._options)
         else:
             table = self._read_as(self.pinned)
-        return table, holdout.row_hashes(table)
+        return table, holdout.row_hashes(table, with_label=self._is_private)
 
     def _read_as(self, spec: Spec, guessed: Table | None = None) -> Table:
         """Read the spec's columns, but for ignored ones and optional ones that are not there."""
