@@ -1,9 +1,9 @@
 """How a state directory is protected, so that a forgotten option cannot expose its model or data.
 
-protection.json holds the kind of access and the privacy settings of the latest start, and no
-secret. A start that has less, or that would send weights trained without noise under the guarantee,
-is refused unless `change_protection` asks for it. Of a directory without the file, the invitation,
-task.json and the journal tell what they can.
+protection.json holds the kind of access, the fault model and the privacy settings of the latest
+start, and no secret. A start that has less, or that would send weights trained without noise under
+the guarantee, is refused unless `change_protection` asks for it. Of a directory without the file,
+the invitation, task.json and the journal tell what they can.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ PROTECTION = "protection.json"
 FORMAT = 1
 _TASK_FILE = "task.json"
 _MODELS = ("checkpoint*.safetensors", "models/*.safetensors")
-_LEARNT = ("checkpoint*", "models", "journal*")
+_LEARNT = ("checkpoint*", "models", "journal*", "documents*", "findings*")
 """All that may hold what was computed from the records."""
 
 
@@ -49,6 +49,7 @@ class Protection(BaseModel):
         access: what admits a member; "unknown" only of a directory without the file.
         tag: the public identifier of the key or certificate.
         options: those that gave the key or certificate, if they name a file.
+        is_robust: the fault model is byzantine.
         privacy: the settings, with the budget's label and directory spelled out; None if unknown.
         ledger: the id of the budget's ledger; empty if unknown.
         mark: of the checkpoints that the node writes.
@@ -61,6 +62,7 @@ class Protection(BaseModel):
     access: Literal["open", "key", "certificate", "unknown"]
     tag: str | None = None
     options: tuple[str, ...] = ()
+    is_robust: bool = False
     privacy: PrivacyConfig | None = None
     ledger: str = ""
     mark: str = ""
@@ -99,6 +101,10 @@ _EXPOSED = _Loss(
     "holds weights that were trained without noise, which epsilon cannot cover",
     remedy="leave --epsilon out",
 )
+_TRUSTING = _Loss(
+    "was guarded against members that lie, and this start would trust them all",
+    ("--fault-model", "byzantine"),
+)
 
 
 def protect(
@@ -115,6 +121,8 @@ def protect(
     now = _of_start(config, access, budget)
     marks = _marks(path, before)
     losses = _access_losses(before, now, path) + _privacy_losses(before, now, config)
+    if before.is_robust and not now.is_robust:
+        losses.append(_TRUSTING)
     is_exposed = budget is not None and _has_trained_plainly(path, before, marks, stored is None)
     if is_exposed:
         losses.append(_EXPOSED)
@@ -191,7 +199,14 @@ def _of_start(config: DeviceConfig, access: Access, budget: BudgetFile | None) -
         if config.key_file is not None:
             options = "--key-file", str(Path(config.key_file).absolute())
     ledger = "" if budget is None else budget.id
-    return Protection(access=kind, tag=access.tag, options=options, privacy=privacy, ledger=ledger)
+    return Protection(
+        access=kind,
+        tag=access.tag,
+        options=options,
+        is_robust=config.fault_model == "byzantine",
+        privacy=privacy,
+        ledger=ledger,
+    )
 
 
 def _access_losses(before: Protection, now: Protection, path: Path) -> list[_Loss]:

@@ -79,6 +79,14 @@ async def test_a_key_is_dropped_or_replaced_only_on_request(folder, is_old):
     assert "OPEN" in await folder.run(change_protection=True)
 
 
+async def test_a_forgotten_fault_model_is_named(folder):
+    await folder.run(KEY, fault_model="byzantine")
+    with pytest.raises(ProtectionError, match="add --fault-model byzantine"):
+        await folder.run(KEY)
+    await folder.run(KEY, change_protection=True)
+    await folder.run(KEY)
+
+
 def test_a_forgotten_certificate_is_named(tmp_path):
     config = config_from_options({"task": "t"}, where="test")
     protect(tmp_path, config, Access(None, tmp_path / "node.crt", "ab" * 8), None)
