@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from p2pfl.core.provenance import HISTORY, SHARED, UNKNOWN, Provenance
-from p2pfl.errors import StateError
+from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage import provenance_text
 from p2pfl.lan.storage.atomic_write import atomic_write
 from p2pfl.lan.storage.checkpoint_file import KEPT_AS, MODELS, CheckpointFile, Checkpoints, newest
-from p2pfl.lan.storage.kept_models import model_id
+from p2pfl.lan.storage.kept_models import choose_model, model_id
 from p2pfl.lan.worker import background
 from p2pfl.node import Node
 from p2pfl.ports import Checkpoint, Learner
@@ -55,6 +55,9 @@ def convert_checkpoint(
 ) -> None:
     """If the checkpoint of a locked state directory has another layout, keep it and convert it.
 
+    The last shared model is converted too, or the result would be one that may have forgotten the
+    members who have left.
+
     Raises:
         StateError: the directory cannot be read or written; its model is intact.
     """
@@ -65,15 +68,32 @@ def convert_checkpoint(
     if saved is None:
         return
     before = provenance_text.decode(found.about)
-    provenance = UNKNOWN
-    if saved.age > 0:
-        # a moment later, since the time is part of a kept model's id
-        provenance = replace(before, at=before.at + 1e-3, score=None)
+    provenance = _converted(before) if saved.age > 0 else UNKNOWN
     try:
         _keep(found, before)
+        if saved.age > 0 and not before.is_shared:
+            _convert_shared(path, checkpoints, learner, follower)
         checkpoints.save(replace(saved, peers=found.saved.peers, provenance=provenance))
     except OSError as error:
         raise StateError(f"the new model cannot be saved in {path}: {error.strerror}") from None
+
+
+def _convert_shared(
+    path: Path, checkpoints: Checkpoints, learner: Learner, follower: Follower
+) -> None:
+    try:
+        shared = choose_model(path, SHARED)
+    except (ConfigError, StateError):
+        return  # there is none, or it is damaged
+    if (saved := follower.convert(shared, learner)) is not None:
+        provenance = _converted(shared.saved.provenance)
+        file = path / MODELS / f"{model_id(provenance)}.safetensors"
+        checkpoints.save_as(file, replace(saved, provenance=provenance), SHARED)
+
+
+def _converted(provenance: Provenance) -> Provenance:
+    """A moment later, since the time is part of a kept model's id."""
+    return replace(provenance, at=provenance.at + 1e-3, score=None)
 
 
 def _keep(found: CheckpointFile, provenance: Provenance) -> None:

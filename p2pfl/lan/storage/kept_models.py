@@ -82,13 +82,13 @@ class Listing:
     @property
     def shared(self) -> Listed | None:
         """The last model of the whole swarm; never one that was picked for its score."""
-        shared = (m for m in self._fitting() if m.provenance.is_shared and m.reason != BEST)
+        shared = (m for m in self.fitting() if m.provenance.is_shared and m.reason != BEST)
         return next(shared, None)
 
     @property
     def best(self) -> Listed | None:
         """The best on the node's test data."""
-        return next((model for model in self._fitting() if model.reason == BEST), None)
+        return next((model for model in self.fitting() if model.reason == BEST), None)
 
     @property
     def default(self) -> str:
@@ -107,7 +107,7 @@ class Listing:
         """The model of this name or id."""
         return (self.named() | {model.id: model for model in self.models}).get(choice.lower())
 
-    def _fitting(self) -> list[Listed]:
+    def fitting(self) -> list[Listed]:
         """The models with the latest's layout; a table's can change as members agree on it."""
         latest = self.latest
         return [model for model in self.models if latest and model.layout == latest.layout]
@@ -293,9 +293,10 @@ def _without_training(saved: Checkpoint) -> Checkpoint:
 def _surplus(listing: Listing, budget_bytes: float, now: float) -> list[Listed]:
     """Choose the kept models to delete: beaten ones, then history, then the best."""
     kept = Listing([model for model in listing.models if model.reason != LATEST])
-    essential = [model for model in (kept.shared, kept.best) if model is not None]
+    fitting = Listing([model for model in listing.fitting() if model.reason != LATEST])
+    essential = [model for model in (fitting.shared, fitting.best) if model is not None]
     others = [model for model in kept.models if model not in essential]
-    history = [model for model in others if not _is_beaten(model, kept.best)]
+    history = [model for model in others if not _is_beaten(model, fitting.best)]
 
     def is_too_much() -> bool:
         models = [*essential, *history]
