@@ -469,6 +469,12 @@ class TableConfig(_Frozen):
     def _as_list(cls, value: object) -> object:
         return (value,) if isinstance(value, str | int | float) else value
 
+    @field_validator("spec", mode="before")
+    @classmethod
+    def _emptied(cls, value: object) -> object:
+        """TOML has no None with which to take back the spec of the last start."""
+        return None if value == [] else value
+
 
 class NodeConfig(_Frozen):
     """Configuration of a `Node`, real or simulated."""

@@ -59,7 +59,7 @@ class Prepared:
         access: the key or certificate of the swarm.
         denied: node ids given with `--deny`.
         chosen: explains the choice of state directory to the user; usually empty.
-        recipe: the `TASK_OPTIONS` as JSON; empty without a task.
+        recipe: the `TASK_OPTIONS` as JSON, or the options of a table; empty without a task.
         budget: of a private node; the one thing that is open, until `assemble` ends.
         follower: replaces the node when the swarm agrees on another model.
         table: the task, if that is a table or is scaled like one.
@@ -143,10 +143,12 @@ def prepare(
         make_learner = follower.first_learner
     elif make_learner is None and is_table(config.task):
         from p2pfl.analytics.analyst import Analyst
+        from p2pfl.tables import resuming
         from p2pfl.tables.task import TableTask
 
         table = TableTask(config, seed, _likely_state_path(config))
         config = table.config
+        recipe = resuming.recipe(config.table)
         analyst = Analyst(table, config)
         label = label or Path(config.task).name
     elif config.table != TableConfig():

@@ -28,8 +28,6 @@ from p2pfl.tables.spec import Spec
 
 READING = "reading"
 """The JSON entry of a saved model that says how its site read the table."""
-OPTIONS = "table options"
-"""The JSON entry of a checkpoint with all options of the table; it is not exported."""
 
 RATE = 0.06
 BATCH_ROWS = 64
@@ -123,8 +121,7 @@ class TableLearner(Learner):
     def state(self) -> State:
         """How the table was read, so that new rows are read the same way."""
         reading = self.site.config.model_dump(include={"missing", "decimal", "dates"})
-        options = self.site.config.model_dump(exclude_defaults=True)
-        return {MODEL + READING: pack_json(reading), OPTIONS: pack_json(options)}
+        return {MODEL + READING: pack_json(reading)}
 
     def reload(self) -> str:
         """Train on the file's present rows, if it has changed.

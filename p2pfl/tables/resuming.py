@@ -1,10 +1,12 @@
 """What a table's node takes over from its last start: the spec, and options that are not repeated.
 
-A forgotten `--ignore` or `--no-share-stats` would otherwise publish what was meant to stay here.
+A forgotten `--ignore`, `--spec` or `--no-share-stats` would otherwise publish what was meant to
+stay here. The options are stored at every start, apart from the model, which `restore` may replace.
 """
 
 from __future__ import annotations
 
+import json
 import logging
 import shlex
 from contextlib import suppress
@@ -12,11 +14,10 @@ from pathlib import Path
 
 from p2pfl.config import TableConfig
 from p2pfl.configuring import from_mapping
+from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.checkpoint_file import CheckpointFile, newest
 from p2pfl.lan.storage.identity import is_in_use
-from p2pfl.ports import unpack_json
 from p2pfl.tables.agreement import misfit
-from p2pfl.tables.learner import OPTIONS
 from p2pfl.tables.spec import Spec
 from p2pfl.tables.spec_file import spec_of_model
 from p2pfl.tables.summary import Summary
@@ -24,7 +25,7 @@ from p2pfl.tables.table import name_key
 
 log = logging.getLogger(__name__)
 
-_REMEMBERED = ("label", "negative", "ignore", "missing", "kind", "holdout", "share_stats")
+_REMEMBERED = ("label", "negative", "ignore", "missing", "kind", "spec", "holdout", "share_stats")
 """Not those that describe the form of one file, such as its encoding."""
 
 
@@ -40,11 +41,20 @@ def last_checkpoint(state_dir: Path) -> CheckpointFile | None:
     return None
 
 
-def with_earlier_options(given: TableConfig, found: CheckpointFile | None) -> TableConfig:
+def recipe(config: TableConfig) -> str:
+    """The options as JSON, for `state_files.save_task`."""
+    options = config.model_dump(include=set(_REMEMBERED), exclude_defaults=True)
+    if config.spec is not None:
+        options["spec"] = str(Path(config.spec).expanduser().absolute())
+    return json.dumps({"table": options})
+
+
+def with_earlier_options(given: TableConfig, state_dir: Path) -> TableConfig:
     """Add the options of the last start that were left out now, and say so."""
-    if found is None or OPTIONS not in found.saved.learner:
-        return given
-    saved = unpack_json(found.saved.learner[OPTIONS])
+    saved = {}
+    with suppress(OSError):
+        if not is_in_use(state_dir):
+            saved = state_files.read_task(state_dir).get("table", {})
     if given.label is not None and name_key(given.label) != name_key(
         saved.get("label", given.label)
     ):
@@ -57,7 +67,7 @@ def with_earlier_options(given: TableConfig, found: CheckpointFile | None) -> Ta
             " ".join(_spelled(key, value) for key, value in kept.items()),
         )
     values = given.model_dump(exclude_unset=True) | kept
-    return from_mapping(values, TableConfig, where=str(found.path))
+    return from_mapping(values, TableConfig, where=str(state_dir / state_files.TASK))
 
 
 def earlier_spec(found: CheckpointFile | None, own: Summary) -> Spec | None:

@@ -51,7 +51,7 @@ class TableTask:
 
     def __init__(self, config: DeviceConfig, seed: int, state_dir: Path) -> None:
         found = last_checkpoint(state_dir)
-        config = config.model_copy(update={"table": with_earlier_options(config.table, found)})
+        config = config.model_copy(update={"table": with_earlier_options(config.table, state_dir)})
         self.config = config
         self._seed = seed
         # as for torch, in the whole process: BLAS threads that wait for a busy core stall training

@@ -48,12 +48,12 @@ def train(task, **options):
     return asyncio.run(run())
 
 
-async def mix(*tasks, **options):
+async def mix(*tasks, until=lambda node: node.state.mixes, **options):
     """Run nodes until they exchange models; return them."""
     async with AsyncExitStack() as stack, asyncio.timeout(90):
         first = await stack.enter_async_context(start(tasks[0], **options))
         second = await stack.enter_async_context(start(tasks[1], peer=first.address, **options))
-        while not all(one.node.state.mixes for one in (first, second)):  # noqa: ASYNC110
+        while not all(until(one.node) for one in (first, second)):  # noqa: ASYNC110
             await asyncio.sleep(0.05)
     return first.node, second.node
 
@@ -89,6 +89,60 @@ def test_a_restart_keeps_forgotten_options_and_survives_a_deleted_column(tmp_pat
     summary = Summary.unpack(second.documents.store.named("summary")[second.id].data)
     assert (summary.is_withheld, list(summary.features)) == (True, ["age", "ward"])
     assert second.state.age > first.state.age
+
+
+def test_restoring_an_older_model_does_not_bring_back_older_options(tmp_path):
+    table = write(tmp_path / "a.csv", patients(100))
+    train(table, **STATE)
+    best = list_models(tmp_path / "a").best
+    train(table, share_stats=False, holdout=0)
+    output("restore", tmp_path / "a", best.id)
+    node = train(table)
+    assert Summary.unpack(node.documents.store.named("summary")[node.id].data).is_withheld
+
+
+def test_a_forgotten_spec_does_not_publish_the_columns_that_it_left_out(tmp_path):
+    table = write(tmp_path / "a.csv", patients(100))
+    output("spec", table, "--label", "state", "--ignore", "cost", "--out", tmp_path / "spec.toml")
+    train(table, label="state", spec=tmp_path / "spec.toml")
+    for options, is_published in (({}, False), ({"table": {"spec": []}}, True)):
+        node = train(table, **options)
+        summary = Summary.unpack(node.documents.store.named("summary")[node.id].data)
+        assert ("cost" in summary.features) == is_published
+
+
+def test_a_site_that_becomes_private_holds_nothing_from_before_that_it_could_send(tmp_path):
+    table = write(tmp_path / "a.csv", patients(300))
+    output("spec", table, "--label", "state", "--ignore", "cost", "--out", tmp_path / "spec.toml")
+    train(table, spec=tmp_path / "spec.toml")
+    privacy = {"epsilon": 3, "members": 1, "hours": 0, "directory": str(tmp_path / "budgets")}
+
+    async def first_documents():
+        options = {"spec": tmp_path / "spec.toml", "privacy": privacy, "change_protection": True}
+        async with start(table, **options) as node:
+            return list(node.node.documents.store)
+
+    assert not asyncio.run(first_documents())
+
+
+def test_the_shared_model_stays_the_result_when_a_site_left_alone_takes_a_new_spec(tmp_path):
+    east = write(tmp_path / "east.csv", patients(100))
+    west = write(tmp_path / "west.csv", patients(100, 1))
+    asyncio.run(mix(east, west, until=lambda node: node.keeper.has("shared"), **STATE))
+    before = train(east, **STATE)
+    shared = list_models(tmp_path / "east").shared
+    write(east, patients(100) + patients(100, 2, wards=["north"]))
+
+    async def change_spec():
+        async with start(east) as node, asyncio.timeout(60):
+            while node.node.layout == before.layout:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+            return node.node.layout
+
+    layout = asyncio.run(change_spec())
+    after = list_models(tmp_path / "east").shared
+    assert (after.layout, after.provenance.age) == (layout.digest, shared.provenance.age)
+    assert after.provenance.contributors == shared.provenance.contributors
 
 
 def test_python_tasks_agree_on_one_scaling_and_resume_with_it(tmp_path):

@@ -40,11 +40,10 @@ def save_task(directory: Path, recipe: str) -> None:
         file.write(json.dumps(values).encode())
 
 
-def load_task(directory: Path) -> dict[str, Any]:
-    """Return the options of the task with which a node last ran.
+def read_task(directory: Path) -> dict[str, Any]:
+    """Return what `save_task` has stored; empty if that cannot be read.
 
     Raises:
-        ConfigError: they are not known.
         StateError: a later release wrote them.
     """
     path = directory / TASK
@@ -52,10 +51,21 @@ def load_task(directory: Path) -> dict[str, Any]:
     with suppress(OSError, ValueError, TypeError, RecursionError):
         values = dict(json.loads(read_bounded(path)))
     _check_format(path, values.pop("format", FORMAT))
-    if not values:
+    return values
+
+
+def load_task(directory: Path) -> dict[str, Any]:
+    """Return the options of the task with which a node last ran.
+
+    Raises:
+        ConfigError: they are not known.
+        StateError: a later release wrote them.
+    """
+    values = read_task(directory)
+    if "task" not in values:
         raise ConfigError(
-            f"{path} does not say which task was trained; start its node once more. A training "
-            "loop fine-tunes and saves by itself, after swarm.close()"
+            f"{directory / TASK} does not say which task was trained; start its node once more. "
+            "A training loop fine-tunes and saves by itself, after swarm.close()"
         )
     return values
 
