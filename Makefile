@@ -86,12 +86,13 @@ fuzz: install  ## random faults over whole swarms, hostile bytes for every reade
 	$(BIN)/python -m tests.sim.fuzz --seeds $(SEEDS) --jobs 2
 	$(BIN)/python -m tests.fuzz --seconds $(SECONDS)
 
-bench: install  ## every figure of the README, and PROTOCOL's learning figures
-	@for script in exchange hostile footprint straggler simulator learning models privacy traffic; do \
+bench: install  ## the figures of docs/benchmarks.md that need no data of yours
+	@for script in exchange hostile footprint straggler simulator learning models privacy traffic \
+			table_files optimizer small_model pretrained result; do \
 		$(BIN)/python benchmarks/$$script.py || exit 1; done
 
 docs: install  ## the documentation as a site: site/index.html; asks nobody on the network
-	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict --quiet && echo "site/index.html"
+	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict && echo "site/index.html"
 
 clean:  ## remove everything that was made
 	rm -rf $(VENV) runs dist site .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache

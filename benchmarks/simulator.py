@@ -2,7 +2,7 @@
 
     python benchmarks/simulator.py                the loop, two models, and the curve up to 1,000
     python benchmarks/simulator.py --large        and 3,000, and scenarios/ten-thousand.toml
-    python benchmarks/simulator.py --profile      where the time goes, by room of the house
+    python benchmarks/simulator.py --profile      where the time goes, by package
 
 The reference is what a researcher writes first: a list of `torch.nn.Sequential`, and for each node
 in turn zero_grad, forward, backward, step, on the same batches. It exchanges nothing. The simulator

@@ -129,8 +129,8 @@ class GossipConfig(_Frozen):
     )
     dedup_window_s: Positive = Field(
         120.0,
-        description="how long the outcome of an unanswered exchange is queried and its reply is "
-        "cached",
+        description="how long the outcome of an unanswered exchange is queried; its reply is "
+        "cached 2.25 times as long",
     )
     exchange_timeout_s: Positive = Field(
         10.0, description="longest wait for a reply, transfer time excluded"

@@ -108,7 +108,7 @@ class _Formatter(logging.Formatter):
 @click.group(
     cls=_LazyGroup,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
-    epilog="Start with `p2pfl demo`, then `p2pfl node digits` on two devices of one network.",
+    epilog="Start with `p2pfl demo`, then `p2pfl samples` for tables to train on.",
 )
 @click.version_option(p2pfl.__version__, prog_name="p2pfl")
 @click.option("-v", "--verbose", count=True, help="Log more; -vv includes debug messages.")

@@ -96,14 +96,14 @@ _COMPLETE = {"swarm": swarms, "topology": rules, "codec": codecs, "partition": p
     epilog="""\b
 Examples:
   p2pfl node patients.csv --label disease --swarm heart   at each site
-  p2pfl node digits --swarm kitchen --shard 1/3       on the first laptop
-  p2pfl node digits --swarm kitchen --shard 2/3       on the second
+  p2pfl node digits-numpy --swarm kitchen --shard 1/3  on the first laptop
+  p2pfl node digits-numpy --swarm kitchen --shard 2/3  on the second
   p2pfl node my_task.py --join p2pfl-invite-...       from `p2pfl invite`
   p2pfl node --no-data --join p2pfl-invite-...        on a host that all sites reach
   p2pfl node my_task.py --peer 192.168.1.5:4000       where mDNS is blocked
-  p2pfl node digits --config node.toml --set gossip.codec=int8
-  p2pfl node digits --key-file swarm.key              a private swarm
-  p2pfl node digits --rate 1MB --quiet-hours 22:00-07:00 --only-on-ac
+  p2pfl node my_task.py --config node.toml --set gossip.codec=int8
+  p2pfl node my_task.py --key-file swarm.key          a private swarm
+  p2pfl node my_task.py --rate 1MB --quiet-hours 22:00-07:00 --only-on-ac
 """,
 )
 @click.argument("task", required=False, shell_complete=tasks)
@@ -188,7 +188,7 @@ def load_config(
     is_without_data = values.get("no_data") or options.get("no_data")
     if "task" not in values and options.get("task") is None and not is_without_data:
         raise ConfigError(
-            "no TASK given; try `p2pfl node digits`, or your own file from `p2pfl init my_task.py`"
+            "no TASK given; try `p2pfl node digits-numpy`, or your own file from `p2pfl init my_task.py`"
         )
     from p2pfl.build import config_from_options
 

@@ -212,5 +212,5 @@ def test_a_string_in_set_needs_no_quotes(word: str) -> None:
 
 
 def test_without_a_task_nothing_is_configured() -> None:
-    with pytest.raises(ConfigError, match="no TASK given; try `p2pfl node digits`"):
+    with pytest.raises(ConfigError, match="no TASK given; try `p2pfl node digits-numpy`"):
         load_config(None, (), {})

@@ -157,7 +157,7 @@ def test_a_task_that_cannot_be_used_is_one_sentence(
 
 
 def test_without_a_task_the_sentence_names_one(refused: Refused) -> None:
-    assert "no TASK given; try `p2pfl node digits`" in refused()
+    assert "no TASK given; try `p2pfl node digits-numpy`" in refused()
 
 
 def test_a_port_in_use_is_one_sentence(refused: Refused) -> None:
