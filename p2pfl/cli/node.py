@@ -188,7 +188,8 @@ def load_config(
     is_without_data = values.get("no_data") or options.get("no_data")
     if "task" not in values and options.get("task") is None and not is_without_data:
         raise ConfigError(
-            "no TASK given; try `p2pfl node digits-numpy`, or your own file from `p2pfl init my_task.py`"
+            "no TASK given; try `p2pfl node digits-numpy`, a table with --label, or your own "
+            "file from `p2pfl init my_task.py`"
         )
     from p2pfl.build import config_from_options
 

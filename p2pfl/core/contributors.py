@@ -1,18 +1,24 @@
 """Which members train the model, judged by their counts of local steps.
 
 Being alive does not make a contributor: a member may have no data, be paused, or have finished its
-loop. The swarm has trained *together* when nearly all of its contributors have taken a step since
-that was last so. Its size is the most contributors that it has had; see `Contributors.regroup`.
+loop. The swarm has trained *together* when nearly all of its contributors have done their part
+since that was last so. A few last steps of one member do not outweigh many of another, so one that
+is far behind counts only once it has shown that it goes on. The swarm's size is the most
+contributors that it has had; see `Contributors.regroup`.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 _QUORUM = 0.9
 """More than this share must take part: in a swarm of up to ten, everybody."""
+_FAR_BEHIND = 2
+"""A member is far behind if another has taken more than so many times its steps."""
+_UPDATES_OF_SLOW = 3
+"""So many updates tell a slow member from one that is finishing."""
 _CHANGES_KEPT = 64
 
 
@@ -56,6 +62,8 @@ class Contributors:
         self._steps: dict[str, int] = {}
         self._live = {me}
         self._advanced: dict[str, str] = {}
+        self._new_steps = Counter[str]()
+        self._updates = Counter[str]()
 
     def observe(self, members: Sequence[Progress], now: float) -> bool:
         """Note the progress of all known members; return whether one has joined."""
@@ -64,6 +72,8 @@ class Contributors:
             before = self._steps.get(member.node, 0 if member.is_live else member.steps)
             if member.steps and member.steps != before:  # a crash sets the count back
                 self._advanced[member.node] = member.name
+                self._new_steps[member.node] += max(member.steps - before, 1)
+                self._updates[member.node] += 1
             if member.is_live != (member.node in self._live):
                 self.changes.append(Change(now, member.node, member.name, member.is_live))
         has_joined = bool(live - self._live)
@@ -76,7 +86,16 @@ class Contributors:
     def have_trained(self) -> bool:
         """Whether the swarm has trained together since `advance` was called."""
         expected = self._advanced.keys() | (self.last.keys() & self._live)
-        return len(self._advanced) > max(_QUORUM * max(self._size, len(expected)), 1)
+        return self._count_parts_done() > max(_QUORUM * max(self._size, len(expected)), 1)
+
+    def _count_parts_done(self) -> int:
+        if not self.last:  # any model of all is better than none
+            return len(self._advanced)
+        most = max((self._new_steps[node] for node in self._advanced), default=0)
+        return sum(
+            _FAR_BEHIND * self._new_steps[node] >= most or self._updates[node] >= _UPDATES_OF_SLOW
+            for node in self._advanced
+        )
 
     @property
     def are_present(self) -> bool:
@@ -86,7 +105,7 @@ class Contributors:
     def advance(self) -> None:
         """Begin to count anew; requires `have_trained`."""
         self.last = self._advanced
-        self._advanced = {}
+        self._count_anew()
         self._size = max(self._size, len(self.last))
 
     def on_idle(self) -> None:
@@ -96,5 +115,10 @@ class Contributors:
     def regroup(self) -> None:
         """Stop waiting for the missing: those who train from now on are the swarm."""
         self.last = {}
-        self._advanced = {}
+        self._count_anew()
         self._size = 0
+
+    def _count_anew(self) -> None:
+        self._advanced = {}
+        self._new_steps.clear()
+        self._updates.clear()
