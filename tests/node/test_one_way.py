@@ -14,7 +14,8 @@ from p2pfl.core.messages import Probe
 from p2pfl.core.vouching import EXTENSION
 from p2pfl.dashboard.view import view
 from p2pfl.node.status import describe
-from p2pfl.ports import Checkpoint
+from p2pfl.ports import Checkpoint, PeerAnnouncement
+from p2pfl.tables.published import OFFER, SUMMARY
 from tests.node.sites import (
     GOAL,
     HOST,
@@ -27,7 +28,7 @@ from tests.node.sites import (
     start_site,
     start_sites,
 )
-from tests.node.swarm import Quadratic, TransportProxy, targets, virtual
+from tests.node.swarm import ManualDiscovery, Quadratic, TransportProxy, targets, virtual
 from tests.node.test_throttle import FakeDevice
 from tests.node.test_trust import MemoryRevocations, revoke
 
@@ -305,6 +306,32 @@ async def test_a_large_model_reaches_a_new_host_and_from_there_a_new_site(swarm,
     boris = start_site(swarm, "b2", idle, **parts)
     await asyncio.sleep(3)
     assert np.allclose(boris.state.x, LARGE, atol=0.05)
+
+
+# --- tables -------------------------------------------------------------------------------------
+
+
+@virtual
+async def test_summaries_and_specs_pass_between_sites_that_are_never_on_together(swarm):
+    host = start_host(swarm)
+    seeds = PeerAnnouncement((host.transport.address,))
+
+    def start_publishing(name):
+        # sites that have not agreed on a spec yet have different layouts
+        learner = Quadratic(GOAL, 0.02, entries=name)
+        node = start_site(swarm, name, learner, discovery=ManualDiscovery(seeds))
+        node.documents.is_active = True
+        for kind in (SUMMARY, OFFER):
+            node.documents.store.publish(kind, name.encode(), node.clock())
+        return node
+
+    start_publishing("a1")
+    await asyncio.sleep(3)
+    await swarm.stop("a1")
+    boris = start_publishing("b2")
+    await asyncio.sleep(3)
+    held = {(document.name, document.data) for document in boris.documents.store}
+    assert held == {(kind, site) for kind in (SUMMARY, OFFER) for site in (b"a1", b"b2")}
 
 
 # --- revocation ----------------------------------------------------------------------------------
