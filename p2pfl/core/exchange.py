@@ -269,6 +269,9 @@ class GossipState:
     def take_over(self, weights: Vector, age: int) -> None:
         """Start a new lineage with these weights, (d,) float32, which are owned from now on."""
         self.x = weights
+        if self._has_scale and not self.distances.norm:
+            # a node that began with zeros would judge distances by its first, tiny one
+            self.distances.record_norm(math.sqrt(squared(weights)))
         self.lineage += 1
         self.catching_up.on_replaced()
         self.age = min(age, AGE_MAX)

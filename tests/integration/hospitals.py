@@ -65,7 +65,8 @@ async def run(tables: Path, folder: Path, *, is_across_sites: bool) -> float:
     options += ["--set", f"privacy.hours={TRAINING_S / 3600}", "--set", f"privacy.members={count}"]
     network = Internet(2, count, round_trip_s=ROUND_TRIP_S) if is_across_sites else Lan(count)
     with network:
-        on = {"lan": network, "observer": Credentials.observer(key)}
+        # the swarm's name seeds the initial weights
+        on = {"swarm": "heart", "lan": network, "observer": Credentials.observer(key)}
         hosts, sites = [], []
         if is_across_sites:
             public = [f"{network.address(host)}:443" for host in (0, 1)]

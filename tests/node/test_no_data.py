@@ -7,6 +7,7 @@ import asyncio
 import numpy as np
 
 from p2pfl.node.status import describe
+from p2pfl.ports import Checkpoint
 from tests.node.sites import GOAL, HOST, SECOND_HOST, SITES, row, start_host, start_site
 from tests.node.swarm import Quadratic, targets, virtual
 
@@ -80,3 +81,15 @@ async def test_it_names_the_option_that_robust_sites_need(swarm):
     await asyncio.sleep(1)
     (warning,) = describe(host)["warnings"]
     assert warning.startswith("'a1' runs with --fault-model byzantine")
+
+
+@virtual
+async def test_the_second_site_is_not_taken_for_corrupt_beside_a_first_that_hardly_moves(swarm):
+    host = start_host(swarm)
+    await asyncio.sleep(21)
+    for name, model in (("a1", GOAL), ("b2", 0.5 * GOAL)):
+        saved = Checkpoint(model.copy(), None, None, 1000, 1000, 10)
+        learner = Quadratic(0 * GOAL, 1e-5)
+        start_site(swarm, name, learner, saved=saved, train={"cycle_min_s": 0.1})
+        await asyncio.sleep(0.5)
+    assert describe(host)["refusals"] == {}
