@@ -56,7 +56,7 @@ STANDARD, STANDARD_PORT = f"{ADDRESSES[0]}:4000", "--port 4000"
 QUERIES = ("peers", "status", "doctor", "page")
 RUNNING = ("node", "watch")
 """Commands that need a network: those that end by themselves, and those that run until Ctrl-C."""
-READING = ("export", "predict", "record")
+READING = ("export", "predict", "record", "stats")
 """Commands that read a node's state directory."""
 
 _CRASH_OR_WARNING = re.compile(r"Traceback|Exception ignored|Warning: ")
