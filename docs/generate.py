@@ -17,7 +17,7 @@ from annotated_types import Ge, Gt, Le, Lt, MaxLen, MinLen
 from pydantic import BaseModel, BeforeValidator
 from pydantic.fields import FieldInfo
 
-from p2pfl.config import DeviceConfig
+from p2pfl.config import DeviceConfig, NodeConfig
 from p2pfl.scenario import spec
 from p2pfl.scenario.spec import FAULTS
 
@@ -72,6 +72,8 @@ EXPECT = """## `[expect]`
 Each key is [a figure](scenarios.md#what-is-measured), and its value a bound: `">= 0.9"`, or with
 `<=`, `>` or `<`. Nothing is expected of a figure that is not named.
 """
+
+WITH_A_SECTION = {NodeConfig, spec.Expect, *(model for _, model, _ in TABLES)}
 
 DEFAULTS_AT_START = {"name": "the host name"}
 """Of keys whose default in the model is replaced when a node starts."""
@@ -148,10 +150,10 @@ def rows(model: type[BaseModel]) -> list[str]:
 
 
 def scenario_rows(model: type[BaseModel]) -> list[str]:
-    """One table of a scenario: a row for each key that is not a table, or a list of tables."""
+    """One table of a scenario: a row for each key that has no section of its own."""
     lines = ["| key | unit | default | bounds | what it does |", "|---|---|---|---|---|"]
     for name, field in model.model_fields.items():
-        if any(issubclass(inner, BaseModel) for inner in classes(field.annotation)):
+        if classes(field.annotation) & WITH_A_SECTION:
             continue
         key = field.alias or name
         default = "required" if field.is_required() else f"`{shown(field.default)}`"
@@ -199,6 +201,8 @@ def shown(value: Any) -> str:
         return str(value).lower()
     if value is None:
         return "none"
+    if isinstance(value, BaseModel):
+        return "{}"
     return f'"{value}"' if isinstance(value, str) else str(list(value) if value == () else value)
 
 
