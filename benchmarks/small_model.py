@@ -38,9 +38,9 @@ PARTITION = "dirichlet:0.5"
 TARGET = 0.90
 LEARNING_RATE = 0.1
 BATCH = 32
-STEPS = 800
+STEPS = 600
 """Of each model; a run that has not reached the target by then has no time."""
-SAMPLE_STEPS = 40
+SAMPLE_STEPS = 20
 SAMPLE_S = 0.25
 TASK = f"""
 from p2pfl.learning.built_in_tasks import BUILT_IN
