@@ -27,7 +27,7 @@ from p2pfl.errors import LearnerError, TaskError
 from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.node import Node
 from p2pfl.tables.learner import TableLearner
-from p2pfl.tables.summary import Summary
+from p2pfl.tables.summary import Summary, summarize
 from p2pfl.tables.task import TableTask
 
 log = logging.getLogger(__name__)
@@ -134,7 +134,7 @@ class Analyst:
         save_own(state_dir, saved)
 
     def _examine(self, learner: TableLearner, drift: DriftWatch) -> None:
-        """Follows the summary, so that two publications never differ by only a few rows."""
+        """Follow the summary, so that two publications never differ by only a few rows."""
         site = learner.site
         if site.summary is self._examined:
             return
@@ -142,7 +142,9 @@ class Analyst:
         examples = learner.examples
         reading = site.config.model_dump_json(exclude={"share_stats", "holdout"})
         reading += learner.spec.label.model_dump_json(include={"kind", "negative"})
-        drift.update(examples.table, examples.hashes, reading, time.time())
+        # the swarm's spec may see other kinds or classes in the file than the site does
+        summary = site.summary if examples.table is site.table else summarize(examples.table)
+        drift.update(examples.table, examples.hashes, summary, reading, time.time())
         self._update(profile=label_profile(examples, learner.spec.classes))
 
     async def _score(self, node: Node, learner: TableLearner) -> None:

@@ -23,9 +23,12 @@ from p2pfl.tables.summary import (
 )
 from p2pfl.tables.table import level_key
 
+Floats = NDArray[np.float64]
+
 PERCENTILES = (5, 25, 50, 75, 95)
 BINS = 16
 LEVELS_SHOWN = 24
+_POINTS_PER_GROUP = 10
 _FEW_LEVELS = 6
 """So many are listed in their own order; more by frequency, since not all are shown."""
 
@@ -112,46 +115,43 @@ def _level_figures(column: CategorySummary, levels: Sequence[str]) -> Figures:
 def _numbers(columns: Mapping[str, NumberSummary]) -> ColumnReport:
     merged = merge_numbers(sorted(columns.values(), key=lambda column: -column.rows))
     codes = _codes(merged)
+    points = {site: _points(column, codes) for site, column in columns.items()}
+    everywhere = np.concatenate(list(points.values()))
     edges = np.empty(0)
-    if len(codes):
-        counts = {site: _code_counts(column, codes) for site, column in columns.items()}
-    elif merged.groups:
+    borders = (codes[:-1] + codes[1:]) / 2
+    if merged.groups and not len(codes):
         low, high = merged.quantiles([0.005, 0.995])
         edges = np.linspace(low, high, BINS + 1)
-        counts = {site: _bin_counts(column, edges) for site, column in columns.items()}
-    else:
-        counts = dict.fromkeys(columns, np.empty(0, np.int64))
+        borders = edges[1:-1]
     return ColumnReport(
         name=merged.name,
         kind=merged.kind,
         edges=tuple(edges.tolist()),
         levels=tuple(f"{code:.10g}" for code in codes),
-        overall=_number_figures(merged, np.sum(list(counts.values()), axis=0), codes),
-        sites={site: _number_figures(one, counts[site], codes) for site, one in columns.items()},
+        overall=_number_figures(merged, everywhere, borders),
+        sites={site: _number_figures(one, points[site], borders) for site, one in columns.items()},
     )
 
 
-def _number_figures(
-    column: NumberSummary, counts: NDArray[np.int64], codes: NDArray[np.float64]
-) -> Figures:
+def _number_figures(column: NumberSummary, points: Floats, borders: Floats) -> Figures:
+    """Figures with the quantiles and counts of `_points`; `borders` lie between the bins."""
     if not column.groups:
         return Figures(values=0, missing=column.missing)
-    quantiles = column.quantiles(np.array(PERCENTILES) / 100)
-    if len(codes):
-        quantiles = codes[np.abs(quantiles[:, None] - codes).argmin(axis=1)]
+    values, rows = points[points[:, 0].argsort()].T
+    below = np.r_[0, rows.cumsum()]
+    quantiles = values[np.searchsorted(below[1:], np.array(PERCENTILES) / 100 * below[-1])]
+    ends = np.rint(np.r_[0, below[np.searchsorted(values, borders)], column.rows])
     return Figures(
         values=column.rows,
         missing=column.missing,
         mean=column.mean,
         deviation=column.deviation,
-        quantiles={
-            f"p{at}": float(value) for at, value in zip(PERCENTILES, quantiles, strict=True)
-        },
-        counts=tuple(counts.tolist()),
+        quantiles={f"p{at}": float(one) for at, one in zip(PERCENTILES, quantiles, strict=True)},
+        counts=tuple(map(int, np.diff(ends))),
     )
 
 
-def _codes(column: NumberSummary) -> NDArray[np.float64]:
+def _codes(column: NumberSummary) -> Floats:
     """The values of a column that has only a few, such as grades; none for any other column."""
     constant = [group for group in column.groups if group.is_constant]
     codes = np.unique([group.mean for group in constant])
@@ -165,25 +165,24 @@ def _codes(column: NumberSummary) -> NDArray[np.float64]:
     return np.union1d(codes, np.round(sorted(others)))
 
 
-def _code_counts(column: NumberSummary, codes: NDArray[np.float64]) -> NDArray[np.int64]:
-    counts = np.zeros(len(codes), np.int64)
-    for group in column.groups:
-        counts[np.abs(codes - group.mean).argmin()] += group.rows
-    return counts
+def _points(column: NumberSummary, codes: Floats) -> Floats:
+    """(n, 2) values and their rows that stand in for the column.
 
-
-def _bin_counts(column: NumberSummary, edges: NDArray[np.float64]) -> NDArray[np.int64]:
-    """Spread each group evenly up to halfway to its neighbours; a constant one is a point."""
+    A group is at the nearest code. Without codes it is spread evenly up to its borders with its
+    neighbours, unless it is constant.
+    """
     if not column.groups:
-        return np.zeros(BINS, np.int64)
+        return np.empty((0, 2))
     means, rows, is_constant = map(np.array, zip(*column.groups, strict=True))
+    if len(codes):
+        return np.column_stack([codes[np.abs(means[:, None] - codes).argmin(axis=1)], rows])
     gaps = np.diff(means) / 2 if len(means) > 1 else np.zeros(1)
     down = np.r_[gaps[0], gaps][: len(means)]
     up = np.r_[gaps, gaps[-1]][: len(means)]
     # beside a wide gap a group keeps to itself
     reach = np.where(is_constant, 0, 3 * np.minimum(down, up))
     low = means - np.minimum(down, reach)
-    width = means + np.minimum(up, reach) - low
-    inner = edges[1:-1, None]
-    shares = np.divide(inner - low, width, out=1.0 * (inner > low), where=width > 0).clip(0, 1)
-    return np.asarray(np.diff(np.rint(np.r_[0, shares @ rows, column.rows])), np.int64)
+    high = means + np.minimum(up, reach)
+    places = (np.arange(_POINTS_PER_GROUP) + 0.5) / _POINTS_PER_GROUP
+    values = low[:, None] + (high - low)[:, None] * places
+    return np.column_stack([values.ravel(), np.repeat(rows / len(places), len(places))])

@@ -25,14 +25,13 @@ from p2pfl.files import read_bounded
 from p2pfl.lan.storage.atomic_write import atomic_write
 from p2pfl.tables.holdout import Hashes
 from p2pfl.tables.limits import ROWS_MAX
-from p2pfl.tables.schema import Record
+from p2pfl.tables.schema import NUMBER_MAX, Record
 from p2pfl.tables.summary import (
     CELL_ROWS,
     CategorySummary,
     ColumnSummary,
     NumberSummary,
     Summary,
-    summarize,
 )
 from p2pfl.tables.table import Categories, Column, Numbers, Table, level_key
 
@@ -77,16 +76,18 @@ class DriftWatch:
             return ()
         return self._baseline.drifts
 
-    def update(self, table: Table, hashes: Hashes, reading: str, now: float) -> None:
+    def update(
+        self, table: Table, hashes: Hashes, summary: Summary, reading: str, now: float
+    ) -> None:
         """Test the table's new rows; blocks.
 
         Args:
-            hashes: of its rows.
+            hashes, summary: of its rows.
             reading: the options with which it was read; other ones begin a new baseline.
         """
         baseline = self._baseline or self._load()
         if baseline is None or baseline.reading != reading:
-            self._save(_Baseline(reading=reading, summary=summarize(table)), hashes)
+            self._save(_Baseline(reading=reading, summary=summary), hashes)
             return
         new = np.flatnonzero(np.isin(hashes, self._hashes, invert=True))
         if len(new) < TESTED_ROWS:
@@ -96,7 +97,7 @@ class DriftWatch:
         if len(new) < ABSORBED_ROWS:
             self._save(baseline, self._hashes)
         else:
-            self._save(baseline.model_copy(update={"summary": summarize(table)}), hashes)
+            self._save(baseline.model_copy(update={"summary": summary}), hashes)
 
     def _load(self) -> _Baseline | None:
         try:
@@ -147,8 +148,8 @@ def _drifts(old: ColumnSummary, new: Column, chance: float) -> Iterator[Drift]:
     if isinstance(old, NumberSummary) and isinstance(new, Numbers):
         values = np.sort(new.values[~is_missing])
         if _distance(old, values) > limit:
-            after = float(values.mean())
-            yield Drift(column=new.name, rows=rows, figure="mean", before=old.mean, after=after)
+            before, after = np.clip([old.mean, values.mean()], -NUMBER_MAX, NUMBER_MAX)
+            yield Drift(column=new.name, rows=rows, figure="mean", before=before, after=after)
     elif isinstance(old, CategorySummary) and isinstance(new, Categories):
         counts = {level_key(level): count for level, count in old.levels.items()}
         for level, key, count in zip(new.levels, new.keys, new.counts.tolist(), strict=True):
@@ -160,7 +161,7 @@ def _drifts(old: ColumnSummary, new: Column, chance: float) -> Iterator[Drift]:
                     column=new.name,
                     rows=rows,
                     figure="level",
-                    level=level,
+                    level=level[:100],
                     before=before,
                     after=after,
                 )

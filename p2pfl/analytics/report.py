@@ -11,6 +11,7 @@ from p2pfl.analytics.columns import ColumnReport, column_report
 from p2pfl.analytics.comparison import Verdict, verdict, verdict_text
 from p2pfl.analytics.findings import Scores
 from p2pfl.analytics.sites import KnownSite
+from p2pfl.tables.published import TASK_LABEL
 from p2pfl.tables.schema import Record
 from p2pfl.tables.summary import CELL_ROWS
 
@@ -51,7 +52,7 @@ class Report(Record):
     Attributes:
         rows: of the sites that tell them and train together.
         scores: the swarm's worst site first; sites with too few rows last.
-        label: None if no site has published figures.
+        label: None if no site has published figures of it.
         notes: what a reader must know to read the figures.
     """
 
@@ -86,7 +87,7 @@ def make_report(
         sites=tuple(_site_report(site, live) for site in sites),
         warnings=tuple(warnings[:WARNINGS_MAX]),
         scores=worst_first(together),
-        label=columns[0] if columns else None,
+        label=columns[0] if columns and columns[0].name != TASK_LABEL else None,
         columns=tuple(columns[1:]),
         notes=tuple(notes),
     )

@@ -10,8 +10,8 @@ OLD = patients(300)
 
 def drifts_at_start(folder, rows, reading=""):
     watch = DriftWatch(folder)
-    table = site(rows).table
-    watch.update(table, row_hashes(table), reading, 100.0)
+    one = site(rows)
+    watch.update(one.table, row_hashes(one.table), one.summary, reading, 100.0)
     assert watch.drifts(101.0 + SHOWN_S) == ()
     return {(drift.column, drift.figure) for drift in watch.drifts(100.0)}
 

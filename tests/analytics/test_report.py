@@ -6,8 +6,10 @@ import numpy as np
 import pytest
 
 from p2pfl.analytics.findings import FINDINGS, Findings, Metrics, Scores
+from p2pfl.analytics.report import Report
 from p2pfl.cli.stats_text import report_lines
 from p2pfl.tables.published import SUMMARY
+from p2pfl.tables.summary import CategorySummary, Group, NumberSummary, Summary
 from tests.analytics.published import changed, document, documents, report_on
 from tests.tables.made_up import patients, site
 
@@ -106,3 +108,37 @@ def test_invalid_documents_are_skipped_and_odd_ones_stay_text():
     lines = list(report_lines(report))
     assert all(line.isprintable() and not line.startswith("fake") for line in lines)
     assert any("--missing '" in line for line in lines)
+
+
+def test_whatever_valid_figures_peers_publish_give_a_report():
+    rng = np.random.default_rng(0)
+
+    def pick(*values):
+        return values[rng.integers(len(values))]
+
+    def column(name):
+        if rng.random() < 0.4:
+            levels = {
+                pick("", "0", "0.0", "a", "A", "nan"): pick(0, 1, 50) for _ in range(pick(0, 1, 5))
+            }
+            return CategorySummary(name=name, levels=levels, others=pick(0, 40))
+        means = sorted(
+            pick(0.0, 5e-324, 1e-99, 1.0, 2.5, 1e100, -1e100) for _ in range(pick(0, 1, 9))
+        )
+        groups = [Group(mean, pick(1, 40, 2**30), pick(True, False)) for mean in means]
+        kind = pick("number", "number", "date")
+        return NumberSummary(kind=kind, name=name, groups=groups, squares=pick(0.0, 1e250))
+
+    def published(node):
+        columns = [column(name) for name in pick("a", "ab", "ac", "")]
+        summary = Summary(
+            rows=2**40, label=column("y"), columns=columns, negative=pick((), (), ("0",))
+        )
+        profile = {pick("", "0", "a"): {"a": pick(-1.0, 0.0, 5e-324, 1.0)} for _ in range(2)}
+        findings = Findings(profile=profile)
+        return [document(node, SUMMARY, summary.pack()), document(node, FINDINGS, findings.pack())]
+
+    for _ in range(150):
+        report = report_on(*map(published, "pqrs"))
+        assert Report.model_validate_json(report.model_dump_json()) == report
+        assert all(line.isprintable() for line in report_lines(report))

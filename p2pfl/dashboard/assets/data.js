@@ -28,10 +28,10 @@ function showGlance() {
   const verdicts = [
     [count("worse"), "worse"],
     [count("no better"), "no better"],
-    [count("unclear") + count("too few rows"), "with too few rows"],
+    [count("unclear") + count("too few rows"), "with too few rows to tell"],
   ];
   const others = verdicts.filter(([sites]) => sites).map((pair) => pair.join(" ")).join(", ");
-  const compared = scores.length - count("withheld");
+  const compared = count("better") + count("worse") + count("no better");
   const silent = sites.filter(({ statistics }) => statistics === "withheld").length;
   setFacts(byId("glance"), [
     ["sites", write.count(sites.length), silent ? `${silent} without statistics` : ""],
@@ -42,7 +42,10 @@ function showGlance() {
 }
 
 function warningItem({ site, text, fix }) {
-  return el("li", {}, el("p", {}, el("strong", {}, named(site)), ": ", named(`${text}.`)), el("p", {}, named(fix)));
+  // an option with its value is set apart, to be copied
+  const parts = fix.split(/(--[a-z]+ [\w=.+-]*\w(?=[.;]))/).map((part, at) => (at % 2 ? el("code", {}, part) : part));
+  const seen = el("p", {}, el("strong", {}, named(site)), ": ", named(`${text}.`));
+  return el("li", {}, seen, el("p", {}, el("bdi", {}, ...parts)));
 }
 
 function scoreItem(one) {
@@ -75,7 +78,7 @@ function sitesCard(sites) {
   const sharing = ({ statistics, epsilon, noise }) =>
     statistics === "noised" ? `noised: epsilon ${write.number(epsilon)}, counts ± ${write.count(noise)}` : statistics;
   const cells = [
-    ["rows", ({ rows }) => write.count(rows)],
+    ["rows", ({ rows }) => write.count(rows), "text"],
     ["statistics", sharing, "text"],
     ["now", ({ is_live }) => (is_live ? "mixing" : "not mixing"), "text"],
   ];
