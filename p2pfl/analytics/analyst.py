@@ -15,7 +15,7 @@ from p2pfl.analytics.alone import STEPS_MIN, Alone
 from p2pfl.analytics.checks import find_warnings
 from p2pfl.analytics.comparison import main_name, scores_text
 from p2pfl.analytics.drift import DriftWatch
-from p2pfl.analytics.findings import FINDINGS, Findings, Noised
+from p2pfl.analytics.findings import FINDINGS, Findings, Noised, Profile
 from p2pfl.analytics.label_profile import label_profile
 from p2pfl.analytics.noised import release_once
 from p2pfl.analytics.own_findings import Saved, load_own, save_own, with_own
@@ -33,8 +33,10 @@ from p2pfl.tables.task import TableTask
 log = logging.getLogger(__name__)
 
 _POLL_S = 1.0
-_PAUSE_MIN_S, _PAUSE_MAX_S = 3.0, 30.0
+_PAUSE_MAX_S = 25.0
 _PAUSE_PER_UPTIME = 0.2
+_PAUSE_PER_REVIEW = 20.0
+"""Checking many wide tables takes a twentieth of a core at most."""
 _ALONE_STEPS_MAX = 100_000
 """Up to these, the model alone takes as many steps as the node has, `STEPS_MIN` at a time."""
 _BLOCK_STEPS = 250
@@ -82,44 +84,59 @@ class Analyst:
 
     def news(self) -> list[str]:
         """Lines for the site's own terminal that have changed since the last call."""
-        lines = [line for topic, line in self._news.items() if self._told.get(topic) != line]
-        self._told = dict(self._news)
+        news = dict(self._news)
+        lines = [line for topic, line in news.items() if self._told.get(topic) != line]
+        self._told = news
         return lines
 
     async def run(self, node: Node, state_dir: Path) -> None:
         """Work for one node until cancelled."""
         learner = self._task.latest
-        store = node.documents.store
-        drift = DriftWatch(state_dir)
-        self._examined = None
         saved = load_own(state_dir)
         if saved is not None and saved.layout == learner.layout.digest:
             self._update(scores=saved.findings.scores)
-        began = due = node.clock()
-        mixes = 0
-        changes = -1
-        examples = saved_findings = None
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._keep_publishing(node, learner, state_dir), name="findings")
+            tasks.create_task(self._keep_scoring(node, learner), name="scores")
+            tasks.create_task(self._keep_reviewing(node), name="review")
+
+    async def _keep_publishing(self, node: Node, learner: TableLearner, state_dir: Path) -> None:
+        drift = DriftWatch(state_dir)
+        self._examined = None
+        examples = None
+        saved = None
         while True:
+            node.documents.store.publish(FINDINGS, self.published().pack(), node.clock())
             if learner.examples is not examples:
                 examples = learner.examples
-                await asyncio.to_thread(self._examine, learner, drift)
+                self._update(profile=await asyncio.to_thread(self._examine, learner, drift))
             self._update(drifts=drift.drifts(time.time()))
-            store.publish(FINDINGS, self.published().pack(), node.clock())
-            if self._own != saved_findings:
-                saved_findings = self._own
+            if self._own != saved:
+                saved = self._own
                 await asyncio.to_thread(self._save, state_dir, node)
-                changes = -1
-            if store.changes != changes:
-                changes = store.changes
-                await asyncio.to_thread(self._review, node.id, list(store))
-            # without exchanges the node's model is no longer the swarm's
-            if node.clock() >= due and node.state.mixes != mixes:
-                mixes = node.state.mixes
-                await self._score(node, learner)
-                pause_s = _PAUSE_PER_UPTIME * (node.clock() - began)
-                due = node.clock() + min(max(pause_s, _PAUSE_MIN_S), _PAUSE_MAX_S)
             else:
                 await asyncio.sleep(_POLL_S)
+
+    async def _keep_scoring(self, node: Node, learner: TableLearner) -> None:
+        began = node.clock()
+        mixes = 0
+        while True:
+            await asyncio.sleep(_POLL_S)
+            if node.state.mixes == mixes:
+                continue  # without exchanges the node's model is not the swarm's
+            mixes = node.state.mixes
+            await self._score(node, learner)
+            await asyncio.sleep(min(_PAUSE_PER_UPTIME * (node.clock() - began), _PAUSE_MAX_S))
+
+    async def _keep_reviewing(self, node: Node) -> None:
+        store = node.documents.store
+        reviewed = None
+        while True:
+            await asyncio.sleep(_POLL_S)
+            if reviewed != (store.changes, self._own):
+                reviewed = store.changes, self._own
+                took_s = await asyncio.to_thread(self._review, node.id, list(store))
+                await asyncio.sleep(_PAUSE_PER_REVIEW * took_s)
 
     def _update(self, **findings: object) -> None:
         self._own = self._own.model_copy(update=findings)
@@ -133,11 +150,14 @@ class Analyst:
         )
         save_own(state_dir, saved)
 
-    def _examine(self, learner: TableLearner, drift: DriftWatch) -> None:
-        """Follow the summary, so that two publications never differ by only a few rows."""
+    def _examine(self, learner: TableLearner, drift: DriftWatch) -> Profile:
+        """Test for drift, and return the label's profile.
+
+        Both follow the summary, so that two publications never differ by only a few rows.
+        """
         site = learner.site
         if site.summary is self._examined:
-            return
+            return self._own.profile
         self._examined = site.summary
         examples = learner.examples
         reading = site.config.model_dump_json(exclude={"share_stats", "holdout"})
@@ -145,7 +165,7 @@ class Analyst:
         # the swarm's spec may see other kinds or classes in the file than the site does
         summary = site.summary if examples.table is site.table else summarize(examples.table)
         drift.update(examples.table, examples.hashes, summary, reading, time.time())
-        self._update(profile=label_profile(examples, learner.spec.classes))
+        return label_profile(examples, learner.spec.classes)
 
     async def _score(self, node: Node, learner: TableLearner) -> None:
         try:
@@ -163,16 +183,20 @@ class Analyst:
             self._update(scores=scores)
             self._news["home"] = scores_text(scores)
 
-    def _review(self, me: str, documents: list[Document]) -> None:
-        """Warn of this site's mistakes and of others' that harm it, and rank the sites."""
+    def _review(self, me: str, documents: list[Document]) -> float:
+        """Warn of the mistakes that concern this site and rank all; return the CPU seconds."""
+        began = time.thread_time()
         sites = with_own(self._reader.read(documents), me, self._own)
         name = next((site.name for site in sites if site.node == me), "")
         for warning in find_warnings(sites):
-            is_relevant = warning.site == name or warning.kind == "label-inverted"
+            # of two sites that differ, either may be the wrong one
+            may_be_ours = len(sites) == 2 and warning.kind in ("units", "coding", "label-coding")
+            is_relevant = warning.site == name or may_be_ours or warning.kind == "label-inverted"
             if is_relevant and warning.kind != "apart":  # the agreement on a spec tells that
                 self._warn(warning.kind, f"{warning.site} {warning.column}", str(warning))
         if line := _ranking_line(sites):
             self._news["ranking"] = line
+        return time.thread_time() - began
 
     def _warn(self, kind: str, subject: str, text: str) -> None:
         if (kind, subject) in self._warned:

@@ -11,6 +11,7 @@ import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from statistics import median
 
+from p2pfl.analytics.figures import figure
 from p2pfl.analytics.findings import Drift
 from p2pfl.analytics.label_profile import opposition
 from p2pfl.analytics.sites import KnownSite
@@ -187,7 +188,7 @@ def _missing_codes(columns: Mapping[str, NumberSummary]) -> Iterator[DataWarning
         value = f"{code.mean:.10g}"
         text = (
             f"{_quoted(column.name)} is {value} in {code.rows:,} of {column.rows:,} rows, far from "
-            f"its other values ({low:.4g} to {high:.4g})"
+            f"its other values ({figure(low)} to {figure(high)})"
         )
         fix = f"If that means 'missing', {_missing_option(column.name, value)}."
         yield DataWarning(kind="missing-code", site=site, column=column.name, text=text, fix=fix)
@@ -225,12 +226,12 @@ def _units(columns: Mapping[str, NumberSummary]) -> Iterator[DataWarning]:
         name = columns[site].name
         here = sizes[site][1]
         there = median(sizes[other][1] for other in others)
-        factor = f"{here / there:.3g} times" if here > there else f"1/{there / here:.3g} of"
+        factor = figure(max(here / there, there / here), digits=2)
         text = (
-            f"{_quoted(name)} is about {factor} what it is at {_listed(others)} (typically "
-            f"{here:.4g} against {there:.4g})"
+            f"{_quoted(name)} is about {factor} times {'larger' if here > there else 'smaller'} "
+            f"than at {_listed(others)} (typically {figure(here)} against {figure(there)})"
         )
-        fix = "If it is in another unit, convert it in that file, which the node then reads again."
+        fix = "If the units differ, convert the file that has the wrong one."
         yield DataWarning(kind="units", site=site, column=name, text=text, fix=fix)
 
 
@@ -285,7 +286,7 @@ def _codings(columns: Mapping[str, ColumnSummary]) -> Iterator[DataWarning]:
 
 
 def _drift(site: str, drift: Drift) -> DataWarning:
-    change = f"its mean is {drift.after:.4g}, and was {drift.before:.4g}"
+    change = f"its mean is {figure(drift.after)}, and was {figure(drift.before)}"
     if drift.figure != "mean":
         what = "missing" if drift.figure == "missing" else _quoted(drift.level)
         change = f"{drift.after:.0%} are {what}, and {drift.before:.0%} were"

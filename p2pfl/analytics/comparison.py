@@ -14,6 +14,7 @@ from typing import Any, Literal, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.analytics.figures import figure
 from p2pfl.analytics.findings import Metrics, Scores
 from p2pfl.tables.schema import NUMBER_MAX
 from p2pfl.tables.scores import auc
@@ -94,7 +95,7 @@ def scores_text(scores: Scores) -> str:
         "RMSE": (alone.rmse, swarm.rmse),
     }
     figures = [
-        f"{name} {first:g} / {second:g}"
+        f"{name} {figure(first)} / {figure(second)}"
         for name, (first, second) in pairs.items()
         if first is not None and second is not None
     ]

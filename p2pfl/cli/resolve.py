@@ -77,6 +77,8 @@ async def discover(
         why = f"only nodes of swarms with a key were seen ({others}); give its key: {KEY_FIX}"
     else:
         why = f"no node of this swarm was seen, only nodes of {others}"
+        if credentials is None and any(map(is_keyed, swarms)):
+            why += f"; a swarm with a key does not show its name, so give {KEY_FIX}"
     if credentials is not None:
         why += "; `p2pfl key show` tells whether two devices have the same key; in a strict swarm "
         why += "give the --cert of that swarm"

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import date, timedelta
 
 from p2pfl.analytics.columns import PERCENTILES, ColumnReport, Figures
+from p2pfl.analytics.figures import figure
 from p2pfl.analytics.findings import Metrics
 from p2pfl.analytics.report import Report, ScoreReport, SiteReport
 from p2pfl.cli.output import table_lines
@@ -69,7 +70,7 @@ def _sharing(site: SiteReport) -> str:
     text: str = site.statistics
     if site.epsilon is not None and site.noise is not None:
         text += f" (epsilon {site.epsilon:.2g}, each count ± {site.noise:.0f})"
-    return f"{text}; not mixing now" if site.is_live is False else text
+    return f"{text}; away now" if site.is_live is False else text
 
 
 def _classes(label: ColumnReport, figures: Figures | None) -> str:
@@ -183,9 +184,7 @@ def _share(share: float) -> str:
 
 
 def _number(value: float | None) -> str:
-    if value is None:
-        return _NONE
-    return f"{value:,.0f}" if 1000 <= abs(value) < 1e12 else f"{value:.4g}"
+    return _NONE if value is None else figure(value)
 
 
 def _date(days: float | None) -> str:

@@ -41,8 +41,8 @@ def test_overall_figures_are_those_of_the_pooled_rows():
 @pytest.mark.parametrize(
     ("column", "change", "kind", "said"),
     [
-        ("age", lambda age: 12 * age, "units", "convert it"),
-        ("pulse", lambda pulse: pulse / 2.2, "units", "about 1/2."),
+        ("age", lambda age: 12 * age, "units", "times larger"),
+        ("pulse", lambda pulse: pulse / 2.2, "units", "2.2 times smaller"),
         ("pulse", lambda pulse: 0, "constant", "--missing pulse=0"),
         ("pulse", lambda pulse: pulse * (pulse % 4 > 0), "missing-code", "--missing pulse=0"),
         ("pulse", lambda pulse: pulse if pulse % 4 else 999, "missing-code", "pulse=999"),

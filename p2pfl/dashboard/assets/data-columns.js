@@ -61,10 +61,13 @@ function axis(column, format) {
 function numberCells(column) {
   const format = column.kind === "date" ? day : figure;
   const quantile = (at) => [`${at}%`, ({ quantiles }) => format(quantiles[`p${at}`])];
+  const moments = [
+    ["mean", ({ mean }) => figure(mean)],
+    ["deviation", ({ deviation }) => figure(deviation)],
+  ];
   return [
     [axis(column, format), (figures) => histogram(column, figures, format), "chart"],
-    ["mean", ({ mean }) => format(mean)],
-    ["deviation", ({ deviation }) => figure(deviation)],
+    ...(column.kind === "date" ? [] : moments), // dates are too wide for more
     ...[5, 50, 95].map(quantile),
   ];
 }

@@ -80,7 +80,7 @@ function sitesCard(sites) {
   const cells = [
     ["rows", ({ rows }) => write.count(rows), "text"],
     ["statistics", sharing, "text"],
-    ["now", ({ is_live }) => (is_live ? "mixing" : "not mixing"), "text"],
+    ["now", ({ is_live }) => (is_live ? "live" : "away"), "text"],
   ];
   const table = siteTable("Sites", cells, sites.map((site) => [site.name, site, ""]));
   return el("section", { class: "card" }, el("h3", {}, "Sites"), table);
