@@ -4,10 +4,11 @@ import numpy as np
 import pytest
 
 from p2pfl.analytics.noised import all_counts, noised_summary
-from p2pfl.config import PrivacyConfig
+from p2pfl.config import PrivacyConfig, TableConfig
 from p2pfl.core.budget import Budget
 from p2pfl.learning.private import Mechanism
 from p2pfl.tables.fitting import fit_spec
+from p2pfl.tables.site import Site
 from tests.tables.made_up import learner, patients, site
 
 
@@ -28,6 +29,19 @@ def test_any_row_moves_the_counts_by_the_root_of_the_columns(label):
     for row in range(21):
         counts = all_counts(one.spec, one.examples, np.array([row]))
         assert np.linalg.norm(counts) == 2
+
+
+def test_one_row_does_not_decide_which_rows_with_equal_features_are_counted():
+    rows = [{"ward": row["ward"], "state": row["state"]} for row in patients(600)]
+    config = TableConfig(label="state")
+    spec = fit_spec([Site(rows, config).summary]).for_privacy()
+
+    def counts(rows):
+        examples = Site(rows, config, pinned=spec, is_private=True).examples(spec)
+        return all_counts(spec, examples, examples.train)
+
+    for left_out in range(5):
+        assert np.abs(counts(rows) - counts(rows[:left_out] + rows[left_out + 1 :])).max() <= 1
 
 
 @pytest.mark.parametrize("label", ["state", "cost"])
