@@ -68,10 +68,12 @@ def test_any_member_shows_all_sites_but_only_what_each_has_published(start, tmp_
             hub = p2pfl.start_node(
                 no_data=True, state_dir=tmp_path / "hub", key_file=key, bind="127.0.0.1", mdns=False
             )
-            address = (await stack.enter_async_context(hub)).address
+            member = await stack.enter_async_context(hub)
+            address = member.address
             for name, options in sites.items():
                 await stack.enter_async_context(start(name, peer=address, key_file=key, **options))
             await until(lambda: all(has_scored(tmp_path / name) for name in sites))
+            await until(lambda: member.node.state.mixes)  # it reopens its port to take the model
             asked = "stats", address, "--key-file", key
             await until(lambda: len(json_output(*asked)["scores"]) == 2)
             assert "give its key" in await asyncio.to_thread(refusal, "stats", address)
