@@ -11,6 +11,7 @@ from p2pfl.analytics import analyst
 from p2pfl.analytics.findings import FINDINGS, Findings
 from p2pfl.analytics.own_findings import load_own
 from p2pfl.tables import follower
+from p2pfl.tables.spec import FACT
 from tests.cli.commands import json_output, output, refusal
 from tests.tables.made_up import patients, write
 
@@ -73,7 +74,8 @@ def test_any_member_shows_all_sites_but_only_what_each_has_published(start, tmp_
             for name, options in sites.items():
                 await stack.enter_async_context(start(name, peer=address, key_file=key, **options))
             await until(lambda: all(has_scored(tmp_path / name) for name in sites))
-            await until(lambda: member.node.state.mixes)  # it reopens its port to take the model
+            # it reopens its port for a caller's model, and again for the spec
+            await until(lambda: FACT in member.node.layout.facts and member.node.state.mixes)
             asked = "stats", address, "--key-file", key
             await until(lambda: len(json_output(*asked)["scores"]) == 2)
             assert "give its key" in await asyncio.to_thread(refusal, "stats", address)
