@@ -23,6 +23,8 @@ _POLL_S = 0.25
 _QUIET_S, _WAIT_MAX_S = 1.5, 10.0
 """A decision waits until no summary has come for a while, so that sites that start together need
 only one new spec."""
+_YOUNG_AGE = 2000
+"""Local steps of about ten seconds; a younger model may be given up for a peer's spec."""
 _UNKNOWN_SITE = "unknown"
 
 
@@ -96,7 +98,7 @@ class SpecFollower:
             decided = _contents(documents)
             learner = None
             try:
-                offer = await self._executor(self._decide, node.id, documents)
+                offer = await self._executor(self._decide, node.id, documents, node.state.age)
                 if offer.spec != self.spec:
                     learner = await self._executor(self._participant.learner, offer.spec)
                 store.publish(OFFER, offer.pack(), node.clock())
@@ -156,7 +158,7 @@ class SpecFollower:
     def _shared(self, summary: Summary) -> Summary:
         return summary if self._shares else summary.withheld()
 
-    def _decide(self, me: str, documents: Sequence[Document]) -> Offer:
+    def _decide(self, me: str, documents: Sequence[Document], age: int) -> Offer:
         own = self._shared(self._participant.summary)
         summaries = self._summaries.read(documents) | {me: own}
         offers = self._offers.read(documents)
@@ -170,7 +172,19 @@ class SpecFollower:
         if self._is_pinned:
             return Offer(spec=self.spec, is_pinned=True)
         self._warn_of_pins(own, offers)
+        if age > _YOUNG_AGE:
+            offers = self._with_same_layers(offers)
         return decide(me, summaries, offers.values())
+
+    def _with_same_layers(self, offers: Mapping[str, Offer]) -> dict[str, Offer]:
+        """The offers to which a trained model can be carried over."""
+        kept = {node: one for node, one in offers.items() if one.spec.hidden == self.spec.hidden}
+        for node in offers.keys() - kept.keys():
+            self._warn(
+                f"node {node[:8]} trains apart: its model has other layers, as with --epsilon, so "
+                "this one would start anew; to join it, give --spec from `p2pfl spec --private`"
+            )
+        return kept
 
     def _warn_of_pins(self, own: Summary, offers: Mapping[str, Offer]) -> None:
         for node, offer in offers.items():

@@ -1,8 +1,12 @@
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 
+from p2pfl.core.documents import Document
 from p2pfl.tables.agreement import Offer, conflict, decide
 from p2pfl.tables.fitting import fit_spec
+from p2pfl.tables.follower import SpecFollower
 from tests.tables.made_up import patients, site
 
 
@@ -104,6 +108,16 @@ def test_sites_with_a_renamed_column_or_another_label_stay_apart_and_are_told_wh
     assert "same --label" in conflict(ours, other)
     summaries = {"a": ours, "b": renamed, "c": other}
     assert settle(summaries) == alone(summaries)
+
+
+@pytest.mark.parametrize(("age", "hidden"), [(100, ()), (10_000, (64, 64))])
+def test_only_a_young_model_is_given_up_for_that_of_a_private_newcomer(age, hidden):
+    own = summary(patients(100))
+    spec = fit_spec([own])
+    offers = {"a": Offer(spec=spec), "b": Offer(spec=spec.for_privacy(), is_pinned=True)}
+    documents = [Document(at, "spec", 1, 0, one.pack(), b"", 0) for at, one in offers.items()]
+    follower = SpecFollower(SimpleNamespace(summary=own, on_summaries=list), spec)
+    assert follower._decide("a", documents, age).spec.hidden == hidden
 
 
 def test_a_pinned_spec_is_taken_and_kept():
