@@ -22,7 +22,7 @@ nav:
       - Table formats: table-files.md
       - Models and task files: models.md
       - Your training loop: training-loop.md
-      - Non-IID data: optimizer.md
+      - Non-IID data and stale models: optimizer.md
       - Results and checkpoints: results.md
   - Running nodes:
       - Deployment: deployment.md
