@@ -13,7 +13,7 @@ import hashlib
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.tables.table import Categories, Table
+from p2pfl.tables.table import Categories, Column, Table
 
 Hashes = NDArray[np.uint64]
 
@@ -40,10 +40,7 @@ def row_hashes(table: Table, *, with_label: bool = False) -> Hashes:
         columns[""] = table.label
     hashes = np.zeros(table.rows, np.uint64)
     for key, column in columns.items():
-        if isinstance(column, Categories):
-            cells = np.array([*map(_text_hash, column.keys), 0], np.uint64)[column.codes]
-        else:
-            cells = (column.values + 0.0).view(np.uint64)  # the sum turns -0.0 into 0.0
+        cells = _cell_bits(column)
         cells ^= np.uint64(_text_hash(key))
         np.add(hashes, _mix(cells), out=hashes, where=~column.is_missing)
     order = np.argsort(hashes, kind="stable")
@@ -52,9 +49,20 @@ def row_hashes(table: Table, *, with_label: bool = False) -> Hashes:
     return _mix(hashes)
 
 
+def with_labels(table: Table, hashes: Hashes) -> Hashes:
+    """The rows' hashes, changed by their label too, so that a corrected label is noticed."""
+    return hashes if table.label is None else hashes ^ _mix(_cell_bits(table.label))
+
+
 def is_held_out(hashes: Hashes, share: float) -> NDArray[np.bool_]:
     """(rows,) true for about that share of the rows."""
     return np.less(hashes, np.uint64(share * 2.0**64))
+
+
+def _cell_bits(column: Column) -> Hashes:
+    if isinstance(column, Categories):
+        return np.array([*map(_text_hash, column.keys), 0], np.uint64)[column.codes]
+    return (column.values + 0.0).view(np.uint64)  # the sum turns -0.0 into 0.0
 
 
 def _text_hash(text: str) -> int:

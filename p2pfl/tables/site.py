@@ -113,7 +113,7 @@ class Site:
         self._changes_unread = 0
         self._latest = self._read()
         self.summary = self._summarize(self.table)
-        self._summarized = self._latest[1]
+        self._summarized = holdout.with_labels(*self._latest)
 
     @property
     def table(self) -> Table:
@@ -134,9 +134,10 @@ class Site:
             return ""
         self._changes_unread = 0
         table, hashes = self._read()
-        if len(np.setxor1d(hashes, self._summarized, assume_unique=True)) >= CELL_ROWS:
+        labelled = holdout.with_labels(table, hashes)
+        if len(np.setxor1d(labelled, self._summarized, assume_unique=True)) >= CELL_ROWS:
             self.summary = self._summarize(table)
-            self._summarized = hashes
+            self._summarized = labelled
         new = int(np.isin(hashes, self._latest[1], assume_unique=True, invert=True).sum())
         gone = self.table.rows + new - table.rows
         self._latest = table, hashes

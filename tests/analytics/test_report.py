@@ -1,5 +1,6 @@
 """The merged figures, and the warnings that made-up mistakes cause."""
 
+import os
 import zlib
 
 import numpy as np
@@ -11,7 +12,7 @@ from p2pfl.cli.stats_text import report_lines
 from p2pfl.tables.published import SUMMARY
 from p2pfl.tables.summary import CategorySummary, Group, NumberSummary, Summary
 from tests.analytics.published import changed, document, documents, report_on
-from tests.tables.made_up import patients, site
+from tests.tables.made_up import patients, site, write
 
 ROWS = [patients(200, seed) for seed in range(3)]
 SWAPPED = {"ill": "well", "well": "ill"}
@@ -142,3 +143,11 @@ def test_whatever_valid_figures_peers_publish_give_a_report():
         report = report_on(*map(published, "pqrs"))
         assert Report.model_validate_json(report.model_dump_json()) == report
         assert all(line.isprintable() for line in report_lines(report))
+
+
+def test_a_file_whose_labels_alone_are_corrected_gets_a_new_summary(tmp_path):
+    path = write(tmp_path / "a.csv", changed(ROWS[0], "state", SWAPPED.get))
+    one = site(path)
+    os.utime(write(path, ROWS[0]), (0, 0))
+    assert any(one.refresh() for _ in range(3))
+    assert one.summary.label == site(ROWS[0]).summary.label
