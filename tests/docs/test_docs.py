@@ -106,5 +106,5 @@ def test_keys_that_a_document_names_exist(document: str) -> None:
         if isinstance(field.annotation, type) and issubclass(field.annotation, BaseModel)
     }
     text = (ROOT / document).read_text(encoding="utf-8")
-    for table, key in re.findall(rf"`({'|'.join(tables)})\.(?!md`)(\w+)[`=]", text):
+    for table, key in re.findall(rf"`({'|'.join(tables)})\.(?!md`|py`)(\w+)[`=]", text):
         assert key in tables[table], f"{document} names {table}.{key}"
