@@ -36,7 +36,7 @@ model_option = click.option(
     epilog="""\b
 Examples:
   p2pfl models ~/.local/state/p2pfl/kitchen/laptop
-  p2pfl export ~/.local/state/p2pfl/kitchen/laptop best.safetensors --model best
+  p2pfl export ~/.local/state/p2pfl/kitchen/laptop m.safetensors --model best
 """
 )
 @state_dir_argument

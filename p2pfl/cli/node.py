@@ -99,7 +99,7 @@ Examples:
   p2pfl node digits-numpy --swarm kitchen --shard 1/3  on the first laptop
   p2pfl node digits-numpy --swarm kitchen --shard 2/3  on the second
   p2pfl node my_task.py --join p2pfl-invite-...       from `p2pfl invite`
-  p2pfl node --no-data --join p2pfl-invite-...        on a host that all sites reach
+  p2pfl node --no-data --join p2pfl-invite-...        on a reachable host
   p2pfl node my_task.py --peer 192.168.1.5:4000       where mDNS is blocked
   p2pfl node my_task.py --config node.toml --set gossip.codec=int8
   p2pfl node my_task.py --key-file swarm.key          a private swarm

@@ -33,7 +33,7 @@ _NO_TABLES = "start a node with `p2pfl node TABLE --label COLUMN`, or wait until
 Examples:
   p2pfl stats --swarm heart            from any node that mDNS finds
   p2pfl stats 192.168.1.5:4000 --key-file swarm.key
-  p2pfl stats state --column chol      from a state directory, without a network
+  p2pfl stats state --column chol      from a state directory
 """
 )
 @click.argument(

@@ -1,7 +1,8 @@
 """Simulated neighbours that try to read training records out of the models they receive.
 
     curious   follows the protocol. From a peer's models and the flows in between it computes what
-              that peer's training changed, with and without its momentum.
+              that peer's training changed, with and without its momentum. It sends no extensions,
+              like a node of 0.2, so that the peer learns no drift correction from their flows.
     trap      claims ever greater ages, so that a peer catches up with trap weights, trains on
               them and sends the result.
 
@@ -144,7 +145,7 @@ class _Tap:
         if self._curious.trap is not None:
             raise PeerUnreachable("an exchange would spoil the trap")
         sent = packet.body.payload.values().copy()
-        reply = await inner.request(address, packet)
+        reply = await inner.request(address, replace(packet, extensions={}))
         if isinstance(reply.body, Flow) and reply.body.weight:
             flow = reply.body.payload.values()
             theirs = sent - flow / np.float32(reply.body.weight)
@@ -160,7 +161,7 @@ class _Tap:
         forged = None if curious.trap is None else curious.spring_trap(packet.address, request)
         response = self._inner.handle(packet)
         finish(response.mixing)
-        reply = response.packet
+        reply = replace(response.packet, extensions={})
         if forged is not None:
             return Response(replace(reply, body=forged))
         flow = -reply.body.payload.values() if isinstance(reply.body, Flow) else 0 * theirs

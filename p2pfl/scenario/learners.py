@@ -170,7 +170,8 @@ class Learners:
             )
         records = {at: x[rows] for at, rows in enumerate(self._rows) if at not in self._byzantine}
         trap = target.trap(public) if scenario.adversary.definition.reads == "with a trap" else None
-        return Curious(world, self._byzantine, target, records, scenario.node.momentum, trap)
+        beta = scenario.node.momentum_among(scenario.nodes)
+        return Curious(world, self._byzantine, target, records, beta, trap)
 
     def initial_checkpoint(self, index: int) -> Checkpoint | None:
         """The checkpoint on a node's disk before its first start; only averaging has one."""

@@ -78,7 +78,8 @@ class Peek:
             recorder=(recorder := Recorder(2, lambda: 0)),
         )
         trap = self.target.trap(self._public) if name == "trap" else None
-        curious = Curious(world, [1], self.target, {0: self._records}, config.momentum, trap)
+        beta = config.momentum_among(len(world.hosts))
+        curious = Curious(world, [1], self.target, {0: self._records}, beta, trap)
         clock = outside()(time.monotonic)
 
         async def script() -> None:

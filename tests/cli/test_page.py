@@ -384,7 +384,7 @@ async def test_a_stranger_is_reported_and_a_node_that_hangs_up_is_no_crash() -> 
 
 def test_a_node_says_where_its_page_is_or_how_to_open_it(tmp_path: Path, key_file: str) -> None:
     def line(address: str, **config: Any) -> str:
-        status = {"age": 0, "parameters": 650}
+        status = {"age": 0, "parameters": 650, "layout": "0123456789abcdef"}
         running = SimpleNamespace(address=address, id="ab" * 16, status=lambda: status)
         ready = prepare(DeviceConfig(task="digits-numpy", **config))
         lines = banner(running, ready).splitlines()  # type: ignore[arg-type]

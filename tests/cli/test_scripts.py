@@ -48,6 +48,12 @@ FLAGS = {
     "watch": {JSON},
     "doctor": {JSON},
     "peek": {JSON},
+    "models": {JSON},
+    "stats": {JSON},
+    "predict": BOTH,
+    "restore": BOTH,
+    "samples": BOTH,
+    "spec": BOTH,
     # a script for a shell
     "completion": set(),
 }

@@ -63,9 +63,10 @@ async def test_a_paced_model_causes_no_timeout_no_suspicion_and_few_requests_in_
     rng = np.random.default_rng(1)
     for name, throttle in (("a1", {"rate_bytes_per_s": RATE}), ("b2", {})):
         model = rng.standard_normal(SIZE).astype(np.float32)
-        swarm.start_averaging(name, model, **QUICK, throttle=throttle)
+        settings = QUICK | {"train": {"cycle_min_s": 0.5, "evaluate_every_s": 60}}
+        swarm.start_averaging(name, model, **settings, throttle=throttle)
     bounded = swarm.nodes["a1"]
-    await asyncio.sleep(2 * MOVED / RATE)
+    await asyncio.sleep(1.5 * MOVED / RATE)
     assert bounded.state.mixes
     assert sum(e.outcome == "busy" for e in swarm.memories["b2"].of(Exchanged)) <= 3
     for journal in swarm.memories.values():

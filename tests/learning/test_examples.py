@@ -57,7 +57,7 @@ def test_each_task_learns_and_imports_only_what_it_uses(tmp_path):
         str(EXAMPLES / "softmax_numpy.py"): (["malignant_found"], 4, []),
         str(template): (["wrong"], 4, []),
         str(own): ([], 1, []),
-        "digits": ([], 4, ["sklearn", "torch"]),
+        "digits": ([], 4, ["torch"]),
     }
     command = [sys.executable, "-B", "-c", LEARN, *expected]
     ran = subprocess.run(command, capture_output=True, text=True, check=False)

@@ -111,6 +111,7 @@ def test_the_metadata_identify_the_node_and_the_model(tmp_path: Path) -> None:
     assert len(metadata.pop("blake2b")) == 32
     assert metadata == {
         "format": "p2pfl-checkpoint-1",
+        "privacy": "unknown",
         "swarm": "digits",
         "layout": LAYOUT.digest,
         "node": NODE,
