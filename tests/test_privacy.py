@@ -69,15 +69,26 @@ def test_the_example_learns_images_at_epsilon_3():
     assert 2.9 < nodes.trace.epsilon <= 3
 
 
+LARGE_BATCHES = """from p2pfl.learning.datasets import breast_cancer
+from p2pfl.learning.numpy_learner import MLP
+model = lambda: MLP(30, 8, 2)
+train_data = lambda: breast_cancer().train
+test_data = lambda: breast_cancer().test
+batch_size = 128
+"""
+
+
 @pytest.mark.parametrize(
     ("task", "message"),
     [
         ("digits-numpy", "the closest that each attack came"),
-        ("breast-cancer", "this attack reads nothing from this model; others may"),
+        ("large_batches.py", "this attack reads nothing from this model; others may"),
         (EXAMPLES / "tumours.py", "cannot be tried: layer 'instrument' is BatchNorm1d"),
     ],
 )
 def test_peek_shows_what_is_read_and_never_says_safe(task, message, tmp_path):
+    if task == "large_batches.py":
+        (task := tmp_path / task).write_text(LARGE_BATCHES)
     ran = CliRunner().invoke(cli, ["peek", str(task), "--out", str(tmp_path / "a.png"), "--json"])
     assert message in ran.stderr
     assert "safe" not in ran.stderr.replace(str(tmp_path), "")

@@ -115,7 +115,7 @@ def _peer(seen: PeerAnnouncement, swarm: str | None, layout: str | None) -> dict
 @click.command(
     epilog="\b\nExample, on each of two devices that do not see each other:\n"
     "  p2pfl doctor --swarm kitchen\nAt a site that is about to join others:\n"
-    "  p2pfl doctor --join p2pfl-invite-..."
+    "  p2pfl doctor --join p2pfl-invite-...    before joining"
 )
 @_browse_options(0.5, 3.0)
 @click.option(
