@@ -65,7 +65,8 @@ def decide(me: str, summaries: Mapping[str, Summary], offers: Collection[Offer])
         TaskError: a new spec is needed and cannot be made.
     """
     own = summaries[me]
-    sites = {node: site for node, site in summaries.items() if not conflict(own, site)}
+    known = summaries.values()
+    sites = {node: site for node, site in summaries.items() if not conflict(own, site, known)}
     best = best_offer(offer for offer in offers if not misfit(own, offer.spec))
     if best is None:
         return Offer(spec=fit_spec(sites.values()), sites=tuple(sorted(sites)))
@@ -88,15 +89,23 @@ def decide(me: str, summaries: Mapping[str, Summary], offers: Collection[Offer])
     )
 
 
-def conflict(own: Summary, other: Summary) -> str:
-    """Why two sites cannot train one model, and the fix; empty if they can."""
+def conflict(own: Summary, other: Summary, known: Iterable[Summary] = ()) -> str:
+    """Why two sites cannot train one model, and the fix; empty if they can.
+
+    Args:
+        known: further sites; one that has the columns of both shows that none was renamed.
+    """
     if name_key(own.label.name) != name_key(other.label.name):
         return _other_label(other.label.name, own)
     has_quantity = "number" in (own.label.kind, other.label.kind)
     is_numeric = _is_numeric(own.label) and _is_numeric(other.label)
     if has_quantity and not is_numeric and not (own.negative or other.negative):
         return f"'{own.label.name}' is a quantity at one site and text at the other; code it alike"
-    return _other_columns(own, [column.name for column in other.columns], other.left_out)
+    why = _other_columns(own, [column.name for column in other.columns], other.left_out)
+    if not why:
+        return ""
+    both = {*own.features, *other.features}
+    return "" if any(_has_columns(site, both) for site in known) else why
 
 
 def misfit(own: Summary, spec: Spec) -> str:
@@ -125,6 +134,10 @@ def _other_label(name: str, own: Summary) -> str:
 
 def _is_numeric(label: ColumnSummary) -> bool:
     return isinstance(label, NumberSummary) or math.inf not in map(number_of, label.levels)
+
+
+def _has_columns(site: Summary, keys: set[str]) -> bool:
+    return keys <= {*site.features, *map(name_key, site.left_out)}
 
 
 def _other_columns(own: Summary, names: Collection[str], left_out: Collection[str]) -> str:

@@ -164,7 +164,7 @@ class SpecFollower:
         offers = self._offers.read(documents)
         fellows = []
         for node, site in summaries.items():
-            if why := conflict(own, site):
+            if why := conflict(own, site, summaries.values()):
                 self._warn(f"site '{site.site[:64]}' ({node[:8]}) trains apart: {why}")
             else:
                 fellows.append(site)

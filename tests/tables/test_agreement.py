@@ -124,3 +124,20 @@ def test_a_pinned_spec_is_taken_and_kept():
     pinned = Offer(spec=fit_spec([summary(patients(30))]), is_pinned=True)
     offers = settle({"a": summary(patients(500)), "b": summary(patients(900))}, {"p": pinned})
     assert one_spec(offers) == pinned.spec
+
+
+def test_sites_that_lack_different_columns_agree_while_the_site_with_both_is_away(caplog):
+    summaries = {
+        "whole": summary(patients(100)),
+        "a": summary(without(patients(100, 1), "pulse")),
+        "b": summary(without(patients(100, 2), "age")),
+    }
+    offers = alone(summaries)
+    for _ in range(3):
+        for me in "ab":
+            offers[me] = decide(me, summaries, offers.values())
+    assert offers["a"] == offers["b"]
+    documents = [Document(at, "summary", 1, 0, one.pack(), b"", 0) for at, one in summaries.items()]
+    participant = SimpleNamespace(summary=summaries["a"], on_summaries=list)
+    SpecFollower(participant, offers["a"].spec)._decide("a", documents, 0)
+    assert "trains apart" not in caplog.text
