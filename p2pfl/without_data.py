@@ -107,8 +107,10 @@ class ModelFollower:
         changes = None
         offers: dict[str, Offer] = {}
         best = None
+        follows_specs = self._spec is not None and self._config.fault_model != "byzantine"
         while True:
-            node.incompatible.expects_other_layouts = bool(offers) or not node.state.age
+            is_agreeing = follows_specs or bool(offers)
+            node.incompatible.expects_other_layouts = is_agreeing or not node.state.age
             await asyncio.sleep(_POLL_S)
             if changes != store.changes:
                 changes = store.changes

@@ -60,7 +60,9 @@ async def test_started_first_it_takes_the_first_model_keeps_it_and_refuses_anoth
             pass
 
 
-async def test_it_carries_a_tables_model_to_a_new_spec_for_a_laptop_that_comes_later(tmp_path):
+async def test_it_carries_a_tables_model_to_a_new_spec_for_a_laptop_that_comes_later(
+    tmp_path, caplog
+):
     east = write(tmp_path / "east.csv", patients(200, 0, ["east"]))
     west = write(tmp_path / "west.csv", patients(200, 1, ["west"]))
     table = {"label": "state", "ignore": "cost"}
@@ -72,6 +74,7 @@ async def test_it_carries_a_tables_model_to_a_new_spec_for_a_laptop_that_comes_l
             await come_true(lambda: later.node.state.age >= age and has_mixed(relay, later))
             assert later.node.state.own_steps < age
             assert relay.node.layout.digest != first.node.layout.digest
+    assert "does not mix" not in caplog.text
     export(tmp_path / "host", tmp_path / "model.npz")
 
 
