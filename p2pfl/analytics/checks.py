@@ -104,6 +104,8 @@ def _label_codings(sites: Sequence[KnownSite]) -> Iterator[DataWarning]:
         smaller, larger = sorted([own, usual], key=len)
         if own == usual or (smaller < larger and len(smaller) > 2):
             continue  # lacking some of many classes is no sign of another coding
+        here = f"is coded {_levels(own)}"
+        there = _levels(usual)
         fix = "Write the classes alike in all files."
         if own == {"positive"}:
             fix = "If it has negative cases, add its spelling of them to --negative at every site."
@@ -116,10 +118,12 @@ def _label_codings(sites: Sequence[KnownSite]) -> Iterator[DataWarning]:
             )
         elif smaller < larger:
             fix = "If the other classes just do not occur, all is well; else write them alike."
+        elif len(own & usual) > 2:
+            here = f"has the classes {_levels(own - usual)} here"
+            there = _levels(usual - own)
+            fix = "If these are different classes, all is well; else write them alike."
         name = labels[site].name
-        text = (
-            f"the label {_quoted(name)} is coded {_levels(own)}, but {_levels(usual)} at {others}"
-        )
+        text = f"the label {_quoted(name)} {here}, but {there} at {others}"
         yield DataWarning(kind="label-coding", site=site, column=name, text=text, fix=fix)
 
 

@@ -151,3 +151,13 @@ def test_a_file_whose_labels_alone_are_corrected_gets_a_new_summary(tmp_path):
     os.utime(write(path, ROWS[0]), (0, 0))
     assert any(one.refresh() for _ in range(3))
     assert one.summary.label == site(ROWS[0]).summary.label
+
+
+def test_sites_that_share_most_of_many_classes_are_told_only_the_others():
+    def graded(rows, grades):
+        return [row | {"state": grades[at % len(grades)]} for at, row in enumerate(rows)]
+
+    sites = documents("a", graded(ROWS[0], "abcdefgx")), documents("b", graded(ROWS[1], "abcdefy"))
+    (warning,) = report_on(*sites).warnings
+    assert warning.text == "the label 'state' has the classes y here, but g, x at a"
+    assert "all is well" in warning.fix
