@@ -45,11 +45,13 @@ class Absences:
     Args:
         missed_cycles: see above; 0 finds no model stale.
         limit: how many peers are remembered.
+        steps_apart: what the model had learnt away from the swarm before this start.
     """
 
-    def __init__(self, missed_cycles: float, limit: int) -> None:
+    def __init__(self, missed_cycles: float, limit: int, steps_apart: int = 0) -> None:
         self._missed_cycles = missed_cycles
         self._limit = limit
+        self._steps_apart = steps_apart
         self._cycles = 0
         self._cycle_steps = 1
         self._is_learning = False
@@ -66,6 +68,7 @@ class Absences:
         last = self._flows.get(peer) or _LastFlow()
         put_bounded(self._flows, peer, last, self._limit)
         last.own_cycles = self._cycles
+        self._steps_apart = 0
         last.usual_gap = smoothed(last.usual_gap, abs(age_gap))
         if request is not None:
             last.peers_steps = request.own_steps
@@ -74,7 +77,8 @@ class Absences:
     def have_we_missed(self, peer: str, lead: int) -> bool:
         """Whether our model has missed the progress of a peer's, whose age is `lead` steps more."""
         last = self._flows.get(peer) or _LastFlow()
-        return self._cycles - last.own_cycles <= FEW_CYCLES and self._is_far(last, lead)
+        trained = self._cycles - last.own_cycles + self._steps_apart / self._cycle_steps
+        return trained <= FEW_CYCLES and self._is_far(last, lead)
 
     def should_offer(self, peer: str, request: Exchange, lead: int) -> bool:
         """Whether a request's model has missed the progress of ours, which leads by `lead`.

@@ -92,6 +92,7 @@ class GossipState:
         robust: settings of robust mode; None under the crash fault model.
         correction: drift correction, restored or fresh; None switches it off.
         age, own_steps: u and h, when continuing from a checkpoint.
+        steps_apart: see `Absences`.
         first_seq: see `OpenExchanges`.
 
     Attributes:
@@ -113,6 +114,7 @@ class GossipState:
         correction: DriftCorrection | None = None,
         age: int = 0,
         own_steps: int = 0,
+        steps_apart: int = 0,
         first_seq: int = 0,
     ) -> None:
         self.x = weights
@@ -146,7 +148,8 @@ class GossipState:
             limit_peers=limits.max_peers,
         )
         replaces = robust is None and config.staleness_exponent and config.catch_up_ratio
-        self._absences = Absences(config.missed_cycles if replaces else 0, limits.max_peers)
+        missed_cycles = config.missed_cycles if replaces else 0
+        self._absences = Absences(missed_cycles, limits.max_peers, steps_apart)
         self._config = config
         self._rng = rng
         self._version = 0

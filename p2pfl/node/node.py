@@ -167,6 +167,7 @@ class Node:
             else None,
             age=min(saved.age, AGE_MAX),
             own_steps=saved.own_steps,
+            steps_apart=saved.provenance.steps_unshared,
             first_seq=first_seq,
         )
         if not saved.is_last and pace.loss_s() > LOSS_S:

@@ -56,6 +56,14 @@ def test_a_node_that_was_cut_off_keeps_what_it_has_learnt():
     assert isinstance(exchange(apart, others), Flow)
 
 
+@pytest.mark.parametrize(("steps_apart", "reply"), [(0, CaughtUp), (500, Flow)])
+def test_a_restart_keeps_what_was_learnt_while_cut_off(steps_apart, reply):
+    restarted = gossip_state(normal(8, 0), age=1500, steps_apart=steps_apart)
+    others = gossip_state(normal(8, 1), age=2500)
+    train(restarted, 1)
+    assert isinstance(exchange(others, restarted), reply)
+
+
 def test_a_node_that_always_lags_is_averaged():
     slow, fast = acquainted()
     for cycles in (40, 100, 100, 100):
