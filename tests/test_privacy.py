@@ -71,7 +71,7 @@ def test_the_example_learns_images_at_epsilon_3():
 
 LARGE_BATCHES = """from p2pfl.learning.datasets import breast_cancer
 from p2pfl.learning.numpy_learner import MLP
-model = lambda: MLP(30, 8, 2)
+model = lambda: MLP(30, 2)
 train_data = lambda: breast_cancer().train
 test_data = lambda: breast_cancer().test
 batch_size = 128
