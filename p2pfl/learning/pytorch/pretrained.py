@@ -71,7 +71,10 @@ def _is_published(base: Any) -> bool:
     if not base.config.name_or_path:
         return False
     try:
-        theirs = AutoConfig.from_pretrained(base.config.name_or_path, trust_remote_code=False)
+        revision = getattr(base.config, "_commit_hash", None) or "main"  # the one that was loaded
+        theirs = AutoConfig.from_pretrained(
+            base.config.name_or_path, revision=revision, trust_remote_code=False
+        )
     except _UNAVAILABLE:
         return False
     sizes = [getattr(config, "vocab_size", None) for config in (base.config, theirs)]
