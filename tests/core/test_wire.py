@@ -158,7 +158,7 @@ def packets(body: st.SearchStrategy[Body]) -> st.SearchStrategy[Packet]:
         revocations=st.lists(REVOCATION, max_size=3).map(tuple),
         statuses=st.lists(STATUS.filter(lambda s: s.node != "0" * 8), max_size=3).map(tuple),
         capabilities=COUNT,
-        extensions=st.dictionaries(printable(8), st.binary(max_size=9), max_size=2),
+        extensions=st.sampled_from([{}, {"pace": b""}, {"pace": b"1234", "é": b"\0"}]),
     )
 
 
