@@ -112,8 +112,8 @@ class ModelFollower:
             is_agreeing = follows_specs or bool(offers)
             node.incompatible.expects_other_layouts = is_agreeing or not node.state.age
             await asyncio.sleep(_POLL_S)
-            if changes != store.changes:
-                changes = store.changes
+            if changes != (latest := (store.changes, len(node.members.members()))):
+                changes = latest
                 offers = await asyncio.to_thread(self._admissible_offers, list(store), node)
                 best = await asyncio.to_thread(best_offer, offers.values())
             if best is not None and best.spec.label.name != TASK_LABEL and best.spec != self._spec:
@@ -147,8 +147,10 @@ class ModelFollower:
         if self._spec is not None:
             labels = {name_key(self._spec.label.name)}
         else:
-            # the model depends on a spec only if a node that has shared it offers one
-            shared = filter(node.rpc.capabilities.is_known, offers)
+            # the model depends on a spec only if a node that has shared it offers one; that may
+            # be a member of which this one has only heard, from another member without data
+            members = {member.node for member in node.members.members()}
+            shared = (s for s in offers if s in members or node.rpc.capabilities.is_known(s))
             labels = {name_key(offers[site].spec.label.name) for site in shared}
             labels.add(name_key(TASK_LABEL))
         return {
