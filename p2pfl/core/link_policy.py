@@ -137,10 +137,7 @@ class LinkPolicy:
         # an exchange cannot be much shorter than the latency, however small it is
         seconds = max(seconds, links.SHORTEST_S, link.latency_s / 2)
         # nor should it be too short to measure the link
-        measurable_s = _CPU_MARGIN * self._cpu_s(peer, "float32", 0)
-        if self._times.is_slow:  # measured already; long transfers would only congest the line
-            measurable_s = min(measurable_s, 2 * links.SHORTEST_S)
-        seconds = max(seconds, measurable_s)
+        seconds = max(seconds, _CPU_MARGIN * self._cpu_s(peer, "float32", 0))
         if rate >= links.FAST_BYTES_PER_S:
             seconds = max(seconds, links.FAST_S)
         budget = rate * min(seconds, links.LONGEST_S)
