@@ -72,8 +72,11 @@ class Contributors:
             before = self._steps.get(member.node, 0 if member.is_live else member.steps)
             if member.steps and member.steps != before:  # a crash sets the count back
                 self._advanced[member.node] = member.name
-                self._new_steps[member.node] += max(member.steps - before, 1)
-                self._updates[member.node] += 1
+                if member.node in self._steps:
+                    self._new_steps[member.node] += max(member.steps - before, 1)
+                    self._updates[member.node] += 1
+                else:  # its past steps are its part, and put nobody else behind
+                    self._updates[member.node] = _UPDATES_OF_SLOW
             if member.is_live != (member.node in self._live):
                 self.changes.append(Change(now, member.node, member.name, member.is_live))
         has_joined = bool(live - self._live)

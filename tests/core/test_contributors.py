@@ -23,3 +23,11 @@ def test_the_last_few_steps_of_one_member_do_not_vouch_for_many_of_another():
 
 def test_a_slow_member_counts_once_it_has_shown_that_it_goes_on():
     assert together_after((20, 2), (40, 4), (60, 6), (80, 8)) == [True, False, False, True]
+
+
+def test_after_a_restart_the_past_steps_of_a_peer_do_not_count_as_new():
+    contributors = Contributors("a", {"a": "anna", "b": "ben"})
+    for anna, ben in ((0, 1000), (8, 1008)):
+        members = [Progress("a", "anna", anna, True), Progress("b", "ben", ben, True)]
+        contributors.observe(members, 0)
+    assert contributors.have_trained
