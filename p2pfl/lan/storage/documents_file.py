@@ -47,13 +47,15 @@ def load_documents(directory: Path) -> list[Document]:
 
 async def keep_documents(directory: Path, store: DocumentStore) -> None:
     """Save the documents after they have changed, large ones less often, and when cancelled."""
-    saved = store.changes
+    # documents may have been published before this task first runs
+    saved = None if list(store) else store.changes
     try:
         while True:
             await asyncio.sleep(_POLL_S)
             if store.changes != saved:
-                saved = store.changes
+                changes = store.changes
                 await asyncio.to_thread(_save, directory, list(store))
+                saved = changes  # only now: a cancelled write may never have begun
                 size = sum(one.size for one in store)
                 await asyncio.sleep(min(size / _BYTES_PER_S, _PAUSE_MAX_S))
     finally:
