@@ -1,0 +1,204 @@
+"""What a node on a real device adds to `NodeConfig`: task, network, credentials and storage."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Literal
+
+from pydantic import (
+    ConfigDict,
+    Field,
+    field_validator,
+    model_validator,
+)
+
+from p2pfl.config.base import Count, Frozen, NonNegative, Positive
+from p2pfl.config.node import NodeConfig
+
+
+class TableConfig(Frozen):
+    """How to learn from a table, when the task is a CSV, TSV, xlsx or parquet file."""
+
+    model_config = ConfigDict(coerce_numbers_to_str=True)
+
+    label: str | None = Field(None, min_length=1, description="the table's column to predict")
+    negative: tuple[str, ...] = Field(
+        (), description="values of the label that count as negative; all others count as positive"
+    )
+    ignore: tuple[str, ...] = Field((), description="columns to leave out")
+    missing: tuple[str, ...] = Field(
+        (), description="further spellings of a missing value: -9 in all columns, chol=0 in one"
+    )
+    kind: tuple[str, ...] = Field(
+        (),
+        description="what a column holds, as in zip=category: number, category or date; for the "
+        "label it chooses between regression and classes",
+    )
+    decimal: Literal[".", ","] | None = Field(
+        None, description="the decimal mark, where 1.234 can be read in two ways"
+    )
+    dates: Literal["dmy", "mdy", "ymd"] | None = Field(
+        None, description="the order of day, month and year, where 01/02/2024 leaves it open"
+    )
+    encoding: str | None = Field(
+        None, description="the encoding of a file that is neither Unicode nor Windows-1252"
+    )
+    sheet: str | None = Field(None, description="the sheet of a workbook, by name")
+    spec: str | None = Field(
+        None,
+        min_length=1,
+        description="file from `p2pfl spec` that pins the preprocessing; without it the sites "
+        "agree on one by themselves",
+    )
+    holdout: float | None = Field(
+        None,
+        ge=0,
+        le=0.5,
+        description="share of the rows that is kept out of training, to score the model; by "
+        "default a fifth, and less of a large table",
+    )
+    share_stats: bool = Field(
+        True, description="publish statistics of the table's columns to the swarm"
+    )
+
+    @field_validator("negative", "ignore", "missing", "kind", mode="before")
+    @classmethod
+    def _as_list(cls, value: object) -> object:
+        return (value,) if isinstance(value, str | int | float) else value
+
+    @field_validator("spec", mode="before")
+    @classmethod
+    def _emptied(cls, value: object) -> object:
+        """TOML has no None with which to take back the spec of the last start."""
+        return None if value == [] else value
+
+
+NO_TASK = "(no data)"
+"""The task of a member without data."""
+
+
+class DeviceConfig(NodeConfig):
+    """A node on a real device: what `p2pfl node` takes, as options or from a TOML file."""
+
+    task: str = Field(min_length=1, description="built-in name, or path of a table or task file")
+    no_data: bool = Field(
+        False,
+        description="be a member without data, which needs no task: it mixes and keeps the model "
+        "for sites that cannot reach each other, and never trains",
+    )
+    table: TableConfig = TableConfig()
+    bind: str = Field("", description="address to listen on; empty means all, IPv4 and IPv6")
+    port: int = Field(0, ge=0, le=65_535, description="port to listen on; 0 takes any free one")
+    advertise: str | None = Field(
+        None,
+        description="HOST:PORT at which others reach this node, where it is not what it listens "
+        "on: a forwarded port, a public name",
+    )
+    peers: tuple[str, ...] = Field((), description="HOST:PORT of nodes that mDNS cannot find")
+    mdns: bool = Field(True, description="find peers, and be found, by multicast DNS")
+    interfaces: tuple[str, ...] = Field(
+        (), description="network interfaces or addresses to use; empty means all real ones"
+    )
+    key_file: str | None = Field(
+        None,
+        min_length=1,
+        description="file with the swarm's key; without it, or cert, anybody on "
+        "the network may join",
+    )
+    cert: str | None = Field(
+        None,
+        min_length=1,
+        description="this node's certificate in a strict swarm, from `p2pfl cert issue`",
+    )
+    swarm_cert: str | None = Field(
+        None,
+        min_length=1,
+        description="the strict swarm's swarm.crt; `cert` must be issued under it",
+    )
+    change_protection: bool = Field(
+        False,
+        description="allow this start to drop or replace the key, certificate or epsilon that the "
+        "state directory had; give it once",
+    )
+    deny: tuple[str, ...] = Field((), description="node ids that this node refuses")
+    deny_list: str | None = Field(
+        None,
+        min_length=1,
+        description="file of refused node ids or of revocations (`p2pfl cert revoke`); reloaded "
+        "when it changes",
+    )
+    state_dir: str | None = Field(
+        None, description="directory for key, identity, checkpoints and journal"
+    )
+    kept_models_bytes: NonNegative | None = Field(
+        None,
+        description="disk space for the shared, the best and earlier models (`p2pfl models`); by "
+        "default 1e9, or room for three models. 0 keeps none, not in memory either",
+    )
+    page: bool = Field(
+        True,
+        description="serve the web page at the node's port; JSON and metrics are served either way",
+    )
+    tensorboard: str | None = Field(
+        None, min_length=1, description="directory for TensorBoard scalars of this node"
+    )
+    shard: str | None = Field(
+        None, description="I/N: train on the I-th of N parts of the data, as in 1/3"
+    )
+    partition: str = Field(
+        "iid",
+        description="how those parts are drawn: iid, dirichlet:ALPHA, classes:K, quantity:ALPHA, "
+        "shift:SIGMA or drawn:ALPHA; with :min=N samples at least",
+    )
+    data_seed: int = Field(0, ge=0, description="seed of the partition, equal on all nodes")
+    seed: int | None = Field(
+        None, ge=0, description="seed of batch order and peer selection; random if not given"
+    )
+    threads: Count = Field(1, description="processor threads that training may use")
+    device: str = Field(
+        "auto",
+        description="where a torch model trains: auto (an accelerator if there is one), cpu, cuda, "
+        "cuda:N, mps or xpu",
+    )
+    precision: Literal["float32", "bfloat16", "float16"] = Field(
+        "float32", description="mixed precision for training a torch model; weights stay float32"
+    )
+    nice: int = Field(
+        0,
+        ge=-20,
+        le=19,
+        description="process niceness: 0 is normal, 19 the lowest priority; below 0 needs root",
+    )
+    learning_rate: Positive | None = Field(
+        None, description="learning rate of plain SGD, in place of the task's"
+    )
+    batch_size: Count | None = Field(
+        None, description="samples per local step, in place of the task's"
+    )
+    step_s: Positive | None = Field(
+        None,
+        description="minimum duration of a local step, to emulate a slower device",
+    )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _needs_no_task(cls, values: Any) -> Any:
+        is_without_data = isinstance(values, dict) and values.get("no_data")
+        return {"task": NO_TASK} | values if is_without_data else values
+
+    @field_validator("device")
+    @classmethod
+    def _is_device(cls, name: str) -> str:
+        if not re.fullmatch(r"auto|cpu|mps|(cuda|xpu)(:[1-9]?[0-9])?", name):
+            raise ValueError("must be auto, cpu, cuda, cuda:N, mps or xpu")
+        return name
+
+    @model_validator(mode="after")
+    def _of_one_swarm(self) -> DeviceConfig:
+        if self.key_file is not None and self.cert is not None:
+            raise ValueError(
+                "key_file and cert exclude each other: members of a strict swarm have no key"
+            )
+        if self.swarm_cert is not None and self.cert is None:
+            raise ValueError("swarm_cert does nothing without cert, what `p2pfl cert issue` made")
+        return self

@@ -1,0 +1,144 @@
+"""The configuration that real and simulated nodes share, and the rules between its tables."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from pydantic import (
+    Field,
+    model_validator,
+)
+
+from p2pfl.config.base import Frozen, Name, Positive
+from p2pfl.config.sections import (
+    GossipConfig,
+    LimitsConfig,
+    MembershipConfig,
+    PrivacyConfig,
+    ReputationConfig,
+    RobustConfig,
+    StatusConfig,
+    StopConfig,
+    ThrottleConfig,
+    TrainConfig,
+)
+
+
+class NodeConfig(Frozen):
+    """Configuration of a `Node`, real or simulated."""
+
+    swarm: Name = Field(
+        "default",
+        min_length=1,
+        max_length=64,
+        description="name of the swarm; only nodes of the same swarm exchange models",
+    )
+    name: Name = Field(
+        "node",
+        min_length=1,
+        max_length=64,
+        description="display name of the node; need not be unique",
+    )
+    topology: str = Field(
+        "random-2",
+        description="neighbour rule over the members: full, ring, random-S, exponential, torus, "
+        "star, random-regular-K, small-world-K, or edges:a--b,b--c by id or name",
+    )
+    checkpoint_every_s: Positive = Field(
+        10.0,
+        description="shortest interval between checkpoints; the two budgets below can lengthen it",
+    )
+    checkpoint_bytes_per_day: Positive = Field(
+        3e9,
+        description="daily write budget of checkpoints, to limit disk wear; the journal adds up "
+        "to 2 GB. With up to 5 million weights a crash loses at most ten minutes of "
+        "training; larger models say at startup how much",
+    )
+    checkpoint_share: float = Field(
+        0.05, gt=0, le=1, description="share of the time that writing checkpoints may take"
+    )
+    fault_model: Literal["crash", "byzantine"] = Field(
+        "crash",
+        description="crash: members may fail but do not lie; byzantine: up to a fifth may be "
+        "malicious, at some cost in accuracy and without momentum",
+    )
+    train: TrainConfig = TrainConfig()
+    gossip: GossipConfig = GossipConfig()
+    robust: RobustConfig = RobustConfig()
+    reputation: ReputationConfig = ReputationConfig()
+    membership: MembershipConfig = MembershipConfig()
+    limits: LimitsConfig = LimitsConfig()
+    status: StatusConfig = StatusConfig()
+    throttle: ThrottleConfig = ThrottleConfig()
+    privacy: PrivacyConfig = PrivacyConfig()
+    stop: StopConfig = StopConfig()
+
+    @model_validator(mode="after")
+    def _fits_together(self) -> NodeConfig:
+        if self.fault_model == "crash" and self.robust != RobustConfig():
+            raise ValueError('[robust] does nothing without fault_model = "byzantine"')
+        has_momentum = "momentum" in self.train.model_fields_set and self.train.momentum > 0
+        if self.fault_model == "byzantine" and has_momentum:
+            raise ValueError(
+                f"train.momentum is {self.train.momentum:g}, must be 0 with fault_model = "
+                '"byzantine": momentum gathers whatever bias the clip lets through'
+            )
+        if self.fault_model == "byzantine" and (
+            self.gossip.codec == "near" or self.gossip.part < 1
+        ):
+            raise ValueError(
+                'fault_model = "byzantine" judges whole models: no near, no gossip.part'
+            )
+        if self.privacy.is_on and has_momentum:
+            raise ValueError(
+                f"train.momentum is {self.train.momentum:g}, must be 0 with privacy: momentum "
+                "gathers the noise"
+            )
+        if self.hides_test_results and self.stop.target_accuracy:
+            raise ValueError('stopping at target_accuracy reveals it; set privacy.test = "public"')
+        if self.limits.max_unresolved < self.gossip.max_in_flight:
+            raise ValueError(
+                f"limits.max_unresolved is {self.limits.max_unresolved}, "
+                f"must be at least gossip.max_in_flight = {self.gossip.max_in_flight}"
+            )
+        return self
+
+    @property
+    def hides_test_results(self) -> bool:
+        """Whether evaluations stay out of the status and the journal."""
+        return self.privacy.is_on and self.privacy.test == "own"
+
+    @property
+    def _is_guarded(self) -> bool:
+        return self.fault_model == "byzantine" or self.privacy.is_on
+
+    @property
+    def momentum(self) -> float:
+        """beta of quasi-global momentum, as it is used."""
+        return 0.0 if self._is_guarded else self.train.momentum
+
+    def momentum_among(self, members: int) -> float:
+        """beta in a swarm of so many members.
+
+        By default the swarm moves no farther than one machine that took the steps of all members.
+        """
+        if "momentum" in self.train.model_fields_set:
+            return self.momentum
+        return min(self.momentum, 1 - 1 / max(members, 2))
+
+    @property
+    def corrects_drift(self) -> bool:
+        """Whether drift correction is used; `momentum = 0` by itself asks for plain steps."""
+        if "drift_correction" not in self.train.model_fields_set and not self.train.momentum:
+            return False
+        return self.train.drift_correction and not self._is_guarded
+
+    @property
+    def shares_moments(self) -> bool:
+        """Whether an optimizer's second moments are shared."""
+        return self.train.share_moments and not self._is_guarded
+
+    @property
+    def weighting(self) -> str:
+        """The rule of weighting by data, as it is used."""
+        return "equal" if self._is_guarded else self.train.weighting

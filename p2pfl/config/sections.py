@@ -1,0 +1,389 @@
+"""The tables of a node's configuration, one for each component: `[train]`, `[gossip]` and so on."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from pydantic import (
+    AfterValidator,
+    BeforeValidator,
+    Field,
+    field_validator,
+    model_validator,
+)
+
+from p2pfl.config.base import Count, Frozen, NonNegative, Positive
+from p2pfl.units import bytes_per_s, check_hours, parse_plan
+
+
+class TrainConfig(Frozen):
+    """How a node trains between exchanges (PROTOCOL section 3)."""
+
+    cycle_target_s: Positive = Field(
+        0.1, description="a cycle aims at this much training time; local steps K adapt to it"
+    )
+    cycle_min_s: NonNegative = Field(
+        0.1, description="a shorter cycle waits, so that a small model does not flood the LAN"
+    )
+    steps_max: Count = Field(
+        20, description="upper bound of K; more local steps drift apart on non-IID data"
+    )
+    momentum: float = Field(
+        0.9,
+        ge=0,
+        lt=1,
+        description="beta of quasi-global momentum, which lengthens steps up to 1 / (1 - beta) "
+        "times; unless it is set, at most 1 - 1 / members. 0 switches it off",
+    )
+    drift_correction: bool = Field(
+        True,
+        description="learn from the exchanges how own data pull away from the swarm, and cancel "
+        "that in every step; costs a model of memory. Off with privacy or the "
+        "byzantine fault model, and with `momentum = 0` unless it is set",
+    )
+    share_moments: bool = Field(
+        True,
+        description="average Adam's second moments with peers, for 6 to 13 % more bytes. Off with "
+        "privacy or the byzantine fault model",
+    )
+    evaluate_every_s: Positive = Field(
+        2.0, description="shortest pause between evaluations; they take a tenth of the time at most"
+    )
+    weighting: Literal["equal", "linear", "sqrt"] = Field(
+        "linear",
+        description="share of its own update that a node applies, from 0.1 to 1, by r = its "
+        "samples / the mean: linear (2 r), sqrt, or equal (1; tells nobody its count). Always "
+        "equal with privacy or the byzantine fault model",
+    )
+    rest_s: NonNegative = Field(
+        120.0,
+        description="longest pause between cycles once no node learns any more; 0 keeps the whole "
+        "swarm awake, and is the default in the simulator",
+    )
+    backoff_max_s: Positive = Field(
+        5.0, description="longest pause after training went non-finite several times in a row"
+    )
+
+
+class GossipConfig(Frozen):
+    """How a node exchanges models (PROTOCOL sections 2, 4 and 5)."""
+
+    codec: str = Field(
+        "auto",
+        description="wire encoding: float32, float16, int8 or near (under 3 bits a value); auto "
+        "picks one, and a share of the model, for each link",
+    )
+    part: float = Field(1.0, gt=0, le=1, description="largest share of the model in an exchange")
+    last_mix_s: NonNegative = Field(
+        60.0,
+        description="where exchanges are compressed, whole models are mixed for up to this long "
+        "before an export and when a stop condition holds",
+    )
+    mixing_weight: float = Field(0.5, gt=0, le=1, description="c0, mixing weight of a fresh model")
+    max_in_flight: Count = Field(2, description="exchanges this node may have in flight")
+    exchanges_per_cycle: Count = Field(2, description="exchanges started after each cycle")
+    fresh_cycles: Positive = Field(1.0, description="staleness up to which a model counts in full")
+    staleness_exponent: NonNegative = Field(
+        0.5, description="a in s(tau) = (tau / fresh_cycles)^-a beyond `fresh_cycles`; 0 ignores it"
+    )
+    missed_cycles: NonNegative = Field(
+        60.0,
+        description="a model that stood still while a peer's age grew by so many cycles of steps "
+        "is replaced, not averaged; off if this, `staleness_exponent` or `catch_up_ratio` is 0",
+    )
+    catch_up_ratio: float = Field(
+        0.1,
+        ge=0,
+        lt=1,
+        description="a model whose age is below this fraction of the other's is replaced by it",
+    )
+    dedup_window_s: Positive = Field(
+        120.0,
+        description="how long the outcome of an unanswered exchange is queried; its reply is "
+        "cached 2.25 times as long",
+    )
+    exchange_timeout_s: Positive = Field(
+        10.0, description="longest wait for a reply, transfer time excluded"
+    )
+
+    @model_validator(mode="after")
+    def _bounded(self) -> GossipConfig:
+        if self.mixing_weight * self.max_in_flight > 1:
+            raise ValueError(
+                f"mixing_weight x max_in_flight is "
+                f"{self.mixing_weight * self.max_in_flight:g}, must be <= 1 "
+                "(more diverges); lower one of them"
+            )
+        return self
+
+
+class MembershipConfig(Frozen):
+    """Failure detection: SWIM with Lifeguard, memberlist's LAN defaults (PROTOCOL section 6)."""
+
+    probe_interval_s: Positive = Field(1.0, description="one peer is probed per interval")
+    probe_timeout_s: Positive = Field(
+        0.5, description="wait for a direct probe's answer; must be below `probe_interval_s`"
+    )
+    indirect_probes: int = Field(
+        3, ge=0, description="peers asked to probe on our behalf before we suspect"
+    )
+    suspicion_mult: Positive = Field(
+        4.0, description="a suspect is dead after mult x log10(n + 1) x probe_interval_s, or more"
+    )
+    suspicion_max_mult: Positive = Field(
+        6.0, description="that time is this many times longer until others confirm the suspicion"
+    )
+    awareness_max: Count = Field(
+        8,
+        description="Lifeguard's local health: missed replies slow our probes by up to this factor",
+    )
+    retransmit_mult: Positive = Field(
+        4.0, description="an update is piggybacked on mult x log10(n + 1) messages"
+    )
+    rumours_per_message: int = Field(
+        8, ge=1, le=32, description="membership updates piggybacked on one message"
+    )
+    forget_dead_after_s: Positive = Field(
+        3600.0,
+        description="how long a dead peer is listed; attempts to reconnect continue",
+    )
+
+    @model_validator(mode="after")
+    def _ordered(self) -> MembershipConfig:
+        if self.probe_timeout_s >= self.probe_interval_s:
+            raise ValueError(
+                f"probe_timeout_s is {self.probe_timeout_s:g}, "
+                f"must be below probe_interval_s = {self.probe_interval_s:g}"
+            )
+        return self
+
+
+class LimitsConfig(Frozen):
+    """Bounds on the memory, connections and requests that peers can use."""
+
+    header_bytes: int = Field(65_536, ge=16_384, description="largest message header")
+    max_peers: Count = Field(1024, description="peers remembered; bounds a flood of fake ids")
+    max_unresolved: Count = Field(
+        64, description="unanswered exchanges whose outcome is still queried"
+    )
+    reply_cache_bytes: int = Field(
+        64 * 2**20,
+        ge=0,
+        description="size of the reply cache (at least two models); when full, the node replies "
+        "Busy",
+    )
+    requests_per_peer_per_s: Positive = Field(
+        100.0, description="sustained requests of one address; a burst of twice as many passes"
+    )
+    connections: Count = Field(256, description="open inbound connections")
+    idle_timeout_s: Positive = Field(
+        10.0, description="a connection without a request for this long is closed"
+    )
+    body_min_bytes_per_s: Positive = Field(
+        16_384.0, description="a body slower than this (after 5 s of grace) is dropped: slow drip"
+    )
+
+
+class RobustConfig(Frozen):
+    """Byzantine-robust aggregation; only with `fault_model = "byzantine"`."""
+
+    rule: str = Field(
+        "clip",
+        description="`clip`: two-sided exchanges behind a distance gate, clipped (PROTOCOL section "
+        "4); `median`, `trimmed-mean`, `krum`, `multi-krum`, "
+        "`geometric-median`, `centered-clipping`, "
+        "`clipped-gossip`: fresh models are aggregated together, one-sided (core/aggregation.py)",
+    )
+    nnm: bool = Field(False, description="nearest-neighbour mixing before the rule (not with clip)")
+    byzantine_fraction: float = Field(
+        0.25,
+        ge=0,
+        lt=0.5,
+        description="fraction of the other models that may be Byzantine; their number is rounded "
+        "up",
+    )
+    window: int = Field(
+        5, ge=2, le=64, description="fresh models, our own included, that a rule aggregates"
+    )
+    max_distance: Positive = Field(
+        0.3, description="clip: a model farther away than this share of our own norm is refused"
+    )
+    quantile: float = Field(
+        0.25,
+        gt=0,
+        le=1,
+        description="clip: differences are clipped to 0.6 of this quantile of the peers' "
+        "distances; keep it above the fraction of attackers",
+    )
+    rescue_after: Count = Field(
+        3, description="clip: after this many refusals in a row, a node resyncs from several peers"
+    )
+    bootstrap_models: int = Field(
+        5, ge=1, le=32, description="models whose median a new or resyncing node starts from"
+    )
+
+    @model_validator(mode="after")
+    def _fits(self) -> RobustConfig:
+        if self.nnm and self.rule == "clip":
+            raise ValueError("nnm needs a rule that judges several models; clip judges one")
+        return self
+
+
+class ReputationConfig(Frozen):
+    """Penalty points for a peer's protocol violations; local, never gossiped."""
+
+    half_life_s: Positive = Field(60.0, description="points fade to half in this time")
+    suspend_at: Positive = Field(8.0, description="points at which a peer is suspended")
+    resume_at: NonNegative = Field(2.0, description="points at which it may take part again")
+
+    @model_validator(mode="after")
+    def _ordered(self) -> ReputationConfig:
+        if self.resume_at >= self.suspend_at:
+            raise ValueError(
+                f"resume_at is {self.resume_at:g}, must be below suspend_at = {self.suspend_at:g}"
+            )
+        return self
+
+
+class StatusConfig(Frozen):
+    """Gossip of node status, which feeds the page, `p2pfl watch` and `/metrics`."""
+
+    enabled: bool = Field(
+        True, description="piggyback node status on messages; off in the simulator"
+    )
+    reports_per_message: int = Field(
+        4,
+        ge=0,
+        le=8,
+        description="statuses of other nodes that are forwarded with a model; a probe takes one",
+    )
+
+
+RATE_LEAST_BYTES_PER_S = 65_536
+"""Below it, peers that wait for a body at `limits.body_min_bytes_per_s` would give us up."""
+
+
+class ThrottleConfig(Frozen):
+    """Limits on the bandwidth and the processor time that the node uses."""
+
+    rate_bytes_per_s: Annotated[NonNegative, BeforeValidator(bytes_per_s)] = Field(
+        0,
+        le=1e15,
+        description="bandwidth limit, sent and received together, averaged over a few seconds; 0 "
+        "is no limit, else at least 65536. Membership messages count but are never "
+        "delayed",
+    )
+    data_plan: str | None = Field(
+        None,
+        description="bytes sent and received per day, week or month, as in 2GB/month; the node "
+        "compresses, and spreads its exchanges over that time",
+    )
+    quiet_hours: tuple[Annotated[str, AfterValidator(check_hours)], ...] = Field(
+        (),
+        description="local times at which the node neither trains nor mixes but stays a member, "
+        "as in 22:00-07:00, Sat 00:00-24:00 or Mon-Fri 08:00-18:00",
+    )
+    only_on_ac: bool = Field(
+        False,
+        description="train only while the device is not on battery; needs psutil",
+    )
+    only_when_load_below: float | None = Field(
+        None,
+        gt=0,
+        le=1,
+        description="pause training while other programs use more than this fraction of all "
+        "cores, and resume below three quarters of it; needs psutil. Reacts within 20 "
+        "s: three samples of 5 s in a row must agree",
+    )
+
+    @field_validator("data_plan")
+    @classmethod
+    def _is_plan(cls, text: str | None) -> str | None:
+        if text is not None:
+            parse_plan(text)
+        return text
+
+    @field_validator("rate_bytes_per_s")
+    @classmethod
+    def _is_bearable(cls, rate: float) -> float:
+        if 0 < rate < RATE_LEAST_BYTES_PER_S:
+            raise ValueError(
+                f"must be 0 (no bound) or at least {RATE_LEAST_BYTES_PER_S}: others would take a "
+                "slower node for a dead one"
+            )
+        return rate
+
+    @property
+    def needs_monitor(self) -> bool:
+        """Whether what the node may do depends on the time of day or on the device."""
+        return bool(self.quiet_hours) or self.only_on_ac or self.only_when_load_below is not None
+
+
+class PrivacyConfig(Frozen):
+    """Differential privacy for each training record; `epsilon` switches it on."""
+
+    epsilon: float | None = Field(
+        None,
+        ge=0.1,
+        le=10,
+        description="train with differential privacy, within this budget for each record; 3 is a "
+        "usual choice, and less protects more",
+    )
+    delta: float = Field(
+        1e-5, ge=1e-12, le=0.01, description="slack of the guarantee; far below 1 / records"
+    )
+    steps: int = Field(
+        300, ge=1, le=10**6, description="private steps that the budget is divided into"
+    )
+    clip: float = Field(1.0, ge=1e-6, le=1e6, description="largest norm of one record's gradient")
+    sample_rate: float = Field(
+        1.0,
+        ge=1e-6,
+        le=1,
+        description="chance of each record to take part in a step (Poisson sampling); lower it if "
+        "a step over all records takes too long",
+    )
+    members: Count = Field(
+        3, description="no step is taken with fewer live nodes, this one included"
+    )
+    hours: NonNegative = Field(3.0, description="the steps are spread over this time")
+    data: str | None = Field(
+        None, min_length=1, description="label of the records' budget; by default task and shard"
+    )
+    records: Count | None = Field(
+        None,
+        description="a rough number of the records that may be public, which scales the steps of "
+        "a task without `record_ids`; by default a noisy count of its first start",
+    )
+    test: Literal["own", "public"] = Field(
+        "own", description="own: test results appear in this node's terminal only; public: anywhere"
+    )
+    directory: str | None = Field(
+        None,
+        min_length=1,
+        description="of the budgets and their evidence; by default `privacy` in the user's state "
+        "directory, whatever `state_dir` is. It must outlive containers",
+    )
+
+    @property
+    def is_on(self) -> bool:
+        """Whether training is private."""
+        return self.epsilon is not None
+
+    @model_validator(mode="after")
+    def _has_epsilon(self) -> PrivacyConfig:
+        if not self.is_on and self.model_dump(exclude_defaults=True):
+            raise ValueError("nothing is protected without epsilon; add it, as in epsilon = 3")
+        return self
+
+
+class StopConfig(Frozen):
+    """Stop conditions; without any, the node runs until it is interrupted."""
+
+    cycles: Count | None = Field(
+        None, description="stop after so many training cycles, counted from this start"
+    )
+    minutes: Positive | None = Field(None, description="stop after so many minutes")
+    target_accuracy: float | None = Field(
+        None, gt=0, le=1, description="stop once the test accuracy reaches this"
+    )
