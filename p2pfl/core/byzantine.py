@@ -20,7 +20,7 @@ import math
 from p2pfl.config import RobustConfig
 from p2pfl.core.aggregation import CLIP, is_enough
 from p2pfl.core.codecs import Encoded
-from p2pfl.core.events import REJECTED
+from p2pfl.core.events import Outcome, rejected
 from p2pfl.core.limits import put_bounded, smoothed
 from p2pfl.core.messages import CatchUp, CaughtUp, Exchange, Flow, ModelReply, Reason, Reply
 from p2pfl.core.mixing import FlowNorm, MixResult
@@ -172,11 +172,11 @@ class ByzantineFilter:
                 distance, reach = moved.norm / pending.weight, ROUNDING * pending.clip
                 if distance <= reach:
                     return None
-                return MixResult(f"{REJECTED}{Reason.CLIP}", distance=distance, reach=reach)
+                return MixResult(rejected(Reason.CLIP), distance=distance, reach=reach)
             case ModelReply() if not self.clips:
                 return None
             case Flow() | ModelReply() | CatchUp() | CaughtUp():
-                return MixResult("ignored")  # a member in another mode
+                return MixResult(Outcome.IGNORED)  # a member in another mode
         return None
 
     def clip_factor(self, peer: str, x: Vector, request: Exchange) -> float | MixResult:
@@ -191,7 +191,7 @@ class ByzantineFilter:
         self._distances.record_norm(norm)
         reach = self._distances.reach
         if distance > reach:
-            return MixResult(f"{REJECTED}{Reason.DISTANCE}", distance=distance, reach=reach)
+            return MixResult(rejected(Reason.DISTANCE), distance=distance, reach=reach)
         clip = min(self._distances.clip(), request.clip or math.inf)
         self._distances.record_peer(peer, distance, request.age)
         self._distances.record_radius(peer, request.clip)
@@ -203,10 +203,10 @@ class ByzantineFilter:
         self._distances.record_norm(norm)
         farthest = self._distances.farthest()
         if distance > farthest:
-            return MixResult(f"{REJECTED}{Reason.NORM}", distance=distance, reach=farthest)
+            return MixResult(rejected(Reason.NORM), distance=distance, reach=farthest)
         self._distances.record_peer(peer, distance, age)
         put_bounded(self.window, peer, model.values(), self.config.window - 1)
-        return MixResult("swap")
+        return MixResult(Outcome.SWAP)
 
     def take_window(self, neighbours: int) -> dict[str, Vector] | None:
         """Remove and return the buffered models, (d,) each, if there are enough to aggregate.

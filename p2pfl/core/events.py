@@ -9,36 +9,76 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import field
-from typing import Literal, TypeAlias
+from enum import StrEnum
+from typing import Literal, NewType, TypeAlias
 
 from p2pfl.core.frozen import frozen
+from p2pfl.core.messages import Reason
 
-REFUSED = "refused: "
+
+class Outcome(StrEnum):
+    """How an exchange can end. Journals, the status and the metrics hold the values."""
+
+    FLOW = "flow"
+    """Both ends moved their models towards each other."""
+    SWAP = "swap"
+    """The peer's model was stored for robust aggregation."""
+    CATCH_UP = "catch-up"
+    """The initiator was far behind, and was sent the responder's model."""
+    CAUGHT_UP = "caught-up"
+    """The responder was far behind, and copied the initiator's model."""
+    BUSY = "busy"
+    """The responder could not take another exchange."""
+    CANCELLED = "cancelled"
+    """The responder did not apply the exchange, and never will."""
+    REPLACED = "replaced"
+    """The initiator's model was replaced while the reply was in flight."""
+    MISMATCHED = "mismatched"
+    """The reply was for another request."""
+    IGNORED = "ignored"
+    """The peer uses another fault model."""
+    REPEATED = "repeated"
+    """The request or the reply was a duplicate."""
+    UNREACHABLE = "unreachable"
+    """The request did not get to the peer."""
+    TIMEOUT = "timeout"
+    """No reply came in time; the request may have taken effect."""
+    WIRE = "wire"
+    """The reply could not be decoded."""
+    MALFORMED = "malformed"
+    """The reply's type does not answer the request."""
+    MISFIT = "misfit"
+    """The reply's payload has the wrong size."""
+    ERROR = "error"
+    """The transport raised another `PeerError`."""
+    REFUSED = "refused"
+    """The responder refused the request; see `refused`."""
+    REJECTED = "rejected"
+    """This node rejected the peer's model or reply; see `rejected`."""
+
+
+ACCEPTED = (Outcome.FLOW, Outcome.SWAP, Outcome.CATCH_UP, Outcome.CAUGHT_UP)
+"""Outcomes after which a model had, or will have, an effect at one end."""
+
+Refusal = NewType("Refusal", str)
+"""`Outcome.REFUSED` or `Outcome.REJECTED` with its reason, as in "refused: shape"."""
+
+REFUSED = f"{Outcome.REFUSED}: "
 """Outcome prefix, followed by the reason: a request was refused."""
 
-REJECTED = "rejected: "
+REJECTED = f"{Outcome.REJECTED}: "
 """Outcome prefix, followed by the reason: this node rejected a peer's model or reply."""
 
-OUTCOMES = (
-    "flow",
-    "swap",
-    "catch-up",
-    "caught-up",
-    "busy",
-    "cancelled",
-    "replaced",
-    "mismatched",
-    "ignored",
-    "repeated",
-    "unreachable",
-    "timeout",
-    "wire",
-    "malformed",
-    "misfit",
-    "refused",
-    "rejected",
-)
-"""How an exchange can end; the last two are followed by a reason."""
+
+def refused(reason: Reason) -> Refusal:
+    """The outcome of a request that was refused for `reason`."""
+    return Refusal(f"{REFUSED}{reason}")
+
+
+def rejected(reason: Reason) -> Refusal:
+    """The outcome of a model or reply that this node rejected for `reason`."""
+    return Refusal(f"{REJECTED}{reason}")
+
 
 FaultKind: TypeAlias = Literal[
     "training",
@@ -54,9 +94,6 @@ FaultKind: TypeAlias = Literal[
     "name",
 ]
 """The kinds of a node's own non-fatal errors."""
-
-ACCEPTED = ("flow", "swap", "catch-up", "caught-up")
-"""Outcomes after which a model had, or will have, an effect at one end."""
 
 STALENESS_EDGES = (0.0, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, math.inf)
 """Cycles: an exchange is counted where edge <= staleness < next edge."""
@@ -104,7 +141,7 @@ class Exchanged:
 
     Attributes:
         role: "initiator" or "responder".
-        outcome: one of `ACCEPTED`, or cancelled, busy, refused, unreachable, timeout, wire, ...
+        outcome: the value of an `Outcome`, or a `Refusal`.
         weight: the mixing weight that was applied, 0 where nothing was mixed.
         staleness: tau in cycles, as the responder measured it.
         distance: l2 distance of the two models: the flow's norm divided by its weight, or the

@@ -36,7 +36,7 @@ from p2pfl.core.codecs import (
     largest_nbytes,
 )
 from p2pfl.core.correction import DriftCorrection
-from p2pfl.core.events import REFUSED, REJECTED
+from p2pfl.core.events import Outcome, Refusal, refused, rejected
 from p2pfl.core.limits import smoothed
 from p2pfl.core.link_policy import LinkPolicy
 from p2pfl.core.links import PeerTimes, slow_bytes_per_s
@@ -51,10 +51,12 @@ from p2pfl.core.messages import (
     Flow,
     Model,
     ModelReply,
+    Moments,
     QueryOutcome,
     Reason,
     Refused,
     Reply,
+    Synced,
 )
 from p2pfl.core.mixing import (
     FlowNorm,
@@ -404,15 +406,15 @@ class GossipState:
             The result, and the arithmetic that the caller still has to run.
         """
         if not self.open_exchanges.is_open(exchange):
-            return MixResult("repeated"), None
+            return MixResult(Outcome.REPEATED), None
         if isinstance(reply, Busy) and exchange.unresolved:
-            return MixResult("busy"), None
+            return MixResult(Outcome.BUSY), None
         if (outcome := _inconclusive(reply, exchange.seq)) is not None:
             self.unanswered(exchange, exchange.next_attempt)
             return MixResult(outcome), None
         if isinstance(reply, Flow) and reply.payload.part != exchange.part:
             self.open_exchanges.close(exchange)
-            return MixResult(f"{REJECTED}{Reason.SHAPE}"), None
+            return MixResult(rejected(Reason.SHAPE)), None
         if isinstance(reply, CatchUp):
             self._notice_absence(exchange.peer, reply.age)
         if isinstance(reply, Cancelled) and self.should_catch_up(reply.age):
@@ -432,28 +434,30 @@ class GossipState:
             self._raise_age(reply.age)
             self.distances.refused_by.clear()
             self.mixes += 1
-            mixed = MixResult("flow", reply.weight, reply.staleness, norm)
+            mixed = MixResult(Outcome.FLOW, reply.weight, reply.staleness, norm)
             return mixed, self._subtract(exchange, reply, norm, peers_pace)
         self.open_exchanges.close(exchange)
         match reply:
             case Flow():
-                return MixResult("replaced"), None
+                return MixResult(Outcome.REPLACED), None
             case CatchUp() if self.should_catch_up(reply.age):
-                return MixResult("catch-up"), self._replace(reply.payload, reply.age)
+                return MixResult(Outcome.CATCH_UP), self._replace(reply.payload, reply.age)
             case CatchUp():
-                return MixResult("catch-up"), None
+                return MixResult(Outcome.CATCH_UP), None
             case CaughtUp():
-                return MixResult("caught-up"), None
+                return MixResult(Outcome.CAUGHT_UP), None
             case ModelReply() if self.robust is not None:
                 return self._buffer(self.robust, exchange.peer, reply.payload, reply.age), None
             case ModelReply():
-                return MixResult("ignored"), None  # a member in another mode
+                return MixResult(Outcome.IGNORED), None  # a member in another mode
             case Refused():
                 if reply.reason is Reason.DISTANCE:
                     self.distances.refused_by.add(exchange.peer)
-                return MixResult(f"{REFUSED}{reply.reason}"), None
+                return MixResult(refused(reply.reason)), None
+            case Busy():
+                return MixResult(Outcome.BUSY), None
             case _:
-                return MixResult(type(reply).__name__.lower()), None
+                return MixResult(Outcome.CANCELLED), None
 
     def _subtract(
         self, exchange: OpenExchange, flow: Flow, norm: FlowNorm, peers_pace: float
@@ -564,22 +568,26 @@ class GossipState:
         earlier = self.refuse(peer, incarnation, 0)
         if earlier is not None:
             # the peer restarted while this payload was arriving
-            return earlier, MixResult(f"{REFUSED}{earlier.reason}"), None
+            return earlier, MixResult(refused(earlier.reason)), None
         cached = cache.find(peer, request.seq)
         if cached is not None:
             if cached.is_mixing:
-                return Refused(Reason.STALE_SEQ, "still in progress"), MixResult("repeated"), None
-            return cached.reply, MixResult("repeated"), None
+                return (
+                    Refused(Reason.STALE_SEQ, "still in progress"),
+                    MixResult(Outcome.REPEATED),
+                    None,
+                )
+            return cached.reply, MixResult(Outcome.REPEATED), None
         if cache.is_finished(peer, request.seq):
             return (
                 Refused(Reason.STALE_SEQ, f"{request.seq} is finished"),
-                MixResult("repeated"),
+                MixResult(Outcome.REPEATED),
                 None,
             )
         if misfit := self.misfit(request.payload):
-            return misfit, MixResult(f"{REFUSED}{Reason.SHAPE}"), None
+            return misfit, MixResult(refused(Reason.SHAPE)), None
         if not cache.has_place(peer):
-            return Busy(_BUSY_RETRY_S), MixResult("busy"), None
+            return Busy(_BUSY_RETRY_S), MixResult(Outcome.BUSY), None
         if self.robust is not None:
             return self._on_robust_request(
                 self.robust, peer, incarnation, request, newest_steps, now
@@ -595,16 +603,20 @@ class GossipState:
                 if is_behind:
                     self.catching_up.on_older_model(peer, request.age)
                 cancelled = cache.keep(peer, incarnation, Cancelled(request.seq, self.age), now)
-                return cancelled.reply, MixResult("cancelled"), None
+                return cancelled.reply, MixResult(Outcome.CANCELLED), None
         elif is_ahead:
             # nothing is mixed, so a retry gets Cancelled; our model overwrites the request
             cache.keep(peer, incarnation, Cancelled(request.seq), now)
             offer = CatchUp(request.seq, self.age, request.payload)
-            return offer, MixResult("catch-up"), self._encoding(request.payload)
+            return offer, MixResult(Outcome.CATCH_UP), self._encoding(request.payload)
         elif is_behind:
             caught_up = CaughtUp(request.seq)
             cache.keep(peer, incarnation, caught_up, now)
-            return caught_up, MixResult("caught-up"), self._replace(request.payload, request.age)
+            return (
+                caught_up,
+                MixResult(Outcome.CAUGHT_UP),
+                self._replace(request.payload, request.age),
+            )
         max_distance = min(self.distances.farthest(), request.clip or math.inf)
         return self._mix(
             peer,
@@ -656,7 +668,7 @@ class GossipState:
         if weight == 0:
             # cached, so that a later duplicate of the request cannot take effect
             self.reply_cache.keep(peer, incarnation, Cancelled(request.seq), now)
-            return Busy(_BUSY_RETRY_S), MixResult("busy"), None
+            return Busy(_BUSY_RETRY_S), MixResult(Outcome.BUSY), None
         weight *= scale
         norm = FlowNorm(weight * max_distance)
         if self._may_over_relax(request):
@@ -687,7 +699,7 @@ class GossipState:
             step = add_flow_step(self._values(received.part), received, weight, self._rng, norm)
         step = self._accounted(step, received.part, peers_pace)
         mixing = Mixing(received, step, finalize, is_reply=payload is received)
-        return flow, MixResult("flow", weight, tau, norm), mixing
+        return flow, MixResult(Outcome.FLOW, weight, tau, norm), mixing
 
     def _may_over_relax(self, request: Exchange) -> bool:
         """Whether this is a small part in the near codec, and neither end has other requests out.
@@ -720,11 +732,11 @@ class GossipState:
         ):
             # an untrained node has no reference to filter by; it pulls several models first
             self.reply_cache.keep(peer, incarnation, cancelled, now)
-            return Busy(_NO_HISTORY_RETRY_S), MixResult("busy"), None
+            return Busy(_NO_HISTORY_RETRY_S), MixResult(Outcome.BUSY), None
         if not robust.clips:
             self.reply_cache.keep(peer, incarnation, cancelled, now)
             result = self._buffer(robust, peer, request.payload, request.age)
-            if result.outcome != "swap":
+            if result.outcome != Outcome.SWAP:
                 return Refused(Reason.NORM, "broken"), result, None
             mine = self.snapshots.blank(request.payload.codec, self.x.size)
             return (
@@ -741,7 +753,7 @@ class GossipState:
 
     def _buffer(self, robust: ByzantineFilter, peer: str, model: Encoded, age: int) -> MixResult:
         result = robust.keep(peer, self.x, model, age)
-        if result.outcome == "swap":
+        if result.outcome == Outcome.SWAP:
             self._raise_age(age)
         return result
 
@@ -790,13 +802,13 @@ class GossipState:
         return self.open_exchanges.expire(now)
 
 
-def _inconclusive(reply: Reply, seq: int) -> str | None:
+def _inconclusive(reply: Reply, seq: int) -> Outcome | Refusal | None:
     """Return the outcome to record if a reply leaves open whether exchange `seq` took effect."""
     match reply:
         case Flow() | CatchUp() | CaughtUp() | Cancelled():
-            return None if reply.seq == seq else "mismatched"
-        case Ack() | Model():  # invalid, but the peer may have mixed anyway
-            return f"{REJECTED}{Reason.MALFORMED}"
+            return None if reply.seq == seq else Outcome.MISMATCHED
+        case Ack() | Model() | Synced() | Moments():  # invalid, but the peer may have mixed anyway
+            return rejected(Reason.MALFORMED)
         case Refused(reason=Reason.STALE_SEQ | Reason.RATE):  # a duplicate may take effect
-            return f"{REFUSED}{reply.reason}"
+            return refused(reply.reason)
     return None

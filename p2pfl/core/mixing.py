@@ -25,6 +25,7 @@ from numpy.typing import NDArray
 
 from p2pfl.core import near
 from p2pfl.core.codecs import Encoded, codec_of
+from p2pfl.core.events import Outcome, Refusal
 from p2pfl.core.parameters import squared
 from p2pfl.core.parts import Part, Values
 
@@ -177,12 +178,11 @@ class MixResult:
     """The result of one end of an exchange, for the journal.
 
     Attributes:
-        outcome: as in `events.Exchanged`.
         norm: size of the flow, complete once the mixing is over; None if none flowed.
         distance, reach: of a model rejected for its distance, and the limit it exceeded.
     """
 
-    outcome: str
+    outcome: Outcome | Refusal
     weight: float = 0.0
     staleness: float = 0.0
     norm: FlowNorm | None = None

@@ -27,7 +27,7 @@ from prometheus_client.core import (
 )
 
 from p2pfl.compat.outputs import with_old_metrics
-from p2pfl.core.events import OUTCOMES, FaultKind
+from p2pfl.core.events import FaultKind, Outcome
 from p2pfl.core.messages import Reason, Status
 from p2pfl.dashboard import view
 from p2pfl.dashboard.state import DashboardState
@@ -40,7 +40,7 @@ _FRESH_S = 0.5
 
 _UNITS = {"ratio": "_ratio", "seconds": "_seconds", "bytes": "_bytes"}
 
-_REASONS = (*Reason, "timeout", "unreachable", "wire")
+_REASONS = (*Reason, Outcome.TIMEOUT, Outcome.UNREACHABLE, Outcome.WIRE)
 
 
 class Metrics:
@@ -93,7 +93,7 @@ class Metrics:
             for role, outcomes in status["exchanges"].items()
             # the reasons are in p2pfl_refusals_total
             for kind, count in _sum_by(
-                OUTCOMES, [(outcome.partition(":")[0], n) for outcome, n in outcomes.items()]
+                tuple(Outcome), [(outcome.partition(":")[0], n) for outcome, n in outcomes.items()]
             ).items()
         }
         yield _family(

@@ -8,31 +8,35 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from p2pfl.core.events import ACCEPTED, REFUSED, REJECTED, Exchanged, MemberChanged
+from p2pfl.core.events import ACCEPTED, REFUSED, REJECTED, Exchanged, MemberChanged, Outcome
 from p2pfl.core.messages import Reason, Status
 from p2pfl.core.reachability import UNVOUCHED, VIA
 from p2pfl.dashboard.view import number
 
 _OUTCOMES: Mapping[tuple[str, str], str] = {
-    ("swap", "initiator"): "model stored for robust aggregation",
-    ("swap", "responder"): "model stored for robust aggregation",
-    ("catch-up", "initiator"): "caught up: copied the peer's much more trained model",
-    ("catch-up", "responder"): "the peer caught up: it copied our much more trained model",
-    ("caught-up", "initiator"): "the peer caught up: it copied our much more trained model",
-    ("caught-up", "responder"): "caught up: copied the peer's much more trained model",
-    ("busy", "initiator"): "the peer was busy; will retry",
-    ("busy", "responder"): "this node was busy; the peer will retry",
-    ("cancelled", "initiator"): "not mixed: the peer never applied the exchange",
-    ("replaced", "initiator"): "not mixed: our model was replaced while the reply was in flight",
-    ("mismatched", "initiator"): "not mixed: the reply was for another request",
-    ("ignored", "initiator"): "not mixed: the peer uses another fault model",
-    ("ignored", "responder"): "not mixed: the peer uses another fault model",
-    ("repeated", "responder"): "duplicate request; sent the cached reply",
-    ("repeated", "initiator"): "duplicate reply",
-    ("unreachable", "initiator"): "the peer was unreachable",
-    ("timeout", "initiator"): "timed out; the outcome will be queried later",
-    ("wire", "initiator"): "the reply could not be decoded",
-    ("malformed", "initiator"): "the reply did not match the request",
+    (Outcome.SWAP, "initiator"): "model stored for robust aggregation",
+    (Outcome.SWAP, "responder"): "model stored for robust aggregation",
+    (Outcome.CATCH_UP, "initiator"): "caught up: copied the peer's much more trained model",
+    (Outcome.CATCH_UP, "responder"): "the peer caught up: it copied our much more trained model",
+    (Outcome.CAUGHT_UP, "initiator"): "the peer caught up: it copied our much more trained model",
+    (Outcome.CAUGHT_UP, "responder"): "caught up: copied the peer's much more trained model",
+    (Outcome.BUSY, "initiator"): "the peer was busy; will retry",
+    (Outcome.BUSY, "responder"): "this node was busy; the peer will retry",
+    (Outcome.CANCELLED, "initiator"): "not mixed: the peer never applied the exchange",
+    (
+        Outcome.REPLACED,
+        "initiator",
+    ): "not mixed: our model was replaced while the reply was in flight",
+    (Outcome.MISMATCHED, "initiator"): "not mixed: the reply was for another request",
+    (Outcome.IGNORED, "initiator"): "not mixed: the peer uses another fault model",
+    (Outcome.IGNORED, "responder"): "not mixed: the peer uses another fault model",
+    (Outcome.REPEATED, "responder"): "duplicate request; sent the cached reply",
+    (Outcome.REPEATED, "initiator"): "duplicate reply",
+    (Outcome.UNREACHABLE, "initiator"): "the peer was unreachable",
+    (Outcome.TIMEOUT, "initiator"): "timed out; the outcome will be queried later",
+    (Outcome.WIRE, "initiator"): "the reply could not be decoded",
+    (Outcome.MALFORMED, "initiator"): "the reply did not match the request",
+    (Outcome.ERROR, "initiator"): "the connection failed",
 }
 
 _REJECTED_BY_US: Mapping[str, str] = {
@@ -96,7 +100,7 @@ def merge(at: float, event: Exchanged) -> dict[str, Any]:
 
 def describe_exchange(event: Exchanged) -> str:
     """Describe the outcome of an exchange."""
-    if event.outcome == "flow":
+    if event.outcome == Outcome.FLOW:
         return (
             f"mixed with weight {event.weight:.2g}: {event.staleness:.1f} "
             f"cycle{'' if f'{event.staleness:.1f}' == '1.0' else 's'} old, "

@@ -172,6 +172,6 @@ class Puller:
         timeout = 10.0 + 4 * self.state.x.size / limits.body_min_bytes_per_s
         result = await self.rpc.send(address, self.rpc.packet(request, to=node), timeout)
         model = result.body
-        if result.outcome != "ok" or not isinstance(model, Model) or model.payload is None:
+        if result.failure is not None or not isinstance(model, Model) or model.payload is None:
             return None
         return model

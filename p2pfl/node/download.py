@@ -63,7 +63,7 @@ class Download:
             if not self._rpc.throttle.can_afford(nbytes):
                 return
             result = await self._rpc.call(peer, Pull(codec, part), _TIMEOUT_S * (1 + failures))
-            model = result.body if result.outcome == "ok" else None
+            model = result.body if result.failure is None else None
             if not isinstance(model, Model) or model.payload is None or model.age < least_age:
                 values, failures, is_fast = max(values // 4, FIRST_VALUES // 4), failures + 1, False
                 await asyncio.sleep(_RETRY_S)

@@ -25,6 +25,7 @@ from p2pfl.core.codecs import (
     round_trip_nbytes,
 )
 from p2pfl.core.correction import pack_pace, unpack_pace
+from p2pfl.core.events import Outcome
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.link_policy import is_lossy
 from p2pfl.core.links import Choice
@@ -77,13 +78,13 @@ _PROMPT_ACK_BYTES = 1 << 20
 """Larger replies are acknowledged immediately, to free the responder's cache."""
 
 
-class Outcome(Enum):
-    """How an exchange ended; true only if it was accepted."""
+class Attempt(Enum):
+    """What an attempt to exchange achieved; true only if it was accepted."""
 
     MIXED, NOTHING, UNREACHABLE = range(3)
 
     def __bool__(self) -> bool:
-        return self is Outcome.MIXED
+        return self is Attempt.MIXED
 
 
 @dataclass(kw_only=True)
@@ -135,9 +136,9 @@ class Initiator:
             if peer is None:
                 return
             outcome = await self.exchange(peer)
-            misses -= outcome is Outcome.UNREACHABLE
-            tries -= outcome is not Outcome.UNREACHABLE
-            wanted -= outcome is Outcome.MIXED
+            misses -= outcome is Attempt.UNREACHABLE
+            tries -= outcome is not Attempt.UNREACHABLE
+            wanted -= outcome is Attempt.MIXED
 
     @property
     def is_compressing(self) -> bool:
@@ -175,9 +176,9 @@ class Initiator:
             if not await self._insist(peer, codec, part, _WHOLE_TRIES) or not first:
                 return
 
-    async def _insist(self, peer: str, codec: str, part: bytes, tries: int) -> Outcome:
+    async def _insist(self, peer: str, codec: str, part: bytes, tries: int) -> Attempt:
         """Exchange a part; try again while either end is busy with other exchanges."""
-        outcome = Outcome.NOTHING
+        outcome = Attempt.NOTHING
         for attempt in range(tries):
             if attempt:
                 await asyncio.sleep(_RETRY_S * self.rng.random())
@@ -186,7 +187,7 @@ class Initiator:
                     break
             if self.state.can_initiate():
                 outcome = await self._exchange_part(peer, codec, part)
-            if outcome is not Outcome.NOTHING:
+            if outcome is not Attempt.NOTHING:
                 break
         return outcome
 
@@ -257,7 +258,7 @@ class Initiator:
 
     # --- one exchange ---------------------------------------------------------------------------
 
-    async def exchange(self, peer: str) -> Outcome:
+    async def exchange(self, peer: str) -> Attempt:
         """Exchange with `peer`, a large model part after part; requires `can_initiate`."""
         state = self.state
         policy = state.link_policy
@@ -276,14 +277,14 @@ class Initiator:
             policy.repeats.on_told(own_steps)
         return outcome
 
-    async def _exchange_share(self, peer: str, choice: Choice) -> Outcome:
+    async def _exchange_share(self, peer: str, choice: Choice) -> Attempt:
         state = self.state
         size = state.x.size
         policy = state.link_policy
         if policy.needs_whole(peer) or (choice.share == 1 and size <= PART_VALUES):
             return await self._exchange_part(peer, choice.codec, b"")
         codec, share, _ = policy.on_partial_exchange(choice)
-        left, best = share * size, Outcome.NOTHING
+        left, best = share * size, Attempt.NOTHING
         while True:
             values = min(left, PART_VALUES)
             if codec == NEAR:
@@ -308,10 +309,10 @@ class Initiator:
         plan = self.throttle.plan
         return None if plan is None else plan.rate_bytes_per_s
 
-    async def _exchange_part(self, peer: str, codec: str, part: bytes) -> Outcome:
+    async def _exchange_part(self, peer: str, codec: str, part: bytes) -> Attempt:
         size = size_of(self.state.x.size, part) if part else self.state.x.size
         if self.throttle.plan and not self.throttle.can_afford(round_trip_nbytes(codec, size)):
-            return Outcome.NOTHING
+            return Attempt.NOTHING
         exchange = self.state.open(peer, self.clock())
         try:
             return await self._send(exchange, codec, part)
@@ -326,7 +327,7 @@ class Initiator:
         if self.state.open_exchanges.is_open(exchange):
             self.state.unanswered(exchange, now)
 
-    async def _send(self, exchange: OpenExchange, codec: str, part: bytes) -> Outcome:
+    async def _send(self, exchange: OpenExchange, codec: str, part: bytes) -> Attempt:
         state, peer, throttle = self.state, exchange.peer, self.throttle
         settled: list[MixResult] = []
         with state.part_snapshot(codec, part, self.clock()) as snapshot:
@@ -356,7 +357,7 @@ class Initiator:
             reply = result.body
             is_refused = isinstance(reply, Busy | Refused)
             self._measure_link(peer, request, result)
-            if throttle.is_bounded and (is_refused or result.outcome == "unreachable"):
+            if throttle.is_bounded and (is_refused or result.failure is Outcome.UNREACHABLE):
                 jitter = float(self.rng.random()) if isinstance(reply, Busy) else 0.0
                 throttle.refund(nbytes, jitter)
             if reply is None:
@@ -379,7 +380,7 @@ class Initiator:
                 await self._settle(exchange, request, result)
             if isinstance(reply, Flow):
                 self.swaps.after_exchange(peer, request.payload)
-            return Outcome.NOTHING if is_refused or isinstance(reply, Cancelled) else Outcome.MIXED
+            return Attempt.NOTHING if is_refused or isinstance(reply, Cancelled) else Attempt.MIXED
 
     def _on_too_far(self, peer: str) -> None:
         """With too few peers to prove our model wrong, insisting would get this node suspended."""
@@ -394,26 +395,27 @@ class Initiator:
         policy = self.state.link_policy
         if payload_of(result.body) is not None:
             policy.on_payload(peer, request.payload, result.seconds)
-        elif result.outcome == "timeout":
+        elif result.failure is Outcome.TIMEOUT:
             policy.on_timeout(peer, request.payload, result.seconds)
         elif result.body is not None:
             policy.on_refusal(peer, request.payload, result.seconds)
 
     def _on_no_reply(
         self, exchange: OpenExchange, request: Exchange, result: RpcResult, *, has_begun: bool
-    ) -> Outcome:
+    ) -> Attempt:
         state, peer = self.state, exchange.peer
-        self._record(exchange, MixResult(result.outcome), request, result)
+        assert result.failure is not None
+        self._record(exchange, MixResult(result.failure), request, result)
         times = state.times.of(peer)
-        if result.outcome == "unreachable" and not has_begun:
+        if result.failure is Outcome.UNREACHABLE and not has_begun:
             state.open_exchanges.close(exchange)
             answered_once = times.whole.mean_s > 0 or times.small.mean_s > 0
             backoff_s = _UNREACHABLE_BACKOFF_S if answered_once else _NEVER_REPLIED_BACKOFF_S
             self._backoff_until[peer] = self.clock() + backoff_s
-            return Outcome.UNREACHABLE
+            return Attempt.UNREACHABLE
         times.whole.on_timeout()
         state.unanswered(exchange, self.clock())
-        return Outcome.NOTHING
+        return Attempt.NOTHING
 
     async def _sign(self, signer: Signer, request: Exchange, snapshot: Snapshot) -> Exchange:
         """Add the snapshot's digest and our signature to a request."""
@@ -465,7 +467,7 @@ class Initiator:
 
     async def _settle(self, exchange: OpenExchange, request: Body, result: RpcResult) -> None:
         reply = result.body
-        if result.outcome == "misfit" or not isinstance(reply, Reply):
+        if result.failure is Outcome.MISFIT or not isinstance(reply, Reply):
             self.state.unanswered(exchange, self.clock())
             return
         if isinstance(reply, CatchUp) and self.trust.is_blocked(exchange.peer):

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from p2pfl.core.events import Outcome
 from p2pfl.core.members import UNKNOWN, Member
 from p2pfl.core.messages import Status
 from p2pfl.core.reachability import Indirect
+from p2pfl.node.rpc import ANOTHER_NODE
 
 if TYPE_CHECKING:
     from p2pfl.node.node import Node
@@ -15,7 +17,7 @@ OUTBOUND_ONLY = "outbound-only"
 HOST = "cannot call us"
 """The `reach` of a member over a one-way link; that of an indirect one is "via NAME"."""
 
-_CONNECTION_FAULTS = ("unreachable", "timeout", "another node answered")
+_CONNECTION_FAULTS = (Outcome.UNREACHABLE, Outcome.TIMEOUT, ANOTHER_NODE)
 
 
 def rows(node: Node) -> list[dict[str, Any]]:

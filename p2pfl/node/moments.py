@@ -63,7 +63,7 @@ class MomentSwaps:
             request = SwapMoments(at.start, own)
             timeout_s = self.rpc.timeout_s(peer, request) + throttle.transfer_s(count)
             result = await self.rpc.call(peer, request, timeout_s)
-            if result.outcome == "ok" and isinstance(result.body, Moments):
+            if result.failure is None and isinstance(result.body, Moments):
                 for piece in chunks(count):
                     moments.receive(at.start + piece.start, result.body.payload.chunk(piece))
         finally:

@@ -13,6 +13,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from p2pfl.core.events import Outcome
 from p2pfl.core.membership import Membership
 from p2pfl.core.messages import Body, Packet, Probe, Reason, Refused, Status
 from p2pfl.core.reachability import Reachability
@@ -127,18 +128,18 @@ class OneWayLinks:
             self.spawn(self._dial(peer), name=f"dial back {peer[:8]}")
 
     async def _dial(self, peer: str) -> None:
-        outcomes = set()
+        failures = set()
         try:
             for address in self.members.addresses(peer):
                 packet = self.rpc.packet(Probe(), to=peer)
                 result = await self.rpc.send(address, packet, _DIAL_S, expected=peer)
-                outcomes.add(result.outcome)
+                failures.add(result.failure)
                 if result.packet is not None:
                     self.members.prefer(peer, address)
                     break
         finally:
             self._dialling -= 1
-            is_unreachable = outcomes == {"unreachable"}
+            is_unreachable = failures == {Outcome.UNREACHABLE}
             is_new = is_unreachable and peer not in self.reachability.outbound_only
             self.reachability.end_dial_back(peer, self.clock(), is_unreachable=is_unreachable)
         if is_new:

@@ -22,6 +22,7 @@ import numpy as np
 
 from p2pfl.config import NodeConfig
 from p2pfl.core import introduction
+from p2pfl.core.events import Outcome
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.failure_detector import ProbeRequest
 from p2pfl.core.limits import RateLimiter
@@ -331,8 +332,10 @@ class Peering:
                 self._report_silence(address, result.detail, pause)
             if is_static or (node in self._discovered and node not in self.members.verified()):
                 how = GIVEN_AS_PEER if is_static else "seen, but"
-                has_detail = (result.outcome, result.reason) != ("unreachable", Reason.UNREACHABLE)
-                why = result.detail if has_detail else result.outcome
+                is_plain = (
+                    result.failure is Outcome.UNREACHABLE and result.reason is Reason.UNREACHABLE
+                )
+                why = result.failure if is_plain else result.detail
                 self.incompatible.mark(address, Refused(result.reason, f"{how} {why}"[:200]))
             return
         if await self._introduce_model(address, result.packet):

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from p2pfl.core import events
-from p2pfl.core.events import ACCEPTED, STALENESS_EDGES
+from p2pfl.core.events import ACCEPTED, STALENESS_EDGES, Outcome
 from p2pfl.core.limits import smoothed
 from p2pfl.core.messages import Body, payload_of
 from p2pfl.core.mixing import MixResult
@@ -49,7 +49,7 @@ class Counters:
     limit: int
     initiator: Counter[str] = field(default_factory=Counter)
     responder: Counter[str] = field(default_factory=Counter)
-    faults: Counter[str] = field(default_factory=Counter)
+    faults: Counter[events.FaultKind] = field(default_factory=Counter)
     by_peer: dict[str, Counter[str]] = field(default_factory=dict)
     staleness: float = 0.0
     distance: float = 0.0
@@ -59,7 +59,7 @@ class Counters:
     @property
     def has_only_timeouts(self) -> bool:
         """Whether several exchanges timed out and none has ever succeeded."""
-        if self.initiator["timeout"] < _MIN_TIMEOUTS:
+        if self.initiator[Outcome.TIMEOUT] < _MIN_TIMEOUTS:
             return False
         return not any(
             ended[done] for ended in (self.initiator, self.responder) for done in ACCEPTED
@@ -140,13 +140,14 @@ class Recorder:
     ) -> None:
         """Record one end of an exchange after its mixing has finished."""
         distance = mixed.norm.norm / mixed.weight if mixed.norm and mixed.weight else None
-        self.counters.exchange(role, mixed.outcome, mixed.staleness, distance)
+        outcome = str(mixed.outcome)
+        self.counters.exchange(role, outcome, mixed.staleness, distance)
         self._journal.record(
             events.Exchanged(
                 self._clock(),
                 peer,
                 role,
-                mixed.outcome,
+                outcome,
                 mixed.weight,
                 mixed.staleness,
                 distance or mixed.distance,

@@ -16,7 +16,7 @@ from p2pfl.config import NodeConfig
 from p2pfl.core.capabilities import ALL, Capability, PeerCapabilities
 from p2pfl.core.codecs import Bytes, largest_nbytes
 from p2pfl.core.cpu_load import claimed_load
-from p2pfl.core.events import REJECTED
+from p2pfl.core.events import REJECTED, Outcome
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import FREE_PER_ADDRESS, FREE_PER_HOST, ContactBackoff, put_bounded
 from p2pfl.core.membership import Membership
@@ -55,6 +55,7 @@ from p2pfl.errors import (
     PeerError,
     PeerForeign,
     PeerGone,
+    PeerTimeout,
     PeerUnreachable,
     PeerUntimely,
     UnknownMessageError,
@@ -70,6 +71,9 @@ from p2pfl.node.trust import Trust
 from p2pfl.ports import Clock, Learner, Transport
 
 log = logging.getLogger(__name__)
+
+ANOTHER_NODE = "another node answered"
+"""The fault that is counted against a member whose address now belongs to another node."""
 
 _BANNED = "the peer is banned from this swarm"
 _INCOMPATIBLE = (Reason.SWARM, Reason.LAYOUT, Reason.SELF, Reason.VERSION)
@@ -91,14 +95,14 @@ class RpcResult:
 
     Attributes:
         packet: the reply; None if no valid one arrived.
-        outcome: "ok", or the kind of failure.
+        failure: how the request failed; None if it did not.
         detail: a description of the failure.
         is_gone: the host refused the connection.
         reason: why there was no reply.
     """
 
     packet: Packet | None
-    outcome: str
+    failure: Outcome | None
     seconds: float
     detail: str = ""
     is_gone: bool = False
@@ -316,13 +320,13 @@ class Rpc:
         """
         addresses = self.members.addresses(peer)
         if not addresses:
-            return RpcResult(None, "unreachable", 0.0)
+            return RpcResult(None, Outcome.UNREACHABLE, 0.0)
         if isinstance(body, Exchange | Pull):
             self.state.link_policy.on_initiated(self.clock())
         packet = self.packet(body, peer, extensions)
         timeout = self.timeout_s(peer, body) if timeout is None else timeout
         result = await self.send(addresses[0], packet, timeout, room, begin, expected=peer)
-        if result.packet is None or result.outcome == "refused":
+        if result.packet is None or result.failure is Outcome.REFUSED:
             self.recorder.members(self.members.on_failure(peer, self.clock()))
         return result
 
@@ -346,11 +350,11 @@ class Rpc:
         """
         started, is_gone, reason = self.clock(), False, Reason.UNREACHABLE
         if packet.recipient and self.trust.is_banned(packet.recipient):
-            return RpcResult(None, "unreachable", 0.0, _BANNED)
+            return RpcResult(None, Outcome.UNREACHABLE, 0.0, _BANNED)
         host = address.rpartition(":")[0]
         if not (is_sought or self._may_contact(address, host, packet.recipient, started)):
             return RpcResult(
-                None, "unreachable", 0.0, "backing off: this address has never replied"
+                None, Outcome.UNREACHABLE, 0.0, "backing off: this address has never replied"
             )
 
         def allocate(nbytes: int) -> Bytes:
@@ -372,19 +376,21 @@ class Rpc:
             async with asyncio.timeout(timeout):
                 reply = await self.transport.request(address, packet, allocate, begin_if_valid)
         except PeerUnreachable as error:
-            outcome, detail = "unreachable", str(error)
+            outcome, detail = Outcome.UNREACHABLE, str(error)
             is_gone = isinstance(error, PeerGone)
             reason = _REASON_OF_ERROR.get(type(error), reason)
         except TimeoutError:
-            outcome, detail = "timeout", f"no answer within {timeout:.1f} s"
+            outcome, detail = Outcome.TIMEOUT, f"no answer within {timeout:.1f} s"
         except UnknownMessageError as error:
-            outcome, detail = "malformed", str(error)
+            outcome, detail = Outcome.MALFORMED, str(error)
         except VersionError as error:
-            outcome, detail, reason = "wire", str(error), Reason.VERSION
+            outcome, detail, reason = Outcome.WIRE, str(error), Reason.VERSION
+        except WireError as error:
+            outcome, detail = Outcome.WIRE, str(error)
+        except PeerTimeout as error:
+            outcome, detail = Outcome.TIMEOUT, str(error)
         except PeerError as error:
-            is_wire = isinstance(error, WireError)
-            outcome = "wire" if is_wire else type(error).__name__.removeprefix("Peer").lower()
-            detail = str(error)
+            outcome, detail = Outcome.ERROR, str(error)
         else:
             self._addresses.answered(address)
             self._hosts.answered(host)
@@ -394,10 +400,10 @@ class Rpc:
             self.reachability.on_failure(packet.recipient)
         if packet.extensions:
             self.capabilities.on_extensions_unanswered(packet.recipient)
-        if expected is not None and outcome == "wire":
+        if expected is not None and outcome is Outcome.WIRE:
             self.trust.record_fault(expected, Reason.MALFORMED)
         else:
-            self.recorder.counters.count_peer_fault(expected or address, outcome)
+            self.recorder.counters.count_peer_fault(expected or address, outcome.value)
         return RpcResult(None, outcome, self.clock() - started, detail, is_gone, reason)
 
     def _check_reply(
@@ -406,7 +412,7 @@ class Rpc:
         """Validate the reply to `packet` and process its gossip."""
         swarm, layout = self.config.swarm, self.layout.digest
         if self.trust.is_banned(reply.sender):
-            return RpcResult(None, "unreachable", seconds, _BANNED)
+            return RpcResult(None, Outcome.UNREACHABLE, seconds, _BANNED)
         was_relayed = isinstance(packet.body, Probe) and packet.body.target is not None
         refusal = reply.body.reason if isinstance(reply.body, Refused) else None
         if refusal is Reason.INCARNATION:
@@ -421,23 +427,23 @@ class Rpc:
                 # describe the mismatch from our side; the refusal describes it from the peer's
                 other = mismatch(swarm, layout, reply.swarm, reply.layout) or reply.body
                 self.incompatible.mark(address, other, reply.swarm)
-            return RpcResult(reply, "refused", seconds)
+            return RpcResult(reply, Outcome.REFUSED, seconds)
         if expected is not None and reply.sender != expected:
             # its address was given to another device, which refused what was not meant for it
-            self.recorder.counters.count_peer_fault(expected, "another node answered")
+            self.recorder.counters.count_peer_fault(expected, ANOTHER_NODE)
             self.reachability.on_failure(expected)
-            return RpcResult(None, "unreachable", seconds)
+            return RpcResult(None, Outcome.UNREACHABLE, seconds)
         difference = mismatch(swarm, layout, reply.swarm, reply.layout)
         if difference is not None:
             # the peer refused the recipient before it checked the swarm
             self.incompatible.mark(address, difference, reply.swarm)
-            return RpcResult(reply, "refused", seconds)
+            return RpcResult(reply, Outcome.REFUSED, seconds)
         if refusal is Reason.UNREACHABLE:
             # the relay reports that the target did not reply
-            return RpcResult(reply, "unreachable", seconds)
+            return RpcResult(reply, Outcome.UNREACHABLE, seconds)
         if was_relayed and self.transport.authenticates:
             # a relayed reply is not authenticated: accept it as liveness, ignore its gossip
-            return RpcResult(reply, "ok", seconds)
+            return RpcResult(reply, None, seconds)
         self.on_message(reply, () if was_relayed else (reply.address,))
         if not was_relayed:
             self.reachability.on_reply(reply.sender)
@@ -448,16 +454,16 @@ class Rpc:
             if fault is not None:
                 self.trust.record_fault(reply.sender, fault)
             if fault is Reason.SHAPE:
-                return RpcResult(reply, "misfit", seconds)
+                return RpcResult(reply, Outcome.MISFIT, seconds)
             if fault is not None:
                 # the peer may have mixed anyway, so treat it like a timeout
                 request, answered = type(packet.body).__name__, type(reply.body).__name__
                 return RpcResult(
-                    None, "malformed", seconds, f"{request} is answered with {answered}"
+                    None, Outcome.MALFORMED, seconds, f"{request} is answered with {answered}"
                 )
         if payload_of(packet.body) is None and payload_of(reply.body) is None:
             self.state.times.of(reply.sender).on_small(seconds)
-        return RpcResult(reply, "ok", seconds)
+        return RpcResult(reply, None, seconds)
 
     def _fault_of(self, request: Body, reply: Body) -> Reason | None:
         """Return the fault if the reply has the wrong type or payload size."""

@@ -22,7 +22,7 @@ from typing import TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.core.events import Cycle, Event, Exchanged, Started
+from p2pfl.core.events import Cycle, Event, Exchanged, Outcome, Started
 from p2pfl.core.topology import Rule
 from p2pfl.errors import StateError
 from p2pfl.lan.storage.journal import TABLES, read
@@ -91,7 +91,7 @@ class Recorder:
             self._log.add(now, index, event)
         match event:
             case Exchanged(role="responder"):
-                if event.outcome == "flow":
+                if event.outcome == Outcome.FLOW:
                     self.staleness[bisect_right(STALENESS_EDGES, event.staleness) - 1] += 1
             case Exchanged():
                 self.outcomes[event.outcome] += 1

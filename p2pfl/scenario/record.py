@@ -37,7 +37,7 @@ import tomli_w
 from p2pfl.config import NodeConfig, TrainConfig
 from p2pfl.configuring import from_mapping
 from p2pfl.core.codecs import CODECS
-from p2pfl.core.events import Cycle, Evaluated, Event, Exchanged, Started, Stopped
+from p2pfl.core.events import Cycle, Evaluated, Event, Exchanged, Outcome, Started, Stopped
 from p2pfl.errors import ConfigError
 from p2pfl.files import read_bounded
 from p2pfl.lan.storage.identity import IDENTITY, JOURNAL
@@ -59,8 +59,10 @@ SETTLING_S = 1.5
 IDLE_S = 600.0
 """A silence of all nodes longer than this gets a note."""
 
-_MIXED = frozenset(("flow", "catch-up", "caught-up"))
-_UNANSWERED = frozenset(("timeout", "unreachable", "wire", "repeated", "mismatched"))
+_MIXED = frozenset((Outcome.FLOW, Outcome.CATCH_UP, Outcome.CAUGHT_UP))
+_UNANSWERED = frozenset(
+    (Outcome.TIMEOUT, Outcome.UNREACHABLE, Outcome.WIRE, Outcome.REPEATED, Outcome.MISMATCHED)
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -382,7 +384,7 @@ def _clip(journals: Iterable[Journal], zero: float, end: float) -> tuple[Journal
         for at, event in node.events:
             if isinstance(event, Exchanged) and event.peer in by_id:
                 answered += event.outcome not in _UNANSWERED
-                if event.outcome == "timeout":
+                if event.outcome == Outcome.TIMEOUT:
                     ends = (node, by_id[event.peer])
                     losses += all(end.is_up(at - event.seconds, at) for end in ends)
         nodes.append(replace(node, name=name, losses=losses, asked=answered + losses))
@@ -441,7 +443,8 @@ def _estimates(nodes: Sequence[Journal], seconds: float) -> tuple[dict[str, Any]
         evidence["node"] += f"; {values:,} values were sent in {nbytes:,.0f} bytes"
     # a link is as slow as its slower end, so the fastest round trips show a node's own latency
     trips = {
-        n.name: _durations(e.seconds for e in n.of(Exchanged) if e.outcome == "flow") for n in nodes
+        n.name: _durations(e.seconds for e in n.of(Exchanged) if e.outcome == Outcome.FLOW)
+        for n in nodes
     }
     own = {name: float(np.quantile(of, 0.05)) / 2 for name, of in trips.items() if of}
     lost, asked = sum(node.losses for node in nodes), sum(node.asked for node in nodes)

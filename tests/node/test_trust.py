@@ -428,7 +428,7 @@ async def test_a_reply_of_the_wrong_type_counts_against_the_responder(
     packet = initiator.rpc.packet(request, to=bad)
     result = await initiator.rpc.send(address, packet, 1.0, expected=bad)
     assert result.packet is None
-    assert result.outcome == "malformed"
+    assert result.failure == "malformed"
     assert result.detail == f"{kind.__name__} is answered with {type(reply).__name__}"
     assert fault_count(initiator, bad, Reason.MALFORMED) == 1
     assert initiator.trust.reputation.points(bad, initiator.clock()) > 0

@@ -25,6 +25,7 @@ from zeroconf import DNSQuestionType, ServiceStateChange, Zeroconf
 from zeroconf import Error as ZeroconfError
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
+from p2pfl.core.events import Outcome
 from p2pfl.errors import NetworkError
 from p2pfl.lan.addresses import join, parse
 from p2pfl.lan.credentials.certificates import Credentials, format_utc
@@ -401,7 +402,8 @@ def own_findings(ours: StatusReply, theirs: Iterable[StatusReply]) -> list[Findi
     uptime_s = ours.status.get("uptime_s")
     is_settled = isinstance(uptime_s, int | float) and uptime_s >= SETTLED_S
     if is_settled and not _status_table(ours, "exchanges", "responder"):
-        node, failed = ours.text("node") or "", {"unreachable", "timeout"}
+        node = ours.text("node") or ""
+        failed = {Outcome.UNREACHABLE, Outcome.TIMEOUT}
         barred = [
             reply.address
             for reply in theirs
