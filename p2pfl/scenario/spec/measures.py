@@ -1,0 +1,130 @@
+"""The tables of what a run measures, and of the bounds that it must keep."""
+
+from __future__ import annotations
+
+import operator
+import re
+from collections.abc import Callable
+from typing import Any, Literal
+
+from pydantic import (
+    Field,
+    model_serializer,
+    model_validator,
+)
+
+from p2pfl.config import NonNegative, Positive
+from p2pfl.scenario.spec.base import Table
+
+
+class Measure(Table):
+    """How the swarm is sampled."""
+
+    samples: int = Field(100, ge=2, le=10_000, description="samples over the whole run")
+    last_share: Positive = Field(
+        0.1, le=1, description="final figures are means over this last share of the run"
+    )
+    recovered_within: Positive = Field(
+        0.01, description="accuracy has recovered when it is within this of its earlier level"
+    )
+    alone: bool = Field(
+        False, description="afterwards train each node on its own data alone, as a baseline"
+    )
+    pooled: bool = Field(
+        False, description="afterwards train one model on all data for the steps of all nodes"
+    )
+    fedavg: bool = Field(
+        False, description="afterwards let the nodes take the same steps in synchronous FedAvg"
+    )
+    fedavg_steps: int | None = Field(
+        None,
+        ge=1,
+        description="local steps of the busiest node in a round of FedAvg; by default a round for "
+        "each exchange that it initiates",
+    )
+    fedprox_mu: NonNegative = Field(0.0, description="weight of FedProx's proximal term in FedAvg")
+
+    @model_validator(mode="after")
+    def _check_keys(self) -> Measure:
+        for key in ("fedavg_steps", "fedprox_mu"):
+            if getattr(self, key) and not self.fedavg:
+                raise ValueError(f"{key} does nothing without fedavg = true")
+        return self
+
+
+_SIGNS: dict[str, Callable[[float, float], bool]]
+_SIGNS = {">=": operator.ge, "<=": operator.le, ">": operator.gt, "<": operator.lt}
+
+
+class Bound(Table):
+    """One bound, written as in ">= 0.95"."""
+
+    sign: Literal[">=", "<=", ">", "<"]
+    value: float
+
+    @model_validator(mode="before")
+    @classmethod
+    def _parse(cls, text: Any) -> Any:
+        if isinstance(text, dict):
+            return text
+        match = re.fullmatch(r"\s*(>=|<=|>|<)\s*([-+0-9.eE_]+)\s*", str(text))
+        try:
+            return {"sign": match[1], "value": float(match[2])}  # type: ignore[index]
+        except (TypeError, ValueError):
+            raise ValueError(f'is {text!r}, expected a bound such as ">= 0.95"') from None
+
+    @model_serializer
+    def _serialise(self) -> str:
+        return f"{self.sign} {self.value!r}".removesuffix(".0")
+
+    def __str__(self) -> str:
+        return f"{self.sign} {self.value:g}"
+
+    def holds(self, value: float | None) -> bool:
+        """Whether a value satisfies the bound; a missing value does not."""
+        return value is not None and _SIGNS[self.sign](value, self.value)
+
+
+def _figure(description: str) -> Any:
+    return Field(None, description=description)
+
+
+class Expect(Table):
+    """What must hold at the end; every figure is explained in docs/scenarios.md."""
+
+    mean_accuracy: Bound | None = _figure("mean over the nodes that are up")
+    worst_tenth_accuracy: Bound | None = _figure("mean over the worst tenth")
+    final_accuracy: Bound | None = _figure("compressed exchanges: mean after mixing whole models")
+    alone_accuracy: Bound | None = _figure(
+        "measure.alone: mean over the nodes if each learnt from its own data"
+    )
+    pooled_accuracy: Bound | None = _figure("measure.pooled: of one model trained on all data")
+    fedavg_accuracy: Bound | None = _figure("measure.fedavg: of the server's model in FedAvg")
+    std_accuracy: Bound | None = _figure("standard deviation over nodes")
+    consensus_distance: Bound | None = _figure("Ξ of the models that are up")
+    optimum_distance: Bound | None = _figure(
+        "quadratic: distance of the mean model from the mean of the optima"
+    )
+    stall_s: Bound | None = _figure("longest pause between two cycles of a node that was up")
+    bytes_per_node_per_s: Bound | None = _figure("sent, message bodies")
+    messages_per_cycle: Bound | None = _figure("requests and replies sent")
+    pending: Bound | None = _figure("most exchanges a node left unresolved at the end")
+    mass_drift: Bound | None = _figure(
+        "averaging: ‖Σx - Σx⁰‖/n over all nodes, flows under way accounted for"
+    )
+    recovery_s: Bound | None = _figure(
+        "longest time from a fault's end until accuracy was what it had been"
+    )
+    deaths: Bound | None = _figure("nodes that exited unexpectedly")
+    backdoor_success: Bound | None = _figure(
+        "backdoor: share of triggered samples that go to the trigger's class"
+    )
+    suspended: Bound | None = _figure(
+        "share of the byzantine nodes that an honest node suspends or bans, mean"
+    )
+    records_read: Bound | None = _figure("curious, trap: training records that the attackers read")
+    epsilon: Bound | None = _figure("node.privacy: the most that any node has spent")
+
+    def bounds(self) -> dict[str, Bound]:
+        """The bounds that are set, by name."""
+        return {name: bound for name, bound in self if bound is not None}

@@ -1,0 +1,161 @@
+"""A whole scenario, and the rules between its tables."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+from pydantic import (
+    Field,
+    field_validator,
+    model_validator,
+)
+
+from p2pfl.config import NodeConfig
+from p2pfl.core.codecs import NEAR, standalone
+from p2pfl.formats import check_format
+from p2pfl.scenario.spec.base import Table
+from p2pfl.scenario.spec.faults import (
+    Adversary,
+    Churn,
+    Faults,
+)
+from p2pfl.scenario.spec.measures import Expect, Measure
+from p2pfl.scenario.spec.selectors import (
+    count_of,
+    names,
+    resolve_names,
+)
+from p2pfl.scenario.spec.setting import (
+    MODELLED,
+    Compute,
+    Duration,
+    NetworkSpec,
+    TaskSpec,
+)
+
+FORMAT = 1
+"""Version of a scenario file. It may state it as `format`, and recordings do."""
+
+
+class Scenario(Table):
+    """A complete experiment."""
+
+    name: str = Field("scenario", pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]*$", max_length=40)
+    description: str = ""
+    nodes: int = Field(ge=1, le=100_000)
+    topology: str = Field(
+        "random-2", description="neighbour rule, or a file in topologies/; see p2pfl topology list"
+    )
+    seed: int = Field(0, ge=0, le=2**62, description="seeds all randomness")
+    task: TaskSpec = TaskSpec()
+    duration: Duration
+    node: NodeConfig = NodeConfig()
+    compute: Compute = Compute()
+    network: NetworkSpec = NetworkSpec()
+    churn: Churn = Churn()
+    faults: Faults = Faults()
+    adversary: Adversary = Adversary()
+    measure: Measure = Measure()
+    expect: Expect = Expect()
+
+    @model_validator(mode="before")
+    @classmethod
+    def _without_format(cls, values: Any) -> Any:
+        if not isinstance(values, dict):
+            return values
+        check_format(values.get("format"), FORMAT, "this scenario")
+        return {key: value for key, value in values.items() if key != "format"}
+
+    @field_validator("task", mode="before")
+    @classmethod
+    def _short_form(cls, value: Any) -> Any:
+        """`task = "digits"` is short for a table with that name."""
+        return {"name": value} if isinstance(value, str) else value
+
+    @field_validator("node")
+    @classmethod
+    def _check_node_keys(cls, node: NodeConfig) -> NodeConfig:
+        for key in {"swarm", "name", "topology"} & node.model_fields_set:
+            where = "is a key of the scenario itself" if key == "topology" else "is set by the run"
+            raise ValueError(f"'{key}' cannot be set for nodes: it {where}")
+        standalone(node.gossip.codec)
+        return node
+
+    @model_validator(mode="after")
+    def _check_consistency(self) -> Scenario:
+        for who in self._selectors():
+            if isinstance(who, tuple):
+                resolve_names(who, self.nodes)
+            elif isinstance(who, int) and who > self.nodes:
+                raise ValueError(f"{who} nodes are selected, there are {self.nodes}")
+        for key in ("alone", "pooled", "fedavg"):
+            if getattr(self.measure, key) and self.task.name in MODELLED:
+                raise ValueError(
+                    f"measure.{key} is true: {self.task.name} has no data to learn from"
+                )
+        if self.node.privacy.is_on and (self.measure.pooled or self.measure.fedavg):
+            raise ValueError(
+                "measure.pooled and measure.fedavg are not private: remove them, or node.privacy"
+            )
+        if (
+            self.node.privacy.is_on or self.adversary.definition.reads
+        ) and self.task.name in MODELLED:
+            raise ValueError(f"{self.task.name} has no records to protect or to read")
+        attack, gossip = self.adversary.definition, self.node.gossip
+        if (attack.needs_transport or attack.reads) and (gossip.codec == NEAR or gossip.part < 1):
+            raise ValueError(f"{self.adversary.attack} is simulated with whole models only")
+        if len(self.byzantine) >= self.nodes:
+            raise ValueError(f"adversary.who is {self.adversary.who!r}: nobody would be honest")
+        if self.task.no_data and (self.task.name in MODELLED or self.byzantine):
+            raise ValueError("task.no_data needs a task with data, and no adversary")
+        if len(self.without_data) >= self.nodes:
+            raise ValueError("task.no_data names all nodes: nobody would train")
+        if self.task.no_data and self.duration.cycles is not None:
+            raise ValueError("members without data complete no cycles; give duration.seconds")
+        end = self.duration.seconds or math.inf
+        for at in [event.at for event in self.churn.events] + [e.at for e in self.faults.events]:
+            if at > end:
+                raise ValueError(f"an event at {at:g} s comes after the end, {end:g} s")
+        return self
+
+    def _selectors(self) -> list[Any]:
+        """All node selectors in the scenario."""
+        found: list[Any] = [self.churn.absent, self.adversary.who]
+        for churn in self.churn.events:
+            found += [churn.kill, churn.stop, churn.start]
+        for fault in self.faults.events:
+            found += fault.who
+        found += [self.task.no_data, self.network.outbound_only, *self.network.sites]
+        found += [node.who for node in self.network.nodes]
+        for link in self.network.links:
+            found += [link.from_, link.to]
+        return found
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The nodes' names."""
+        return names(self.nodes)
+
+    @property
+    def without_data(self) -> frozenset[int]:
+        """The indices of the members without data."""
+        return frozenset(resolve_names(self.task.no_data, self.nodes))
+
+    @property
+    def sites(self) -> dict[int, str]:
+        """A name for the NAT that a node is behind, by its index."""
+        alone = [[index] for index in resolve_names(self.network.outbound_only, self.nodes)]
+        together = [resolve_names(site, self.nodes) for site in self.network.sites]
+        return {at: f"site {n}" for n, site in enumerate(alone + together) for at in site}
+
+    @property
+    def byzantine(self) -> tuple[int, ...]:
+        """The sorted indices of the byzantine nodes."""
+        who = self.adversary.who
+        if self.adversary.attack == "none":
+            return ()
+        if isinstance(who, tuple):
+            return tuple(sorted(resolve_names(who, self.nodes)))
+        count = count_of(who, self.nodes)
+        return tuple(int((index + 0.5) * self.nodes / count) for index in range(count))

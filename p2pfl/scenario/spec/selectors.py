@@ -1,0 +1,79 @@
+"""Node names, and the selectors (`who`) that choose nodes by share, number or name."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Annotated, Any, TypeAlias
+
+from pydantic import (
+    BeforeValidator,
+)
+
+from p2pfl.errors import ConfigError
+
+_NAMES = re.compile(r"n([0-9]{1,9})(?:-n?([0-9]{1,9}))?")
+
+
+def _check_selector(who: Any) -> Any:
+    """Validate a selector ahead of pydantic, which would report one error per type of the union."""
+    match who:
+        case bool():
+            pass
+        case float() if not 0 < who <= 1:
+            raise ValueError(f"a share is > 0 and <= 1, not {who:g} (a number of nodes has no '.')")
+        case int() if who < 1:
+            raise ValueError(f"a number of nodes is >= 1, not {who}")
+        case float() | int():
+            return who
+        case str():
+            return _check_selector((who,))
+        case list() | tuple() if who and all(isinstance(text, str) for text in who):
+            for text in who:
+                if text != "all" and not _NAMES.fullmatch(text):
+                    raise ValueError(
+                        f"'{text}' names no node, expected 'all', a name (n3) or a range (n3-n7)"
+                    )
+            return tuple(who)
+    raise ValueError("expected a share (0.3), a number (3), or names and ranges (['n1', 'n5-n8'])")
+
+
+Who: TypeAlias = Annotated[int | float | tuple[str, ...], BeforeValidator(_check_selector)]
+
+
+def _check_names(who: Any) -> Any:
+    if isinstance(who, int | float):
+        raise ValueError("expected names and ranges (['n1', 'n5-n8'])")
+    return () if who in ([], ()) else _check_selector(who)
+
+
+Names: TypeAlias = Annotated[tuple[str, ...], BeforeValidator(_check_names)]
+
+
+def resolve_names(who: Sequence[str], nodes: int) -> list[int]:
+    """Resolve names and ranges to indices, in the given order and without duplicates.
+
+    Raises:
+        ConfigError: a name is not one of n1 .. n`nodes`.
+    """
+    found: dict[int, None] = {}
+    for text in who:
+        match = _NAMES.fullmatch("n1-n" + str(nodes) if text == "all" else text)
+        if match is None:
+            raise ConfigError(f"'{text}' names no node, expected a name (n3) or a range (n3-n7)")
+        first, last = int(match[1]), int(match[2] or match[1])
+        if not 1 <= first <= last <= nodes:
+            raise ConfigError(f"'{text}' is not within n1 .. n{nodes}")
+        found |= dict.fromkeys(range(first - 1, last))
+    return list(found)
+
+
+def count_of(who: int | float, among: int) -> int:
+    """Convert a number, or a share of `among`, to a node count of at least one."""
+    return max(1, round(who * among)) if isinstance(who, float) else who
+
+
+def names(nodes: int) -> tuple[str, ...]:
+    """The nodes' names, n1 .. n20 padded to equal length, so that they sort by number."""
+    width = len(str(nodes))
+    return tuple(f"n{index:0{width}d}" for index in range(1, nodes + 1))

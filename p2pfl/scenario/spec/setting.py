@@ -1,0 +1,169 @@
+"""The tables that set a run up: its task, duration, step times and network."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from pydantic import (
+    Field,
+    model_validator,
+)
+
+from p2pfl.config import Count, NonNegative, Positive, TableConfig
+from p2pfl.scenario.spec.base import Probability, Table
+from p2pfl.scenario.spec.selectors import (
+    Names,
+    Who,
+)
+from p2pfl.tables.reading import is_table
+
+MODELLED = ("averaging", "quadratic")
+"""Synthetic tasks without data, available only in the simulator."""
+CLINICS = "clinics"
+"""The task with the three tables of `p2pfl samples`."""
+
+
+class TaskSpec(Table):
+    """The learning task and the split of its data."""
+
+    name: str = Field(
+        "digits",
+        min_length=1,
+        description="built-in task, path of a task file or a table, clinics (three sample "
+        "tables), or without data: averaging, quadratic",
+    )
+    partition: str = Field(
+        "dirichlet:0.1",
+        description="iid, dirichlet:ALPHA, classes:K, quantity:ALPHA, shift:SIGMA, or drawn:ALPHA "
+        "(exactly `minimum` samples each, in common with others)",
+    )
+    no_data: Names = Field((), description="members without data; the others share all of it")
+    minimum: Count = Field(10, description="samples every node has at least")
+    learning_rate: Positive | None = Field(None, description="of plain SGD; None: the task's own")
+    batch_size: Count | None = Field(None, description="samples a step; None: the task's own")
+    size: int = Field(
+        100, ge=1, le=10**8, description="values of the model of averaging and quadratic"
+    )
+    spread: Positive = Field(3.0, description="of the nodes' optima in averaging and quadratic")
+    tables: tuple[str, ...] = Field((), description="one table per node, in place of `name`")
+    split_by: str | None = Field(
+        None,
+        description="column of the table `name`: a node for each value, or for each band of "
+        "numbers; None: by `partition`",
+    )
+    table: TableConfig = Field(
+        TableConfig(), description="how tables are read: the keys of a node's [table], as label"
+    )
+
+    @property
+    def has_tables(self) -> bool:
+        """Whether the nodes learn from tables."""
+        return bool(self.tables) or self.name == CLINICS or is_table(self.name)
+
+    @model_validator(mode="after")
+    def _check_tables(self) -> TaskSpec:
+        if self.tables and self.name != TaskSpec.model_fields["name"].default:
+            raise ValueError("give either name or tables")
+        for file in self.tables:
+            if not is_table(file):
+                raise ValueError(f"tables has '{file}', which is no csv, tsv, xlsx or parquet file")
+        if self.split_by is not None and not is_table(self.name):
+            raise ValueError("split_by needs a table (csv, tsv, xlsx, parquet) as name")
+        if not self.has_tables and self.table != TableConfig():
+            raise ValueError(f"[task.table] is for tables, not for {self.name}")
+        has_label = self.table.label or self.table.spec or self.name == CLINICS
+        if self.has_tables and not has_label:
+            raise ValueError("name the column to predict as task.table.label")
+        return self
+
+
+class Duration(Table):
+    """The length of the run: exactly one of the two keys."""
+
+    cycles: Count | None = Field(
+        None, description="until the nodes have done so many training cycles on average"
+    )
+    seconds: Positive | None = Field(
+        None, le=1e9, description="virtual time, or real time with processes"
+    )
+
+    @model_validator(mode="after")
+    def _check_exclusive(self) -> Duration:
+        if (self.cycles is None) == (self.seconds is None):
+            raise ValueError("exactly one of 'cycles' and 'seconds' is needed")
+        return self
+
+
+class Compute(Table):
+    """How long a local step takes."""
+
+    step_s: Positive = Field(0.005, le=1e6, description="median time of a local step")
+    distribution: Literal["fixed", "lognormal", "factors", "trace"] = Field(
+        "fixed", description="step times of nodes: equal, or by `sigma`, `factors` or `trace`"
+    )
+    sigma: NonNegative = Field(0.8, le=10, description="of the lognormal distribution over nodes")
+    factors: tuple[Positive, ...] = Field(
+        (), description="step times as multiples of step_s, node by node, repeated as needed"
+    )
+    trace: str | None = Field(
+        None, description="CSV with a column step_s (and node, if it is about certain ones)"
+    )
+    jitter: NonNegative = Field(
+        0.1, le=10, description="sigma of the lognormal spread from job to job"
+    )
+
+    @model_validator(mode="after")
+    def _check_keys(self) -> Compute:
+        if "sigma" in self.model_fields_set and self.distribution != "lognormal":
+            raise ValueError(f'sigma does nothing with distribution = "{self.distribution}"')
+        for key in ("factors", "trace"):
+            if (self.distribution == key) != bool(getattr(self, key)):
+                raise ValueError(f"'{key}' and distribution = \"{key}\" need each other")
+        return self
+
+
+class Link(Table):
+    """Overrides of the network's latency and loss."""
+
+    latency_s: NonNegative | None = None
+    loss_probability: Probability | None = None
+
+
+class NodeLink(Link):
+    """The connection of some nodes; unset keys take the network's values."""
+
+    who: Who
+    up_bytes_per_s: Positive | None = None
+    down_bytes_per_s: Positive | None = None
+
+
+class OneWay(Link):
+    """A directed link from some nodes to others."""
+
+    from_: Who = Field(alias="from")
+    to: Who
+    blocked: bool = Field(False, description="nothing gets through")
+
+
+class NetworkSpec(Table):
+    """The network between the nodes."""
+
+    latency_s: NonNegative = Field(0.002, le=1e6, description="one way, median")
+    latency_sigma: NonNegative = Field(0.0, le=10, description="of its lognormal spread by message")
+    loss_probability: Probability = Field(
+        0.0, description="of each message, request or reply; the initiator times out"
+    )
+    up_bytes_per_s: Positive | None = Field(None, description="of each node; None: no limit")
+    down_bytes_per_s: Positive | None = Field(None, description="of each node; None: no limit")
+    fifo: bool = Field(True, description="messages between two nodes do not overtake each other")
+    sees: Count | None = Field(
+        None, description="maximum peers that a node finds by discovery; None: all"
+    )
+    outbound_only: Names = Field(
+        (), description="nodes that are each behind a NAT: nobody can connect to them"
+    )
+    sites: tuple[Names, ...] = Field(
+        (), description="lists of nodes that share a NAT: they can connect to each other"
+    )
+    nodes: tuple[NodeLink, ...] = ()
+    links: tuple[OneWay, ...] = ()
