@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from p2pfl.core.contributors import Progress
 from p2pfl.core.events import Outcome
 from p2pfl.core.members import UNKNOWN, Member
 from p2pfl.core.messages import Status
 from p2pfl.core.reachability import Indirect
 from p2pfl.node.rpc import ANOTHER_NODE
+from p2pfl.text import one_line
 
 if TYPE_CHECKING:
     from p2pfl.node.node import Node
@@ -76,6 +78,22 @@ def _vouched(node: Node, found: Indirect, now: float) -> dict[str, Any]:
     if voucher is not None:
         row["heard_ago_s"] = round(now - voucher.last_heard, 3)
     return row
+
+
+def progress(node: Node) -> list[Progress]:
+    """Return the local steps of all members; of distant ones, only their status tells."""
+    told = {e.status.node: e.values for e in node.status.gossip.others()} if node.status else {}
+    live = {*node.members.live(), *node.rpc.reachability.indirect}
+    found = [Progress(node.id, node.config.name, node.state.own_steps, is_live=True)]
+    for member in node.members.members():
+        values = told.get(member.node, {})
+        name = member.name or one_line(str(values.get("name", member.node[:8]))[:64])
+        steps = values.get("own_steps")
+        if not isinstance(steps, int) or (member.name and not member.never_replied):
+            steps = member.own_steps
+        if member.node != node.id:
+            found.append(Progress(member.node, name, steps, member.node in live))
+    return found
 
 
 def refusals(node: Node) -> dict[str, dict[str, int]]:

@@ -17,9 +17,7 @@ from typing import Any
 import numpy as np
 
 from p2pfl.config import NodeConfig
-from p2pfl.core import aggregation, events
-from p2pfl.core.codecs import AUTO, round_trip_nbytes, standalone
-from p2pfl.core.contributors import Progress
+from p2pfl.core import events
 from p2pfl.core.correction import DriftCorrection
 from p2pfl.core.data_plan import DataPlan
 from p2pfl.core.exchange import GossipState
@@ -27,8 +25,6 @@ from p2pfl.core.limits import LOSS_S, CheckpointPace
 from p2pfl.core.membership import Membership
 from p2pfl.core.messages import AGE_MAX, Status
 from p2pfl.core.momentum import QuasiGlobalMomentum
-from p2pfl.core.parameters import Layout
-from p2pfl.core.parts import PART_VALUES
 from p2pfl.core.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.rest import Rest
 from p2pfl.core.topology import parse_rule
@@ -36,10 +32,12 @@ from p2pfl.core.trust import EquivocationProof, Reputation
 from p2pfl.errors import ConfigError
 from p2pfl.node.catch_up import Puller
 from p2pfl.node.checkpointer import Checkpointer
+from p2pfl.node.config_checks import check_config, check_throttle
 from p2pfl.node.documents import DocumentGossip
 from p2pfl.node.incompatible import Incompatible
 from p2pfl.node.initiator import Initiator
 from p2pfl.node.keeper import Keeper
+from p2pfl.node.member_status import progress
 from p2pfl.node.moments import MomentSwaps
 from p2pfl.node.one_way import OneWayLinks
 from p2pfl.node.peering import Peering
@@ -65,7 +63,6 @@ from p2pfl.ports import (
     Store,
     Transport,
 )
-from p2pfl.text import one_line
 
 _UPKEEP_S = 0.2
 _SETTLING_S = 1.0
@@ -138,7 +135,7 @@ class Node:
             raise ConfigError(
                 "privacy.epsilon needs a learner with a privacy budget, and vice versa"
             )
-        _check_throttle(config, learner.layout, monitor)
+        check_throttle(config, learner.layout, monitor)
         self.id, self.incarnation, self.config = node_id, incarnation, config
         self.layout, self.clock, self.started_at = learner.layout, clock, clock()
         self.transport = transport
@@ -326,7 +323,7 @@ class Node:
                 store=models,
                 state=state,
                 learner=learner,
-                progress=self._progress,
+                progress=lambda: progress(self),
                 recorder=recorder,
                 clock=clock,
                 executor=executor,
@@ -422,21 +419,6 @@ class Node:
         await self.checkpointer.save(is_last=is_last)
         if self.keeper is not None:
             await self.keeper.flush()
-
-    def _progress(self) -> list[Progress]:
-        """Return the local steps of all members; of distant ones, only their status tells."""
-        told = {e.status.node: e.values for e in self.status.gossip.others()} if self.status else {}
-        live = {*self.members.live(), *self.rpc.reachability.indirect}
-        found = [Progress(self.id, self.config.name, self.state.own_steps, is_live=True)]
-        for member in self.members.members():
-            values = told.get(member.node, {})
-            name = member.name or one_line(str(values.get("name", member.node[:8]))[:64])
-            steps = values.get("own_steps")
-            if not isinstance(steps, int) or (member.name and not member.never_replied):
-                steps = member.own_steps
-            if member.node != self.id:
-                found.append(Progress(member.node, name, steps, member.node in live))
-        return found
 
     def _is_live(self, peer: str) -> bool:
         """Whether a peer is alive, as seen by this node or by a member in between."""
@@ -568,34 +550,3 @@ class Node:
             for peer in peers:
                 self._start_task(tasks, self.peering.send_leave(peer), name=f"goodbye {peer[:8]}")
         self.recorder.record(events.Stopped(self.clock(), reason))
-
-
-def check_config(config: NodeConfig) -> None:
-    """Check the names in a configuration against the registries, before anything starts.
-
-    Raises:
-        ConfigError: the codec, topology rule or aggregation rule is unknown, or `robust.window` is
-            too small for the rule.
-    """
-    standalone(config.gossip.codec)
-    parse_rule(config.topology)
-    aggregation.check(config)
-
-
-def _check_throttle(config: NodeConfig, layout: Layout, monitor: DeviceMonitor | None) -> None:
-    if config.throttle.needs_monitor and monitor is None:
-        raise ConfigError(
-            "throttle.quiet_hours, only_on_ac and only_when_load_below need a real device, and "
-            "this node has none: remove them"
-        )
-    rate, most = config.throttle.rate_bytes_per_s, config.gossip.dedup_window_s / 2
-    codec, size = config.gossip.codec, layout.size
-    if config.fault_model == "crash":
-        size = 0 if codec == AUTO else int(min(config.gossip.part * size, PART_VALUES))
-    takes_s = round_trip_nbytes("float32" if codec == AUTO else codec, size) / rate if rate else 0.0
-    if takes_s > most:
-        raise ConfigError(
-            f"throttle.rate_bytes_per_s is {rate:g}; one exchange of this model takes "
-            f"{takes_s:.0f} s, expected at most {most:g}: raise it or gossip.dedup_window_s, or "
-            "choose a smaller gossip.codec"
-        )

@@ -1,0 +1,48 @@
+"""Checks of a configuration that need the registries, the model or the device."""
+
+from __future__ import annotations
+
+from p2pfl.config import NodeConfig
+from p2pfl.core import aggregation
+from p2pfl.core.codecs import AUTO, round_trip_nbytes, standalone
+from p2pfl.core.parameters import Layout
+from p2pfl.core.parts import PART_VALUES
+from p2pfl.core.topology import parse_rule
+from p2pfl.errors import ConfigError
+from p2pfl.ports import DeviceMonitor
+
+
+def check_config(config: NodeConfig) -> None:
+    """Check the names in a configuration against the registries, before anything starts.
+
+    Raises:
+        ConfigError: the codec, topology rule or aggregation rule is unknown, or `robust.window` is
+            too small for the rule.
+    """
+    standalone(config.gossip.codec)
+    parse_rule(config.topology)
+    aggregation.check(config)
+
+
+def check_throttle(config: NodeConfig, layout: Layout, monitor: DeviceMonitor | None) -> None:
+    """Check that the node can keep to its throttle.
+
+    Raises:
+        ConfigError: it needs a `monitor` and there is none, or one exchange would take too long.
+    """
+    if config.throttle.needs_monitor and monitor is None:
+        raise ConfigError(
+            "throttle.quiet_hours, only_on_ac and only_when_load_below need a real device, and "
+            "this node has none: remove them"
+        )
+    rate, most = config.throttle.rate_bytes_per_s, config.gossip.dedup_window_s / 2
+    codec, size = config.gossip.codec, layout.size
+    if config.fault_model == "crash":
+        size = 0 if codec == AUTO else int(min(config.gossip.part * size, PART_VALUES))
+    takes_s = round_trip_nbytes("float32" if codec == AUTO else codec, size) / rate if rate else 0.0
+    if takes_s > most:
+        raise ConfigError(
+            f"throttle.rate_bytes_per_s is {rate:g}; one exchange of this model takes "
+            f"{takes_s:.0f} s, expected at most {most:g}: raise it or gossip.dedup_window_s, or "
+            "choose a smaller gossip.codec"
+        )
