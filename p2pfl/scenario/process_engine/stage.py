@@ -19,9 +19,7 @@ import secrets
 import signal
 import sys
 import time
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -31,11 +29,7 @@ import numpy as np
 import tomli_w
 
 from p2pfl.config import StopConfig
-from p2pfl.core import wire
-from p2pfl.core.messages import Model, Packet, Pull
-from p2pfl.core.mixing import consensus_distance
-from p2pfl.core.parameters import Vector
-from p2pfl.errors import ConfigError, NetworkError, WireError
+from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.scenario.churn import scenario_step_times
 from p2pfl.scenario.observe import Recorder, Sample, from_journals
 from p2pfl.scenario.process_engine.config import (
@@ -47,6 +41,7 @@ from p2pfl.scenario.process_engine.config import (
 )
 from p2pfl.scenario.process_engine.faulty_transport import HOST, FaultyNetwork, free_ports
 from p2pfl.scenario.process_engine.guard import Guard
+from p2pfl.scenario.process_engine.poller import PULL_VALUES_MAX, Poller, fresh_status
 from p2pfl.scenario.process_engine.processes import TICK_S, Condition, NodeProcess
 from p2pfl.scenario.run import Run, Show, first_exception
 from p2pfl.scenario.spec import FaultEvent, NodeLink, Scenario
@@ -61,12 +56,8 @@ TIMEOUT_S, STARTING_S = 90.0, 600.0
 """Start-up timeouts without progress: once all nodes reply, and while some are still starting."""
 CATCH_UP_S = 20.0
 """How long the end of a run waits for a node that has come up to catch up."""
-PULL_VALUES_MAX = 1 << 20
-"""Larger models are not pulled, because that would itself load the nodes."""
-SAMPLE_S, PULL_S = 0.25, 1.0
-"""Minimum interval between samples, and the interval between pulls of all models."""
-FRESH_S = 2.0
-"""Maximum age of a status that still counts as current."""
+SAMPLE_S = 0.25
+"""Minimum interval between samples."""
 SLOW = 1.25
 """Local steps slower than this multiple of the scenario's step time get a note."""
 BEHIND = 0.05
@@ -74,8 +65,6 @@ BEHIND = 0.05
 
 PROGRAM = (sys.executable, "-P", "-m", "p2pfl", "-v")
 """The command line of p2pfl, without a subcommand."""
-
-_FAILURES = (aiohttp.ClientError, OSError, TimeoutError, KeyError, ValueError, WireError)
 
 
 async def run_processes(scenario: Scenario, folder: Path, show: Show | None = None) -> Trace:
@@ -161,12 +150,13 @@ class ProcessStage(Stage):
         self.deaths: dict[str, str] = {}
         self.notes: list[str] = []
         self.sample_s = SAMPLE_S if scenario.duration.cycles is None else STATUS_S
-        self._scenario, self._tasks, self._session = scenario, tasks, session
+        self._scenario = scenario
+        self._tasks = tasks
         self._step_s = step_s
         self._name = f"{scenario.name}-{secrets.token_hex(4)}"
         folder.mkdir(parents=True, exist_ok=True)
         ports = dict(zip(scenario.names, free_ports(scenario.nodes), strict=True))
-        self._ports, self._pulled = ports, Counter[tuple[str, int]]()
+        self._ports = ports
         self._network: FaultyNetwork | None = None
         if needs_network(scenario):
             self._network = FaultyNetwork(folder / "network.npy", list(ports.values()))
@@ -187,10 +177,14 @@ class ProcessStage(Stage):
         self._frozen = [0] * scenario.nodes
         self._asleep: dict[int, list[Undo]] = {}
         self._late: list[str] = []
-        self._distance = -FRESH_S, float("nan")
         self._announce: Callable[[str], None] = lambda text: None
         self._scheduler = sched.scheduler(self.now, lambda seconds: None)
-        loops = [*map(self._poll_status, self.nodes), self._poll_distance(), self._run_scheduled()]
+        self._poller = poller = Poller(self._name, self.nodes, ports, session)
+        loops = [
+            *map(poller.poll_status, self.nodes),
+            poller.poll_distance(),
+            self._run_scheduled(),
+        ]
         self._loops = [tasks.create_task(loop) for loop in loops]
 
     def _create_node(
@@ -434,64 +428,14 @@ class ProcessStage(Stage):
 
     # --- sampling ---------------------------------------------------------------------------------
 
-    async def _poll_status(self, node: NodeProcess) -> None:
-        """Poll one node's status; each has its own loop, so a frozen node delays no other."""
-        while True:
-            if node.condition is Condition.RUNNING:
-                with suppress(*_FAILURES):
-                    async with self._session.get(self._url(node, "status")) as response:
-                        reply = await response.json()
-                    # an address may be another program's by now
-                    if (reply["name"], reply["swarm"]) == (node.name, self._name):
-                        reply["bytes_out"] -= self._pulled[reply["node"], reply["incarnation"]]
-                        node.update_status(time.monotonic(), reply)
-            await asyncio.sleep(STATUS_S)
-
-    async def _poll_distance(self) -> None:
-        """Periodically pull all models, if small enough, and compute the consensus distance."""
-        while True:
-            nodes, at = [node for node in self.nodes if self._fresh_status(node)], time.monotonic()
-            if nodes and nodes[0].status["parameters"] <= PULL_VALUES_MAX:
-                pulled = await asyncio.gather(*map(self._pull, nodes))
-                models = [model for model in pulled if model is not None]
-                if len(models) > 1 and len({model.size for model in models}) == 1:
-                    stacked = np.stack(models)
-                    self._distance = at, await asyncio.to_thread(consensus_distance, stacked)
-            await asyncio.sleep(PULL_S)
-
-    async def _pull(self, node: NodeProcess) -> Vector | None:
-        """A node's weights, or None if it has none yet or does not answer in time."""
-        about, us = node.status, "0" * 32
-        request = Packet(self._name, about["layout"], us, about["address"], 1, Pull())
-        with suppress(*_FAILURES):
-            async with (
-                asyncio.timeout(PULL_S),
-                self._session.post(self._url(node, "pull"), data=wire.encode(request)) as response,
-            ):
-                reply = await response.read()
-            self._pulled[about["node"], about["incarnation"]] += len(reply)
-            body = wire.decode(reply).body
-            if isinstance(body, Model) and body.payload is not None:
-                return body.payload.values()
-        return None
-
-    def _url(self, node: NodeProcess, what: str) -> str:
-        return f"http://{HOST}:{self._ports[node.name]}/v1/{what}"
-
-    def _fresh_status(self, node: NodeProcess) -> Mapping[str, Any]:
-        """The latest status of a running node's current incarnation; empty if stale."""
-        is_fresh = node.status_at > max(node.began, time.monotonic() - FRESH_S)
-        return node.status if is_fresh and node.condition is Condition.RUNNING else {}
-
     def sample(self) -> Sample:
         """Build a sample from the latest statuses, after checking for exits and recoveries."""
         self._detect_changes()
-        status = [self._fresh_status(node) for node in self.nodes]
+        status = [fresh_status(node) for node in self.nodes]
         started = np.where([node.starts > 0 for node in self.nodes], 1.0, np.nan)
-        at, distance = self._distance
         first = next((node for node in self.nodes if node.is_alive), None)
         is_there = first is not None and first.status_at > first.began
-        self.page = self._url(first, "").removesuffix("v1/") if first and is_there else ""
+        self.page = self._poller.page(first) if first and is_there else ""
         return Sample(
             times=self.now(),
             presence=np.array([self._presence(node) for node in self.nodes], np.int8),
@@ -501,7 +445,7 @@ class ProcessStage(Stage):
             cycles=started * [node.cycles for node in self.nodes],
             sent=started * [node.sent for node in self.nodes],
             messages=np.full(len(status), np.nan),
-            distance=distance if time.monotonic() - at < FRESH_S else np.nan,
+            distance=self._poller.distance(),
             pending=float(max((reply["unresolved"] for reply in status if reply), default=np.nan)),
         )
 
@@ -525,7 +469,7 @@ class ProcessStage(Stage):
                 else:
                     self.deaths[node.name] = node.exit_report()
                     self._announce(f"{node.name} exited unexpectedly")
-            if status := self._fresh_status(node):
+            if status := fresh_status(node):
                 node.up_since = node.up_since or time.monotonic()
                 if index in self._recovering and status["state"] == "training":
                     self._announce_recovery(index, status)
@@ -534,7 +478,7 @@ class ProcessStage(Stage):
         """Announce a node's return once a new evaluation is close to the others'."""
         since, how = self._recovering[index]
         ago, accuracy = status["measured_ago_s"], status["accuracy"]
-        others = (self._fresh_status(node).get("accuracy") for node in self.nodes)
+        others = (fresh_status(node).get("accuracy") for node in self.nodes)
         known = [other for other in others if other is not None]
         is_behind = accuracy is not None and accuracy < median(known) - BEHIND
         if ago is None or time.monotonic() - ago <= since or is_behind:
@@ -550,7 +494,7 @@ class ProcessStage(Stage):
 
     def state(self, index: int) -> str:
         """The state that the node reports, or else that of its process."""
-        node, status = self.nodes[index], self._fresh_status(self.nodes[index])
+        node, status = self.nodes[index], fresh_status(self.nodes[index])
         if node.condition is not Condition.RUNNING:
             return node.condition.value
         return str(status["state"]) if status else "silent" if node.up_since else "starting"

@@ -1,0 +1,114 @@
+"""Polls node processes over HTTP: their status, and their models for the consensus distance."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+import aiohttp
+import numpy as np
+
+from p2pfl.core import wire
+from p2pfl.core.messages import Model, Packet, Pull
+from p2pfl.core.mixing import consensus_distance
+from p2pfl.core.parameters import Vector
+from p2pfl.errors import WireError
+from p2pfl.scenario.process_engine.config import STATUS_S
+from p2pfl.scenario.process_engine.faulty_transport import HOST
+from p2pfl.scenario.process_engine.processes import Condition, NodeProcess
+
+PULL_VALUES_MAX = 1 << 20
+"""Larger models are not pulled, because that would itself load the nodes."""
+PULL_S = 1.0
+"""The interval between pulls of all models."""
+FRESH_S = 2.0
+"""Maximum age of a status that still counts as current."""
+
+_FAILURES = (aiohttp.ClientError, OSError, TimeoutError, KeyError, ValueError, WireError)
+
+
+class Poller:
+    """Keeps each node's `status` current; the bytes of its own pulls are not counted there.
+
+    Args:
+        swarm: the name of the nodes' swarm.
+        ports: by the nodes' names.
+    """
+
+    def __init__(
+        self,
+        swarm: str,
+        nodes: Sequence[NodeProcess],
+        ports: Mapping[str, int],
+        session: aiohttp.ClientSession,
+    ) -> None:
+        self._swarm = swarm
+        self._nodes = nodes
+        self._ports = ports
+        self._session = session
+        self._pulled = Counter[tuple[str, int]]()
+        self._distance = -FRESH_S, math.nan
+
+    def distance(self) -> float:
+        """The latest consensus distance; NaN if it is stale."""
+        at, distance = self._distance
+        return distance if time.monotonic() - at < FRESH_S else math.nan
+
+    def page(self, node: NodeProcess) -> str:
+        """The URL of a node's page."""
+        return f"http://{HOST}:{self._ports[node.name]}/"
+
+    async def poll_status(self, node: NodeProcess) -> None:
+        """Poll one node's status; each has its own loop, so a frozen node delays no other."""
+        while True:
+            if node.condition is Condition.RUNNING:
+                with suppress(*_FAILURES):
+                    async with self._session.get(self._url(node, "status")) as response:
+                        reply = await response.json()
+                    # an address may be another program's by now
+                    if (reply["name"], reply["swarm"]) == (node.name, self._swarm):
+                        reply["bytes_out"] -= self._pulled[reply["node"], reply["incarnation"]]
+                        node.update_status(time.monotonic(), reply)
+            await asyncio.sleep(STATUS_S)
+
+    async def poll_distance(self) -> None:
+        """Periodically pull all models, if small enough, and compute the consensus distance."""
+        while True:
+            nodes, at = [node for node in self._nodes if fresh_status(node)], time.monotonic()
+            if nodes and nodes[0].status["parameters"] <= PULL_VALUES_MAX:
+                pulled = await asyncio.gather(*map(self._pull, nodes))
+                models = [model for model in pulled if model is not None]
+                if len(models) > 1 and len({model.size for model in models}) == 1:
+                    stacked = np.stack(models)
+                    self._distance = at, await asyncio.to_thread(consensus_distance, stacked)
+            await asyncio.sleep(PULL_S)
+
+    async def _pull(self, node: NodeProcess) -> Vector | None:
+        """A node's weights, or None if it has none yet or does not answer in time."""
+        about, us = node.status, "0" * 32
+        request = Packet(self._swarm, about["layout"], us, about["address"], 1, Pull())
+        with suppress(*_FAILURES):
+            async with (
+                asyncio.timeout(PULL_S),
+                self._session.post(self._url(node, "pull"), data=wire.encode(request)) as response,
+            ):
+                reply = await response.read()
+            self._pulled[about["node"], about["incarnation"]] += len(reply)
+            body = wire.decode(reply).body
+            if isinstance(body, Model) and body.payload is not None:
+                return body.payload.values()
+        return None
+
+    def _url(self, node: NodeProcess, what: str) -> str:
+        return f"{self.page(node)}v1/{what}"
+
+
+def fresh_status(node: NodeProcess) -> Mapping[str, Any]:
+    """The latest status of a running node's current incarnation; empty if stale."""
+    is_fresh = node.status_at > max(node.began, time.monotonic() - FRESH_S)
+    return node.status if is_fresh and node.condition is Condition.RUNNING else {}
