@@ -10,7 +10,8 @@ import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass, field
-from typing import Any, Protocol, TypeAlias, TypeVar
+from functools import partial
+from typing import Any, Protocol, TypeAlias, TypeVar, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -177,6 +178,29 @@ class Learner(Protocol):
             TaskError: they cannot be used; the previous ones stay.
         """
         return ""
+
+
+class Wrapper:
+    """Base of learners that change another: all that they do not define is the inner one's.
+
+    What that lacks too has the default of `Learner`, so a user's class need not inherit from it.
+    """
+
+    def __init__(self, inner: Any) -> None:
+        self._inner = inner
+
+    def __getattr__(self, name: str) -> Any:
+        if hasattr(self._inner, name):
+            return getattr(self._inner, name)
+        default = getattr(Learner, name)
+        return partial(default, self._inner) if callable(default) else default
+
+
+def with_defaults(learner: Learner) -> Learner:
+    """The learner itself, or a `Wrapper` of it if it lacks a member that `Learner` has."""
+    members = (name for name in vars(Learner) if not name.startswith("_"))
+    is_complete = all(hasattr(learner, name) for name in members)
+    return learner if is_complete else cast(Learner, Wrapper(learner))
 
 
 # --- network ------------------------------------------------------------------------------------

@@ -24,9 +24,9 @@ from p2pfl.learning.data import (
 from p2pfl.learning.partition import Shard
 from p2pfl.learning.private import Mechanism
 from p2pfl.learning.task_type import Task
-from p2pfl.learning.user_code import Wrapper, user_errors
+from p2pfl.learning.user_code import user_errors
 from p2pfl.learning.validation import Arrays, checked_data
-from p2pfl.ports import Learner
+from p2pfl.ports import Learner, Wrapper
 
 log = logging.getLogger(__name__)
 

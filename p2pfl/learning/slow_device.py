@@ -10,8 +10,7 @@ import time
 from collections.abc import Callable
 
 from p2pfl.core.parameters import Vector
-from p2pfl.learning.user_code import Wrapper
-from p2pfl.ports import Clock, Learner, Update
+from p2pfl.ports import Clock, Learner, Update, Wrapper
 
 _NEVER = threading.Event()
 

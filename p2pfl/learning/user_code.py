@@ -9,12 +9,10 @@ from __future__ import annotations
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
-from typing import Any
 
 from p2pfl.errors import P2pflError, TaskError
-from p2pfl.ports import Learner
+from p2pfl.ports import Learner, Wrapper
 
 _EXTRAS = {"torch": "torch", "sklearn": "all", "mlxtend": "all"}
 
@@ -56,22 +54,6 @@ def _reason(error: BaseException) -> str:
     if isinstance(error, ModuleNotFoundError) and error.name in _EXTRAS:
         reason += f"; pip install 'p2pfl-node[{_EXTRAS[error.name]}]'"
     return reason
-
-
-class Wrapper:
-    """Base of learners that change another: all that they do not define is the inner one's.
-
-    What that lacks too has the default of `Learner`, so a user's class need not inherit from it.
-    """
-
-    def __init__(self, inner: Any) -> None:
-        self._inner = inner
-
-    def __getattr__(self, name: str) -> Any:
-        if hasattr(self._inner, name):
-            return getattr(self._inner, name)
-        default = getattr(Learner, name)
-        return partial(default, self._inner) if callable(default) else default
 
 
 class UserLearner(Wrapper):

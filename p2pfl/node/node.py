@@ -62,6 +62,7 @@ from p2pfl.ports import (
     Signer,
     Store,
     Transport,
+    with_defaults,
 )
 
 _UPKEEP_S = 0.2
@@ -131,6 +132,7 @@ class Node:
         home: str = "",
     ) -> None:
         check_config(config)
+        learner = with_defaults(learner)
         if config.privacy.is_on != (learner.budget is not None):
             raise ConfigError(
                 "privacy.epsilon needs a learner with a privacy budget, and vice versa"

@@ -33,7 +33,7 @@ from p2pfl.core.events import Event, Fault
 from p2pfl.errors import P2pflError
 from p2pfl.node import Node, check_config
 from p2pfl.node.recorder import BUG
-from p2pfl.ports import Learner, PeerAnnouncement, Transport
+from p2pfl.ports import Learner, PeerAnnouncement, Transport, with_defaults
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.host import Device, Host, Presence, Process, SimSigner
 from p2pfl.sim.isolation import isolated
@@ -158,7 +158,7 @@ class World:
         disk.incarnation += 1
         disk.node = disk.node or _identity(self.seed, host.place, host.wiped)
         config = self._config.model_copy(update={"name": host.name})
-        learner = self._learner(host.place, host.starts)
+        learner = with_defaults(self._learner(host.place, host.starts))
         if not learner.has_data:
             config = config.model_copy(update={"privacy": PrivacyConfig()})
         transport = self.network.attach(host.address, host.context)
