@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Protocol, TypeAlias, TypeVar, cast
+from typing import Any, Protocol, TypeAlias, TypeVar, cast, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -115,6 +115,7 @@ class Learner(Protocol):
         summary: tells the user what is shared, private and frozen.
         budget: what its steps are charged to, if they are differentially private.
         has_data: False for a member that only mixes; its `initial` weights are never used.
+        is_loop: `step` waits for a training loop of the user's, which the node cannot pause.
         has_private: the model has values of its own, so equal weights give unequal models.
         moments: shares the second moments of its optimizer, if that has some.
         samples: size of the training data; 0 if it is not known.
@@ -127,6 +128,7 @@ class Learner(Protocol):
     summary: str = ""
     budget: Budget | None = None
     has_data: bool = True
+    is_loop: bool = False
     has_private: bool = False
     moments: SharedMoments | None = None
     samples: int = 0
@@ -178,6 +180,19 @@ class Learner(Protocol):
             TaskError: they cannot be used; the previous ones stay.
         """
         return ""
+
+
+@runtime_checkable
+class Reloadable(Protocol):
+    """What the `learner` of a task file needs besides, if the task sets `reload_every_s`."""
+
+    def use(self, train: Any) -> None:
+        """Train on these data from now on; never called while a step runs.
+
+        Args:
+            train: what `train_data()` has returned, validated and cut to the node's shard.
+        """
+        ...
 
 
 class Wrapper:

@@ -39,7 +39,7 @@ from p2pfl.learning.scaling import Scaling
 from p2pfl.learning.task_type import Task
 from p2pfl.learning.user_code import UserLearner, user_errors
 from p2pfl.learning.validation import describe
-from p2pfl.ports import Learner
+from p2pfl.ports import Learner, Reloadable
 
 _FOR_TORCH = ("loss", "step", "optimizer", "scheduler", "clip_norm", "shared")
 
@@ -140,9 +140,14 @@ class Prepared(LoadedTask):
         task, data = self.task, (as_arrays(part, "learner()") for part in (train, self.test))
         with user_errors("learner()", task.path):
             inner = make(model, *data, self.swarm_seed, seed)
-        for name in ["layout", "initial", "step", "evaluate"] + ["use"] * bool(task.reload_every_s):
+        for name in ("layout", "initial", "step", "evaluate"):
             if not hasattr(inner, name):
                 raise TaskError(f"{task.name}: learner() gives {describe(inner)} without '{name}'")
+        if task.reload_every_s and not isinstance(inner, Reloadable):
+            raise TaskError(
+                f"{task.name}: learner() gives {describe(inner)} without 'use'; with "
+                "reload_every_s, the new data are passed to its method use(train)"
+            )
         learner = cast(Learner, UserLearner(inner, task.path))
         learner.layout = Layout(inner.layout.entries, {**self.facts, **inner.layout.facts})
         learner.samples = count(train)

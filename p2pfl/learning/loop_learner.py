@@ -63,6 +63,7 @@ class LoopLearner(Learner):
         notes: further entries of its `state`.
     """
 
+    is_loop = True
     evaluation_steps = None
 
     def __init__(

@@ -179,8 +179,8 @@ class Node:
             config.throttle, transport.traffic, recorder, clock, plan
         )
         # a run of so many cycles, and a loop that this node cannot pause, go on at full speed
-        may_rest = config.stop.cycles is None and learner.evaluation_steps is not None
-        self.rest = rest = Rest(config.train.rest_s * may_rest, clock())
+        may_rest = config.stop.cycles is None and learner.has_data and not learner.is_loop
+        self.rest = rest = Rest(config.train.rest_s if may_rest else 0.0, clock())
         self.trust = trust = Trust(
             me=node_id,
             swarm=config.swarm,

@@ -185,9 +185,10 @@ class Trainer:
 
     async def _rest(self, reloads: Periodic) -> None:
         """Pause while the swarm learns nothing, the data plan is ahead, or a download runs."""
-        since, is_loop = self.clock(), self.learner.evaluation_steps is None
+        since = self.clock()
+        can_wait = self.learner.has_data and not self.learner.is_loop
         while self.clock() - since < self.rest.pause_s(self.clock()) or (
-            not is_loop and (self.throttle.waits_for_plan or self.state.is_downloading)
+            can_wait and (self.throttle.waits_for_plan or self.state.is_downloading)
         ):
             await asyncio.sleep(_WAKE_S)
             await self._reload(reloads)
