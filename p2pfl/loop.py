@@ -268,14 +268,16 @@ class Swarm:
             LearnerError: the budget could not be saved.
         """
         thread = self._started()
-        spending, told = thread.running.node.trainer.spending, ""
+        spending = thread.spending
         if spending is None:
             raise ConfigError('swarm.private_backward() needs join(..., privacy={"epsilon": 3})')
+        told = ""
         while thread.is_running and not (spending.is_over or thread.is_finished):
             if cast("PrivateLoop", self._learner).backward(self._state, WATCH_S):
                 return True
             if not (self._quiet or spending.is_stepping) and told != spending.activity:
-                sys.stderr.write(f"privacy: {(told := spending.activity)}\n")
+                told = spending.activity
+                sys.stderr.write(f"privacy: {told}\n")
         return False
 
     def mix(self, weights: Any, steps: int = 1, loss: Any = None) -> Any:
@@ -395,24 +397,11 @@ class Swarm:
         weights = self._synced
         if weights is None and self._shown is None and self._keeper.is_best(found):
             weights = self._weights.read()
-
-        async def record() -> None:
-            thread.running.node.trainer.record_evaluation(found, self._state.age)
-            if self._shown is None:
-                self._keeper.on_evaluation(found, self._state.age, lambda: cast(Vector, weights))
-            else:
-                self._keeper.on_shared_evaluation(self._shown, found)
-
-        thread.call(record)
+        thread.report(found, weights, self._shown)
 
     def status(self) -> dict[str, Any]:
         """The content of the node's `/v1/status`."""
-        thread = self._started()
-
-        async def describe() -> dict[str, Any]:
-            return thread.running.status()
-
-        return thread.call(describe) or thread.running.status()
+        return self._started().status()
 
     def close(self, *, sync: bool = True) -> None:
         """Save a checkpoint and leave the swarm; the model gets its `result`, unless not `sync`."""
@@ -423,8 +412,7 @@ class Swarm:
             if sync and self._thread.is_running:
                 self._put_back()
                 self._learner.flush(self._state, SYNC_TIMEOUT_S)
-                node = self._thread.running.node
-                self._thread.call(node.initiator.mix_whole, node.config.gossip.last_mix_s)
+                self._thread.mix_whole()
                 self.result()
         finally:
             del _joined[self._identity]
@@ -441,7 +429,7 @@ class Swarm:
 
     @property
     def _keeper(self) -> Keeper:
-        return cast("Keeper", self._started().running.node.keeper)
+        return self._started().keeper
 
     def _put_back(self) -> None:
         """Go on from the latest model, if a kept one stands in for it."""
@@ -480,7 +468,9 @@ class Swarm:
         self._weights = self._learner.weights
         start = self._make_start(self._learner)
         thread = NodeThread(replace(ready, choose_start=start.choose), self._learner, start.check)
-        self._thread, self._state, _joined[self._identity] = thread, thread.running.node.state, self
+        self._thread = thread
+        self._state = thread.state
+        _joined[self._identity] = self
         # unlike atexit, this runs while threads can still write the checkpoint
         threading._register_atexit(_close_all)  # type: ignore[attr-defined]
         self._learner.load(self._state)

@@ -11,13 +11,18 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from p2pfl import system
 from p2pfl.build import Prepared, RunningNode, banner, run_node
 from p2pfl.config import StopConfig
+from p2pfl.core.exchange import GossipState
+from p2pfl.core.parameters import Vector
 from p2pfl.learning.loop_learner import LoopLearner
 from p2pfl.node import Node
+from p2pfl.node.keeper import Keeper
+from p2pfl.node.privacy import Spending
+from p2pfl.ports import Checkpoint, Evaluation
 
 log = logging.getLogger(__name__)
 
@@ -63,6 +68,51 @@ class NodeThread:
         except BaseException:
             self.stop()
             raise
+
+    @property
+    def state(self) -> GossipState:
+        """The node's model, which the loop's learner reads and updates."""
+        return self.running.node.state
+
+    @property
+    def keeper(self) -> Keeper:
+        """Keeps the shared, the best and earlier models."""
+        return cast(Keeper, self.running.node.keeper)
+
+    @property
+    def spending(self) -> Spending | None:
+        """The schedule of private steps; None without privacy."""
+        return self.running.node.trainer.spending
+
+    def status(self) -> dict[str, Any]:
+        """The node's status, also after it has stopped."""
+
+        async def describe() -> dict[str, Any]:
+            return self.running.status()
+
+        return self.call(describe) or self.running.status()
+
+    def report(self, found: Evaluation, weights: Vector | None, kept: Checkpoint | None) -> None:
+        """Record the loop's evaluation of the latest model, or of a `kept` one.
+
+        Args:
+            weights: those evaluated; needed only if the latest model is the best so far.
+        """
+
+        async def record() -> None:
+            age = self.state.age
+            self.running.node.trainer.record_evaluation(found, age)
+            if kept is None:
+                self.keeper.on_evaluation(found, age, lambda: cast(Vector, weights))
+            else:
+                self.keeper.on_shared_evaluation(kept, found)
+
+        self.call(record)
+
+    def mix_whole(self) -> None:
+        """Mix whole models if exchanges are compressed, for at most `gossip.last_mix_s`."""
+        node = self.running.node
+        self.call(node.initiator.mix_whole, node.config.gossip.last_mix_s)
 
     def call(self, function: Callable[[], Coroutine[Any, Any, T]], more_s: float = 0) -> T | None:
         """Run a coroutine on the node's loop; None if the node has stopped, or on a timeout."""
