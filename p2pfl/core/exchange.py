@@ -36,6 +36,7 @@ from p2pfl.core.codecs import (
     largest_nbytes,
 )
 from p2pfl.core.correction import DriftCorrection
+from p2pfl.core.delay import Delay
 from p2pfl.core.events import Outcome, Refusal, refused, rejected
 from p2pfl.core.limits import smoothed
 from p2pfl.core.link_policy import LinkPolicy
@@ -101,6 +102,7 @@ class GossipState:
         distances: distance statistics, kept in every mode.
         robust: the filter of robust mode; None under the crash fault model.
         catching_up: whether the node is behind, or fetching a model.
+        delay: how many cycles this node's round trips take.
         times, link_policy: estimates of the links, and what is decided from them.
     """
 
@@ -129,6 +131,7 @@ class GossipState:
         self.catching_up = CatchUpState(config.catch_up_ratio)
         self.momentum = momentum
         self.correction = correction
+        self.delay = Delay(config)
         self.snapshots = Snapshots(rng)
         is_adaptive = config.codec == AUTO and robust is None
         slow_rate = slow_bytes_per_s(weights.size) if is_adaptive else 0.0
@@ -194,13 +197,13 @@ class GossipState:
 
     def drift(self) -> Vector | None:
         """Return what the next cycle's steps subtract: the correction, plus the momentum if
-        something mixed since the last cycle began.
+        something mixed since the last cycle began, or within a long round trip (`delay.py`).
 
         Mixes are counted from start to start because most exchanges finish during training: a node
         that trains without pauses has almost none between two cycles.
         """
         mixed, self._mixes_at_start = self.mixes > self._mixes_at_start, self.mixes
-        drift = self.momentum.gated(mixed)
+        drift = self.momentum.gated(mixed or self.delay.is_between_flows)
         if drift is None and self.correction is not None and self.correction.term is not None:
             return read_only(self.correction.term)
         return drift
@@ -212,6 +215,7 @@ class GossipState:
     def on_cycle(self, seconds: float, learning_rate: float, now: float) -> None:
         """Record the time since the previous cycle, after `apply`."""
         self.cycle_s = smoothed(self.cycle_s, seconds)
+        self.delay.measure(self.times.median_s(), self.cycle_s)
         if self.correction is not None:
             steps = self.cycle_steps if learning_rate > 0 else 0
             self.correction.pace.on_cycle(steps, self.cycle_s, now)
@@ -231,6 +235,8 @@ class GossipState:
         if lineage != self.lineage:
             return
         mixed, self._mixes_at_end = self.mixes > self._mixes_at_end, self.mixes
+        self.delay.on_cycle(has_mixed=mixed)
+        mixed = mixed or self.delay.is_between_flows
         x = self.x
         norm, update_norm = yield from self._add(delta)
         if lineage != self.lineage:
@@ -281,6 +287,7 @@ class GossipState:
         self.catching_up.on_replaced()
         self.age = min(age, AGE_MAX)
         self._mixes_at_start = self._mixes_at_end = self.mixes
+        self.delay.on_replaced()
         self.momentum.reset()
         if self.correction is not None:
             self.correction.reset()
@@ -648,18 +655,21 @@ class GossipState:
             peers_pace: of the initiator, if both ends learn from the flow; else 0.
         """
         times = self.times.of(peer)
+        round_trip_s = max(times.small.mean_s, times.whole.mean_s)
         tau = staleness(
             version_lag_steps=newest_steps - request.own_steps,
             cycle_steps=request.cycle_steps,
             lag_cycles=request.lag_cycles,
             residence_s=request.residence_s,
-            round_trip_s=max(times.small.mean_s, times.whole.mean_s),
+            round_trip_s=round_trip_s,
             cycle_s=self.cycle_s,
         )
+        # no model on this link is fresher, and a discount would only slow down its rare mixing
+        usual_cycles = round_trip_s / self.cycle_s if self.cycle_s > 0 else 0.0
         weight = mixing_weight(
             tau,
             weight=self._config.mixing_weight,
-            fresh_cycles=self._config.fresh_cycles,
+            fresh_cycles=max(self._config.fresh_cycles, usual_cycles),
             exponent=self._config.staleness_exponent,
         )
         if self.open_exchanges.is_asking(peer, request.payload.part):

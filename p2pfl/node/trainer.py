@@ -246,7 +246,7 @@ class Trainer:
         self._step_s = seconds / update.steps
         counts = [samples for samples, _ in self.claims() if samples]
         self.share = update_share(self.config.weighting, self.learner.samples, counts)
-        state.momentum.beta = self.config.momentum_among(self.count_members())
+        state.momentum.beta = state.delay.damped(self.config.momentum_among(self.count_members()))
         if self.share < 1:
             await drive(_scale(update.delta, self.share))
         if self.keeper is not None:

@@ -1,0 +1,63 @@
+"""Long round trips keep a damped momentum on, and do not lower a model's weight."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from tests.core.world import gossip_state, make_request, respond, run_all
+
+CYCLE_S = 0.1
+
+
+def delayed(cycles, **options):
+    state = gossip_state(np.zeros(2), beta=0.9, **options)
+    state.times.of("aa").whole.on_reply(cycles * CYCLE_S)
+    state.on_cycle(CYCLE_S, 0.1, 0.0)
+    return state
+
+
+def cycles_with_momentum_after_a_flow(state):
+    state.momentum.drift = np.ones(2, np.float32)
+    state.mixes += 1
+    used = 0
+    for _ in range(40):
+        run_all(state.apply(np.zeros(2, np.float32), 1, 0.1, state.lineage))
+        used += state.drift() is not None
+    return used
+
+
+@pytest.mark.parametrize(("delay", "cycles"), [(0.1, 1), (1, 1), (3.5, 4), (1000, 25)])
+def test_momentum_outlasts_a_flow_by_one_round_trip(delay, cycles):
+    assert cycles_with_momentum_after_a_flow(delayed(delay)) == cycles
+
+
+@pytest.mark.parametrize(
+    ("delay", "beta", "damped"), [(0.5, 0.99, 0.99), (4, 0.9, 0.8), (4, 0.5, 0.5), (1e6, 0.9, 0.5)]
+)
+def test_beta_falls_with_the_root_of_the_delay(delay, beta, damped):
+    assert delayed(delay).delay.damped(beta) == pytest.approx(damped)
+
+
+@pytest.mark.parametrize("options", [{"staleness_exponent": 0}, {"fresh_cycles": 10}])
+def test_the_delay_can_be_ignored(options):
+    state = delayed(9, **options)
+    assert cycles_with_momentum_after_a_flow(state) == 1
+    assert state.delay.damped(0.9) == 0.9
+
+
+@pytest.mark.parametrize(
+    ("delay", "staleness", "exponent", "weight"),
+    [
+        (9, 9, 0.5, 0.5),
+        (9, 36, 0.5, 0.25),
+        (0.1, 4, 0.5, 0.25),
+        (0.1, 4, 1, 0.125),
+        (9, 36, 0, 0.5),
+    ],
+)
+def test_only_staleness_beyond_the_round_trip_lowers_the_weight(delay, staleness, exponent, weight):
+    request = replace(make_request(np.ones(2)), residence_s=staleness * CYCLE_S)
+    flow, _ = respond(delayed(delay, staleness_exponent=exponent), request)
+    assert flow.staleness == pytest.approx(staleness)
+    assert flow.weight == pytest.approx(weight)
