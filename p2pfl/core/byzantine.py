@@ -47,6 +47,8 @@ _MIN_PEERS = 4
 """Peers that must have been measured before quantiles are used."""
 _INITIAL_CLIP_FRACTION = 0.1
 """The clip radius until then, as a fraction of the reach; applies after every restart."""
+_VOTERS_PER_WITNESS = 3
+"""The verdicts of the latest `rescue_after` times so many peers are remembered."""
 
 
 def distance_and_norm(x: Vector, received: Encoded) -> tuple[float, float]:
@@ -82,13 +84,33 @@ class DistanceFilter:
         self._config, self._limit = config, limit
         self._peers: dict[str, tuple[float, int]] = {}
         self._radii: dict[str, float] = {}
+        self._has_refused: dict[str, bool] = {}
         self._mean_distance = 0.0
 
     def record_peer(self, peer: str, distance: float, age: int) -> None:
         """Record the distance and claimed age of an accepted model of `peer`."""
         self.record_distance(distance)
         put_bounded(self._peers, peer, (distance, age), self._limit)
+        self.record_acceptance(peer)
+
+    def record_acceptance(self, peer: str) -> None:
+        """Record that `peer` mixed its model with ours."""
         self.refused_by.clear()
+        self._record_verdict(peer, has_refused=False)
+
+    def record_refusal(self, peer: str) -> None:
+        """Record that `peer` refused our model for its distance."""
+        self.refused_by.add(peer)
+        self._record_verdict(peer, has_refused=True)
+
+    def _record_verdict(self, peer: str, *, has_refused: bool) -> None:
+        voters = _VOTERS_PER_WITNESS * self._config.rescue_after
+        put_bounded(self._has_refused, peer, has_refused, voters)
+
+    def forget_verdicts(self) -> None:
+        """Start anew after a resync, or an attempt at one."""
+        self.refused_by.clear()
+        self._has_refused.clear()
 
     def record_radius(self, peer: str, radius: float) -> None:
         """Record the clip radius in an accepted request of `peer`; 0 stands for none."""
@@ -137,8 +159,15 @@ class DistanceFilter:
         return min(claimed, ages[(len(ages) - 1) // 2])
 
     def needs_resync(self) -> bool:
-        """Whether so many peers refused our model in a row that it must be the outlier."""
-        return len(self.refused_by) >= min(self._config.rescue_after, self.witnesses)
+        """Whether our model must be the outlier: several peers in a row refused it, or most did.
+
+        Attackers go on accepting a model that has strayed. They would interrupt every row of
+        refusals, and be the only ones to move the model.
+        """
+        enough = self._config.rescue_after
+        refusals = sum(self._has_refused.values())
+        is_outvoted = refusals >= enough and 2 * refusals > len(self._has_refused)
+        return is_outvoted or len(self.refused_by) >= min(enough, self.witnesses)
 
 
 class ByzantineFilter:

@@ -330,7 +330,7 @@ class GossipState:
             for at in chunks(median.size):
                 median[at] = np.median(stack[:, at], axis=0)
                 yield
-            self.distances.refused_by.clear()
+            self.distances.forget_verdicts()
             encoded = Encoded("float32", median.size, median.view(np.uint8))
             yield from self._replace(encoded, ages[len(ages) // 2])
 
@@ -439,7 +439,7 @@ class GossipState:
             norm = FlowNorm(limit)
             self._absences.on_flow(exchange.peer, reply.age - self.age)
             self._raise_age(reply.age)
-            self.distances.refused_by.clear()
+            self.distances.record_acceptance(exchange.peer)
             self.mixes += 1
             mixed = MixResult(Outcome.FLOW, reply.weight, reply.staleness, norm)
             return mixed, self._subtract(exchange, reply, norm, peers_pace)
@@ -459,7 +459,7 @@ class GossipState:
                 return MixResult(Outcome.IGNORED), None  # a member in another mode
             case Refused():
                 if reply.reason is Reason.DISTANCE:
-                    self.distances.refused_by.add(exchange.peer)
+                    self.distances.record_refusal(exchange.peer)
                 return MixResult(refused(reply.reason)), None
             case Busy():
                 return MixResult(Outcome.BUSY), None

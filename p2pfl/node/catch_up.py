@@ -133,7 +133,7 @@ class Puller:
                 self.recorder.notice("resynced", f"{why}: {len(models)} models")
                 return
             await asyncio.sleep(_RESYNC_PAUSE_S)
-        state.distances.refused_by.clear()
+        state.distances.forget_verdicts()
 
     def _pull_candidates(self) -> list[str]:
         """Return the verified members whose model may be pulled."""

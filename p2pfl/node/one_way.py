@@ -103,7 +103,7 @@ class OneWayLinks:
         """A member whose model is too far from ours would refuse ours, if we could offer it."""
         is_too_far = isinstance(reply, Refused) and reply.reason is Reason.DISTANCE
         if is_too_far and peer in self.reachability.outbound_only:
-            self.rpc.state.distances.refused_by.add(peer)
+            self.rpc.state.distances.record_refusal(peer)
 
     def replaces_probe(self, peer: str) -> bool:
         """Whether a live member is judged by `is_heard`, because a probe could not reach it."""

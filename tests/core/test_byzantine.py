@@ -111,3 +111,23 @@ def test_a_node_that_has_strayed_clips_as_its_peers_do_whatever_a_minority_claim
         strayed.record_peer(peer, 2.0, 100)
         strayed.record_radius(peer, radius)
     assert strayed.clip() == pytest.approx(CLIP_OF_PEERS * 0.2)
+
+
+def test_attackers_that_accept_a_strayed_model_cannot_prevent_its_resync():
+    checker = make_filter()
+    for honest in "abc":
+        assert not checker.needs_resync()
+        checker.record_refusal(honest)
+        for attacker in "xy" * 50:
+            checker.record_peer(attacker, 1.0, 5)
+    assert checker.needs_resync()
+    checker.forget_verdicts()
+    assert not checker.needs_resync()
+
+
+def test_a_minority_of_refusals_among_acceptances_causes_no_resync():
+    checker = make_filter()
+    for honest, attacker in zip("abcdefgh" * 5, "wxyz" * 10, strict=True):
+        checker.record_acceptance(honest)
+        checker.record_refusal(attacker)
+        assert not checker.needs_resync()
