@@ -34,11 +34,11 @@ def dip(trace: Trace) -> float:
     return 100 * float(before - np.min(stayed[trace.times >= RETURN_S]))
 
 
-def row(name: str, *, has_dip: bool) -> dict[str, Any]:
+def row(name: str, *settings: str, has_dip: bool = False) -> dict[str, Any]:
     """One scenario under both rules."""
-    found: dict[str, Any] = {"scenario": name}
+    found: dict[str, Any] = {"scenario": " ".join([name, *settings])}
     for rule, changes in RULES.items():
-        traces = [simulate(load(name, changes, seed)) for seed in SEEDS]
+        traces = [simulate(load(name, [*settings, *changes], seed)) for seed in SEEDS]
         accuracies = [100 * (figures(trace)["mean_accuracy"] or 0.0) for trace in traces]
         found[rule] = fmean(accuracies)
         found[f"{rule}, worst seed"] = min(accuracies)
@@ -53,8 +53,13 @@ def absence() -> list[dict[str, Any]]:
 
 
 def latency() -> list[dict[str, Any]]:
-    """All links slow, and distant nodes with data of their own."""
-    return [row(name, has_dip=False) for name in ("stale-round-trips", "stale-distant")]
+    """Round trips of 3, 6 and 10 cycles on all links, and distant nodes with data of their own."""
+    return [
+        row("stale-round-trips"),
+        row("stale-round-trips", "network.latency_s=0.3"),
+        row("stale-round-trips", "network.latency_s=0.5"),
+        row("stale-distant"),
+    ]
 
 
 if __name__ == "__main__":
