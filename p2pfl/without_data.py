@@ -169,7 +169,8 @@ class ModelFollower:
             log.warning(
                 "a node calls with a model of %s values, more than the %s that are taken on a "
                 "peer's word; start this member with --join and that node's invitation",
-                *(f"{called[1]:,}", f"{VALUES_MAX:,}"),
+                f"{called[1]:,}",
+                f"{VALUES_MAX:,}",
             )
         return None
 

@@ -26,8 +26,10 @@ Verdict: TypeAlias = Literal["better", "worse", "no better", "unclear", "too few
 
 _Z = 2.0
 """Standard errors in a 95 % interval; a little over 1.96, since the rows may be few."""
-_NEGLIGIBLE, _WORTHWHILE = 0.005, 0.02
-"""Differences of AUC or R²: a smaller one counts as none; a larger one must not be overlooked."""
+_NEGLIGIBLE = 0.005
+"""A smaller difference of AUC or R² counts as none."""
+_WORTHWHILE = 0.02
+"""A larger one must not be overlooked."""
 
 
 def compare(

@@ -38,8 +38,10 @@ from p2pfl.tables.table import Categories, Column, Numbers, Table, level_key
 log = logging.getLogger(__name__)
 
 BASELINE = "drift-baseline.msgpack"
-TESTED_ROWS, ABSORBED_ROWS = 30, 200
-"""New rows are tested once they are so many, and become part of the baseline at so many."""
+TESTED_ROWS = 30
+"""New rows are tested once they are so many."""
+ABSORBED_ROWS = 200
+"""New rows become part of the baseline once they are so many."""
 SHOWN_S = 7 * 86_400.0
 
 _DISTANCE_MIN = 0.1

@@ -96,7 +96,9 @@ async def assemble(
         StateError: the state directory cannot be used.
         NetworkError: a port is taken.
     """
-    config, learner, seed = ready.config, ready.learner, ready.seed
+    config = ready.config
+    learner = ready.learner
+    seed = ready.seed
     path = state_path(config)
     services: dict[str, Job] = {}
     system.allow_open_files(config.limits.connections)

@@ -113,7 +113,8 @@ def prepare(
     )
     invitation = None if join is None else Invitation.parse(join)
     if invitation is not None:
-        config, ours = invitation.apply_to(config), invitation.access(ours)
+        config = invitation.apply_to(config)
+        ours = invitation.access(ours)
     denied = tuple(parse_node(text) for text in config.deny)
     if config.deny_list is not None:
         revocations.read(Path(config.deny_list))
@@ -129,7 +130,8 @@ def prepare(
             f"partition {config.partition} does nothing without a shard; add --shard I/N, as in 1/3"
         )
     seed = secrets.randbits(63) if config.seed is None else config.seed
-    recipe, label = "", config.privacy.data
+    recipe = ""
+    label = config.privacy.data
     table: TableTask | ScaledTask | None = None
     follower: Follower | None = None
     analyst = None

@@ -12,7 +12,9 @@ from p2pfl.lan.discovery import advertising
 
 def banner(started: RunningNode, ready: Prepared) -> str:
     """Format the node's identity, who can join and read its data, and its URLs."""
-    config, access, status = ready.config, ready.access, started.status()
+    config = ready.config
+    access = ready.access
+    status = started.status()
     host, _, port = started.address.rpartition(":")
     here = f"localhost:{port}" if host in ("[::]", "0.0.0.0") else started.address  # noqa: S104
     if access.tag is None:
@@ -27,7 +29,8 @@ def banner(started: RunningNode, ready: Prepared) -> str:
     else:
         is_strict = access.swarm_key is None
         who = "nodes that were admitted by the key of" if is_strict else "holders of the key"
-        trust, readers = f"only {who} {access.tag}, over TLS", "every member of this swarm"
+        trust = f"only {who} {access.tag}, over TLS"
+        readers = "every member of this swarm"
         key = "--cert ... --state-dir ..." if is_strict else "--key-file ..."
         page, status_hint = (
             f"p2pfl {command} https://{here} {key}" for command in ("page", "status")

@@ -20,7 +20,8 @@ _ALL = "(all)"
 _NONE = "-"
 _LEVELS = 6
 _NAME_MAX = 24
-_BARS, _PLAIN_BARS = " ▁▂▃▄▅▆▇█", " .:-=+*#@"
+_BARS = " ▁▂▃▄▅▆▇█"
+_PLAIN_BARS = " .:-=+*#@"
 _METRICS = {
     "classification": {"AUC": "auc", "precision": "precision", "recall": "recall"},
     "regression": {"R²": "r2", "RMSE": "rmse"},

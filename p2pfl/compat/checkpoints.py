@@ -55,7 +55,8 @@ def upgrade_checkpoint(directory: Path, learner: Learner, store: Store) -> None:
     layout = learner.layout
     if not found or found.about["layout"] == layout.digest or not is_convertible(found, layout):
         return
-    old, initial = found.saved, learner.initial()
+    old = found.saved
+    initial = learner.initial()
     converted = replace(
         old,
         weights=_rearranged(old.weights, found.layout, layout, initial),
@@ -91,7 +92,8 @@ def _rearranged(
     vector: Vector, old: Layout, new: Layout, start: Vector, *, keeps_statistics: bool = True
 ) -> Vector:
     """A vector in the new layout; what the old one lacks is taken from `start`."""
-    arrays, result = old.views(vector), start.copy()
+    arrays = old.views(vector)
+    result = start.copy()
     for entry, view in new.views(result).items():
         name = entry.removesuffix(SQRT)
         if name in arrays and (keeps_statistics or not name.endswith(_STATISTICS)):
@@ -106,7 +108,8 @@ def _changed_frozen_values(found: CheckpointFile, learner: Learner) -> dict[str,
         StateError: the model has no such value.
     """
     shared = {entry.name.removesuffix(SQRT) for entry in learner.layout.entries}
-    frozen, changed = learner.frozen(), {}
+    frozen = learner.frozen()
+    changed = {}
     for name, array in found.layout.views(found.saved.weights).items():
         if name in shared:
             continue

@@ -70,7 +70,8 @@ PAGE_ADDRESS = (
 
 def current_key(dotted: str) -> str:
     """Today's spelling of a dotted key of a node or a scenario."""
-    table, parts = "node", []
+    table = "node"
+    parts = []
     for part in dotted.split("."):
         table = KEYS.get(table, {}).get(part) or part
         parts.append(table)

@@ -10,8 +10,13 @@ _PACKAGES = {
     "credentials": ("certificates", "invitation", "keys", "revocations"),
     "discovery": ("diagnostics", "interfaces", "mdns"),
     "storage": (
-        *("atomic_write", "budget_file", "checkpoint_file", "identity", "journal"),
-        *("state_files", "tensorboard"),
+        "atomic_write",
+        "budget_file",
+        "checkpoint_file",
+        "identity",
+        "journal",
+        "state_files",
+        "tensorboard",
     ),
     "transport": ("bodies", "browsers", "cache", "http", "listener", "outgoing", "status_request"),
 }

@@ -35,8 +35,10 @@ def check_throttle(config: NodeConfig, layout: Layout, monitor: DeviceMonitor | 
             "throttle.quiet_hours, only_on_ac and only_when_load_below need a real device, and "
             "this node has none: remove them"
         )
-    rate, most = config.throttle.rate_bytes_per_s, config.gossip.dedup_window_s / 2
-    codec, size = config.gossip.codec, layout.size
+    rate = config.throttle.rate_bytes_per_s
+    most = config.gossip.dedup_window_s / 2
+    codec = config.gossip.codec
+    size = layout.size
     if config.fault_model == "crash":
         size = 0 if codec == AUTO else int(min(config.gossip.part * size, PART_VALUES))
     takes_s = round_trip_nbytes("float32" if codec == AUTO else codec, size) / rate if rate else 0.0

@@ -28,7 +28,8 @@ from p2pfl.ports import Clock
 
 _TICK_S = 0.25
 _FANOUT = 3
-_IDLE_S, _IDLE_WITHOUT_DOCUMENTS_S = 10.0, 60.0
+_IDLE_S = 10.0
+_IDLE_WITHOUT_DOCUMENTS_S = 60.0
 _TIMEOUT_S = 10.0
 _PAUSE_S = 0.05
 """Between two requests to one peer; keeps well below its rate limit."""

@@ -18,7 +18,8 @@ from p2pfl.core.wire import Value
 from p2pfl.ports import Clock
 
 _RECENT = 3
-_SKETCH_EVERY_S, _LATE_S = 4.0, 0.1
+_SKETCH_EVERY_S = 4.0
+_LATE_S = 0.1
 _REST_S_PER_WEIGHT = 5e-7
 """Pause between sketches: 50 times a sketch's cost on a laptop, 10 times on a small device."""
 

@@ -40,7 +40,9 @@ class Director:
     def __init__(self, scenario: Scenario, stage: Stage, announce: Callable[[str], None]) -> None:
         self.marks: list[Mark] = []
         self.done: Counter[str] = Counter()
-        self._scenario, self._stage, self._announce = scenario, stage, announce
+        self._scenario = scenario
+        self._stage = stage
+        self._announce = announce
         self._rng = rng_for(scenario.seed, "faults")
         self._all_nodes = range(scenario.nodes)
         self._byzantine = frozenset(scenario.byzantine)
@@ -49,7 +51,8 @@ class Director:
 
     def connect(self) -> None:
         """Apply the scenario's per-node and per-link network settings."""
-        stage, network = self._stage, self._scenario.network
+        stage = self._stage
+        network = self._scenario.network
         for line in network.nodes:
             for index in self._select(line.who, self._all_nodes):
                 stage.connect(index, line)
@@ -62,7 +65,8 @@ class Director:
 
     def plan(self, horizon_s: float) -> None:
         """Schedule all events, and random churn up to the horizon."""
-        scenario, at = self._scenario, self._stage.at
+        scenario = self._scenario
+        at = self._stage.at
         for action in schedule(scenario, horizon_s, rng_for(scenario.seed, "churn")):
             if action.node not in self._byzantine:
                 at(action.at, partial(self._apply_action, action))
@@ -84,7 +88,8 @@ class Director:
 
     def _apply_action(self, action: ChurnAction) -> None:
         """Apply one action of random or traced churn."""
-        stage, index = self._stage, action.node
+        stage = self._stage
+        index = action.node
         if action.what in ("kill", "pause"):
             if not stage.is_up(index):
                 return
@@ -100,14 +105,16 @@ class Director:
                 stage.wipe(index)
                 return
             self._churned.pop(index)()
-            self.done["started again"] += action.what == "start"
+            if action.what == "start":
+                self.done["started again"] += 1
 
     def _apply_event(self, event: ChurnEvent) -> None:
         stage = self._stage
         if event.start is None:
-            kind, text, act = ("kill", "killed", stage.kill)
-            if event.kill is None:
-                kind, text, act = ("stop", "asked to stop", stage.stop)
+            if event.kill is not None:
+                kind, text, act = "kill", "killed", stage.kill
+            else:
+                kind, text, act = "stop", "asked to stop", stage.stop
             honest = [index for index in self._alive() if index not in self._byzantine]
             who = self._select(getattr(event, kind), honest)
             affected = [index for index in who if stage.is_alive(index)]
@@ -128,7 +135,8 @@ class Director:
 
     def _inject(self, event: FaultEvent) -> None:
         """Inject a fault and schedule its repair."""
-        kind, stage = FAULTS[event.kind], self._stage
+        kind = FAULTS[event.kind]
+        stage = self._stage
         among = self._all_nodes if kind.who in ("two", "islands") else self._alive()
         groups = [self._select(who, among) for who in event.who]
         if kind.who == "islands":
@@ -151,7 +159,8 @@ class Director:
 
     def _mark_attack(self) -> None:
         """Mark the start of the attack; the byzantine nodes time it themselves."""
-        adversary, affected = self._scenario.adversary, self._scenario.byzantine
+        adversary = self._scenario.adversary
+        affected = self._scenario.byzantine
         text = f"{adversary.attack} by {self._names_text(affected)}"
         self._mark(adversary.begins_s, adversary.ends_s, text, affected, "attack")
 
@@ -160,7 +169,8 @@ class Director:
 
     def _islands(self, groups: Iterable[Sequence[int]]) -> list[list[int]]:
         """Make the groups disjoint, and add the remaining nodes as one more island."""
-        islands, rest = [], list(self._all_nodes)
+        islands = []
+        rest = list(self._all_nodes)
         for group in groups:
             islands.append([index for index in group if index in rest])
             rest = [index for index in rest if index not in islands[-1]]

@@ -55,7 +55,9 @@ class Run:
         self.samples: list[Sample] = []
         self.notes: list[str] = []
         self.director = Director(scenario, stage, self.announce)
-        self._scenario, self._stage, self._show = scenario, stage, show
+        self._scenario = scenario
+        self._stage = stage
+        self._show = show
         duration = scenario.duration
         self._seconds = duration.seconds or expected_s(duration.cycles or 1, scenario.node, step_s)
         self._last: Sample | None = None
@@ -67,8 +69,10 @@ class Run:
 
     async def play(self) -> None:
         """Start the nodes and sample the swarm until the duration is over."""
-        stage, samples = self._stage, self._scenario.measure.samples
-        wanted, horizon_s = self._scenario.duration.cycles, self._seconds
+        stage = self._stage
+        samples = self._scenario.measure.samples
+        wanted = self._scenario.duration.cycles
+        horizon_s = self._seconds
         if wanted is not None:
             horizon_s *= OVERRUN_FACTOR
         if stage.sample_s:
@@ -77,7 +81,8 @@ class Run:
         self.director.plan(horizon_s)
         await stage.begin(self.director.start_first(), self.announce)
         self._has_begun = True
-        every_s, number = self._seconds / samples, 0
+        every_s = self._seconds / samples
+        number = 0
         while True:
             await self._sleep_until(number * every_s)
             self.samples.append(self._sample())
@@ -138,7 +143,8 @@ class Run:
         A period of the same length before those samples lets the models settle. Once all nodes have
         started, the run continues for at most its planned duration.
         """
-        stage, planned_s = self._stage, self._stage.now()
+        stage = self._stage
+        planned_s = self._stage.now()
         share = 2 * self._scenario.measure.last_share
 
         def unsettled() -> list[str]:
@@ -179,9 +185,11 @@ class Run:
     def _report(self, message: str = "") -> None:
         if self._show is None:
             return
-        stage, last = self._stage, self._last or self._stage.sample()
+        stage = self._stage
+        last = self._last or self._stage.sample()
         is_known = bool(np.isfinite(last.accuracy).any())
-        cycles, wanted = stage.cycles(), self._scenario.duration.cycles
+        cycles = stage.cycles()
+        wanted = self._scenario.duration.cycles
         done = stage.now() / self._seconds if wanted is None else cycles / wanted
         nodes: list[NodeProgress] = []
         if self._scenario.nodes <= NODES_SHOWN:

@@ -24,7 +24,8 @@ from p2pfl.tables.summary import CategorySummary, ColumnSummary, NumberSummary, 
 from p2pfl.tables.table import level_key, name_key
 
 GROWTH = 1.25
-_NEW_LEVELS_SHARE, _BEYOND_KNOTS_SHARE = 0.01, 0.1
+_NEW_LEVELS_SHARE = 0.01
+_BEYOND_KNOTS_SHARE = 0.1
 """A spec is outdated if it does not know so many of one site's values in one column."""
 _SITES_MAX = 1024
 _SHOWN = 4

@@ -24,7 +24,9 @@ from p2pfl.tables.table import MISSING, Categories, Column, Numbers, Table, leve
 
 _HASHED = 8
 _RAMP_HEIGHT = 0.5
-_MONTHS, _WEEKDAYS, _HOURS = 12, 7, 24
+_MONTHS = 12
+_WEEKDAYS = 7
+_HOURS = 24
 
 
 def width(column: ColumnSpec) -> int:

@@ -35,7 +35,8 @@ from p2pfl.tables.summary import (
 )
 from p2pfl.tables.table import level_key, name_key
 
-_KNOTS_IN_ALL, _LEVELS_IN_ALL = 2048, 4096
+_KNOTS_IN_ALL = 2048
+_LEVELS_IN_ALL = 4096
 """A wide table gets fewer for each column."""
 _KNOTS_MIN = 3
 _DIGITS = 6

@@ -20,7 +20,8 @@ from p2pfl.tables.summary import Summary
 log = logging.getLogger(__name__)
 
 _POLL_S = 0.25
-_QUIET_S, _WAIT_MAX_S = 1.5, 10.0
+_QUIET_S = 1.5
+_WAIT_MAX_S = 10.0
 """A decision waits until no summary has come for a while, so that sites that start together need
 only one new spec."""
 _YOUNG_AGE = 2000

@@ -19,7 +19,8 @@ Hashes = NDArray[np.uint64]
 
 SHARE = 0.2
 _LEAST_SHARE = 0.05
-_ENOUGH_ROWS, _MOST_ROWS = 200, 10_000
+_ENOUGH_ROWS = 200
+_MOST_ROWS = 10_000
 
 
 def usual_share(rows: int) -> float:

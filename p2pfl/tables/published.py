@@ -14,7 +14,8 @@ from p2pfl.tables.spec import Spec
 
 log = logging.getLogger(__name__)
 
-SUMMARY, OFFER = "summary", "spec"
+SUMMARY = "summary"
+OFFER = "spec"
 """The names of the documents that hold a `Summary` and an `Offer`."""
 TASK_LABEL = "(the task's label)"
 """The label of a spec that only scales the inputs of a task file's own model."""

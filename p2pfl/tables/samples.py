@@ -14,8 +14,16 @@ CLINICS = ("north", "south", "west")
 NEW_PATIENTS = "new-patients.csv"
 
 _MEASURES = (
-    *("radius", "texture", "perimeter", "area", "smoothness"),
-    *("compactness", "concavity", "concave_points", "symmetry", "fractal_dimension"),
+    "radius",
+    "texture",
+    "perimeter",
+    "area",
+    "smoothness",
+    "compactness",
+    "concavity",
+    "concave_points",
+    "symmetry",
+    "fractal_dimension",
 )
 _COLUMNS = [f"{name}_{figure}" for figure in ("mean", "error", "worst") for name in _MEASURES]
 _DIAGNOSES = ("malignant", "benign")

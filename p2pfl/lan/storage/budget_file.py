@@ -85,7 +85,8 @@ class BudgetFile:
     def __init__(self, config: PrivacyConfig, label: str, swarm: str) -> None:
         self._path = self.path_of(config, label)
         folder = self._path.parent
-        self.evidence, self._config = self._path.with_suffix(".txt"), config
+        self.evidence = self._path.with_suffix(".txt")
+        self._config = config
         self.label = label
         self._is_start = True
         self._layout_facts: Mapping[str, str] = {}
@@ -121,7 +122,8 @@ class BudgetFile:
 
     def describe(self) -> list[str]:
         """What is guaranteed, what is left and what is not covered, a sentence each."""
-        budget, config = self.budget, self._config
+        budget = self.budget
+        config = self._config
         epsilon, found = budget.guarantee()
         subject = "all that this node sends is"
         if self._history:

@@ -25,7 +25,8 @@ log = logging.getLogger(__name__)
 DOCUMENTS = "documents.msgpack"
 _FORMAT = "p2pfl-documents-1"
 _FIELDS = TypeAdapter(tuple[tuple[str, str, int, int, bytes, bytes, FiniteFloat], ...])
-_POLL_S, _PAUSE_MAX_S = 1.0, 60.0
+_POLL_S = 1.0
+_PAUSE_MAX_S = 60.0
 _BYTES_PER_S = 20_000
 
 

@@ -79,7 +79,8 @@ class Poller:
     async def poll_distance(self) -> None:
         """Periodically pull all models, if small enough, and compute the consensus distance."""
         while True:
-            nodes, at = [node for node in self._nodes if fresh_status(node)], time.monotonic()
+            nodes = [node for node in self._nodes if fresh_status(node)]
+            at = time.monotonic()
             if nodes and nodes[0].status["parameters"] <= PULL_VALUES_MAX:
                 pulled = await asyncio.gather(*map(self._pull, nodes))
                 models = [model for model in pulled if model is not None]
@@ -90,7 +91,8 @@ class Poller:
 
     async def _pull(self, node: NodeProcess) -> Vector | None:
         """A node's weights, or None if it has none yet or does not answer in time."""
-        about, us = node.status, "0" * 32
+        about = node.status
+        us = "0" * 32
         request = Packet(self._swarm, about["layout"], us, about["address"], 1, Pull())
         with suppress(*_FAILURES):
             async with (

@@ -217,7 +217,8 @@ def _estimates(nodes: Sequence[Journal], seconds: float) -> tuple[dict[str, Any]
         for n in nodes
     }
     own = {name: float(np.quantile(of, 0.05)) / 2 for name, of in trips.items() if of}
-    lost, asked = sum(node.losses for node in nodes), sum(node.asked for node in nodes)
+    lost = sum(node.losses for node in nodes)
+    asked = sum(node.asked for node in nodes)
     if own and asked:
         usual = median(own.values())
         far = {name: latency for name, latency in own.items() if latency > 2 * usual + 0.002}
@@ -244,7 +245,8 @@ def _train_settings(trained: Sequence[Journal]) -> dict[str, Any]:
     K = clamp(round(cycle_target_s / step_s), 1, steps_max), and a cycle that took less than
     cycle_min_s waits (`core.limits`).
     """
-    usual, most = TrainConfig(), max(cycle.steps for node in trained for cycle in node.cycles)
+    usual = TrainConfig()
+    most = max(cycle.steps for node in trained for cycle in node.cycles)
     cycles = [node.cycles for node in trained]
     steps = [median(cycle.steps for cycle in of) for of in cycles]
     seconds = [median(durations(cycle.seconds for cycle in of)) for of in cycles]

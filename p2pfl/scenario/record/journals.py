@@ -161,7 +161,9 @@ def read_journals(paths: Iterable[Path]) -> list[Journal]:
 
 def _read(folder: Path) -> Journal | None:
     """Read one journal; None if it has no `Started` event."""
-    path, events, complete_since = folder / JOURNAL, list[Timed](), -math.inf
+    path = folder / JOURNAL
+    events = list[Timed]()
+    complete_since = -math.inf
     for kind in (Started, Cycle, Evaluated, Exchanged, Stopped):  # their order at equal times
         found = list(journal_entries(path, kind))
         if kind is Cycle and found and found[0][0] > 1:  # earlier rows were pruned
@@ -213,14 +215,17 @@ def absences(events: Sequence[Timed], end: float) -> list[Absence]:
         SILENT_CYCLES * median(pauses[Cycle]),
         SILENT_EVALUATIONS * median(pauses[Evaluated]),
     )
-    found, started, is_trained = list[Absence](), events[0][0], False
+    found = list[Absence]()
+    started = events[0][0]
+    is_trained = False
     for (before, earlier), (now, event) in pairwise(events):
         is_trained |= isinstance(earlier, Cycle)
         if isinstance(event, Started):
             how: Literal["stopped", "crashed"]
             how = "stopped" if isinstance(earlier, Stopped) else "crashed"
             found.append(Absence(before, now, how, lost_state=not event.resumed))
-            started, is_trained = now, False
+            started = now
+            is_trained = False
         elif is_trained and now - before > silent_s:
             is_asleep = event.at - earlier.at < (now - before) / 2
             found.append(Absence(before, now, "slept" if is_asleep else "frozen"))

@@ -147,7 +147,8 @@ class FaultEvent(Table):
             hint = f"did you mean '{near[0]}'?" if near else f"known: {', '.join(FAULTS)}"
             raise ValueError(f"unknown key '{key}', {hint}")
         key = exactly_one(list(given), list(FAULTS))
-        kind, who = FAULTS[key], given[key]
+        kind = FAULTS[key]
+        who = given[key]
         if kind.who == "islands" and not isinstance(who, list | tuple):
             who = (who,)  # `partition = 0.5` is short for one island of that share
         try:

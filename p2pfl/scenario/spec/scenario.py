@@ -102,7 +102,8 @@ class Scenario(Table):
             self.node.privacy.is_on or self.adversary.definition.reads
         ) and self.task.name in MODELLED:
             raise ValueError(f"{self.task.name} has no records to protect or to read")
-        attack, gossip = self.adversary.definition, self.node.gossip
+        attack = self.adversary.definition
+        gossip = self.node.gossip
         if (attack.needs_transport or attack.reads) and (gossip.codec == NEAR or gossip.part < 1):
             raise ValueError(f"{self.adversary.attack} is simulated with whole models only")
         if len(self.byzantine) >= self.nodes:
