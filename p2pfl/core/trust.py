@@ -43,7 +43,6 @@ POINTS: Mapping[str, float] = {
 
 MAX_BANS = 65_536
 """Maximum number of banned ids stored; about ten megabytes when full."""
-DIGEST_BYTES = 32
 
 _REASONS_SHOWN = 8
 

@@ -8,9 +8,7 @@ from typing import Generic, TypeVar
 
 from p2pfl.core.documents import Document
 from p2pfl.errors import WireError
-from p2pfl.tables.agreement import Offer, best_offer
 from p2pfl.tables.schema import Record
-from p2pfl.tables.spec import Spec
 
 log = logging.getLogger(__name__)
 
@@ -56,9 +54,3 @@ class Published(Generic[R]):
         except WireError as error:
             log.warning("the %s of node %s is not used: %s", self._name, document.author[:8], error)
             return None
-
-
-def swarm_spec(documents: Iterable[Document]) -> Spec | None:
-    """The spec on which the sites have agreed or are about to agree; None if there is none."""
-    best = best_offer(Published(OFFER, Offer).read(documents).values())
-    return None if best is None else best.spec
