@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, TypeAlias, cast
 
 from p2pfl.build.options import TASK_OPTIONS, state_path
 from p2pfl.config import DeviceConfig, TableConfig
@@ -25,9 +25,7 @@ from p2pfl.lan.discovery.mdns import Announcement, keyed_name
 from p2pfl.lan.model_change import Follower
 from p2pfl.lan.storage import tensorboard
 from p2pfl.lan.storage.budget_file import BudgetFile
-from p2pfl.lan.storage.identity import (
-    device_path,
-)
+from p2pfl.lan.storage.identity import device_path
 from p2pfl.lan.storage.kept_models import KeptModels
 from p2pfl.learning.partition import Shard, parse_partition, parse_shard
 from p2pfl.learning.private import Mechanism
@@ -44,6 +42,8 @@ if TYPE_CHECKING:
 
 
 log = logging.getLogger(__name__)
+
+MakeLearner: TypeAlias = Callable[[Mechanism | None], Learner]
 
 _PLACEHOLDER_ID = "0" * 32
 """Stands in for the node id until the state directory is opened."""
@@ -87,13 +87,30 @@ class Prepared:
         return replace(self, learner=_slowed(learner, self.config), announcement=announcement)
 
 
+@dataclass(frozen=True, slots=True)
+class _Source:
+    """Where a node's learner comes from; the other attributes are those of `Prepared`.
+
+    Attributes:
+        label: of the data's privacy budget, unless the user gives one.
+    """
+
+    config: DeviceConfig
+    make_learner: MakeLearner
+    recipe: str = ""
+    label: str = ""
+    follower: Follower | None = None
+    table: TableTask | ScaledTask | None = None
+    analyst: Analyst | None = None
+
+
 def prepare(
     config: DeviceConfig,
     key: str | None = None,
     *,
     join: str | None = None,
     allow_code: bool = False,
-    make_learner: Callable[[Mechanism | None], Learner] | None = None,
+    make_learner: MakeLearner | None = None,
 ) -> Prepared:
     """Validate the configuration and load the task and its data; blocks, and Ctrl-C interrupts.
 
@@ -116,6 +133,50 @@ def prepare(
         config = invitation.apply_to(config)
         ours = invitation.access(ours)
     denied = tuple(parse_node(text) for text in config.deny)
+    _check_options(config)
+    seed = secrets.randbits(63) if config.seed is None else config.seed
+    source = _source(config, seed, invitation, make_learner, allow_code=allow_code)
+    config = source.config
+    check_config(config)  # after the task file, which may register rules and codecs
+    with ExitStack() as on_error:
+        budget = mechanism = None
+        if config.privacy.is_on:
+            label = config.privacy.data or source.label or config.task
+            budget = BudgetFile(config.privacy, label, config.swarm)
+            on_error.callback(budget.close)
+            mechanism = Mechanism(budget.budget, recognise=budget.recognise)
+        learner = source.make_learner(mechanism)
+        if invitation is not None and source.follower is None:
+            invitation.check_model(learner.layout)
+        swarm = config.swarm if ours.tag is None else keyed_name(ours.tag)
+        announcement = Announcement(
+            _PLACEHOLDER_ID, config.name, swarm, learner.layout.digest, str(wire.VERSION)
+        )
+        chosen = ""
+        if config.state_dir is None and "name" not in config.model_fields_set:
+            path, chosen = device_path(config.swarm, config.name, learner.layout)
+            config = config.model_copy(update={"state_dir": str(path)})
+        on_error.pop_all()
+    for warning in mechanism.warnings() if mechanism else ():
+        log.warning("privacy: %s", warning)
+    return Prepared(
+        config,
+        _slowed(learner, config),
+        seed,
+        announcement,
+        ours,
+        denied,
+        chosen=chosen,
+        recipe=source.recipe,
+        budget=budget,
+        follower=source.follower,
+        table=source.table,
+        analyst=source.analyst,
+    )
+
+
+def _check_options(config: DeviceConfig) -> None:
+    """Raise `ConfigError` for options that `assemble` could not use, or that do nothing."""
     if config.deny_list is not None:
         revocations.read(Path(config.deny_list))
     StaticPeers(config.peers)
@@ -129,75 +190,70 @@ def prepare(
         raise ConfigError(
             f"partition {config.partition} does nothing without a shard; add --shard I/N, as in 1/3"
         )
-    seed = secrets.randbits(63) if config.seed is None else config.seed
-    recipe = ""
-    label = config.privacy.data
-    table: TableTask | ScaledTask | None = None
-    follower: Follower | None = None
-    analyst = None
-    if config.no_data:
-        from p2pfl import without_data
 
+
+def _source(
+    config: DeviceConfig,
+    seed: int,
+    invitation: Invitation | None,
+    make_learner: MakeLearner | None,
+    *,
+    allow_code: bool,
+) -> _Source:
+    """Load what the node trains: nothing, a table, a training loop's model, or a task."""
+    if config.no_data:
         if make_learner is not None:
             raise ConfigError("a training loop has data; start a member without data by itself")
-        config = without_data.without_training(config)
-        follower = without_data.ModelFollower(config, _likely_state_path(config), invitation)
-        make_learner = follower.first_learner
-    elif make_learner is None and is_table(config.task):
-        from p2pfl.analytics.analyst import Analyst
-        from p2pfl.tables import resuming
-        from p2pfl.tables.task import TableTask
-
-        table = TableTask(config, seed, _likely_state_path(config))
-        config = table.config
-        recipe = resuming.recipe(config.table)
-        analyst = Analyst(table, config)
-        label = label or Path(config.task).name
-    elif config.table != TableConfig():
+        return _without_data(config, invitation)
+    if make_learner is None and is_table(config.task):
+        return _from_table(config, seed)
+    if config.table != TableConfig():
         option = min(config.table.model_fields_set).replace("_", "-")
         raise ConfigError(f"--{option} is for a table (csv, tsv, xlsx, parquet), not {config.task}")
-    elif make_learner is None:
-        task, shard = load_task(config, allow_code=allow_code)
-        make_learner = partial(
-            build_learner, task, swarm=config.swarm, seed=seed, shard=shard, threads=config.threads
-        )
-        if task.swarm_scaling:
-            from p2pfl.tables.scaled_task import ScaledTask
+    if make_learner is not None:
+        return _Source(config, make_learner)
+    return _from_task(config, seed, allow_code=allow_code)
 
-            table = ScaledTask(task, shard, config, seed, _likely_state_path(config))
-        located = config.model_copy(update={"task": str(task.path or task.name)})
-        recipe = located.model_dump_json(include={"swarm", "privacy", *TASK_OPTIONS})
-        label = label or task.name + (f"-{shard.index + 1}-of-{shard.count}" if shard else "")
-    if table is not None:
-        make_learner = table.first_learner
-        follower = table.follower
-    assert make_learner is not None
-    check_config(config)  # after the task file, which may register rules and codecs
-    with ExitStack() as on_error:
-        budget = mechanism = None
-        if config.privacy.is_on:
-            budget = BudgetFile(config.privacy, label or config.task, config.swarm)
-            on_error.callback(budget.close)
-            mechanism = Mechanism(budget.budget, recognise=budget.recognise)
-        learner = make_learner(mechanism)
-        if invitation is not None and follower is None:
-            invitation.check_model(learner.layout)
-        swarm = config.swarm if ours.tag is None else keyed_name(ours.tag)
-        announcement = Announcement(
-            _PLACEHOLDER_ID, config.name, swarm, learner.layout.digest, str(wire.VERSION)
-        )
-        chosen = ""
-        if config.state_dir is None and "name" not in config.model_fields_set:
-            path, chosen = device_path(config.swarm, config.name, learner.layout)
-            config = config.model_copy(update={"state_dir": str(path)})
-        on_error.pop_all()
-    for warning in mechanism.warnings() if mechanism else ():
-        log.warning("privacy: %s", warning)
-    learner = _slowed(learner, config)
-    ready = Prepared(
-        config, learner, seed, announcement, ours, denied, chosen, recipe, budget, follower, table
+
+def _without_data(config: DeviceConfig, invitation: Invitation | None) -> _Source:
+    from p2pfl import without_data
+
+    config = without_data.without_training(config)
+    follower = without_data.ModelFollower(config, _likely_state_path(config), invitation)
+    return _Source(config, follower.first_learner, follower=follower)
+
+
+def _from_table(config: DeviceConfig, seed: int) -> _Source:
+    from p2pfl.analytics.analyst import Analyst
+    from p2pfl.tables import resuming
+    from p2pfl.tables.task import TableTask
+
+    table = TableTask(config, seed, _likely_state_path(config))
+    return _Source(
+        table.config,
+        table.first_learner,
+        recipe=resuming.recipe(table.config.table),
+        label=Path(config.task).name,
+        follower=table.follower,
+        table=table,
+        analyst=Analyst(table, table.config),
     )
-    return replace(ready, analyst=analyst)
+
+
+def _from_task(config: DeviceConfig, seed: int, *, allow_code: bool) -> _Source:
+    task, shard = load_task(config, allow_code=allow_code)
+    located = config.model_copy(update={"task": str(task.path or task.name)})
+    recipe = located.model_dump_json(include={"swarm", "privacy", *TASK_OPTIONS})
+    label = task.name + (f"-{shard.index + 1}-of-{shard.count}" if shard else "")
+    if task.swarm_scaling:
+        from p2pfl.tables.scaled_task import ScaledTask
+
+        table = ScaledTask(task, shard, config, seed, _likely_state_path(config))
+        return _Source(config, table.first_learner, recipe, label, table.follower, table)
+    make_learner = partial(
+        build_learner, task, swarm=config.swarm, seed=seed, shard=shard, threads=config.threads
+    )
+    return _Source(config, make_learner, recipe, label)
 
 
 def _slowed(learner: Learner, config: DeviceConfig) -> Learner:
