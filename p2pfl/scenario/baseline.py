@@ -56,14 +56,14 @@ def _with_central(trace: Trace, clock: Clock) -> Trace:
     with closing(Learners(scenario)) as learners:
         if measure.pooled:
             pooled = learners.pooled(nodes)
-            how = f"pooled, one learner took {steps[-1].sum():,} steps on the data of all nodes"
+            how = f"pooled: one model took {steps[-1].sum():,} steps on the data of all nodes"
             models = central.train_pooled(pooled, steps)
             trace = _with_curve(trace, "pooled", how, models, [pooled], clock)
         if measure.fedavg:
             clients = [learners.create(index, 0) for index in nodes]
             round_steps = measure.fedavg_steps or _steps_per_exchange(trace, nodes)
             name = f"FedProx (mu {measure.fedprox_mu:g})" if measure.fedprox_mu else "FedAvg"
-            how = f"{name}, the nodes took their steps again in rounds of about {round_steps:.3g}"
+            how = f"{name}: the same steps, in synchronous rounds of about {round_steps:.0f} steps"
             models = central.train_fedavg(clients, steps, round_steps, measure.fedprox_mu)
             trace = _with_curve(trace, "fedavg", how, models, clients, clock)
     return trace
@@ -119,7 +119,7 @@ def with_baseline(trace: Trace) -> Trace:
         )
     if accuracy is None:
         return replace(trace, notes=(*trace.notes, "accuracy alone could not be measured"))
-    note = f"alone, each node learnt from its own data for {steps:,} steps, same test set"
+    note = f"alone: each node learnt from its own data for {steps:,} steps, same test set"
     return replace(trace, alone=accuracy, notes=(*trace.notes, note))
 
 

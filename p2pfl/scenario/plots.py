@@ -23,6 +23,9 @@ from p2pfl.core.topology_analysis import Shape, adjacency
 from p2pfl.scenario.checks import nodewise, passed
 from p2pfl.scenario.tables import series
 from p2pfl.scenario.trace import Floats, Trace
+from typing import Any
+from p2pfl.scenario.checks import figures
+from p2pfl.scenario.wording import figure_text
 from p2pfl.scenario.wording import baseline_curves
 from p2pfl.units import count_text
 
@@ -39,10 +42,10 @@ _SPRINGS = 499
 _BENT = {"arrows": True, "arrowstyle": "-", "connectionstyle": "arc3,rad=0.15"}
 _CIRCLES = ("ring", "exponential", "small-world", "full", "random")
 _BASELINES = {
-    "alone": (_FAINT, "--"),
-    "pooled": ("#19692f", "-."),
-    "FedAvg": ("#a8171c", ":"),
-    "FedProx": ("#a8171c", ":"),
+    "alone": ("alone_accuracy", _FAINT, "--"),
+    "pooled": ("pooled_accuracy", "#19692f", "-."),
+    "FedAvg": ("fedavg_accuracy", "#8a2bb8", ":"),
+    "FedProx": ("fedavg_accuracy", "#8a2bb8", ":"),
 }
 
 
@@ -92,11 +95,16 @@ def _accuracy(trace: Trace, columns: dict[str, Floats], axes: Axes) -> None:
             for q in (5, 95)
         )
         axes.fill_between(times, low, high, color=BLUE, alpha=0.25, lw=0, label="90 % of nodes")
-    axes.plot(times, columns["worst_tenth_accuracy"], color=ORANGE, lw=1.8, label="worst tenth")
-    axes.plot(times, columns["mean_accuracy"], color=_INK, lw=2.6, label="mean")
+    final = figures(trace)
+
+    def draw(name: str, key: str, curve: Floats, **style: Any) -> None:
+        axes.plot(times, curve, label=f"{name} {figure_text(key, final[key])}", **style)
+
+    draw("mean", "mean_accuracy", columns["mean_accuracy"], color=_INK, lw=2.6, zorder=2.1)
+    draw("worst tenth", "worst_tenth_accuracy", columns["worst_tenth_accuracy"], color=ORANGE, lw=1.8)
     for name, curve in baseline_curves(trace).items():
-        colour, style = _BASELINES[name]
-        axes.plot(times, curve, color=colour, ls=style, lw=1.3, label=f"{name} {curve[-1]:.2f}")
+        key, colour, style = _BASELINES[name]
+        draw(name, key, curve, color=colour, ls=style, lw=1.3, zorder=2.2)
     axes.set(ylim=(0, 1.02), ylabel="accuracy on the\ncommon test set")
     axes.legend(loc="lower right", edgecolor="none", fontsize=9)
 

@@ -212,7 +212,7 @@ def _checks(trace: Trace) -> list[Sequence[str]]:
 def _run_facts(result: dict[str, Any]) -> list[tuple[str, str]]:
     """Rows for the scalar values of the summary and for the outcomes of exchanges."""
     plain = {
-        key: round(value, 2) if isinstance(value, float) else value
+        "wall seconds" if key == "wall_s" else key: _fact_text(key, value)
         for key, value in result.items()
         if isinstance(value, str | int | float)
     }
@@ -221,7 +221,13 @@ def _run_facts(result: dict[str, Any]) -> list[tuple[str, str]]:
         f"exchanges {how}": f"{count:,} ({percent(count / total)})"
         for how, count in sorted(result["outcomes"].items(), key=lambda item: -item[1])
     }
-    return [(key.replace("_", " "), str(value)) for key, value in (plain | ended).items()]
+    return [(key.replace("_", " "), text) for key, text in (plain | ended).items()]
+
+
+def _fact_text(key: str, value: str | int | float) -> str:
+    if isinstance(value, str) or key == "seed":
+        return str(value)
+    return f"{round(value, 2):,}".removesuffix(".0")
 
 
 def _toml(values: dict[str, Any], scenario: Scenario) -> str:

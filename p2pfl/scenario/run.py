@@ -97,11 +97,12 @@ class Run:
                 self.notes.append(f"ended after {stage.now():.0f} s with {done}")
                 break
         await self._wait_for_starting(every_s)
-        if self._scenario.measure.alone:
-            self.announce("training each node alone, for comparison ...")
-        elif self._scenario.measure.pooled or self._scenario.measure.fedavg:
+        measure = self._scenario.measure
+        if measure.pooled or measure.fedavg:
             self.announce("training the baselines, for comparison ...")
-        asked = self._scenario.measure.samples
+        elif measure.alone:
+            self.announce("training each node alone, for comparison ...")
+        asked = measure.samples
         if max(samples, len(self.samples) - 1) < asked and wanted is None:
             self.notes.append(
                 f"{len(self.samples)} samples instead of {asked}: real nodes are sampled every "

@@ -145,7 +145,9 @@ export class Chart {
     const { lines, from, until, now } = this.shape;
     const time = at ?? now;
     this.slider.value = time;
-    const named = lines.filter(({ name }) => name);
+    // baselines are drawn below the swarm's lines, but named after them
+    const isBaseline = ({ kind }) => kind.startsWith("baseline");
+    const named = lines.filter(({ name }) => name).sort((a, b) => isBaseline(a) - isBaseline(b));
     const valueOf = ({ points, column }) => points.findLast(([x]) => x <= time)?.[column];
     const make = ({ name, kind }) => el("li", {}, el("i", { class: kind }), `${name} `, el("b"));
     setItems(this.key, named, ({ name }) => name, make, (item, line) => {
