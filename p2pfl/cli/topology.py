@@ -131,7 +131,7 @@ def resolve_rule(text: str) -> tuple[Rule, str]:
         ConfigError: neither a rule nor a file, or a mistake in it.
     """
     from p2pfl.core.topology import parse_rule
-    from p2pfl.core.topology_files import load_rule, read_rule
+    from p2pfl.topology_files import load_rule, read_rule
 
     if text.lower().endswith(ENDINGS):
         return load_rule(text), Path(text).stem
@@ -343,7 +343,7 @@ def _rule_row(name: str, nodes: int) -> dict[str, Any]:
 
 def _file_row(path: Path, nodes: int) -> dict[str, Any]:
     """Return the row of a topology file, with `error` set if the file is invalid."""
-    from p2pfl.core.topology_files import description, read_rule
+    from p2pfl.topology_files import description, read_rule
 
     row = {"file": path.name, "about": "", "error": None}
     try:

@@ -31,6 +31,7 @@ MOVED: Mapping[str, str] = {
         f"p2pfl.learning.torch_{name}": f"p2pfl.learning.pytorch.{name}"
         for name in ("data", "device", "loss", "optimizer", "private", "stack", "weights")
     },
+    "p2pfl.core.topology_files": "p2pfl.topology_files",
     "p2pfl.scenario.faulty_transport": "p2pfl.scenario.process_engine.faulty_transport",
     "p2pfl.scenario.guard": "p2pfl.scenario.process_engine.guard",
     "p2pfl.scenario.process_config": "p2pfl.scenario.process_engine.config",
@@ -65,7 +66,7 @@ MODULES: Mapping[str, Mapping[str, str]] = {
     "p2pfl.core.graph": {
         **_from("core.topology_analysis", "Shape adjacency exchange_contraction ids lambda2"),
         **_from("core.topology_analysis", "metropolis_hastings shape steps"),
-        **_from("core.topology_files", "description", read="read_rule", topology="load_rule"),
+        **_from("topology_files", "description", read="read_rule", topology="load_rule"),
     },
     "p2pfl.core.robust": {
         **_from("core.aggregation", can_judge="is_enough", smallest="models_needed"),

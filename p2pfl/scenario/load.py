@@ -19,7 +19,6 @@ from p2pfl import configuring
 from p2pfl.config import NodeConfig
 from p2pfl.configuring import from_mapping
 from p2pfl.core.topology import Rule, edges
-from p2pfl.core.topology_files import load_rule
 from p2pfl.errors import ConfigError
 from p2pfl.files import read_bounded
 from p2pfl.learning.task import check_code, find_task, task_file
@@ -27,6 +26,7 @@ from p2pfl.learning.user_code import user_errors
 from p2pfl.scenario.spec import Scenario
 from p2pfl.tables.reading import is_table
 from p2pfl.toml import files_by_name, parse_toml
+from p2pfl.topology_files import load_rule
 
 log = logging.getLogger(__name__)
 

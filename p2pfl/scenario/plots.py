@@ -20,13 +20,10 @@ from numpy.typing import NDArray
 
 from p2pfl.core.topology import Rule
 from p2pfl.core.topology_analysis import Shape, adjacency
-from p2pfl.scenario.checks import nodewise, passed
+from p2pfl.scenario.checks import figures, nodewise, passed
 from p2pfl.scenario.tables import series
 from p2pfl.scenario.trace import Floats, Trace
-from typing import Any
-from p2pfl.scenario.checks import figures
-from p2pfl.scenario.wording import figure_text
-from p2pfl.scenario.wording import baseline_curves
+from p2pfl.scenario.wording import baseline_curves, figure_text
 from p2pfl.units import count_text
 
 BLUE, ORANGE, RED = "#33669c", "#b8560f", "#cc3311"
@@ -101,7 +98,9 @@ def _accuracy(trace: Trace, columns: dict[str, Floats], axes: Axes) -> None:
         axes.plot(times, curve, label=f"{name} {figure_text(key, final[key])}", **style)
 
     draw("mean", "mean_accuracy", columns["mean_accuracy"], color=_INK, lw=2.6, zorder=2.1)
-    draw("worst tenth", "worst_tenth_accuracy", columns["worst_tenth_accuracy"], color=ORANGE, lw=1.8)
+    draw(
+        "worst tenth", "worst_tenth_accuracy", columns["worst_tenth_accuracy"], color=ORANGE, lw=1.8
+    )
     for name, curve in baseline_curves(trace).items():
         key, colour, style = _BASELINES[name]
         draw(name, key, curve, color=colour, ls=style, lw=1.3, zorder=2.2)

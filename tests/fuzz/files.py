@@ -24,8 +24,6 @@ from p2pfl.cli.node import load_config
 from p2pfl.core.events import Cycle, Evaluated, Notice, Started
 from p2pfl.core.parameters import Entry, Layout
 from p2pfl.core.topology import parse_rule
-from p2pfl.core.topology_files import description
-from p2pfl.core.topology_files import read_rule as read_topology
 from p2pfl.errors import ConfigError, StateError, TaskError
 from p2pfl.lan.addresses import parse
 from p2pfl.lan.storage.checkpoint_file import NEWEST, Checkpoints
@@ -41,6 +39,8 @@ from p2pfl.scenario.record import estimate, read_journals
 from p2pfl.scenario.replay import read as read_events
 from p2pfl.scenario.replay import read_manifest
 from p2pfl.scenario.spec import Scenario
+from p2pfl.topology_files import description
+from p2pfl.topology_files import read_rule as read_topology
 from tests.fuzz.feeding import Target, emptied, may_raise, scratch
 
 HERE = Path(__file__).parents[2]
