@@ -38,7 +38,7 @@ class TrainConfig(Frozen):
     drift_correction: bool = Field(
         True,
         description="learn from the exchanges how own data pull away from the swarm, and cancel "
-        "that in every step; costs a model of memory. Off with privacy or the "
+        "that in every step; costs a copy of the model in memory. Off with privacy or the "
         "byzantine fault model, and with `momentum = 0` unless it is set",
     )
     share_moments: bool = Field(
@@ -361,7 +361,7 @@ class PrivacyConfig(Frozen):
     directory: str | None = Field(
         None,
         min_length=1,
-        description="of the budgets and their evidence; by default `privacy` in the user's state "
+        description="of the budgets and their reports; by default `privacy` in the user's state "
         "directory, whatever `state_dir` is. It must outlive containers",
     )
 
