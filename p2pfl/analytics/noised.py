@@ -62,7 +62,7 @@ def release_once(
 
     No step may be taken meanwhile.
     """
-    path = budget.evidence.with_suffix(".statistics")
+    path = budget.report.with_suffix(".statistics")
     if (stored := _load(path)) is not None and stored.ledger == budget.id:
         return stored.noised
     config = mechanism.budget.config

@@ -1,9 +1,9 @@
-"""The privacy budget on disk, and the evidence of what was spent.
+"""The privacy budget on disk, and the report of what was spent.
 
 A budget belongs to the data, not to a swarm or a node, so all of a user's are in one directory:
 
     LABEL.ledger        checksum, then the accounts and hashes of the records; keep it secret
-    LABEL.txt, .json    the evidence, for people and programs; it says nothing about any record
+    LABEL.txt, .json    the report, for people and programs; it says nothing about any record
     LABEL.lock          held by the node that trains on these data
 """
 
@@ -37,7 +37,7 @@ from p2pfl.system import LockFile, sync_directory
 log = logging.getLogger(__name__)
 
 FORMAT = 2
-"""Of the ledger and the JSON evidence; those of p2pfl 0.2 do not state their format, which is 1."""
+"""Of the ledger and the JSON report; those of p2pfl 0.2 do not state their format, which is 1."""
 
 NOT_COVERED = (
     "test data; whatever chose, scaled or pretrained on the records (--shard too); draws from a "
@@ -54,7 +54,7 @@ class _Content:
     """What a ledger file holds.
 
     Attributes:
-        about: the label and the history, for the evidence.
+        about: the label and the history, for the report.
         prints: fingerprints of all records so far. They only catch a mistaken label or id, and
             never decide about a record's account.
     """
@@ -70,11 +70,11 @@ class BudgetFile:
     Args:
         config: has an epsilon.
         label: names the data.
-        swarm: for the evidence.
+        swarm: for the report.
 
     Attributes:
         budget: saves itself here.
-        evidence: the path of the text file.
+        report: the path of the text file.
         label: as given.
         id: tells this ledger from one that was begun anew under the same label.
 
@@ -85,7 +85,7 @@ class BudgetFile:
     def __init__(self, config: PrivacyConfig, label: str, swarm: str) -> None:
         self._path = self.path_of(config, label)
         folder = self._path.parent
-        self.evidence = self._path.with_suffix(".txt")
+        self.report = self._path.with_suffix(".txt")
         self._config = config
         self.label = label
         self._is_start = True
@@ -144,40 +144,40 @@ class BudgetFile:
             )
         lines.append(f"leaves without noise: {self._without_noise(_shown(self._layout_facts))}")
         lines.append(f"not covered: {self._not_covered()}")
-        lines.append(f"evidence: {self.evidence}")
+        lines.append(f"report: {self.report}")
         return [line for line in lines if line]
 
     def record_start(self, facts: Mapping[str, str], history: str) -> None:
-        """Add to `describe` and to the evidence what a node begins with.
+        """Add to `describe` and to the report what a node begins with.
 
         Args:
             facts: of the model's layout, which peers may ask for.
             history: why the guarantee may not hold for all that the weights have learnt; or empty.
 
         Raises:
-            StateError: the evidence cannot be written.
+            StateError: the report cannot be written.
         """
         self._layout_facts = facts
         self._history = history
         self._about["facts"] = sorted({*self._about.get("facts", ()), *facts})
         if history:
             self._about["has_earlier_weights"] = True
-        self._save_evidence()
+        self._save_report()
 
     def record_change(self, change: str) -> None:
-        """Add a change of protection to the evidence.
+        """Add a change of protection to the report.
 
         Raises:
             StateError: it cannot be written.
         """
         self._about["changes"] = [*self._about["changes"], f"{_now()} {change}"]
-        self._save_evidence()
+        self._save_report()
 
-    def _save_evidence(self) -> None:
+    def _save_report(self) -> None:
         try:
             self._save(self.budget.ledger)
         except OSError as error:
-            raise StateError(f"{self.evidence} cannot be written: {error.strerror}") from None
+            raise StateError(f"{self.report} cannot be written: {error.strerror}") from None
 
     def recognise(self, prints: Hashes, ids: Hashes | None) -> None:
         """Keep known records from a second budget under another label or other ids.
@@ -246,7 +246,7 @@ class BudgetFile:
         items = [NOT_COVERED]
         items += [f"records that are also in '{label}'" for label in self._about["overlaps"]]
         if self._about["changes"]:
-            items.append("what was sent under another protection, as the evidence lists it")
+            items.append("what was sent under another protection, as the report lists it")
         if self._about.get("has_earlier_weights"):
             items.append("steps that another budget, or none, paid for before a node was resumed")
         return "; ".join(items)
@@ -264,7 +264,7 @@ class BudgetFile:
                 "these are other records, name them with privacy.data"
             )
         close_on_fork(self._lock.file)
-        if self._path.exists() or self.evidence.exists():
+        if self._path.exists() or self.report.exists():
             return _read(self._path)
         about = {"data": self.label, "id": secrets.token_hex(8), "first_use": _now(), "swarms": []}
         return _Content(about, Ledger(), NO_HASHES)

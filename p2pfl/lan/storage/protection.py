@@ -187,7 +187,7 @@ def _protected(marks: set[str], budget: BudgetFile | None) -> Protected:
 def _of_start(config: DeviceConfig, access: Access, budget: BudgetFile | None) -> Protection:
     privacy = config.privacy
     if budget is not None:
-        located = {"data": budget.label, "directory": str(budget.evidence.parent)}
+        located = {"data": budget.label, "directory": str(budget.report.parent)}
         privacy = privacy.model_copy(update=located)
     kind: Literal["open", "key", "certificate"] = "open"
     options: tuple[str, ...] = ()
@@ -299,14 +299,14 @@ def _summary(protection: Protection) -> str:
 
 
 def _report(change: str, before: Protection, budget: BudgetFile | None, swarm: str) -> None:
-    """Record a change in the evidence of the budget so far, and of the one from now on."""
+    """Record a change in the report of the budget so far, and of the one from now on."""
     if budget is not None:
         budget.record_change(change)
     old = before.privacy
     if old is None or not old.is_on or old.data is None:
         return
     ledger = BudgetFile.path_of(old, old.data)
-    if ledger.exists() and not (budget and ledger.samefile(budget.evidence.with_suffix(".ledger"))):
+    if ledger.exists() and not (budget and ledger.samefile(budget.report.with_suffix(".ledger"))):
         with closing(BudgetFile(old, old.data, swarm)) as earlier:
             earlier.record_change(change)
 
