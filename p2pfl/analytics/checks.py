@@ -19,6 +19,7 @@ from p2pfl.tables.fitting import number_of
 from p2pfl.tables.schema import Record
 from p2pfl.tables.summary import CategorySummary, ColumnSummary, Group, NumberSummary
 from p2pfl.tables.table import level_key
+from p2pfl.units import list_text
 
 _ENOUGH_ROWS = 30
 _CONTINUOUS_GROUPS = 4
@@ -323,6 +324,4 @@ def _levels(levels: Iterable[str]) -> str:
 
 
 def _listed(names: Iterable[str]) -> str:
-    shown = [name[:48] for name in names]
-    rest = f" and {len(shown) - _LISTED} more" if len(shown) > _LISTED else ""
-    return ", ".join(shown[:_LISTED]) + rest
+    return list_text([name[:48] for name in names], _LISTED)

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from p2pfl.units import list_text
+
 LATEST = "latest"
 SHARED = "shared"
 BEST = "best"
@@ -142,6 +144,4 @@ def _is_proven_better(later: Provenance, shared: Provenance) -> bool:
 
 def contributors_text(provenance: Provenance, most: int = 5) -> str:
     """List the contributors by name, as in `anna, ben and 3 more`."""
-    names = sorted(provenance.contributors.values())
-    text = ", ".join(names[:most])
-    return f"{text} and {len(names) - most} more" if len(names) > most else text
+    return list_text(sorted(provenance.contributors.values()), most)

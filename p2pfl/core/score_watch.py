@@ -13,7 +13,7 @@ from collections.abc import Iterable
 
 from p2pfl.core.contributors import Change
 from p2pfl.core.provenance import Score
-from p2pfl.units import duration_text
+from p2pfl.units import duration_text, list_text
 
 FALL = "score-fell"
 CHANCE = "at-chance"
@@ -130,5 +130,4 @@ def _suspects(changes: Iterable[Change], good_at: float, bad_at: float, now: flo
         f"{duration_text(round(now - change.at))} ago"
         for change in sorted(latest.values(), key=lambda change: -change.at)
     ]
-    more = f" and {len(texts) - _NAMED} more" if len(texts) > _NAMED else ""
-    return f"just before, {', '.join(texts[:_NAMED])}{more}"
+    return f"just before, {list_text(texts, _NAMED)}"

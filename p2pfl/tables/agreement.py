@@ -22,6 +22,7 @@ from p2pfl.tables.schema import Count, Record
 from p2pfl.tables.spec import CategorySpec, ClassLabel, ColumnSpec, NumberSpec, Spec
 from p2pfl.tables.summary import CategorySummary, ColumnSummary, NumberSummary, Summary
 from p2pfl.tables.table import level_key, name_key
+from p2pfl.units import list_text
 
 GROWTH = 1.25
 _NEW_LEVELS_SHARE = 0.01
@@ -156,8 +157,7 @@ def _other_columns(own: Summary, names: Collection[str], left_out: Collection[st
 
 
 def _listed(names: list[str]) -> str:
-    shown = ", ".join(f"'{name[:40]}'" for name in names[:_SHOWN])
-    return shown if len(names) <= _SHOWN else f"{shown} and {len(names) - _SHOWN} more"
+    return list_text([f"'{name[:40]}'" for name in names], _SHOWN)
 
 
 def _has_grown(spec: Spec, fitted: Spec) -> bool:

@@ -8,6 +8,7 @@ import numpy as np
 
 from p2pfl.tables.table import Categories, Column, Numbers, Table
 from p2pfl.text import printable
+from p2pfl.units import list_text
 
 _LISTED = 15
 
@@ -33,8 +34,7 @@ def describe(table: Table) -> list[str]:
 
 def listed(texts: Sequence[str]) -> str:
     """Join texts with commas; of many, only the first ones."""
-    more = f" and {len(texts) - _LISTED:,} more" if len(texts) > _LISTED else ""
-    return ", ".join(text[:120] for text in texts[:_LISTED]) + more
+    return list_text([text[:120] for text in texts], _LISTED)
 
 
 def _label(label: Numbers | Categories) -> str:

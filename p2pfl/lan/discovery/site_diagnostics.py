@@ -18,6 +18,7 @@ from p2pfl.lan.transport.forward_proxy import ForwardProxy
 from p2pfl.lan.transport.status_request import StatusReply, request_statuses
 from p2pfl.node.member_status import HOST, OUTBOUND_ONLY
 from p2pfl.node.peering import GIVEN_AS_PEER
+from p2pfl.units import list_text
 
 Check: TypeAlias = tuple[str, dict[str, Any]]
 
@@ -73,8 +74,7 @@ def member_checks(ours: StatusReply, nearby: Sequence[str | None]) -> Iterator[C
             check = "calls out" if reach == HOST else "callers" if reach == OUTBOUND_ONLY else "far"
             groups.setdefault(check, []).append(name)
     for check, names in groups.items():
-        more = f" and {len(names) - _NAMES_SHOWN} more" if len(names) > _NAMES_SHOWN else ""
-        yield check, {"who": ", ".join(names[:_NAMES_SHOWN]) + more}
+        yield check, {"who": list_text(names, _NAMES_SHOWN)}
 
 
 def silent_peers(ours: StatusReply | None) -> list[str]:
