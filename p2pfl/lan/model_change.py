@@ -15,9 +15,8 @@ from typing import Any, Protocol
 from p2pfl.core.provenance import HISTORY, SHARED, UNKNOWN, Provenance
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage import provenance_text
-from p2pfl.lan.storage.atomic_write import atomic_write
-from p2pfl.lan.storage.checkpoint_file import KEPT_AS, MODELS, CheckpointFile, Checkpoints, newest
-from p2pfl.lan.storage.kept_models import choose_model, model_id
+from p2pfl.lan.storage.checkpoint_file import CheckpointFile, Checkpoints, newest
+from p2pfl.lan.storage.kept_models import choose_model, keep_copy, model_path
 from p2pfl.lan.worker import background
 from p2pfl.node import Node
 from p2pfl.ports import Checkpoint, Learner
@@ -70,7 +69,8 @@ def convert_checkpoint(
     before = provenance_text.decode(found.about)
     provenance = _converted(before) if saved.age > 0 else UNKNOWN
     try:
-        _keep(found, before)
+        old = replace(found.saved, peers={}, provenance=before)
+        keep_copy(path, found, old, SHARED if before.is_shared else HISTORY)
         if saved.age > 0 and not before.is_shared:
             _convert_shared(path, checkpoints, learner, follower)
         checkpoints.save(replace(saved, peers=found.saved.peers, provenance=provenance))
@@ -87,19 +87,10 @@ def _convert_shared(
         return  # there is none, or it is damaged
     if (saved := follower.convert(shared, learner)) is not None:
         provenance = _converted(shared.saved.provenance)
-        file = path / MODELS / f"{model_id(provenance)}.safetensors"
+        file = model_path(path, provenance)
         checkpoints.save_as(file, replace(saved, provenance=provenance), SHARED)
 
 
 def _converted(provenance: Provenance) -> Provenance:
     """A moment later, since the time is part of a kept model's id."""
     return replace(provenance, at=provenance.at + 1e-3, score=None)
-
-
-def _keep(found: CheckpointFile, provenance: Provenance) -> None:
-    """Add a checkpoint to the kept models."""
-    model = replace(found.saved, peers={}, provenance=provenance)
-    folder = found.path.with_name(MODELS)
-    folder.mkdir(mode=0o700, exist_ok=True)
-    with atomic_write(folder / f"{model_id(provenance)}.safetensors", private=True) as file:
-        found.write_as(file, model, {KEPT_AS: SHARED if provenance.is_shared else HISTORY})

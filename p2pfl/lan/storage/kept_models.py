@@ -22,7 +22,7 @@ from threading import Lock
 from p2pfl.core.provenance import BEST, LATEST, SHARED, Provenance, default_choice, supersedes
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage import provenance_text
-from p2pfl.lan.storage.atomic_write import TEMPORARY
+from p2pfl.lan.storage.atomic_write import TEMPORARY, atomic_write
 from p2pfl.lan.storage.checkpoint_file import (
     CHOSEN_AS,
     KEPT_AS,
@@ -194,6 +194,22 @@ def model_id(provenance: Provenance) -> str:
     return blake2b(f"{provenance.at!r} {provenance.age}".encode(), digest_size=3).hexdigest()
 
 
+def model_path(state_dir: Path, provenance: Provenance) -> Path:
+    """The file of a kept model."""
+    return state_dir / MODELS / f"{model_id(provenance)}.safetensors"
+
+
+def keep_copy(state_dir: Path, found: CheckpointFile, model: Checkpoint, reason: str) -> None:
+    """Add a model to the kept ones, with the layout and metadata of the file that it is from.
+
+    Raises:
+        OSError: it could not be written.
+    """
+    (state_dir / MODELS).mkdir(mode=0o700, exist_ok=True)
+    with atomic_write(model_path(state_dir, model.provenance), private=True) as file:
+        found.write_as(file, model, {KEPT_AS: reason})
+
+
 class KeptModels:
     """The `ModelStore` of a real node.
 
@@ -279,8 +295,7 @@ class KeptModels:
             folder.mkdir(mode=0o700, exist_ok=True)
             if reason != SHARED and shutil.disk_usage(folder).free < _FREE_MODELS * nbytes:
                 raise OSError(errno.ENOSPC, "the rest of the disk is left to checkpoints")
-            path = folder / f"{model_id(model.provenance)}.safetensors"
-            self._checkpoints.save_as(path, model, reason)
+            self._checkpoints.save_as(model_path(self._directory, model.provenance), model, reason)
             for surplus in _surplus(list_models(self._directory), budget, self.now()):
                 surplus.path.unlink(missing_ok=True)
 

@@ -17,8 +17,6 @@ from p2pfl.core.provenance import HISTORY
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage.atomic_write import atomic_write
 from p2pfl.lan.storage.checkpoint_file import (
-    KEPT_AS,
-    MODELS,
     NEWEST,
     PREVIOUS,
     CheckpointFile,
@@ -28,6 +26,7 @@ from p2pfl.lan.storage.identity import is_in_use
 from p2pfl.lan.storage.kept_models import (
     choose_model,
     is_picked_privately,
+    keep_copy,
     list_models,
     model_id,
 )
@@ -80,9 +79,7 @@ def _replace_checkpoint(state_dir: Path, chosen: CheckpointFile) -> str | None:
         if newest(state_dir, training=False) is not None:
             latest = choose_model(state_dir, "latest")
             kept_id = model_id(latest.saved.provenance)
-            (state_dir / MODELS).mkdir(mode=0o700, exist_ok=True)
-            with atomic_write(state_dir / MODELS / f"{kept_id}.safetensors", private=True) as file:
-                latest.write_as(file, latest.saved, {KEPT_AS: HISTORY})
+            keep_copy(state_dir, latest, latest.saved, HISTORY)
             own = latest.saved
             saved = replace(saved, own_steps=own.own_steps, cycles=own.cycles, peers=own.peers)
     with atomic_write(state_dir / NEWEST, keep=state_dir / PREVIOUS, private=True) as file:
