@@ -21,7 +21,6 @@ from p2pfl.text import printable
 log = logging.getLogger(__name__)
 
 EXTENSION = "settings"
-_NONE = Settings()
 
 
 @dataclass(slots=True)
@@ -90,7 +89,7 @@ class PeerSettings:
         return [self._sentence(self._peers[one]) for one in differing[:1]]
 
     def _ours(self) -> Settings:
-        settings: Settings = getattr(self._learner, "settings", _NONE)
+        settings = self._learner.settings
         return settings if self._learner.budget is None else settings.without_data
 
     def _verdict(self, node: str) -> Verdict:
