@@ -129,6 +129,7 @@ class DashboardState:
         self._merges: deque[tuple[float, Exchanged]] = deque(maxlen=MERGES)
         self._timeline: deque[dict[str, Any]] = deque(maxlen=TIMELINE)
         self._incarnations: dict[str, int] = {}
+        self._names: dict[str, str] = {}
         self._exchanged_at: dict[str, float] = {}
         self._refused: dict[tuple[str, str], float] = {}
         self._readings: deque[tuple[float, ...]] = deque([(clock(), 0, 0, 0)])
@@ -192,7 +193,7 @@ class DashboardState:
             reason = event.reason
             if before is None and not reason.startswith(VIA):
                 reason = wording.FIRST_CONTACT
-            self._add_entry(kind, event.peer, wording.describe_change(reason))
+            self._add_entry(kind, event.peer, wording.describe_change(reason, self._names))
 
     def _add_entry(self, kind: str, node: str | None, detail: str) -> None:
         entry = {"at": round(self._wall(), 3), "kind": kind, "node": node, "detail": detail}
@@ -225,11 +226,14 @@ class DashboardState:
 
     async def run(self) -> None:
         """Poll the node's status until cancelled."""
+        before_s = 0.0
         while True:
             began = self._clock()
             self._update(self.status())
             took_s = self._clock() - began
-            await asyncio.sleep(max(_POLL_S, _POLL_FACTOR * took_s))
+            # one slow poll was only interrupted, as on a busy device
+            await asyncio.sleep(max(_POLL_S, _POLL_FACTOR * min(took_s, before_s)))
+            before_s = took_s
 
     def _build_view(self) -> tuple[bytes, dict[int, tuple[bytes, int]]]:
         """Return the view's JSON without curves, and an empty cache of responses by `since`."""
@@ -263,6 +267,7 @@ class DashboardState:
             readings.popleft()
         now, reported = self._wall(), reports(status)
         members = listed(status, reported)
+        self._names = {member["node"]: member["name"] for member in members if member["name"]}
         for member in members:
             # membership emits no event at first contact with a member known from rumours
             if member["is_met"] and member["node"] not in self._incarnations:

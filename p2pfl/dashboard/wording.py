@@ -12,6 +12,7 @@ from p2pfl.core.events import ACCEPTED, REFUSED, REJECTED, Exchanged, MemberChan
 from p2pfl.core.messages import Reason, Status
 from p2pfl.core.reachability import UNVOUCHED, VIA
 from p2pfl.dashboard.view import number
+from p2pfl.text import printable
 
 _OUTCOMES: Mapping[tuple[str, str], str] = {
     (Outcome.SWAP, "initiator"): "model stored for robust aggregation",
@@ -75,6 +76,13 @@ _MEMBERS: Mapping[str, str] = {
     "never answered": "it was only heard of, and does not answer",
 }
 
+_REPORTS: Mapping[str, str] = {
+    VIA: "hears from it",
+    "suspected by ": "suspects it",
+    "dead to ": "says that it is dead",
+}
+"""By the beginning of a reason that ends in the id of the member that reported the change."""
+
 FIRST_CONTACT = "met"
 _DIRECT = (FIRST_CONTACT, "heard", "restarted")
 """Reasons that stem from direct contact; all others stem from rumours or timeouts."""
@@ -121,13 +129,12 @@ def describe_exchange(event: Exchanged) -> str:
     return event.outcome
 
 
-def describe_change(reason: str) -> str:
-    """Describe the reason for a membership change, with shortened ids."""
-    if reason.startswith(VIA):
-        return f"{reason.removeprefix(VIA)[:8]} hears from it"
-    for begins, ends in (("suspected by ", "suspects it"), ("dead to ", "says that it is dead")):
+def describe_change(reason: str, names: Mapping[str, str] | None = None) -> str:
+    """Describe the reason for a membership change; a node without a name gets a shortened id."""
+    for begins, ends in _REPORTS.items():
         if reason.startswith(begins):
-            return f"{reason.removeprefix(begins)[:8]} {ends}"
+            node = reason.removeprefix(begins)
+            return f"{printable((names or {}).get(node, node[:8]))} {ends}"
     return _MEMBERS.get(reason, reason)
 
 
