@@ -21,6 +21,7 @@ from p2pfl.lan.storage.state_files import request_export
 from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.scenario.observe import journal_entries
 from tests.lan.credentials.test_revocations import LIAR, caught
+from tests.lan.transport.test_http import come_true
 
 HERE: dict[str, Any] = {"task": "digits-numpy", "bind": "127.0.0.1", "mdns": False}
 
@@ -70,8 +71,7 @@ async def test_a_task_file_may_register_a_rule_and_be_started_twice(tmp_path, re
 async def test_an_exception_in_the_block_stops_the_node_and_propagates(tmp_path: Path) -> None:
     with pytest.raises(ZeroDivisionError):
         async with p2pfl.start_node(**HERE, state_dir=str(tmp_path)) as node:
-            while not node.status()["cycles"]:  # noqa: ASYNC110 (a node has no event for it)
-                await asyncio.sleep(0.01)
+            await come_true(lambda: node.status()["cycles"])
             raise ZeroDivisionError
     assert (tmp_path / "checkpoint.safetensors").exists()
     async with p2pfl.start_node(**HERE, state_dir=str(tmp_path)) as again:

@@ -22,6 +22,7 @@ from p2pfl.scenario.load import load
 from p2pfl.scenario.observe import journal_entries
 from p2pfl.scenario.stage_sim import simulate
 from p2pfl.testing import Swarm
+from tests.lan.transport.test_http import come_true
 from tests.node.swarm import virtual
 from tests.test_loop import X_TEST, Y_TEST, Loop, X, Y, join  # noqa: F401 (a fixture)
 
@@ -129,8 +130,7 @@ async def test_a_private_node_reveals_no_loss_accuracy_or_count(tmp_path):
         p2pfl.start_node(task="digits-linear", epsilon=3, privacy=plan, **options) as node,
         aiohttp.ClientSession(f"http://{node.address}") as session,
     ):
-        while node.status()["state"] != "spent":  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
+        await come_true(lambda: node.status()["state"] == "spent")
         status, view, metrics = [
             await (await session.get(path)).text()
             for path in ("/v1/status", "/v1/view", "/metrics")

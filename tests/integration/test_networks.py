@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import shutil
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -210,11 +211,22 @@ async def test_lossy_links_of_1_10_and_100_mbit_get_their_codecs_over_tls(
         def has_learnt(node: NodeProcess) -> bool:
             return any(float(one) > 0.7 for one in re.findall(r"accuracy ([\d.]+)", node.output))
 
-        async with asyncio.timeout(HEALING_S):
-            while not all(map(has_learnt, swarm)):  # noqa: ASYNC110
-                await asyncio.sleep(0.5)
+        def received(node: NodeProcess) -> list[int]:
+            return [one.bytes_in for one in node.events(Exchanged) if one.outcome == "flow"]
+
+        def missing() -> str:
+            if not all(map(has_learnt, swarm)):
+                return "a node has not learnt"
+            fast, slow = received(swarm[0]), received(swarm[2])
+            tenth_bytes = 4 * 76_810 / 10
+            if len(slow) < 10 or median(slow) >= tenth_bytes:
+                return f"the slow line does not get small parts: {slow}"
+            if max(fast, default=0) <= tenth_bytes:
+                return f"the fast line gets only small parts: {fast}"
+            return ""
+
+        deadline = time.monotonic() + HEALING_S
+        while problem := missing():
+            assert time.monotonic() < deadline, problem
+            await asyncio.sleep(0.5)
         assert [await node.stop() for node in swarm] == [0, 0, 0]
-        flows = [[e for e in node.events(Exchanged) if e.outcome == "flow"] for node in swarm]
-        whole_bytes = 4 * 76_810
-        assert median(flow.bytes_in for flow in flows[2]) < whole_bytes / 10
-        assert max(flow.bytes_in for flow in flows[0]) > whole_bytes / 10

@@ -1,10 +1,13 @@
-"""A scenario with real nodes: faults take effect, and the simulator predicts the result."""
+"""A scenario with real nodes: faults take effect, and the simulator predicts the result.
+
+The run and its progress are measured in cycles, so a slow machine only takes longer.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import json
-from itertools import pairwise
+import time
 from pathlib import Path
 from typing import Any
 
@@ -28,8 +31,9 @@ SCENARIO = Scenario.model_validate(
         "nodes": 4,
         "task": {"name": "digits-numpy", "partition": "iid"},
         "topology": "full",
-        "duration": {"seconds": 12.0},
-        "node": {"checkpoint_every_s": 0.5},
+        "duration": {"cycles": 100},  # of 0.1 s at least, so all events happen
+        # every cycle has `steps_max` steps, however long they take
+        "node": {"checkpoint_every_s": 0.5, "train": {"cycle_target_s": 1.0}},
         "measure": {"samples": 1000},
         # last, because a restart takes as long as the machine needs; the run waits for it
         "churn": {
@@ -63,13 +67,24 @@ def never_falls(values: Floats) -> bool:
 @pytest.mark.slow
 def test_faults_reach_real_nodes_and_appear_in_the_trace(tmp_path: Path) -> None:
     shown: list[Progress] = []
-    trace = asyncio.run(run_processes(SCENARIO, tmp_path, shown.append))
+    seconds: dict[str, float] = {}
+    zeros: list[float] = []
+
+    def show(progress: Progress) -> None:
+        shown.append(progress)
+        if progress.has_begun:
+            seconds[progress.message] = progress.seconds
+            zeros.append(time.time() - progress.seconds)
+
+    trace = asyncio.run(run_processes(SCENARIO, tmp_path, show))
+    zero = min(zeros)
 
     def between(begin: float, end: float) -> Any:
         return (trace.times > begin) & (trace.times < end)
 
     # presence
-    away, asleep = between(8.1, 9.0), between(5.1, 6.9)
+    away = between(seconds["n2, n4 killed"], seconds["n2 started"] + 0.5)
+    asleep = between(seconds["n3 frozen"], 7.0)
     assert away.any()
     assert asleep.any()
     assert (trace.presence[away][:, [1, 3]] == DOWN).all()
@@ -81,10 +96,12 @@ def test_faults_reach_real_nodes_and_appear_in_the_trace(tmp_path: Path) -> None
     assert never_falls(trace.cycles)
     assert never_falls(trace.sent)
     assert (trace.cycles[0] <= 2).all(), "counted from time zero"
-    assert trace.cycles[-1][0] > trace.cycles[-1][2] > 0
+    assert (trace.cycles[-1] > 0).all()
+    frozen = zero + seconds["n3 frozen"], zero + 7.0
+    assert cycles_between(tmp_path / "n3", *frozen) <= 1 < cycles_between(tmp_path / "n1", *frozen)
     assert trace.outcomes["flow"] > 20
     assert trace.staleness.sum() > 20
-    assert trace.stalls[2] < 1.9, "a pause that was done to it is no stall"
+    assert trace.stalls[2] < trace.stalls[0] + 1.5, "a pause that was done to it is no stall"
     assert np.isfinite(trace.distance[-1])
     assert sorted(trace.links) == [(0, 1), (0, 2), (0, 3), (1, 2), (1, 3), (2, 3)]
     assert [(mark.at, mark.kind, mark.nodes) for mark in trace.marks] == [
@@ -107,29 +124,45 @@ def test_faults_reach_real_nodes_and_appear_in_the_trace(tmp_path: Path) -> None
     assert any(one.startswith("n4 began with an empty model") for one in output), output
     assert shown[-1].page.startswith("http://127.0.0.1:")
     assert shown[-1].done > 0.95
-    nothing_crossed_while_they_were_apart(tmp_path)
+    cut, healed = (zero + at for text, at in seconds.items() if "n1, n2 | n3, n4" in text)
+    nothing_crossed_while_they_were_apart(tmp_path, cut, zero + APART[1], healed)
     as_simulated(trace, simulate(SCENARIO))
 
 
-def nothing_crossed_while_they_were_apart(folder: Path) -> None:
+def cycles_between(state_dir: Path, begin: float, end: float) -> int:
+    return sum(begin < row["wall"] < end for row in read(state_dir / JOURNAL, "cycle"))
+
+
+def nothing_crossed_while_they_were_apart(
+    folder: Path, cut: float, due: float, healed: float
+) -> None:
+    """The partition was in force from `cut` until it was `due` to end, and gone when `healed`."""
     names = {identity(folder / name): name for name in (*SCENARIO.names, "n4.lost-1")}
     across, within = [], []
     for name in names.values():
         for row in read(folder / name / JOURNAL, "exchanged"):
-            if row["role"] == "responder" and row["outcome"] == "flow" and row["peer"] in names:
+            if row["outcome"] == "flow" and row["peer"] in names:
                 is_same = (names[row["peer"]] < "n3") == (name < "n3")
-                (within if is_same else across).append(row["wall"])
-    gap, begin = max((later - earlier, earlier) for earlier, later in pairwise(sorted(across)))
-    lasted = APART[1] - APART[0]
-    assert lasted - 0.5 < gap < lasted + 2.0
-    assert sum(begin < at < begin + gap for at in within) > 10, "mixing stopped within the sides"
+                (within if is_same else across).append(row)
+
+    def answered_while_apart(flows: list[Any]) -> int:
+        return sum(row["role"] == "responder" and cut < row["wall"] < due for row in flows)
+
+    under_way = SCENARIO.nodes * SCENARIO.node.gossip.max_in_flight
+    assert answered_while_apart(across) <= under_way
+    asked = [row for row in across if row["role"] == "initiator" and row["wall"] < due]
+    assert all(row["wall"] - row["seconds"] < cut + 0.5 for row in asked)
+    cycles = cycles_between(folder / "n1", cut, due)
+    assert answered_while_apart(within) > cycles / 3, "mixing stopped within the sides"
+    joined = min(row["wall"] for row in across if row["wall"] > due)
+    assert cycles_between(folder / "n1", healed, joined) <= 20
 
 
 def as_simulated(real: Trace, virtual: Trace) -> None:
     """At equal cycles both learn as much, and an exchange costs as many bytes."""
     done = [np.nanmean(trace.cycles, axis=1) for trace in (real, virtual)]
     both = min(done[0][-1], done[1][-1])
-    assert both > 30, "even a busy machine does a third of the cycles"
+    assert both >= 100
     late = [(cycles <= both) & (cycles >= 0.8 * both) for cycles in done]
     # without n4, which may still show its empty model; the caller checks that it catches up
     found = [

@@ -57,6 +57,20 @@ async def test_a_link_that_slows_tenfold_gets_a_tenth_within_ten_exchanges_and_r
     assert node.state.times.of(other.id).choice[:2] == ("float32", 1)
 
 
+@virtual(latency_s=0.002, loss_probability=0.01)
+async def test_lines_of_1_10_and_100_mbit_get_their_sizes_within_five_seconds(swarm):
+    models = [normal(76_810, seed) for seed in range(3)]
+    nodes = swarm.start_all_averaging(models, train=FAST)
+    for node, megabits in zip(nodes, (100, 10, 1), strict=True):
+        limit(node, megabits * 125e3)
+    await asyncio.sleep(5)
+    fast, _, slow = (
+        [one.bytes_in for one in memory.of(Exchanged) if one.outcome == "flow"]
+        for memory in swarm.memories.values()
+    )
+    assert np.median(slow) < models[0].nbytes / 10 < max(fast)
+
+
 @pytest.mark.parametrize("slow_from_s", [0, 1])
 @virtual(latency_s=0.002)
 async def test_many_fast_peers_do_not_congest_one_slow_line(swarm, slow_from_s):
