@@ -248,8 +248,9 @@ def test_a_file_in_place_of_the_directory_or_a_link_in_place_of_the_lock_harms_n
 
 
 def test_a_directory_without_permission_is_one_clear_sentence(tmp_path: Path) -> None:
-    place = tmp_path / "locked"
-    place.mkdir(mode=0o555)
+    locked = tmp_path / "locked"
+    locked.mkdir(mode=0o555)
+    place = locked / "state"  # a node would mend the permissions of its own directory
     user = os.geteuid()
     os.seteuid(user or 65534)  # root may do everything
     try:
@@ -257,7 +258,7 @@ def test_a_directory_without_permission_is_one_clear_sentence(tmp_path: Path) ->
             opened(place)
     finally:
         os.seteuid(user)
-    assert list(place.iterdir()) == []
+    assert list(locked.iterdir()) == []
 
 
 def test_a_directory_that_cannot_grow_keeps_its_incarnation(tmp_path: Path) -> None:
