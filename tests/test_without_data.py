@@ -78,6 +78,20 @@ async def test_it_carries_a_tables_model_to_a_new_spec_for_a_laptop_that_comes_l
     export(tmp_path / "host", tmp_path / "model.npz")
 
 
+async def test_a_second_host_follows_the_spec_of_a_site_that_it_has_only_heard_of(tmp_path):
+    east = write(tmp_path / "east.csv", patients(200, 0, ["east"]))
+    west = write(tmp_path / "west.csv", patients(200, 1, ["west"]))
+    table = {"label": "state", "ignore": "cost"}
+    async with host(tmp_path) as relay:
+        async with site(tmp_path, east, "east", peers=relay.address, **table) as first:
+            await come_true(lambda: has_mixed(relay, first) and not relay.node.layout.is_opaque)
+        async with host(tmp_path / "second", join=invitation(tmp_path, "host")) as second:
+            await come_true(lambda: second.node.state.age)
+            async with site(tmp_path, west, "west", peers=relay.address, **table) as later:
+                await come_true(lambda: has_mixed(relay, second, later))
+            assert second.node.layout.digest != first.node.layout.digest
+
+
 async def test_the_options_of_a_site_are_ignored_or_refused(tmp_path, caplog):
     with pytest.raises(ConfigError, match="would never stop it; use --minutes"):
         async with host(tmp_path, cycles=5):
