@@ -181,8 +181,14 @@ def test_every_body_has_a_strategy_here():
 @pytest.mark.parametrize("kind", BODIES)
 @settings(max_examples=60)
 @given(data=st.data())
-def test_every_packet_round_trips(kind, data):
-    packet = data.draw(packets(BODIES[kind]))
+def test_every_body_round_trips(kind, data):
+    packet = replace(PLAIN, body=data.draw(BODIES[kind]))
+    assert same(wire.decode(wire.encode(packet)), packet)
+
+
+@settings(max_examples=150)
+@given(packets(st.one_of(*BODIES.values())))
+def test_every_packet_round_trips(packet):
     assert same(wire.decode(wire.encode(packet)), packet)
     assert len(wire.header(packet)) < 65_536
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import re
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -32,9 +33,10 @@ def texts(path: Path) -> Iterator[str]:
             yield "".join(map(str, parts))
 
 
-LITERALS = [
-    " ".join(text.split()) for path in (ROOT / "p2pfl").rglob("*.py") for text in texts(path)
-]
+@cache
+def literals() -> list[str]:
+    paths = (ROOT / "p2pfl").rglob("*.py")
+    return [" ".join(text.split()) for path in paths for text in texts(path)]
 
 
 def is_in_source(quoted: str) -> bool:
@@ -44,10 +46,10 @@ def is_in_source(quoted: str) -> bool:
     """
     pieces = [re.escape(piece.strip()) for piece in quoted.split("...") if piece.strip()]
     pattern = re.compile(".*".join(pieces), re.S)
-    if any(pattern.search(text) for text in LITERALS):
+    if any(pattern.search(text) for text in literals()):
         return True
     head, colon, tail = quoted.rpartition(": ")
-    return bool(colon) and is_in_source(head) and any(tail == text for text in LITERALS)
+    return bool(colon) and is_in_source(head) and any(tail == text for text in literals())
 
 
 def quoted(part: str) -> list[str]:

@@ -76,7 +76,7 @@ class Quadratic(Learner):
         if self.broken:
             raise LearnerError("loss is nan")
         z = weights.copy()
-        for _ in range(steps):
+        for _ in range(steps if self.learning_rate else 0):
             z -= self.learning_rate * (z - self.target)
             if drift is not None:
                 z -= self.learning_rate * drift

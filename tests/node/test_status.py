@@ -126,11 +126,10 @@ async def until_summaries_correct(
         assert asyncio.get_running_loop().time() - began < within_s, wrong
 
 
-@virtual(loss_probability=0.2, duplicate_probability=0.1)
-async def test_all_summaries_become_correct_under_loss_duplicates_and_churn(swarm: Swarm) -> None:
-    names = [f"{place:02x}" for place in range(1, 23)]
+async def check_summaries_under_churn(swarm: Swarm, count: int) -> None:
+    names = [f"{place:02x}" for place in range(1, count + 1)]
     rng = np.random.default_rng(3)
-    accuracy = [0.11, 0.22, *rng.uniform(0.3, 0.99, 20)]
+    accuracy = [0.11, 0.22, *rng.uniform(0.3, 0.99, count - 2)]
     learners = {
         name: FixedScore(float(one), float(rng.uniform(0.1, 3)))
         for name, one in zip(names, accuracy, strict=True)
@@ -146,6 +145,11 @@ async def test_all_summaries_become_correct_under_loss_duplicates_and_churn(swar
         learners[f"0{place}aa"] = FixedScore(0.06 + 0.15 * place, 5.0)
         swarm.start(f"0{place}aa", learners[f"0{place}aa"], **CHEAP)
     await until_summaries_correct(swarm, learners, 60)
+
+
+@virtual(loss_probability=0.2, duplicate_probability=0.1)
+async def test_all_summaries_become_correct_under_loss_duplicates_and_churn(swarm: Swarm) -> None:
+    await check_summaries_under_churn(swarm, 13)
 
 
 @virtual

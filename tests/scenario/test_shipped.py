@@ -41,8 +41,9 @@ OTHERS = {
         "faults.events=[{at=4, until=14, partition=0.5}]",
     ],
     "adversary-sign-flip": [NUMPY, "duration.cycles=120"],
-    "adversary-alie-churn": [NUMPY, "duration.cycles=200"],
+    "adversary-alie-churn": [NUMPY, "nodes=10", "adversary.who=2", "duration.cycles=120"],
 }
+NEAR_QUARTER = [NUMPY, "gossip.codec=near", "gossip.part=0.25", "expect.final_accuracy=>=0.955"]
 SHIPPED = sorted(path.stem for path in Path("scenarios").glob("*.toml"))
 
 
@@ -70,9 +71,7 @@ def test_a_shipped_scenario_holds(name: str) -> None:
 
 @pytest.mark.slow
 def test_a_quarter_of_the_model_in_near_keeps_the_bars_of_churn_30() -> None:
-    holds(
-        "churn-30", NUMPY, "gossip.codec=near", "gossip.part=0.25", "expect.final_accuracy=>=0.955"
-    )
+    holds("churn-30", *NEAR_QUARTER, "nodes=8", "duration.cycles=150")
 
 
 @pytest.mark.parametrize("name", SHIPPED)

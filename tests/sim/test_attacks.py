@@ -86,6 +86,8 @@ def scenario(attack: str, seconds: float = 8.0, **values: Any) -> Scenario:
         "duration": {"seconds": seconds},
         "measure": {"samples": 16},
         "adversary": adversary,
+        # half the usual pace, which costs half
+        "node": {"train": {"cycle_min_s": 0.2}, **values.pop("node", {})},
     }
     return Scenario.model_validate(whole | values)
 

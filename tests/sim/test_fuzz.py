@@ -20,7 +20,9 @@ from tests.sim.swarm_fuzz import (
     scenario_of,
 )
 
-SEEDS, CHUNK, REPLAYED = 24, 4, 12
+SEEDS = 8
+"""`make test-extended` goes on from here."""
+REPLAYED = 12
 REGRESSIONS = Path(__file__).with_name("regressions.txt")
 
 
@@ -47,16 +49,15 @@ def _checked_run(seed: int) -> Result:
     return result
 
 
-@pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
-def test_invariants_hold_under_random_faults(first: int) -> None:
-    for seed in range(first, first + CHUNK):
-        if seed in OPEN:
-            continue
-        result = _checked_run(seed)
-        if seed % REPLAYED == 0:
-            assert _checked_run(seed).event_hash == result.event_hash, (
-                f"seed {seed} is not deterministic"
-            )
+def check_seed(seed: int) -> None:
+    result = _checked_run(seed)
+    if seed % REPLAYED == 0:
+        assert _checked_run(seed).event_hash == result.event_hash, "it is not deterministic"
+
+
+@pytest.mark.parametrize("seed", sorted(set(range(SEEDS)) - OPEN))
+def test_invariants_hold_under_random_faults(seed: int) -> None:
+    check_seed(seed)
 
 
 @pytest.mark.parametrize(

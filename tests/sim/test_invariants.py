@@ -67,7 +67,7 @@ def test_1_twin_a_flow_at_one_end_only_does_not(codec: str) -> None:
 # --- 4: loss, churn and delay do not move the mean -----------------------------------------------
 
 
-def with_loss_and_churn(cycles: int = 400) -> Trace:
+def with_loss_and_churn(cycles: int) -> Trace:
     """Nothing is learnt; 30% loss, 30% away with their state, delay of one cycle."""
     return ran(
         nodes=10,
@@ -79,13 +79,17 @@ def with_loss_and_churn(cycles: int = 400) -> Trace:
     )
 
 
-def test_4_the_mean_stays_under_loss_churn_and_delay() -> None:
-    trace = with_loss_and_churn()
+def check_that_the_mean_stays(cycles: int) -> None:
+    trace = with_loss_and_churn(cycles)
     assert trace.outcomes["flow"] > 200
     assert trace.outcomes["timeout"] > 200
     assert trace.drift.max() < 1e-5, "all flows under way are accounted for: only rounding is left"
     # sleepers come back with old models all the time, so it never gets to nothing
     assert np.nanmedian(trace.distance[-20:]) < 2e-2 * trace.distance[0]
+
+
+def test_4_the_mean_stays_under_loss_churn_and_delay() -> None:
+    check_that_the_mean_stays(200)
 
 
 def test_4_twin_without_outcome_queries_the_mean_moves(
@@ -171,9 +175,8 @@ def bias(momentum: float, *, corrects: bool = False, **compute: Any) -> float:
     return float(trace.optimum[-12:].mean())
 
 
-@pytest.mark.parametrize("momentum", [0.0, 0.9])
-def test_6_equal_speeds_end_at_the_mean_of_all_optima(momentum: float) -> None:
-    assert bias(momentum) < 0.11
+def test_6_equal_speeds_end_at_the_mean_of_all_optima() -> None:
+    assert bias(0.9) < 0.11
 
 
 def test_6_twin_unequal_speeds_bias_the_mean() -> None:

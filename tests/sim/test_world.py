@@ -88,7 +88,7 @@ def test_a_killed_process_is_dead_to_all_others_within_five_seconds(n: int) -> N
     world, recorder = make_world(n)
 
     async def script() -> None:
-        await asyncio.sleep(8.3)
+        await asyncio.sleep(2.3)
         world.kill(world.hosts[0])
         await asyncio.sleep(5.0)
 
