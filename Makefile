@@ -15,6 +15,7 @@ IS_WHOLE = $(BIN)/python -c 'import pip, shlex, sys; at = sys.prefix; \
 	sys.exit(at not in text and shlex.quote(at) not in text)' 2>/dev/null
 
 .PHONY: install demo test test-extended check format fuzz bench docs dist clean
+.PHONY: check-lint check-security check-types check-types-windows
 ifneq ($(wildcard $(STAMP) $(DEMO_STAMP)),)
 ifneq ($(shell $(IS_WHOLE) && echo whole),whole)
 .PHONY: $(STAMP) $(DEMO_STAMP)  # installed once, and broken since
@@ -70,12 +71,21 @@ test-extended: install  ## before a release, about an hour: all scenarios, JAX, 
 	$(BIN)/pytest -n 2 tests/extended
 	$(BIN)/python benchmarks/result.py
 
-check: install  ## format, lint, import rules, security, types
+check: install  ## format, lint, import rules, security, types; two at a time
+	@$(MAKE) --no-print-directory -j 2 check-lint check-types check-types-windows check-security
+
+check-lint:
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/lint-imports
+
+check-security:
 	$(BIN)/bandit -q -c pyproject.toml -r p2pfl
+
+check-types:
 	$(BIN)/mypy
+
+check-types-windows:
 	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32
 
 format: install  ## what `check` would complain about, where a tool can mend it
