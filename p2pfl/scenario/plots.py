@@ -118,7 +118,9 @@ def _distance(columns: dict[str, Floats], axes: Axes) -> None:
     axes.set_ylabel("distance")
     if axes.lines:
         axes.set_yscale("log")
-        axes.yaxis.set_major_locator(LogLocator(subs=(1.0, 2.0, 5.0), numticks=6))
+        low, high = axes.get_ylim()
+        subs = (1.0, 2.0, 5.0) if high < 100 * low else (1.0,)
+        axes.yaxis.set_major_locator(LogLocator(subs=subs, numticks=6))
         axes.yaxis.set_major_formatter(StrMethodFormatter("{x:g}"))
         axes.yaxis.set_minor_formatter(NullFormatter())
         axes.legend(loc="upper right", frameon=False, fontsize=9)
