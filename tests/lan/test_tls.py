@@ -20,6 +20,7 @@ from contextlib import (
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -334,6 +335,17 @@ async def test_a_reply_from_another_member_than_the_recipient_is_rejected() -> N
         with pytest.raises(PeerUnreachable, match=f"{carla.node} is at that address, not {BORIS}"):
             await client.request(there.address, request, room)
     assert rooms == []
+
+
+async def test_a_connection_that_is_closing_can_be_aborted() -> None:
+    carla = member("carla")
+    async with keyed(carla, service_of(carla)) as there:
+        host, _, port = there.address.rpartition(":")
+        context = member("anna").client_context()
+        _, writer = await asyncio.open_connection(host, int(port), ssl=context)
+        writer.close()
+        listener.abort(SimpleNamespace(transport=writer.transport, force_close=writer.close))
+        await writer.wait_closed()
 
 
 async def test_a_relayed_reply_must_come_from_the_probes_target() -> None:

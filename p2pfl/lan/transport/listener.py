@@ -518,9 +518,10 @@ def _clear_frames(error: BaseException | None) -> None:
 def abort(handler: web.RequestHandler) -> None:
     """Close a connection immediately, discarding unsent data."""
     transport = handler.transport
-    handler.force_close()
+    # in this order: Python 3.11.2 cannot abort a TLS transport that was closed twice
     if isinstance(transport, asyncio.WriteTransport):
         transport.abort()
+    handler.force_close()
 
 
 def plain_host(host: str) -> str:
