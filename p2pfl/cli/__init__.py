@@ -11,7 +11,7 @@ import logging
 import shlex
 import shutil
 import sys
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import NoReturn
 
 import click
@@ -68,7 +68,7 @@ class _LazyGroup(click.Group):
         if cmd_name not in _COMMANDS:
             return old_command(self, ctx, cmd_name)
         module, _, name = _COMMANDS[cmd_name][0].partition(":")
-        with gc_paused():
+        with nullcontext() if module in sys.modules else gc_paused():
             command: click.Command = getattr(importlib.import_module(module), name or cmd_name)
         return with_old_options(cmd_name, command)
 
