@@ -178,7 +178,7 @@ def _ray_pool(address: str, jobs: int | None) -> Iterator[Workers]:
     here = Path.cwd()
     # Ray leaves its files behind; remove those of a temporary cluster
     # the path of Ray's socket may have 103 bytes on macOS, whose $TMPDIR takes half of them
-    short = "/tmp" if sys.platform == "darwin" else None  # noqa: S108  # nosec B108 (mkdtemp)
+    short = "/tmp" if sys.platform == "darwin" else None  # noqa: S108  # nosec
     with tempfile.TemporaryDirectory("", "p2pfl-ray-", short, ignore_cleanup_errors=True) as folder:
         if address == "local":
             options |= {"num_cpus": jobs, "include_dashboard": False}
