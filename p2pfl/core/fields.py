@@ -11,6 +11,7 @@ import re
 import reprlib
 from collections.abc import Callable
 from enum import StrEnum
+from functools import lru_cache
 from ipaddress import AddressValueError, IPv4Address, IPv6Address
 from typing import Any, TypeAlias, get_type_hints
 
@@ -107,6 +108,7 @@ def address(name: str, value: Any) -> str:
     raise WireError(f"{name} is {brief_repr(value)}, expected IP:port as in 10.0.0.5:4000")
 
 
+@lru_cache(1024)
 def _is_canonical(host: str) -> bool:
     try:
         if not host.startswith("["):

@@ -29,7 +29,7 @@ SWIM: Das, Gupta & Motivala, DSN 2002. Lifeguard: Dadgar, Phillips & Currey, arX
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from heapq import heapify, heappop, heappush
 
@@ -285,7 +285,11 @@ class Membership:
 
     def members(self) -> tuple[Member, ...]:
         """Return copies of all entries, sorted by id."""
-        return tuple(replace(self._known[node]) for node in sorted(self._known))
+        return tuple(map(replace, self.entries()))
+
+    def entries(self) -> Iterator[Member]:
+        """Yield all entries, sorted by id; they must not be changed."""
+        return (self._known[node] for node in sorted(self._known))
 
     def member(self, node: str) -> Member | None:
         """Return a member's entry, which must not be changed; None if it is unknown."""

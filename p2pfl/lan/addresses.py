@@ -12,6 +12,7 @@ import re
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import Any
 
@@ -25,14 +26,18 @@ _ADDRESS = re.compile(r"(?:\[(?P<six>[^\[\]]{2,80})\]|(?P<host>[^\[\]:]+)):(?P<p
 _HOST = re.compile(
     r"(?=.{1,253}\Z)[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?(\.[A-Za-z0-9_-]{1,63})*\.?"
 )
+_CACHED = 1024
+"""Every packet carries several addresses, and mostly the same ones."""
 _ZONE_MAX = 32
 """Maximum length of an IPv6 zone; interface names are shorter."""
 _PRIVATE_NETWORKS = tuple(
     map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7"))
 )
 """Of LANs and VPNs: RFC 1918, RFC 6598 and RFC 4193."""
+_ip_address = lru_cache(_CACHED)(ip_address)
 
 
+@lru_cache(_CACHED)
 def parse(text: str) -> tuple[str, int]:
     """Split `HOST:PORT` or `[IPv6]:PORT`; brackets are not part of the host.
 
@@ -141,7 +146,7 @@ class Endpoints:
     def _translate(self, address: str) -> str | None:
         """Translate one address; None if it cannot be reached from this device."""
         host, port = parse(address)
-        ip = ip_address(host)
+        ip = _ip_address(host)
         if ip.is_unspecified or (ip.is_loopback and not self.is_local):
             return self._at(port)
         if not ip.is_link_local:
@@ -195,6 +200,7 @@ def _socket_ip(host: str, _port: int, _flow: int = 0, zone: int = 0) -> IPv4Addr
     return _parse_ip(f"{host}%{zone}" if zone and "%" not in host else host)
 
 
+@lru_cache(_CACHED)
 def _parse_ip(host: str) -> IPv4Address | IPv6Address:
     """Parse an IP address, unwrapping the IPv4-mapped form of dual-stack sockets."""
     ip = ip_address(host)

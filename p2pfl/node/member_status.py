@@ -85,7 +85,7 @@ def progress(node: Node) -> list[Progress]:
     told = {e.status.node: e.values for e in node.status.gossip.others()} if node.status else {}
     live = {*node.members.live(), *node.rpc.reachability.indirect}
     found = [Progress(node.id, node.config.name, node.state.own_steps, is_live=True)]
-    for member in node.members.members():
+    for member in node.members.entries():
         values = told.get(member.node, {})
         name = member.name or one_line(str(values.get("name", member.node[:8]))[:64])
         steps = values.get("own_steps")
