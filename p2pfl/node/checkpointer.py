@@ -79,8 +79,10 @@ class Checkpointer:
         provenance = UNKNOWN if self.keeper is None else await self.keeper.before_checkpoint()
         drift, previous = self.state.momentum.drift, self.state.momentum.previous
         correction = self.state.correction.term if self.state.correction else None
-        if not (is_last or self.pace.is_whole):
-            drift = previous = correction = None
+        if not self.pace.is_whole:
+            previous = None  # which costs a restart one cycle of momentum
+            if not is_last:
+                drift = correction = None
         state, peers = self.state, self.peers()
         # a large model is written as it changes: each of its values is valid by itself
         x = state.x if state.x.size > PART_VALUES else state.x.copy()
