@@ -8,7 +8,7 @@ minilm   all-MiniLM-L6-v2 tells four packages of Python by their docstrings; a n
 gpt2     distilgpt2 with LoRA continues those docstrings; a node knows two packages
 resnet   a head on a frozen resnet-50 reads digits; a node knows five
 
-alone    the plain `Trainer` on one node's data: the reference for CPU time
+alone    two processes with the plain `Trainer`, each on a node's data: the reference for CPU time
 pooled   the plain `Trainer` on all data, with the steps of both nodes
 swarm    two processes with `SwarmCallback`
 late     the same, but the second begins when the first has taken a third of its steps
@@ -33,6 +33,7 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
+from statistics import fmean
 from threading import Event
 from typing import Any
 
@@ -186,7 +187,7 @@ def train(name: str, run: str, node: int, folder: Path, options: argparse.Namesp
     """One process of a run; returns its figures."""
     case = CASES[name]
     seed = 2 * options.seed + node
-    torch.manual_seed(seed)
+    torch.manual_seed(seed if options.own_seeds else options.seed)
     classes = case.classes()
     half = len(classes) // 2
     own = classes if run == "pooled" else classes[node * half : (node + 1) * half]
@@ -228,7 +229,7 @@ def train(name: str, run: str, node: int, folder: Path, options: argparse.Namesp
 
 def play(name: str, run: str, options: argparse.Namespace) -> list[dict[str, Any]]:
     progress(f"{name}, {run}")
-    count = 1 if run in ("alone", "pooled") else 2
+    count = 1 if run == "pooled" else 2
     with (
         tempfile.TemporaryDirectory() as scratch,
         ProcessPoolExecutor(count, multiprocessing.get_context("fork")) as pool,
@@ -248,6 +249,7 @@ def main() -> None:
     parser.add_argument("--before", metavar="FOLDER", help="a checkout of another release")
     parser.add_argument("--steps", type=int, help="of each node")
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--own-seeds", action="store_true", help="nodes draw different new layers")
     parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
     options = parser.parse_args()
     if "before" in options.runs and not Path(options.before or "", "p2pfl", "loop.py").exists():
@@ -258,8 +260,8 @@ def main() -> None:
     figures = {}
     for name in options.models:
         rows = [row for run in options.runs for row in play(name, run, options)]
-        for plain in [row["cpu_s"] for row in rows if row["run"] == "alone"]:
-            rows = [{**row, "cpu / alone": row["cpu_s"] / plain} for row in rows]
+        if plain := [row["cpu_s"] for row in rows if row["run"] == "alone"]:
+            rows = [{**row, "cpu / alone": row["cpu_s"] / fmean(plain)} for row in rows]
         figures[name] = rows
         print(table(rows), flush=True)
     finish(figures, as_json=options.json, packages=("torch", "transformers"))
