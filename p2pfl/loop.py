@@ -91,7 +91,7 @@ def join(
             node starts with the first call of `Swarm.mix`.
         optimizer: the module's torch optimizer, or a list of all; their moments are saved, and
             never sent.
-        shared: (name) -> whether that parameter travels; by default all trained ones do.
+        shared: (name) -> whether that parameter is sent; by default all trained ones do.
         classes, preprocessing: names and a description that must be equal on all nodes.
         samples: size of the training data, for weighting by data; 0 applies updates in full.
         data, loss: with `privacy={"epsilon": 3}` only: the records and their loss, as in a task
@@ -412,6 +412,7 @@ class Swarm:
             if sync and self._thread.is_running:
                 self._put_back()
                 self._learner.flush(self._state, SYNC_TIMEOUT_S)
+                self._thread.await_last_updates()
                 self._thread.mix_whole()
                 self.result()
         finally:

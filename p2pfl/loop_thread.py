@@ -17,7 +17,7 @@ from p2pfl import system
 from p2pfl.build import Prepared, RunningNode, banner, run_node
 from p2pfl.config import StopConfig
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.parameters import Vector
+from p2pfl.core.parameters import LARGE_VALUES, Vector
 from p2pfl.learning.loop_learner import LoopLearner
 from p2pfl.node import Node
 from p2pfl.node.keeper import Keeper
@@ -31,6 +31,8 @@ SYNC_TIMEOUT_S = 10.0
 """How long `Swarm.sync` waits for the node, and again for its exchanges."""
 WATCH_S = 0.1
 _SYNC_ROUNDS = 2
+_LAST_UPDATES_S = 5.0
+_LULL_S = 0.3
 
 
 class NodeThread:
@@ -130,6 +132,31 @@ class NodeThread:
             while node.state.open_exchanges.in_flight:  # noqa: ASYNC110 (the core has no events)
                 await asyncio.sleep(0.005)
             await node.initiator.after_cycle()
+
+    def await_last_updates(self) -> None:
+        """Wait a moment for peers that end too, so that all take the same model away.
+
+        Only a large model's updates are so rare that the lack of a peer's last one matters.
+        """
+        if self.state.x.size > LARGE_VALUES:
+            self.call(self._await_updates, _LAST_UPDATES_S)
+
+    async def _await_updates(self) -> None:
+        node = self.running.node
+        members = node.members
+        peers = [peer for peer in node.initiator.neighbours() if node.rpc.has_data(peer)]
+        steps = {peer: members.steps_of(peer) for peer in peers}
+        deadline = node.clock() + min(self.state.cycle_s, _LAST_UPDATES_S)
+        while node.clock() < deadline and any(  # noqa: ASYNC110 (the core has no events)
+            members.steps_of(peer) == steps[peer] for peer in members.alive() if peer in steps
+        ):
+            await asyncio.sleep(WATCH_S)
+        mixes = -1
+        while mixes != self.state.mixes or self.state.reply_cache.arriving_bytes:
+            mixes = self.state.mixes
+            await asyncio.sleep(_LULL_S)
+            if node.clock() > deadline + _LAST_UPDATES_S:
+                return
 
     def stop(self) -> None:
         """Shut the node down, and wait for that."""

@@ -117,12 +117,17 @@ class NodeConfig(Frozen):
         """beta of quasi-global momentum, as it is used."""
         return 0.0 if self._is_guarded else self.train.momentum
 
+    @property
+    def is_momentum_set(self) -> bool:
+        """Whether `train.momentum` was given, and so holds whatever the swarm and the model."""
+        return "momentum" in self.train.model_fields_set
+
     def momentum_among(self, members: int) -> float:
         """beta in a swarm of so many members.
 
         By default the swarm moves no farther than one machine that took the steps of all members.
         """
-        if "momentum" in self.train.model_fields_set:
+        if self.is_momentum_set:
             return self.momentum
         return min(self.momentum, 1 - 1 / max(members, 2))
 

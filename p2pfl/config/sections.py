@@ -20,7 +20,9 @@ class TrainConfig(Frozen):
     """How a node trains between exchanges (PROTOCOL section 3)."""
 
     cycle_target_s: Positive = Field(
-        0.1, description="a cycle aims at this much training time; local steps K adapt to it"
+        0.1,
+        description="a cycle aims at this much training time; local steps K adapt to it. Unless "
+        "it is set, it grows with a large model and on a busy processor",
     )
     cycle_min_s: NonNegative = Field(
         0.1, description="a shorter cycle waits, so that a small model does not flood the LAN"
@@ -81,7 +83,9 @@ class GossipConfig(Frozen):
     )
     mixing_weight: float = Field(0.5, gt=0, le=1, description="c0, mixing weight of a fresh model")
     max_in_flight: Count = Field(2, description="exchanges this node may have in flight")
-    exchanges_per_cycle: Count = Field(2, description="exchanges started after each cycle")
+    exchanges_per_cycle: Count = Field(
+        2, description="exchanges started after each cycle; unless it is set, 1 on a busy processor"
+    )
     fresh_cycles: Positive = Field(1.0, description="staleness up to which a model counts in full")
     staleness_exponent: NonNegative = Field(
         0.5, description="a in s(tau) = (tau / fresh_cycles)^-a beyond `fresh_cycles`; 0 ignores it"

@@ -12,6 +12,7 @@ Time is the argument `now`, by this node's clock. Every table keyed by untrusted
 from __future__ import annotations
 
 import math
+from collections import deque
 from typing import TypeVar
 
 from p2pfl.config import NodeConfig, TrainConfig
@@ -166,25 +167,37 @@ class ContactBackoff:
 # --- pace -----------------------------------------------------------------------------------------
 
 
+CYCLE_PER_OVERHEAD = 25
+"""A cycle's copies and exchanges take about five times as long as adding its update, and should
+take a fifth of the time of its steps."""
+_UPDATES_KEPT = 3
+"""The shortest of them counts: fresh memory and busy moments only ever make one longer."""
+
+
 class StepController:
     """Chooses the local steps per cycle so that cycles take similar time on unequal devices.
 
     K = clamp(round(T_target / T_step), 1, K_max), PROTOCOL section 3: a device ten times slower
     takes fewer steps a cycle instead of ten times as long, and its model stays fresh. It begins
     with a single step, to measure.
+
+    Unless T_target is set, it grows with what a cycle costs besides its steps, as it does with a
+    large model or a busy processor.
     """
 
     def __init__(self, config: TrainConfig) -> None:
         self._config = config
         self._step_s: float | None = None
         self._is_cold = True
+        self._updates_s = deque[float](maxlen=_UPDATES_KEPT)
+        self._target_s = config.cycle_target_s
 
     @property
     def steps(self) -> int:
         """K for the coming cycle."""
         if self._step_s is None:
             return 1
-        fitting = self._config.cycle_target_s / max(self._step_s, 1e-9)
+        fitting = self._target_s / max(self._step_s, 1e-9)
         return int(min(max(round(fitting), 1), self._config.steps_max))
 
     def record_cycle(self, steps: int, seconds: float) -> None:
@@ -195,6 +208,13 @@ class StepController:
             self._step_s = step_s
         else:
             self._step_s = 0.7 * self._step_s + 0.3 * step_s
+
+    def record_overhead(self, update_s: float, delay_s: float) -> None:
+        """Record how long an update took to be added, and how long the event loop has to wait."""
+        self._updates_s.append(update_s)
+        if "cycle_target_s" not in self._config.model_fields_set:
+            overhead_s = min(self._updates_s) + delay_s
+            self._target_s = max(self._config.cycle_target_s, CYCLE_PER_OVERHEAD * overhead_s)
 
     def pause(self, seconds: float) -> float:
         """Return the pause needed after a cycle of `seconds` to reach `cycle_min_s`."""

@@ -72,6 +72,12 @@ class LinkPolicy:
 
     # --- what to send ---------------------------------------------------------------------------
 
+    def exchanges_per_cycle(self) -> int:
+        """How many exchanges follow a cycle: on a busy processor one, unless it is configured."""
+        if self.meter.load.is_busy and "exchanges_per_cycle" not in self._config.model_fields_set:
+            return 1
+        return self._config.exchanges_per_cycle
+
     def needs_whole(self, peer: str) -> bool:
         """Whether either end is in robust mode."""
         return self._is_robust or peer in self._wants_whole

@@ -24,6 +24,14 @@ from p2pfl.core.parameters import Vector, chunks, read_only, squared
 
 JUMP = 2.0
 """Movement is clipped to this multiple of the mean training update's norm."""
+GAIN = 1.5
+"""A factor for updates, as the server's rate in FedOpt (Reddi et al., arXiv:2003.00295). Unlike
+momentum, it needs no cycles to build up. At 2, nodes with different classes take turns to win."""
+
+
+def beside_gain(beta: float) -> float:
+    """Return the beta that lengthens steps half as much; `GAIN` makes up for most of that."""
+    return max(2 * beta - 1, 0.0)
 
 
 class QuasiGlobalMomentum:
@@ -70,6 +78,8 @@ class QuasiGlobalMomentum:
             update_norm: l2 norm of the update.
             correction: is updated in the same passes, because it needs `previous` too.
         """
+        if self.beta == 0:
+            self.drift = None
         if self.beta == 0 and correction is None:
             return
         self.update_norm = smoothed(self.update_norm, update_norm)
@@ -89,7 +99,8 @@ class QuasiGlobalMomentum:
         mixed = mixed and self.beta > 0 and learning_rate > 0
         moved_squared = 0.0
         for at in chunks(x.size) if mixed or correction is not None else ():
-            moved_squared += squared(previous[at] - x[at])
+            if mixed:
+                moved_squared += squared(previous[at] - x[at])
             if correction is not None:
                 correction.measure(at, x, previous)
             yield

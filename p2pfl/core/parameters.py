@@ -25,6 +25,9 @@ CHUNK = 1 << 17
 """Values processed without yielding to the event loop. Half a MiB of float32: two chunks fit in a
 small CPU cache and take well under a millisecond. A multiple of every codec's block."""
 
+LARGE_VALUES = 1 << 20
+"""Beyond this, passes over a model cost more than everything else that a node does."""
+
 OPAQUE = "weights of a member without data"
 """The name of the only entry in the layout of a model whose arrays are unknown."""
 
@@ -82,13 +85,15 @@ class Layout:
         """Whether only the model's size is known, as at a member without data."""
         return [entry.name for entry in self.entries] == [OPAQUE]
 
-    def flatten(self, arrays: Mapping[str, NDArray[np.float32]]) -> Vector:
-        """Copy named arrays into one new vector of shape (d,).
+    def flatten(
+        self, arrays: Mapping[str, NDArray[np.float32]], out: Vector | None = None
+    ) -> Vector:
+        """Copy named arrays into `out` or one new vector, of shape (d,).
 
         Raises:
             ConfigError: a name is missing or has another shape.
         """
-        vector = np.empty(self.size, np.float32)
+        vector = np.empty(self.size, np.float32) if out is None else out
         for name, view in self.views(vector).items():
             if name not in arrays:
                 raise ConfigError(f"weights lack '{name}' of shape {view.shape}")

@@ -14,10 +14,9 @@ import numpy as np
 from p2pfl.core.codecs import NEAR
 from p2pfl.core.links import Choice
 from p2pfl.core.mixing import MixResult
+from p2pfl.core.parameters import LARGE_VALUES
 from p2pfl.core.parts import bitmap_of, size_of, units_in
 
-LARGE_VALUES = 1 << 20
-"""A smaller model costs little more than its sample's round trip."""
 _SAMPLED_UNITS = 64
 _NEGLIGIBLE = 0.05
 """A distance below this share of a training update is not worth an exchange."""

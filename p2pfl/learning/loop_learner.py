@@ -7,7 +7,8 @@ The loop trains its own copy z of the weights, while the node mixes x. In a *han
 
 The loop never waits: it hands over only when the node has asked for the next update, and so rarely
 that copying takes a bounded share of its time. It reads x while exchanges change it, which does no
-harm, because each value of x is valid by itself and z is set anew every time.
+harm, because each value of x is valid by itself and z is set anew every time. Between the rare
+hand-overs of a large model, a *refresh* moves z and start by what was mixed.
 """
 
 from __future__ import annotations
@@ -26,24 +27,16 @@ from numpy.typing import NDArray
 
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import smoothed
-from p2pfl.core.parameters import Entry, Layout, Vector, chunks, is_finite
+from p2pfl.core.parameters import LARGE_VALUES, Entry, Layout, Vector, chunks, is_finite
 from p2pfl.core.settings import Settings
 from p2pfl.errors import LearnerError, TaskError
+from p2pfl.learning.hand_over_pace import HandOverPace
 from p2pfl.learning.user_code import user_errors
 from p2pfl.ports import MODEL, Clock, Evaluation, Learner, State, Update, with_prefix
 
 if TYPE_CHECKING:
     from p2pfl.learning.pytorch.loop_optimizers import LoopOptimizers
     from p2pfl.learning.pytorch.weights import ModuleWeights
-
-TIME_SHARE, TIME_SHARE_ALONE = 0.015, 0.001
-"""Of the loop's time for hand-overs; a node that is alone needs them for checkpoints only."""
-ALONE_EVERY_S = 2.0
-LONG_S = 0.02
-"""A hand-over of more CPU time is slowed by a busy machine as the steps are, so its wall time
-counts. That of a shorter one is mostly chance."""
-SMALL = 1 << 20
-"""Up to this many weights get momentum with every step; more get it once per hand-over."""
 
 Weights: TypeAlias = "ModuleWeights | ArrayWeights"
 
@@ -81,8 +74,9 @@ class LoopLearner(Learner):
         self._start: Vector
         self._x: Vector | None = None
         self._mixes = self._steps = 0
-        self._rates = self._usual_rates = self._rates_pushed = self._cost_s = 0.0
-        self._handed_at = -math.inf
+        self._rates = self._usual_rates = self._rates_pushed = 0.0
+        self._pace = HandOverPace(self.layout.size)
+        self._delta: Vector | None = None
         self._loss: Any = math.nan
         self._rate: Callable[[], float] = lambda: 1.0
         self._captured: State = {}
@@ -164,20 +158,22 @@ class LoopLearner(Learner):
             self._await_request(0)
         if self._descend is not None and self.has_peers:
             began = time.thread_time()
-            is_small = self.layout.size <= SMALL
+            # a large model gets it all at once, which is a single pass
+            is_small = self.layout.size <= LARGE_VALUES
             rates = min(self._rates, self._usual_rates) if is_small else self._usual_rates
             self._descend(rates - self._rates_pushed)
             self._rates_pushed = rates
             if rates == self._usual_rates:
                 self._descend = None
-                self._cost_s += time.thread_time() - began
-        pause_s = self._cost_s / TIME_SHARE
-        if not self.has_peers:
-            pause_s = max(self._cost_s / TIME_SHARE_ALONE, ALONE_EVERY_S)
-        # a node that lags far behind its loop would catch up with a model that has learnt less
-        is_lagging = self._steps > 2 * mixed.age
-        if self._is_asked and (is_lagging or self._clock() - self._handed_at >= pause_s):
+                self._pace.on_descent(time.thread_time() - began)
+        if not self._is_asked:
+            return
+        now = self._clock()
+        self._pace.on_step(mixed.mixes, now)
+        if self._pace.is_due(self._steps, mixed.age, now, has_peers=self.has_peers):
             self._hand_over(mixed)
+        elif self._pace.take_refresh(now):
+            self._refresh(mixed.x)
 
     def flush(self, mixed: GossipState, timeout_s: float) -> bool:
         """Hand over now, and wait until the node has added the update; False on a timeout."""
@@ -211,7 +207,9 @@ class LoopLearner(Learner):
         loss = float(self._loss)
         began_at = self._clock()
         began, x, is_current = time.thread_time(), mixed.x, self.is_current(mixed)
-        delta = self.weights.read()
+        # the node has asked again, so it is done with the previous delta
+        delta = self._delta = self.weights.read(self._delta)
+        steps_in_company = self._steps if self.has_peers else 0
         # Momentum is measured and applied per usual cycle. Cycles vary widely in their steps, and
         # movement divided by a short one and multiplied by a long one would grow without bound.
         self._usual_rates = smoothed(self._usual_rates, self._rates) if self.has_peers else 0.0
@@ -241,16 +239,32 @@ class LoopLearner(Learner):
             if not is_current:
                 self.weights.write(self._start, read_back=True)
             self._x, self._mixes = x, mixes
-        self._handed_at, self._cost_s = self._clock(), time.thread_time() - began
-        if self._cost_s > LONG_S:
-            self._cost_s = max(self._cost_s, self._handed_at - began_at)
+        cpu_s = time.thread_time() - began
+        self._pace.on_hand_over(steps_in_company, began_at, self._clock(), cpu_s)
+
+    def _refresh(self, x: Vector) -> None:
+        """Move z and `start` by what was mixed into x; the delta stays as it is."""
+        size = self.weights.exact_size
+        if not size or x is not self._x or self._delta is None:
+            return
+        self._x = None  # as in a hand-over
+        for at in chunks(size):
+            np.subtract(self._start[at], x[at], out=self._delta[at])
+            self._start[at] -= self._delta[at]
+        self.weights.descent(self._delta)(1.0)
+        self._x = x
 
     def _subtract_start(self, z: Vector, x: Vector | None) -> None:
         """Turn z into the delta, and `start` into x + delta (z if x is None), in one pass."""
         for at in chunks(z.size):
-            delta = z[at] - self._start[at]
-            self._start[at] = z[at] if x is None else x[at] + delta
-            z[at] = delta
+            start = self._start[at]
+            if x is None:
+                delta = z[at] - start
+                start[:] = z[at]
+                z[at] = delta
+            else:
+                z[at] -= start
+                np.add(x[at], z[at], out=start)
 
     def _capture(self, *, is_thorough: bool = False) -> bool:
         """Note the private values and the moments; False if a private value has become NaN."""
@@ -293,6 +307,9 @@ class ArrayWeights:
         TaskError: something in it is no array of numbers, or nothing is shared.
     """
 
+    exact_size = 0
+    """As for `ModuleWeights`; arrays may be of any type."""
+
     def __init__(
         self, tree: Any, shared: Callable[[str], bool] | None, facts: Mapping[str, str]
     ) -> None:
@@ -326,15 +343,15 @@ class ArrayWeights:
         arrays = self._arrays | ({} if vector is None else self._typed(self.layout.views(vector)))
         return _map_leaves(lambda name, _: arrays[name], self._tree)
 
-    def read(self) -> Vector:
-        """Copy the shared values into a new vector, (d,) float32."""
-        return self.layout.flatten(self._arrays)
+    def read(self, out: Vector | None = None) -> Vector:
+        """Copy the shared values into `out` or a new vector, (d,) float32."""
+        return self.layout.flatten(self._arrays, out)
 
     def write(self, vector: Vector, *, read_back: bool = False) -> None:
         """Set the shared values from (d,) float32."""
         self._replace(self.layout.views(vector))
         if read_back:
-            vector[:] = self.read()
+            self.read(vector)
 
     def descent(self, direction: Vector) -> Callable[[float], None]:
         """Return a function that subtracts rate x `direction`, (d,), from the shared values."""

@@ -123,7 +123,7 @@ class Initiator:
         """
         if not (self.rpc.learner.has_data or self.state.age):
             return  # it has no model yet
-        wanted = self.config.gossip.exchanges_per_cycle
+        wanted = self.state.link_policy.exchanges_per_cycle()
         if self.rule.draws is not None:
             wanted = min(wanted, self.rule.draws)
         tries, misses = 2 * wanted, _MISSES_PER_CYCLE

@@ -14,9 +14,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
 
 import numpy as np
 
@@ -26,7 +26,8 @@ from p2pfl.core.aggregation import aggregate, is_enough
 from p2pfl.core.codecs import Encoded, Snapshot
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import StepController
-from p2pfl.core.parameters import Vector, chunks, is_finite, read_only, squared
+from p2pfl.core.momentum import GAIN, beside_gain
+from p2pfl.core.parameters import LARGE_VALUES, Vector, chunks, is_finite, read_only, squared
 from p2pfl.core.parts import PART_VALUES
 from p2pfl.core.rest import Rest
 from p2pfl.core.sample_weighting import update_share
@@ -118,6 +119,7 @@ class Trainer:
     _pace: StepController = field(init=False)
     _good: Snapshot | None = None
     _failures: int = 0
+    _mixes_at_update: int = 0
     _has_announced: bool = False
     _step_s: float = 0.0
     _faults: dict[str, str] = field(default_factory=dict)
@@ -230,9 +232,8 @@ class Trainer:
         state = self.state
         lineage, drift = state.lineage, state.drift()
         steps = 1 if self.spending else self._pace.steps
-        with state.snapshot("float32", self.clock()) as snapshot:
-            await drive(snapshot.work)
-            weights = read_only(snapshot.encoded.values())
+        async with self._start_of_cycle() as snapshot:
+            weights = read_only(state.x if snapshot is None else snapshot.encoded.values())
             started = self.clock()
             try:
                 update = await self.executor(_step, self.learner, weights, steps, drift)
@@ -240,21 +241,11 @@ class Trainer:
                 await self._recover(error)
                 return False
             seconds = self.clock() - started
-            await self._mark_good(snapshot)
+            await self._mark_good(weights, snapshot)
         self._pace.record_cycle(update.steps, seconds)
         now = self.clock()
         self._step_s = seconds / update.steps
-        counts = [samples for samples, _ in self.claims() if samples]
-        self.share = update_share(self.config.weighting, self.learner.samples, counts)
-        state.momentum.beta = state.delay.damped(self.config.momentum_among(self.count_members()))
-        if self.share < 1:
-            await drive(_scale(update.delta, self.share))
-        if self.keeper is not None:
-            await self.keeper.before_update()
-        await drive(
-            state.apply(update.delta, update.steps, update.learning_rate, lineage, self.share),
-            passes=3,
-        )
+        await self._apply(update, lineage)
         await self._aggregate()
         state.on_cycle(now - self.last_cycle_at, update.learning_rate, now)
         self.last_cycle_at = now
@@ -274,6 +265,46 @@ class Trainer:
             )
         )
         return True
+
+    @asynccontextmanager
+    async def _start_of_cycle(self) -> AsyncIterator[Snapshot | None]:
+        """Copy the weights that a cycle starts from; a loop has its own, and a copy may be dear."""
+        if self.learner.is_loop and self.state.x.size > PART_VALUES:
+            yield None
+            return
+        with self.state.snapshot("float32", self.clock()) as snapshot:
+            await drive(snapshot.work)
+            yield snapshot
+
+    async def _apply(self, update: Update, lineage: int) -> None:
+        """Add an update to the model, weighted by this node's data and the swarm's size."""
+        state = self.state
+        counts = [samples for samples, _ in self.claims() if samples]
+        self.share = update_share(self.config.weighting, self.learner.samples, counts)
+        gain, state.momentum.beta = self._gain_and_momentum()
+        factor = gain * self.share
+        if factor != 1:
+            await drive(_scale(update.delta, factor))
+        if self.keeper is not None:
+            await self.keeper.before_update()
+        began = self.clock()
+        work = state.apply(update.delta, update.steps, update.learning_rate, lineage, factor)
+        await drive(work, passes=3)
+        self._pace.record_overhead(self.clock() - began, state.link_policy.meter.load.delay_s)
+        self._mixes_at_update = state.mixes
+
+    def _gain_and_momentum(self) -> tuple[float, float]:
+        """A loop with a large model has few cycles, so a gain stands in for some of its momentum.
+
+        Only Adam gets one: SGD's rate may already be the largest that is stable.
+        """
+        state = self.state
+        beta = state.delay.damped(self.config.momentum_among(self.count_members()))
+        has_few_cycles = self.learner.is_loop and state.x.size > LARGE_VALUES
+        if not (beta and has_few_cycles and self.learner.moments) or self.config.is_momentum_set:
+            return 1.0, beta
+        is_mixing = state.mixes > self._mixes_at_update and self.count_others() > 0
+        return GAIN if is_mixing else 1.0, beside_gain(beta)
 
     async def _aggregate(self) -> None:
         """Apply the robust aggregation rule once enough models are buffered."""
@@ -309,15 +340,16 @@ class Trainer:
                 'byzantine: nothing is mixed until more join (robust.rule = "clip" needs none)',
             )
 
-    async def _mark_good(self, snapshot: Snapshot) -> None:
+    async def _mark_good(self, weights: Vector, snapshot: Snapshot | None) -> None:
         """Keep weights that trained successfully as the target of a rollback."""
         self._failures = 0
-        if self.state.x.size > PART_VALUES:  # rarely, and in a quarter of the memory
+        state = self.state
+        if snapshot is None or weights.size > PART_VALUES:  # rarely, and in a quarter of the memory
             if self._good is not None and self.cycles % _LARGE_GOOD_EVERY:
                 return
-            small = self.state.snapshots.blank("int8", self.state.x.size)
-            await self.executor(_encode, snapshot.encoded, small)
-            snapshot = replace(snapshot, encoded=small)
+            small = state.snapshots.blank("int8", weights.size)
+            await self.executor(_encode, weights, small)
+            snapshot = Snapshot(small, 0, state.age, state.own_steps, self.clock(), iter(()))
         if self._good is not None:
             self._good.release()
         snapshot.users += 1
@@ -401,15 +433,15 @@ class Trainer:
             raise Finished(f"accuracy {found.accuracy:.3f} reached the target {target:g}")
 
 
-def _encode(weights: Encoded, out: Encoded) -> None:
+def _encode(weights: Vector, out: Encoded) -> None:
     rng = np.random.default_rng(0)
     for at in chunks(out.size):
-        out.write(at, weights.values(at), rng)
+        out.write(at, weights[at], rng)
 
 
-def _scale(delta: Vector, share: float) -> Iterator[None]:
+def _scale(delta: Vector, factor: float) -> Iterator[None]:
     for at in chunks(delta.size):
-        delta[at] *= np.float32(share)
+        delta[at] *= np.float32(factor)
         yield
 
 

@@ -91,3 +91,12 @@ def test_one_late_timer_is_no_load_but_many_are():
 def test_a_claim_that_is_no_load_counts_as_none(value):
     assert claimed_load({"load": struct.pack("<ff", value, 1.0)}) == Load()
     assert claimed_load({"load": b"short"}) == Load()
+
+
+def test_a_busy_node_starts_one_exchange_a_cycle_unless_their_number_is_set():
+    assert Link(1000).policy.exchanges_per_cycle() == 2
+    assert Link(1000, BUSY).policy.exchanges_per_cycle() == 1
+    config = GossipConfig(exchanges_per_cycle=2)
+    policy = LinkPolicy(1000, PeerTimes(8), config, LimitsConfig(), is_robust=False)
+    policy.meter.load = BUSY
+    assert policy.exchanges_per_cycle() == 2

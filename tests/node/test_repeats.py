@@ -4,7 +4,7 @@ import asyncio
 
 import numpy as np
 
-from p2pfl.core.repeats import LARGE_VALUES
+from p2pfl.core.parameters import LARGE_VALUES
 from tests.core.world import normal
 from tests.node.swarm import virtual
 

@@ -140,9 +140,10 @@ class ModuleWeights:
     # --- shared values --------------------------------------------------------------------------
 
     @torch.no_grad()
-    def read(self) -> Vector:
-        """Copy the shared values into a new vector, (d,) float32."""
-        out = np.empty(self.layout.size, np.float32)
+    def read(self, out: Vector | None = None) -> Vector:
+        """Copy the shared values into `out` or a new vector, (d,) float32."""
+        if out is None:
+            out = np.empty(self.layout.size, np.float32)
         for name, view in self._views(out).items():
             view.copy_(self[name.removesuffix(SQRT)])
             if name.endswith(SQRT):
@@ -168,6 +169,13 @@ class ModuleWeights:
             torch._foreach_add_(parameters, parts, alpha=-rate)
 
         return descend
+
+    @property
+    def exact_size(self) -> int:
+        """The number of values that `descent` moves; 0 if their type would round small moves."""
+        if any(parameter.dtype != torch.float32 for parameter in self.parameters()):
+            return 0
+        return self._size(self._trained)
 
     def parameters(self) -> list[Tensor]:
         """The shared parameters, in the layout's order."""

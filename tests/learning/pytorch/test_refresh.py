@@ -1,0 +1,45 @@
+"""A loop with a large model takes in what was mixed, between two hand-overs."""
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from p2pfl.learning.loop_learner import LoopLearner
+from p2pfl.learning.pytorch.weights import ModuleWeights
+from tests.core.world import gossip_state
+
+
+@pytest.mark.parametrize(("dtype", "taken_in"), [(torch.float32, 8), (torch.bfloat16, 0)])
+def test_a_peers_update_reaches_the_loop_and_is_not_handed_back(dtype, taken_in):
+    model = nn.Sequential(nn.Linear(1100, 1000), nn.BatchNorm1d(2)).to(dtype)
+    weight = nn.init.zeros_(model[0].weight).detach()
+    now = 0.0
+    learner = LoopLearner(ModuleWeights(model), None, 0, clock=lambda: now)
+    learner.has_peers = True
+    state = gossip_state(learner.initial())
+    learner.load(state)
+
+    def step():
+        nonlocal now
+        now += 100
+        weight.add_(1)
+        learner.advance(state, 1, None)
+
+    learner._requests.put(None)
+    step()
+    update = learner.step(state.x, 1, None)
+    for _ in state.apply(update.delta, update.steps, 1.0, state.lineage):
+        pass
+    state.x += 8
+    state.mixes += 1
+    step()
+    step()
+    assert (weight == 3 + taken_in).all()
+
+    learner._requests.put(None)
+    learner.flush(state, 0)
+    delta = learner.step(state.x, 1, None).delta
+    assert (delta[: weight.numel()] == 2).all()
+    assert not np.any(delta[weight.numel() :]), "biases and statistics have learnt nothing"
+    assert (weight == 11).all()

@@ -1,0 +1,49 @@
+"""How far the updates of two nodes move their model, where a gain stands in for momentum."""
+
+import asyncio
+
+import numpy as np
+import pytest
+
+from p2pfl.core.momentum import GAIN, beside_gain
+from p2pfl.core.parameters import LARGE_VALUES
+from p2pfl.ports import Update
+from tests.node.swarm import Quadratic, virtual
+
+
+class Steady(Quadratic):
+    """A loop with a large model and Adam, whose every step adds 1 to every value."""
+
+    is_loop = True
+    evaluation_steps = None
+    moments = object()
+
+    def step(self, weights, steps, drift):
+        return Update(np.full_like(weights, steps), steps, 0.0, 1.0)
+
+
+@pytest.mark.parametrize(
+    ("names", "train", "expected"),
+    [(["a1", "b2"], {}, GAIN), (["a1"], {}, 1), (["a1", "b2"], {"momentum": 0}, 1)],
+)
+@virtual
+async def test_only_a_swarm_with_default_momentum_moves_farther_than_its_steps(
+    swarm, names, train, expected
+):
+    train = {"cycle_min_s": 2, "share_moments": False, "drift_correction": False, **train}
+    start = np.zeros(LARGE_VALUES + 1, np.float32)
+    states = [swarm.start(name, Steady(start), train=train).state for name in names]
+
+    async def position_and_steps():
+        await asyncio.sleep(5)
+        return np.sum([(state.x[-1], state.own_steps) for state in states], axis=0)
+
+    before = await position_and_steps()
+    moved, steps = await position_and_steps() - before
+    assert moved / steps == pytest.approx(expected, rel=0.01)
+    assert all(state.momentum.drift is None for state in states)
+
+
+@pytest.mark.parametrize("members", [2, 3, 10])
+def test_gain_and_momentum_together_lengthen_steps_less_than_momentum_alone(members):
+    assert GAIN / (1 - beside_gain(1 - 1 / members)) == pytest.approx(0.75 * members)
