@@ -22,7 +22,7 @@ class TrainConfig(Frozen):
     cycle_target_s: Positive = Field(
         0.1,
         description="a cycle aims at this much training time; local steps K adapt to it. Unless "
-        "it is set, it grows with a large model and on a busy processor",
+        "it is set, it grows with a large model",
     )
     cycle_min_s: NonNegative = Field(
         0.1, description="a shorter cycle waits, so that a small model does not flood the LAN"

@@ -167,7 +167,7 @@ class ContactBackoff:
 # --- pace -----------------------------------------------------------------------------------------
 
 
-CYCLE_PER_OVERHEAD = 25
+CYCLE_PER_UPDATE = 25
 """A cycle's copies and exchanges take about five times as long as adding its update, and should
 take a fifth of the time of its steps."""
 _UPDATES_KEPT = 3
@@ -182,7 +182,7 @@ class StepController:
     with a single step, to measure.
 
     Unless T_target is set, it grows with what a cycle costs besides its steps, as it does with a
-    large model or a busy processor.
+    large model.
     """
 
     def __init__(self, config: TrainConfig) -> None:
@@ -209,12 +209,12 @@ class StepController:
         else:
             self._step_s = 0.7 * self._step_s + 0.3 * step_s
 
-    def record_overhead(self, update_s: float, delay_s: float) -> None:
-        """Record how long an update took to be added, and how long the event loop has to wait."""
-        self._updates_s.append(update_s)
+    def record_update(self, seconds: float) -> None:
+        """Record how long an update took to be added to the model."""
+        self._updates_s.append(seconds)
         if "cycle_target_s" not in self._config.model_fields_set:
-            overhead_s = min(self._updates_s) + delay_s
-            self._target_s = max(self._config.cycle_target_s, CYCLE_PER_OVERHEAD * overhead_s)
+            least_s = CYCLE_PER_UPDATE * min(self._updates_s)
+            self._target_s = max(self._config.cycle_target_s, least_s)
 
     def pause(self, seconds: float) -> float:
         """Return the pause needed after a cycle of `seconds` to reach `cycle_min_s`."""

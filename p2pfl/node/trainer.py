@@ -290,7 +290,7 @@ class Trainer:
         began = self.clock()
         work = state.apply(update.delta, update.steps, update.learning_rate, lineage, factor)
         await drive(work, passes=3)
-        self._pace.record_overhead(self.clock() - began, state.link_policy.meter.load.delay_s)
+        self._pace.record_update(self.clock() - began)
         self._mixes_at_update = state.mixes
 
     def _gain_and_momentum(self) -> tuple[float, float]:
