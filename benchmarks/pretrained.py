@@ -1,6 +1,6 @@
 """Pretrained models under `Trainer`: alone, in a swarm of two, and with the data pooled.
 
-python benchmarks/pretrained.py minilm                   downloads the model
+python benchmarks/pretrained.py                          minilm; downloads the model
 python benchmarks/pretrained.py gpt2 resnet --json
 python benchmarks/pretrained.py minilm --runs alone swarm before --before ../p2pfl-0.2
 
@@ -14,7 +14,9 @@ swarm    two processes with `SwarmCallback`
 late     the same, but the second begins when the first has taken a third of its steps
 before   as swarm, with the source tree that --before names
 
-CPU time is that of `Trainer.train`, all threads, with joining and leaving.
+CPU time is that of `Trainer.train`, all threads, with joining and leaving. `cpu / trainer` divides
+it by the part that the trainer's thread spent outside the callback. Unlike `cpu / alone`, that does
+not depend on the machine keeping its speed, but it misses what the node does to the caches.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ import uuid
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from statistics import fmean
 from threading import Event
@@ -160,6 +162,22 @@ class Start(TrainerCallback):
             wait_until(lambda: bool(self._joined.swarm.status()["members"]))
 
 
+class Stopwatch:
+    """Adds up the CPU time that the trainer's thread spends in a callback."""
+
+    def __init__(self) -> None:
+        self.cpu_s = 0.0
+
+    def watch(self, callback: Any) -> None:
+        for event in ("on_train_begin", "on_step_end", "on_train_end"):
+            setattr(callback, event, partial(self._time, getattr(callback, event)))
+
+    def _time(self, handler: Callable[..., None], *args: Any, **given: Any) -> None:
+        began = time.thread_time()
+        handler(*args, **given)
+        self.cpu_s += time.thread_time() - began
+
+
 def wait_until(holds: Callable[[], bool]) -> None:
     deadline = time.monotonic() + WAIT_S
     while not holds():
@@ -207,6 +225,7 @@ def train(name: str, run: str, node: int, folder: Path, options: argparse.Namesp
     trainer = Trainer(case.model(), arguments, train_dataset=data)
     trainer.remove_callback(PrinterCallback)
     joined = None
+    stopwatch = Stopwatch()
     if run not in ("alone", "pooled"):
         if run == "before":
             sys.path.insert(0, options.before)
@@ -215,16 +234,20 @@ def train(name: str, run: str, node: int, folder: Path, options: argparse.Namesp
         local = {"interfaces": ["lo"], "bind": "127.0.0.1", "quiet": True}
         joined = SwarmCallback(folder.name, name=f"n{node}", state_dir=folder / f"n{node}", **local)
         is_early = run == "late" and node == 0
+        stopwatch.watch(joined)
         trainer.add_callback(joined)
         trainer.add_callback(Start(joined, steps // 3 if is_early else 0, folder / "begin"))
         if node:
             wait_until((folder / "begin").exists)
     began = time.process_time()
+    began_thread = time.thread_time()
     trainer.train()
     cpu_s = time.process_time() - began
+    trainer_s = time.thread_time() - began_thread - stopwatch.cpu_s
     sent = joined.swarm.status()["bytes_out"] if joined else 0
     scores = evaluate(trainer.model, [row for rows in classes for row in rows[::TEST_EVERY]])
-    return {"model": name, "run": run, "node": node, **scores, "cpu_s": cpu_s, "MB": sent / 1e6}
+    costs = {"MB": sent / 1e6, "cpu_s": cpu_s, "cpu / trainer": cpu_s / trainer_s}
+    return {"model": name, "run": run, "node": node, **scores, **costs}
 
 
 def play(name: str, run: str, options: argparse.Namespace) -> list[dict[str, Any]]:
@@ -244,7 +267,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("models", nargs="+", choices=CASES)
+    parser.add_argument("models", nargs="*", metavar="MODEL", help="minilm by default")
     parser.add_argument("--runs", nargs="+", choices=RUNS, default=RUNS[:3])
     parser.add_argument("--before", metavar="FOLDER", help="a checkout of another release")
     parser.add_argument("--steps", type=int, help="of each node")
@@ -254,11 +277,13 @@ def main() -> None:
     options = parser.parse_args()
     if "before" in options.runs and not Path(options.before or "", "p2pfl", "loop.py").exists():
         parser.error("the run 'before' needs --before with a checkout of p2pfl 0.2 or later")
+    if unknown := set(options.models) - CASES.keys():
+        parser.error(f"there is no model '{min(unknown)}'; choose from {', '.join(CASES)}")
     torch.set_num_threads(1)
     logging.set_verbosity_error()
     logging.disable_progress_bar()
     figures = {}
-    for name in options.models:
+    for name in options.models or ["minilm"]:
         rows = [row for run in options.runs for row in play(name, run, options)]
         if plain := [row["cpu_s"] for row in rows if row["run"] == "alone"]:
             rows = [{**row, "cpu / alone": row["cpu_s"] / fmean(plain)} for row in rows]
