@@ -31,7 +31,8 @@ SYNC_TIMEOUT_S = 10.0
 """How long `Swarm.sync` waits for the node, and again for its exchanges."""
 WATCH_S = 0.1
 _SYNC_ROUNDS = 2
-_LAST_UPDATES_S = 5.0
+_LAST_UPDATES_S = 30.0
+"""At most so long for the peers' next updates, and again for their exchanges."""
 _LULL_S = 0.3
 
 
@@ -139,14 +140,15 @@ class NodeThread:
         Only a large model's updates are so rare that the lack of a peer's last one matters.
         """
         if self.state.x.size > LARGE_VALUES:
-            self.call(self._await_updates, _LAST_UPDATES_S)
+            self.call(self._await_updates, 2 * _LAST_UPDATES_S)
 
     async def _await_updates(self) -> None:
         node = self.running.node
         members = node.members
         peers = [peer for peer in node.initiator.neighbours() if node.rpc.has_data(peer)]
         steps = {peer: members.steps_of(peer) for peer in peers}
-        deadline = node.clock() + min(self.state.cycle_s, _LAST_UPDATES_S)
+        limit_s = min(2 * self.state.cycle_s, _LAST_UPDATES_S)
+        deadline = node.clock() + limit_s
         while node.clock() < deadline and any(  # noqa: ASYNC110 (the core has no events)
             members.steps_of(peer) == steps[peer] for peer in members.alive() if peer in steps
         ):
@@ -155,7 +157,7 @@ class NodeThread:
         while mixes != self.state.mixes or self.state.reply_cache.arriving_bytes:
             mixes = self.state.mixes
             await asyncio.sleep(_LULL_S)
-            if node.clock() > deadline + _LAST_UPDATES_S:
+            if node.clock() > deadline + limit_s:
                 return
 
     def stop(self) -> None:
