@@ -51,9 +51,11 @@ class LoopStart:
 
     def choose(self, saved: Checkpoint | None, models: KeptModels) -> Checkpoint | None:
         """Return what the node starts from, given its checkpoint; None is the model at age 0."""
-        layout, own = self._learner.layout, self._learner.initial()
+        layout = self._learner.layout
+        own = self._learner.initial()
         digest = blake2b(own.data, digest_size=8).hexdigest()
-        known, first = [], _sample(own).tolist()
+        known = []
+        first = _sample(own).tolist()
         if saved is not None and _STARTS in saved.learner:
             known, first = unpack_json(saved.learner[_STARTS])
         digests = [*(other for other in known if other != digest), digest]
@@ -110,7 +112,8 @@ class LoopStart:
 
     def check(self, node: Node) -> None:
         """Warn once if the first contact has replaced or spoilt weights that may be trained."""
-        state, distance = node.state, node.recorder.counters.distance
+        state = node.state
+        distance = node.recorder.counters.distance
         if self._watched_norm is None or not (state.lineage or distance):
             return
         is_replaced = state.lineage > 0 and not node.recorder.counters.faults["training"]
@@ -148,7 +151,8 @@ def looks_untrained(layout: Layout, weights: Vector) -> bool:
     Training soon takes some values beyond that. Without any vector, the matrices decide.
     """
     bound = 0.0
-    matrices, vectors = [], []
+    matrices = []
+    vectors = []
     for array in layout.views(weights).values():
         if not array.size:
             continue

@@ -60,10 +60,14 @@ class NodeThread:
         self, ready: Prepared, learner: LoopLearner, watch: Callable[[Node], None]
     ) -> None:
         self._watch = watch
-        self.is_running, self.pid = False, os.getpid()
-        self.is_finished, self._learner, self._until = False, learner, ready.config.stop
+        self.is_running = False
+        self.pid = os.getpid()
+        self.is_finished = False
+        self._learner = learner
+        self._until = ready.config.stop
         self._ready = replace(ready, config=ready.config.model_copy(update={"stop": StopConfig()}))
-        self._up, self._stop = Future[None](), Future[None]()
+        self._up = Future[None]()
+        self._stop = Future[None]()
         self._thread = threading.Thread(target=self._main, name="p2pfl-node", daemon=True)
         self._thread.start()
         try:
@@ -178,11 +182,14 @@ class NodeThread:
             self._learner.close()
 
     async def _run(self) -> None:
-        self._loop, stop = asyncio.get_running_loop(), asyncio.wrap_future(self._stop)
+        self._loop = asyncio.get_running_loop()
+        stop = asyncio.wrap_future(self._stop)
         async with run_node(self._ready) as self.running:
-            self.banner, self.is_running = banner(self.running, self._ready), True
+            self.banner = banner(self.running, self._ready)
+            self.is_running = True
             self._up.set_result(None)
-            node, until = self.running.node, self._until
+            node = self.running.node
+            until = self._until
             last_cycle = node.trainer.cycles + (until.cycles or math.inf)
             try:
                 while not stop.done():

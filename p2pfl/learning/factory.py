@@ -137,7 +137,8 @@ class Prepared(LoadedTask):
     def _custom_learner(
         self, make: Callable[..., Learner], train: Data, seed: int, model: Any
     ) -> Learner:
-        task, data = self.task, (as_arrays(part, "learner()") for part in (train, self.test))
+        task = self.task
+        data = (as_arrays(part, "learner()") for part in (train, self.test))
         with user_errors("learner()", task.path):
             inner = make(model, *data, self.swarm_seed, seed)
         for name in ("layout", "initial", "step", "evaluate"):
@@ -205,8 +206,10 @@ def _check_without_torch(task: Task, model: Any) -> None:
             "scikit-learn estimator or a numpy model such as p2pfl.learning.numpy_learner.MLP"
         )
     unused = [name for name in _FOR_TORCH if getattr(task, name) is not None]
-    unused += [f"--device {task.device}"] * (task.device not in ("auto", "cpu"))
-    unused += [f"--precision {task.precision}"] * (task.precision != "float32")
+    if task.device not in ("auto", "cpu"):
+        unused.append(f"--device {task.device}")
+    if task.precision != "float32":
+        unused.append(f"--precision {task.precision}")
     if unused:
         raise TaskError(f"{task.name}: {unused[0]} is for torch, not for {describe(model)}")
     if _is_estimator(model) and (task.learning_rate or task.weight_decay):

@@ -52,7 +52,8 @@ def call_data(task: Task, name: str, *, is_start: bool = False) -> tuple[Any, Ha
 
 def checked(task: Task, name: str, given: Any, schema: Schema | None = None) -> tuple[Data, Schema]:
     """Validate what a data function gave, as `read_data` does."""
-    function, where = getattr(task, name), f"{task.name}: {name}()"
+    function = getattr(task, name)
+    where = f"{task.name}: {name}()"
     with user_errors(f"{name}()", task.path):
         found = Schema.of(given, setting_value(task.classes))
         if schema is not None:
@@ -75,16 +76,21 @@ class Reloading(Wrapper):
         self, inner: Learner, task: Task, schema: Schema, shard: Shard | None, train: Data
     ) -> None:
         super().__init__(inner)
-        self.reload_every_s, self.samples = task.reload_every_s, count(train)
-        self._task, self._schema, self._shard = task, schema, shard
+        self.reload_every_s = task.reload_every_s
+        self.samples = count(train)
+        self._task = task
+        self._schema = schema
+        self._shard = shard
         self._known = Counter(fingerprints(train).tolist())
 
     def reload(self) -> str:
         """Train on what `train_data()` gives now; describe the change."""
         train = self._use_anew()
         known = Counter(fingerprints(train).tolist())
-        new, dropped = (known - self._known).total(), (self._known - known).total()
-        self._known, self.samples = known, count(train)
+        new = (known - self._known).total()
+        dropped = (self._known - known).total()
+        self._known = known
+        self.samples = count(train)
         if not (new or dropped):
             return ""
         return f"{self.samples:,} training samples: {new:,} new, {dropped:,} forgotten"

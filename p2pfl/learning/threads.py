@@ -3,8 +3,6 @@
 OpenBLAS splits a product over the cores it finds, which changes the order of the sums, and makes a
 busy machine wait for its threads (one virtual second of eight nodes: 0.2 s, or 14 s beside two
 busy loops). Torch has a switch of its own.
-
-Without `threadpoolctl` nothing is changed.
 """
 
 from __future__ import annotations
@@ -16,10 +14,7 @@ from contextlib import contextmanager
 @contextmanager
 def one_thread() -> Iterator[None]:
     """Let numpy's matrix products use one thread in here."""
-    try:
-        from threadpoolctl import threadpool_limits
-    except ImportError:
-        yield
-        return
+    from threadpoolctl import threadpool_limits
+
     with threadpool_limits(limits=1, user_api="blas"):
         yield

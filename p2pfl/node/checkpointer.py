@@ -64,7 +64,9 @@ class Checkpointer:
         """Write a checkpoint if one is due and none is being written."""
         if self.store is None or self._is_saving or self.clock() < self.pace.due():
             return
-        self._is_saving, began, state_bytes = True, self.clock(), 0
+        self._is_saving = True
+        began = self.clock()
+        state_bytes = 0
         try:
             state_bytes = await self.save()
         finally:
@@ -77,13 +79,15 @@ class Checkpointer:
         if self.store is None:
             return 0
         provenance = UNKNOWN if self.keeper is None else await self.keeper.before_checkpoint()
-        drift, previous = self.state.momentum.drift, self.state.momentum.previous
+        drift = self.state.momentum.drift
+        previous = self.state.momentum.previous
         correction = self.state.correction.term if self.state.correction else None
         if not self.pace.is_whole:
             previous = None  # which costs a restart one cycle of momentum
             if not is_last:
                 drift = correction = None
-        state, peers = self.state, self.peers()
+        state = self.state
+        peers = self.peers()
         # a large model is written as it changes: each of its values is valid by itself
         x = state.x if state.x.size > PART_VALUES else state.x.copy()
         counts = state.age, state.own_steps, self.cycles()

@@ -116,7 +116,8 @@ class Keeper:
 
     def latest(self) -> Provenance:
         """Describe the model as it is now."""
-        age, score = self._state.age, self._score
+        age = self._state.age
+        score = self._score
         if score is not None:
             score = replace(score, is_exact=False)
         if self._shared is None:
@@ -165,7 +166,8 @@ class Keeper:
         return self._state.mixes + self._state.lineage
 
     def _observe(self) -> None:
-        now, age = self._clock(), self._state.age
+        now = self._clock()
+        age = self._state.age
         has_joined = self._contributors.observe(self._progress(), now)
         shared = self._shared
         if shared is not None and has_joined and not self._is_shared_written:
@@ -188,7 +190,8 @@ class Keeper:
         self._contributors.advance()
         self._changes_at_copy = self._changes()
         self._regrouped_at = self._clock()
-        state, before = self._state, self._shared
+        state = self._state
+        before = self._shared
         if before is not None and self._is_together and self._usual_gap:
             gap = min(state.age - before.age, 2 * _USUAL_GAPS * self._usual_gap)
             self._usual_gap = smoothed(self._usual_gap, gap)

@@ -82,8 +82,11 @@ class TorchLearner(Learner):
         mechanism: Mechanism | None = None,
     ) -> None:
         task = parts.task
-        self._parts, self._module, self._is_initial = parts, module, True
-        self._mechanism, self.budget = mechanism, mechanism.budget if mechanism else None
+        self._parts = parts
+        self._module = module
+        self._is_initial = True
+        self._mechanism = mechanism
+        self.budget = mechanism.budget if mechanism else None
         self._private: PrivateBackward | None = None
         for name, parameter in module.named_parameters():
             if task.is_private and "lora_A" in name:  # noise then enters linearly: arXiv:2403.12313
@@ -100,7 +103,8 @@ class TorchLearner(Learner):
         if task.is_precision_given and task.precision == "float32" and self._device.has_half_base:
             self._device.widen(module)  # only now, so that the base has one hash on all nodes
             self._weights.accept_frozen()
-        self.layout, self.has_private = self._weights.layout, self._weights.has_private
+        self.layout = self._weights.layout
+        self.has_private = self._weights.has_private
         self.summary = f"{self._weights.summary}{self._describe_modes()}; on {self._device}"
         self._forward = Forward(task, module)
         with (
@@ -109,7 +113,8 @@ class TorchLearner(Learner):
         ):
             self._optimizer = Optimizer(task, module, self._device.scaler)
         self.moments = shared_moments(lambda: [self._optimizer.inner], self._weights)
-        self._rng, self._order_rng = np.random.default_rng((seed, 1)), np.random.default_rng(seed)
+        self._rng = np.random.default_rng((seed, 1))
+        self._order_rng = np.random.default_rng(seed)
         self.use(train)
         self._batches = (batch for _ in count() for batch in self._next_batches())
         self._test, row_values, _ = self._checked(parts.test, "test_data()")
@@ -140,7 +145,8 @@ class TorchLearner(Learner):
             self._private = self._private or PrivateBackward(*parts, loader)
             self._checked(train, "train_data()")
             self._mechanism.use(train)
-        self.samples, size = loader.samples, self._task.batch_size
+        self.samples = loader.samples
+        size = self._task.batch_size
         self._order = Batches(loader.samples or size, size, self._order_rng)
         self._train = loader
         self._needs_two_samples = needs_two
@@ -165,7 +171,9 @@ class TorchLearner(Learner):
     def _step(self, weights: Vector, steps: int, momentum: Vector | None) -> Update:
         self._load(weights)
         descend = None if momentum is None else self._weights.descent(momentum)
-        optimizer, rates, losses = self._optimizer, [], []
+        optimizer = self._optimizer
+        rates = []
+        losses = []
         try:
             with seeded(int(self._rng.integers(1 << 63)), self._device.device):
                 for done in range(1, steps + 1):
@@ -176,7 +184,8 @@ class TorchLearner(Learner):
                     if descend is not None:
                         descend(rates[-1])
             optimizer.zero_grad()  # before the delta needs as much memory
-            delta, private = self._weights.read(), self._weights.state()
+            delta = self._weights.read()
+            private = self._weights.state()
             delta -= weights
             update = checked_update(delta, np.array(losses), statistics.mean(rates))
             if any(np.isnan(array).any() for array in private.values()):

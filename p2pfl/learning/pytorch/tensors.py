@@ -100,7 +100,9 @@ def _identities(layers: Collection[nn.Module]) -> list[int]:
 
 def _find_tensors(module: nn.Module) -> tuple[dict[str, tuple[nn.Module, str]], dict[str, str]]:
     """Return name -> (layer, attribute) of each persistent tensor, and tied name -> first name."""
-    places, tied, first = {}, {}, dict[int, tuple[str, Tensor]]()
+    places = {}
+    tied = {}
+    first = dict[int, tuple[str, Tensor]]()
     for prefix, layer in named_layers(module):
         for find in (layer.named_parameters, layer.named_buffers):
             for attribute, tensor in find(recurse=False, remove_duplicate=False):
