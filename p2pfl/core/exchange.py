@@ -248,7 +248,9 @@ class GossipState:
         if self._has_scale:
             self.distances.record_norm(norm)
             self.distances.update_norm = smoothed(self.distances.update_norm, update_norm)
-        if self.mixes or self.momentum.previous is not None:  # it costs a model of memory
+        # learning costs a model of memory; without it, a restored correction would never fade
+        is_correcting = self.correction is not None and self.correction.term is not None
+        if self.mixes or is_correcting or self.momentum.previous is not None:
             update = None
             if self.correction is not None:
                 update = self.correction.begin_update(delta, learning_rate * steps * share)

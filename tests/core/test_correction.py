@@ -94,6 +94,14 @@ def test_blocks_that_no_longer_mix_forget_their_correction():
     assert not state.correction.term[BLOCK:].any()
 
 
+def test_a_correction_fades_after_a_restart_alone_without_the_previous_weights():
+    state = gossip_state(normal(SIZE))
+    state.correction = DriftCorrection(SIZE, np.ones(SIZE, np.float32))
+    for _ in range(60):
+        train(state)
+    assert not state.drift().any()
+
+
 def test_a_node_offers_its_pace_only_while_it_trains_steadily():
     pace = Pace()
     offered = []
