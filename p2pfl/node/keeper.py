@@ -92,6 +92,7 @@ class Keeper:
         self._is_shared_lent = False
         self._is_together = self._shared is not None and saved.provenance.is_shared
         self._usual_gap = 0.0
+        self._age_in_company = -1
         self._score = saved.provenance.score
         self._writer = ModelWriter(
             config=config,
@@ -124,7 +125,9 @@ class Keeper:
             return Provenance(self._store.now(), age, self._contributors.last, 0, score)
         shared = self._shared.provenance
         gap = abs(age - shared.age)
-        is_usual = self._contributors.are_present and gap <= _USUAL_GAPS * self._usual_gap
+        # members that leave after the last update have missed nothing
+        is_in_company = self._contributors.are_present or age == self._age_in_company
+        is_usual = is_in_company and gap <= _USUAL_GAPS * self._usual_gap
         apart = 0 if self._is_together and (gap == 0 or is_usual) else max(gap, 1)
         return Provenance(self._store.now(), age, shared.contributors, apart, score)
 
@@ -169,6 +172,8 @@ class Keeper:
         now = self._clock()
         age = self._state.age
         has_joined = self._contributors.observe(self._progress(), now)
+        if self._contributors.are_present:
+            self._age_in_company = age
         shared = self._shared
         if shared is not None and has_joined and not self._is_shared_written:
             self._is_shared_lent = True

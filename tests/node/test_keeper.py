@@ -80,6 +80,21 @@ async def test_nodes_that_end_one_after_another_all_keep_the_swarms_model(
 
 
 @virtual
+async def test_the_result_stays_the_latest_if_a_peer_leaves_after_the_last_update(swarm, tmp_path):
+    start(swarm, tmp_path, "a1", learner(range(5)))
+    start(swarm, tmp_path, "b2", learner(range(5, 10)))
+    await asyncio.sleep(4)
+    for name in ("b2", "a1"):
+        swarm.nodes[name].trainer._wait_s = lambda: 60.0  # as when a loop has ended
+        await asyncio.sleep(0.6)
+    keeper = swarm.nodes["a1"].keeper
+    assert keeper.default() == "latest"
+    await swarm.stop("b2")
+    await asyncio.sleep(2)
+    assert keeper.default() == "latest"
+
+
+@virtual
 async def test_the_shared_model_outlives_a_restart_without_the_others(swarm, tmp_path):
     start(swarm, tmp_path, "a1", learner(range(5)))
     start(swarm, tmp_path, "b2", learner(range(5, 10)))
