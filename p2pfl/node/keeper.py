@@ -125,8 +125,9 @@ class Keeper:
             return Provenance(self._store.now(), age, self._contributors.last, 0, score)
         shared = self._shared.provenance
         gap = abs(age - shared.age)
-        # members that leave after the last update have missed nothing
-        is_in_company = self._contributors.are_present or age == self._age_in_company
+        # members that leave after they have mixed the last update have missed nothing
+        was_mixed = age == self._age_in_company and self._changes() > self._changes_at_update
+        is_in_company = self._contributors.are_present or was_mixed
         is_usual = is_in_company and gap <= _USUAL_GAPS * self._usual_gap
         apart = 0 if self._is_together and (gap == 0 or is_usual) else max(gap, 1)
         return Provenance(self._store.now(), age, shared.contributors, apart, score)

@@ -95,6 +95,24 @@ async def test_the_result_stays_the_latest_if_a_peer_leaves_after_the_last_updat
 
 
 @virtual
+async def test_a_last_update_that_a_leaving_peer_did_not_mix_is_not_the_result(swarm, tmp_path):
+    start(swarm, tmp_path, "a1", learner(range(5)))
+    start(swarm, tmp_path, "b2", learner(range(5, 10)))
+    await asyncio.sleep(4)
+    staying, leaving = swarm.nodes["a1"], swarm.nodes["b2"]
+    leaving.trainer._wait_s = lambda: 60.0
+    leaving.trainer.after_cycle = lambda: None
+    await asyncio.sleep(0.2)
+    leaving.responder.is_leaving = True  # as while it writes its last checkpoint
+    await asyncio.sleep(0.1)
+    staying.trainer._wait_s = lambda: 60.0
+    await asyncio.sleep(0.6)
+    await swarm.stop("b2")
+    await asyncio.sleep(2)
+    assert staying.keeper.default() == "shared"
+
+
+@virtual
 async def test_the_shared_model_outlives_a_restart_without_the_others(swarm, tmp_path):
     start(swarm, tmp_path, "a1", learner(range(5)))
     start(swarm, tmp_path, "b2", learner(range(5, 10)))
