@@ -72,6 +72,16 @@ class Layout:
         return sum(entry.size for entry in self.entries)
 
     @cached_property
+    def trained_size(self) -> int:
+        """The number of values before the running statistics, with which a layout ends."""
+        size = self.size
+        for entry in reversed(self.entries):
+            if not entry.name.endswith(("running_mean", SQRT)):
+                break
+            size -= entry.size
+        return size
+
+    @cached_property
     def digest(self) -> str:
         """16 hex digits that are equal exactly when the entries, their order and the facts are."""
         text = "\n".join(

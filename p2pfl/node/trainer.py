@@ -283,8 +283,10 @@ class Trainer:
         self.share = update_share(self.config.weighting, self.learner.samples, counts)
         gain, state.momentum.beta = self._gain_and_momentum()
         factor = gain * self.share
-        if factor != 1:
-            await drive(_scale(update.delta, factor))
+        if self.share < 1:
+            await drive(_scale(update.delta, self.share))
+        if gain != 1:  # running statistics are measurements, and would overshoot
+            await drive(_scale(update.delta[: self.learner.layout.trained_size], gain))
         if self.keeper is not None:
             await self.keeper.before_update()
         began = self.clock()

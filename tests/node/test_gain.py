@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from p2pfl.core.momentum import GAIN, beside_gain
-from p2pfl.core.parameters import LARGE_VALUES
+from p2pfl.core.parameters import LARGE_VALUES, SQRT, Entry, Layout
 from p2pfl.ports import Update
 from tests.node.swarm import Quadratic, virtual
 
@@ -17,6 +17,11 @@ class Steady(Quadratic):
     is_loop = True
     evaluation_steps = None
     moments = object()
+
+    @property
+    def layout(self):
+        statistics = Entry("norm.running_mean", (1,)), Entry("norm.running_var" + SQRT, (1,))
+        return Layout((Entry("weight", (LARGE_VALUES - 1,)), *statistics))
 
     def step(self, weights, steps, drift):
         return Update(np.full_like(weights, steps), steps, 0.0, 1.0)
@@ -36,11 +41,12 @@ async def test_only_a_swarm_with_default_momentum_moves_farther_than_its_steps(
 
     async def position_and_steps():
         await asyncio.sleep(5)
-        return np.sum([(state.x[-1], state.own_steps) for state in states], axis=0)
+        return np.sum([(*state.x[-3:], state.own_steps) for state in states], axis=0)
 
     before = await position_and_steps()
-    moved, steps = await position_and_steps() - before
+    moved, *statistics, steps = await position_and_steps() - before
     assert moved / steps == pytest.approx(expected, rel=0.01)
+    assert statistics == pytest.approx([steps, steps], rel=0.01)
     assert all(state.momentum.drift is None for state in states)
 
 
