@@ -44,6 +44,7 @@ log = logging.getLogger(__name__)
 _IDLE_MIN_S, _IDLE_MAX_S = 0.05, 5.0
 _WAKE_S = 0.25
 _LARGE_GOOD_EVERY = 100
+"""In cycles; and in steps while the model is young, so that a rollback costs at most half."""
 _TRIES_BEFORE_ROLL_BACK = 3
 _TOO_FEW_S, _LATE_S = 10.0, 30.0
 _BRIEF_S = 0.5
@@ -347,7 +348,8 @@ class Trainer:
         self._failures = 0
         state = self.state
         if snapshot is None or weights.size > PART_VALUES:  # rarely, and in a quarter of the memory
-            if self._good is not None and self.cycles % _LARGE_GOOD_EVERY:
+            is_recent = self._good and state.age < 2 * self._good.age + _LARGE_GOOD_EVERY
+            if is_recent and self.cycles % _LARGE_GOOD_EVERY:
                 return
             small = state.snapshots.blank("int8", weights.size)
             await self.executor(_encode, weights, small)
