@@ -207,6 +207,7 @@ class Swarm:
         self._shown: Checkpoint | None = None  # a kept model, while it stands in for the latest
         self._synced: Vector | None = None
         self._told_of_age = -1
+        self._may_wait = False
         self._connect, self._model, self._quiet = connect, model, quiet
         self._identity = identity
         self._thread: NodeThread | None = None
@@ -338,7 +339,8 @@ class Swarm:
 
         That is the latest model while the swarm trains together. Once members have stopped, the
         latest forgets what only they knew, and it is the last model that all have shared. A step
-        after this call is dropped: training goes on from the latest.
+        after this call is dropped: training goes on from the latest. With a large model it first
+        waits for the peers' next updates, so that those who end together get the same.
 
         Args:
             model: "latest", "shared", "best" or an id of `p2pfl models`, to choose another.
@@ -346,6 +348,10 @@ class Swarm:
         Raises:
             ConfigError: there is no such model.
         """
+        self._await_last_updates()
+        return self._result(model)
+
+    def _result(self, model: str | None) -> Any:
         latest = self.sync()
         if model is not None and not self._started().is_running:
             raise ConfigError(
@@ -370,7 +376,7 @@ class Swarm:
     def mixed(self, model: str | None = None) -> Iterator[Any]:
         """A block in which to evaluate or save the swarm's `result`; training goes on after it."""
         try:
-            yield self.result(model)
+            yield self._result(model)
         finally:
             if self.is_running:
                 self._put_back()
@@ -412,9 +418,9 @@ class Swarm:
             if sync and self._thread.is_running:
                 self._put_back()
                 self._learner.flush(self._state, SYNC_TIMEOUT_S)
-                self._thread.await_last_updates()
+                self._await_last_updates()
                 self._thread.mix_whole()
-                self.result()
+                self._result(None)
         finally:
             del _joined[self._identity]
             self._thread.stop()
@@ -431,6 +437,19 @@ class Swarm:
     @property
     def _keeper(self) -> Keeper:
         return self._started().keeper
+
+    def _await_last_updates(self) -> None:
+        """Once after the latest step, and not while the program fails or is interrupted."""
+        thread = self._started()
+        limit_s = thread.last_updates_s if thread.is_running else 0.0
+        if not (limit_s and self._may_wait) or sys.exception() is not None:
+            return
+        self._may_wait = False
+        self._put_back()
+        self._learner.flush(self._state, SYNC_TIMEOUT_S)
+        if not self._quiet:
+            sys.stderr.write(f"waiting up to {2 * limit_s:.0f} s for the peers' last updates\n")
+        thread.await_updates(limit_s)
 
     def _put_back(self) -> None:
         """Go on from the latest model, if a kept one stands in for it."""
@@ -452,6 +471,7 @@ class Swarm:
             )
 
     def _advance(self, steps: int, loss: Any) -> None:
+        self._may_wait = True
         self._learner.advance(self._state, steps, loss)
         if self._started().is_finished:
             self.close()
@@ -482,6 +502,8 @@ class Swarm:
 
 def _close_all() -> None:
     for swarm in list(_joined.values()):
+        if hasattr(sys, "last_value"):  # an exception has ended the program
+            swarm._may_wait = False
         try:
             swarm.close()
         except Exception:  # the loop may have died of a broken accelerator

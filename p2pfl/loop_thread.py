@@ -11,6 +11,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, TypeVar, cast
 
 from p2pfl import system
@@ -32,7 +33,6 @@ SYNC_TIMEOUT_S = 10.0
 WATCH_S = 0.1
 _SYNC_ROUNDS = 2
 _LAST_UPDATES_S = 30.0
-"""At most so long for the peers' next updates, and again for their exchanges."""
 _LULL_S = 0.3
 
 
@@ -138,20 +138,25 @@ class NodeThread:
                 await asyncio.sleep(0.005)
             await node.initiator.after_cycle()
 
-    def await_last_updates(self) -> None:
-        """Wait a moment for peers that end too, so that all take the same model away.
+    @property
+    def last_updates_s(self) -> float:
+        """How long a loop that ends waits for its peers' next updates.
 
         Only a large model's updates are so rare that the lack of a peer's last one matters.
         """
-        if self.state.x.size > LARGE_VALUES:
-            self.call(self._await_updates, 2 * _LAST_UPDATES_S)
+        if self.state.x.size > LARGE_VALUES and self._learner.has_peers:
+            return min(2 * self.state.cycle_s, _LAST_UPDATES_S)
+        return 0.0
 
-    async def _await_updates(self) -> None:
+    def await_updates(self, limit_s: float) -> None:
+        """Wait so long at most for an update of each peer, and as long again for its exchange."""
+        self.call(partial(self._await_updates, limit_s), 2 * limit_s)
+
+    async def _await_updates(self, limit_s: float) -> None:
         node = self.running.node
         members = node.members
         peers = [peer for peer in node.initiator.neighbours() if node.rpc.has_data(peer)]
         steps = {peer: members.steps_of(peer) for peer in peers}
-        limit_s = min(2 * self.state.cycle_s, _LAST_UPDATES_S)
         deadline = node.clock() + limit_s
         while node.clock() < deadline and any(  # noqa: ASYNC110 (the core has no events)
             members.steps_of(peer) == steps[peer] for peer in members.alive() if peer in steps
