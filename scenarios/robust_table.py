@@ -3,6 +3,7 @@
     python scenarios/robust_table.py                 three seeds for four rows, one for the others
     python scenarios/robust_table.py --seeds 3       three for every row; finished runs are kept
     python scenarios/robust_table.py --only clip --only median
+    python scenarios/robust_table.py --set task.name=digits-numpy --set duration.cycles=150
 
 Runs one resumable `p2pfl sweep` of the scenario adversary-none per rule, and writes the table
 between two markers in the page. Every cell is the mean over the honest nodes and the seeds; the
@@ -62,12 +63,13 @@ def main(words: Sequence[str] | None = None) -> int:
     parser.add_argument("--seeds", type=int, help="number of seeds for every row")
     parser.add_argument("--jobs", type=int)
     parser.add_argument("--only", action="append", choices=[COOPERATIVE, *RULES], default=[])
+    parser.add_argument("--set", action="append", default=[], help="KEY=VALUE, for every run")
     given = parser.parse_args(words)
     chosen = given.only or [COOPERATIVE, *RULES]
     cells: list[Mapping[str, Any]] = []
     for rule in chosen:
         seeds = given.seeds or SEEDS.get(rule, 1)
-        answer = swept(rule, seeds, given.jobs)
+        answer = swept(rule, seeds, given.jobs, given.set)
         if answer is None:
             return 1
         cells += [{**cell, "rule": rule, "seeds": seeds} for cell in answer["cells"]]
@@ -76,7 +78,9 @@ def main(words: Sequence[str] | None = None) -> int:
     return 0
 
 
-def swept(rule: str, seeds: int, jobs: int | None) -> Mapping[str, Any] | None:
+def swept(
+    rule: str, seeds: int, jobs: int | None, settings: Sequence[str] = ()
+) -> Mapping[str, Any] | None:
     """Return the output of `p2pfl sweep --json` for one rule; None if it was interrupted."""
     out = FOLDER / rule.replace(", ", "-").replace(" ", "-")
     asked = [sys.executable, "-m", "p2pfl", "sweep", str(BASE), "--json", "--out", str(out)]
@@ -85,6 +89,8 @@ def swept(rule: str, seeds: int, jobs: int | None) -> Mapping[str, Any] | None:
     asked += ["--over", "churn=" + ",".join(CHURN.values()), "--set", "node.checkpoint_every_s=2"]
     changes = RULES.get(rule)
     asked += ["--set", f"node.robust={changes}" if changes else "fault_model=crash"]
+    for setting in settings:
+        asked += ["--set", setting]
     done = subprocess.run(asked, stdout=subprocess.PIPE, check=False)  # noqa: S603
     if not done.stdout.strip():
         return None
