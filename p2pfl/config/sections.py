@@ -86,9 +86,15 @@ class GossipConfig(Frozen):
     exchanges_per_cycle: Count = Field(
         2, description="exchanges started after each cycle; unless it is set, 1 on a busy processor"
     )
-    fresh_cycles: Positive = Field(1.0, description="staleness up to which a model counts in full")
+    fresh_cycles: Positive = Field(
+        1.0,
+        description="staleness up to which a model counts in full; on a slower link, its round "
+        "trip",
+    )
     staleness_exponent: NonNegative = Field(
-        0.5, description="a in s(tau) = (tau / fresh_cycles)^-a beyond `fresh_cycles`; 0 ignores it"
+        0.5,
+        description="a in s(tau) = (tau / fresh_cycles)^-a beyond `fresh_cycles`; 0 switches off "
+        "all rules for staleness",
     )
     missed_cycles: NonNegative = Field(
         60.0,
@@ -220,7 +226,9 @@ class RobustConfig(Frozen):
         "distances; keep it above the fraction of attackers",
     )
     rescue_after: Count = Field(
-        3, description="clip: after this many refusals in a row, a node resyncs from several peers"
+        3,
+        description="clip: after this many refusals, in a row or from a majority of peers, a "
+        "node resyncs from several peers",
     )
     bootstrap_models: int = Field(
         5, ge=1, le=32, description="models whose median a new or resyncing node starts from"
