@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -23,6 +24,7 @@ from p2pfl.core.trust import (
     EquivocationDetector,
     EquivocationProof,
     Reputation,
+    contradict,
     revocation_bytes,
     statement_bytes,
 )
@@ -35,6 +37,10 @@ _TRACKED_SIGNERS = 256
 _VERIFIED_PER_MESSAGE = 4
 """Signed digests verified per packet; each takes about 0.1 ms."""
 _DIGESTS_PER_EXCHANGE = 2
+_PROOFS_QUEUED = 16
+_PROOF_FORWARDS = 16
+"""Each node forwards a proof so often. Once most have banned an equivocator, its digests stop
+circulating, and the last nodes would never find a contradiction by themselves."""
 _REVOCATIONS_PER_MESSAGE = 16
 _REVOCATION_WAIT_S = 2.0
 """Time that members need to find a joining node and send it their revocations."""
@@ -72,6 +78,9 @@ class Trust:
     )
     denied: dict[str, Revocation] = field(default_factory=dict)
     _wait_until: float = math.inf
+    _proofs_to_forward: deque[EquivocationProof] = field(
+        default_factory=lambda: deque(maxlen=_PROOF_FORWARDS * _PROOFS_QUEUED)
+    )
 
     # --- queries ---------------------------------------------------------------------------------
 
@@ -94,9 +103,12 @@ class Trust:
     # --- gossip ----------------------------------------------------------------------------------
 
     def digests_for(self, peer: str) -> tuple[SignedDigest, ...]:
-        """Sample other nodes' signed digests to piggyback on a model sent to `peer`."""
+        """Return a recent proof, or a sample of others' digests, for a model sent to `peer`."""
         if self.signer is None:
             return ()
+        if self._proofs_to_forward:
+            proof = self._proofs_to_forward.popleft()
+            return proof.first, proof.second
         return self.equivocations.sample(_DIGESTS_PER_EXCHANGE, self.rng, not_of=peer)
 
     def sample_revocations(self) -> tuple[Revocation, ...]:
@@ -118,6 +130,8 @@ class Trust:
                 # honest nodes forward only what they verified, and with authentication relayed
                 # packets never get here
                 self.record_fault(packet.sender, Reason.PROOF)
+        if len(packet.digests) > 1:
+            self._on_pair(self.signer, packet.digests[0], packet.digests[1])
         if not all(map(self._on_revocation, packet.revocations)):
             self.record_fault(packet.sender, Reason.PROOF)
 
@@ -125,18 +139,37 @@ class Trust:
         """Record a signed digest and ban an equivocating signer; False if the signature is bad."""
         if self.signer is None or self.equivocations.has_seen(signed):
             return True
-        message = statement_bytes(self.swarm, signed)
-        if not self.signer.is_signed(signed.node, message, signed.proof):
+        if not self._is_signed(self.signer, signed):
             return False
         evidence = self.equivocations.observe(signed)
-        was_verified = signed.node in self.members.verified()
-        if evidence is not None and self.ban(signed.node):
-            self.recorder.counters.count_peer_fault(signed.node, Reason.EQUIVOCATION)
-            self._report(signed.node, f"signed two models for exchange {signed.seq}")
-            if self.on_proof is not None and was_verified:
-                # only for verified members, so that throwaway keys cannot fill the disk
-                self.on_proof(evidence)
+        if evidence is not None:
+            self._on_equivocation(evidence)
         return True
+
+    def _is_signed(self, signer: Signer, signed: SignedDigest) -> bool:
+        return signer.is_signed(signed.node, statement_bytes(self.swarm, signed), signed.proof)
+
+    def _on_pair(self, signer: Signer, first: SignedDigest, second: SignedDigest) -> None:
+        """Accept a forwarded proof, even one that is too old for the detector."""
+        if (
+            contradict(first, second)
+            and first.node in self.members.verified()
+            and self._is_signed(signer, first)
+            and self._is_signed(signer, second)
+        ):
+            self._on_equivocation(EquivocationProof(first, second))
+
+    def _on_equivocation(self, proof: EquivocationProof) -> None:
+        offender = proof.first.node
+        was_verified = offender in self.members.verified()
+        if not self.ban(offender):
+            return
+        self.recorder.counters.count_peer_fault(offender, Reason.EQUIVOCATION)
+        self._report(offender, f"signed two models for exchange {proof.first.seq}")
+        if was_verified:  # so that throwaway keys cannot fill the disk or the queue
+            self._proofs_to_forward.extend([proof] * _PROOF_FORWARDS)
+            if self.on_proof is not None:
+                self.on_proof(proof)
 
     # --- sanctions -------------------------------------------------------------------------------
 

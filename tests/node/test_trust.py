@@ -196,6 +196,30 @@ async def test_signing_two_models_for_one_seq_leads_to_a_ban(swarm: Swarm) -> No
     assert banning
 
 
+def two_digests(signer: str, seq: int) -> tuple[SignedDigest, ...]:
+    unsigned = [SignedDigest(signer, 0, seq, 5, bytes([n]) * 32, b"") for n in (1, 2)]
+    sign = SimSigner(signer, SECRET).sign
+    return tuple(replace(one, proof=sign(statement_bytes("default", one))) for one in unsigned)
+
+
+@pytest.mark.parametrize("is_forged", [False, True])
+@virtual
+async def test_an_old_proof_spreads_to_all_unless_it_is_forged(swarm: Swarm, is_forged) -> None:
+    offender, *others = swarm.start_all(4, LEARNER, signer=True)
+    await asyncio.sleep(2)
+    for node in others:
+        for seq in range(1, 34):
+            assert node.trust.check(two_digests(offender.id, seq)[0])
+        assert node.trust.equivocations.has_forgotten(offender.id, 0, 0)
+    first, second = two_digests(offender.id, 0)
+    if is_forged:
+        second = replace(second, proof=first.proof)
+    packet = exchange_packet(others[0], nearby(others[0]), 0, sign=True)
+    reply_to(others[0], replace(packet, digests=(first, second)))
+    await asyncio.sleep(2)
+    assert [node.trust.is_banned(offender.id) for node in others] == [not is_forged] * 3
+
+
 @virtual(loss_probability=0.2, duplicate_probability=0.2)
 async def test_honest_members_that_sign_are_never_banned(swarm: Swarm) -> None:
     swarm.start_all(4, LEARNER, signer=True)
