@@ -123,7 +123,7 @@ def test_a_model_of_several_chunks_keeps_the_sum_while_others_change_it_between_
 # --- replies -------------------------------------------------------------------------------------
 
 
-def test_each_way_of_being_stale_lowers_the_weight():
+def test_staleness_beyond_the_usual_round_trip_lowers_the_weight():
     def weight(cycle_s=1.0, trip_s=0.0, whole_s=0.0, newest_steps=0, **fields) -> float:
         state = gossip_state(constant(0))
         state.cycle_s = cycle_s
@@ -138,8 +138,9 @@ def test_each_way_of_being_stale_lowers_the_weight():
     assert weight(newest_steps=4) == quarter
     assert weight(lag_cycles=4.0) == quarter
     assert weight(residence_s=4.0) == quarter
-    assert weight(trip_s=4.0) == quarter
-    assert weight(whole_s=4.0) == quarter
+    assert weight(trip_s=4.0) == weight(whole_s=4.0) == 0.5
+    assert weight(trip_s=4.0, lag_cycles=16.0) == quarter
+    assert weight(whole_s=4.0, lag_cycles=16.0) == quarter
     assert weight(residence_s=4.0, cycle_s=0.0) == 0.5
 
 
