@@ -6,20 +6,22 @@ python benchmarks/small_model.py loop auto --seed 1
 MLP 784-128-10 on MNIST-5k, split by Dirichlet 0.5; SGD 0.1, batches of 32. The loop (Lian et al.,
 arXiv:1705.09056) runs on one core: each model takes a step, then averages with its two neighbours
 on a ring. Time begins when the data are loaded; the accuracy is the mean of the ten models'.
-Wall time counts only on an idle machine. `cpu_s` is the sum over all processes.
+Wall time counts only on an idle machine. `cpu_s` is the sum over all processes. Figures are
+medians over seeds, with which the runs take turns.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import logging
 import multiprocessing
 import tempfile
 import time
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, median
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -170,21 +172,30 @@ def at_target(samples: list[list[Sample]]) -> dict[str, Any]:
     }
 
 
+def medians(runs: list[dict[str, Any]]) -> dict[str, Any]:
+    times = [run["wall_s"] for run in runs]
+    figures = {name: median(run[name] for run in runs) for name in runs[0]}
+    return {**figures, "fastest_s": min(times), "slowest_s": max(times)}
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("runs", nargs="*", metavar="RUN", help="loop, or the nodes' codec")
-    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--seed", type=int, default=0, help="the first one")
+    parser.add_argument("--repeats", type=int, default=5)
     parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
     options = parser.parse_args()
     torch.set_num_threads(1)
     mnist5k()
-    rows = []
-    for run in options.runs or RUNS:
-        progress(run)
-        samples = plain_loop(options.seed) if run == "loop" else swarm(run, options.seed)
-        rows.append({"run": run, **at_target(samples)})
+    logging.getLogger("p2pfl").setLevel(logging.ERROR)  # nodes miss the peers that have ended
+    results: dict[str, list[dict[str, Any]]] = {run: [] for run in options.runs or RUNS}
+    for seed in range(options.seed, options.seed + options.repeats):
+        for run, found in results.items():
+            progress(f"{run}, seed {seed}")
+            found.append(at_target(plain_loop(seed) if run == "loop" else swarm(run, seed)))
+    rows = [{"run": run, **medians(found)} for run, found in results.items()]
     for loop in [row for row in rows if row["run"] == "loop"]:
         for row in rows:
             row["wall / loop"] = row["wall_s"] / loop["wall_s"]
