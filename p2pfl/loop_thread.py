@@ -154,6 +154,7 @@ class NodeThread:
 
     async def _await_updates(self, limit_s: float) -> None:
         node = self.running.node
+        self.keeper.after_last_update()
         members = node.members
         peers = [peer for peer in node.initiator.neighbours() if node.rpc.has_data(peer)]
         steps = {peer: members.steps_of(peer) for peer in peers}

@@ -9,6 +9,7 @@ contributors that it has had; see `Contributors.regroup`.
 
 from __future__ import annotations
 
+import math
 from collections import Counter, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -52,11 +53,13 @@ class Contributors:
     Attributes:
         last: names by id of those who last trained together.
         changes: the latest joins and departures of other members, oldest first.
+        peer_updated_at: when another member was last seen to have taken steps.
     """
 
     def __init__(self, me: str, last: Mapping[str, str]) -> None:
         self.last = dict(last)
         self.changes: deque[Change] = deque(maxlen=_CHANGES_KEPT)
+        self.peer_updated_at = -math.inf
         self._me = me
         self._size = len(last)
         self._steps: dict[str, int] = {}
@@ -72,6 +75,8 @@ class Contributors:
             before = self._steps.get(member.node, 0 if member.is_live else member.steps)
             if member.steps and member.steps != before:  # a crash sets the count back
                 self._advanced[member.node] = member.name
+                if member.node != self._me:
+                    self.peer_updated_at = now
                 if member.node in self._steps:
                     self._new_steps[member.node] += max(member.steps - before, 1)
                     self._updates[member.node] += 1

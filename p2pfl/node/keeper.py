@@ -3,6 +3,10 @@
 The shared model is copied in memory whenever the swarm has trained together, right after an
 exchange and before this node adds its next update. It reaches the disk when the swarm parts; until
 then the checkpoints are shared models themselves. Nothing here changes the model or what is sent.
+
+Loops with long cycles update at nearly the same time. Between the first and the last of those
+updates the model leans to some members' data, so a loop that follows its peers takes the copy only
+once its own update has been mixed too.
 """
 
 from __future__ import annotations
@@ -44,6 +48,8 @@ _REGROUP_S = 86_400.0
 """After so long without the missing members, those who are left are the swarm."""
 _USUAL_GAPS = 3
 """The swarm has parted when it is so many times overdue to have trained together."""
+_LONG_CYCLE_S = 3 * _TICK_S
+"""Leaves room for a tick without exchanges."""
 _CATCH_UP_JUMP = 10
 _HISTORY_PER_UPTIME = 4
 _HISTORY_PAUSE_MAX_S = 3600.0
@@ -91,6 +97,8 @@ class Keeper:
         self._is_shared_written = False
         self._is_shared_lent = False
         self._is_together = self._shared is not None and saved.provenance.is_shared
+        self._is_copy_put_off = False
+        self._has_ended = False
         self._usual_gap = 0.0
         self._age_in_company = -1
         self._score = saved.provenance.score
@@ -111,9 +119,29 @@ class Keeper:
 
     async def before_update(self) -> None:
         """Call before the node adds an update of its own."""
+        self._is_copy_put_off = self._follows_peer() and not self._is_copy_put_off
+        self._has_ended = False
         self._updated_at = self._clock()
-        await self._copy_if_shared()
+        if not self._is_copy_put_off:
+            await self._copy_if_shared()
         self._changes_at_update = self._changes()
+
+    def after_last_update(self) -> None:
+        """Call when a loop with a large model has ended; a further update undoes this."""
+        self._has_ended = True
+
+    def _ends_apart(self) -> bool:
+        """Whether the model has over half a long cycle more of one side than of the other."""
+        apart_s = abs(self._contributors.peer_updated_at - self._updated_at)
+        return self._has_ended and 2 * apart_s > max(self._state.cycle_s, _LONG_CYCLE_S)
+
+    def _follows_peer(self) -> bool:
+        """Whether a peer's latest update is nearer to this loop's next one than to its last."""
+        now = self._clock()
+        if not self._learner.is_loop or now - self._updated_at < _LONG_CYCLE_S:
+            return False
+        self._observe()
+        return self._contributors.peer_updated_at > (self._updated_at + now) / 2
 
     def latest(self) -> Provenance:
         """Describe the model as it is now."""
@@ -128,7 +156,7 @@ class Keeper:
         # members that leave after they have mixed the last update have missed nothing
         was_mixed = age == self._age_in_company and self._changes() > self._changes_at_update
         is_in_company = self._contributors.are_present or was_mixed
-        is_usual = is_in_company and gap <= _USUAL_GAPS * self._usual_gap
+        is_usual = is_in_company and gap <= _USUAL_GAPS * self._usual_gap and not self._ends_apart()
         apart = 0 if self._is_together and (gap == 0 or is_usual) else max(gap, 1)
         return Provenance(self._store.now(), age, shared.contributors, apart, score)
 
@@ -291,8 +319,12 @@ class Keeper:
     async def run(self) -> None:
         """Write what is to be kept, as far as the disk's wear allows, until cancelled."""
         while True:
+            changes = self._changes()
             await asyncio.sleep(_TICK_S)
-            if self._state.own_steps:
+            if self._is_copy_put_off and self._changes_at_update < changes == self._changes():
+                self._is_copy_put_off = False
+                await self._copy_if_shared()
+            elif self._state.own_steps:
                 self._observe()
             else:  # a member without data has no updates
                 await self._copy_if_shared()

@@ -18,7 +18,8 @@ from p2pfl.lan.storage.kept_models import KeptModels, choose_model, list_models
 from p2pfl.lan.storage.restore import restore
 from p2pfl.learning.task import find_task, prepare
 from p2pfl.node.status import describe
-from tests.node.swarm import virtual
+from p2pfl.ports import Update
+from tests.node.swarm import Quadratic, virtual
 
 PACE = {"cycle_min_s": 0.25, "evaluate_every_s": 1.0}
 
@@ -225,3 +226,57 @@ async def test_kept_models_respect_the_disks_wear_and_still_save_the_shared_one(
     await swarm.stop("b2")
     await asyncio.sleep(2)
     assert list_models(tmp_path / "a1").shared.provenance.age > 0.9 * age
+
+
+class PullingLoop(Quadratic):
+    """Every step pulls one way, so a weight tells how many more steps one side has in a model."""
+
+    is_loop = True
+    evaluation_steps = None
+    steps = 10
+
+    def step(self, weights, steps, drift):
+        return Update(self.target * self.steps, self.steps, 1.0, 0.1)
+
+
+async def loops_in_step(swarm, folder):
+    """a1 updates every 8 s, b2 two seconds later; returns shortly after they both have."""
+    train = {"cycle_min_s": 8.0, "momentum": 0.0}
+    nodes = []
+    for name, pull in (("a1", 1.0), ("b2", -1.0)):
+        loop = PullingLoop(np.full(4, pull, np.float32))
+        nodes.append(start(swarm, folder, name, loop, train=train))
+        await asyncio.sleep(2)
+    await asyncio.sleep(40)
+    return nodes
+
+
+async def result_of(node):
+    kept = await node.keeper.result(None)
+    return (node.state.x if kept is None else kept.weights).copy()
+
+
+@pytest.mark.parametrize("leaving", [0, 1])
+@virtual
+async def test_a_loop_with_long_cycles_keeps_a_model_with_both_last_updates(
+    swarm, tmp_path, leaving
+):
+    nodes = await loops_in_step(swarm, tmp_path)
+    staying = nodes[1 - leaving]
+    together = staying.state.x.copy()
+    await swarm.stop(("a1", "b2")[leaving])
+    await asyncio.sleep(16)
+    assert abs(staying.state.x - together).min() >= 10
+    assert await result_of(staying) == pytest.approx(together, abs=0.01)
+
+
+@virtual
+async def test_a_loop_that_has_ended_leaves_out_a_peers_later_cycle(swarm, tmp_path):
+    leader, follower = await loops_in_step(swarm, tmp_path)
+    together = follower.state.x.copy()
+    follower.trainer._wait_s = lambda: 60.0
+    follower.keeper.after_last_update()
+    await asyncio.sleep(8)
+    assert follower.state.x == pytest.approx(together + 5, abs=0.01)
+    assert await result_of(follower) == pytest.approx(together, abs=0.01)
+    assert leader.keeper.default() == "latest"
