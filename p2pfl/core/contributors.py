@@ -73,7 +73,8 @@ class Contributors:
         live = {member.node for member in members if member.is_live}
         for member in members:
             before = self._steps.get(member.node, 0 if member.is_live else member.steps)
-            if member.steps and member.steps != before:  # a crash sets the count back
+            has_changed = member.steps and member.steps != before  # a crash sets the count back
+            if has_changed and (before or not self._was_partner(member.node)):
                 self._advanced[member.node] = member.name
                 if member.node != self._me:
                     self.peer_updated_at = now
@@ -89,6 +90,10 @@ class Contributors:
         self._steps = {member.node: member.steps for member in members}
         self._advanced = {n: name for n, name in self._advanced.items() if n in self._steps}
         return has_joined
+
+    def _was_partner(self, node: str) -> bool:
+        """Whether it has trained with this node, so that its past steps are no news."""
+        return node != self._me and {node, self._me} <= self.last.keys()
 
     @property
     def have_trained(self) -> bool:

@@ -31,3 +31,11 @@ def test_after_a_restart_the_past_steps_of_a_peer_do_not_count_as_new():
         members = [Progress("a", "anna", anna, True), Progress("b", "ben", ben, True)]
         contributors.observe(members, 0)
     assert contributors.have_trained
+
+
+def test_after_a_restart_a_partner_that_has_stopped_training_does_not_count():
+    contributors = Contributors("a", {"a": "anna", "b": "ben"})
+    for anna in (500, 508, 516):
+        members = [Progress("a", "anna", anna, True), Progress("b", "ben", 1000, True)]
+        contributors.observe(members, 0)
+        assert not contributors.have_trained

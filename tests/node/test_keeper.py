@@ -143,6 +143,24 @@ async def test_a_member_that_stops_training_but_stays_is_not_forgotten(swarm, tm
         assert accuracy(tmp_path / name) > together - 0.02
 
 
+@virtual
+async def test_a_restart_beside_a_member_that_has_stopped_training_keeps_the_shared_model(
+    swarm, tmp_path
+):
+    start(swarm, tmp_path, "a1", learner(range(5)))
+    start(swarm, tmp_path, "b2", learner(range(5, 10)))
+    await asyncio.sleep(6)
+    swarm.nodes["b2"].trainer._wait_s = lambda: 60.0
+    await asyncio.sleep(4)
+    await swarm.stop("a1")
+    together = choose_model(tmp_path / "a1", None).saved.age
+    start(swarm, tmp_path, "a1", learner(range(5)), 2)
+    await asyncio.sleep(4)
+    assert swarm.nodes["a1"].state.mixes
+    await swarm.stop("a1")
+    assert choose_model(tmp_path / "a1", None).saved.age == together
+
+
 @pytest.mark.parametrize(("own_test", "alone_s"), [(False, 8), (True, 40)])
 @virtual
 async def test_a_visitor_does_not_cost_the_training_after_it(swarm, tmp_path, own_test, alone_s):
