@@ -27,6 +27,7 @@ from p2pfl.errors import TaskError
 from p2pfl.learning.data import Data, count, fingerprints
 from p2pfl.learning.generators import secret_generators
 from p2pfl.learning.private_data import check_id_count
+from p2pfl.learning.user_code import is_out_of_memory
 
 log = logging.getLogger(__name__)
 
@@ -186,13 +187,6 @@ class Mechanism:
         """Box-Muller; each pair gives one value, since two would constrain each other."""
         radius = np.sqrt(-2 * np.log1p(-self._uniform(size)))
         return radius * np.cos(2 * np.pi * self._uniform(size))  # type: ignore[no-any-return]
-
-
-def is_out_of_memory(error: Exception) -> bool:
-    """Whether the device is at fault, and not a record; torch has no one exception type for it."""
-    signs = "out of memory", "DefaultCPUAllocator", "ALLOC_FAILED", "bad_alloc"
-    is_torch = isinstance(error, RuntimeError) and any(sign in str(error) for sign in signs)
-    return is_torch or isinstance(error, MemoryError) or "OutOfMemory" in type(error).__name__
 
 
 class SingleRecords:

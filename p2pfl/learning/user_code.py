@@ -65,3 +65,10 @@ class UserLearner(Wrapper):
         self.step = user_errors("training", path)(inner.step)
         self.evaluate = user_errors("evaluation", path)(inner.evaluate)
         self.restore = user_errors("resuming from the checkpoint", path)(Wrapper(inner).restore)
+
+
+def is_out_of_memory(error: Exception) -> bool:
+    """Whether the device is at fault, and not the data; torch has no one exception type for it."""
+    signs = "out of memory", "DefaultCPUAllocator", "ALLOC_FAILED", "bad_alloc"
+    is_torch = isinstance(error, RuntimeError) and any(sign in str(error) for sign in signs)
+    return is_torch or isinstance(error, MemoryError) or "OutOfMemory" in type(error).__name__

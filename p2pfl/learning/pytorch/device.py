@@ -18,6 +18,7 @@ from torch import Tensor, nn
 
 from p2pfl.errors import ConfigError, TaskError
 from p2pfl.learning.pytorch.data import map_tensors, rows_of, targets_of
+from p2pfl.learning.user_code import is_out_of_memory
 from p2pfl.learning.validation import IGNORED
 
 log = logging.getLogger(__name__)
@@ -137,7 +138,7 @@ class Device:
         try:
             yield
         except RuntimeError as error:
-            if not _is_out_of_memory(error):
+            if not is_out_of_memory(error):
                 raise
             fix += ", or give --device cpu" * (self.device.type != "cpu")
             raise TaskError(f"{self.device} has no memory for {what}; {fix}") from None
@@ -187,15 +188,10 @@ class Device:
                     pieces = -(-rows // size)
                     return work(piece(number, pieces) for number in range(pieces))
                 except RuntimeError as error:
-                    if size <= 1 or not _is_out_of_memory(error):
+                    if size <= 1 or not is_out_of_memory(error):
                         raise
                 self._rows_max[is_training] = half = -(-size // 2)
                 log.warning("%s is out of memory: batches go in pieces of %d", self.device, half)
-
-
-def _is_out_of_memory(error: RuntimeError) -> bool:
-    """Read from the text, since mps and the CPU have no exception type for it."""
-    return "out of memory" in str(error) or "DefaultCPUAllocator" in str(error)
 
 
 def _labels(batch: Any) -> int:

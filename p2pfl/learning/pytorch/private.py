@@ -24,12 +24,12 @@ from p2pfl.core.exchange import GossipState
 from p2pfl.errors import TaskError
 from p2pfl.learning.data import Data
 from p2pfl.learning.loop_learner import LoopLearner, Weights
-from p2pfl.learning.private import Mechanism, Sum, is_out_of_memory, sum_clipped
+from p2pfl.learning.private import Mechanism, Sum, sum_clipped
 from p2pfl.learning.pytorch.data import Loader
 from p2pfl.learning.pytorch.device import Device, seeded
 from p2pfl.learning.pytorch.loss import Forward
 from p2pfl.learning.task_type import Task
-from p2pfl.learning.user_code import user_errors
+from p2pfl.learning.user_code import is_out_of_memory, user_errors
 
 log = logging.getLogger(__name__)
 
