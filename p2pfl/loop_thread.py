@@ -195,18 +195,22 @@ class NodeThread:
             self.is_running = True
             self._up.set_result(None)
             node = self.running.node
-            until = self._until
-            last_cycle = node.trainer.cycles + (until.cycles or math.inf)
+            first_cycle = node.trainer.cycles
             try:
                 while not stop.done():
                     self._learner.has_peers = len(node.members.verified()) > 1
-                    accuracy = getattr(node.trainer.evaluation, "accuracy", None) or 0.0
-                    self.is_finished |= (
-                        node.trainer.cycles >= last_cycle
-                        or node.clock() - node.started_at >= 60 * (until.minutes or math.inf)
-                        or accuracy >= (until.target_accuracy or math.inf)
-                    )
+                    self.is_finished |= _is_met(self._until, node, first_cycle)
                     await asyncio.wait([stop], timeout=WATCH_S)
                     self._watch(node)
             finally:
                 self.is_running = False
+
+
+def _is_met(until: StopConfig, node: Node, first_cycle: int) -> bool:
+    """The node itself gets no stop conditions, since it would end without the loop's last steps."""
+    accuracy = getattr(node.trainer.evaluation, "accuracy", None) or 0.0
+    return (
+        node.trainer.cycles - first_cycle >= (until.cycles or math.inf)
+        or node.clock() - node.started_at >= 60 * (until.minutes or math.inf)
+        or accuracy >= (until.target_accuracy or math.inf)
+    )
