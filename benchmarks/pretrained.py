@@ -12,6 +12,7 @@ alone    two processes with the plain `Trainer`, each on a node's data: the refe
 pooled   the plain `Trainer` on all data, with the steps of both nodes
 swarm    two processes with `SwarmCallback`
 late     the same, but the second begins when the first has taken a third of its steps
+early    as swarm, but the second takes only two thirds of the steps
 before   as swarm, with the source tree that --before names
 
 CPU time is that of `Trainer.train`, all threads, with joining and leaving. `cpu / trainer` divides
@@ -62,7 +63,7 @@ RESNET = "microsoft/resnet-50"
 PACKAGES = ("email", "asyncio", "tkinter", "unittest")
 TOKENS = 20
 TEST_EVERY = 4
-RUNS = ("alone", "pooled", "swarm", "late", "before")
+RUNS = ("alone", "pooled", "swarm", "late", "early", "before")
 WAIT_S = 600.0
 
 Samples = list[dict[str, Any]]
@@ -211,6 +212,8 @@ def train(name: str, run: str, node: int, folder: Path, options: argparse.Namesp
     own = classes if run == "pooled" else classes[node * half : (node + 1) * half]
     data = [row for rows in own for at, row in enumerate(rows) if at % TEST_EVERY]
     steps = options.steps or case.steps
+    if run == "early" and node:
+        steps = 2 * steps // 3
     arguments = TrainingArguments(
         str(folder / f"out-{node}"),
         max_steps=2 * steps if run == "pooled" else steps,
@@ -233,10 +236,10 @@ def train(name: str, run: str, node: int, folder: Path, options: argparse.Namesp
 
         local = {"interfaces": ["lo"], "bind": "127.0.0.1", "quiet": True}
         joined = SwarmCallback(folder.name, name=f"n{node}", state_dir=folder / f"n{node}", **local)
-        is_early = run == "late" and node == 0
+        is_first = run == "late" and node == 0
         stopwatch.watch(joined)
         trainer.add_callback(joined)
-        trainer.add_callback(Start(joined, steps // 3 if is_early else 0, folder / "begin"))
+        trainer.add_callback(Start(joined, steps // 3 if is_first else 0, folder / "begin"))
         if node:
             wait_until((folder / "begin").exists)
     began = time.process_time()
