@@ -29,6 +29,9 @@ _LAG = 2
 that has learnt less."""
 _SECOND_CYCLE_STEPS = 8
 """Of a large model, whose first hand-over fills fresh memory and tells little of the others."""
+_GROWTH = 0.25
+"""Later cycles are longer than that by at most this share of the steps in company, however busy
+the machine is: a short training on different data needs more than two or three."""
 _FOLLOWING = 0.5
 """From this share of its pause on, a loop follows a peer's hand-over with its own."""
 _REFRESHES_PER_CYCLE = 2
@@ -56,8 +59,10 @@ class HandOverPace:
         harmless = _SECOND_CYCLE_STEPS if self._is_large and age else 0
         if steps > max(_LAG * age, harmless):
             return True
-        if has_peers and self._is_large and len(self._costs) == 1:
-            return steps > _SECOND_CYCLE_STEPS
+        if has_peers and self._is_large and self._costs:
+            is_long = steps > _SECOND_CYCLE_STEPS + _GROWTH * self._steps_in_company
+            if is_long or len(self._costs) == 1:
+                return is_long
         cost_s = self._cost_s
         waited_s = now - self._handed_at
         if not has_peers:

@@ -29,9 +29,13 @@ def cycles(costs, steps=400, size=LARGE, *, has_peers=True, mixed_at=()):
 
 def test_cycles_grow_until_hand_overs_take_their_share_of_the_time():
     lengths, _ = cycles([0.1])
-    assert lengths[:3] == [1, 9, 20]
+    assert lengths[:6] == [1, 9, 11, 14, 17, 20]
     assert lengths == sorted(lengths)
     assert 0.1 / (lengths[-1] * STEP_S) == pytest.approx(0.015, rel=0.05)
+
+
+def test_a_busy_machine_does_not_leave_a_short_training_with_two_cycles():
+    assert cycles([2.0], 60)[0] == [1, 9, 11, 14, 17]
 
 
 def test_a_slow_first_hand_over_and_a_busy_moment_do_not_lengthen_a_cycle():
@@ -52,5 +56,5 @@ def test_a_refresh_waits_for_the_last_part_and_is_limited_in_a_cycle():
 
 
 def test_a_loop_follows_a_peers_update_but_not_the_exchange_of_its_own():
-    assert cycles([0.1], 30, mixed_at=[22])[0] == [1, 9, 20]
-    assert cycles([0.1], 30, mixed_at=[11, 22])[0] == [1, 9, 12]
+    assert cycles([0.1], 52, mixed_at=[47])[0] == [1, 9, 11, 14, 17]
+    assert cycles([0.1], 52, mixed_at=[36, 47])[0] == [1, 9, 11, 14, 12]
