@@ -24,6 +24,7 @@ from p2pfl.core.mixing import Mixing
 from p2pfl.core.moments import SharedMoments
 from p2pfl.core.parameters import Layout, Vector
 from p2pfl.core.provenance import UNKNOWN, Provenance
+from p2pfl.core.schedule import SharedSchedule
 from p2pfl.core.settings import Settings
 
 T = TypeVar("T")
@@ -118,6 +119,7 @@ class Learner(Protocol):
         is_loop: `step` waits for a training loop of the user's, which the node cannot pause.
         has_private: the model has values of its own, so equal weights give unequal models.
         moments: shares the second moments of its optimizer, if that has some.
+        schedule: is told its learning rates, if they may decay apart from those of its peers.
         samples: size of the training data; 0 if it is not known.
         evaluation_steps: estimated cost of `evaluate`, in local steps; None if it is never called.
         reload_every_s: pause between calls of `reload`.
@@ -131,6 +133,7 @@ class Learner(Protocol):
     is_loop: bool = False
     has_private: bool = False
     moments: SharedMoments | None = None
+    schedule: SharedSchedule | None = None
     samples: int = 0
     evaluation_steps: float | None = 0.0
     reload_every_s: float | None = None

@@ -73,6 +73,22 @@ def test_two_loops_with_five_digits_each_learn_all_ten(join):
     low.train(1, one)
 
 
+def test_loops_learn_how_far_each_others_schedulers_have_decayed(join):
+    early, late = Loop(0), Loop(1)
+    torch.optim.lr_scheduler.ConstantLR(early.optimizer, 0.2)
+    one = join("a", early.model, early.optimizer)
+    other = join("b", late.model, late.optimizer, peers=[one.address])
+    loops = [(early, one, 3.0), (late, other, 0.6)]
+
+    def has_factor(swarm, expected):
+        neighbours = [member["node"] for member in swarm.status()["members"]]
+        return swarm._learner.schedule.factor(neighbours) == pytest.approx(expected)
+
+    for _ in until(lambda: all(has_factor(swarm, expected) for _, swarm, expected in loops)):
+        for loop, swarm, _ in loops:
+            loop.train(10, swarm)
+
+
 def test_a_loop_that_is_alone_trains_exactly_as_without_a_node(join):
     plain, joined = Loop(0, norm=nn.BatchNorm1d), Loop(0, norm=nn.BatchNorm1d)
     with join("a", joined.model, joined.optimizer) as swarm:

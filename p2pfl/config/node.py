@@ -139,6 +139,13 @@ class NodeConfig(Frozen):
         return self.train.drift_correction and not self._is_guarded
 
     @property
+    def shares_schedule(self) -> bool:
+        """Whether updates make up for the peers' learning rates; as for `corrects_drift`."""
+        if "share_schedule" not in self.train.model_fields_set and not self.train.momentum:
+            return False
+        return self.train.share_schedule and not self._is_guarded
+
+    @property
     def shares_moments(self) -> bool:
         """Whether an optimizer's second moments are shared."""
         return self.train.share_moments and not self._is_guarded

@@ -43,6 +43,12 @@ class TrainConfig(Frozen):
         "that in every step; costs a copy of the model in memory. Off with privacy or the "
         "byzantine fault model, and with `momentum = 0` unless it is set",
     )
+    share_schedule: bool = Field(
+        True,
+        description="scale a training loop's updates as if its learning rate had decayed as far as "
+        "those of its neighbours on average. Off with privacy or the byzantine fault model, and "
+        "by default with `momentum = 0`",
+    )
     share_moments: bool = Field(
         True,
         description="average Adam's second moments with peers, for 6 to 13 % more bytes. Off with "

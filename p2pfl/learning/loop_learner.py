@@ -28,6 +28,7 @@ from numpy.typing import NDArray
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import LARGE_VALUES, Entry, Layout, Vector, chunks, is_finite
+from p2pfl.core.schedule import SharedSchedule
 from p2pfl.core.settings import Settings
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.hand_over_pace import HandOverPace
@@ -87,6 +88,7 @@ class LoopLearner(Learner):
 
             self._optimizers = LoopOptimizers(optimizers)
             self._rate = self._optimizers.learning_rate
+            self.schedule = SharedSchedule(self._optimizers.initial_learning_rate())
             if not isinstance(weights, ArrayWeights):
                 self.moments = shared_moments(lambda: optimizers, weights)
         self._capture()
@@ -151,7 +153,10 @@ class LoopLearner(Learner):
     def advance(self, mixed: GossipState, steps: int, loss: Any) -> None:
         """Count the loop's steps, apply the swarm's momentum, and hand over if that is due."""
         self._steps += steps
-        self._rates += steps * self._rate()
+        rate = self._rate()
+        self._rates += steps * rate
+        if self.schedule is not None:
+            self.schedule.on_steps(steps, rate)
         if loss is not None:
             self._loss = loss.detach() if hasattr(loss, "detach") else loss
         if not self._is_asked and not self._requests.empty():
@@ -232,6 +237,8 @@ class LoopLearner(Learner):
             delta[:], self._start[:], is_current = 0, x, False
         self._rates = self._rates_pushed = 0.0
         self._is_asked, self._descend, self._steps = False, None, 0
+        if self.schedule is not None:
+            self.schedule.on_update()
         self._updates.put(update)
         if keeps_own:
             self._x = base

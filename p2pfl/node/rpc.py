@@ -172,6 +172,7 @@ class Rpc:
         self.members.is_vouched_for = self.reachability.is_vouched_for
         self._addresses = ContactBackoff(FREE_PER_ADDRESS, self.config.limits.max_peers)
         self._hosts = ContactBackoff(FREE_PER_HOST, self.config.limits.max_peers)
+        self._schedule = self.learner.schedule if self.config.shares_schedule else None
 
     def supports(self, peer: str, capability: Capability) -> bool:
         """Whether the peer's latest packet announced a capability."""
@@ -192,6 +193,8 @@ class Rpc:
             extensions = {**self.settings.extensions(), **(extensions or {})}
         if isinstance(body, Flow) and self.learner.budget is None:  # load may depend on records
             extensions = {**self.state.link_policy.meter.load.extensions(), **(extensions or {})}
+        if isinstance(body, Exchange | Flow) and self._schedule is not None:
+            extensions = {**self._schedule.extensions(self.clock()), **(extensions or {})}
         if to and self.supports(to, Capability.EXTENSIONS):
             extensions = {**self.reachability.extensions_for(to), **(extensions or {})}
         else:
@@ -256,6 +259,8 @@ class Rpc:
         link.rate_limit = min(packet.rate_limit or math.inf, self._rate_limit or math.inf)
         if isinstance(packet.body, Flow):
             link.load = claimed_load(packet.extensions)
+        if isinstance(packet.body, Exchange | Flow) and self._schedule is not None:
+            self._schedule.on_peer(packet.sender, packet.extensions, now)
         # exchanges cannot be left to a slow peer that cannot start them
         is_host = packet.sender in self.reachability.hosts
         link.claimed_bandwidth = math.inf if is_host else packet.bandwidth or math.inf

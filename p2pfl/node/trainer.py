@@ -283,15 +283,18 @@ class Trainer:
         counts = [samples for samples, _ in self.claims() if samples]
         self.share = update_share(self.config.weighting, self.learner.samples, counts)
         gain, state.momentum.beta = self._gain_and_momentum()
-        factor = gain * self.share
+        schedule = self.learner.schedule
+        rate_factor = 1.0 if schedule is None else schedule.factor(self.neighbours())
         if self.share < 1:
             await drive(_scale(update.delta, self.share))
-        if gain != 1:  # running statistics are measurements, and would overshoot
-            await drive(_scale(update.delta[: self.learner.layout.trained_size], gain))
+        if gain * rate_factor != 1:  # running statistics are measurements, and would overshoot
+            trained = update.delta[: self.learner.layout.trained_size]
+            await drive(_scale(trained, gain * rate_factor))
         if self.keeper is not None:
             await self.keeper.before_update()
         began = self.clock()
-        work = state.apply(update.delta, update.steps, update.learning_rate, lineage, factor)
+        learning_rate = rate_factor * update.learning_rate
+        work = state.apply(update.delta, update.steps, learning_rate, lineage, gain * self.share)
         await drive(work, passes=3)
         self._pace.record_update(self.clock() - began)
         self._mixes_at_update = state.mixes

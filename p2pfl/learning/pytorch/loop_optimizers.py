@@ -20,6 +20,11 @@ class LoopOptimizers:
         """The largest of their learning rates."""
         return max(learning_rate(optimizer) for optimizer, _ in self._all)
 
+    def initial_learning_rate(self) -> float:
+        """The largest rate from which a scheduler has begun, also before a resume; else 0."""
+        groups = [group for optimizer, _ in self._all for group in optimizer.param_groups]
+        return max(float(group.get("initial_lr") or 0.0) for group in groups)
+
     def capture(self, *, must_copy: bool) -> None:
         """Note the moments; see `Moments.capture`."""
         for optimizer, moments in self._all:
