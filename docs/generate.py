@@ -24,8 +24,8 @@ from p2pfl.scenario.spec import FAULTS
 FOLDER = Path(__file__).parent
 HEAD = """# Configuration
 
-Every key of `p2pfl node --config FILE.toml`, with its bounds and its default. Seconds are bare;
-everything else has its unit in its name. `--set KEY=VALUE` sets any of them on the command line
+Every key of `p2pfl node --config FILE.toml`, with its bounds and its default. A key's name
+ends in its unit; `_s` is seconds. `--set KEY=VALUE` sets any of them on the command line
 (`--set gossip.codec=int8`); options win over `--set`, which wins over the file. An unknown key or a
 value out of bounds is an error that names the key and what is allowed.
 

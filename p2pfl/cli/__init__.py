@@ -31,7 +31,7 @@ _COMMANDS = {
     "demo": ("p2pfl.cli.scenario", "See six nodes find each other, train, fail and recover."),
     "node": ("p2pfl.cli.node", "Run one node on this device until stopped."),
     "invite": ("p2pfl.cli.trust", "Print an invitation with which another device joins."),
-    "key": ("p2pfl.cli.trust", "Create or identify the key of a private swarm."),
+    "key": ("p2pfl.cli.trust", "Create or identify a swarm's key."),
     "id": ("p2pfl.cli.trust:identify", "Show this node's id and its certificate request."),
     "cert": ("p2pfl.cli.trust", "Issue and revoke certificates of a strict swarm."),
     "evidence": ("p2pfl.cli.trust", "List and verify proofs that a node signed two models."),

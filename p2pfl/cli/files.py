@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from p2pfl.cli.models import choice_notes, describe_model, model_option, state_dir_argument
-from p2pfl.cli.options import allow_code, json_option, quiet_option
+from p2pfl.cli.options import allow_code, json_option, missing_packages, quiet_option
 from p2pfl.cli.output import echo, progress_note
 from p2pfl.compat.outputs import with_old_fields
 from p2pfl.errors import ConfigError
@@ -54,6 +54,8 @@ def init(path: Path, kind: str, overwrite: bool, as_json: bool, quiet: bool) -> 
     elif not quiet:
         written = f"{path} and {test}" if test else f"{path}"
         echo(f"wrote {written}; put your model and data in, then: p2pfl node {path}")
+        if kind == "torch" and (missing := missing_packages("torch")):
+            echo(f"it needs {missing}, or write it again with --numpy --overwrite")
 
 
 @click.command(

@@ -102,7 +102,7 @@ Examples:
   p2pfl node --no-data --join p2pfl-invite-...        on a reachable host
   p2pfl node my_task.py --peer 192.168.1.5:4000       where mDNS is blocked
   p2pfl node my_task.py --config node.toml --set gossip.codec=int8
-  p2pfl node my_task.py --key-file swarm.key          a private swarm
+  p2pfl node my_task.py --key-file swarm.key          a swarm with a key
   p2pfl node my_task.py --rate 1MB --quiet-hours 22:00-07:00 --only-on-ac
 """,
 )

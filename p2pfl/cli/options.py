@@ -28,7 +28,7 @@ json_list_option = click.option("--json", "as_json", is_flag=True, help="Print o
 json_result_option = click.option(
     "--json", "as_json", is_flag=True, help="Print one JSON object; all else to stderr."
 )
-quiet_option = click.option("--quiet", is_flag=True, help="Print nothing but errors.")
+quiet_option = click.option("--quiet", is_flag=True, help="Print only warnings and errors.")
 allow_code = click.option(
     "--allow-code",
     is_flag=True,
@@ -64,7 +64,8 @@ def gc_paused() -> Iterator[None]:
 def missing_packages(*modules: str) -> str:
     """Return a message on which packages are missing and how to install them; "" if none is."""
     missing = [module for module in modules if find_spec(module) is None]
-    message = f"{', '.join(missing)}, which is not installed; pip install {' '.join(missing)}"
+    verb = "is" if len(missing) == 1 else "are"
+    message = f"{', '.join(missing)}, which {verb} not installed; pip install {' '.join(missing)}"
     return message if missing else ""
 
 

@@ -182,11 +182,11 @@ def samples(folder: Path, overwrite: bool, as_json: bool, quiet: bool) -> None:
         echo(f"wrote {', '.join(map(str, files))}\nStart each clinic in a terminal of its own:")
         for clinic in CLINICS:
             table = _quoted(folder / f"{clinic}.csv")
-            where = f"--name {clinic} --state-dir {_quoted(folder / clinic)}"
+            where = f"--name {clinic} --state-dir {clinic}"
             echo(f"  p2pfl node {table} --label {LABEL} --swarm clinics {where}")
-        model = _quoted(folder / CLINICS[0])
+        model = CLINICS[0]
         echo("Half a minute later:")
-        echo("  p2pfl stats --swarm clinics")
+        echo(f"  p2pfl stats {model}")
         echo(f"  p2pfl predict {model} {_quoted(folder / NEW_PATIENTS)} --out predictions.csv")
 
 

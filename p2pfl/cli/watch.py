@@ -281,14 +281,17 @@ async def _first_view(
 async def _print_lines(snapshots: AsyncGenerator[Snapshot, None], every_s: float) -> None:
     """Print a line per event and a summary every `every_s`, until the output is closed."""
     message, due = "", 0.0
+    told: set[str] = set()  # a search for nodes says the same few things again and again
     printed_until: float | None = None
     async for view, source, is_live in snapshots:
         is_due = time.monotonic() >= due
-        if source != message and (is_live or is_due):
+        if source != message and (is_live or (is_due and source not in told)):
             message = source
+            told.add(source)
             echo(f"{clock(time.time())}  {source}")
         if view is None or not is_live:
             continue
+        told.clear()
         printed_until = view.at if printed_until is None else printed_until
         new = [(at, text) for at, text in reversed(view.events) if at > printed_until]
         for at, text in new:

@@ -330,7 +330,8 @@ class ArrayWeights:
         self.layout = Layout(tuple(entries), facts)
         self._private = sorted(self._arrays.keys() - {entry.name for entry in entries})
         self.summary = f"{self.layout.size:,} values travel"
-        self.summary += f"; private: {', '.join(self._private)}" * bool(self._private)
+        if self._private:
+            self.summary += f"; private: {', '.join(self._private)}"
 
     def take(self, tree: Any) -> None:
         """Take the loop's present weights.

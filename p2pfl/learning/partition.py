@@ -8,7 +8,7 @@ partition and seed give the same shards (with the same major version of numpy).
 
     iid           equal sizes, every shard like the whole
     dirichlet:A   label skew: each node draws its mix of classes from Dirichlet(A); 0.1 is hard
-                  (one or two classes each), 100 is next to iid
+                  (mostly two classes each), 100 is next to iid
     classes:K     label skew: each node holds K classes, each class split evenly among its holders
     quantity:A    sizes drawn from Dirichlet(A), every shard like the whole
     shift:S       feature skew: samples as in iid, but every node measures with an instrument of its

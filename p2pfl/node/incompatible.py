@@ -261,7 +261,9 @@ def _likeness(name: str, other: str) -> float:
 def _explain(
     reason: Reason, others: Mapping[str, IncompatiblePeer], swarm: str, *, is_keyed: bool
 ) -> str:
-    doctor = f"p2pfl doctor --swarm {shlex.quote(swarm)}" + " --key-file FILE" * is_keyed
+    doctor = f"p2pfl doctor --swarm {shlex.quote(swarm)}"
+    if is_keyed:
+        doctor += " --key-file FILE"
     fix = FIXES[reason].format(doctor=doctor)
     if reason is Reason.SWARM:
         similar = _similar_swarms(others, swarm)

@@ -19,7 +19,7 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from click.testing import Result
 
-from p2pfl.cli.watch import Snapshot, follow
+from p2pfl.cli.watch import Snapshot, _print_lines, follow
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.keys import NodeKey, SwarmKey
@@ -246,6 +246,15 @@ async def test_piped_watch_prints_lines_until_interrupted() -> None:
     assert all(re.match(r"\d\d:\d\d:\d\d  ", line) for line in lines)
     assert "boris dead" in lines[-2]
     assert all(line[:-1].isprintable() for line in lines)
+
+
+async def test_a_search_in_vain_is_told_once(capsys: pytest.CaptureFixture[str]) -> None:
+    async def searching() -> AsyncIterator[Snapshot]:
+        for source in ["looking for nodes", "no interface can be used"] * 5:
+            yield Snapshot(None, source, is_live=False)
+
+    await _print_lines(searching(), 5.0)
+    assert len(capsys.readouterr().out.splitlines()) == 2
 
 
 async def test_a_closed_pipe_ends_it_quietly() -> None:

@@ -140,7 +140,8 @@ class Device:
         except RuntimeError as error:
             if not is_out_of_memory(error):
                 raise
-            fix += ", or give --device cpu" * (self.device.type != "cpu")
+            if self.device.type != "cpu":
+                fix += ", or give --device cpu"
             raise TaskError(f"{self.device} has no memory for {what}; {fix}") from None
 
     def put(self, batch: Any) -> Any:
