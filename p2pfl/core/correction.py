@@ -9,7 +9,8 @@ each block of values that had a flow F,
 - A flow changes its two ends oppositely, so the corrections cancel in the swarm's mean. That needs
   both ends to learn from it: flows with a peer that does not correct are left out (`exclude`).
 - c leaks, so that crashes and departures leave no lasting bias.
-- G is the block's gap between flows, in cycles, because parts mix some blocks rarely.
+- G is the gap between flows, in cycles, because parts mix a block rarely. It is the mean over all
+  blocks: the gaps of one block differ between the ends, whose corrections would then not cancel.
 - p is the node's pace relative to its fastest peer. A slow node corrects less and so yields less,
   and its data count as much as those of a fast one.
 """
@@ -30,6 +31,8 @@ GAIN = 0.15
 LEAK = 0.015
 JUMP = 2.0
 """Flows count up to this multiple of the mean norm of a training update, or of earlier flows."""
+RARE_GAPS = 3.0
+"""A block that has waited for more than so many usual gaps gets a longer G, or would overshoot."""
 OVERDUE_GAPS = 4.0
 FADE = 0.8
 """A block without a flow for `OVERDUE_GAPS` usual gaps keeps this share of c in each cycle."""
@@ -169,7 +172,8 @@ class CorrectionUpdate:
         self._gain = gain
         self._waited = owner._waited
         self._gap = owner._gap
-        self._span = np.maximum(self._waited, self._gap)
+        usual = max(self._gap.mean(), self._waited.min())
+        self._span = np.maximum(usual, self._waited / RARE_GAPS)
         self._flow_squared = 0.0
 
     def measure(self, at: slice, x: Vector, previous: Vector) -> None:

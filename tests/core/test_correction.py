@@ -57,6 +57,24 @@ def test_steps_turn_towards_where_mixing_moved_the_weights(beta):
     np.testing.assert_allclose(state.drift(), expected(flow), atol=1e-6, err_msg="no new mix")
 
 
+def test_corrections_cancel_although_the_ends_mix_a_block_unequally_often():
+    """Each end has had flows in one block in every cycle, and in the other in every third."""
+    first = np.repeat(np.float32([0.01, 0.0]), BLOCK)
+    second = first[::-1]
+    learnt = []
+    for sign, often, rarely in ((1, first, second), (-1, second, first)):
+        state = correcting(2 * BLOCK)
+        for cycle in range(1, 31):
+            state.x += often if cycle % 3 else often + rarely
+            train(state)
+        state.correction.term[:] = 0
+        state.x += sign * first
+        train(state)
+        learnt.append(state.correction.term[:BLOCK])
+    assert np.all(learnt[0] < 0)
+    np.testing.assert_allclose(learnt[0], -learnt[1], rtol=0.05)
+
+
 def test_a_flow_with_a_peer_that_does_not_correct_is_left_out():
     state = correcting()
     flow = 0.1 * normal(SIZE, 1)
