@@ -197,6 +197,10 @@ class Keeper:
         """Grows whenever something of another node enters the model."""
         return self._state.mixes + self._state.lineage
 
+    def _is_exchanging(self) -> bool:
+        state = self._state
+        return bool(state.open_exchanges.in_flight or state.reply_cache.arriving_bytes)
+
     def _observe(self) -> None:
         now = self._clock()
         age = self._state.age
@@ -321,7 +325,8 @@ class Keeper:
         while True:
             changes = self._changes()
             await asyncio.sleep(_TICK_S)
-            if self._is_copy_put_off and self._changes_at_update < changes == self._changes():
+            is_lull = changes == self._changes() and not self._is_exchanging()
+            if self._is_copy_put_off and is_lull and changes > self._changes_at_update:
                 self._is_copy_put_off = False
                 await self._copy_if_shared()
             elif self._state.own_steps:
