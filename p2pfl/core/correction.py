@@ -172,7 +172,9 @@ class CorrectionUpdate:
         self._gain = gain
         self._waited = owner._waited
         self._gap = owner._gap
-        usual = max(self._gap.mean(), self._waited.min())
+        least = self._waited.min()
+        flowing = self._waited <= least + _FADED_CYCLES  # unused embeddings never do
+        usual = max(self._gap[flowing].mean(), least)
         self._span = np.maximum(usual, self._waited / RARE_GAPS)
         self._flow_squared = 0.0
 
