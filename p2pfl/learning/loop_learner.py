@@ -83,12 +83,13 @@ class LoopLearner(Learner):
         self._captured: State = {}
         self._optimizers: LoopOptimizers | None = None
         if optimizers := as_list(optimizer):
-            from p2pfl.learning.pytorch.loop_optimizers import LoopOptimizers
+            from p2pfl.learning.pytorch.loop_optimizers import LoopOptimizers, peak_learning_rate
             from p2pfl.learning.pytorch.second_moments import shared_moments
 
             self._optimizers = LoopOptimizers(optimizers)
             self._rate = self._optimizers.learning_rate
-            self.schedule = SharedSchedule(self._optimizers.initial_learning_rate())
+            if len(optimizers) == 1:  # several may have schedules that no one factor suits
+                self.schedule = SharedSchedule(peak_learning_rate(optimizers[0]))
             if not isinstance(weights, ArrayWeights):
                 self.moments = shared_moments(lambda: optimizers, weights)
         self._capture()

@@ -20,11 +20,6 @@ class LoopOptimizers:
         """The largest of their learning rates."""
         return max(learning_rate(optimizer) for optimizer, _ in self._all)
 
-    def initial_learning_rate(self) -> float:
-        """The largest rate from which a scheduler has begun, also before a resume; else 0."""
-        groups = [group for optimizer, _ in self._all for group in optimizer.param_groups]
-        return max(float(group.get("initial_lr") or 0.0) for group in groups)
-
     def capture(self, *, must_copy: bool) -> None:
         """Note the moments; see `Moments.capture`."""
         for optimizer, moments in self._all:
@@ -50,6 +45,21 @@ class LoopOptimizers:
         """Mend the moments after the weights were rolled back."""
         for optimizer, moments in self._all:
             moments.clear_non_finite(optimizer)
+
+
+def peak_learning_rate(optimizer: Any) -> float:
+    """The largest rate of an optimizer's schedule, also in a warm-up or after a resume; else 0.
+
+    `OneCycleLR` notes it as `max_lr`, most schedulers as `initial_lr`, `ReduceLROnPlateau` nowhere.
+    """
+    groups = optimizer.param_groups
+    if noted := [
+        rate for group in groups if (rate := group.get("max_lr", group.get("initial_lr")))
+    ]:
+        return float(max(noted))
+    has_one_rate = all(group.get("lr") == groups[0].get("lr") for group in groups)
+    given = getattr(optimizer, "defaults", {}).get("lr")
+    return float(given) if given and has_one_rate else 0.0
 
 
 def _prefix(number: int) -> str:
