@@ -18,6 +18,7 @@ import numpy as np
 
 from p2pfl.config import NodeConfig
 from p2pfl.core import events
+from p2pfl.core.capabilities import Capability
 from p2pfl.core.correction import DriftCorrection
 from p2pfl.core.data_plan import DataPlan
 from p2pfl.core.exchange import GossipState
@@ -353,6 +354,7 @@ class Node:
             before_end=self.initiator.mix_whole,
             count_members=lambda: len(members.live()),
             count_others=rpc.reachability.count_with_data,
+            is_recent=lambda peer: rpc.supports(peer, Capability.EXTENSIONS),
             rng=rng,
             executor=executor,
             state=state,

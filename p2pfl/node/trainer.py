@@ -76,6 +76,7 @@ class Trainer:
         claims: returns what peers say of their data; see `Rpc.claims`.
         count_members: returns how many members are not dead, including this node.
         count_others: returns how many other members train and are alive.
+        is_recent: returns whether a peer runs release 0.3 or later.
         executor: runs the learner off the event loop.
         neighbours: returns the peers that can contribute models to robust aggregation.
         after_cycle: called after every cycle, to start exchanges.
@@ -97,6 +98,7 @@ class Trainer:
     count_members: Callable[[], int]
     claims: Callable[[], list[tuple[int, float | None]]]
     count_others: Callable[[], int]
+    is_recent: Callable[[str], bool]
     rest: Rest
     before_end: Callable[[], Awaitable[None]]
     rng: np.random.Generator
@@ -302,12 +304,15 @@ class Trainer:
     def _gain_and_momentum(self) -> tuple[float, float]:
         """A loop with a large model has few cycles, so a gain stands in for some of its momentum.
 
-        Only Adam gets one: SGD's rate may already be the largest that is stable.
+        Only Adam gets one: SGD's rate may already be the largest that is stable. Beside a node of
+        release 0.2, which has none, it would make this node's data count more.
         """
         state = self.state
         beta = state.delay.damped(self.config.momentum_among(self.count_members()))
         has_few_cycles = self.learner.is_loop and state.x.size > LARGE_VALUES
         if not (beta and has_few_cycles and self.learner.moments) or self.config.is_momentum_set:
+            return 1.0, beta
+        if not all(map(self.is_recent, self.neighbours())):
             return 1.0, beta
         is_mixing = state.mixes > self._mixes_at_update and self.count_others() > 0
         return GAIN if is_mixing else 1.0, beside_gain(beta)

@@ -50,6 +50,17 @@ async def test_only_a_swarm_with_default_momentum_moves_farther_than_its_steps(
     assert all(state.momentum.drift is None for state in states)
 
 
+@virtual
+async def test_beside_a_node_of_release_0_2_there_is_momentum_and_no_gain(swarm):
+    train = {"cycle_min_s": 2, "share_moments": False}
+    start = np.zeros(LARGE_VALUES + 1, np.float32)
+    new = swarm.start("a1", Steady(start), train=train)
+    swarm.start("b2", Steady(start), train=train).rpc.announced = 0
+    await asyncio.sleep(5)
+    new.state.mixes += 1
+    assert new.trainer._gain_and_momentum() == (1.0, 0.5)
+
+
 @pytest.mark.parametrize("members", [2, 3, 10])
 def test_gain_and_momentum_together_lengthen_steps_less_than_momentum_alone(members):
     assert GAIN / (1 - beside_gain(1 - 1 / members)) == pytest.approx(0.75 * members)
