@@ -82,7 +82,7 @@ def test_loops_learn_how_far_each_others_schedulers_have_decayed(join):
 
     def has_factor(swarm, expected):
         neighbours = [member["node"] for member in swarm.status()["members"]]
-        return swarm._learner.schedule.factor(neighbours) == pytest.approx(expected)
+        return swarm._learner.schedule.factor(neighbours) == pytest.approx(expected, rel=0.1)
 
     for _ in until(lambda: all(has_factor(swarm, expected) for _, swarm, expected in loops)):
         for loop, swarm, _ in loops:

@@ -41,6 +41,25 @@ def test_equal_schedules_need_no_factor_although_the_news_is_a_cycle_old():
     assert anna.factor(["b"]) == 1
 
 
+@pytest.mark.parametrize(
+    ("rates", "expected"),
+    [
+        ((0.5, 0.5), (1, 1)),
+        ((0.3, 0.5), (1, 1)),
+        ((0.1, 0.6), (2, 2 / 3)),
+        ((0.6, 0.2), (2 / 3, 2)),
+    ],
+)
+def test_twice_the_steps_make_up_for_half_the_level_and_no_more(rates, expected):
+    fast, slow = at_rate(1.0), at_rate(1.0)
+    meet(a=fast, b=slow)
+    for schedule, steps, rate in zip((fast, slow), (20, 10), rates, strict=True):
+        schedule.on_steps(steps, rate)
+        schedule.on_update()
+    meet(a=fast, b=slow)
+    assert (fast.factor(["b"]), slow.factor(["a"])) == pytest.approx(expected)
+
+
 def test_the_factor_is_bounded_and_never_leads_above_the_own_peak():
     anna = at_rate(0.001)
     meet(a=anna, b=at_rate(1.0))
@@ -61,7 +80,7 @@ def test_a_peer_that_has_left_or_stopped_training_no_longer_counts():
     assert anna.factor(["b"]) == 1
 
 
-@pytest.mark.parametrize("data", [b"x", *(struct.pack("<f", v) for v in (math.nan, -1.0, 1e9))])
+@pytest.mark.parametrize("data", [b"x", *(struct.pack("<fQ", v, 5) for v in (math.nan, -1.0, 1e9))])
 def test_an_impossible_level_is_ignored(data):
     anna = at_rate(0.5)
     anna.on_peer("b", {"level": data}, 0.0)
