@@ -73,7 +73,8 @@ def test_two_loops_with_five_digits_each_learn_all_ten(join):
     low.train(1, one)
 
 
-def test_loops_learn_how_far_each_others_schedulers_have_decayed(join):
+def test_loops_learn_how_far_each_others_schedulers_have_decayed(join, monkeypatch):
+    monkeypatch.setattr("p2pfl.learning.loop_learner.LARGE_VALUES", 1000)
     early, late = Loop(0), Loop(1)
     torch.optim.lr_scheduler.ConstantLR(early.optimizer, 0.2)
     one = join("a", early.model, early.optimizer)

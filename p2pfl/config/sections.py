@@ -45,9 +45,9 @@ class TrainConfig(Frozen):
     )
     share_schedule: bool = Field(
         True,
-        description="scale a training loop's updates as if its learning rate had decayed as far as "
-        "those of its neighbours on average. Off with privacy or the byzantine fault model, and "
-        "by default with `momentum = 0`",
+        description="a loop with over a million shared values scales its updates as if its "
+        "learning rate had decayed as far as its neighbours' on average. Off with privacy or the "
+        "byzantine fault model, and by default with `momentum = 0`",
     )
     share_moments: bool = Field(
         True,

@@ -88,7 +88,9 @@ class LoopLearner(Learner):
 
             self._optimizers = LoopOptimizers(optimizers)
             self._rate = self._optimizers.learning_rate
-            if len(optimizers) == 1:  # several may have schedules that no one factor suits
+            # A small model gains in some runs and loses in others, and several optimizers may
+            # have schedules that no one factor suits.
+            if self.layout.size > LARGE_VALUES and len(optimizers) == 1:
                 self.schedule = SharedSchedule(peak_learning_rate(optimizers[0]))
             if not isinstance(weights, ArrayWeights):
                 self.moments = shared_moments(lambda: optimizers, weights)
