@@ -137,6 +137,12 @@ def _node(
     )
 
 
+async def _exchange_whole(node: Node, peer: str) -> bool:
+    """As after an update: a node that has none would send only a sample of an equal model."""
+    node.state.link_policy.repeats.on_told(-1)
+    return bool(await node.initiator.exchange(peer))
+
+
 async def responder(size: int, codec: str) -> None:
     """Run a node and an echo socket, and print measurements on request from stdin."""
     node, process = _node(size, 2, codec, ()), Process()
@@ -187,7 +193,7 @@ async def initiator(size: int, codec: str, repeats: int) -> None:
             await ask("reset")
             process.reset()
             started = time.perf_counter()
-            assert await node.initiator.exchange(peer), node.recorder.counters
+            assert await _exchange_whole(node, peer), node.recorder.counters
             exchanges.append(time.perf_counter() - started)
             mine.append(process.read())
             theirs.append(await ask("read"))
@@ -258,8 +264,8 @@ async def keyed_initiator(size: int, codec: str, repeats: int) -> None:
         await asyncio.sleep(2)
         sent, back = np.ones(4 * size, np.uint8), bytearray(4 * size)
         kinds: dict[str, Callable[[], Awaitable[bool]]] = {
-            "open": lambda: plain.initiator.exchange(f"{2:032x}"),
-            "keyed": lambda: keyed.initiator.exchange(hello["id"]),
+            "open": lambda: _exchange_whole(plain, f"{2:032x}"),
+            "keyed": lambda: _exchange_whole(keyed, hello["id"]),
             "bare": lambda: _bare_round(session, hello["bare"], sent, back),
         }
         seconds: dict[str, list[float]] = {kind: [] for kind in kinds}
