@@ -39,7 +39,7 @@ from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.text import one_line
 
 if TYPE_CHECKING:
-    from p2pfl.learning.pytorch.private import PrivateLoop
+    from p2pfl.learning.private_loop import PrivateLoop
     from p2pfl.node.keeper import Keeper
 
 log = logging.getLogger(__name__)
@@ -151,7 +151,7 @@ def join(
     def make_learner(given: Any, mechanism: Mechanism | None) -> LoopLearner:
         if not is_module(given):
             return LoopLearner(ArrayWeights(given, shared, facts), optimizer, samples)
-        from p2pfl.learning.pytorch.private import PrivateLoop
+        from p2pfl.learning.private_loop import PrivateLoop
         from p2pfl.learning.pytorch.weights import ModuleWeights
 
         weights = ModuleWeights(given, shared, facts, keeps_modes=mechanism is not None)

@@ -40,6 +40,7 @@ _SLIPS = {
 }
 """What people type by mistake, and how to say so without repeating the line: it may be secret."""
 
+TOPOLOGY_ENDINGS = (".toml", ".graphml")
 _SHIPPED = Path(__file__).with_name("shipped")
 """Where an installed package has the folders that lie beside the package in a clone."""
 

@@ -16,7 +16,7 @@ from p2pfl.core.topology import RULES, Rule, edges, parse_rule, with_parameter
 from p2pfl.errors import ConfigError
 from p2pfl.files import read_bounded
 from p2pfl.readers.text import decode_text
-from p2pfl.toml import parse_toml
+from p2pfl.toml import TOPOLOGY_ENDINGS, parse_toml
 
 
 def load_rule(text: str) -> Rule:
@@ -30,7 +30,7 @@ def load_rule(text: str) -> Rule:
 
 def is_topology_file(text: str) -> bool:
     """Whether `text` ends in `.toml` or `.graphml`, in any letter case."""
-    return text.lower().endswith((".toml", ".graphml"))
+    return text.lower().endswith(TOPOLOGY_ENDINGS)
 
 
 def read_rule(path: Path) -> Rule:

@@ -65,11 +65,12 @@ def scenarios(ctx: click.Context, param: click.Parameter, incomplete: str) -> li
 
 def rules(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
     """Complete a topology rule, a named topology or a file."""
-    from p2pfl.cli.topology import ENDINGS
     from p2pfl.core.topology import RULES
-    from p2pfl.toml import files_by_name
+    from p2pfl.toml import TOPOLOGY_ENDINGS, files_by_name
 
-    files = {name: path.name for name, path in files_by_name("topologies", *ENDINGS).items()}
+    files = {
+        name: path.name for name, path in files_by_name("topologies", *TOPOLOGY_ENDINGS).items()
+    }
     # a rule's name wins over a file's
     known = files | {name: kind.about for name, kind in RULES.items()}
     found = [CompletionItem(name, help=about) for name, about in sorted(known.items())]

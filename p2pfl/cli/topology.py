@@ -15,7 +15,7 @@ from p2pfl.cli.options import json_option
 from p2pfl.cli.output import echo, make_console, progress_note
 from p2pfl.errors import ConfigError
 from p2pfl.text import json_text
-from p2pfl.toml import files_by_name
+from p2pfl.toml import TOPOLOGY_ENDINGS, files_by_name
 
 if TYPE_CHECKING:
     from p2pfl.core.topology import Rule
@@ -28,8 +28,6 @@ _NODES = 16
 _LARGE = 500
 """From this many nodes on, measuring is slow enough for a progress note."""
 _ONE_PERCENT = 0.01
-ENDINGS = (".toml", ".graphml")
-"""Suffixes of topology files."""
 
 
 @click.group(
@@ -133,12 +131,12 @@ def resolve_rule(text: str) -> tuple[Rule, str]:
     from p2pfl.core.topology import parse_rule
     from p2pfl.topology_files import load_rule, read_rule
 
-    if text.lower().endswith(ENDINGS):
+    if text.lower().endswith(TOPOLOGY_ENDINGS):
         return load_rule(text), Path(text).stem
     try:
         rule = parse_rule(text)
     except ConfigError:
-        files = files_by_name("topologies", *ENDINGS)
+        files = files_by_name("topologies", *TOPOLOGY_ENDINGS)
         if text not in files:
             raise
         return read_rule(files[text]), text
@@ -296,7 +294,7 @@ def list_(nodes: int, as_json: bool, quiet: bool) -> None:
 
     with progress_note(f"measuring at {nodes:,} nodes", quiet=quiet or nodes < _LARGE):
         rules = sorted((_rule_row(name, nodes) for name in RULES), key=lambda row: str(row["rule"]))
-        paths = sorted(files_by_name("topologies", *ENDINGS).items())
+        paths = sorted(files_by_name("topologies", *TOPOLOGY_ENDINGS).items())
         files = [_file_row(path, nodes) for _, path in paths]
     if as_json:
         echo(json_text({"nodes": nodes, "rules": rules, "files": files}))

@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 import aiohttp
 import click
@@ -24,7 +24,7 @@ from p2pfl.cli.access import KEY_FIX, observer, observer_options
 from p2pfl.cli.options import FloatRange, require_packages
 from p2pfl.cli.output import echo
 from p2pfl.cli.resolve import address_of, discover
-from p2pfl.cli.watch_view import View, clock
+from p2pfl.cli.watch_view import Snapshot, View, clock
 from p2pfl.errors import NetworkError
 from p2pfl.lan.transport.outgoing import connection_error
 from p2pfl.lan.transport.status_request import session
@@ -41,20 +41,6 @@ VIEW_BYTES = 16 << 20
 """A first view of some hundred nodes with all their curves has about 5 MB."""
 
 _MAX_ERROR_BYTES = 300
-
-
-class Snapshot(NamedTuple):
-    """The latest view and the state of the connection.
-
-    Attributes:
-        view: the newest; None before the first.
-        source: the node being followed, or why there is none.
-        is_live: whether a node is streaming now.
-    """
-
-    view: View | None
-    source: str
-    is_live: bool
 
 
 Search: TypeAlias = Callable[[], Awaitable[list[str]]]

@@ -21,8 +21,7 @@ from textual.reactive import reactive
 from textual.widget import Widget
 from textual.widgets import DataTable, Footer, HelpPanel, Input, Sparkline, Static
 
-from p2pfl.cli.watch import Snapshot
-from p2pfl.cli.watch_view import View, clock
+from p2pfl.cli.watch_view import Snapshot, View, clock
 from p2pfl.dashboard.view import FIELDS
 
 CURVES_MAX = 24

@@ -11,7 +11,7 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 from rich.cells import cell_len, set_cell_size
 
@@ -207,3 +207,17 @@ def _extend(earlier: list[Any], later: Iterable[Sequence[Any]], figures: int) ->
     if len(points) > POINTS_MAX:
         del points[1 : POINTS_MAX // 2 : 2]
     return points
+
+
+class Snapshot(NamedTuple):
+    """The latest view and the state of the connection.
+
+    Attributes:
+        view: the newest; None before the first.
+        source: the node being followed, or why there is none.
+        is_live: whether a node is streaming now.
+    """
+
+    view: View | None
+    source: str
+    is_live: bool

@@ -56,6 +56,8 @@ STATUS_BYTES_MAX = 2048
 DESCRIPTION_BYTES_MAX = 12_000
 DOCUMENTS_MAX = 256
 DOCUMENT_BYTES_MAX = 1 << 20
+SLICE_MAX = 1 << 20
+"""Second moments in one message."""
 BITMAP = packed(UNITS_MAX // 8)
 
 Count: TypeAlias = Annotated[int, count]

@@ -16,10 +16,9 @@ from typing import Protocol
 import numpy as np
 
 from p2pfl.core.codecs import Bytes, Encoded
+from p2pfl.core.messages import SLICE_MAX
 from p2pfl.core.parameters import Vector
 
-SLICE_MAX = 1 << 20
-"""Values in one message."""
 VALUES_PER_MOMENT = 4
 BYTES_PER_MOMENT = 8
 """An exchange earns one moment for so many of its values, and for at least so many bytes."""

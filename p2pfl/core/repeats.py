@@ -13,7 +13,6 @@ import numpy as np
 
 from p2pfl.core.codecs import NEAR
 from p2pfl.core.links import Choice
-from p2pfl.core.mixing import MixResult
 from p2pfl.core.parameters import LARGE_VALUES
 from p2pfl.core.parts import bitmap_of, size_of, units_in
 
@@ -41,13 +40,10 @@ class Repeats:
         self._distance = math.inf
         return self._sample
 
-    def on_result(self, part: bytes, mixed: MixResult) -> None:
-        """Record how the exchange of a part ended."""
-        if part and part == self._sample and mixed.norm is not None and mixed.weight > 0:
-            scale = math.sqrt(self._size / size_of(self._size, part))
-            self._distance = (
-                math.inf if mixed.norm.is_cut else scale * mixed.norm.norm / mixed.weight
-            )
+    def on_result(self, part: bytes, distance: float) -> None:
+        """Record the l2 distance that the exchange of a part showed; infinite if it showed none."""
+        if part and part == self._sample:
+            self._distance = math.sqrt(self._size / size_of(self._size, part)) * distance
 
     def is_equal(self, sample: bytes, update_norm: float) -> bool:
         """Whether this sample showed a negligible distance, given a training update's l2 norm."""

@@ -31,6 +31,7 @@ from p2pfl.core.codecs import MOMENTS, NEAR, TERNARY, Bytes, Encoded, codec_of
 from p2pfl.core.fields import brief_repr, checks_of, codec_name, count, many, parsed, record
 from p2pfl.core.messages import (
     BITMAP,
+    SLICE_MAX,
     STATUS_BYTES_MAX,
     Body,
     CatchUp,
@@ -51,7 +52,6 @@ from p2pfl.core.messages import (
     SwapMoments,
     payload_of,
 )
-from p2pfl.core.moments import SLICE_MAX
 from p2pfl.errors import UnknownMessageError, VersionError, WireError
 from p2pfl.text import printable
 

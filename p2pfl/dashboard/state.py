@@ -16,7 +16,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Protocol
 
 from p2pfl.compat.outputs import with_old_fields
 from p2pfl.core.events import (
@@ -36,7 +36,6 @@ from p2pfl.core.messages import Status
 from p2pfl.core.reachability import VIA
 from p2pfl.dashboard import wording
 from p2pfl.dashboard.curves import Curves
-from p2pfl.dashboard.data import DataReport
 from p2pfl.dashboard.view import LINK_S, listed, number, reports, view
 from p2pfl.lan.transport.cache import Cached
 from p2pfl.ports import Clock, Journal
@@ -96,6 +95,19 @@ def encode_event(kind: str, data: bytes) -> bytes:
     return b"event: " + kind.encode() + b"\ndata: " + data + b"\n\n"
 
 
+class TableReport(Protocol):
+    """What the sites have published of their tables."""
+
+    @property
+    def has_sites(self) -> bool:
+        """Whether some member has published anything."""
+        ...
+
+    async def json(self) -> bytes:
+        """The body of `/v1/data`."""
+        ...
+
+
 class DashboardState:
     """A `Journal` that also keeps what the dashboard displays.
 
@@ -121,7 +133,7 @@ class DashboardState:
     ) -> None:
         self.journal = journal
         self.status: Callable[[], Mapping[str, Any]]
-        self.data: DataReport | None = None
+        self.data: TableReport | None = None
         self.watchers: list[Watcher] = []
         self.nodes = 0
         self._wall, self._clock = wall, clock

@@ -13,10 +13,10 @@ same steps up to rounding.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass, field, replace
-from itertools import groupby, pairwise
+from dataclasses import replace
+from itertools import groupby
 from typing import Protocol
 
 import numpy as np
@@ -26,6 +26,7 @@ from p2pfl.core.parameters import Layout, Vector, chunks, read_only
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.batches import Batches
 from p2pfl.learning.data import Data, count, subset
+from p2pfl.learning.jobs import STACK_MAX, STACK_MIN, Job, step_ranges
 from p2pfl.learning.numpy_learner import MLP, sgd_steps
 from p2pfl.learning.private import Mechanism
 from p2pfl.learning.task import Task, is_module, prepare
@@ -39,31 +40,10 @@ LARGE = 1 << 20
 """Values from which models are not stacked: their own arithmetic is as fast, and takes less."""
 BATCH_VALUES = 320_000
 """Weights of a batch together: with activations about 1 MiB, a usual second-level cache."""
-STACK_MIN, STACK_MAX = 8, 256
-"""Models of a batch: fewer do not pay for the calls, more only wait for each other."""
 TEST_ROWS = 1000
 """Test samples that models are measured on; of a larger set so many are drawn, once for all."""
 TOLERANCE = 1e-4
 """By how much a stack may differ from a learner alone, relative to the largest change."""
-
-
-@dataclass(slots=True, eq=False)
-class Job:
-    """Local steps of one model.
-
-    Attributes:
-        weights: (d,) float32 to start from.
-        momentum: (d,) float32 that each step subtracts besides the gradient.
-        rows: (K, b) training samples of each step.
-        ended: (d,) float32 weights, once it is done.
-        losses: (K,) float32, once it is done.
-    """
-
-    weights: Vector
-    momentum: Vector
-    rows: NDArray[np.int64]
-    ended: Vector = field(init=False)
-    losses: NDArray[np.float32] = field(init=False)
 
 
 class Stack(Protocol):
@@ -324,17 +304,6 @@ class NumpyStack:
             )
         for job, ended, lost in zip(jobs, weights, losses.T, strict=True):
             job.ended, job.losses = ended, lost[: len(job.rows)]
-
-
-def step_ranges(jobs: Sequence[Job]) -> Iterator[tuple[int, int, int]]:
-    """Yield (begin, end, n): ranges of steps during which the first n jobs are running.
-
-    Args:
-        jobs: those with most steps first.
-    """
-    steps = [len(job.rows) for job in jobs]
-    for begin, end in pairwise([0, *sorted(set(steps))]):
-        yield begin, end, sum(own >= end for own in steps)
 
 
 def default_stack_size(size: int) -> int:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
@@ -481,7 +482,9 @@ class Initiator:
         self, exchange: OpenExchange, mixed: MixResult, request: Body, result: RpcResult
     ) -> None:
         peer, reply = exchange.peer, result.body
-        self.state.link_policy.repeats.on_result(exchange.part, mixed)
+        if mixed.norm is not None and mixed.weight > 0:
+            distance = math.inf if mixed.norm.is_cut else mixed.norm.norm / mixed.weight
+            self.state.link_policy.repeats.on_result(exchange.part, distance)
         self.rpc.exchanged(
             peer, "initiator", mixed, received=reply, sent=request, seconds=result.seconds
         )

@@ -280,7 +280,7 @@ class Node:
             members=members,
             trust=trust,
             incompatible=incompatible,
-            puller=self.puller,
+            catch_up=self.puller.catch_up,
             one_way=self.one_way,
             rpc=rpc,
             recorder=recorder,
@@ -479,6 +479,7 @@ class Node:
             for ask in members.tick(now):
                 self._spawn(self.peering.probe(ask), name=f"probe {ask.target[:8]}")
             self.one_way.tick()
+            self.puller.tick()
             self.peering.search()
             self.recorder.members(members.changes())
             live = members.live()

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -28,7 +28,6 @@ from p2pfl.core.failure_detector import ProbeRequest
 from p2pfl.core.limits import RateLimiter
 from p2pfl.core.membership import Membership
 from p2pfl.core.messages import Ack, Packet, Probe, Reason, Refused, Status
-from p2pfl.node.catch_up import Puller
 from p2pfl.node.incompatible import Incompatible
 from p2pfl.node.one_way import METERED_SILENCE_S, OneWayLinks
 from p2pfl.node.recorder import Recorder
@@ -61,7 +60,11 @@ _PATIENCE_PAUSE_S = 2.0
 
 @dataclass(kw_only=True)
 class Peering:
-    """Connects to peers and probes them; `spawn` starts tasks in the node's task group."""
+    """Connects to peers and probes them; `spawn` starts tasks in the node's task group.
+
+    Attributes:
+        catch_up: is told the address, id and model age of each peer that is met.
+    """
 
     me: str
     config: NodeConfig
@@ -69,7 +72,7 @@ class Peering:
     members: Membership
     trust: Trust
     incompatible: Incompatible
-    puller: Puller
+    catch_up: Callable[[str, str, int], Awaitable[None]]
     one_way: OneWayLinks
     rpc: Rpc
     recorder: Recorder
@@ -223,7 +226,6 @@ class Peering:
 
     def search(self) -> None:
         """Contact missing peers whose backoff has expired. Call this periodically."""
-        self.puller.tick()
         if self.incompatible.undescribed:
             address, _ = self.incompatible.undescribed.popitem()
             self.spawn(self._ask_for_model(address), name=f"describe {address}")
@@ -347,7 +349,7 @@ class Peering:
             self._static[address] = None if sender == self.me else sender
         if isinstance(result.body, Ack):
             self.incompatible.unmark((address, *self._discovered.get(sender, ())))
-            await self.puller.catch_up(address, sender, result.body.age)
+            await self.catch_up(address, sender, result.body.age)
 
     def _report_silence(self, address: str, why: str, pause: float) -> None:
         """Warn once of a static address that does not answer, unless another does its job.

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from statistics import NormalDist
-from typing import TYPE_CHECKING, Literal, TypeAlias
+from typing import TYPE_CHECKING, Literal, Protocol, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -25,9 +25,9 @@ from p2pfl.core.messages import Exchange, Packet
 from p2pfl.core.parameters import Vector
 from p2pfl.node import Node
 from p2pfl.sim.host import Host, Presence
+from p2pfl.sim.network import MemoryTransport
 
 if TYPE_CHECKING:
-    from p2pfl.sim.byzantine import ByzantineTransport
     from p2pfl.sim.world import World
 
 _SAMPLES_PER_CYCLE = 4
@@ -314,7 +314,37 @@ def wrong_shape(payload: Encoded, rng: np.random.Generator) -> Encoded:
 
 # --- traffic -------------------------------------------------------------------------------------
 
-Traffic: TypeAlias = "Callable[[ByzantineTransport, Node], None]"
+
+class Coalition(Protocol):
+    """What all attackers share; see `byzantine.Adversary`."""
+
+    view: AdversaryView
+    strength: float
+    members: tuple[int, int]
+
+
+class Attacker(Protocol):
+    """The transport of one attacker; see `byzantine.ByzantineTransport`."""
+
+    transport: MemoryTransport
+    place: int
+    rng: np.random.Generator
+    captured: deque[Packet]
+    sent: deque[tuple[str, Packet]]
+    sybil_ids: dict[str, None]
+    number: int
+
+    @property
+    def adversary(self) -> Coalition:
+        """What it shares with the others."""
+        ...
+
+    def send(self, address: str, packet: Packet) -> None:
+        """Send a packet, and ignore the reply."""
+        ...
+
+
+Traffic: TypeAlias = Callable[[Attacker, Node], None]
 """Sends one extra packet, without waiting for a reply."""
 
 _TURN_S = 5.0
@@ -323,7 +353,7 @@ _FIRST_SEQ = 1 << 40
 """Start of a seq range that the attacker's own node never reaches."""
 
 
-def flood(attacker: ByzantineTransport, node: Node) -> None:
+def flood(attacker: Attacker, node: Node) -> None:
     """Send a valid exchange with the real model to the current victim."""
     adversary = attacker.adversary
     if victims := adversary.view.honest():
@@ -333,7 +363,7 @@ def flood(attacker: ByzantineTransport, node: Node) -> None:
         _send(attacker, victim, _exchange(node, attacker, node.state.x, node.id))
 
 
-def sybils(attacker: ByzantineTransport, node: Node) -> None:
+def sybils(attacker: Attacker, node: Node) -> None:
     """Send the model -x under the next fake identity (Douceur, IPTPS 2002)."""
     if victims := attacker.adversary.view.honest():
         count = max(int(attacker.adversary.strength), 1)
@@ -344,7 +374,7 @@ def sybils(attacker: ByzantineTransport, node: Node) -> None:
         _send(attacker, victim, _exchange(node, attacker, -node.state.x, name))
 
 
-def replays(attacker: ByzantineTransport, _: Node) -> None:
+def replays(attacker: Attacker, _: Node) -> None:
     """Replay a captured packet to a random node, or an own packet to its original recipient."""
     victims = attacker.adversary.view.honest()
     if not victims:
@@ -357,11 +387,11 @@ def replays(attacker: ByzantineTransport, _: Node) -> None:
         attacker.send(victim.address, packet)
 
 
-def _send(attacker: ByzantineTransport, victim: Host, packet: Packet) -> None:
+def _send(attacker: Attacker, victim: Host, packet: Packet) -> None:
     attacker.send(victim.address, replace(packet, recipient=victim.disk.node))
 
 
-def _exchange(node: Node, attacker: ByzantineTransport, model: Vector, sender: str) -> Packet:
+def _exchange(node: Node, attacker: Attacker, model: Vector, sender: str) -> Packet:
     body = Exchange(
         seq=_FIRST_SEQ + attacker.number,
         age=max(node.state.age, 1),

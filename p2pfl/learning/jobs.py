@@ -1,0 +1,45 @@
+"""The local steps of one simulated node, as a stack of models takes them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.core.parameters import Vector
+
+STACK_MIN, STACK_MAX = 8, 256
+"""Models of a batch: fewer do not pay for the calls, more only wait for each other."""
+
+
+@dataclass(slots=True, eq=False)
+class Job:
+    """Local steps of one model.
+
+    Attributes:
+        weights: (d,) float32 to start from.
+        momentum: (d,) float32 that each step subtracts besides the gradient.
+        rows: (K, b) training samples of each step.
+        ended: (d,) float32 weights, once it is done.
+        losses: (K,) float32, once it is done.
+    """
+
+    weights: Vector
+    momentum: Vector
+    rows: NDArray[np.int64]
+    ended: Vector = field(init=False)
+    losses: NDArray[np.float32] = field(init=False)
+
+
+def step_ranges(jobs: Sequence[Job]) -> Iterator[tuple[int, int, int]]:
+    """Yield (begin, end, n): ranges of steps during which the first n jobs are running.
+
+    Args:
+        jobs: those with most steps first.
+    """
+    steps = [len(job.rows) for job in jobs]
+    for begin, end in pairwise([0, *sorted(set(steps))]):
+        yield begin, end, sum(own >= end for own in steps)

@@ -1,0 +1,87 @@
+"""A joined training loop with differential privacy."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch import Tensor, nn
+
+from p2pfl.core.exchange import GossipState
+from p2pfl.errors import TaskError
+from p2pfl.learning.data import Data
+from p2pfl.learning.loop_learner import LoopLearner, Weights
+from p2pfl.learning.private import Mechanism
+from p2pfl.learning.pytorch.data import Loader
+from p2pfl.learning.pytorch.device import Device
+from p2pfl.learning.pytorch.private import PrivateBackward
+from p2pfl.learning.task_type import Task
+
+
+class PrivateLoop(LoopLearner):
+    """A joined loop that gets its gradients from here, one step whenever the node asks for it.
+
+    Args:
+        weights, optimizer: see `LoopLearner`.
+        module, train, loss: the model, its records and their loss.
+        mechanism: adds the noise.
+
+    Raises:
+        TaskError: they cannot be trained with privacy.
+    """
+
+    def __init__(
+        self,
+        weights: Weights,
+        optimizer: Any,
+        module: nn.Module,
+        train: Data,
+        loss: Any,
+        mechanism: Mechanism,
+    ) -> None:
+        super().__init__(weights, optimizer, 0)
+        task = Task(name="join", model=tuple, train_data=tuple, test_data=tuple, loss=loss)
+        self._loader = Loader(train, tuple, "join: data") if isinstance(train, tuple) else train
+        device = Device(module, str(next(module.parameters()).device), "float32")
+        self._backward = PrivateBackward(task, module, device, mechanism, self._loader)
+        mechanism.use(train)
+        self.budget, self._has_gradient = mechanism.budget, False
+        self.summary += "; private only while the loop changes it by private_backward() alone"
+        trained: list[Any] = [p for p in module.parameters() if p.requires_grad]
+        self._guards = [p.register_post_accumulate_grad_hook(_refuse_backward) for p in trained]
+
+    def backward(self, mixed: GossipState, timeout_s: float) -> bool:
+        """Set the gradients at the node's weights; False if it asks for no step in this time."""
+        if not self._await_request(timeout_s):
+            return False
+        self.load(mixed)
+        self._backward(self._loader)
+        self._has_gradient = True
+        return True
+
+    def advance(self, mixed: GossipState, steps: int, loss: Any) -> None:
+        """Hand over the step that followed `backward`.
+
+        Raises:
+            TaskError: none did.
+        """
+        if not self._has_gradient:
+            raise TaskError(
+                "with privacy, each swarm.step() must follow a swarm.private_backward()"
+            )
+        self._has_gradient, self._steps = False, 1
+        self._hand_over(mixed)
+
+    def flush(self, mixed: GossipState, timeout_s: float) -> bool:
+        """Nothing is left to hand over."""
+        return True
+
+    def close(self) -> None:
+        """Release the node's thread, and allow ordinary training again."""
+        super().close()
+        for guard in self._guards:
+            guard.remove()
+
+
+def _refuse_backward(parameter: Tensor) -> None:
+    parameter.grad = None
+    raise TaskError("backward() is not private; call swarm.private_backward() in its place")
