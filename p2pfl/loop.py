@@ -36,7 +36,7 @@ from p2pfl.learning.task import is_module
 from p2pfl.loop_start import LoopStart
 from p2pfl.loop_thread import SYNC_TIMEOUT_S, WATCH_S, NodeThread
 from p2pfl.ports import Checkpoint, Evaluation
-from p2pfl.text import one_line
+from p2pfl.support.text import one_line
 
 if TYPE_CHECKING:
     from p2pfl.learning.private_loop import PrivateLoop

@@ -14,7 +14,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar, cast
 
-from p2pfl import system
 from p2pfl.build import Prepared, RunningNode, banner, run_node
 from p2pfl.config import StopConfig
 from p2pfl.core.exchange import GossipState
@@ -24,6 +23,7 @@ from p2pfl.node import Node
 from p2pfl.node.keeper import Keeper
 from p2pfl.node.privacy import Spending
 from p2pfl.ports import Checkpoint, Evaluation
+from p2pfl.support import system
 
 log = logging.getLogger(__name__)
 

@@ -22,7 +22,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pfl.configuring import from_mapping
+from p2pfl.config.configuring import from_mapping
 from p2pfl.errors import ConfigError
 from p2pfl.scenario.checks import mean_accuracy
 from p2pfl.scenario.play import play

@@ -18,7 +18,7 @@ from p2pfl.config import (
     StopConfig,
     TrainConfig,
 )
-from p2pfl.configuring import from_mapping
+from p2pfl.config.configuring import from_mapping
 from p2pfl.core.codecs import CODECS
 from p2pfl.errors import ConfigError
 from p2pfl.node import check_config

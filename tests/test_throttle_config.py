@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from p2pfl.config import NodeConfig, ThrottleConfig
-from p2pfl.configuring import from_mapping
+from p2pfl.config.configuring import from_mapping
 from p2pfl.errors import ConfigError
-from p2pfl.units import DAY_MIN, DAYS, WEEK_MIN, parse_hours
+from p2pfl.support.units import DAY_MIN, DAYS, WEEK_MIN, parse_hours
 
 
 def minute(day: str, clock: str) -> int:

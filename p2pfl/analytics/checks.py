@@ -15,11 +15,11 @@ from p2pfl.analytics.figures import figure
 from p2pfl.analytics.findings import Drift
 from p2pfl.analytics.label_profile import opposition
 from p2pfl.analytics.sites import KnownSite
+from p2pfl.support.units import list_text
 from p2pfl.tables.fitting import number_of
 from p2pfl.tables.schema import Record
 from p2pfl.tables.summary import CategorySummary, ColumnSummary, Group, NumberSummary
 from p2pfl.tables.table import level_key
-from p2pfl.units import list_text
 
 _ENOUGH_ROWS = 30
 _CONTINUOUS_GROUPS = 4

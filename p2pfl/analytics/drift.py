@@ -21,8 +21,8 @@ from numpy.typing import NDArray
 
 from p2pfl.analytics.findings import DRIFTS_MAX, Drift
 from p2pfl.errors import WireError
-from p2pfl.files import read_bounded
-from p2pfl.lan.storage.atomic_write import atomic_write
+from p2pfl.support.atomic_write import atomic_write
+from p2pfl.support.files import read_bounded
 from p2pfl.tables.holdout import Hashes
 from p2pfl.tables.limits import ROWS_MAX
 from p2pfl.tables.schema import NUMBER_MAX, Record

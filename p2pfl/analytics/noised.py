@@ -23,10 +23,10 @@ from p2pfl.analytics.findings import Noised
 from p2pfl.core.budget import Rows
 from p2pfl.core.privacy import sigma_for
 from p2pfl.errors import LearnerError, WireError
-from p2pfl.files import read_bounded
-from p2pfl.lan.storage.atomic_write import atomic_write
 from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.learning.private import Mechanism, Sum
+from p2pfl.support.atomic_write import atomic_write
+from p2pfl.support.files import read_bounded
 from p2pfl.tables.schema import Record
 from p2pfl.tables.site import Examples
 from p2pfl.tables.spec import (

@@ -12,8 +12,8 @@ from pydantic import ValidationError
 
 from p2pfl.analytics.findings import Findings
 from p2pfl.analytics.sites import KnownSite
-from p2pfl.files import read_bounded
-from p2pfl.lan.storage.atomic_write import atomic_write
+from p2pfl.support.atomic_write import atomic_write
+from p2pfl.support.files import read_bounded
 from p2pfl.tables.schema import Record
 
 log = logging.getLogger(__name__)

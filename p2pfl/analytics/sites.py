@@ -9,11 +9,11 @@ from functools import cached_property
 
 from p2pfl.analytics.findings import FINDINGS, Findings
 from p2pfl.core.documents import Document
+from p2pfl.support.text import printable
 from p2pfl.tables.agreement import conflict
 from p2pfl.tables.published import SUMMARY, Published
 from p2pfl.tables.summary import CategorySummary, ColumnSummary, Summary
 from p2pfl.tables.table import level_key, name_key
-from p2pfl.text import printable
 
 _NAME_MAX = 40
 

@@ -14,7 +14,6 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
-from p2pfl import system
 from p2pfl.build.options import state_path
 from p2pfl.build.preparation import Prepared
 from p2pfl.compat.checkpoints import upgrade_checkpoint
@@ -34,7 +33,6 @@ from p2pfl.lan.discovery import advertising
 from p2pfl.lan.discovery.mdns import Mdns
 from p2pfl.lan.model_change import convert_checkpoint
 from p2pfl.lan.storage import state_files, tensorboard
-from p2pfl.lan.storage.atomic_write import atomic_write
 from p2pfl.lan.storage.checkpoint_file import Checkpoints
 from p2pfl.lan.storage.documents_file import keep_documents, load_documents
 from p2pfl.lan.storage.identity import (
@@ -52,6 +50,8 @@ from p2pfl.lan.worker import Worker, background
 from p2pfl.node import Node
 from p2pfl.node.status import describe
 from p2pfl.ports import Discovery, Journal, Transport
+from p2pfl.support import system
+from p2pfl.support.atomic_write import atomic_write
 
 _PORT_FILE = "port"
 """File in the state directory that holds the most recently used port."""

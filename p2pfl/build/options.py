@@ -9,14 +9,14 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.config import OPTION_ALIASES, OPTIONS_IN_TABLES, DeviceConfig
-from p2pfl.configuring import from_mapping, put
+from p2pfl.config.configuring import from_mapping, put
 from p2pfl.errors import ConfigError
+from p2pfl.errors.redaction import misplaced_secret
 from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.identity import (
     default_path,
 )
-from p2pfl.redaction import misplaced_secret
-from p2pfl.topology_files import is_topology_file, load_rule
+from p2pfl.lan.topology_files import is_topology_file, load_rule
 
 TASK_OPTIONS = (
     "task",

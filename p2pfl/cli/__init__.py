@@ -24,8 +24,8 @@ from p2pfl.cli.output import echo, prepare_streams
 from p2pfl.cli.secrets import check_arguments
 from p2pfl.compat.commands import old_command, with_old_options, without_page_value
 from p2pfl.errors import CodeError, P2pflError, ProtectionError
-from p2pfl.redaction import redacted
-from p2pfl.text import one_line, printable
+from p2pfl.errors.redaction import redacted
+from p2pfl.support.text import one_line, printable
 
 _COMMANDS = {
     "demo": ("p2pfl.cli.scenario", "See six nodes find each other, train, fail and recover."),

@@ -58,7 +58,7 @@ def tasks(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[C
 
 def scenarios(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
     """Complete a named scenario or a file."""
-    from p2pfl.toml import files_by_name
+    from p2pfl.support.toml import files_by_name
 
     return _or_file(files_by_name("scenarios", ".toml"), incomplete)
 
@@ -66,7 +66,7 @@ def scenarios(ctx: click.Context, param: click.Parameter, incomplete: str) -> li
 def rules(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
     """Complete a topology rule, a named topology or a file."""
     from p2pfl.core.topology import RULES
-    from p2pfl.toml import TOPOLOGY_ENDINGS, files_by_name
+    from p2pfl.support.toml import TOPOLOGY_ENDINGS, files_by_name
 
     files = {
         name: path.name for name, path in files_by_name("topologies", *TOPOLOGY_ENDINGS).items()

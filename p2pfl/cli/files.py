@@ -14,7 +14,7 @@ from p2pfl.cli.options import allow_code, json_option, missing_packages, quiet_o
 from p2pfl.cli.output import echo, progress_note
 from p2pfl.compat.outputs import with_old_fields
 from p2pfl.errors import ConfigError
-from p2pfl.text import printable
+from p2pfl.support.text import printable
 
 if TYPE_CHECKING:
     from p2pfl.lan.storage.checkpoint_file import CheckpointFile

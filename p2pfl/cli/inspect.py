@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING, Any
 import click
 
 import p2pfl
-from p2pfl import system
 from p2pfl.cli.access import observer, observer_options
 from p2pfl.cli.completion import swarms, tasks
 from p2pfl.cli.options import F, FloatRange, combine, json_list_option, layout_of
 from p2pfl.cli.output import echo, table_lines
 from p2pfl.compat.outputs import with_old_fields
 from p2pfl.errors import NetworkError
-from p2pfl.text import json_text, nfc, one_line
-from p2pfl.units import size_text
+from p2pfl.support import system
+from p2pfl.support.text import json_text, nfc, one_line
+from p2pfl.support.units import size_text
 
 if TYPE_CHECKING:
     from p2pfl.ports import PeerAnnouncement

@@ -14,8 +14,8 @@ import click
 from p2pfl.cli.completion import state_dirs
 from p2pfl.cli.options import json_option, quiet_option
 from p2pfl.cli.output import echo, table_lines
-from p2pfl.text import one_line
-from p2pfl.units import count_text, size_text
+from p2pfl.support.text import one_line
+from p2pfl.support.units import count_text, size_text
 
 if TYPE_CHECKING:
     from p2pfl.core.provenance import Provenance

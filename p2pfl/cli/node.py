@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from p2pfl import system
 from p2pfl.cli.access import KEY_HELP
 from p2pfl.cli.completion import codecs, partitions, rules, swarms, tasks
 from p2pfl.cli.config_options import READING_OPTIONS, config_options
@@ -28,9 +27,10 @@ from p2pfl.cli.options import (
 )
 from p2pfl.cli.output import OutputError, echo
 from p2pfl.config import DeviceConfig
-from p2pfl.configuring import parse_override, put
+from p2pfl.config.configuring import parse_override, put
 from p2pfl.errors import ConfigError
-from p2pfl.units import size_text
+from p2pfl.support import system
+from p2pfl.support.units import size_text
 
 if TYPE_CHECKING:
     from p2pfl.build import Prepared, RunningNode

@@ -14,9 +14,9 @@ from typing import Any, TypeVar
 import click
 
 from p2pfl.errors import ConfigError
-from p2pfl.files import read_bounded
-from p2pfl.system import stop_signals
-from p2pfl.toml import parse_toml
+from p2pfl.support.files import read_bounded
+from p2pfl.support.system import stop_signals
+from p2pfl.support.toml import parse_toml
 
 F = TypeVar("F", bound=Callable[..., Any])
 

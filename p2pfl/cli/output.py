@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 import click
 
 from p2pfl.errors import P2pflError
-from p2pfl.text import one_line, printable
+from p2pfl.support.text import one_line, printable
 
 if TYPE_CHECKING:
     from rich.console import Console

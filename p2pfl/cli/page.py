@@ -13,7 +13,6 @@ from threading import Thread
 import aiohttp
 import click
 
-from p2pfl import system
 from p2pfl.cli.access import KEY_FIX, observer, observer_options
 from p2pfl.cli.options import interruptible, json_list_option
 from p2pfl.cli.output import echo, open_in_browser
@@ -27,7 +26,8 @@ from p2pfl.lan.credentials.keys import NODE_KEY
 from p2pfl.lan.storage.identity import JOURNAL
 from p2pfl.lan.storage.journal import read
 from p2pfl.lan.transport.status_request import StatusReply, request_statuses, session
-from p2pfl.text import printable
+from p2pfl.support import system
+from p2pfl.support.text import printable
 
 _TIMEOUT_S = 5.0
 _OUT_MISSING = (

@@ -19,8 +19,8 @@ from p2pfl.cli.options import allow_code, json_option, layout_of, read_config
 from p2pfl.cli.output import echo, progress_note, table_lines
 from p2pfl.compat.outputs import with_old_fields
 from p2pfl.errors import ConfigError, TaskError
-from p2pfl.text import json_text, printable
-from p2pfl.units import count_text
+from p2pfl.support.text import json_text, printable
+from p2pfl.support.units import count_text
 
 if TYPE_CHECKING:
     from p2pfl.scenario.record import Journal, Recording
@@ -131,7 +131,7 @@ def record(
     an overloaded peer looks like a lossy network. Bandwidth is not estimated.
     """
     from p2pfl.config import DeviceConfig, NodeConfig
-    from p2pfl.configuring import from_mapping
+    from p2pfl.config.configuring import from_mapping
     from p2pfl.learning.partition import parse_partition
     from p2pfl.learning.task import check_code, task_file
     from p2pfl.scenario.record import estimate, read_journals, write_scenario

@@ -176,10 +176,10 @@ def demo_scenario(
     Raises:
         TaskError: there is no such task, or its data are too few for so many nodes.
     """
-    from p2pfl.configuring import from_mapping
+    from p2pfl.config.configuring import from_mapping
     from p2pfl.scenario.load import dump, load
     from p2pfl.scenario.spec import Scenario
-    from p2pfl.toml import shipped_dir
+    from p2pfl.support.toml import shipped_dir
 
     values = dump(load(str(shipped_dir("scenarios") / "demo.toml")))
     count, stretch = nodes + with_faults, seconds / values["duration"]["seconds"]

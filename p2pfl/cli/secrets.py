@@ -8,7 +8,7 @@ from __future__ import annotations
 from itertools import pairwise
 
 from p2pfl.errors import ConfigError
-from p2pfl.redaction import misplaced_secret
+from p2pfl.errors.redaction import misplaced_secret
 
 _CAREFUL = ("--key", "--key-file", "--join", "--deny", "--set", "issue", "revoke")
 """What follows these is parsed by code that expects a secret, and never quotes it."""

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from p2pfl import system
 from p2pfl.cli.access import KEY_FIX, observer, observer_options
 from p2pfl.cli.completion import state_dirs
 from p2pfl.cli.options import json_option
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError, NetworkError, StateError
+from p2pfl.support import system
 
 if TYPE_CHECKING:
     from p2pfl.analytics.report import Report

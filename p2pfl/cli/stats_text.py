@@ -13,8 +13,8 @@ from p2pfl.analytics.figures import figure
 from p2pfl.analytics.findings import Metrics
 from p2pfl.analytics.report import Report, ScoreReport, SiteReport
 from p2pfl.cli.output import table_lines
+from p2pfl.support.text import one_line
 from p2pfl.tables.summary import CELL_ROWS
-from p2pfl.text import one_line
 
 _ALL = "(all)"
 _NONE = "-"

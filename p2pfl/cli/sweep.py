@@ -22,8 +22,8 @@ from p2pfl.cli.options import (
 )
 from p2pfl.cli.output import echo, make_console
 from p2pfl.errors import ConfigError
-from p2pfl.text import printable
-from p2pfl.units import count_text
+from p2pfl.support.text import printable
+from p2pfl.support.units import count_text
 
 if TYPE_CHECKING:
     from rich.console import Console

@@ -18,7 +18,7 @@ from p2pfl.cli.models import choice_notes, describe_model, model_option
 from p2pfl.cli.options import json_option, quiet_option
 from p2pfl.cli.output import echo
 from p2pfl.config import TableConfig
-from p2pfl.configuring import from_mapping
+from p2pfl.config.configuring import from_mapping
 from p2pfl.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -232,7 +232,7 @@ def _check_new(path: Path, *, overwrite: bool, inputs: tuple[Path, ...] = ()) ->
 
 
 def _write(path: Path, data: bytes) -> None:
-    from p2pfl.lan.storage.atomic_write import atomic_write
+    from p2pfl.support.atomic_write import atomic_write
 
     try:
         with atomic_write(path) as file:

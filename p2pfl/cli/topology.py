@@ -14,8 +14,8 @@ from p2pfl.cli.completion import rules
 from p2pfl.cli.options import json_option
 from p2pfl.cli.output import echo, make_console, progress_note
 from p2pfl.errors import ConfigError
-from p2pfl.text import json_text
-from p2pfl.toml import TOPOLOGY_ENDINGS, files_by_name
+from p2pfl.support.text import json_text
+from p2pfl.support.toml import TOPOLOGY_ENDINGS, files_by_name
 
 if TYPE_CHECKING:
     from p2pfl.core.topology import Rule
@@ -123,13 +123,13 @@ def show(
 def resolve_rule(text: str) -> tuple[Rule, str]:
     """Resolve a command-line argument to a rule and a short name for it.
 
-    A bare name is looked up as a rule first, then as a file (`p2pfl.toml.files_by_name`).
+    A bare name is looked up as a rule first, then as a file (`p2pfl.support.toml.files_by_name`).
 
     Raises:
         ConfigError: neither a rule nor a file, or a mistake in it.
     """
     from p2pfl.core.topology import parse_rule
-    from p2pfl.topology_files import load_rule, read_rule
+    from p2pfl.lan.topology_files import load_rule, read_rule
 
     if text.lower().endswith(TOPOLOGY_ENDINGS):
         return load_rule(text), Path(text).stem
@@ -341,7 +341,7 @@ def _rule_row(name: str, nodes: int) -> dict[str, Any]:
 
 def _file_row(path: Path, nodes: int) -> dict[str, Any]:
     """Return the row of a topology file, with `error` set if the file is invalid."""
-    from p2pfl.topology_files import description, read_rule
+    from p2pfl.lan.topology_files import description, read_rule
 
     row = {"file": path.name, "about": "", "error": None}
     try:

@@ -22,11 +22,11 @@ from p2pfl.cli.output import echo
 from p2pfl.compat.authority import authority_digest
 from p2pfl.compat.outputs import with_old_fields
 from p2pfl.errors import ConfigError
-from p2pfl.files import read_user_text
 from p2pfl.lan.credentials import certificates, keys
 from p2pfl.lan.credentials.keys import ADMISSION, SWARM, SwarmKey, group_digits
-from p2pfl.lan.storage.atomic_write import atomic_write
-from p2pfl.text import nfc, one_line, printable
+from p2pfl.support.atomic_write import atomic_write
+from p2pfl.support.files import read_user_text
+from p2pfl.support.text import nfc, one_line, printable
 
 _PATH = click.Path(path_type=Path)
 _OUT = click.Path(dir_okay=False, path_type=Path)

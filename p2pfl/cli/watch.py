@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, TypeAlias
 import aiohttp
 import click
 
-from p2pfl import system
 from p2pfl.cli.access import KEY_FIX, observer, observer_options
 from p2pfl.cli.options import FloatRange, require_packages
 from p2pfl.cli.output import echo
@@ -28,7 +27,8 @@ from p2pfl.cli.watch_view import Snapshot, View, clock
 from p2pfl.errors import NetworkError
 from p2pfl.lan.transport.outgoing import connection_error
 from p2pfl.lan.transport.status_request import session
-from p2pfl.text import json_text, nfc, printable
+from p2pfl.support import system
+from p2pfl.support.text import json_text, nfc, printable
 
 if TYPE_CHECKING:
     from p2pfl.lan.credentials.certificates import Credentials

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from rich.cells import cell_len, set_cell_size
 
 from p2pfl.dashboard.view import FORMAT, HEARD_OF, LEFT, SWARM, Field, format_value, number
-from p2pfl.text import printable
+from p2pfl.support.text import printable
 
 POINTS_MAX = 800
 """Maximum points per curve; a longer one loses every second point of its older half."""

@@ -16,9 +16,9 @@ import numpy as np
 
 from p2pfl.core.parameters import SQRT, Layout, Vector
 from p2pfl.errors import StateError
-from p2pfl.files import open_nonblocking
 from p2pfl.lan.storage.checkpoint_file import NEWEST, CheckpointFile, newest
 from p2pfl.ports import MODEL
+from p2pfl.support.files import open_nonblocking
 
 if TYPE_CHECKING:
     from p2pfl.ports import Learner, Store

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import importlib.util
 import inspect
 import pkgutil
 from collections.abc import Callable, Iterator, Mapping
@@ -29,6 +30,8 @@ def amend(module: ModuleType) -> None:
     """Add old names, members and keywords to a module that has just been executed."""
     if module.__name__ in names.NAMES:
         vars(module)["__getattr__"] = functools.partial(_old_name, module.__name__)
+    if module.__name__ in names.NOW_PACKAGES:
+        vars(module)["__getattr__"] = functools.partial(_name_of_former_module, module.__name__)
     for owner, name, keywords in _entries(module, names.KEYWORDS):
         setattr(owner, name, _with_keywords(getattr(owner, name), keywords))
     for _, name, (marks, converter) in _entries(module, names.CONSTRUCTORS):
@@ -74,9 +77,16 @@ def _old_name(module: str, name: str) -> Any:
     if name not in names.NAMES[module]:
         raise AttributeError(f"module '{module}' has no attribute '{name}'")
     path = names.NAMES[module][name]
-    if module not in names.MOVED.values():  # those are names of 0.2
+    if module not in names.NAMES_OF_0_2:
         deprecated(f"{module}.{name}", _advice(path))
     return _target(name, path)
+
+
+def _name_of_former_module(package: str, name: str) -> Any:
+    # `from package import submodule` asks here first, and must get to the import
+    if name.startswith("__") or importlib.util.find_spec(f"{package}.{name}"):
+        raise AttributeError(f"module '{package}' has no attribute '{name}'")
+    return getattr(importlib.import_module(f"{package}.{package.rpartition('.')[2]}"), name)
 
 
 # --- members -------------------------------------------------------------------------------------

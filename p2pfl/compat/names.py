@@ -4,41 +4,45 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-# --- paths of 0.2 --------------------------------------------------------------------------------
+# --- paths of 0.2 and 0.3 -------------------------------------------------------------------------
 
-_PACKAGES = {
-    "credentials": ("certificates", "invitation", "keys", "revocations"),
-    "discovery": ("diagnostics", "interfaces", "mdns"),
-    "storage": (
-        "atomic_write",
-        "budget_file",
-        "checkpoint_file",
-        "identity",
-        "journal",
-        "state_files",
-        "tensorboard",
-    ),
-    "transport": ("bodies", "browsers", "cache", "http", "listener", "outgoing", "status_request"),
-}
+
+def _moved(old: str, new: str, modules: str) -> dict[str, str]:
+    """Old path -> new, of modules that kept their names; an empty package is the top."""
+    before = f"p2pfl.{old}".rstrip(".")
+    return {f"{before}.{name}": f"p2pfl.{new}.{name}" for name in modules.split()}
+
 
 MOVED: Mapping[str, str] = {
-    **{
-        f"p2pfl.lan.{name}": f"p2pfl.lan.{package}.{name}"
-        for package, modules in _PACKAGES.items()
-        for name in modules
-    },
-    **{
-        f"p2pfl.learning.torch_{name}": f"p2pfl.learning.pytorch.{name}"
-        for name in ("data", "device", "loss", "optimizer", "private", "stack", "weights")
-    },
-    "p2pfl.core.topology_files": "p2pfl.topology_files",
-    "p2pfl.scenario.faulty_transport": "p2pfl.scenario.process_engine.faulty_transport",
-    "p2pfl.scenario.guard": "p2pfl.scenario.process_engine.guard",
+    **_moved("lan", "lan.credentials", "certificates invitation keys revocations"),
+    **_moved("lan", "lan.discovery", "diagnostics mdns"),
+    **_moved("lan", "lan.storage", "budget_file checkpoint_file identity journal"),
+    **_moved("lan", "lan.storage", "state_files tensorboard"),
+    **_moved("lan", "lan.transport", "bodies browsers cache http listener outgoing status_request"),
+    **_moved("lan", "support", "atomic_write"),
+    **_moved("core", "lan", "topology_files"),
+    **_moved("scenario", "scenario.process_engine", "faulty_transport guard processes"),
+    **_moved("", "support", "files formats system text toml units"),
+    **_moved("core", "support", "frozen registry"),
+    **_moved("", "errors", "redaction"),
+    **_moved("", "config", "configuring"),
+    **_moved("", "lan", "topology_files"),
+    **_moved("lan.storage", "support", "atomic_write"),
+    **_moved("lan.discovery", "lan", "interfaces"),
+    "p2pfl.readers.text": "p2pfl.support.decoding",
+    "p2pfl.learning.torch_data": "p2pfl.learning.pytorch.data",
+    "p2pfl.learning.torch_device": "p2pfl.learning.pytorch.device",
+    "p2pfl.learning.torch_loss": "p2pfl.learning.pytorch.loss",
+    "p2pfl.learning.torch_optimizer": "p2pfl.learning.pytorch.optimizer",
+    "p2pfl.learning.torch_private": "p2pfl.learning.pytorch.private",
+    "p2pfl.learning.torch_stack": "p2pfl.learning.pytorch.stack",
+    "p2pfl.learning.torch_weights": "p2pfl.learning.pytorch.weights",
     "p2pfl.scenario.process_config": "p2pfl.scenario.process_engine.config",
-    "p2pfl.scenario.processes": "p2pfl.scenario.process_engine.processes",
     "p2pfl.scenario.stage_processes": "p2pfl.scenario.process_engine.stage",
 }
 """Modules that moved as a whole: old path -> new."""
+
+NOW_PACKAGES = frozenset[str]()
 
 # --- names of 0.1 --------------------------------------------------------------------------------
 
@@ -66,7 +70,7 @@ MODULES: Mapping[str, Mapping[str, str]] = {
     "p2pfl.core.graph": {
         **_from("core.topology_analysis", "Shape adjacency exchange_contraction ids lambda2"),
         **_from("core.topology_analysis", "metropolis_hastings shape steps"),
-        **_from("topology_files", "description", read="read_rule", topology="load_rule"),
+        **_from("lan.topology_files", "description", read="read_rule", topology="load_rule"),
     },
     "p2pfl.core.robust": {
         **_from("core.aggregation", can_judge="is_enough", smallest="models_needed"),
@@ -142,6 +146,9 @@ NAMES: Mapping[str, Mapping[str, str]] = {
     ),
 }
 """Old names in modules that remain."""
+
+NAMES_OF_0_2 = frozenset({"p2pfl.lan.storage.checkpoint_file"})
+"""The modules of `NAMES` whose old names need no notice."""
 
 _SERVICE = {"needs_whole": "needs_whole_payload", "faulty": "on_malformed"}
 
@@ -235,6 +242,10 @@ CONSTRUCTORS: Mapping[str, tuple[str, str]] = {
 """By class: the keywords that mark a call of 0.1, and the function that converts its arguments."""
 
 AMENDED = frozenset(
-    {*NAMES, *(f"p2pfl.{path.partition(':')[0]}" for path in (*MEMBERS, *KEYWORDS, *CONSTRUCTORS))}
+    {
+        *NAMES,
+        *NOW_PACKAGES,
+        *(f"p2pfl.{path.partition(':')[0]}" for path in (*MEMBERS, *KEYWORDS, *CONSTRUCTORS)),
+    }
 )
 """The modules that get something from these tables when they are imported."""

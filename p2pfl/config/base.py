@@ -13,7 +13,7 @@ from pydantic import (
 )
 
 from p2pfl.compat.keys import current_values
-from p2pfl.text import nfc
+from p2pfl.support.text import nfc
 
 Positive = Annotated[float, Field(gt=0)]
 NonNegative = Annotated[float, Field(ge=0)]

@@ -13,7 +13,7 @@ from pydantic import (
 )
 
 from p2pfl.config.base import Count, Frozen, NonNegative, Positive
-from p2pfl.units import bytes_per_s, check_hours, parse_plan
+from p2pfl.support.units import bytes_per_s, check_hours, parse_plan
 
 
 class TrainConfig(Frozen):

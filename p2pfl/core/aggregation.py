@@ -27,8 +27,8 @@ from numpy.typing import NDArray
 
 from p2pfl.config import NodeConfig, RobustConfig
 from p2pfl.core.parameters import Vector, chunks
-from p2pfl.core.registry import Registry
 from p2pfl.errors import ConfigError
+from p2pfl.support.registry import Registry
 
 Floats: TypeAlias = NDArray[np.float64]
 Aggregate: TypeAlias = Callable[[Floats, int, float], Floats]

@@ -22,11 +22,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core import near
-from p2pfl.core.frozen import frozen
 from p2pfl.core.parameters import CHUNK, Vector, chunks, is_finite
 from p2pfl.core.parts import BLOCK
-from p2pfl.core.registry import Registry
 from p2pfl.errors import ConfigError
+from p2pfl.support.frozen import frozen
+from p2pfl.support.registry import Registry
 
 Bytes: TypeAlias = NDArray[np.uint8]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 
-from p2pfl.units import parse_plan
+from p2pfl.support.units import parse_plan
 
 BURST, RESERVE = 0.03, 0.05
 """Shares of the plan: what may be used at once, and what is kept for answering others."""

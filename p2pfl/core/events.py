@@ -12,8 +12,8 @@ from dataclasses import field
 from enum import StrEnum
 from typing import Literal, NewType, TypeAlias
 
-from p2pfl.core.frozen import frozen
 from p2pfl.core.messages import Reason
+from p2pfl.support.frozen import frozen
 
 
 class Outcome(StrEnum):

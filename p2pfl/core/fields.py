@@ -17,7 +17,7 @@ from typing import Any, TypeAlias, get_type_hints
 
 from p2pfl.core.codecs import CODECS
 from p2pfl.errors import WireError
-from p2pfl.text import printable
+from p2pfl.support.text import printable
 
 Check: TypeAlias = Callable[[str, Any], Any]
 """(field name, received value) -> validated value."""

@@ -46,8 +46,8 @@ from p2pfl.core.fields import (
     real,
     text,
 )
-from p2pfl.core.frozen import frozen
 from p2pfl.core.parts import UNITS_MAX
+from p2pfl.support.frozen import frozen
 
 AGE_MAX = 2**53
 """Ages saturate here, so a byzantine peer cannot push an honest node's age out of range."""

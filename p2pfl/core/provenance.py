@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from p2pfl.units import list_text
+from p2pfl.support.units import list_text
 
 LATEST = "latest"
 SHARED = "shared"

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 
 from p2pfl.core.contributors import Change
 from p2pfl.core.provenance import Score
-from p2pfl.units import duration_text, list_text
+from p2pfl.support.units import duration_text, list_text
 
 FALL = "score-fell"
 CHANCE = "at-chance"

@@ -31,9 +31,9 @@ from functools import lru_cache
 from types import MappingProxyType
 from typing import Any, TypeAlias
 
-from p2pfl.core.registry import Registry
 from p2pfl.errors import ConfigError
-from p2pfl.text import nfc
+from p2pfl.support.registry import Registry
+from p2pfl.support.text import nfc
 
 Members: TypeAlias = tuple[str, ...]
 Links: TypeAlias = Callable[[int, Members, int], Iterable[int]]

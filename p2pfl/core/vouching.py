@@ -19,9 +19,9 @@ from typing import Annotated
 import msgpack
 
 from p2pfl.core.fields import count_to, flag, label, many, optional, packed, parsed, real
-from p2pfl.core.frozen import frozen
 from p2pfl.core.messages import Count, NodeId
 from p2pfl.errors import WireError
+from p2pfl.support.frozen import frozen
 
 EXTENSION = "reach"
 MAX_VOUCHES = 64

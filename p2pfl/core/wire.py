@@ -53,7 +53,7 @@ from p2pfl.core.messages import (
     payload_of,
 )
 from p2pfl.errors import UnknownMessageError, VersionError, WireError
-from p2pfl.text import printable
+from p2pfl.support.text import printable
 
 VERSION = 8
 LENGTH = struct.Struct("<I")

@@ -39,7 +39,7 @@ from p2pfl.dashboard.curves import Curves
 from p2pfl.dashboard.view import LINK_S, listed, number, reports, view
 from p2pfl.lan.transport.cache import Cached
 from p2pfl.ports import Clock, Journal
-from p2pfl.text import json_text
+from p2pfl.support.text import json_text
 
 MERGES, TIMELINE = 50, 200
 

@@ -20,8 +20,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from p2pfl.core.messages import Reason, Status
-from p2pfl.text import LINE_MAX, printable
-from p2pfl.units import duration_text, size_text
+from p2pfl.support.text import LINE_MAX, printable
+from p2pfl.support.units import duration_text, size_text
 
 FORMAT = 1
 LINK_S = 60.0

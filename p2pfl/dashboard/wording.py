@@ -12,7 +12,7 @@ from p2pfl.core.events import ACCEPTED, REFUSED, REJECTED, Exchanged, MemberChan
 from p2pfl.core.messages import Reason, Status
 from p2pfl.core.reachability import UNVOUCHED, VIA
 from p2pfl.dashboard.view import number
-from p2pfl.text import printable
+from p2pfl.support.text import printable
 
 _OUTCOMES: Mapping[tuple[str, str], str] = {
     (Outcome.SWAP, "initiator"): "model stored for robust aggregation",

@@ -18,11 +18,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from p2pfl import system
 from p2pfl.config import ThrottleConfig
 from p2pfl.errors import ConfigError
 from p2pfl.ports import DeviceState
-from p2pfl.units import DAY_MIN
+from p2pfl.support import system
+from p2pfl.support.units import DAY_MIN
 
 POWERCAP = Path("/sys/class/powercap")
 

@@ -9,7 +9,7 @@ import socket
 from typing import IO, Any
 from weakref import WeakSet
 
-from p2pfl.system import after_fork
+from p2pfl.support.system import after_fork
 
 _resources = WeakSet[socket.socket | IO[Any]]()
 

@@ -27,8 +27,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.errors import TaskError
-from p2pfl.files import open_nonblocking
 from p2pfl.learning.validation import Arrays, checked_data
+from p2pfl.support.files import open_nonblocking
 
 log = logging.getLogger(__name__)
 

@@ -19,7 +19,7 @@ from p2pfl.learning.data import Data, Schema, count, is_pair, subset
 from p2pfl.learning.task_type import Task
 from p2pfl.learning.user_code import user_errors
 from p2pfl.learning.validation import IGNORED, Arrays, describe
-from p2pfl.text import nfc
+from p2pfl.support.text import nfc
 
 log = logging.getLogger(__name__)
 

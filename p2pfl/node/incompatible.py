@@ -22,7 +22,7 @@ from p2pfl.core.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.wire import VERSION
 from p2pfl.node.recorder import Recorder
 from p2pfl.ports import Clock, PeerAnnouncement
-from p2pfl.text import printable
+from p2pfl.support.text import printable
 
 log = logging.getLogger(__name__)
 

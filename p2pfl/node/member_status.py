@@ -10,7 +10,7 @@ from p2pfl.core.members import UNKNOWN, Member
 from p2pfl.core.messages import Status
 from p2pfl.core.reachability import Indirect
 from p2pfl.node.rpc import ANOTHER_NODE
-from p2pfl.text import one_line
+from p2pfl.support.text import one_line
 
 if TYPE_CHECKING:
     from p2pfl.node.node import Node

@@ -16,7 +16,7 @@ from p2pfl.core.settings import Settings, Verdict, compare
 from p2pfl.errors import WireError
 from p2pfl.node.recorder import Recorder
 from p2pfl.ports import Learner
-from p2pfl.text import printable
+from p2pfl.support.text import printable
 
 log = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from collections.abc import Collection
 from statistics import median
 
 from p2pfl.core.budget import Budget
-from p2pfl.units import duration_text
+from p2pfl.support.units import duration_text
 
 PACE_MAX = 2.0
 """A node that is behind or ahead of the others steps up to so many times faster or slower."""

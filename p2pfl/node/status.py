@@ -19,7 +19,7 @@ from p2pfl.core.status import StatusEntry
 from p2pfl.core.wire import Value
 from p2pfl.node import member_status
 from p2pfl.ports import Evaluation
-from p2pfl.units import size_text
+from p2pfl.support.units import size_text
 
 if TYPE_CHECKING:
     from p2pfl.node.node import Node

@@ -25,7 +25,7 @@ from p2pfl.core.data_plan import DataPlan
 from p2pfl.core.limits import TokenBucket
 from p2pfl.node.recorder import Recorder
 from p2pfl.ports import Clock, DeviceState, Traffic
-from p2pfl.units import DAY_MIN, DAYS, WEEK_MIN, Hours, parse_hours
+from p2pfl.support.units import DAY_MIN, DAYS, WEEK_MIN, Hours, parse_hours
 
 log = logging.getLogger(__name__)
 

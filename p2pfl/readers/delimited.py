@@ -15,7 +15,7 @@ from itertools import repeat
 from p2pfl.errors import ConfigError
 from p2pfl.readers.columns import BREAK, EXACT, JoinedPiece
 from p2pfl.readers.grid import HEAD_ROWS, Expected, Grid, GridBuilder, filled, find_header, named
-from p2pfl.readers.text import Readable, TextReader, is_binary
+from p2pfl.support.decoding import Readable, TextReader, is_binary
 
 SEPARATORS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
 _RARE_SEPARATORS = {" ": "spaces", ":": "colons", "~": "tildes", "^": "carets"}

@@ -15,18 +15,17 @@ from os.path import isfile
 from pathlib import Path
 from typing import Any
 
-from p2pfl import configuring
-from p2pfl.config import NodeConfig
-from p2pfl.configuring import from_mapping
+from p2pfl.config import NodeConfig, configuring
+from p2pfl.config.configuring import from_mapping
 from p2pfl.core.topology import Rule, edges
 from p2pfl.errors import ConfigError
-from p2pfl.files import read_bounded
+from p2pfl.lan.topology_files import load_rule
 from p2pfl.learning.task import check_code, find_task, task_file
 from p2pfl.learning.user_code import user_errors
 from p2pfl.scenario.spec import Scenario
+from p2pfl.support.files import read_bounded
+from p2pfl.support.toml import files_by_name, parse_toml
 from p2pfl.tables.reading import is_table
-from p2pfl.toml import files_by_name, parse_toml
-from p2pfl.topology_files import load_rule
 
 log = logging.getLogger(__name__)
 
@@ -36,7 +35,7 @@ _FILES = (".py", ".csv", ".tsv", ".txt", ".toml", ".graphml")
 def load(
     text: str, changes: Iterable[str] = (), seed: int | None = None, *, allow_code: bool = False
 ) -> Scenario:
-    """Load a scenario by path or by name (`p2pfl.toml.files_by_name`), and apply overrides.
+    """Load a scenario by path or by name (`p2pfl.support.toml.files_by_name`), and apply overrides.
 
     Args:
         text: a path ending in .toml or .py, or a name.

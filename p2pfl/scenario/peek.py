@@ -19,7 +19,6 @@ from numpy.typing import NDArray
 from p2pfl.config import GossipConfig, NodeConfig, PrivacyConfig
 from p2pfl.core.budget import Budget
 from p2pfl.errors import TaskError
-from p2pfl.lan.storage.atomic_write import atomic_write
 from p2pfl.learning.data import Data, count, inputs_of, subset
 from p2pfl.learning.inversion import Reading, Target
 from p2pfl.learning.private import Mechanism
@@ -30,6 +29,7 @@ from p2pfl.scenario.curious import Curious
 from p2pfl.scenario.observe import Recorder
 from p2pfl.sim.isolation import outside
 from p2pfl.sim.world import World
+from p2pfl.support.atomic_write import atomic_write
 
 RECORDS = 400
 STEPS = {"curious": 130, "trap": 35}

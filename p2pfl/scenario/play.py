@@ -11,7 +11,7 @@ from p2pfl.scenario.injectors import fault
 from p2pfl.scenario.run import Run, Show, expected_s
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.trace import Trace
-from p2pfl.system import require_posix
+from p2pfl.support.system import require_posix
 
 __all__ = ["Director", "Run", "Show", "expected_s", "fault", "play"]
 

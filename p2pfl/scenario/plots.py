@@ -24,7 +24,7 @@ from p2pfl.scenario.checks import figures, nodewise, passed
 from p2pfl.scenario.tables import series
 from p2pfl.scenario.trace import Floats, Trace
 from p2pfl.scenario.wording import baseline_curves, figure_text
-from p2pfl.units import count_text
+from p2pfl.support.units import count_text
 
 BLUE, ORANGE, RED = "#33669c", "#b8560f", "#cc3311"
 _INK, _FAINT, _SHADE = "#1b1f24", "#6a737d", "#b8860b"

@@ -32,7 +32,7 @@ from p2pfl.scenario.wording import (
     run_size_text,
     title,
 )
-from p2pfl.units import count_text
+from p2pfl.support.units import count_text
 
 _BARS = "▁▂▃▄▅▆▇█"
 _CURVE = 32

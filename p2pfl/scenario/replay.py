@@ -28,15 +28,15 @@ import msgpack
 
 import p2pfl
 from p2pfl.compat.notice import silently
-from p2pfl.configuring import from_mapping
+from p2pfl.config.configuring import from_mapping
 from p2pfl.core.events import Evaluated, Event
 from p2pfl.errors import ConfigError
-from p2pfl.files import open_nonblocking, read_bounded
-from p2pfl.formats import check_format
 from p2pfl.learning.task import check_code
 from p2pfl.scenario.load import dump
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.trace import Trace
+from p2pfl.support.files import open_nonblocking, read_bounded
+from p2pfl.support.formats import check_format
 
 LOG = "events.msgpack.gz"
 """Name of the file in a run's folder."""

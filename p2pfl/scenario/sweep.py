@@ -32,16 +32,16 @@ from typing import Any, NamedTuple
 
 from p2pfl.compat.notice import silently
 from p2pfl.compat.sweeps import INDEX_OF_0_1, defaults_of_0_1, has_same_files
-from p2pfl.configuring import from_mapping, parse_value
+from p2pfl.config.configuring import from_mapping, parse_value
 from p2pfl.errors import CodeError, ConfigError
-from p2pfl.files import read_bounded
-from p2pfl.formats import check_format
-from p2pfl.lan.storage.atomic_write import atomic_write
 from p2pfl.scenario.load import load
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.sweep_ids import digest, scenario_digest, settings
 from p2pfl.scenario.workers import Summary, Workers, failure_reason
-from p2pfl.system import LockFile
+from p2pfl.support.atomic_write import atomic_write
+from p2pfl.support.files import read_bounded
+from p2pfl.support.formats import check_format
+from p2pfl.support.system import LockFile
 
 SUMMARY, ERROR = "summary.json", "error.log"
 FORMAT = 1

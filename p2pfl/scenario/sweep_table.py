@@ -29,7 +29,7 @@ from p2pfl.scenario.spec import Bound
 from p2pfl.scenario.sweep import Axis, Cell, Sweep, version_of
 from p2pfl.scenario.tables import json_number
 from p2pfl.scenario.workers import Summary
-from p2pfl.units import count_text
+from p2pfl.support.units import count_text
 
 TABLE, MARKDOWN, RUNS, PICTURE = "table.csv", "table.md", "runs.csv", "sweep.png"
 

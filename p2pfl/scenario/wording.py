@@ -12,7 +12,7 @@ import numpy as np
 from p2pfl.scenario.checks import figures
 from p2pfl.scenario.spec import Bound
 from p2pfl.scenario.trace import Floats, Trace
-from p2pfl.units import count_text, size_text
+from p2pfl.support.units import count_text, size_text
 
 _TITLES = {
     "alone_accuracy": "accuracy alone",

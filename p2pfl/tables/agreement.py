@@ -17,12 +17,12 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from p2pfl.support.units import list_text
 from p2pfl.tables.fitting import fit_spec, number_of
 from p2pfl.tables.schema import Count, Record
 from p2pfl.tables.spec import CategorySpec, ClassLabel, ColumnSpec, NumberSpec, Spec
 from p2pfl.tables.summary import CategorySummary, ColumnSummary, NumberSummary, Summary
 from p2pfl.tables.table import level_key, name_key
-from p2pfl.units import list_text
 
 GROWTH = 1.25
 _NEW_LEVELS_SHARE = 0.01

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from p2pfl.support.text import printable
+from p2pfl.support.units import list_text
 from p2pfl.tables.table import Categories, Column, Numbers, Table
-from p2pfl.text import printable
-from p2pfl.units import list_text
 
 _LISTED = 15
 

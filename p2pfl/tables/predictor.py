@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.config import TableConfig
-from p2pfl.configuring import from_mapping
+from p2pfl.config.configuring import from_mapping
 from p2pfl.core.parameters import Vector, is_finite
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage.model_file import SavedModel, read_model

@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 
 from p2pfl.errors import ConfigError, TaskError
 from p2pfl.readers.grid import Grid, quoted
+from p2pfl.support.text import printable
 from p2pfl.tables import features, identifiers, limits
 from p2pfl.tables.conversion import PRIVATE_HINT, CellError, Converter, Field
 from p2pfl.tables.description import describe as describe
@@ -30,7 +31,6 @@ from p2pfl.tables.leaks import leaking
 from p2pfl.tables.options import ReadOptions
 from p2pfl.tables.sources import ENDINGS, read_file
 from p2pfl.tables.table import Categories, Cells, Column, Kind, Numbers, Table
-from p2pfl.text import printable
 
 _KIND_OF_TASK: dict[str | None, Kind] = {"classification": "category", "regression": "number"}
 

@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pfl.config import TableConfig
-from p2pfl.configuring import from_mapping
+from p2pfl.config.configuring import from_mapping
 from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.checkpoint_file import CheckpointFile, newest
 from p2pfl.lan.storage.identity import is_in_use

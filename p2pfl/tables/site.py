@@ -14,10 +14,10 @@ from numpy.typing import NDArray
 from pydantic import ValidationError
 
 from p2pfl.config import TableConfig
-from p2pfl.configuring import explain
+from p2pfl.config.configuring import explain
 from p2pfl.errors import TaskError
-from p2pfl.lan.storage.atomic_write import FileWatch
 from p2pfl.learning.numpy_learner import Floats
+from p2pfl.support.atomic_write import FileWatch
 from p2pfl.tables import holdout
 from p2pfl.tables.encoding import Encoder
 from p2pfl.tables.network import Targets

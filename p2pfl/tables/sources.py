@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import BinaryIO
 
 from p2pfl.errors import ConfigError
-from p2pfl.files import open_bounded
 from p2pfl.readers.delimited import read_csv
 from p2pfl.readers.grid import Expected, Grid
+from p2pfl.support.files import open_bounded
 from p2pfl.tables.frames import read_parquet
 from p2pfl.tables.options import ReadOptions
 from p2pfl.tables.workbook import read_workbook

@@ -10,11 +10,11 @@ from typing import Any
 import tomli_w
 from pydantic import ValidationError
 
-from p2pfl.configuring import explain
+from p2pfl.config.configuring import explain
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.files import read_user_file
+from p2pfl.support.files import read_user_file
+from p2pfl.support.toml import parse_toml
 from p2pfl.tables.spec import FACT, Spec
-from p2pfl.toml import parse_toml
 
 _WIDTH = 100
 _INTRODUCTION = """\

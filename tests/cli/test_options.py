@@ -10,7 +10,7 @@ from p2pfl.cli.access import observer
 from p2pfl.cli.inspect import _peer
 from p2pfl.errors import ConfigError
 from p2pfl.ports import PeerAnnouncement
-from p2pfl.system import stop_signals
+from p2pfl.support.system import stop_signals
 from tests.cli.commands import failure, refusal
 
 

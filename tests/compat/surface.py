@@ -21,7 +21,7 @@ from pydantic import BaseModel
 
 from p2pfl.cli import cli
 from p2pfl.config import DeviceConfig
-from p2pfl.configuring import from_mapping, put
+from p2pfl.config.configuring import from_mapping, put
 from p2pfl.errors import ConfigError
 from p2pfl.scenario.spec import Scenario
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl.lan.discovery import diagnostics
-from p2pfl.lan.discovery.interfaces import Verdict
+from p2pfl.lan.interfaces import Verdict
 from p2pfl.lan.transport.status_request import OUTCOME_TEXTS
 from tests.docs.reading import ROOT
 

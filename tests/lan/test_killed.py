@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from p2pfl.lan.storage.atomic_write import TEMPORARY
+from p2pfl.support.atomic_write import TEMPORARY
 
 FILES = {
     "identity.json",

@@ -15,7 +15,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.throttle import SAMPLE_EVERY_S, THROTTLED, Throttle
 from p2pfl.ports import Checkpoint, DeviceState, Traffic
-from p2pfl.units import DAY_MIN
+from p2pfl.support.units import DAY_MIN
 from tests.node.swarm import FAST, Memory, Quadratic, Swarm, virtual
 
 EVENING = 22 * 60 - 1

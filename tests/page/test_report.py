@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pfl.configuring import from_mapping
+from p2pfl.config.configuring import from_mapping
 from p2pfl.scenario.checks import figures
 from p2pfl.scenario.report import recording, write_report
 from p2pfl.scenario.spec import Scenario

@@ -5,10 +5,11 @@ import numpy as np
 import pytest
 
 from p2pfl.errors import ConfigError
-from p2pfl.readers import delimited, text
+from p2pfl.readers import delimited
 from p2pfl.readers.delimited import read_csv
 from p2pfl.readers.grid import Expected
 from p2pfl.readers.numbers import parse_numbers
+from p2pfl.support import decoding as text
 
 EXPECTED = Expected(names=("ill",), rows_max=9999, columns_max=9, cells_max=99999, bytes_max=2**20)
 CLEAN = "age,city,kg,ill\n63,Bern,71,yes\n41,New York,80,no\n55,Bern,66,no\n"

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from p2pfl.configuring import from_mapping
+from p2pfl.config.configuring import from_mapping
 from p2pfl.errors import CodeError, ConfigError
 from p2pfl.scenario.load import dump, load
 from p2pfl.scenario.spec import FAULTS, Scenario

@@ -31,9 +31,9 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from p2pfl.errors import ConfigError, PeerError
-from p2pfl.files import read_user_text
 from p2pfl.lan.credentials.keys import OFFLINE, NodeKey, SwarmKey, fingerprint, is_signature, tag_of
-from p2pfl.lan.storage.atomic_write import FileWatch
+from p2pfl.support.atomic_write import FileWatch
+from p2pfl.support.files import read_user_text
 
 log = logging.getLogger(__name__)
 

@@ -34,7 +34,7 @@ from p2pfl.lan.credentials.keys import (
     kind_of,
     read_key_file,
 )
-from p2pfl.lan.storage.atomic_write import atomic_write
+from p2pfl.support.atomic_write import atomic_write
 
 log = logging.getLogger(__name__)
 

@@ -33,9 +33,9 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.files import open_nonblocking, read_user_text
-from p2pfl.lan.storage.atomic_write import atomic_write
-from p2pfl.system import is_open_to_others
+from p2pfl.support.atomic_write import atomic_write
+from p2pfl.support.files import open_nonblocking, read_user_text
+from p2pfl.support.system import is_open_to_others
 
 log = logging.getLogger(__name__)
 

@@ -23,14 +23,14 @@ from typing import Annotated
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from p2pfl.configuring import explain
+from p2pfl.config.configuring import explain
 from p2pfl.core.messages import Revocation, SignedDigest
 from p2pfl.core.trust import EquivocationProof, contradict, revocation_bytes, statement_bytes
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.files import read_user_text
-from p2pfl.formats import check_format
 from p2pfl.lan.credentials.keys import NODE_DIGITS, SIGNATURE_BYTES, NodeKey, SwarmKey, parse_node
-from p2pfl.lan.storage.atomic_write import FileWatch, atomic_write
+from p2pfl.support.atomic_write import FileWatch, atomic_write
+from p2pfl.support.files import read_user_text
+from p2pfl.support.formats import check_format
 
 log = logging.getLogger(__name__)
 

@@ -16,13 +16,7 @@ from typing import Protocol
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.lan.addresses import canonical, is_private, join, numeric_host, parse
-from p2pfl.lan.discovery.interfaces import (
-    Network,
-    announced_addresses,
-    local_networks,
-    survey,
-    usable,
-)
+from p2pfl.lan.interfaces import Network, announced_addresses, local_networks, survey, usable
 
 log = logging.getLogger(__name__)
 

@@ -30,20 +30,13 @@ from p2pfl.errors import NetworkError
 from p2pfl.lan.addresses import join, parse
 from p2pfl.lan.credentials.certificates import Credentials, format_utc
 from p2pfl.lan.discovery import site_diagnostics
-from p2pfl.lan.discovery.interfaces import (
-    Interface,
-    Verdict,
-    multicast_addresses,
-    scoped,
-    survey,
-    usable,
-)
 from p2pfl.lan.discovery.mdns import browse, incompatibility, is_keyed, keyed_name
+from p2pfl.lan.interfaces import Interface, Verdict, multicast_addresses, scoped, survey, usable
 from p2pfl.lan.transport import status_request
 from p2pfl.lan.transport.status_request import OUTCOME_TEXTS, StatusReply, request_statuses
 from p2pfl.node.member_status import OUTBOUND_ONLY
 from p2pfl.ports import PeerAnnouncement
-from p2pfl.text import printable
+from p2pfl.support.text import printable
 
 Grade: TypeAlias = Literal["ok", "info", "wrong"]
 

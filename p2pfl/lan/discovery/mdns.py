@@ -31,7 +31,7 @@ from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZerocon
 
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.lan.addresses import join, parse
-from p2pfl.lan.discovery.interfaces import (
+from p2pfl.lan.interfaces import (
     Interface,
     announced_addresses,
     best_first,

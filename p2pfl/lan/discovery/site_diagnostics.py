@@ -13,12 +13,12 @@ from typing import Any, TypeAlias
 from p2pfl.errors import ConfigError
 from p2pfl.lan.addresses import join, parse
 from p2pfl.lan.credentials.certificates import Credentials
-from p2pfl.lan.discovery.interfaces import Interface
+from p2pfl.lan.interfaces import Interface
 from p2pfl.lan.transport.forward_proxy import ForwardProxy
 from p2pfl.lan.transport.status_request import StatusReply, request_statuses
 from p2pfl.node.member_status import HOST, OUTBOUND_ONLY
 from p2pfl.node.peering import GIVEN_AS_PEER
-from p2pfl.units import list_text
+from p2pfl.support.units import list_text
 
 Check: TypeAlias = tuple[str, dict[str, Any]]
 

@@ -30,9 +30,9 @@ from p2pfl.core.budget import NO_HASHES, Budget, Cohort, Hashes, Ledger
 from p2pfl.core.privacy import round_up
 from p2pfl.errors import StateError
 from p2pfl.lan.forks import close_on_fork
-from p2pfl.lan.storage.atomic_write import atomic_write
 from p2pfl.lan.storage.identity import default_path, file_name
-from p2pfl.system import LockFile, sync_directory
+from p2pfl.support.atomic_write import atomic_write
+from p2pfl.support.system import LockFile, sync_directory
 
 log = logging.getLogger(__name__)
 

@@ -40,10 +40,10 @@ from p2pfl.core import layout_diff
 from p2pfl.core.parameters import Entry, Layout, chunks, is_finite
 from p2pfl.core.provenance import UNKNOWN
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.files import open_nonblocking
 from p2pfl.lan.storage import provenance_text
-from p2pfl.lan.storage.atomic_write import atomic_write
 from p2pfl.ports import OPTIMIZER, Checkpoint, State
+from p2pfl.support.atomic_write import atomic_write
+from p2pfl.support.files import open_nonblocking
 
 log = logging.getLogger(__name__)
 

@@ -17,8 +17,8 @@ import msgpack
 from pydantic import FiniteFloat, TypeAdapter
 
 from p2pfl.core.documents import Document, DocumentStore
-from p2pfl.files import read_bounded
-from p2pfl.lan.storage.atomic_write import atomic_write
+from p2pfl.support.atomic_write import atomic_write
+from p2pfl.support.files import read_bounded
 
 log = logging.getLogger(__name__)
 

@@ -17,7 +17,6 @@ from p2pfl.compat.outputs import with_old_fields
 from p2pfl.core.sparse import densified
 from p2pfl.errors import ConfigError
 from p2pfl.lan.storage import privacy_mark, provenance_text
-from p2pfl.lan.storage.atomic_write import atomic_write
 from p2pfl.lan.storage.checkpoint_file import (
     FROZEN,
     KEPT_AS,
@@ -31,6 +30,7 @@ from p2pfl.lan.storage.checkpoint_file import (
 )
 from p2pfl.lan.storage.kept_models import choose_model
 from p2pfl.ports import MODEL, TIED, Checkpoint, State, unpack_json, with_prefix
+from p2pfl.support.atomic_write import atomic_write
 
 log = logging.getLogger(__name__)
 

@@ -29,15 +29,15 @@ import platformdirs
 from pydantic import AliasChoices, BaseModel, ConfigDict, Field, ValidationError
 
 from p2pfl.compat.checkpoints import is_convertible
-from p2pfl.configuring import explain
+from p2pfl.config.configuring import explain
 from p2pfl.core.parameters import Layout
 from p2pfl.errors import StateError
-from p2pfl.files import read_bounded
 from p2pfl.lan.credentials.keys import NODE_KEY, NodeKey
 from p2pfl.lan.forks import close_on_fork
-from p2pfl.lan.storage.atomic_write import TEMPORARY, atomic_write
 from p2pfl.lan.storage.checkpoint_file import newest
-from p2pfl.system import LockFile, sync_directory
+from p2pfl.support.atomic_write import TEMPORARY, atomic_write
+from p2pfl.support.files import read_bounded
+from p2pfl.support.system import LockFile, sync_directory
 
 IDENTITY = "identity.json"
 LOCK = "lock"

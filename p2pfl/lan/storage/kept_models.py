@@ -22,7 +22,6 @@ from threading import Lock
 from p2pfl.core.provenance import BEST, LATEST, SHARED, Provenance, default_choice, supersedes
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage import provenance_text
-from p2pfl.lan.storage.atomic_write import TEMPORARY, atomic_write
 from p2pfl.lan.storage.checkpoint_file import (
     CHOSEN_AS,
     KEPT_AS,
@@ -36,7 +35,8 @@ from p2pfl.lan.storage.checkpoint_file import (
     read_about,
 )
 from p2pfl.ports import OPTIMIZER, Checkpoint
-from p2pfl.units import size_text
+from p2pfl.support.atomic_write import TEMPORARY, atomic_write
+from p2pfl.support.units import size_text
 
 log = logging.getLogger(__name__)
 

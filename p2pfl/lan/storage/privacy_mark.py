@@ -13,8 +13,8 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from p2pfl.core.privacy import round_up
-from p2pfl.files import open_nonblocking
 from p2pfl.lan.storage.checkpoint_file import HEADER_BYTES_MAX, METADATA
+from p2pfl.support.files import open_nonblocking
 
 KEY = "privacy"
 NONE = "none"

@@ -24,13 +24,13 @@ from pydantic import BaseModel, ConfigDict
 
 from p2pfl.config import DeviceConfig, PrivacyConfig
 from p2pfl.errors import ConfigError, ProtectionError, StateError
-from p2pfl.files import read_bounded
 from p2pfl.lan.credentials.invitation import INVITATION_FILE, Access, Invitation
 from p2pfl.lan.storage import journal, privacy_mark
-from p2pfl.lan.storage.atomic_write import atomic_write, sync_directory
 from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.lan.storage.checkpoint_file import FROZEN
 from p2pfl.lan.storage.identity import JOURNAL
+from p2pfl.support.atomic_write import atomic_write, sync_directory
+from p2pfl.support.files import read_bounded
 
 log = logging.getLogger(__name__)
 

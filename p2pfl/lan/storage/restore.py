@@ -15,7 +15,6 @@ from pathlib import Path
 from p2pfl.core.messages import AGE_MAX
 from p2pfl.core.provenance import HISTORY
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.lan.storage.atomic_write import atomic_write
 from p2pfl.lan.storage.checkpoint_file import (
     NEWEST,
     PREVIOUS,
@@ -30,6 +29,7 @@ from p2pfl.lan.storage.kept_models import (
     list_models,
     model_id,
 )
+from p2pfl.support.atomic_write import atomic_write
 
 AGE_FACTOR = 50
 """Catching up needs 10 by default; the rest allows for what the others have trained meanwhile."""

@@ -18,9 +18,9 @@ from typing import Any
 
 from p2pfl.core.data_plan import DataPlan
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.files import read_bounded
-from p2pfl.lan.storage.atomic_write import atomic_write
 from p2pfl.lan.storage.identity import is_in_use
+from p2pfl.support.atomic_write import atomic_write
+from p2pfl.support.files import read_bounded
 
 log = logging.getLogger(__name__)
 

@@ -15,7 +15,7 @@ from collections.abc import Collection, Mapping
 
 from aiohttp import hdrs
 
-from p2pfl.text import printable
+from p2pfl.support.text import printable
 
 
 def refusal(headers: Mapping[str, str], names: Collection[str]) -> str | None:

@@ -35,7 +35,7 @@ from yarl import URL
 from p2pfl.core.limits import put_bounded
 from p2pfl.errors import ConfigError
 from p2pfl.lan.addresses import is_private, join, numeric_host
-from p2pfl.lan.discovery.interfaces import local_networks
+from p2pfl.lan.interfaces import local_networks
 
 log = logging.getLogger(__name__)
 

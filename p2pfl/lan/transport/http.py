@@ -72,7 +72,7 @@ from p2pfl.lan.transport.listener import (
 )
 from p2pfl.lan.transport.outgoing import Outgoing, connection_error
 from p2pfl.ports import Relay, Service, Traffic
-from p2pfl.text import json_text
+from p2pfl.support.text import json_text
 
 if TYPE_CHECKING:
     from p2pfl.lan.credentials.certificates import Credentials

@@ -16,7 +16,7 @@ import aiohttp
 from p2pfl.errors import PeerForeign, PeerGone, PeerUnreachable, PeerUntimely
 from p2pfl.lan.transport.forward_proxy import ProxyConnector, ProxyError, configured_proxy
 from p2pfl.lan.transport.outgoing import connection_error
-from p2pfl.text import printable
+from p2pfl.support.text import printable
 
 if TYPE_CHECKING:
     from p2pfl.lan.credentials.certificates import Credentials

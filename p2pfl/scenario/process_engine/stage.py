@@ -50,7 +50,7 @@ from p2pfl.scenario.stage_sim import conditions
 from p2pfl.scenario.table_files import node_tables
 from p2pfl.scenario.trace import Floats, Presence, Trace
 from p2pfl.sim.faults import Link
-from p2pfl.system import posix_signal
+from p2pfl.support.system import posix_signal
 
 TIMEOUT_S, STARTING_S = 90.0, 600.0
 """Start-up timeouts without progress: once all nodes reply, and while some are still starting."""

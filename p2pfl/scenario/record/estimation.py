@@ -22,7 +22,7 @@ from p2pfl.scenario.record.journals import (
 )
 from p2pfl.scenario.record.numbers import durations, median, moment, periods_of, rounded
 from p2pfl.scenario.spec import names
-from p2pfl.units import count_text
+from p2pfl.support.units import count_text
 
 TOGETHER_S = 1.0
 """Starts this soon after the first are not churn."""

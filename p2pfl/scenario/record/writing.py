@@ -11,15 +11,15 @@ from typing import Any
 
 import tomli_w
 
-from p2pfl.configuring import from_mapping
+from p2pfl.config.configuring import from_mapping
 from p2pfl.errors import ConfigError
 from p2pfl.scenario.record.estimation import (
     Recording,
 )
 from p2pfl.scenario.record.numbers import moment, rounded
 from p2pfl.scenario.spec import FORMAT, Scenario
-from p2pfl.text import printable
-from p2pfl.units import count_text
+from p2pfl.support.text import printable
+from p2pfl.support.units import count_text
 
 SETTLING_S = 1.5
 """Assumed duration of a graceful shutdown."""

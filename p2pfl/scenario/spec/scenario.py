@@ -13,7 +13,6 @@ from pydantic import (
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import NEAR, standalone
-from p2pfl.formats import check_format
 from p2pfl.scenario.spec.base import Table
 from p2pfl.scenario.spec.faults import (
     Adversary,
@@ -33,6 +32,7 @@ from p2pfl.scenario.spec.setting import (
     NetworkSpec,
     TaskSpec,
 )
+from p2pfl.support.formats import check_format
 
 FORMAT = 1
 """Version of a scenario file. It may state it as `format`, and recordings do."""

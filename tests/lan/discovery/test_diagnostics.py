@@ -25,7 +25,7 @@ from p2pfl.lan.discovery.diagnostics import (
     peer_findings,
     render,
 )
-from p2pfl.lan.discovery.interfaces import Interface, Verdict
+from p2pfl.lan.interfaces import Interface, Verdict
 from p2pfl.lan.transport import status_request
 from p2pfl.lan.transport.status_request import StatusReply
 from p2pfl.ports import PeerAnnouncement

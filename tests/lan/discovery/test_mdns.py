@@ -14,7 +14,6 @@ from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
 from p2pfl.errors import ConfigError
 from p2pfl.lan.discovery import mdns as mdns_module
-from p2pfl.lan.discovery.interfaces import Interface, Verdict
 from p2pfl.lan.discovery.mdns import (
     SERVICE,
     Announcement,
@@ -23,6 +22,7 @@ from p2pfl.lan.discovery.mdns import (
     incompatibility,
     parse_record,
 )
+from p2pfl.lan.interfaces import Interface, Verdict
 from p2pfl.lan.worker import background
 from p2pfl.ports import PeerAnnouncement
 from tests.lan.transport.test_http import come_true

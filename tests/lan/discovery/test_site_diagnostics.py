@@ -7,8 +7,8 @@ import pytest
 from p2pfl.lan.discovery import site_diagnostics
 from p2pfl.lan.discovery.diagnostics import _findings, own_findings, render, site_findings
 from tests.lan.discovery.test_diagnostics import NODE, status
-from tests.lan.discovery.test_interfaces import ETH0, made
 from tests.lan.names import resolve_only
+from tests.lan.test_interfaces import ETH0, made
 from tests.lan.test_tls import BORIS, keyed, member, service_of
 from tests.lan.transport.connect_proxy import ConnectProxy
 from tests.lan.transport.test_http import closed_port

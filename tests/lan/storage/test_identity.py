@@ -21,7 +21,6 @@ from p2pfl.core.parameters import Entry, Layout
 from p2pfl.errors import StateError
 from p2pfl.lan.credentials.keys import NODE_KEY, NodeKey
 from p2pfl.lan.storage import identity
-from p2pfl.lan.storage.atomic_write import FileWatch, atomic_write
 from p2pfl.lan.storage.identity import (
     IDENTITY,
     LOCK,
@@ -31,6 +30,7 @@ from p2pfl.lan.storage.identity import (
     device_path,
     node_key,
 )
+from p2pfl.support.atomic_write import FileWatch, atomic_write
 
 SMALL = Layout((Entry("w", (3, 2)), Entry("b", (2,))))
 OTHER = Layout((Entry("w", (3, 3)), Entry("b", (3,))))

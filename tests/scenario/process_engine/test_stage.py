@@ -19,7 +19,7 @@ import pytest
 from aiohttp import web
 
 from p2pfl.config import DeviceConfig
-from p2pfl.configuring import from_mapping
+from p2pfl.config.configuring import from_mapping
 from p2pfl.core import wire
 from p2pfl.core.codecs import encode
 from p2pfl.core.messages import Model, Packet, Pull

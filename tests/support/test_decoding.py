@@ -3,8 +3,8 @@ import io
 import pytest
 
 from p2pfl.errors import ConfigError
-from p2pfl.readers import text
-from p2pfl.readers.text import TextReader, decode_text
+from p2pfl.support import decoding as text
+from p2pfl.support.decoding import TextReader, decode_text
 
 WESTERN = "name = 'Zürich'\nsize = 'groß'\n"
 

@@ -14,7 +14,7 @@ from pydantic import BaseModel, ValidationError
 
 from p2pfl.compat.keys import current_key, rename_keys
 from p2pfl.errors import ConfigError
-from p2pfl.toml import parse_toml
+from p2pfl.support.toml import parse_toml
 
 Configured = TypeVar("Configured", bound=BaseModel)
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.files import read_bounded
+from p2pfl.support.files import read_bounded
 
 
 def test_an_oversized_file_is_refused(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.errors import ConfigError
-from p2pfl.toml import DEPTH_MAX, parse_toml
+from p2pfl.support.toml import DEPTH_MAX, parse_toml
 
 
 def test_text_and_bytes_give_the_same_values() -> None:

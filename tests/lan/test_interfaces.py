@@ -5,7 +5,7 @@ from ipaddress import ip_interface
 import pytest
 
 from p2pfl.errors import NetworkError
-from p2pfl.lan.discovery.interfaces import (
+from p2pfl.lan.interfaces import (
     Interface,
     Verdict,
     announced_addresses,

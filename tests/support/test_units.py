@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.errors import ConfigError
-from p2pfl.units import bytes_per_s, duration_text, size_text
+from p2pfl.support.units import bytes_per_s, duration_text, size_text
 
 RATES = {
     "1000000": 1e6,

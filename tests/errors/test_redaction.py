@@ -8,10 +8,10 @@ import pytest
 import p2pfl
 from p2pfl.cli import main
 from p2pfl.errors import ConfigError
+from p2pfl.errors.redaction import redacted
 from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.lan.credentials.keys import ADMISSION, SwarmKey, encode
 from p2pfl.learning.task import find_task
-from p2pfl.redaction import redacted
 
 KEY = SwarmKey(bytes(range(40, 56)))
 INVITATION = Invitation("s", "ab" * 8, 650, KEY, None, ("127.0.0.1:4000",)).text

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.errors import ConfigError
-from p2pfl.readers.text import decode_text
+from p2pfl.support.decoding import decode_text
 
 DEPTH_MAX = 32
 """Tables and lists within each other; ours need five."""
@@ -41,7 +41,7 @@ _SLIPS = {
 """What people type by mistake, and how to say so without repeating the line: it may be secret."""
 
 TOPOLOGY_ENDINGS = (".toml", ".graphml")
-_SHIPPED = Path(__file__).with_name("shipped")
+_SHIPPED = Path(__file__).parents[1] / "shipped"
 """Where an installed package has the folders that lie beside the package in a clone."""
 
 

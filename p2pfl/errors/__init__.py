@@ -24,7 +24,7 @@ repeat a key or an invitation.
 
 from __future__ import annotations
 
-from p2pfl.redaction import redacted
+from p2pfl.errors.redaction import redacted
 
 
 class P2pflError(Exception):

@@ -7,7 +7,7 @@ import sys
 import filelock
 import pytest
 
-from p2pfl.system import LockFile
+from p2pfl.support.system import LockFile
 
 WITHOUT_POSIX = """
 import asyncio, os, signal, subprocess, sys, time

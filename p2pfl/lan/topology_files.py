@@ -14,9 +14,9 @@ from typing import Any
 
 from p2pfl.core.topology import RULES, Rule, edges, parse_rule, with_parameter
 from p2pfl.errors import ConfigError
-from p2pfl.files import read_bounded
-from p2pfl.readers.text import decode_text
-from p2pfl.toml import TOPOLOGY_ENDINGS, parse_toml
+from p2pfl.support.decoding import decode_text
+from p2pfl.support.files import read_bounded
+from p2pfl.support.toml import TOPOLOGY_ENDINGS, parse_toml
 
 
 def load_rule(text: str) -> Rule:

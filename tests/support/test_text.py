@@ -3,7 +3,7 @@ from __future__ import annotations
 import json
 from math import inf, nan
 
-from p2pfl.text import LINE_MAX, json_text, one_line
+from p2pfl.support.text import LINE_MAX, json_text, one_line
 
 
 def test_a_long_line_is_shortened_in_the_middle() -> None:

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
 
-from p2pfl.system import replace_file, sync_directory, sync_file
+from p2pfl.support.system import replace_file, sync_directory, sync_file
 
 __all__ = ["TEMPORARY", "FileWatch", "atomic_write", "sync_directory"]
 

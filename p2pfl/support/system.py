@@ -1,8 +1,8 @@
 """What differs between operating systems: locks, file flags, signals and the event loop.
 
 Nothing else on the path of a node may use a name that exists only on POSIX or only on Windows;
-`mypy --platform win32` and `tests/test_system.py` check that. Experiments with real processes and
-sweeps need POSIX, and say so through `require_posix`.
+`mypy --platform win32` and `tests/support/test_system.py` check that. Experiments with real
+processes and sweeps need POSIX, and say so through `require_posix`.
 """
 
 from __future__ import annotations

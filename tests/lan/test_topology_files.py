@@ -12,9 +12,9 @@ import pytest
 from p2pfl.core.topology import parse_rule
 from p2pfl.core.topology_analysis import ids, shape
 from p2pfl.errors import ConfigError
-from p2pfl.topology_files import description, load_rule, read_rule
+from p2pfl.lan.topology_files import description, load_rule, read_rule
 
-TOPOLOGIES = Path(__file__).parents[1] / "topologies"
+TOPOLOGIES = Path(__file__).parents[2] / "topologies"
 
 
 @pytest.mark.parametrize("path", sorted(TOPOLOGIES.glob("*.toml")), ids=lambda path: path.stem)
@@ -120,7 +120,7 @@ def test_damaged_and_directed_graphml_is_refused(tmp_path):
 
 
 def test_networkx_is_imported_lazily():
-    code = "import sys, p2pfl.topology_files; sys.exit('networkx' in sys.modules)"
+    code = "import sys, p2pfl.lan.topology_files; sys.exit('networkx' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 

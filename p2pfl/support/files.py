@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from p2pfl.errors import ConfigError
-from p2pfl.readers.text import decode_text
+from p2pfl.support.decoding import decode_text
 
 FILE_BYTES = 2**26
 """Of a configuration, scenario, topology or table that is read."""

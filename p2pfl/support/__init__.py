@@ -1,0 +1,1 @@
+"""What every layer needs and none owns: files, text, units and operating systems."""
