@@ -40,10 +40,10 @@ from _nodes import Running, nodes
 from _report import finish, table
 
 from p2pfl.config import LimitsConfig
-from p2pfl.core import wire
 from p2pfl.core.codecs import Encoded
-from p2pfl.core.messages import Body, Exchange, Packet, Probe, Pull, SignedDigest
 from p2pfl.core.trust import new_digest, statement_bytes
+from p2pfl.core.wire import wire
+from p2pfl.core.wire.messages import Body, Exchange, Packet, Probe, Pull, SignedDigest
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.keys import SwarmKey
 from p2pfl.lan.transport.http import STALLED_BYTES

@@ -37,7 +37,7 @@ from sklearn.metrics import r2_score, roc_auc_score
 
 import p2pfl
 from p2pfl.config import NodeConfig, TableConfig
-from p2pfl.core.budget import Budget
+from p2pfl.core.privacy.budget import Budget
 from p2pfl.errors import ConfigError
 from p2pfl.learning.private import Mechanism
 from p2pfl.learning.threads import one_thread

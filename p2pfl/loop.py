@@ -24,9 +24,9 @@ from p2pfl.build import (
     prepare,
     state_path,
 )
-from p2pfl.core.messages import AGE_MAX
 from p2pfl.core.parameters import Vector
-from p2pfl.core.provenance import BEST, LATEST, SHARED, Provenance, contributors_text
+from p2pfl.core.results.provenance import BEST, LATEST, SHARED, Provenance, contributors_text
+from p2pfl.core.wire.messages import AGE_MAX
 from p2pfl.errors import ConfigError
 from p2pfl.learning.data import Schema, as_data
 from p2pfl.learning.loop_learner import ArrayWeights, LoopLearner, as_list

@@ -16,16 +16,16 @@ from typing import Any, Protocol, TypeAlias, TypeVar, cast, runtime_checkable
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.core.budget import Budget
 from p2pfl.core.codecs import Bytes
 from p2pfl.core.events import Event
-from p2pfl.core.messages import Packet, Revocation
-from p2pfl.core.mixing import Mixing
-from p2pfl.core.moments import SharedMoments
+from p2pfl.core.exchange.mixing import Mixing
 from p2pfl.core.parameters import Layout, Vector
-from p2pfl.core.provenance import UNKNOWN, Provenance
-from p2pfl.core.schedule import SharedSchedule
-from p2pfl.core.settings import Settings
+from p2pfl.core.parameters.settings import Settings
+from p2pfl.core.privacy.budget import Budget
+from p2pfl.core.results.provenance import UNKNOWN, Provenance
+from p2pfl.core.update.moments import SharedMoments
+from p2pfl.core.update.schedule import SharedSchedule
+from p2pfl.core.wire.messages import Packet, Revocation
 
 T = TypeVar("T")
 

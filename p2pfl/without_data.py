@@ -2,7 +2,7 @@
 
     its checkpoint          at every start but the first
     the invitation          has the model's digest and size, which is all that mixing needs
-    the first node to call  if it was started before any other (`core/introduction.py`)
+    the first node to call  if it was started before any other (`core/wire/introduction.py`)
     the sites' spec         of a table; it then knows the arrays too, and follows every new spec
     a site's word           with `swarm_scaling`, if that site uses the best spec
 
@@ -21,8 +21,8 @@ from pathlib import Path
 import numpy as np
 
 from p2pfl.config import NO_TASK, DeviceConfig, PrivacyConfig, TableConfig
-from p2pfl.core.documents import Document
-from p2pfl.core.introduction import NO_MODEL, VALUES_MAX
+from p2pfl.core.replication.documents import Document
+from p2pfl.core.wire.introduction import NO_MODEL, VALUES_MAX
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.lan.storage.checkpoint_file import CheckpointFile, newest

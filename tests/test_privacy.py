@@ -13,8 +13,8 @@ from click.testing import CliRunner
 import p2pfl
 from p2pfl.cli import cli
 from p2pfl.config import PrivacyConfig
-from p2pfl.core.budget import Budget
 from p2pfl.core.events import Cycle, Evaluated
+from p2pfl.core.privacy.budget import Budget
 from p2pfl.errors import ConfigError
 from p2pfl.learning.private import Mechanism
 from p2pfl.learning.task import BUILT_IN, build_learner

@@ -22,7 +22,7 @@ from p2pfl.analytics.own_findings import Saved, load_own, save_own, with_own
 from p2pfl.analytics.report import worst_first
 from p2pfl.analytics.sites import KnownSite, SiteReader
 from p2pfl.config import DeviceConfig
-from p2pfl.core.documents import Document
+from p2pfl.core.replication.documents import Document
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.node import Node

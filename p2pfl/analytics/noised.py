@@ -20,8 +20,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.analytics.findings import Noised
-from p2pfl.core.budget import Rows
-from p2pfl.core.privacy import sigma_for
+from p2pfl.core.privacy.budget import Rows
+from p2pfl.core.privacy.privacy import sigma_for
 from p2pfl.errors import LearnerError, WireError
 from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.learning.private import Mechanism, Sum

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from p2pfl.analytics.findings import FINDINGS, Findings
-from p2pfl.core.documents import Document
+from p2pfl.core.replication.documents import Document
 from p2pfl.support.text import printable
 from p2pfl.tables.agreement import conflict
 from p2pfl.tables.published import SUMMARY, Published

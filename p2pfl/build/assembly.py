@@ -18,7 +18,7 @@ from p2pfl.build.options import state_path
 from p2pfl.build.preparation import Prepared
 from p2pfl.compat.checkpoints import upgrade_checkpoint
 from p2pfl.config import DeviceConfig
-from p2pfl.core.reply_cache import SEQS_PER_INCARNATION
+from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.dashboard.data import DataReport
 from p2pfl.dashboard.server import DashboardServer
 from p2pfl.dashboard.state import DashboardState

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, TypeAlias, cast
 
 from p2pfl.build.options import TASK_OPTIONS, state_path
 from p2pfl.config import DeviceConfig, TableConfig
-from p2pfl.core import wire
+from p2pfl.core.wire import wire
 from p2pfl.errors import ConfigError
 from p2pfl.lan import device
 from p2pfl.lan.addresses import StaticPeers

@@ -5,7 +5,7 @@ from __future__ import annotations
 from p2pfl.build.options import state_path
 from p2pfl.build.preparation import Prepared
 from p2pfl.build.running import RunningNode
-from p2pfl.core.introduction import NO_MODEL
+from p2pfl.core.wire.introduction import NO_MODEL
 from p2pfl.lan.credentials.keys import group_digits
 from p2pfl.lan.discovery import advertising
 

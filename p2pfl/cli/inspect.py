@@ -95,7 +95,7 @@ def peers(
 
 
 def _peer(seen: PeerAnnouncement, swarm: str | None, layout: str | None) -> dict[str, str]:
-    from p2pfl.core import wire
+    from p2pfl.core.wire import wire
     from p2pfl.lan.discovery.mdns import incompatibility, is_keyed
 
     mismatch = incompatibility(seen, swarm, layout, str(wire.VERSION))
@@ -140,7 +140,7 @@ def doctor(task: str | None, as_json: bool, join: str | None, **options: Any) ->
     sites, and, with a key, the clocks that certificates depend on. Exit code 1 if anything is
     wrong.
     """
-    from p2pfl.core import wire
+    from p2pfl.core.wire import wire
     from p2pfl.lan import addresses
     from p2pfl.lan.credentials.certificates import Credentials
     from p2pfl.lan.credentials.invitation import Invitation

@@ -18,7 +18,7 @@ from p2pfl.support.text import one_line
 from p2pfl.support.units import count_text, size_text
 
 if TYPE_CHECKING:
-    from p2pfl.core.provenance import Provenance
+    from p2pfl.core.results.provenance import Provenance
     from p2pfl.lan.storage.checkpoint_file import CheckpointFile
     from p2pfl.lan.storage.kept_models import Listed, Listing
 
@@ -96,7 +96,7 @@ def _row(model: Listed, listing: Listing) -> dict[str, str]:
 
 
 def _trained_by(provenance: Provenance) -> str:
-    from p2pfl.core.provenance import contributors_text
+    from p2pfl.core.results.provenance import contributors_text
 
     if not provenance.contributors:
         return "-"
@@ -121,7 +121,7 @@ def describe_model(found: CheckpointFile) -> str:
 
 def choice_notes(state_dir: Path, found: CheckpointFile, choice: str | None) -> list[str]:
     """Say what the user should know about a chosen model and its alternatives."""
-    from p2pfl.core.provenance import TOLERANCE, gain
+    from p2pfl.core.results.provenance import TOLERANCE, gain
     from p2pfl.lan.storage.kept_models import is_picked_privately, list_models
 
     if is_picked_privately(found):

@@ -13,8 +13,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.compat.keys import VALUES
-from p2pfl.core import aggregation, fields
+from p2pfl.core import aggregation
 from p2pfl.core.parameters import Vector
+from p2pfl.core.wire import fields
 from p2pfl.learning.numpy_learner import MLP
 from p2pfl.learning.partition import Shard, shards
 from p2pfl.learning.task import Task, prepare

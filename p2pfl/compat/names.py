@@ -29,6 +29,17 @@ MOVED: Mapping[str, str] = {
     **_moved("", "lan", "topology_files"),
     **_moved("lan.storage", "support", "atomic_write"),
     **_moved("lan.discovery", "lan", "interfaces"),
+    **_moved("core", "core.exchange", "mixing reply_cache catch_up absence byzantine"),
+    **_moved("core", "core.update", "momentum correction delay schedule moments sample_weighting"),
+    **_moved("core", "core.update", "rest"),
+    **_moved("core", "core.membership", "members failure_detector reachability vouching"),
+    **_moved("core", "core.replication", "status documents"),
+    **_moved("core", "core.links", "link_policy cpu_load repeats data_plan"),
+    **_moved("core", "core.wire", "messages fields capabilities introduction layout_diff"),
+    **_moved("core", "core.codecs", "near"),
+    **_moved("core", "core.parameters", "parts sparse settings sketch"),
+    **_moved("core", "core.results", "provenance contributors score_watch"),
+    **_moved("core", "core.privacy", "budget"),
     "p2pfl.readers.text": "p2pfl.support.decoding",
     "p2pfl.learning.torch_data": "p2pfl.learning.pytorch.data",
     "p2pfl.learning.torch_device": "p2pfl.learning.pytorch.device",
@@ -42,7 +53,13 @@ MOVED: Mapping[str, str] = {
 }
 """Modules that moved as a whole: old path -> new."""
 
-NOW_PACKAGES = frozenset[str]()
+NOW_PACKAGES = frozenset(
+    [
+        "p2pfl.core.links",
+        "p2pfl.core.privacy",
+    ]
+)
+"""Modules that now lie in a package of their own name, which gives their names on request."""
 
 # --- names of 0.1 --------------------------------------------------------------------------------
 
@@ -55,14 +72,19 @@ def _from(module: str, same: str = "", **renamed: str) -> dict[str, str]:
 
 MODULES: Mapping[str, Mapping[str, str]] = {
     "p2pfl.core.weights": _from(
-        "core.parameters", "Entry Layout Vector is_finite read_only", pieces="chunks", PIECE="CHUNK"
+        "core.parameters.parameters",
+        "Entry Layout Vector is_finite read_only",
+        pieces="chunks",
+        PIECE="CHUNK",
     ),
-    "p2pfl.core.compression": _from("core.codecs", "CODECS Codec Encoded encode largest_nbytes"),
-    "p2pfl.core.shares": _from("core.mixing", Shares="MixingBudget"),
+    "p2pfl.core.compression": _from(
+        "core.codecs.codecs", "CODECS Codec Encoded encode largest_nbytes"
+    ),
+    "p2pfl.core.shares": _from("core.exchange.mixing", Shares="MixingBudget"),
     "p2pfl.core.pace": _from("core.limits", Pace="StepController"),
     "p2pfl.core.outcomes": {
         **_from("core.events", "REFUSED REJECTED"),
-        **_from("core.mixing", Mixed="MixResult"),
+        **_from("core.exchange.mixing", Mixed="MixResult"),
     },
     "p2pfl.core.neighbours": _from(
         "core.topology", "Rule edges known", rule="parse_rule", parametrised="with_parameter"
@@ -116,12 +138,12 @@ SUCCESSORS: Mapping[str, str] = {
 NAMES: Mapping[str, Mapping[str, str]] = {
     "p2pfl.config": _from("config", CourtesyConfig="ThrottleConfig", FiguresConfig="StatusConfig"),
     "p2pfl.core.events": _from("core.events", Measured="Evaluated"),
-    "p2pfl.core.fields": {
-        **_from("core.fields", shown="brief_repr"),
+    "p2pfl.core.wire.fields": {
+        **_from("core.wire.fields", shown="brief_repr"),
         **_from("compat.adapters", "age"),
     },
-    "p2pfl.core.messages": _from(
-        "core.messages",
+    "p2pfl.core.wire.messages": _from(
+        "core.wire.messages",
         Adopt="CatchUp",
         Adopted="CaughtUp",
         Denial="Revocation",
@@ -153,21 +175,25 @@ NAMES_OF_0_2 = frozenset({"p2pfl.lan.storage.checkpoint_file"})
 _SERVICE = {"needs_whole": "needs_whole_payload", "faulty": "on_malformed"}
 
 MEMBERS: Mapping[str, Mapping[str, str]] = {
-    "core.codecs:Encoded": {"piece": "chunk"},
+    "core.codecs.codecs:Encoded": {"piece": "chunk"},
     "core.events:Fault": {"peer": "compat.adapters:no_peer"},
     "core.events:Started": {"run": "swarm"},
     "core.limits:StepController": {"took": "record_cycle"},
-    "core.membership:Membership": {
+    "core.membership.membership:Membership": {
         "heard": "on_message",
         "failed": "on_failure",
         "learn": "on_rumours",
         "answered": "on_ack",
         "unanswered": "on_timeout",
     },
-    "core.messages:Packet": {"run": "swarm", "statements": "digests", "denials": "revocations"},
-    "core.messages:Reason": {"RUN": "SWARM"},
-    "core.mixing:FlowNorm": {"takes": "try_add"},
-    "core.mixing:MixingBudget": {
+    "core.wire.messages:Packet": {
+        "run": "swarm",
+        "statements": "digests",
+        "denials": "revocations",
+    },
+    "core.wire.messages:Reason": {"RUN": "SWARM"},
+    "core.exchange.mixing:FlowNorm": {"takes": "try_add"},
+    "core.exchange.mixing:MixingBudget": {
         "none_in_flight": "renew",
         "to_ask_with": "request_weight",
         "to_answer_with": "max_reply_weight",
@@ -196,10 +222,10 @@ _F = {"hostile": "f"}
 
 KEYWORDS: Mapping[str, Mapping[str, str]] = {
     "core.events:Started.__init__": {"run": "swarm"},
-    "core.messages:mismatch": {"run": "swarm", "their_run": "their_swarm"},
-    "core.mixing:FlowNorm.__init__": {"most": "limit"},
-    "core.mixing:staleness": {"rested_s": "residence_s"},
-    "core.momentum:QuasiGlobalMomentum.learn": {"trained": "update_norm"},
+    "core.wire.messages:mismatch": {"run": "swarm", "their_run": "their_swarm"},
+    "core.exchange.mixing:FlowNorm.__init__": {"most": "limit"},
+    "core.exchange.mixing:staleness": {"rested_s": "residence_s"},
+    "core.update.momentum:QuasiGlobalMomentum.learn": {"trained": "update_norm"},
     "core.trust:EquivocationDetector.__init__": {"each": "per_node"},
     "core.trust:Reputation.__init__": {"convicts": "max_bans"},
     "learning.numpy_learner:NumpyLearner.step": _STEP,

@@ -12,7 +12,7 @@ from dataclasses import field
 from enum import StrEnum
 from typing import Literal, NewType, TypeAlias
 
-from p2pfl.core.messages import Reason
+from p2pfl.core.wire.messages import Reason
 from p2pfl.support.frozen import frozen
 
 

@@ -28,7 +28,7 @@ import numpy as np
 from blake3 import blake3
 
 from p2pfl.config import ReputationConfig
-from p2pfl.core.messages import Reason, Revocation, SignedDigest
+from p2pfl.core.wire.messages import Reason, Revocation, SignedDigest
 
 POINTS: Mapping[str, float] = {
     Reason.MALFORMED: 1.0,

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
-from p2pfl.core.documents import Document
+from p2pfl.core.replication.documents import Document
 from p2pfl.lan.transport.cache import TTL_FACTOR
 
 if TYPE_CHECKING:

@@ -28,7 +28,7 @@ from prometheus_client.core import (
 
 from p2pfl.compat.outputs import with_old_metrics
 from p2pfl.core.events import FaultKind, Outcome
-from p2pfl.core.messages import Reason, Status
+from p2pfl.core.wire.messages import Reason, Status
 from p2pfl.dashboard import view
 from p2pfl.dashboard.state import DashboardState
 from p2pfl.dashboard.view import Field

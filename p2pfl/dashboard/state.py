@@ -32,8 +32,8 @@ from p2pfl.core.events import (
     Started,
     Stopped,
 )
-from p2pfl.core.messages import Status
-from p2pfl.core.reachability import VIA
+from p2pfl.core.membership.reachability import VIA
+from p2pfl.core.wire.messages import Status
 from p2pfl.dashboard import wording
 from p2pfl.dashboard.curves import Curves
 from p2pfl.dashboard.view import LINK_S, listed, number, reports, view

@@ -19,7 +19,7 @@ import sys
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
-from p2pfl.core.messages import Reason, Status
+from p2pfl.core.wire.messages import Reason, Status
 from p2pfl.support.text import LINE_MAX, printable
 from p2pfl.support.units import duration_text, size_text
 

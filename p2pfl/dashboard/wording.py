@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from p2pfl.core.events import ACCEPTED, REFUSED, REJECTED, Exchanged, MemberChanged, Outcome
-from p2pfl.core.messages import Reason, Status
-from p2pfl.core.reachability import UNVOUCHED, VIA
+from p2pfl.core.membership.reachability import UNVOUCHED, VIA
+from p2pfl.core.wire.messages import Reason, Status
 from p2pfl.dashboard.view import number
 from p2pfl.support.text import printable
 

@@ -16,7 +16,7 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import Any
 
-from p2pfl.core.messages import Packet, Rumour, Status
+from p2pfl.core.wire.messages import Packet, Rumour, Status
 from p2pfl.errors import ConfigError
 from p2pfl.ports import Discovery, PeerAnnouncement
 

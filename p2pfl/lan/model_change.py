@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Protocol
 
-from p2pfl.core.provenance import HISTORY, SHARED, UNKNOWN, Provenance
+from p2pfl.core.results.provenance import HISTORY, SHARED, UNKNOWN, Provenance
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage import provenance_text
 from p2pfl.lan.storage.checkpoint_file import CheckpointFile, Checkpoints, newest

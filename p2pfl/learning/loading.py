@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from p2pfl.core.budget import Hashes
+from p2pfl.core.privacy.budget import Hashes
 from p2pfl.errors import TaskError
 from p2pfl.learning import private_data
 from p2pfl.learning.data import (

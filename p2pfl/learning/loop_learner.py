@@ -28,8 +28,8 @@ from numpy.typing import NDArray
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import LARGE_VALUES, Entry, Layout, Vector, chunks, is_finite
-from p2pfl.core.schedule import SharedSchedule
-from p2pfl.core.settings import Settings
+from p2pfl.core.parameters.settings import Settings
+from p2pfl.core.update.schedule import SharedSchedule
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.hand_over_pace import HandOverPace
 from p2pfl.learning.user_code import user_errors

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from p2pfl.core.introduction import NO_MODEL
 from p2pfl.core.parameters import OPAQUE, Entry, Layout, Vector
+from p2pfl.core.wire.introduction import NO_MODEL
 from p2pfl.errors import LearnerError
 from p2pfl.ports import Evaluation, Learner, Update
 

@@ -20,9 +20,9 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.core.budget import Budget, Hashes, Rows, is_unique
 from p2pfl.core.parameters import Vector, chunks
-from p2pfl.core.privacy import sigma_for
+from p2pfl.core.privacy.budget import Budget, Hashes, Rows, is_unique
+from p2pfl.core.privacy.privacy import sigma_for
 from p2pfl.errors import TaskError
 from p2pfl.learning.data import Data, count, fingerprints
 from p2pfl.learning.generators import secret_generators

@@ -13,7 +13,7 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
-from p2pfl.core.budget import Hashes, Rows
+from p2pfl.core.privacy.budget import Hashes, Rows
 from p2pfl.errors import TaskError
 from p2pfl.learning.data import Data, Schema, count, is_pair, subset
 from p2pfl.learning.task_type import Task

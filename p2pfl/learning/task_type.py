@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from p2pfl.core.fields import brief_repr
+from p2pfl.core.wire.fields import brief_repr
 from p2pfl.errors import TaskError
 from p2pfl.learning.scaling import Scaling
 from p2pfl.learning.validation import Arrays, Metrics

@@ -1,7 +1,7 @@
 """Catching up: pulls a peer's model when ours is far behind, as after joining or a crash.
 
 A small model is pulled whole and a large one part by part (`download.py`). In robust mode a node
-takes the median of several models. `core/catch_up.py` holds the state.
+takes the median of several models. `core/exchange/catch_up.py` holds the state.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from p2pfl.core.catch_up import DOWNLOAD_FROM_AGE, Transfer
 from p2pfl.core.codecs import standalone
 from p2pfl.core.exchange import GossipState
+from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE, Transfer
 from p2pfl.core.membership import Membership
-from p2pfl.core.messages import Model, Pull
+from p2pfl.core.wire.messages import Model, Pull
 from p2pfl.node.download import FIRST_VALUES, Download
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.rpc import Rpc

@@ -6,7 +6,7 @@ from p2pfl.config import NodeConfig
 from p2pfl.core import aggregation
 from p2pfl.core.codecs import AUTO, round_trip_nbytes, standalone
 from p2pfl.core.parameters import Layout
-from p2pfl.core.parts import PART_VALUES
+from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.topology import parse_rule
 from p2pfl.errors import ConfigError
 from p2pfl.ports import DeviceMonitor

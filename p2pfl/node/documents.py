@@ -1,4 +1,4 @@
-"""The gossip of documents (`core/documents.py`) with members, and with peers of another layout.
+"""The gossip of documents (`core/replication/documents.py`) with members, and with peers of another layout.
 
 Documents are how nodes agree on a layout, so they cross layouts, though never swarms or keys. Each
 request both pushes and pulls: it is enough that one of two nodes can connect to the other.
@@ -16,10 +16,10 @@ from typing import TypeVar
 import numpy as np
 
 from p2pfl.config import NodeConfig
-from p2pfl.core.capabilities import Capability
-from p2pfl.core.documents import Document, DocumentStore
 from p2pfl.core.membership import Membership
-from p2pfl.core.messages import Holding, Packet, Probe, Reason, Sync, Synced
+from p2pfl.core.replication.documents import Document, DocumentStore
+from p2pfl.core.wire.capabilities import Capability
+from p2pfl.core.wire.messages import Holding, Packet, Probe, Reason, Sync, Synced
 from p2pfl.node.incompatible import Incompatible
 from p2pfl.node.rpc import Rpc
 from p2pfl.node.trust import Trust

@@ -13,10 +13,10 @@ import numpy as np
 
 from p2pfl.core.codecs import CODECS
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.links import MEDIUM_BYTES_PER_S, SHORTEST_S
-from p2pfl.core.messages import Model, Pull
+from p2pfl.core.links.links import MEDIUM_BYTES_PER_S, SHORTEST_S
 from p2pfl.core.parameters import Vector, chunks
-from p2pfl.core.parts import PART_VALUES, span, unit_of
+from p2pfl.core.parameters.parts import PART_VALUES, span, unit_of
+from p2pfl.core.wire.messages import Model, Pull
 from p2pfl.node.rpc import Rpc
 
 FIRST_VALUES = 1 << 16

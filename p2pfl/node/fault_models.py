@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import logging
 
-from p2pfl.core.capabilities import Capability
-from p2pfl.core.messages import Packet
+from p2pfl.core.wire.capabilities import Capability
+from p2pfl.core.wire.messages import Packet
 
 log = logging.getLogger(__name__)
 

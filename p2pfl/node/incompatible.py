@@ -13,13 +13,12 @@ from dataclasses import dataclass, field, replace
 from difflib import SequenceMatcher
 from functools import cached_property
 
-from p2pfl.core import layout_diff
+from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership import Membership
-from p2pfl.core.messages import Packet, Reason, Refused, mismatch
 from p2pfl.core.parameters import Layout
-from p2pfl.core.reply_cache import SEQS_PER_INCARNATION
-from p2pfl.core.wire import VERSION
+from p2pfl.core.wire import VERSION, layout_diff
+from p2pfl.core.wire.messages import Packet, Reason, Refused, mismatch
 from p2pfl.node.recorder import Recorder
 from p2pfl.ports import Clock, PeerAnnouncement
 from p2pfl.support.text import printable

@@ -25,13 +25,19 @@ from p2pfl.core.codecs import (
     Snapshot,
     round_trip_nbytes,
 )
-from p2pfl.core.correction import pack_pace, unpack_pace
 from p2pfl.core.events import Outcome
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.link_policy import is_lossy
-from p2pfl.core.links import Choice
+from p2pfl.core.exchange.mixing import Mixing, MixResult
+from p2pfl.core.exchange.reply_cache import OpenExchange
+from p2pfl.core.links.link_policy import is_lossy
+from p2pfl.core.links.links import Choice
 from p2pfl.core.membership import Membership
-from p2pfl.core.messages import (
+from p2pfl.core.parameters import chunks
+from p2pfl.core.parameters.parts import PART_VALUES, size_of, span, unit_of
+from p2pfl.core.topology import Rule
+from p2pfl.core.trust import new_digest, statement_bytes
+from p2pfl.core.update.correction import pack_pace, unpack_pace
+from p2pfl.core.wire.messages import (
     Body,
     Busy,
     Cancelled,
@@ -47,12 +53,6 @@ from p2pfl.core.messages import (
     SignedDigest,
     payload_of,
 )
-from p2pfl.core.mixing import Mixing, MixResult
-from p2pfl.core.parameters import chunks
-from p2pfl.core.parts import PART_VALUES, size_of, span, unit_of
-from p2pfl.core.reply_cache import OpenExchange
-from p2pfl.core.topology import Rule
-from p2pfl.core.trust import new_digest, statement_bytes
 from p2pfl.node.moments import MomentSwaps
 from p2pfl.node.one_way import METERED_SILENCE_S
 from p2pfl.node.recorder import Recorder

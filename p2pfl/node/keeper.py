@@ -20,12 +20,12 @@ from dataclasses import replace
 import numpy as np
 
 from p2pfl.config import NodeConfig
-from p2pfl.core.contributors import Contributors, Progress
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import Vector, chunks
-from p2pfl.core.parts import PART_VALUES
-from p2pfl.core.provenance import (
+from p2pfl.core.parameters.parts import PART_VALUES
+from p2pfl.core.results.contributors import Contributors, Progress
+from p2pfl.core.results.provenance import (
     BEST,
     HISTORY,
     LATEST,
@@ -35,7 +35,7 @@ from p2pfl.core.provenance import (
     default_choice,
     is_negligible,
 )
-from p2pfl.core.score_watch import ScoreWatch
+from p2pfl.core.results.score_watch import ScoreWatch
 from p2pfl.node.model_writer import ModelWriter
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.work import drive

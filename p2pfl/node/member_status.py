@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.core.contributors import Progress
 from p2pfl.core.events import Outcome
-from p2pfl.core.members import UNKNOWN, Member
-from p2pfl.core.messages import Status
-from p2pfl.core.reachability import Indirect
+from p2pfl.core.membership.members import UNKNOWN, Member
+from p2pfl.core.membership.reachability import Indirect
+from p2pfl.core.results.contributors import Progress
+from p2pfl.core.wire.messages import Status
 from p2pfl.node.rpc import ANOTHER_NODE
 from p2pfl.support.text import one_line
 

@@ -6,7 +6,7 @@ import logging
 import math
 
 from p2pfl.config import NodeConfig
-from p2pfl.core.provenance import HISTORY, SHARED
+from p2pfl.core.results.provenance import HISTORY, SHARED
 from p2pfl.node.recorder import Recorder
 from p2pfl.ports import Checkpoint, Clock, Executor, ModelStore
 

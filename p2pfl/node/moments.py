@@ -1,4 +1,4 @@
-"""Both ends of a swap of Adam's second moments (`core/moments.py`).
+"""Both ends of a swap of Adam's second moments (`core/update/moments.py`).
 
 A swap follows an exchange with the same peer, in a request of its own: it is best effort, and the
 exchange neither waits for it nor caches it. Only peers that announce `Capability.MOMENTS` get one.
@@ -11,12 +11,12 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from p2pfl.core.capabilities import Capability
 from p2pfl.core.codecs import MOMENTS, Encoded
-from p2pfl.core.messages import Busy, Moments, Reason, Refused, SwapMoments
-from p2pfl.core.mixing import Mixing
-from p2pfl.core.moments import SharedMoments, SliceSchedule
+from p2pfl.core.exchange.mixing import Mixing
 from p2pfl.core.parameters import chunks
+from p2pfl.core.update.moments import SharedMoments, SliceSchedule
+from p2pfl.core.wire.capabilities import Capability
+from p2pfl.core.wire.messages import Busy, Moments, Reason, Refused, SwapMoments
 from p2pfl.node.rpc import Rpc
 from p2pfl.node.work import Spawn, drive
 

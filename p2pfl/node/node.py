@@ -18,18 +18,18 @@ import numpy as np
 
 from p2pfl.config import NodeConfig
 from p2pfl.core import events
-from p2pfl.core.capabilities import Capability
-from p2pfl.core.correction import DriftCorrection
-from p2pfl.core.data_plan import DataPlan
 from p2pfl.core.exchange import GossipState
+from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.limits import LOSS_S, CheckpointPace
+from p2pfl.core.links.data_plan import DataPlan
 from p2pfl.core.membership import Membership
-from p2pfl.core.messages import AGE_MAX, Status
-from p2pfl.core.momentum import QuasiGlobalMomentum
-from p2pfl.core.reply_cache import SEQS_PER_INCARNATION
-from p2pfl.core.rest import Rest
 from p2pfl.core.topology import parse_rule
 from p2pfl.core.trust import EquivocationProof, Reputation
+from p2pfl.core.update.correction import DriftCorrection
+from p2pfl.core.update.momentum import QuasiGlobalMomentum
+from p2pfl.core.update.rest import Rest
+from p2pfl.core.wire.capabilities import Capability
+from p2pfl.core.wire.messages import AGE_MAX, Status
 from p2pfl.errors import ConfigError
 from p2pfl.node.catch_up import Puller
 from p2pfl.node.checkpointer import Checkpointer

@@ -1,4 +1,4 @@
-"""Keeps links alive that only one end can open; `core/reachability.py` has the terms.
+"""Keeps links alive that only one end can open; `core/membership/reachability.py` has the terms.
 
     at the host             dials back; expects calls in place of probes
     at the outbound-only    calls every few seconds, and mixes even while it does not train
@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 
 from p2pfl.core.events import Outcome
 from p2pfl.core.membership import Membership
-from p2pfl.core.messages import Body, Packet, Probe, Reason, Refused, Status
-from p2pfl.core.reachability import Reachability
+from p2pfl.core.membership.reachability import Reachability
+from p2pfl.core.wire.messages import Body, Packet, Probe, Reason, Refused, Status
 from p2pfl.node.rpc import Rpc
 from p2pfl.node.work import Spawn
 from p2pfl.ports import Clock

@@ -11,8 +11,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from p2pfl.core.limits import put_bounded
-from p2pfl.core.messages import Packet
-from p2pfl.core.settings import Settings, Verdict, compare
+from p2pfl.core.parameters.settings import Settings, Verdict, compare
+from p2pfl.core.wire.messages import Packet
 from p2pfl.errors import WireError
 from p2pfl.node.recorder import Recorder
 from p2pfl.ports import Learner

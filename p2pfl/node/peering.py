@@ -5,9 +5,9 @@ replied before (also in an earlier incarnation), static addresses from the user,
 discovery currently announces. The failure detector retries dead members itself, so these are
 contacted here only at addresses that it does not know.
 
-Discovery only suggests peers; `core/membership.py` decides their status. Backoff is per address,
-and attempts are rate-limited per host and in total, so announcing a thousand peers at one address
-causes one attempt per backoff period.
+Discovery only suggests peers; `core/membership/membership.py` decides their status. Backoff is per
+address, and attempts are rate-limited per host and in total, so announcing a thousand peers at one
+address causes one attempt per backoff period.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from p2pfl.config import NodeConfig
-from p2pfl.core import introduction
 from p2pfl.core.events import Outcome
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.failure_detector import ProbeRequest
 from p2pfl.core.limits import RateLimiter
 from p2pfl.core.membership import Membership
-from p2pfl.core.messages import Ack, Packet, Probe, Reason, Refused, Status
+from p2pfl.core.membership.failure_detector import ProbeRequest
+from p2pfl.core.wire import introduction
+from p2pfl.core.wire.messages import Ack, Packet, Probe, Reason, Refused, Status
 from p2pfl.node.incompatible import Incompatible
 from p2pfl.node.one_way import METERED_SILENCE_S, OneWayLinks
 from p2pfl.node.recorder import Recorder

@@ -10,7 +10,7 @@ import math
 from collections.abc import Collection
 from statistics import median
 
-from p2pfl.core.budget import Budget
+from p2pfl.core.privacy.budget import Budget
 from p2pfl.support.units import duration_text
 
 PACE_MAX = 2.0

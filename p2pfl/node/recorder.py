@@ -15,9 +15,9 @@ from typing import Final
 
 from p2pfl.core import events
 from p2pfl.core.events import ACCEPTED, STALENESS_EDGES, Outcome
+from p2pfl.core.exchange.mixing import MixResult
 from p2pfl.core.limits import smoothed
-from p2pfl.core.messages import Body, payload_of
-from p2pfl.core.mixing import MixResult
+from p2pfl.core.wire.messages import Body, payload_of
 from p2pfl.ports import Clock, Journal
 
 log = logging.getLogger(__name__)

@@ -1,7 +1,7 @@
 """The handler of incoming requests, including the responder's side of an exchange.
 
     admit   checks the header: swarm, layout, recipient, incarnation, capacity
-    handle  dispatches on the request type; a model is mixed while it arrives (`core/mixing.py`)
+    handle  dispatches on the request type; a model is mixed while it arrives (`core/exchange/mixing.py`)
 
 Nothing here awaits, so an exchange is atomic. A refusal leaves the model unchanged, states its
 reason and is counted against the sender.
@@ -17,11 +17,15 @@ from typing import Any
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import Bytes, codec_of
-from p2pfl.core.correction import pack_pace, unpack_pace
 from p2pfl.core.exchange import GossipState
+from p2pfl.core.exchange.mixing import Mixing, MixResult
 from p2pfl.core.limits import RateLimiter
 from p2pfl.core.membership import Membership
-from p2pfl.core.messages import (
+from p2pfl.core.parameters import Layout
+from p2pfl.core.parameters.parts import size_of
+from p2pfl.core.trust import new_digest
+from p2pfl.core.update.correction import pack_pace, unpack_pace
+from p2pfl.core.wire.messages import (
     Ack,
     Body,
     Busy,
@@ -38,10 +42,6 @@ from p2pfl.core.messages import (
     mismatch,
     payload_of,
 )
-from p2pfl.core.mixing import Mixing, MixResult
-from p2pfl.core.parameters import Layout
-from p2pfl.core.parts import size_of
-from p2pfl.core.trust import new_digest
 from p2pfl.node.documents import DocumentGossip
 from p2pfl.node.fault_models import FaultModelWatch
 from p2pfl.node.incompatible import Incompatible

@@ -13,14 +13,20 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from p2pfl.config import NodeConfig
-from p2pfl.core.capabilities import ALL, Capability, PeerCapabilities
 from p2pfl.core.codecs import Bytes, largest_nbytes
-from p2pfl.core.cpu_load import claimed_load
 from p2pfl.core.events import REJECTED, Outcome
 from p2pfl.core.exchange import GossipState
+from p2pfl.core.exchange.mixing import Mixing, MixResult
 from p2pfl.core.limits import FREE_PER_ADDRESS, FREE_PER_HOST, ContactBackoff, put_bounded
+from p2pfl.core.links.cpu_load import claimed_load
 from p2pfl.core.membership import Membership
-from p2pfl.core.messages import (
+from p2pfl.core.membership.reachability import Reachability
+from p2pfl.core.parameters import Layout
+from p2pfl.core.parameters.parts import size_of
+from p2pfl.core.update.rest import Rest
+from p2pfl.core.update.sample_weighting import PEERS
+from p2pfl.core.wire.capabilities import ALL, Capability, PeerCapabilities
+from p2pfl.core.wire.messages import (
     Ack,
     Body,
     Busy,
@@ -45,12 +51,6 @@ from p2pfl.core.messages import (
     mismatch,
     payload_of,
 )
-from p2pfl.core.mixing import Mixing, MixResult
-from p2pfl.core.parameters import Layout
-from p2pfl.core.parts import size_of
-from p2pfl.core.reachability import Reachability
-from p2pfl.core.rest import Rest
-from p2pfl.core.sample_weighting import PEERS
 from p2pfl.errors import (
     PeerError,
     PeerForeign,

@@ -11,10 +11,10 @@ import numpy as np
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.messages import Body, CaughtUp, NodeStatus, payload_of
-from p2pfl.core.sketch import BUCKETS, add_sketch, sketch_seed
-from p2pfl.core.status import StatusGossip, consensus_distance, summary
+from p2pfl.core.parameters.sketch import BUCKETS, add_sketch, sketch_seed
+from p2pfl.core.replication.status import StatusGossip, consensus_distance, summary
 from p2pfl.core.wire import Value
+from p2pfl.core.wire.messages import Body, CaughtUp, NodeStatus, payload_of
 from p2pfl.ports import Clock
 
 _RECENT = 3

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 
 import p2pfl
 from p2pfl.core.events import STALENESS_EDGES, Evaluated
-from p2pfl.core.links import Basis
-from p2pfl.core.privacy import round_up
-from p2pfl.core.score_watch import CHANCE, FALL
-from p2pfl.core.status import StatusEntry
+from p2pfl.core.links.links import Basis
+from p2pfl.core.privacy.privacy import round_up
+from p2pfl.core.replication.status import StatusEntry
+from p2pfl.core.results.score_watch import CHANCE, FALL
 from p2pfl.core.wire import Value
 from p2pfl.node import member_status
 from p2pfl.ports import Evaluation

@@ -21,8 +21,8 @@ import math
 from collections.abc import Mapping
 
 from p2pfl.config import ThrottleConfig
-from p2pfl.core.data_plan import DataPlan
 from p2pfl.core.limits import TokenBucket
+from p2pfl.core.links.data_plan import DataPlan
 from p2pfl.node.recorder import Recorder
 from p2pfl.ports import Clock, DeviceState, Traffic
 from p2pfl.support.units import DAY_MIN, DAYS, WEEK_MIN, Hours, parse_hours

@@ -26,11 +26,11 @@ from p2pfl.core.aggregation import aggregate, is_enough
 from p2pfl.core.codecs import Encoded, Snapshot
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import StepController
-from p2pfl.core.momentum import GAIN, beside_gain
 from p2pfl.core.parameters import LARGE_VALUES, Vector, chunks, is_finite, read_only, squared
-from p2pfl.core.parts import PART_VALUES
-from p2pfl.core.rest import Rest
-from p2pfl.core.sample_weighting import update_share
+from p2pfl.core.parameters.parts import PART_VALUES
+from p2pfl.core.update.momentum import GAIN, beside_gain
+from p2pfl.core.update.rest import Rest
+from p2pfl.core.update.sample_weighting import update_share
 from p2pfl.errors import ConfigError, LearnerError, TaskError
 from p2pfl.node.keeper import Keeper
 from p2pfl.node.privacy import Spending
@@ -89,7 +89,7 @@ class Trainer:
         evaluation: the newest evaluation that may be published.
         own_evaluation: the newest of all, for this device's terminal.
         spending: schedules the steps of a private node.
-        share: of the newest update that was applied; see `core/sample_weighting.py`.
+        share: of the newest update that was applied; see `core/update/sample_weighting.py`.
         data_change: describes the latest change of the training data.
     """
 

@@ -19,7 +19,6 @@ import numpy as np
 
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.membership import Membership
-from p2pfl.core.messages import Packet, Reason, Revocation, SignedDigest
 from p2pfl.core.trust import (
     EquivocationDetector,
     EquivocationProof,
@@ -28,6 +27,7 @@ from p2pfl.core.trust import (
     revocation_bytes,
     statement_bytes,
 )
+from p2pfl.core.wire.messages import Packet, Reason, Revocation, SignedDigest
 from p2pfl.node.recorder import Recorder
 from p2pfl.ports import Clock, RevocationList, Signer
 

@@ -14,13 +14,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
-from p2pfl.core import introduction
-from p2pfl.core.catch_up import DOWNLOAD_FROM_AGE
 from p2pfl.core.codecs import NEAR
 from p2pfl.core.exchange import GossipState
+from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE
 from p2pfl.core.limits import put_bounded
-from p2pfl.core.messages import Busy, Exchange, Model, Packet, Reason, Refused
-from p2pfl.core.reachability import Reachability
+from p2pfl.core.membership.reachability import Reachability
+from p2pfl.core.wire import introduction
+from p2pfl.core.wire.messages import Busy, Exchange, Model, Packet, Reason, Refused
 
 _NEXT_EXCHANGE_S = 10.0
 """Longer than a node that waits for something pauses between its exchanges."""

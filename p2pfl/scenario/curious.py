@@ -20,10 +20,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.codecs import encode
-from p2pfl.core.messages import AGE_MAX, Body, Busy, CatchUp, Exchange, Flow, Packet
-from p2pfl.core.mixing import Mixing, finish
-from p2pfl.core.momentum import QuasiGlobalMomentum
+from p2pfl.core.exchange.mixing import Mixing, finish
 from p2pfl.core.parameters import Vector
+from p2pfl.core.update.momentum import QuasiGlobalMomentum
+from p2pfl.core.wire.messages import AGE_MAX, Body, Busy, CatchUp, Exchange, Flow, Packet
 from p2pfl.errors import PeerUnreachable
 from p2pfl.learning.inversion import Reading, Target
 from p2pfl.ports import HandlerResult, Response, Service, Transport

@@ -22,8 +22,8 @@ from typing import cast
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.core.budget import Budget
 from p2pfl.core.parameters import Vector
+from p2pfl.core.privacy.budget import Budget
 from p2pfl.errors import TaskError
 from p2pfl.learning import poison
 from p2pfl.learning.batched import TEST_ROWS, BatchedTrainer

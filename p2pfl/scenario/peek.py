@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.config import GossipConfig, NodeConfig, PrivacyConfig
-from p2pfl.core.budget import Budget
+from p2pfl.core.privacy.budget import Budget
 from p2pfl.errors import TaskError
 from p2pfl.learning.data import Data, count, inputs_of, subset
 from p2pfl.learning.inversion import Reading, Target

@@ -21,10 +21,10 @@ import numpy as np
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import AUTO
-from p2pfl.core.messages import Flow
-from p2pfl.core.mixing import consensus_distance
+from p2pfl.core.exchange.mixing import consensus_distance
 from p2pfl.core.parameters import Vector
-from p2pfl.core.parts import Part
+from p2pfl.core.parameters.parts import Part
+from p2pfl.core.wire.messages import Flow
 from p2pfl.learning.threads import one_thread
 from p2pfl.node import Node
 from p2pfl.scenario.churn import scenario_step_times

@@ -21,8 +21,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.codecs import Encoded, encode, standalone
-from p2pfl.core.messages import Exchange, Packet
 from p2pfl.core.parameters import Vector
+from p2pfl.core.wire.messages import Exchange, Packet
 from p2pfl.node import Node
 from p2pfl.sim.host import Host, Presence
 from p2pfl.sim.network import MemoryTransport

@@ -21,7 +21,10 @@ from typing import Any, Literal
 import numpy as np
 
 from p2pfl.core.codecs import CODECS, Bytes, Encoded, encode
-from p2pfl.core.messages import (
+from p2pfl.core.exchange.mixing import Mixing, finish
+from p2pfl.core.parameters import Vector
+from p2pfl.core.trust import new_digest, statement_bytes
+from p2pfl.core.wire.messages import (
     AGE_MAX,
     Ack,
     Body,
@@ -36,9 +39,6 @@ from p2pfl.core.messages import (
     Refused,
     SignedDigest,
 )
-from p2pfl.core.mixing import Mixing, finish
-from p2pfl.core.parameters import Vector
-from p2pfl.core.trust import new_digest, statement_bytes
 from p2pfl.errors import PeerUnreachable
 from p2pfl.node import Node
 from p2pfl.ports import HandlerResult, Relay, Response, Service, Signer, Transport

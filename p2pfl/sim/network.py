@@ -22,9 +22,10 @@ from typing import Any, TypeAlias, TypeVar
 
 import numpy as np
 
-from p2pfl.core import wire
 from p2pfl.core.codecs import Bytes, Encoded
-from p2pfl.core.messages import (
+from p2pfl.core.exchange.mixing import Mixing, finish
+from p2pfl.core.wire import wire
+from p2pfl.core.wire.messages import (
     Exchange,
     Packet,
     Reason,
@@ -32,7 +33,6 @@ from p2pfl.core.messages import (
     payload_of,
     unreachable_reply,
 )
-from p2pfl.core.mixing import Mixing, finish
 from p2pfl.errors import PeerError, PeerGone, PeerTimeout, PeerUnreachable, WireError
 from p2pfl.ports import PeerAnnouncement, Relay, Service, Traffic
 from p2pfl.sim.bandwidth import Bandwidth

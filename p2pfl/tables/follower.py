@@ -7,7 +7,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 
-from p2pfl.core.documents import Document
+from p2pfl.core.replication.documents import Document
 from p2pfl.errors import ConfigError
 from p2pfl.lan.storage.checkpoint_file import CheckpointFile
 from p2pfl.node import Node

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Iterable
 from typing import Generic, TypeVar
 
-from p2pfl.core.documents import Document
+from p2pfl.core.replication.documents import Document
 from p2pfl.errors import WireError
 from p2pfl.tables.schema import Record
 

@@ -4,7 +4,7 @@ from p2pfl.analytics.findings import FINDINGS, Findings
 from p2pfl.analytics.label_profile import label_profile
 from p2pfl.analytics.report import make_report
 from p2pfl.analytics.sites import SiteReader
-from p2pfl.core.documents import Document
+from p2pfl.core.replication.documents import Document
 from p2pfl.tables.fitting import fit_spec
 from p2pfl.tables.published import SUMMARY
 from tests.tables.made_up import site

@@ -19,7 +19,7 @@ from p2pfl.core.limits import (
     StepController,
     TokenBucket,
 )
-from p2pfl.core.links import PeerRtt, PeerTimes, RttEstimator
+from p2pfl.core.links.links import PeerRtt, PeerTimes, RttEstimator
 
 RATE = 1e6
 

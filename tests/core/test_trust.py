@@ -10,7 +10,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.config import ReputationConfig
-from p2pfl.core.messages import Reason, Revocation, SignedDigest
 from p2pfl.core.trust import (
     POINTS,
     EquivocationDetector,
@@ -19,6 +18,7 @@ from p2pfl.core.trust import (
     revocation_bytes,
     statement_bytes,
 )
+from p2pfl.core.wire.messages import Reason, Revocation, SignedDigest
 
 
 def reputation(limit: int = 100, **max_bans: int) -> Reputation:

@@ -17,11 +17,11 @@ import numpy as np
 from p2pfl.config import GossipConfig, LimitsConfig, RobustConfig
 from p2pfl.core.codecs import encode
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.messages import Busy, Exchange, QueryOutcome, Reply, payload_of
-from p2pfl.core.mixing import MixResult
-from p2pfl.core.momentum import QuasiGlobalMomentum
+from p2pfl.core.exchange.mixing import MixResult
+from p2pfl.core.exchange.reply_cache import OpenExchange
 from p2pfl.core.parameters import Vector
-from p2pfl.core.reply_cache import OpenExchange
+from p2pfl.core.update.momentum import QuasiGlobalMomentum
+from p2pfl.core.wire.messages import Busy, Exchange, QueryOutcome, Reply, payload_of
 
 TIMEOUT_S = 1.0
 TICK_S = 0.25

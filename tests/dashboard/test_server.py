@@ -13,7 +13,7 @@ import aiohttp
 import pytest
 
 from p2pfl.config import LimitsConfig
-from p2pfl.core.messages import Revocation
+from p2pfl.core.wire.messages import Revocation
 from p2pfl.dashboard.server import STREAMS, assets, load
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.keys import NodeKey, SwarmKey

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from p2pfl.core.events import Exchanged
-from p2pfl.core.messages import Reason
+from p2pfl.core.wire.messages import Reason
 from p2pfl.dashboard.wording import describe_change, describe_exchange, merge
 
 

@@ -10,7 +10,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pfl.core import aggregation, codecs, topology
+from p2pfl.core import aggregation, topology
+from p2pfl.core.codecs import codecs
 from p2pfl.core.topology_analysis import adjacency, diameter, ids
 from p2pfl.scenario.spec import FAULTS
 from p2pfl.sim import attacks

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from p2pfl.core.messages import Revocation, SignedDigest
 from p2pfl.core.trust import EquivocationProof, statement_bytes
+from p2pfl.core.wire.messages import Revocation, SignedDigest
 from p2pfl.errors import ConfigError, PeerError, StateError
 from p2pfl.lan.credentials import revocations
 from p2pfl.lan.credentials.certificates import Credentials, issue, peer_node, pem

@@ -15,9 +15,11 @@ from zeroconf.asyncio import AsyncServiceInfo
 
 from p2pfl.cli.inspect import format_status
 from p2pfl.config import NodeConfig
-from p2pfl.core import wire
 from p2pfl.core.codecs import CODECS, Encoded, encode
-from p2pfl.core.messages import (
+from p2pfl.core.exchange.mixing import finish
+from p2pfl.core.parameters import Entry, Layout
+from p2pfl.core.wire import wire
+from p2pfl.core.wire.messages import (
     Ack,
     Body,
     Busy,
@@ -41,8 +43,6 @@ from p2pfl.core.messages import (
     Status,
     payload_of,
 )
-from p2pfl.core.mixing import finish
-from p2pfl.core.parameters import Entry, Layout
 from p2pfl.errors import NetworkError, PeerUnreachable, WireError
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.discovery.mdns import SERVICE, Announcement, incompatibility, parse_record

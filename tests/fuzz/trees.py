@@ -13,7 +13,7 @@ from typing import Any
 import msgpack
 import numpy as np
 
-from p2pfl.core import wire
+from p2pfl.core.wire import wire
 from p2pfl.errors import WireError
 
 _NO_TREE = (

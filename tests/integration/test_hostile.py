@@ -22,9 +22,9 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from p2pfl.core import wire
 from p2pfl.core.codecs import Encoded
-from p2pfl.core.messages import (
+from p2pfl.core.wire import wire
+from p2pfl.core.wire.messages import (
     Ack,
     Body,
     Busy,

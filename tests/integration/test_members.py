@@ -14,7 +14,9 @@ import numpy as np
 import pytest
 
 from p2pfl.core.codecs import Encoded, encode
-from p2pfl.core.messages import (
+from p2pfl.core.parameters import Vector
+from p2pfl.core.trust import new_digest, statement_bytes
+from p2pfl.core.wire.messages import (
     Ack,
     Body,
     Exchange,
@@ -27,8 +29,6 @@ from p2pfl.core.messages import (
     SignedDigest,
     Status,
 )
-from p2pfl.core.parameters import Vector
-from p2pfl.core.trust import new_digest, statement_bytes
 from p2pfl.errors import PeerTimeout
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.keys import NodeKey, SwarmKey

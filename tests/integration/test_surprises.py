@@ -12,8 +12,8 @@ import pytest
 
 from p2pfl.config import LimitsConfig
 from p2pfl.core.codecs import encode
-from p2pfl.core.messages import Ack, Body, Exchange, Flow, Packet, Probe, QueryOutcome
 from p2pfl.core.parameters import CHUNK
+from p2pfl.core.wire.messages import Ack, Body, Exchange, Flow, Packet, Probe, QueryOutcome
 from p2pfl.errors import PeerTimeout
 from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.node import Node

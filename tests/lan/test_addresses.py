@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pfl.core.messages import Packet, Probe, Rumour, Status
+from p2pfl.core.wire.messages import Packet, Probe, Rumour, Status
 from p2pfl.errors import ConfigError
 from p2pfl.lan.addresses import Endpoints, StaticPeers, canonical, endpoints_of, join, parse
 from p2pfl.ports import PeerAnnouncement

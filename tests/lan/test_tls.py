@@ -28,9 +28,9 @@ import pytest
 from cryptography import x509
 
 from p2pfl.config import LimitsConfig
-from p2pfl.core import wire
 from p2pfl.core.codecs import Bytes
-from p2pfl.core.messages import Ack, Flow, Packet, Probe, payload_of
+from p2pfl.core.wire import wire
+from p2pfl.core.wire.messages import Ack, Flow, Packet, Probe, payload_of
 from p2pfl.errors import PeerError, PeerTimeout, PeerUnreachable, WireError
 from p2pfl.lan.credentials import certificates
 from p2pfl.lan.credentials.certificates import CLOCK_ERROR_S, Credentials, issue

@@ -21,9 +21,9 @@ from aiohttp.test_utils import RawTestServer
 from safetensors.numpy import load_file
 
 from p2pfl import start_node
-from p2pfl.core import wire
 from p2pfl.core.events import Started
-from p2pfl.core.messages import Reason
+from p2pfl.core.wire import wire
+from p2pfl.core.wire.messages import Reason
 from p2pfl.lan.credentials.certificates import Chain, issue
 from p2pfl.lan.credentials.keys import ADMISSION, NODE_KEY, NodeKey, SwarmKey
 from p2pfl.lan.discovery.mdns import incompatibility, parse_record

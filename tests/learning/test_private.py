@@ -13,7 +13,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from p2pfl.config import PrivacyConfig
-from p2pfl.core.budget import Budget
+from p2pfl.core.privacy.budget import Budget
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.numpy_learner import MLP
 from p2pfl.learning.private import Mechanism

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from p2pfl.config import PrivacyConfig
-from p2pfl.core.privacy import sigma_for
+from p2pfl.core.privacy.privacy import sigma_for
 from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.learning.numpy_learner import MLP
 from p2pfl.learning.private import Mechanism

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from p2pfl.core.momentum import QuasiGlobalMomentum
 from p2pfl.core.parameters import read_only
+from p2pfl.core.update.momentum import QuasiGlobalMomentum
 from p2pfl.errors import TaskError
 from p2pfl.learning.quadratic import Quadratic
 from p2pfl.ports import Learner

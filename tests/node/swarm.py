@@ -16,11 +16,11 @@ import numpy as np
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.events import Event, Fault, Notice
-from p2pfl.core.messages import Body, Packet
-from p2pfl.core.mixing import finish
+from p2pfl.core.exchange.mixing import finish
+from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.parameters import Entry, Layout, Vector
-from p2pfl.core.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.trust import EquivocationProof
+from p2pfl.core.wire.messages import Body, Packet
 from p2pfl.errors import LearnerError
 from p2pfl.node import Node
 from p2pfl.node.recorder import BUG

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from p2pfl.core.capabilities import Capability
-from p2pfl.core.messages import Probe
+from p2pfl.core.wire.capabilities import Capability
+from p2pfl.core.wire.messages import Probe
 from p2pfl.errors import PeerTimeout, UnknownMessageError
 from tests.node.swarm import TransportProxy, targets, virtual
 

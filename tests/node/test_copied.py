@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from p2pfl.core.events import Fault
-from p2pfl.core.messages import Reason
+from p2pfl.core.wire.messages import Reason
 from p2pfl.ports import PeerAnnouncement
 from tests.node.swarm import (
     TARGET,

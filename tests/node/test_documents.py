@@ -6,9 +6,9 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 import pytest
 
-from p2pfl.core import wire
-from p2pfl.core.documents import LIFETIME_S, DocumentStore
-from p2pfl.core.messages import DOCUMENT_BYTES_MAX, DOCUMENTS_MAX, Piece, Sync
+from p2pfl.core.replication.documents import LIFETIME_S, DocumentStore
+from p2pfl.core.wire import wire
+from p2pfl.core.wire.messages import DOCUMENT_BYTES_MAX, DOCUMENTS_MAX, Piece, Sync
 from p2pfl.errors import ConfigError, PeerUnreachable
 from p2pfl.lan.storage.documents_file import DOCUMENTS, keep_documents, load_documents
 from p2pfl.ports import PeerAnnouncement

@@ -5,8 +5,8 @@ import asyncio
 import numpy as np
 import pytest
 
-from p2pfl.core.momentum import GAIN, beside_gain
 from p2pfl.core.parameters import LARGE_VALUES, SQRT, Entry, Layout
+from p2pfl.core.update.momentum import GAIN, beside_gain
 from p2pfl.ports import Update
 from tests.node.swarm import Quadratic, virtual
 

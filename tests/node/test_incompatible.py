@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from p2pfl.core.messages import Exchange, Packet, Reason
+from p2pfl.core.wire.messages import Exchange, Packet, Reason
 from p2pfl.errors import PeerForeign, PeerUnreachable, PeerUntimely
 from p2pfl.node.incompatible import AloneWarning, IncompatiblePeer
 from p2pfl.ports import PeerAnnouncement

@@ -7,12 +7,13 @@ import numpy as np
 import pytest
 
 from p2pfl.config import NodeConfig
-from p2pfl.core import moments, wire
-from p2pfl.core.capabilities import Capability
 from p2pfl.core.codecs import MOMENTS, Encoded
-from p2pfl.core.messages import Busy, Reason, SwapMoments
-from p2pfl.core.moments import SharedMoments, SliceSchedule
 from p2pfl.core.parameters import CHUNK
+from p2pfl.core.update import moments
+from p2pfl.core.update.moments import SharedMoments, SliceSchedule
+from p2pfl.core.wire import wire
+from p2pfl.core.wire.capabilities import Capability
+from p2pfl.core.wire.messages import Busy, Reason, SwapMoments
 from p2pfl.errors import WireError
 from tests.node.swarm import FAST, NAMES, Quadratic, TransportProxy, targets, virtual
 

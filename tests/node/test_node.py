@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from p2pfl.core.events import Exchanged, Fault, MemberChanged, Stopped
-from p2pfl.core.mixing import consensus_distance
+from p2pfl.core.exchange.mixing import consensus_distance
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.ports import Checkpoint, PeerAnnouncement
 from p2pfl.sim.network import MemoryDiscovery

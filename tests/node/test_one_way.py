@@ -10,8 +10,8 @@ import pytest
 
 from p2pfl.cli.inspect import format_status
 from p2pfl.core.events import ACCEPTED, Exchanged, Fault
-from p2pfl.core.messages import Probe
-from p2pfl.core.vouching import EXTENSION
+from p2pfl.core.membership.vouching import EXTENSION
+from p2pfl.core.wire.messages import Probe
 from p2pfl.dashboard.view import view
 from p2pfl.node.status import describe
 from p2pfl.ports import Checkpoint, PeerAnnouncement

@@ -5,8 +5,8 @@ import asyncio
 import numpy as np
 import pytest
 
-from p2pfl.core.messages import Model, Pull, Refused
-from p2pfl.core.settings import Kind, Setting, Settings
+from p2pfl.core.parameters.settings import Kind, Setting, Settings
+from p2pfl.core.wire.messages import Model, Pull, Refused
 from p2pfl.errors import WireError
 from tests.node.swarm import targets, virtual
 

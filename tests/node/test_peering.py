@@ -8,7 +8,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from p2pfl.core.messages import Revocation, Rumour, Status
+from p2pfl.core.wire.messages import Revocation, Rumour, Status
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.ports import Checkpoint, PeerAnnouncement
 from tests.node.swarm import CountingTransport, ManualDiscovery, Quadratic, Swarm, virtual

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from p2pfl.core.events import MemberChanged
-from p2pfl.core.messages import Packet, Probe, Reason, Refused, Rumour, Status
+from p2pfl.core.wire.messages import Packet, Probe, Reason, Refused, Rumour, Status
 from p2pfl.node import Node
 from p2pfl.ports import HandlerResult, Relay, Response
 from tests.node.swarm import Quadratic, Swarm, virtual

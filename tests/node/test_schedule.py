@@ -5,7 +5,7 @@ import asyncio
 import numpy as np
 import pytest
 
-from p2pfl.core.schedule import SharedSchedule
+from p2pfl.core.update.schedule import SharedSchedule
 from tests.node.swarm import Quadratic, virtual
 
 

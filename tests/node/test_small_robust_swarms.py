@@ -10,7 +10,7 @@ import pytest
 
 from p2pfl.core.codecs import encode
 from p2pfl.core.events import Notice
-from p2pfl.core.messages import Model, Pull
+from p2pfl.core.wire.messages import Model, Pull
 from p2pfl.node import Node
 from tests.node.swarm import Quadratic, Swarm, override_reply, virtual
 

@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pfl.core.messages import Probe, Rumour, Status
-from p2pfl.core.mixing import consensus_distance
+from p2pfl.core.exchange.mixing import consensus_distance
 from p2pfl.core.parameters import Entry, Layout, Vector
+from p2pfl.core.wire.messages import Probe, Rumour, Status
 from p2pfl.node import Node
 from p2pfl.ports import Evaluation, Learner, Update
 from tests.node.swarm import TARGET, Quadratic, Swarm, virtual

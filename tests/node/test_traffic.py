@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 from p2pfl.cli.inspect import format_status
-from p2pfl.core.data_plan import DataPlan
 from p2pfl.core.events import Exchanged
-from p2pfl.core.links import PeerTimes, choose
-from p2pfl.core.messages import Pull, Reason
+from p2pfl.core.links.data_plan import DataPlan
+from p2pfl.core.links.links import PeerTimes, choose
+from p2pfl.core.wire.messages import Pull, Reason
 from p2pfl.node.status import describe
 from p2pfl.testing import Swarm
 from tests.core.world import normal

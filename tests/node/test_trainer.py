@@ -8,11 +8,11 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from p2pfl.core import layout_diff
 from p2pfl.core.events import Evaluated, Fault, Notice
-from p2pfl.core.layout_diff import describe, difference
 from p2pfl.core.parameters import Entry, Layout
-from p2pfl.core.sample_weighting import RULES, SHARE_MIN, update_share
+from p2pfl.core.update.sample_weighting import RULES, SHARE_MIN, update_share
+from p2pfl.core.wire import layout_diff
+from p2pfl.core.wire.layout_diff import describe, difference
 from p2pfl.errors import TaskError
 from p2pfl.learning.quadratic import Quadratic
 from tests.node.swarm import virtual

@@ -11,8 +11,10 @@ import pytest
 
 from p2pfl.core.codecs import encode
 from p2pfl.core.events import Exchanged, Notice
-from p2pfl.core.membership import ProbeRequest
-from p2pfl.core.messages import (
+from p2pfl.core.exchange.mixing import finish
+from p2pfl.core.membership.membership import ProbeRequest
+from p2pfl.core.trust import new_digest, revocation_bytes, statement_bytes
+from p2pfl.core.wire.messages import (
     Ack,
     Body,
     Busy,
@@ -32,8 +34,6 @@ from p2pfl.core.messages import (
     Revocation,
     SignedDigest,
 )
-from p2pfl.core.mixing import finish
-from p2pfl.core.trust import new_digest, revocation_bytes, statement_bytes
 from p2pfl.errors import ConfigError
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.node import Node

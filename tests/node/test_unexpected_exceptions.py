@@ -13,7 +13,10 @@ import pytest
 
 from p2pfl.core.codecs import Bytes, encode
 from p2pfl.core.events import Exchanged, Fault, Stopped
-from p2pfl.core.messages import (
+from p2pfl.core.exchange.mixing import Mixing
+from p2pfl.core.parameters import CHUNK
+from p2pfl.core.trust import EquivocationProof
+from p2pfl.core.wire.messages import (
     Body,
     Cancelled,
     Exchange,
@@ -23,9 +26,6 @@ from p2pfl.core.messages import (
     QueryOutcome,
     SignedDigest,
 )
-from p2pfl.core.mixing import Mixing
-from p2pfl.core.parameters import CHUNK
-from p2pfl.core.trust import EquivocationProof
 from p2pfl.node import Node
 from p2pfl.ports import Response
 from tests.node.swarm import Quadratic, Swarm, TransportProxy, virtual

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import p2pfl.dashboard
-from p2pfl.core.messages import Status
+from p2pfl.core.wire.messages import Status
 from tests.page.node import EVIL, NOW, Node, happened, member, merge, view
 from tests.page.visit import CONTRASTS, REFUSED, texts, visit, wait
 

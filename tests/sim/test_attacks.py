@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pfl.core import wire
 from p2pfl.core.codecs import CODECS, Encoded, encode
-from p2pfl.core.messages import AGE_MAX, Exchange, Packet
+from p2pfl.core.wire import wire
+from p2pfl.core.wire.messages import AGE_MAX, Exchange, Packet
 from p2pfl.errors import WireError
 from p2pfl.scenario.checks import figures
 from p2pfl.scenario.learners import Learners

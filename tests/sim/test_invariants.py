@@ -13,14 +13,14 @@ import numpy as np
 import pytest
 
 from p2pfl.core.codecs import CODECS, encode
-from p2pfl.core.mixing import (
+from p2pfl.core.exchange.mixing import (
     FlowNorm,
     Mixing,
     MixingBudget,
     add_flow_step,
     subtract_flow_step,
 )
-from p2pfl.core.reply_cache import OpenExchange, OpenExchanges
+from p2pfl.core.exchange.reply_cache import OpenExchange, OpenExchanges
 from p2pfl.node.initiator import Initiator
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.stage_sim import simulate

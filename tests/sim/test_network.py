@@ -13,9 +13,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pfl.core import wire
 from p2pfl.core.codecs import CODECS, Bytes, encode
-from p2pfl.core.messages import (
+from p2pfl.core.exchange.mixing import Mixing
+from p2pfl.core.wire import wire
+from p2pfl.core.wire.messages import (
     Ack,
     Exchange,
     Flow,
@@ -26,7 +27,6 @@ from p2pfl.core.messages import (
     Rumour,
     Status,
 )
-from p2pfl.core.mixing import Mixing
 from p2pfl.errors import PeerTimeout, PeerUnreachable, WireError
 from p2pfl.ports import HandlerResult, PeerAnnouncement, Relay, Response
 from p2pfl.sim.faults import Conditions

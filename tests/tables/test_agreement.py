@@ -3,7 +3,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from p2pfl.core.documents import Document
+from p2pfl.core.replication.documents import Document
 from p2pfl.tables.agreement import Offer, conflict, decide
 from p2pfl.tables.fitting import fit_spec
 from p2pfl.tables.follower import SpecFollower

@@ -24,8 +24,8 @@ from typing import Annotated
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from p2pfl.config.configuring import explain
-from p2pfl.core.messages import Revocation, SignedDigest
 from p2pfl.core.trust import EquivocationProof, contradict, revocation_bytes, statement_bytes
+from p2pfl.core.wire.messages import Revocation, SignedDigest
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.credentials.keys import NODE_DIGITS, SIGNATURE_BYTES, NodeKey, SwarmKey, parse_node
 from p2pfl.support.atomic_write import FileWatch, atomic_write

@@ -26,8 +26,8 @@ import numpy as np
 
 from p2pfl import __version__
 from p2pfl.config import PrivacyConfig
-from p2pfl.core.budget import NO_HASHES, Budget, Cohort, Hashes, Ledger
-from p2pfl.core.privacy import round_up
+from p2pfl.core.privacy.budget import NO_HASHES, Budget, Cohort, Hashes, Ledger
+from p2pfl.core.privacy.privacy import round_up
 from p2pfl.errors import StateError
 from p2pfl.lan.forks import close_on_fork
 from p2pfl.lan.storage.identity import default_path, file_name

@@ -36,9 +36,9 @@ from numpy.typing import NDArray
 from pydantic_core import from_json
 
 from p2pfl import __version__
-from p2pfl.core import layout_diff
 from p2pfl.core.parameters import Entry, Layout, chunks, is_finite
-from p2pfl.core.provenance import UNKNOWN
+from p2pfl.core.results.provenance import UNKNOWN
+from p2pfl.core.wire import layout_diff
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage import provenance_text
 from p2pfl.ports import OPTIMIZER, Checkpoint, State

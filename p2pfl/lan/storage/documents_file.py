@@ -16,7 +16,7 @@ from pathlib import Path
 import msgpack
 from pydantic import FiniteFloat, TypeAdapter
 
-from p2pfl.core.documents import Document, DocumentStore
+from p2pfl.core.replication.documents import Document, DocumentStore
 from p2pfl.support.atomic_write import atomic_write
 from p2pfl.support.files import read_bounded
 

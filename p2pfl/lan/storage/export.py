@@ -14,7 +14,7 @@ from typing import BinaryIO
 import numpy as np
 
 from p2pfl.compat.outputs import with_old_fields
-from p2pfl.core.sparse import densified
+from p2pfl.core.parameters.sparse import densified
 from p2pfl.errors import ConfigError
 from p2pfl.lan.storage import privacy_mark, provenance_text
 from p2pfl.lan.storage.checkpoint_file import (

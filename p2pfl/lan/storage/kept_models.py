@@ -19,7 +19,14 @@ from hashlib import blake2b
 from pathlib import Path
 from threading import Lock
 
-from p2pfl.core.provenance import BEST, LATEST, SHARED, Provenance, default_choice, supersedes
+from p2pfl.core.results.provenance import (
+    BEST,
+    LATEST,
+    SHARED,
+    Provenance,
+    default_choice,
+    supersedes,
+)
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage import provenance_text
 from p2pfl.lan.storage.checkpoint_file import (

@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
-from p2pfl.core.privacy import round_up
+from p2pfl.core.privacy.privacy import round_up
 from p2pfl.lan.storage.checkpoint_file import HEADER_BYTES_MAX, METADATA
 from p2pfl.support.files import open_nonblocking
 

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 
 from pydantic import TypeAdapter
 
-from p2pfl.core.provenance import Provenance
+from p2pfl.core.results.provenance import Provenance
 
 KEY = "provenance"
 """JSON with the fields of `Provenance`; unknown ones are ignored. p2pfl 0.2 did not write it."""

@@ -12,8 +12,8 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from p2pfl.core.messages import AGE_MAX
-from p2pfl.core.provenance import HISTORY
+from p2pfl.core.results.provenance import HISTORY
+from p2pfl.core.wire.messages import AGE_MAX
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage.checkpoint_file import (
     NEWEST,

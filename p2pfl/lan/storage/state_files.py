@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from p2pfl.core.data_plan import DataPlan
+from p2pfl.core.links.data_plan import DataPlan
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage.identity import is_in_use
 from p2pfl.support.atomic_write import atomic_write

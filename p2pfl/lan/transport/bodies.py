@@ -17,10 +17,10 @@ import aiohttp
 from aiohttp import payload
 
 from p2pfl.config import LimitsConfig
-from p2pfl.core import wire
 from p2pfl.core.codecs import Bytes, codec_of
-from p2pfl.core.messages import Packet, payload_of
 from p2pfl.core.parameters import chunks
+from p2pfl.core.wire import wire
+from p2pfl.core.wire.messages import Packet, payload_of
 from p2pfl.errors import WireError
 from p2pfl.lan.addresses import without_names
 from p2pfl.ports import Traffic

@@ -33,10 +33,10 @@ from yarl import URL
 
 from p2pfl.compat.outputs import with_old_fields
 from p2pfl.config import LimitsConfig
-from p2pfl.core import wire
 from p2pfl.core.codecs import TERNARY, Bytes
-from p2pfl.core.messages import Ack, Flow, Packet, Probe, Pull, unreachable_reply
-from p2pfl.core.mixing import Mixing
+from p2pfl.core.exchange.mixing import Mixing
+from p2pfl.core.wire import wire
+from p2pfl.core.wire.messages import Ack, Flow, Packet, Probe, Pull, unreachable_reply
 from p2pfl.errors import (
     ConfigError,
     PeerError,

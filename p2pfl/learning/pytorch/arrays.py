@@ -9,7 +9,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from p2pfl.core.sparse import INDICES, SHAPE, VALUES, shape_of
+from p2pfl.core.parameters.sparse import INDICES, SHAPE, VALUES, shape_of
 from p2pfl.learning.pytorch.data import as_tensor
 from p2pfl.ports import State
 
@@ -39,7 +39,7 @@ def _stored_type(tensor: Tensor) -> torch.dtype:
 
 
 def to_arrays(name: str, tensor: Tensor) -> dict[str, NDArray[Any]]:
-    """The arrays that store a tensor, as in `core/sparse.py`; they may share its memory."""
+    """The arrays that store a tensor, as in `core/parameters/sparse.py`; they may share its memory."""
     if is_dense(tensor):
         return {name: as_array(tensor)}
     entries = _coordinates(tensor)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection
 
-from p2pfl.core.sparse import shape_of, tensor_names
+from p2pfl.core.parameters.sparse import shape_of, tensor_names
 from p2pfl.learning.pytorch.arrays import from_arrays, to_arrays
 from p2pfl.learning.pytorch.frozen import FrozenWatch
 from p2pfl.learning.pytorch.tensors import NamedTensors, abbreviated

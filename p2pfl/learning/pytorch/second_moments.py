@@ -1,4 +1,4 @@
-"""The second moments of a torch optimizer, for `core/moments.py`.
+"""The second moments of a torch optimizer, for `core/update/moments.py`.
 
 Any optimizer that keeps `exp_avg_sq` and `exp_avg` in the shape of its parameters has them: Adam,
 AdamW, NAdam, RAdam and their like. Those of private parameters are never read.
@@ -15,8 +15,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2pfl.core.moments import SharedMoments
 from p2pfl.core.parameters import Vector
+from p2pfl.core.update.moments import SharedMoments
 from p2pfl.learning.pytorch.weights import ModuleWeights
 
 

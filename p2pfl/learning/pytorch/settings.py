@@ -1,4 +1,4 @@
-"""Finds the settings of a torch module that give its weights their meaning; see `core/settings.py`.
+"""Finds the settings of a torch module that give its weights their meaning; see `core/parameters/settings.py`.
 
     labels       `config.id2label` of transformers, if the head is shared
     options      the scale of adapters, the number of attention heads, the activation
@@ -22,7 +22,7 @@ from blake3 import blake3
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from p2pfl.core.settings import SETTINGS_MAX, Kind, Setting, Settings, brief
+from p2pfl.core.parameters.settings import SETTINGS_MAX, Kind, Setting, Settings, brief
 from p2pfl.errors import StateError
 from p2pfl.learning.pytorch.arrays import bytes_of, is_dense
 from p2pfl.learning.pytorch.norms import STATISTICS

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from p2pfl.core.parameters import SQRT, Entry, Layout, Vector
-from p2pfl.core.settings import Settings
+from p2pfl.core.parameters.settings import Settings
 from p2pfl.errors import TaskError
 from p2pfl.learning.pytorch.arrays import bytes_of, is_dense, to_arrays
 from p2pfl.learning.pytorch.data import as_tensor

@@ -21,10 +21,10 @@ from typing import Any
 import numpy as np
 from numpy.lib.format import open_memmap
 
-from p2pfl.core import wire
 from p2pfl.core.codecs import Bytes
-from p2pfl.core.messages import Packet
-from p2pfl.core.mixing import Mixing, finish
+from p2pfl.core.exchange.mixing import Mixing, finish
+from p2pfl.core.wire import wire
+from p2pfl.core.wire.messages import Packet
 from p2pfl.errors import NetworkError, PeerError, PeerTimeout, WireError
 from p2pfl.lan.addresses import join
 from p2pfl.lan.transport.http import HttpTransport

@@ -13,10 +13,10 @@ from typing import Any
 import aiohttp
 import numpy as np
 
-from p2pfl.core import wire
-from p2pfl.core.messages import Model, Packet, Pull
-from p2pfl.core.mixing import consensus_distance
+from p2pfl.core.exchange.mixing import consensus_distance
 from p2pfl.core.parameters import Vector
+from p2pfl.core.wire import wire
+from p2pfl.core.wire.messages import Model, Packet, Pull
 from p2pfl.errors import WireError
 from p2pfl.scenario.process_engine.config import STATUS_S
 from p2pfl.scenario.process_engine.faulty_transport import HOST

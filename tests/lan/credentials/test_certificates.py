@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.core.messages import Revocation
 from p2pfl.core.trust import revocation_bytes
+from p2pfl.core.wire.messages import Revocation
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.certificates import (
     ALWAYS,

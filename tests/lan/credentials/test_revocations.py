@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from p2pfl.core.messages import Revocation, SignedDigest
 from p2pfl.core.trust import EquivocationProof, statement_bytes
+from p2pfl.core.wire.messages import Revocation, SignedDigest
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.credentials import revocations
 from p2pfl.lan.credentials.keys import ADMISSION, NodeKey, SwarmKey, group_digits, is_signature

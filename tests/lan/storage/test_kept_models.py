@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from p2pfl.core.parameters import Entry, Layout
-from p2pfl.core.provenance import Provenance, Score
+from p2pfl.core.results.provenance import Provenance, Score
 from p2pfl.errors import StateError
 from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.checkpoint_file import Checkpoints

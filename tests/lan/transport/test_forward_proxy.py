@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from p2pfl.config import LimitsConfig
-from p2pfl.core.messages import Ack, Rumour, Status
+from p2pfl.core.wire.messages import Ack, Rumour, Status
 from p2pfl.errors import ConfigError, PeerUnreachable
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.transport import forward_proxy

@@ -23,9 +23,11 @@ import numpy as np
 import pytest
 
 from p2pfl.config import LimitsConfig
-from p2pfl.core import wire
 from p2pfl.core.codecs import CODECS, Bytes, Encoded
-from p2pfl.core.messages import (
+from p2pfl.core.exchange.mixing import Mixing
+from p2pfl.core.parameters import CHUNK
+from p2pfl.core.wire import wire
+from p2pfl.core.wire.messages import (
     Ack,
     Body,
     Busy,
@@ -45,8 +47,6 @@ from p2pfl.core.messages import (
     Status,
     payload_of,
 )
-from p2pfl.core.mixing import Mixing
-from p2pfl.core.parameters import CHUNK
 from p2pfl.errors import NetworkError, PeerTimeout, PeerUnreachable, WireError
 from p2pfl.lan.transport import cache
 from p2pfl.lan.transport.http import HttpTransport

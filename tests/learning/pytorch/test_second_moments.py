@@ -5,7 +5,7 @@ import pytest
 import torch
 from torch import nn
 
-from p2pfl.core import moments
+from p2pfl.core.update import moments
 from p2pfl.learning.loop_learner import LoopLearner
 from p2pfl.learning.pytorch.second_moments import AdamMoments
 from p2pfl.learning.pytorch.weights import ModuleWeights

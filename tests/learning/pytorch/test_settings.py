@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 import p2pfl
-from p2pfl.core.settings import Kind, compare
+from p2pfl.core.parameters.settings import Kind, compare
 from p2pfl.errors import StateError
 from p2pfl.learning.pytorch.initial import _FusedUniform, _rounds_once
 from p2pfl.learning.pytorch.weights import ModuleWeights

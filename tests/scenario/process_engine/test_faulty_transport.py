@@ -14,10 +14,10 @@ from typing import Any, cast
 import numpy as np
 import pytest
 
-from p2pfl.core import wire
 from p2pfl.core.codecs import Bytes, encode
-from p2pfl.core.messages import Exchange, Packet, Probe
-from p2pfl.core.mixing import Mixing
+from p2pfl.core.exchange.mixing import Mixing
+from p2pfl.core.wire import wire
+from p2pfl.core.wire.messages import Exchange, Packet, Probe
 from p2pfl.errors import PeerTimeout
 from p2pfl.lan.addresses import join
 from p2pfl.ports import Service, Traffic

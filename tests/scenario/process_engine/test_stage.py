@@ -20,9 +20,9 @@ from aiohttp import web
 
 from p2pfl.config import DeviceConfig
 from p2pfl.config.configuring import from_mapping
-from p2pfl.core import wire
 from p2pfl.core.codecs import encode
-from p2pfl.core.messages import Model, Packet, Pull
+from p2pfl.core.wire import wire
+from p2pfl.core.wire.messages import Model, Packet, Pull
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.scenario.process_engine import stage as stage_processes
 from p2pfl.scenario.process_engine.config import check_supported, needs_network, node_config

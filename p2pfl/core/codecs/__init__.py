@@ -1,0 +1,43 @@
+"""Codecs that encode float32 vectors as bytes, and encoded snapshots of the weights."""
+
+from p2pfl.core.codecs.codecs import (
+    AUTO,
+    CODECS,
+    INT8_BLOCK,
+    MOMENTS,
+    NEAR,
+    RELATIVE,
+    TERNARY,
+    Buffers,
+    Bytes,
+    Codec,
+    Encoded,
+    Snapshot,
+    Snapshots,
+    codec_of,
+    encode,
+    largest_nbytes,
+    round_trip_nbytes,
+    standalone,
+)
+
+__all__ = [
+    "AUTO",
+    "CODECS",
+    "INT8_BLOCK",
+    "MOMENTS",
+    "NEAR",
+    "RELATIVE",
+    "TERNARY",
+    "Buffers",
+    "Bytes",
+    "Codec",
+    "Encoded",
+    "Snapshot",
+    "Snapshots",
+    "codec_of",
+    "encode",
+    "largest_nbytes",
+    "round_trip_nbytes",
+    "standalone",
+]

@@ -1,0 +1,826 @@
+"""A node's model and the state machine of both ends of an exchange (PROTOCOL sections 2 to 5).
+
+`GossipState` does no I/O and takes the time as an argument. It returns whole-vector arithmetic to
+the caller, either as a `Mixing` that advances as payload bytes arrive, or as an iterator that
+processes one chunk per step and must be exhausted. Other calls may interleave between chunks.
+
+- Payloads have been validated (length, layout, finiteness) before they get here.
+- An exchange takes effect at both ends or at neither (`reply_cache.py`).
+- An untrained node never averages: it catches up by copying a peer's weights. That starts a new
+  *lineage*, and flows and deltas computed from the replaced weights are dropped.
+- In robust mode (`fault_model = "byzantine"`) a node never catches up from a single peer's offer,
+  and `byzantine.py` filters every received model.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Generator, Iterator, Sequence
+from functools import cached_property
+
+import numpy as np
+
+from p2pfl.config import GossipConfig, LimitsConfig, RobustConfig
+from p2pfl.core.codecs import (
+    AUTO,
+    NEAR,
+    TERNARY,
+    Encoded,
+    Snapshot,
+    Snapshots,
+    codec_of,
+    largest_nbytes,
+    near,
+)
+from p2pfl.core.events import Outcome, Refusal, refused, rejected
+from p2pfl.core.exchange.absence import Absences
+from p2pfl.core.exchange.byzantine import ROUNDING, ByzantineFilter, DistanceFilter
+from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE, CatchUpState
+from p2pfl.core.exchange.mixing import (
+    FlowNorm,
+    Mixing,
+    MixingBudget,
+    MixResult,
+    Step,
+    add_flow_step,
+    add_near_flow_step,
+    mixing_weight,
+    staleness,
+    subtract_flow_step,
+)
+from p2pfl.core.exchange.reply_cache import OpenExchange, OpenExchanges, ReplyCache
+from p2pfl.core.limits import smoothed
+from p2pfl.core.links.link_policy import LinkPolicy
+from p2pfl.core.links.links import PeerTimes, slow_bytes_per_s
+from p2pfl.core.parameters import Vector, chunks, read_only, squared
+from p2pfl.core.parameters.parts import Part, Values, size_of
+from p2pfl.core.update.correction import DriftCorrection
+from p2pfl.core.update.delay import Delay
+from p2pfl.core.update.momentum import QuasiGlobalMomentum
+from p2pfl.core.wire.messages import (
+    AGE_MAX,
+    Ack,
+    Busy,
+    Cancelled,
+    CatchUp,
+    CaughtUp,
+    Exchange,
+    Flow,
+    Model,
+    ModelReply,
+    Moments,
+    QueryOutcome,
+    Reason,
+    Refused,
+    Reply,
+    Synced,
+)
+
+_BUSY_RETRY_S = 0.05
+_NO_HISTORY_RETRY_S = 0.5
+_EXPIRIES_PER_HORIZON = 100
+"""Expiry scans all entries, so it runs only this often per deduplication window."""
+_SCALE_SIZE = 64
+"""Smallest model whose norm indicates its scale; fewer values may all be near zero by chance."""
+
+
+class GossipState:
+    """The weights, age, open exchanges and reply cache of one node.
+
+    Args:
+        weights: x, (d,) float32; owned and changed in place from now on.
+        config, limits: the parts of the configuration that concern exchanges.
+        momentum: quasi-global momentum, restored or fresh.
+        rng: for codecs with stochastic rounding.
+        robust: settings of robust mode; None under the crash fault model.
+        correction: drift correction, restored or fresh; None switches it off.
+        age, own_steps: u and h, when continuing from a checkpoint.
+        steps_apart: see `Absences`.
+        first_seq: see `OpenExchanges`.
+
+    Attributes:
+        distances: distance statistics, kept in every mode.
+        robust: the filter of robust mode; None under the crash fault model.
+        catching_up: whether the node is behind, or fetching a model.
+        delay: how many cycles this node's round trips take.
+        times, link_policy: estimates of the links, and what is decided from them.
+    """
+
+    def __init__(
+        self,
+        weights: Vector,
+        config: GossipConfig,
+        limits: LimitsConfig,
+        momentum: QuasiGlobalMomentum,
+        rng: np.random.Generator,
+        *,
+        robust: RobustConfig | None = None,
+        correction: DriftCorrection | None = None,
+        age: int = 0,
+        own_steps: int = 0,
+        steps_apart: int = 0,
+        first_seq: int = 0,
+    ) -> None:
+        self.x = weights
+        self.age = age
+        self.own_steps = own_steps
+        self.cycle_steps = 1
+        self.cycle_s = 0.0
+        self.mixes = 0
+        self.lineage = 0
+        self.catching_up = CatchUpState(config.catch_up_ratio)
+        self.momentum = momentum
+        self.correction = correction
+        self.delay = Delay(config)
+        self.snapshots = Snapshots(rng)
+        is_adaptive = config.codec == AUTO and robust is None
+        slow_rate = slow_bytes_per_s(weights.size) if is_adaptive else 0.0
+        self.times = PeerTimes(limits.max_peers, slow_rate)
+        self.link_policy = LinkPolicy(
+            weights.size, self.times, config, limits, is_robust=robust is not None
+        )
+        self.distances = DistanceFilter(robust or RobustConfig(), limits.max_peers)
+        self.robust = ByzantineFilter(robust, self.distances) if robust is not None else None
+        self._has_scale = robust is not None or weights.size >= _SCALE_SIZE
+        if self._has_scale:
+            self.distances.record_norm(math.sqrt(squared(weights)))
+        self.open_exchanges = OpenExchanges(
+            horizon_s=config.dedup_window_s, limit=limits.max_unresolved, first=first_seq
+        )
+        self.reply_cache = ReplyCache(
+            horizon_s=config.dedup_window_s,
+            limit_bytes=max(limits.reply_cache_bytes, 2 * largest_nbytes(weights.size)),
+            limit_peers=limits.max_peers,
+        )
+        replaces = robust is None and config.staleness_exponent and config.catch_up_ratio
+        missed_cycles = config.missed_cycles if replaces else 0
+        self._absences = Absences(missed_cycles, limits.max_peers, steps_apart)
+        self._config = config
+        self._rng = rng
+        self._version = 0
+        self._budget = MixingBudget(config.mixing_weight)
+        self._mixes_at_start = 0
+        self._mixes_at_end = 0
+        self._next_expiry = -math.inf
+
+    @property
+    def is_downloading(self) -> bool:
+        """Whether a large model is being fetched; meanwhile the node mixes nothing."""
+        return self.catching_up.is_downloading
+
+    def snapshot(self, codec: str, now: float) -> Snapshot:
+        """Return the current weights, encoded with `codec`.
+
+        The caller exhausts `snapshot.work` before reading, and releases it with a `with` block.
+        """
+        return self.snapshots.acquire(
+            self.x, codec, version=self._version, age=self.age, own_steps=self.own_steps, now=now
+        )
+
+    def part_snapshot(self, codec: str, part: bytes, now: float) -> Snapshot:
+        """As `snapshot`, for a part of the weights or for the near codec."""
+        if not part and codec != NEAR:
+            return self.snapshot(codec, now)
+        encoded = self.snapshots.blank(codec, size_of(self.x.size, part), part)
+        work = iter(self._encoding(encoded))
+        return Snapshot(encoded, self._version, self.age, self.own_steps, now, work, users=1)
+
+    @cached_property
+    def ranges(self) -> near.Ranges:
+        """Of the near codec."""
+        return near.Ranges(self.x)
+
+    def _values(self, part: bytes) -> Values:
+        return Part(self.x, part) if part else self.x
+
+    # --- changes of the model -------------------------------------------------------------------
+
+    def drift(self) -> Vector | None:
+        """Return what the next cycle's steps subtract: the correction, plus the momentum if
+        something mixed since the last cycle began, or within a long round trip (`delay.py`).
+
+        Mixes are counted from start to start because most exchanges finish during training: a node
+        that trains without pauses has almost none between two cycles.
+        """
+        mixed, self._mixes_at_start = self.mixes > self._mixes_at_start, self.mixes
+        drift = self.momentum.gated(mixed or self.delay.is_between_flows)
+        if drift is None and self.correction is not None and self.correction.term is not None:
+            return read_only(self.correction.term)
+        return drift
+
+    def pace(self, now: float) -> float:
+        """Return the local steps per second; 0 unless the node trains with drift correction."""
+        return 0.0 if self.correction is None else self.correction.pace.steps_per_s(now)
+
+    def on_cycle(self, seconds: float, learning_rate: float, now: float) -> None:
+        """Record the time since the previous cycle, after `apply`."""
+        self.cycle_s = smoothed(self.cycle_s, seconds)
+        self.delay.measure(self.times.median_s(), self.cycle_s)
+        if self.correction is not None:
+            steps = self.cycle_steps if learning_rate > 0 else 0
+            self.correction.pace.on_cycle(steps, self.cycle_s, now)
+
+    def apply(
+        self, delta: Vector, steps: int, learning_rate: float, lineage: int, share: float = 1.0
+    ) -> Iterator[None]:
+        """Add a training update: x += delta, u += K, h += K.
+
+        Args:
+            delta: (d,) float32, finite.
+            steps: K.
+            learning_rate: eta.
+            lineage: `self.lineage` when the cycle began; an update of replaced weights is dropped.
+            share: by which `delta` has been scaled.
+        """
+        if lineage != self.lineage:
+            return
+        mixed, self._mixes_at_end = self.mixes > self._mixes_at_end, self.mixes
+        self.delay.on_cycle(has_mixed=mixed)
+        mixed = mixed or self.delay.is_between_flows
+        x = self.x
+        norm, update_norm = yield from self._add(delta)
+        if lineage != self.lineage:
+            return
+        self.age = min(self.age + steps, AGE_MAX)
+        self.own_steps += steps
+        self.cycle_steps = steps
+        self._absences.on_cycle(steps, has_moved=update_norm > 0)
+        if self._has_scale:
+            self.distances.record_norm(norm)
+            self.distances.update_norm = smoothed(self.distances.update_norm, update_norm)
+        # learning costs a model of memory; without it, a restored correction would never fade
+        is_correcting = self.correction is not None and self.correction.term is not None
+        if self.mixes or is_correcting or self.momentum.previous is not None:
+            update = None
+            if self.correction is not None:
+                update = self.correction.begin_update(delta, learning_rate * steps * share)
+            yield from self.momentum.learn(x, learning_rate, steps, mixed, update_norm, update)
+        if lineage != self.lineage:
+            self.momentum.reset()
+
+    def merge(self, moved: Vector, lineage: int) -> Iterator[None]:
+        """Add an aggregation rule's delta, (d,) float32, unless the weights have been replaced."""
+        if lineage == self.lineage:
+            self.mixes += 1
+            yield from self._add(moved)
+
+    def _add(self, delta: Vector) -> Generator[None, None, tuple[float, float]]:
+        """Add a delta; return the norms of the new weights and of the delta."""
+        x, of_x, of_delta = self.x, 0.0, 0.0
+        self._version += 1
+        for at in chunks(x.size):
+            x[at] += delta[at]
+            of_x, of_delta = of_x + squared(x[at]), of_delta + squared(delta[at])
+            yield
+        self._version += 1
+        return math.sqrt(of_x), math.sqrt(of_delta)
+
+    def roll_back(self, good: Vector) -> Mixing:
+        """Restore earlier weights, (d,) float32, and start a new lineage."""
+        return self._replace(Encoded("float32", good.size, good.view(np.uint8)), self.age)
+
+    def take_over(self, weights: Vector, age: int) -> None:
+        """Start a new lineage with these weights, (d,) float32, which are owned from now on."""
+        self.x = weights
+        if self._has_scale and not self.distances.norm:
+            # a node that began with zeros would judge distances by its first, tiny one
+            self.distances.record_norm(math.sqrt(squared(weights)))
+        self.lineage += 1
+        self.catching_up.on_replaced()
+        self.age = min(age, AGE_MAX)
+        self._mixes_at_start = self._mixes_at_end = self.mixes
+        self.delay.on_replaced()
+        self.momentum.reset()
+        if self.correction is not None:
+            self.correction.reset()
+        self._version += 1
+
+    def _replace(self, model: Encoded, age: int) -> Mixing:
+        """Replace the weights atomically once `model` is fully decoded.
+
+        Work in progress finishes on the old array. Of two concurrent replacements, the first to
+        complete wins.
+        """
+        lineage, fresh = self.lineage, np.empty_like(self.x)
+
+        def copy(at: slice) -> bool:
+            fresh[at] = model.values(at)
+            return True
+
+        def finalize(is_whole: bool) -> None:
+            if is_whole and lineage == self.lineage:
+                self.take_over(fresh, age)
+
+        return Mixing(model, copy, finalize)
+
+    def catch_up(self, model: Model) -> Iterator[None]:
+        """Take over a pulled model if this node is still far behind it."""
+        if model.payload is not None and self.should_catch_up(model.age):
+            yield from self._replace(model.payload, model.age)
+
+    def catch_up_with_median(self, models: Sequence[Model]) -> Iterator[None]:
+        """Take over the coordinate-wise median of several models, to bootstrap or resync.
+
+        Ages are self-reported, so their median is used too.
+        """
+        usable = [model for model in models if model.payload is not None]
+        if usable:
+            ages = sorted(model.age for model in usable)
+            stack = np.stack([model.payload.values() for model in usable if model.payload])
+            yield
+            median = np.empty_like(self.x)
+            for at in chunks(median.size):
+                median[at] = np.median(stack[:, at], axis=0)
+                yield
+            self.distances.forget_verdicts()
+            encoded = Encoded("float32", median.size, median.view(np.uint8))
+            yield from self._replace(encoded, ages[len(ages) // 2])
+
+    def should_catch_up(self, others_age: int) -> bool:
+        """Whether this model's age is negligible compared with `others_age` steps."""
+        return self.catching_up.is_due(self.age, others_age)
+
+    def _notice_absence(self, peer: str, others_age: int) -> None:
+        if self._absences.have_we_missed(peer, others_age - self.age):
+            self.catching_up.fall_behind()
+
+    def _raise_age(self, age: int) -> None:
+        """Raise the age to that of a mixed-in model; in robust mode only as far as plausible."""
+        self.catching_up.on_current()
+        if self.robust is not None:
+            age = self.distances.plausible_age(age)
+        self.age = min(max(self.age, age), AGE_MAX)
+
+    # --- the initiator --------------------------------------------------------------------------
+
+    def can_initiate(self) -> bool:
+        """Whether one more exchange may be in flight."""
+        if self.catching_up.is_behind or self.is_downloading:
+            return False
+        most = self._config.max_in_flight
+        return self._request_weight() > 0 and len(self.open_exchanges.in_flight) < most
+
+    def open(self, peer: str, now: float) -> OpenExchange:
+        """Open an exchange with `peer` and reserve its weight; requires `can_initiate`."""
+        exchange = self.open_exchanges.open(
+            peer, self.own_steps, self.lineage, self._request_weight(), now
+        )
+        max_distance = self.distances.farthest()
+        if self.robust is not None:
+            exchange.clip = self.distances.clip()
+        elif math.isfinite(max_distance):
+            exchange.clip = max_distance
+        return exchange
+
+    def max_reply_weight(self) -> float:
+        """Return the largest mixing weight available for a reply; 0 if it is negligible."""
+        if self.is_downloading:
+            return 0.0
+        return self._budget.max_reply_weight(self._reserved())
+
+    def _request_weight(self) -> float:
+        return self._budget.request_weight(self._reserved())
+
+    def _reserved(self) -> float:
+        """Return the weight that exchanges in flight reserve; without any, renew the budget."""
+        if self.open_exchanges.in_flight:
+            return self.open_exchanges.reserved(self.lineage)
+        self._budget.renew()
+        return 0.0
+
+    def build_request(self, exchange: OpenExchange, snapshot: Snapshot, now: float) -> Exchange:
+        """Build the request of an open exchange."""
+        exchange.part, exchange.nbytes = snapshot.encoded.part, snapshot.encoded.nbytes
+        return Exchange(
+            seq=exchange.seq,
+            age=snapshot.age,
+            own_steps=snapshot.own_steps,
+            cycle_steps=self.cycle_steps,
+            residence_s=now - snapshot.taken,
+            lag_cycles=self.times.of(exchange.peer).lag_cycles,
+            weight=exchange.weight,
+            payload=snapshot.encoded,
+            clip=exchange.clip,
+        )
+
+    def settle(
+        self, exchange: OpenExchange, reply: Reply, peers_pace: float = 0.0
+    ) -> tuple[MixResult, Mixing | None]:
+        """Process the reply to an exchange or to its `QueryOutcome`.
+
+        Args:
+            peers_pace: the responder's `pace`, if it learns from the flow; else 0.
+
+        Returns:
+            The result, and the arithmetic that the caller still has to run.
+        """
+        if not self.open_exchanges.is_open(exchange):
+            return MixResult(Outcome.REPEATED), None
+        if isinstance(reply, Busy) and exchange.unresolved:
+            return MixResult(Outcome.BUSY), None
+        if (outcome := _inconclusive(reply, exchange.seq)) is not None:
+            self.unanswered(exchange, exchange.next_attempt)
+            return MixResult(outcome), None
+        if isinstance(reply, Flow) and reply.payload.part != exchange.part:
+            self.open_exchanges.close(exchange)
+            return MixResult(rejected(Reason.SHAPE)), None
+        if isinstance(reply, CatchUp):
+            self._notice_absence(exchange.peer, reply.age)
+        if isinstance(reply, Cancelled) and self.should_catch_up(reply.age):
+            self.catching_up.on_older_model(exchange.peer, reply.age)
+        times = self.times.of(exchange.peer)
+        passed = (self.own_steps - exchange.own_steps) / max(self.cycle_steps, 1)
+        times.lag_cycles = smoothed(times.lag_cycles, passed)
+        if self.robust is not None:
+            rejection = self.robust.check_reply(exchange, reply)
+            if rejection is not None:
+                self.open_exchanges.close(exchange)
+                return rejection, None
+        if isinstance(reply, Flow) and exchange.lineage == self.lineage:
+            limit = ROUNDING * exchange.weight * exchange.clip if exchange.clip else math.inf
+            norm = FlowNorm(limit)
+            self._absences.on_flow(exchange.peer, reply.age - self.age)
+            self._raise_age(reply.age)
+            self.distances.record_acceptance(exchange.peer)
+            self.mixes += 1
+            mixed = MixResult(Outcome.FLOW, reply.weight, reply.staleness, norm)
+            return mixed, self._subtract(exchange, reply, norm, peers_pace)
+        self.open_exchanges.close(exchange)
+        match reply:
+            case Flow():
+                return MixResult(Outcome.REPLACED), None
+            case CatchUp() if self.should_catch_up(reply.age):
+                return MixResult(Outcome.CATCH_UP), self._replace(reply.payload, reply.age)
+            case CatchUp():
+                return MixResult(Outcome.CATCH_UP), None
+            case CaughtUp():
+                return MixResult(Outcome.CAUGHT_UP), None
+            case ModelReply() if self.robust is not None:
+                return self._buffer(self.robust, exchange.peer, reply.payload, reply.age), None
+            case ModelReply():
+                return MixResult(Outcome.IGNORED), None  # a member in another mode
+            case Refused():
+                if reply.reason is Reason.DISTANCE:
+                    self.distances.record_refusal(exchange.peer)
+                return MixResult(refused(reply.reason)), None
+            case Busy():
+                return MixResult(Outcome.BUSY), None
+            case _:
+                return MixResult(Outcome.CANCELLED), None
+
+    def _subtract(
+        self, exchange: OpenExchange, flow: Flow, norm: FlowNorm, peers_pace: float
+    ) -> Mixing | None:
+        """Start or resume subtracting a flow; return None if that is already in progress.
+
+        If it is aborted, the exchange stays open and `QueryOutcome` fetches the flow again.
+        """
+        if exchange.is_settling:
+            return None
+        x, payload = self._values(exchange.part), flow.payload
+        subtract = self._accounted(subtract_flow_step(x, payload, norm), exchange.part, peers_pace)
+        if payload.codec == TERNARY:
+            x = Part(self.x, exchange.part)
+        exchange.is_settling = True
+        self._version += 1
+
+        def step(at: slice) -> bool:
+            flows = subtract(at)
+            if isinstance(x, Part) and payload.codec == TERNARY:
+                self.ranges.update(x.blocks(at), payload.chunk(at).view(near.REPLY))
+            exchange.settled = at.stop if flows else x.size
+            if exchange.settled == x.size:
+                self.open_exchanges.close(exchange)
+                self._budget.settled(flow.weight)
+            return flows
+
+        def finalize(_: bool) -> None:
+            exchange.is_settling = False
+            self._version += 1
+
+        return Mixing(flow.payload, step, finalize, done=exchange.settled)
+
+    def _accounted(self, step: Step, part: bytes, peers_pace: float) -> Step:
+        """Return a flow's step, which keeps the flow from the correction unless both ends learn."""
+        correction = self.correction
+        if correction is None:
+            return step
+        if peers_pace:
+            correction.count(peers_pace)
+            return step
+        x = self._values(part)
+        lineage = self.lineage
+
+        def excluding(at: slice) -> bool:
+            if correction.term is None or lineage != self.lineage:
+                return step(at)
+            before = x[at].copy()
+            flows = step(at)
+            correction.exclude(part, at, x[at] - before)
+            return flows
+
+        return excluding
+
+    def unanswered(self, exchange: OpenExchange, now: float) -> None:
+        """Free the exchange's slot and schedule a `QueryOutcome`, with exponential backoff."""
+        since = max(now, exchange.started)
+        self.open_exchanges.mark_unresolved(exchange, since)
+        exchange.attempts += 1
+        exchange.next_attempt = since + min(0.1 * 2.0 ** min(exchange.attempts, 10), 8.0)
+
+    # --- the responder --------------------------------------------------------------------------
+
+    def refuse(self, peer: str, incarnation: int, floor: int) -> Refused | None:
+        """Record a packet's ack floor; return a refusal if its incarnation is outdated."""
+        if self.reply_cache.acknowledged(peer, incarnation, floor):
+            return None
+        return Refused(Reason.INCARNATION, f"incarnation {incarnation} is outdated")
+
+    def misfit(self, payload: Encoded) -> Refused | None:
+        """Return a refusal if a request's payload is not this model or a part of it."""
+        expected = size_of(self.x.size, payload.part) if payload.part else self.x.size
+        if payload.size != expected:
+            return Refused(Reason.SHAPE, f"model has {payload.size} values, expected {expected}")
+        if self.robust is not None and (payload.part or payload.codec == NEAR):
+            return Refused(Reason.PARTIAL, "robust mode judges whole models only")
+        return None
+
+    def decline(self, peer: str, incarnation: int, seq: int, now: float) -> None:
+        """Cancel an unanswered exchange, so that a later duplicate cannot take effect."""
+        cache = self.reply_cache
+        if not cache.is_finished(peer, seq) and cache.has_place(peer):
+            cache.keep(peer, incarnation, Cancelled(seq), now)
+
+    def on_request(
+        self,
+        peer: str,
+        incarnation: int,
+        request: Exchange,
+        *,
+        newest_steps: int,
+        now: float,
+        peers_pace: float = 0.0,
+    ) -> tuple[Reply, MixResult, Mixing | None]:
+        """Handle an exchange request; the reply reuses the request's payload buffer.
+
+        Args:
+            peer, incarnation: the initiator; `refuse` has been called for the packet.
+            request: its payload may still be arriving, except in robust mode.
+            newest_steps: the newest own-step count known of the peer, by any route.
+            now: seconds.
+            peers_pace: the initiator's `pace`.
+
+        Returns:
+            The reply, the result, and the arithmetic that completes the reply's payload.
+        """
+        cache = self.reply_cache
+        earlier = self.refuse(peer, incarnation, 0)
+        if earlier is not None:
+            # the peer restarted while this payload was arriving
+            return earlier, MixResult(refused(earlier.reason)), None
+        cached = cache.find(peer, request.seq)
+        if cached is not None:
+            if cached.is_mixing:
+                return (
+                    Refused(Reason.STALE_SEQ, "still in progress"),
+                    MixResult(Outcome.REPEATED),
+                    None,
+                )
+            return cached.reply, MixResult(Outcome.REPEATED), None
+        if cache.is_finished(peer, request.seq):
+            return (
+                Refused(Reason.STALE_SEQ, f"{request.seq} is finished"),
+                MixResult(Outcome.REPEATED),
+                None,
+            )
+        if misfit := self.misfit(request.payload):
+            return misfit, MixResult(refused(Reason.SHAPE)), None
+        if not cache.has_place(peer):
+            return Busy(_BUSY_RETRY_S), MixResult(Outcome.BUSY), None
+        if self.robust is not None:
+            return self._on_robust_request(
+                self.robust, peer, incarnation, request, newest_steps, now
+            )
+        is_ahead = request.age < self._config.catch_up_ratio * self.age
+        is_whole = not request.payload.part and request.payload.codec != NEAR
+        if is_whole:  # waiting for a download would cost more than averaging a stale part
+            self._notice_absence(peer, request.age)
+            is_ahead |= self._absences.should_offer(peer, request, self.age - request.age)
+        is_behind = self.should_catch_up(request.age)
+        if not is_whole:
+            if (is_ahead or is_behind) and max(self.age, request.age) >= DOWNLOAD_FROM_AGE:
+                if is_behind:
+                    self.catching_up.on_older_model(peer, request.age)
+                cancelled = cache.keep(peer, incarnation, Cancelled(request.seq, self.age), now)
+                return cancelled.reply, MixResult(Outcome.CANCELLED), None
+        elif is_ahead:
+            # nothing is mixed, so a retry gets Cancelled; our model overwrites the request
+            cache.keep(peer, incarnation, Cancelled(request.seq), now)
+            offer = CatchUp(request.seq, self.age, request.payload)
+            return offer, MixResult(Outcome.CATCH_UP), self._encoding(request.payload)
+        elif is_behind:
+            caught_up = CaughtUp(request.seq)
+            cache.keep(peer, incarnation, caught_up, now)
+            return (
+                caught_up,
+                MixResult(Outcome.CAUGHT_UP),
+                self._replace(request.payload, request.age),
+            )
+        max_distance = min(self.distances.farthest(), request.clip or math.inf)
+        return self._mix(
+            peer,
+            incarnation,
+            request,
+            newest_steps,
+            now,
+            max_distance=max_distance,
+            peers_pace=peers_pace if self.pace(now) else 0.0,
+        )
+
+    def _mix(
+        self,
+        peer: str,
+        incarnation: int,
+        request: Exchange,
+        newest_steps: int,
+        now: float,
+        *,
+        max_distance: float = math.inf,
+        scale: float = 1.0,
+        peers_pace: float = 0.0,
+    ) -> tuple[Reply, MixResult, Mixing | None]:
+        """Mix the request's model into ours, weighted by staleness.
+
+        Args:
+            max_distance: the flow is cut off once the model proves to be farther away.
+            scale: clipping factor for the weight.
+            peers_pace: of the initiator, if both ends learn from the flow; else 0.
+        """
+        times = self.times.of(peer)
+        round_trip_s = max(times.small.mean_s, times.whole.mean_s)
+        tau = staleness(
+            version_lag_steps=newest_steps - request.own_steps,
+            cycle_steps=request.cycle_steps,
+            lag_cycles=request.lag_cycles,
+            residence_s=request.residence_s,
+            round_trip_s=round_trip_s,
+            cycle_s=self.cycle_s,
+        )
+        # no model on this link is fresher, and a discount would only slow down its rare mixing
+        usual_cycles = round_trip_s / self.cycle_s if self.cycle_s > 0 else 0.0
+        weight = mixing_weight(
+            tau,
+            weight=self._config.mixing_weight,
+            fresh_cycles=max(self._config.fresh_cycles, usual_cycles),
+            exponent=self._config.staleness_exponent,
+        )
+        if self.open_exchanges.is_asking(peer, request.payload.part):
+            weight /= 2  # both flows take effect; at full weight they would swap the models
+        weight = min(weight, request.weight, self.max_reply_weight())
+        if weight == 0:
+            # cached, so that a later duplicate of the request cannot take effect
+            self.reply_cache.keep(peer, incarnation, Cancelled(request.seq), now)
+            return Busy(_BUSY_RETRY_S), MixResult(Outcome.BUSY), None
+        weight *= scale
+        norm = FlowNorm(weight * max_distance)
+        if self._may_over_relax(request):
+            weight *= near.OVER_RELAXATION
+        self._budget.answered(weight)
+        self._absences.on_flow(peer, request.age - self.age, request)
+        self._raise_age(request.age)
+        self.mixes += 1
+        payload = received = request.payload
+        if received.codec == NEAR:
+            zeros = np.zeros(codec_of(TERNARY).nbytes(received.size), np.uint8)
+            payload = Encoded(TERNARY, received.size, zeros, received.part)
+        flow = Flow(request.seq, self.age, weight, tau, payload)
+        cached = self.reply_cache.keep(peer, incarnation, flow, now)
+        cached.is_mixing = True
+        self._version += 1
+
+        def finalize(is_whole: bool) -> None:
+            cached.is_mixing = False
+            self._version += 1
+            if is_whole and self.robust is None and self._has_scale:
+                self.distances.record_distance(norm.norm / weight)
+
+        if received.codec == NEAR:
+            x = Part(self.x, received.part)
+            step = add_near_flow_step(x, received, payload, weight, self.ranges, norm)
+        else:
+            step = add_flow_step(self._values(received.part), received, weight, self._rng, norm)
+        step = self._accounted(step, received.part, peers_pace)
+        mixing = Mixing(received, step, finalize, is_reply=payload is received)
+        return flow, MixResult(Outcome.FLOW, weight, tau, norm), mixing
+
+    def _may_over_relax(self, request: Exchange) -> bool:
+        """Whether this is a small part in the near codec, and neither end has other requests out.
+
+        The excess weight is not reserved in `MixingBudget`, so crossing exchanges could diverge.
+        """
+        return (
+            request.payload.codec == NEAR
+            and 2 * request.payload.size <= self.x.size
+            and request.weight == 0.5  # only a node's sole request can reserve so much
+            and not self.open_exchanges.in_flight
+        )
+
+    def _on_robust_request(
+        self,
+        robust: ByzantineFilter,
+        peer: str,
+        incarnation: int,
+        request: Exchange,
+        newest_steps: int,
+        now: float,
+    ) -> tuple[Reply, MixResult, Mixing | None]:
+        """Handle a request in robust mode: clip and mix its model, or buffer it for aggregation.
+
+        The payload is complete, because its distance must be known before anything is mixed.
+        """
+        cancelled = Cancelled(request.seq)
+        if 0 in (self.age, request.age) or self.should_catch_up(
+            self.distances.plausible_age(request.age)
+        ):
+            # an untrained node has no reference to filter by; it pulls several models first
+            self.reply_cache.keep(peer, incarnation, cancelled, now)
+            return Busy(_NO_HISTORY_RETRY_S), MixResult(Outcome.BUSY), None
+        if not robust.clips:
+            self.reply_cache.keep(peer, incarnation, cancelled, now)
+            result = self._buffer(robust, peer, request.payload, request.age)
+            if result.outcome != Outcome.SWAP:
+                return Refused(Reason.NORM, "broken"), result, None
+            mine = self.snapshots.blank(request.payload.codec, self.x.size)
+            return (
+                ModelReply(request.seq, self.age, self.own_steps, mine),
+                result,
+                self._encoding(mine),
+            )
+        scale = robust.clip_factor(peer, self.x, request)
+        if isinstance(scale, MixResult):
+            self.reply_cache.keep(peer, incarnation, cancelled, now)
+            detail = f"{scale.distance:.3g} away, expected at most {scale.reach:.3g}"
+            return Refused(Reason.DISTANCE, detail), scale, None
+        return self._mix(peer, incarnation, request, newest_steps, now, scale=scale)
+
+    def _buffer(self, robust: ByzantineFilter, peer: str, model: Encoded, age: int) -> MixResult:
+        result = robust.keep(peer, self.x, model, age)
+        if result.outcome == Outcome.SWAP:
+            self._raise_age(age)
+        return result
+
+    def _encoding(self, encoded: Encoded) -> Mixing:
+        """Return the work of encoding the current weights into `encoded`."""
+        x = Part(self.x, encoded.part) if encoded.part or encoded.codec == NEAR else self.x
+
+        def step(at: slice) -> bool:
+            if isinstance(x, Part) and encoded.codec == NEAR:
+                ranges = self.ranges.of_blocks[x.blocks(at)]
+                near.encode_request(x[at], ranges, self._rng, encoded.chunk(at).view(near.REQUEST))
+            else:
+                encoded.write(at, x[at], self._rng)
+            return True
+
+        return Mixing(encoded, step)
+
+    def on_query_outcome(
+        self, peer: str, incarnation: int, request: QueryOutcome, now: float
+    ) -> Reply:
+        """Return the cached reply to an exchange; an unknown exchange is cancelled permanently."""
+        cache = self.reply_cache
+        cached = cache.find(peer, request.seq)
+        if cached is not None:
+            return Busy(_BUSY_RETRY_S) if cached.is_mixing else cached.reply
+        cancelled = Cancelled(request.seq)
+        if not cache.is_finished(peer, request.seq):
+            if not cache.has_place(peer):
+                return Busy(_BUSY_RETRY_S)
+            cache.keep(peer, incarnation, cancelled, now)
+        return cancelled
+
+    def model(self, codec: str, part: bytes = b"") -> tuple[Model, Mixing | None]:
+        """Reply to a `Pull` with the weights, or without a payload while the model is untrained."""
+        if self.age == 0:
+            return Model(0, None), None
+        encoded = self.snapshots.blank(codec, size_of(self.x.size, part), part)
+        return Model(self.age, encoded), self._encoding(encoded)
+
+    def expire(self, now: float) -> list[OpenExchange]:
+        """Drop entries older than the deduplication window; return the abandoned exchanges."""
+        if now < self._next_expiry:
+            return []
+        self._next_expiry = now + self._config.dedup_window_s / _EXPIRIES_PER_HORIZON
+        self.reply_cache.expire(now)
+        return self.open_exchanges.expire(now)
+
+
+def _inconclusive(reply: Reply, seq: int) -> Outcome | Refusal | None:
+    """Return the outcome to record if a reply leaves open whether exchange `seq` took effect."""
+    match reply:
+        case Flow() | CatchUp() | CaughtUp() | Cancelled():
+            return None if reply.seq == seq else Outcome.MISMATCHED
+        case Ack() | Model() | Synced() | Moments():  # invalid, but the peer may have mixed anyway
+            return rejected(Reason.MALFORMED)
+        case Refused(reason=Reason.STALE_SEQ | Reason.RATE):  # a duplicate may take effect
+            return refused(reply.reason)
+    return None

@@ -1,0 +1,1 @@
+"""Estimates of links, and what is sent over them."""

@@ -1,0 +1,247 @@
+"""Link policy: what is sent to a peer, how long its reply may take, and what a transfer proves.
+
+`links.py` holds the estimates; this file decides from them. Only the `on_*` methods and `commit`
+change anything.
+"""
+
+from __future__ import annotations
+
+import math
+
+from p2pfl.config import GossipConfig, LimitsConfig
+from p2pfl.core.codecs import AUTO, NEAR, Encoded, round_trip_nbytes, standalone
+from p2pfl.core.limits import put_bounded
+from p2pfl.core.links import links
+from p2pfl.core.links.cpu_load import LoadMeter
+from p2pfl.core.links.links import Basis, Choice, PeerTimes
+from p2pfl.core.links.repeats import Repeats
+
+LARGE_BYTES = 1 << 15
+
+_TIMEOUT_MIN_S = 0.2
+_FIRST_TIMEOUT_S = 2.0
+_FIRST_RATE_BYTES_PER_S = 1e6
+_LEAST_RATE_BYTES_PER_S = 4e3
+_CLAIM_S = 10.0
+_PLAN_EVERY_S = 10.0
+_LOSSES_IN_A_ROW = 2
+"""So many timeouts of small requests are taken for losses, further ones for congestion."""
+_SLOW_REFUSAL_S = 0.5
+"""A refusal may overtake the payload, so only one that takes this long tells a link's rate."""
+_REMEASURE_EVERY = 16
+"""So often a part goes uncompressed, in case the codec's own time makes a link seem slow."""
+_CPU_MARGIN = 2.0
+"""A transfer measures its link only if it takes so many times what the processors explain."""
+_HEADROOM = 2
+"""So many transfers in a row must show that a link is the limit, where it was not before."""
+
+
+class LinkPolicy:
+    """The decisions of one node about its links.
+
+    Args:
+        size: of the model, in values.
+        times: the estimates of the links.
+        is_robust: robust mode judges whole models only.
+
+    Attributes:
+        meter: of this node's processor.
+        repeats: tells exchanges that would bring nothing.
+    """
+
+    def __init__(
+        self,
+        size: int,
+        times: PeerTimes,
+        config: GossipConfig,
+        limits: LimitsConfig,
+        *,
+        is_robust: bool,
+    ) -> None:
+        self.meter = LoadMeter()
+        self.repeats = Repeats(size)
+        self._size = size
+        self._times = times
+        self._config = config
+        self._limits = limits
+        self._is_robust = is_robust
+        self._wants_whole: dict[str, None] = {}
+        self._latest_budget: float = links.FIRST_BYTES
+        self._partial_exchanges = 0
+        self._initiated_at = -math.inf
+
+    # --- what to send ---------------------------------------------------------------------------
+
+    def exchanges_per_cycle(self) -> int:
+        """How many exchanges follow a cycle: on a busy processor one, unless it is configured."""
+        if self.meter.load.is_busy and "exchanges_per_cycle" not in self._config.model_fields_set:
+            return 1
+        return self._config.exchanges_per_cycle
+
+    def needs_whole(self, peer: str) -> bool:
+        """Whether either end is in robust mode."""
+        return self._is_robust or peer in self._wants_whole
+
+    def on_part_refused(self, peer: str) -> None:
+        """Send only whole models to this peer from now on."""
+        put_bounded(self._wants_whole, peer, None, self._limits.max_peers)
+
+    def on_whole_accepted(self, peer: str) -> None:
+        """Send parts again to a peer that needed one whole model."""
+        self._wants_whole.pop(peer, None)
+
+    def choose(self, peer: str, cycle_s: float, plan_bytes_per_s: float | None) -> Choice:
+        """Return how the next exchange with `peer` would be sent.
+
+        Args:
+            cycle_s: this node's mean cycle time.
+            plan_bytes_per_s: the rate of its data plan, if it has one.
+        """
+        codec = self._config.codec
+        share = 1.0
+        basis = Basis.CONFIGURED
+        if codec == AUTO:
+            rate = self._times.rate(peer)
+            budget = self.budget_bytes(peer, cycle_s)
+            basis = self._basis_of_rate(peer)
+            if basis is Basis.LINK_RATE and (link := self._times.known(peer)) and link.headroom:
+                rate = math.inf
+            if plan_bytes_per_s is not None:
+                rate = 0.0
+                budget = min(budget, _PLAN_EVERY_S * plan_bytes_per_s)
+                basis = Basis.DATA_PLAN
+            codec, share = links.choose(self._size, budget, rate * self._slowdown(peer))
+        if self.needs_whole(peer):
+            return Choice(standalone(codec), 1.0, basis)
+        return Choice(codec, min(share, self._config.part), basis)
+
+    def commit(self, peer: str, cycle_s: float, plan_bytes_per_s: float | None) -> Choice:
+        """As `choose`, for an exchange that begins: unmeasured links inherit its budget."""
+        link = self._times.of(peer)
+        link.choice = self.choose(peer, cycle_s, plan_bytes_per_s)
+        if link.rates:
+            self._latest_budget = max(self.budget_bytes(peer, cycle_s), links.FIRST_BYTES)
+        return link.choice
+
+    def on_partial_exchange(self, choice: Choice) -> Choice:
+        """Return `choice`, or now and then as many bytes uncompressed (`_REMEASURE_EVERY`)."""
+        self._partial_exchanges += 1
+        is_measured = choice.basis not in (Basis.CONFIGURED, Basis.DATA_PLAN)
+        if not is_measured or self._partial_exchanges % _REMEASURE_EVERY:
+            return choice
+        size = self._size
+        ratio = round_trip_nbytes(choice.codec, size) / round_trip_nbytes("float32", size)
+        return Choice("float32", choice.share * ratio, choice.basis)
+
+    def budget_bytes(self, peer: str, cycle_s: float) -> float:
+        """The payload bytes that a link moves in an exchange's share of a cycle."""
+        link = self._times.known(peer) or links.PeerRtt()
+        rate = self._times.rate(peer)
+        if rate == math.inf:
+            return min(self._latest_budget, links.NEW_PEER_BYTES)
+        seconds = cycle_s / self._config.exchanges_per_cycle
+        # an exchange cannot be much shorter than the latency, however small it is
+        seconds = max(seconds, links.SHORTEST_S, link.latency_s / 2)
+        # nor should it be too short to measure the link
+        seconds = max(seconds, _CPU_MARGIN * self._cpu_s(peer, "float32", 0))
+        if rate >= links.FAST_BYTES_PER_S:
+            seconds = max(seconds, links.FAST_S)
+        budget = rate * min(seconds, links.LONGEST_S)
+        if not link.rates:
+            return min(budget, self._latest_budget, links.NEW_PEER_BYTES)
+        return budget
+
+    def _slowdown(self, peer: str) -> float:
+        """Compressing on slow processors pays only on links that are as much slower."""
+        link = self._times.known(peer)
+        return max(self.meter.load.slowdown, link.load.slowdown if link else 0.0, 1.0)
+
+    def _cpu_s(self, peer: str, codec: str, size: int) -> float:
+        """The time of an exchange that the processors of both ends explain."""
+        own_s = self.meter.load.exchange_s(codec, size)
+        link = self._times.known(peer)
+        return own_s + (link.load.exchange_s(codec, size) if link else 0.0)
+
+    def _basis_of_rate(self, peer: str) -> Basis:
+        link = self._times.known(peer)
+        if link is not None and link.rate == link.rate_limit < math.inf:
+            return Basis.RATE_LIMIT
+        return Basis.LINK_RATE
+
+    # --- what a transfer proves -----------------------------------------------------------------
+
+    def on_payload(self, peer: str, sent: Encoded, seconds: float) -> None:
+        """An exchange was answered with a payload."""
+        self._times.of(peer).whole.on_reply(seconds)
+        self._on_transfer(peer, sent, round_trip_nbytes(sent.codec, sent.size), seconds)
+
+    def on_timeout(self, peer: str, sent: Encoded, seconds: float) -> None:
+        """An exchange timed out, which lowers the link's rate unless it is a mere loss."""
+        link = self._times.of(peer)
+        both = round_trip_nbytes(sent.codec, sent.size)
+        is_large = sent.nbytes > LARGE_BYTES
+        if link.whole.misses >= _LOSSES_IN_A_ROW or (is_large and not link.rates):
+            link.headroom = 0
+            self._times.on_congestion(peer, both, seconds)
+        elif is_large:
+            self._on_transfer(peer, sent, both, seconds)
+
+    def on_refusal(self, peer: str, sent: Encoded, seconds: float) -> None:
+        """An exchange was answered without a payload."""
+        if not self._times.of(peer).rates and seconds > _SLOW_REFUSAL_S:
+            self._on_transfer(peer, sent, sent.nbytes, seconds)
+
+    def _on_transfer(self, peer: str, sent: Encoded, nbytes: int, seconds: float) -> None:
+        is_cpu_bound = seconds < _CPU_MARGIN * self._cpu_s(peer, sent.codec, sent.size)
+        self._times.on_transfer(peer, nbytes, seconds, is_cpu_bound=is_cpu_bound)
+        link = self._times.of(peer)
+        if is_cpu_bound and sent.codec == "float32":
+            link.headroom = _HEADROOM
+        elif link.headroom:
+            link.headroom -= 1
+
+    # --- what to tell peers ---------------------------------------------------------------------
+
+    def on_initiated(self, now: float) -> None:
+        """This node began an exchange or a pull."""
+        self._initiated_at = now
+
+    def claimed_bandwidth(self, now: float, *, is_paused: bool) -> int:
+        """The bytes per second of a slow line, else 0.
+
+        Peers leave the exchanges to a slow node, so it says so only while it starts some.
+        """
+        if not self._times.is_slow or is_paused or now - self._initiated_at > _CLAIM_S:
+            return 0
+        return math.ceil(self._times.bandwidth)
+
+    # --- how long to wait -----------------------------------------------------------------------
+
+    def timeout_s(self, peer: str, nbytes: int) -> float:
+        """Return the timeout of a request that moves a payload of `nbytes` each way."""
+        config = self._config
+        longest = config.exchange_timeout_s + 2 * nbytes / self._limits.body_min_bytes_per_s
+        longest = min(longest, config.dedup_window_s)
+        usual = self._times.timeout_s(peer, whole=nbytes > 0)
+        # a rate that was raised for busy processors does not allow for them
+        busy_s = 2 * _CPU_MARGIN * self._cpu_s(peer, "float32", nbytes // 4) if nbytes else 0.0
+        if usual == 0:
+            first = _FIRST_TIMEOUT_S + 2 * nbytes / _FIRST_RATE_BYTES_PER_S
+            return min(first * 2.0 ** self._times.of(peer).whole.misses + busy_s, longest)
+        if nbytes:  # parts vary in size
+            usual = max(usual, self._transfer_timeout_s(peer, nbytes) + busy_s)
+        return min(max(usual, _TIMEOUT_MIN_S), longest)
+
+    def _transfer_timeout_s(self, peer: str, nbytes: int) -> float:
+        """Four round trips at the lowest recent rate, and more if giving up would waste much."""
+        times = self._times
+        rate = max(min((times.rate(peer), *times.of(peer).rates)), _LEAST_RATE_BYTES_PER_S)
+        if nbytes <= LARGE_BYTES:
+            return 8 * nbytes / rate
+        rate = rate if rate < math.inf else _FIRST_RATE_BYTES_PER_S
+        return _FIRST_TIMEOUT_S + 8 * nbytes / rate
+
+
+def is_lossy(choice: Choice) -> bool:
+    """Whether an exchange carries less than the whole model, which leaves models farther apart."""
+    return choice.codec == NEAR or choice.share < 1

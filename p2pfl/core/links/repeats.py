@@ -1,0 +1,54 @@
+"""Avoids sending a large model to a peer that has the same already.
+
+A node's first exchange after an update of its own has something to tell. Any further one begins
+with a random sample of the model, which is an ordinary exchange of a part. The rest follows only if
+the sample shows a distance that is worth it. Peers need to know nothing of this.
+"""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from p2pfl.core.codecs import NEAR
+from p2pfl.core.links.links import Choice
+from p2pfl.core.parameters import LARGE_VALUES
+from p2pfl.core.parameters.parts import bitmap_of, size_of, units_in
+
+_SAMPLED_UNITS = 64
+_NEGLIGIBLE = 0.05
+"""A distance below this share of a training update is not worth an exchange."""
+
+
+class Repeats:
+    """Decides whether a whole exchange of a model of `size` values would bring anything."""
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self._told_steps = -1
+        self._sample = b""
+        self._distance = math.inf
+
+    def sample(self, choice: Choice, own_steps: int, rng: np.random.Generator) -> bytes:
+        """Return the part to exchange first; empty if the exchange needs no sample."""
+        is_whole = choice.share == 1 and choice.codec != NEAR
+        if self._size < LARGE_VALUES or not is_whole or own_steps != self._told_steps:
+            return b""
+        units = rng.choice(units_in(self._size), _SAMPLED_UNITS, replace=False)
+        self._sample = bitmap_of(self._size, units)
+        self._distance = math.inf
+        return self._sample
+
+    def on_result(self, part: bytes, distance: float) -> None:
+        """Record the l2 distance that the exchange of a part showed; infinite if it showed none."""
+        if part and part == self._sample:
+            self._distance = math.sqrt(self._size / size_of(self._size, part)) * distance
+
+    def is_equal(self, sample: bytes, update_norm: float) -> bool:
+        """Whether this sample showed a negligible distance, given a training update's l2 norm."""
+        return sample == self._sample and self._distance <= _NEGLIGIBLE * update_norm
+
+    def on_told(self, own_steps: int) -> None:
+        """A peer has mixed the model as it was after so many own steps."""
+        self._told_steps = own_steps

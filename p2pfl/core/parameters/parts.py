@@ -1,0 +1,92 @@
+"""Parts of a model, so that an exchange can be smaller than the model (PROTOCOL section 4).
+
+A model is cut into at most `UNITS_MAX` equal units of whole blocks, and a part is a bitmap of them;
+the empty bitmap is the whole model. Every invariant of an exchange holds per coordinate, and so for
+any part.
+"""
+
+from __future__ import annotations
+
+from typing import TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.core.parameters.parameters import Vector
+
+BLOCK, UNITS_MAX = 256, 4096
+PART_VALUES = 1 << 22
+"""The most that one request carries, except in robust mode: 16 MiB of float32."""
+
+
+def unit_of(size: int) -> int:
+    """Values per unit in a model of `size` values; its last unit may be shorter."""
+    return BLOCK * -(-size // (BLOCK * UNITS_MAX))
+
+
+def units_in(size: int) -> int:
+    """The number of units."""
+    return -(-size // unit_of(size))
+
+
+def bitmap_of(size: int, units: NDArray[np.intp]) -> bytes:
+    """The part that has these units."""
+    bits = np.zeros(units_in(size), bool)
+    bits[units] = True
+    return b"" if bits.all() else np.packbits(bits).tobytes()
+
+
+def span(size: int, first: int, values: float) -> tuple[bytes, int]:
+    """The part of about so many values from unit `first` on, and the unit that follows it."""
+    count = min(max(int(values // unit_of(size)), 1), units_in(size) - first)
+    return bitmap_of(size, np.arange(first, first + count)), (first + count) % units_in(size)
+
+
+def size_of(size: int, bitmap: bytes) -> int:
+    """The number of values in a part; 0 if the bitmap is not one of this model."""
+    if not bitmap:
+        return size
+    bits, units = np.unpackbits(np.frombuffer(bitmap, np.uint8)), units_in(size)
+    if len(bitmap) != -(-units // 8) or bits[units:].any():
+        return 0
+    return int(bits.sum()) * unit_of(size) - int(bits[units - 1]) * (-size % unit_of(size))
+
+
+def covers_most(bitmap: bytes, other: bytes) -> bool:
+    """Whether a part has more than half of the units of another."""
+    if not bitmap:
+        return True
+    theirs = int.from_bytes(other or b"\xff" * len(bitmap))
+    return 2 * (int.from_bytes(bitmap) & theirs).bit_count() > theirs.bit_count()
+
+
+class Part:
+    """The values of a valid part of x, (d,) float32, read and written by slices of whole blocks."""
+
+    def __init__(self, x: Vector, bitmap: bytes) -> None:
+        self._x, self.size = x, size_of(x.size, bitmap)
+        self._units = np.arange(units_in(x.size))
+        if bitmap:
+            self._units = np.flatnonzero(np.unpackbits(np.frombuffer(bitmap, np.uint8)))
+        first, last = int(self._units[0]), int(self._units[-1])
+        self._start = first * unit_of(x.size) if last - first < len(self._units) else None
+
+    def blocks(self, at: slice) -> NDArray[np.intp]:
+        """Which blocks of x a slice of the part consists of."""
+        per_unit = unit_of(self._x.size) // BLOCK
+        unit, inside = np.divmod(np.arange(at.start // BLOCK, -(-at.stop // BLOCK)), per_unit)
+        return self._units[unit] * per_unit + inside
+
+    def __getitem__(self, at: slice) -> Vector:
+        return self._x[self._index(at)]
+
+    def __setitem__(self, at: slice, values: Vector) -> None:
+        self._x[self._index(at)] = values
+
+    def _index(self, at: slice) -> slice | NDArray[np.intp]:
+        if self._start is not None:  # the units are adjacent
+            return slice(self._start + at.start, self._start + at.stop)
+        return (self.blocks(at)[:, None] * BLOCK + np.arange(BLOCK)).ravel()[: at.stop - at.start]
+
+
+Values: TypeAlias = Vector | Part

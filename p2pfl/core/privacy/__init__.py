@@ -1,0 +1,1 @@
+"""Differential privacy: the accountant, and the budget of a data set."""

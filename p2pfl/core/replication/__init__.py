@@ -1,0 +1,1 @@
+"""State that spreads to all members: the lossy status, and signed documents."""

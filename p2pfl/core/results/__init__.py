@@ -1,0 +1,1 @@
+"""Which of a node's models is the result of its swarm."""

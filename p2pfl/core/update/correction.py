@@ -1,0 +1,244 @@
+"""Drift correction: what mixing keeps undoing, a node stops doing.
+
+The control variate of ProxSkip (Mishchenko, Malinovsky, Stich, Richtárik, ICML 2022,
+arXiv:2202.09357), learnt from a node's flows. Each local step subtracts eta c; after a cycle, in
+each block of values that had a flow F,
+
+    c = (1 - LEAK) c - GAIN p F / (eta K G)
+
+- A flow changes its two ends oppositely, so the corrections cancel in the swarm's mean. That needs
+  both ends to learn from it: flows with a peer that does not correct are left out (`exclude`).
+- c leaks, so that crashes and departures leave no lasting bias.
+- G is the gap between flows, in cycles, because parts mix a block rarely. It is the mean over all
+  blocks: the gaps of one block differ between the ends, whose corrections would then not cancel.
+- p is the node's pace relative to its fastest peer. A slow node corrects less and so yields less,
+  and its data count as much as those of a fast one.
+"""
+
+from __future__ import annotations
+
+import math
+import struct
+from collections.abc import Mapping
+
+import numpy as np
+
+from p2pfl.core.limits import smoothed
+from p2pfl.core.parameters import Vector
+from p2pfl.core.parameters.parts import BLOCK, Part, Values
+
+GAIN = 0.15
+LEAK = 0.015
+JUMP = 2.0
+"""Flows count up to this multiple of the mean norm of a training update, or of earlier flows."""
+RARE_GAPS = 3.0
+"""A block that has waited for more than so many usual gaps gets a longer G, or would overshoot."""
+OVERDUE_GAPS = 4.0
+FADE = 0.8
+"""A block without a flow for `OVERDUE_GAPS` usual gaps keeps this share of c in each cycle."""
+PACE_MIN = 0.1
+SETTLING_CYCLES = 2
+"""After a start or a pause, flows make up for the absence and say nothing about the data."""
+
+_FASTEST_KEPT = 0.95
+_STEPPING_CYCLES = 4.0
+_GAP_SMOOTHING = 0.2
+_ROUNDING = np.float32(1e-6)
+"""What rounding may leave of an excluded flow's square."""
+_FADED_CYCLES = 50
+"""Then c is cleared, before it reaches the slow range of denormal numbers."""
+_PACE_EXTENSION = "pace"
+_PACE_FORMAT = struct.Struct("<f")
+
+
+def pack_pace(steps_per_s: float) -> dict[str, bytes]:
+    """The extensions by which a node offers, or confirms, to learn from an exchange's flow."""
+    return {_PACE_EXTENSION: _PACE_FORMAT.pack(steps_per_s)} if steps_per_s else {}
+
+
+def unpack_pace(extensions: Mapping[str, bytes]) -> float:
+    """The steps per second in a packet's extensions; 0 if its sender does not correct."""
+    data = extensions.get(_PACE_EXTENSION, b"")
+    if len(data) != _PACE_FORMAT.size:
+        return 0.0
+    steps_per_s: float = _PACE_FORMAT.unpack(data)[0]
+    return steps_per_s if 0 < steps_per_s < math.inf else 0.0
+
+
+class Pace:
+    """The local steps per second of this node and of its fastest recent peer."""
+
+    def __init__(self) -> None:
+        self._own = 0.0
+        self._fastest = 0.0
+        self._valid_until = -math.inf
+        self._cycles = 0
+
+    def on_cycle(self, steps: int, cycle_s: float, now: float) -> None:
+        """Record a cycle; 0 steps if it could not move the weights."""
+        self._cycles = self._cycles + 1 if now <= self._valid_until else 1
+        self._own = steps / cycle_s if cycle_s > 0 else 0.0
+        self._fastest = max(_FASTEST_KEPT * self._fastest, self._own)
+        self._valid_until = now + _STEPPING_CYCLES * cycle_s
+
+    def on_peer(self, steps_per_s: float) -> None:
+        """Record a peer's claim, as far as it can matter."""
+        self._fastest = max(self._fastest, min(steps_per_s, self._own / PACE_MIN))
+
+    def steps_per_s(self, now: float) -> float:
+        """This node's pace; 0 while it does not train, and for `SETTLING_CYCLES` afterwards."""
+        is_steady = now <= self._valid_until and self._cycles > SETTLING_CYCLES
+        return self._own if is_steady else 0.0
+
+    @property
+    def relative(self) -> float:
+        """p, from `PACE_MIN` to 1."""
+        return max(self._own / self._fastest, PACE_MIN) if self._fastest else 1.0
+
+
+class DriftCorrection:
+    """The correction of one node.
+
+    Args:
+        size: d, values of the model.
+        term: c from a checkpoint.
+
+    Attributes:
+        term: c, (d,) float32; None until a flow was counted. It is replaced or dropped, and changed
+            in place only between cycles.
+    """
+
+    def __init__(self, size: int, term: Vector | None = None) -> None:
+        self.pace = Pace()
+        self._size = size
+        self.reset()
+        self.term = term
+
+    def reset(self) -> None:
+        """Start anew after the weights were replaced."""
+        blocks = -(-self._size // BLOCK)
+        self.term = None
+        self._waited = np.zeros(blocks, np.float32)
+        self._gap = np.ones(blocks, np.float32)
+        self._flow_norm = 0.0
+        self._excluded: Vector | None = None
+        self._has_counted = False
+        self._has_excluded = False
+
+    def count(self, peers_steps_per_s: float) -> None:
+        """Note a flow with a peer that learns from it too."""
+        self.pace.on_peer(peers_steps_per_s)
+        self._has_counted = True
+
+    def exclude(self, part: bytes, at: slice, flow: Vector) -> None:
+        """Do not learn from this flow into the values `at` of a part."""
+        if self.term is None:
+            return
+        if self._excluded is None:
+            self._excluded = np.zeros(self._size, np.float32)
+        excluded: Values = Part(self._excluded, part) if part else self._excluded
+        excluded[at] += flow
+        self._has_excluded = True
+
+    def begin_update(self, delta: Vector, rates: float) -> CorrectionUpdate | None:
+        """Return the work of learning from a cycle; None while there is nothing to learn.
+
+        Args:
+            delta: the cycle's training update, which has been added to the weights.
+            rates: eta K, times the share of its update that the node applies.
+        """
+        if not self._has_excluded:
+            self._excluded = None  # it costs a model of memory
+        self._has_excluded = False
+        if self.term is None:
+            if self._has_counted:  # from the next cycle on, flows are told apart
+                self.term = np.zeros(self._size, np.float32)
+            return None
+        self._waited += 1
+        gain = GAIN * self.pace.relative / rates if rates > 0 else 0.0
+        return CorrectionUpdate(self, self.term, delta, gain)
+
+
+class CorrectionUpdate:
+    """One cycle's update of a `DriftCorrection`: `measure` all chunks, `clip`, `learn` all.
+
+    Both take x and the x at the end of the previous cycle, (d,) float32.
+    """
+
+    def __init__(self, owner: DriftCorrection, term: Vector, delta: Vector, gain: float) -> None:
+        self.term = term
+        self._owner = owner
+        self._delta = delta
+        self._gain = gain
+        self._waited = owner._waited
+        self._gap = owner._gap
+        least = self._waited.min()
+        flowing = self._waited <= least + _FADED_CYCLES  # unused embeddings never do
+        usual = max(self._gap[flowing].mean(), least)
+        self._span = np.maximum(usual, self._waited / RARE_GAPS)
+        self._flow_squared = 0.0
+
+    def measure(self, at: slice, x: Vector, previous: Vector) -> None:
+        """Add a chunk's flow per cycle to the norm that `clip` limits."""
+        flow, _ = self._flow(at, x, previous)
+        self._flow_squared += float(np.sum(_block_squares(flow) / self._span[_blocks(at)] ** 2))
+
+    def clip(self, update_norm: float) -> None:
+        """Limit the measured flow (`JUMP`); `update_norm` is a training update's mean l2 norm."""
+        norm = math.sqrt(self._flow_squared)
+        limit = JUMP * max(update_norm, self._owner._flow_norm)
+        if norm > limit:
+            self._gain *= limit / norm
+        self._owner._flow_norm = smoothed(self._owner._flow_norm, min(norm, limit))
+
+    def learn(self, at: slice, x: Vector, previous: Vector) -> None:
+        """Update a chunk of c."""
+        blocks = _blocks(at)
+        waited = self._waited[blocks]
+        gap = self._gap[blocks]
+        flow, excluded = self._flow(at, x, previous)
+        least: Vector | float = 0.0
+        if excluded is not None:
+            least = _ROUNDING * _block_squares(excluded)
+            excluded[:] = 0
+        has_flow = _block_squares(flow) > least
+        kept = np.where(has_flow, np.float32(1 - LEAK), np.float32(1))
+        if not has_flow.all():
+            overdue = np.where(has_flow, 0, waited - OVERDUE_GAPS * gap)
+            kept[overdue > 0] = FADE
+            kept[overdue > _FADED_CYCLES] = 0
+        gap += _GAP_SMOOTHING * np.where(has_flow, waited - gap, 0)
+        waited[has_flow] = 0
+        _scale_blocks(self.term[at], kept)
+        _scale_blocks(flow, np.divide(self._gain, self._span[blocks], dtype=np.float32))
+        self.term[at] -= flow
+
+    def _flow(self, at: slice, x: Vector, previous: Vector) -> tuple[Vector, Vector | None]:
+        """Return the counted flow of a chunk, and a view of the excluded one."""
+        # rounded as x += delta was, so that the result is exactly 0 where nothing flowed
+        flow = previous[at] + self._delta[at]
+        np.subtract(x[at], flow, out=flow)
+        excluded = self._owner._excluded
+        if excluded is None:
+            return flow, None
+        flow -= excluded[at]
+        return flow, excluded[at]
+
+
+def _blocks(at: slice) -> slice:
+    return slice(at.start // BLOCK, -(-at.stop // BLOCK))
+
+
+def _block_squares(values: Vector) -> Vector:
+    """The squared l2 norm of each block."""
+    with np.errstate(over="ignore"):
+        squares: Vector = np.add.reduceat(np.square(values), np.arange(0, values.size, BLOCK))
+    return squares
+
+
+def _scale_blocks(values: Vector, factors: Vector) -> None:
+    """Multiply each block in place by its factor."""
+    whole = values.size // BLOCK
+    table = values[: whole * BLOCK].reshape(whole, BLOCK)
+    table *= factors[:whole, None]
+    values[whole * BLOCK :] *= factors[-1]

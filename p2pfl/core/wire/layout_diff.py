@@ -1,0 +1,72 @@
+"""Says in words how two models differ.
+
+A node that refuses a peer's layout attaches a description of its own: a compressed JSON object of
+texts. It is untrusted, bounded, and used for nothing but the message.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import zlib
+from os.path import commonprefix
+
+from p2pfl.core.parameters import SQRT, Layout
+from p2pfl.core.wire.messages import DESCRIPTION_BYTES_MAX
+
+_TEXT_BYTES_MAX = 1 << 20
+_SHOWN = 90
+_SHAPE, _SIZE = "shape of ", "number of shared values"
+_HINTS = {"frozen base": " (if a frozen layer is new and random, build it under a fixed seed)"}
+
+
+def describe(layout: Layout) -> bytes:
+    """Describe a layout in at most `DESCRIPTION_BYTES_MAX`; a huge one without its details."""
+    for is_brief in (False, True):
+        text = json.dumps([is_brief, _texts(layout, is_brief)]).encode()
+        data = zlib.compress(text)
+        if len(data) <= DESCRIPTION_BYTES_MAX and len(text) <= _TEXT_BYTES_MAX:
+            return data
+    return b""
+
+
+def difference(layout: Layout, description: bytes) -> str:
+    """The first difference to a peer's description; empty if that is unusable or shows none."""
+    try:
+        text = zlib.decompressobj().decompress(description, _TEXT_BYTES_MAX)
+        is_brief, theirs = json.loads(text)
+    except (zlib.error, ValueError, TypeError, RecursionError):
+        return ""
+    if not isinstance(theirs, dict) or not all(isinstance(one, str) for one in theirs.values()):
+        return ""
+    ours = _texts(layout, bool(is_brief))
+    for key in sorted(ours | theirs, key=lambda key: key == _SIZE):
+        yours, other = ours.get(key, ""), theirs.get(key, "")
+        if yours == other:
+            continue
+        if key.startswith(_SHAPE) and not (yours and other):
+            who = "you" if yours else "they"
+            return f"other model: only {who} share {key.removeprefix(_SHAPE)[:_SHOWN]}"
+        equal = len(commonprefix([yours, other]))  # noqa: RUF071 (no paths)
+        start = equal - _SHOWN // 3 if equal > 2 * _SHOWN // 3 else 0
+        both = f"yours {_excerpt(yours, start)}, theirs {_excerpt(other, start)}"
+        return f"other {key[:_SHOWN]}: {both}{_HINTS.get(key, '')}"
+    return "" if list(ours) == list(theirs) else "other model: the same arrays in another order"
+
+
+def _texts(layout: Layout, is_brief: bool) -> dict[str, str]:
+    texts = dict(sorted(layout.facts.items()))
+    if is_brief:
+        for key, text in texts.items():
+            if len(text) > _SHOWN:
+                texts[key] = f"{text[:40]}... hash {hashlib.sha256(text.encode()).hexdigest()[:8]}"
+    else:
+        for entry in layout.entries:
+            shape = " x ".join(map(str, entry.shape)) or "scalar"
+            texts[f"{_SHAPE}'{entry.name.removesuffix(SQRT)}'"] = shape
+    return texts | {_SIZE: f"{layout.size:,}"}
+
+
+def _excerpt(text: str, start: int) -> str:
+    before, after = "..." * (start > 0), "..." * (len(text) > start + _SHOWN)
+    return f"'{before}{text[start : start + _SHOWN]}{after}'" if text else "none"

@@ -1,0 +1,102 @@
+"""The choice of codec where processors are busy, against a model of a link and its two ends."""
+
+import math
+import struct
+
+import numpy as np
+import pytest
+
+from p2pfl.config import GossipConfig, LimitsConfig
+from p2pfl.core.codecs import Encoded, round_trip_nbytes
+from p2pfl.core.links.cpu_load import Load, LoadMeter, claimed_load
+from p2pfl.core.links.link_policy import LinkPolicy
+from p2pfl.core.links.links import PeerTimes, slow_bytes_per_s
+
+IDLE = Load(0.0, 1.0)
+BUSY = Load(0.015, 8.0)
+LOOPBACK = 2e9
+
+
+class Link:
+    def __init__(self, size, own=IDLE, peers=IDLE):
+        self.size = size
+        self.times = PeerTimes(8, slow_bytes_per_s(size))
+        self.policy = LinkPolicy(size, self.times, GossipConfig(), LimitsConfig(), is_robust=False)
+        self.policy.meter.load = own
+        self.times.of("peer").load = peers
+        self.loads = own, peers
+        self.rng = np.random.default_rng(0)
+
+    def exchanges(self, count, bytes_per_s):
+        """Return the choices; the processors take from half to twice their usual time."""
+        choices = []
+        for _ in range(count):
+            choices.append(choice := self.policy.commit("peer", 0.2, None))
+            size = int(choice.share * self.size)
+            seconds = sum(load.exchange_s(choice.codec, size) for load in self.loads)
+            seconds *= 2 ** self.rng.uniform(-1, 1)
+            seconds += round_trip_nbytes(choice.codec, size) / bytes_per_s
+            self.policy.on_payload("peer", Encoded(choice.codec, size, np.empty(0)), seconds)
+        return choices
+
+
+@pytest.mark.parametrize("size", [100_000, 4_000_000])
+@pytest.mark.parametrize("loads", [(BUSY, BUSY), (BUSY, IDLE), (IDLE, BUSY)])
+def test_a_busy_processor_at_either_end_is_not_taken_for_a_slow_link(size, loads):
+    link = Link(size, *loads)
+    choices = link.exchanges(40, LOOPBACK)
+    assert {choice.codec for choice in choices} == {"float32"}
+    assert {choice.share for choice in choices[8:]} == {1}
+    assert not link.times.is_slow
+
+
+@pytest.mark.parametrize("load", [IDLE, BUSY])
+def test_a_slow_link_is_compressed_however_busy_its_ends_are(load):
+    link = Link(1_000_000, load, load)
+    link.exchanges(10, LOOPBACK)
+    assert {choice.codec for choice in link.exchanges(40, 125e3)[5:]} == {"near"}
+
+
+@pytest.mark.parametrize("load", [IDLE, BUSY])
+def test_the_time_of_a_codec_does_not_keep_a_link_slow_that_has_recovered(load):
+    link = Link(4_000_000, load, load)
+    link.exchanges(10, 125e3)
+    assert link.exchanges(16, LOOPBACK)[-1][:2] == ("float32", 1)
+
+
+def test_a_slow_processor_does_not_use_a_codec_that_takes_longer_than_it_saves():
+    assert Link(4_000_000).exchanges(20, 2e6)[-1].codec == "near"
+    choices = Link(4_000_000, IDLE, Load(0.0, 10.0)).exchanges(20, 2e6)
+    assert "near" not in {choice.codec for choice in choices}
+
+
+def test_a_rate_limit_is_spent_on_the_smallest_codec_though_bursts_hide_it():
+    link = Link(1_000_000, Load(0.015, 1.0))
+    link.times.of("peer").rate_limit = 1e6
+    assert link.exchanges(10, LOOPBACK)[-1].codec == "near"
+
+
+def test_one_late_timer_is_no_load_but_many_are():
+    meter = LoadMeter()
+    for late_s in (0.0005, 3600.0, 0.0):
+        meter.on_timer(late_s)
+    meter.on_encoded("near", 1 << 20, 0.0)
+    assert meter.load.extensions() == {}
+    for _ in range(20):
+        meter.on_timer(0.021)
+    assert claimed_load(meter.load.extensions()).delay_s == pytest.approx(0.02)
+
+
+@pytest.mark.parametrize("value", [math.nan, math.inf, -1.0])
+def test_a_claim_that_is_no_load_counts_as_none(value):
+    assert claimed_load({"load": struct.pack("<ff", value, 1.0)}) == Load()
+    assert claimed_load({"load": b"short"}) == Load()
+
+
+def test_a_busy_node_starts_one_exchange_a_cycle_unless_their_number_is_set():
+    assert Link(1000).policy.exchanges_per_cycle() == 2
+    assert Link(1000, BUSY).policy.exchanges_per_cycle() == 1
+    config = GossipConfig(exchanges_per_cycle=2)
+    policy = LinkPolicy(1000, PeerTimes(8), config, LimitsConfig(), is_robust=False)
+    policy.meter.load = BUSY
+    assert policy.exchanges_per_cycle() == 2
