@@ -15,7 +15,7 @@ from unittest.mock import patch
 
 from _report import progress, run_parts
 
-from p2pfl.node.rpc import Rpc
+from p2pfl.node.peers.rpc import Rpc
 from p2pfl.scenario.checks import figures
 from p2pfl.scenario.load import load
 from p2pfl.scenario.stage_sim import simulate

@@ -40,7 +40,7 @@ from p2pfl.support.text import one_line
 
 if TYPE_CHECKING:
     from p2pfl.learning.private_loop import PrivateLoop
-    from p2pfl.node.keeper import Keeper
+    from p2pfl.node.training.keeper import Keeper
 
 log = logging.getLogger(__name__)
 

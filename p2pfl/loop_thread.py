@@ -20,8 +20,8 @@ from p2pfl.core.exchange import GossipState
 from p2pfl.core.parameters import LARGE_VALUES, Vector
 from p2pfl.learning.loop_learner import LoopLearner
 from p2pfl.node import Node
-from p2pfl.node.keeper import Keeper
-from p2pfl.node.privacy import Spending
+from p2pfl.node.training.keeper import Keeper
+from p2pfl.node.training.privacy import Spending
 from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.support import system
 

@@ -9,7 +9,7 @@ from p2pfl.core.membership.members import UNKNOWN, Member
 from p2pfl.core.membership.reachability import Indirect
 from p2pfl.core.results.contributors import Progress
 from p2pfl.core.wire.messages import Status
-from p2pfl.node.rpc import ANOTHER_NODE
+from p2pfl.node.peers.rpc import ANOTHER_NODE
 from p2pfl.support.text import one_line
 
 if TYPE_CHECKING:

@@ -31,25 +31,25 @@ from p2pfl.core.update.rest import Rest
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import AGE_MAX, Status
 from p2pfl.errors import ConfigError
-from p2pfl.node.catch_up import Puller
-from p2pfl.node.checkpointer import Checkpointer
 from p2pfl.node.config_checks import check_config, check_throttle
-from p2pfl.node.documents import DocumentGossip
-from p2pfl.node.incompatible import Incompatible
-from p2pfl.node.initiator import Initiator
-from p2pfl.node.keeper import Keeper
+from p2pfl.node.exchange.catch_up import Puller
+from p2pfl.node.exchange.initiator import Initiator
+from p2pfl.node.exchange.moments import MomentSwaps
+from p2pfl.node.exchange.responder import Responder
 from p2pfl.node.member_status import progress
-from p2pfl.node.moments import MomentSwaps
-from p2pfl.node.one_way import OneWayLinks
-from p2pfl.node.peering import Peering
+from p2pfl.node.peers.documents import DocumentGossip
+from p2pfl.node.peers.incompatible import Incompatible
+from p2pfl.node.peers.one_way import OneWayLinks
+from p2pfl.node.peers.peering import Peering
+from p2pfl.node.peers.rpc import Rpc
+from p2pfl.node.peers.shared_status import SharedStatus
+from p2pfl.node.peers.trust import Trust
 from p2pfl.node.recorder import Recorder
-from p2pfl.node.responder import Responder
-from p2pfl.node.rpc import Rpc
-from p2pfl.node.shared_status import SharedStatus
 from p2pfl.node.status import describe, read_fields
 from p2pfl.node.throttle import SAMPLE_EVERY_S, Throttle
-from p2pfl.node.trainer import Finished, Trainer
-from p2pfl.node.trust import Trust
+from p2pfl.node.training.checkpointer import Checkpointer
+from p2pfl.node.training.keeper import Keeper
+from p2pfl.node.training.trainer import Finished, Trainer
 from p2pfl.ports import (
     Checkpoint,
     Clock,

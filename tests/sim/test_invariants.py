@@ -21,7 +21,7 @@ from p2pfl.core.exchange.mixing import (
     subtract_flow_step,
 )
 from p2pfl.core.exchange.reply_cache import OpenExchange, OpenExchanges
-from p2pfl.node.initiator import Initiator
+from p2pfl.node.exchange.initiator import Initiator
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.stage_sim import simulate
 from p2pfl.scenario.trace import Trace

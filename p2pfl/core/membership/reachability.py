@@ -6,8 +6,8 @@
 
 An exchange mixes both ways, so one direction is enough. The end that can connect starts all
 exchanges, and its calls take the place of probes. A member becomes outbound-only when a connection
-to it fails right after it has called (dial-back, as in libp2p's AutoNAT); `node/one_way.py` sends
-the requests. Where all members reach each other, nothing here adds a byte to any packet.
+to it fails right after it has called (dial-back, as in libp2p's AutoNAT); `node/peers/one_way.py`
+sends the requests. Where all members reach each other, nothing here adds a byte to any packet.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from p2pfl.lan.interfaces import Interface
 from p2pfl.lan.transport.forward_proxy import ForwardProxy
 from p2pfl.lan.transport.status_request import StatusReply, request_statuses
 from p2pfl.node.member_status import HOST, OUTBOUND_ONLY
-from p2pfl.node.peering import GIVEN_AS_PEER
+from p2pfl.node.peers.peering import GIVEN_AS_PEER
 from p2pfl.support.units import list_text
 
 Check: TypeAlias = tuple[str, dict[str, Any]]

@@ -32,10 +32,10 @@ from p2pfl.core.update.momentum import GAIN, beside_gain
 from p2pfl.core.update.rest import Rest
 from p2pfl.core.update.sample_weighting import update_share
 from p2pfl.errors import ConfigError, LearnerError, TaskError
-from p2pfl.node.keeper import Keeper
-from p2pfl.node.privacy import Spending
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.throttle import Throttle
+from p2pfl.node.training.keeper import Keeper
+from p2pfl.node.training.privacy import Spending
 from p2pfl.node.work import drive
 from p2pfl.ports import Clock, Evaluation, Executor, Learner, Update
 

@@ -17,7 +17,7 @@ from p2pfl.core.links.links import MEDIUM_BYTES_PER_S, SHORTEST_S
 from p2pfl.core.parameters import Vector, chunks
 from p2pfl.core.parameters.parts import PART_VALUES, span, unit_of
 from p2pfl.core.wire.messages import Model, Pull
-from p2pfl.node.rpc import Rpc
+from p2pfl.node.peers.rpc import Rpc
 
 FIRST_VALUES = 1 << 16
 """The first part; a model of this size is pulled whole."""

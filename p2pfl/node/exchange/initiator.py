@@ -53,12 +53,12 @@ from p2pfl.core.wire.messages import (
     SignedDigest,
     payload_of,
 )
-from p2pfl.node.moments import MomentSwaps
-from p2pfl.node.one_way import METERED_SILENCE_S
+from p2pfl.node.exchange.moments import MomentSwaps
+from p2pfl.node.peers.one_way import METERED_SILENCE_S
+from p2pfl.node.peers.rpc import Rpc, RpcResult
+from p2pfl.node.peers.trust import Trust
 from p2pfl.node.recorder import Recorder
-from p2pfl.node.rpc import Rpc, RpcResult
 from p2pfl.node.throttle import Throttle
-from p2pfl.node.trust import Trust
 from p2pfl.node.work import Spawn, drive
 from p2pfl.ports import Clock, Signer
 

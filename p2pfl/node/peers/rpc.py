@@ -62,12 +62,12 @@ from p2pfl.errors import (
     VersionError,
     WireError,
 )
-from p2pfl.node.incompatible import Incompatible
-from p2pfl.node.peer_settings import PeerSettings
+from p2pfl.node.peers.incompatible import Incompatible
+from p2pfl.node.peers.peer_settings import PeerSettings
+from p2pfl.node.peers.shared_status import SharedStatus
+from p2pfl.node.peers.trust import Trust
 from p2pfl.node.recorder import Recorder
-from p2pfl.node.shared_status import SharedStatus
 from p2pfl.node.throttle import Throttle
-from p2pfl.node.trust import Trust
 from p2pfl.ports import Clock, Learner, Transport
 
 log = logging.getLogger(__name__)

@@ -17,11 +17,11 @@ from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE, Transfer
 from p2pfl.core.membership import Membership
 from p2pfl.core.wire.messages import Model, Pull
-from p2pfl.node.download import FIRST_VALUES, Download
+from p2pfl.node.exchange.download import FIRST_VALUES, Download
+from p2pfl.node.exchange.uploads import Uploads
+from p2pfl.node.peers.rpc import Rpc
+from p2pfl.node.peers.trust import Trust
 from p2pfl.node.recorder import Recorder
-from p2pfl.node.rpc import Rpc
-from p2pfl.node.trust import Trust
-from p2pfl.node.uploads import Uploads
 from p2pfl.node.work import Spawn, drive
 
 log = logging.getLogger(__name__)

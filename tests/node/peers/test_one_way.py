@@ -16,6 +16,7 @@ from p2pfl.dashboard.view import view
 from p2pfl.node.status import describe
 from p2pfl.ports import Checkpoint, PeerAnnouncement
 from p2pfl.tables.published import OFFER, SUMMARY
+from tests.node.peers.test_trust import MemoryRevocations, revoke
 from tests.node.sites import (
     GOAL,
     HOST,
@@ -30,7 +31,6 @@ from tests.node.sites import (
 )
 from tests.node.swarm import ManualDiscovery, Quadratic, TransportProxy, targets, virtual
 from tests.node.test_throttle import FakeDevice
-from tests.node.test_trust import MemoryRevocations, revoke
 
 ROBUST = {"fault_model": "byzantine"}
 LARGE = np.random.default_rng(1).normal(size=100_000).astype(np.float32)

@@ -17,7 +17,7 @@ from p2pfl.core.events import Outcome
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.reachability import Reachability
 from p2pfl.core.wire.messages import Body, Packet, Probe, Reason, Refused, Status
-from p2pfl.node.rpc import Rpc
+from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.work import Spawn
 from p2pfl.ports import Clock
 

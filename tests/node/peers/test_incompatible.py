@@ -9,7 +9,7 @@ import pytest
 
 from p2pfl.core.wire.messages import Exchange, Packet, Reason
 from p2pfl.errors import PeerForeign, PeerUnreachable, PeerUntimely
-from p2pfl.node.incompatible import AloneWarning, IncompatiblePeer
+from p2pfl.node.peers.incompatible import AloneWarning, IncompatiblePeer
 from p2pfl.ports import PeerAnnouncement
 from tests.node.swarm import (
     TARGET,

@@ -13,8 +13,8 @@ from p2pfl.core.limits import LOSS_S, CheckpointPace
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.results.provenance import UNKNOWN
 from p2pfl.core.update.rest import Rest
-from p2pfl.node.keeper import Keeper
 from p2pfl.node.recorder import Recorder
+from p2pfl.node.training.keeper import Keeper
 from p2pfl.ports import Checkpoint, Clock, Executor, Learner, Store
 
 log = logging.getLogger(__name__)

@@ -36,8 +36,8 @@ from p2pfl.core.results.provenance import (
     is_negligible,
 )
 from p2pfl.core.results.score_watch import ScoreWatch
-from p2pfl.node.model_writer import ModelWriter
 from p2pfl.node.recorder import Recorder
+from p2pfl.node.training.model_writer import ModelWriter
 from p2pfl.node.work import drive
 from p2pfl.ports import Checkpoint, Clock, Evaluation, Executor, Learner, ModelStore
 

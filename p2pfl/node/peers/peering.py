@@ -28,11 +28,11 @@ from p2pfl.core.membership import Membership
 from p2pfl.core.membership.failure_detector import ProbeRequest
 from p2pfl.core.wire import introduction
 from p2pfl.core.wire.messages import Ack, Packet, Probe, Reason, Refused, Status
-from p2pfl.node.incompatible import Incompatible
-from p2pfl.node.one_way import METERED_SILENCE_S, OneWayLinks
+from p2pfl.node.peers.incompatible import Incompatible
+from p2pfl.node.peers.one_way import METERED_SILENCE_S, OneWayLinks
+from p2pfl.node.peers.rpc import Rpc
+from p2pfl.node.peers.trust import Trust
 from p2pfl.node.recorder import Recorder
-from p2pfl.node.rpc import Rpc
-from p2pfl.node.trust import Trust
 from p2pfl.node.work import Spawn
 from p2pfl.ports import Clock, PeerAnnouncement
 

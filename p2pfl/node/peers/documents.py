@@ -20,9 +20,9 @@ from p2pfl.core.membership import Membership
 from p2pfl.core.replication.documents import Document, DocumentStore
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Holding, Packet, Probe, Reason, Sync, Synced
-from p2pfl.node.incompatible import Incompatible
-from p2pfl.node.rpc import Rpc
-from p2pfl.node.trust import Trust
+from p2pfl.node.peers.incompatible import Incompatible
+from p2pfl.node.peers.rpc import Rpc
+from p2pfl.node.peers.trust import Trust
 from p2pfl.node.work import Spawn
 from p2pfl.ports import Clock
 

@@ -42,16 +42,16 @@ from p2pfl.core.wire.messages import (
     mismatch,
     payload_of,
 )
-from p2pfl.node.documents import DocumentGossip
-from p2pfl.node.fault_models import FaultModelWatch
-from p2pfl.node.incompatible import Incompatible
-from p2pfl.node.moments import MomentSwaps
-from p2pfl.node.one_way import OneWayLinks
+from p2pfl.node.exchange.fault_models import FaultModelWatch
+from p2pfl.node.exchange.moments import MomentSwaps
+from p2pfl.node.exchange.uploads import Uploads
+from p2pfl.node.peers.documents import DocumentGossip
+from p2pfl.node.peers.incompatible import Incompatible
+from p2pfl.node.peers.one_way import OneWayLinks
+from p2pfl.node.peers.rpc import Rpc
+from p2pfl.node.peers.trust import Trust
 from p2pfl.node.recorder import Recorder
-from p2pfl.node.rpc import Rpc
 from p2pfl.node.throttle import Throttle
-from p2pfl.node.trust import Trust
-from p2pfl.node.uploads import Uploads
 from p2pfl.ports import Clock, HandlerResult, Relay, Response
 
 _BUSY_RETRY_S = 0.5

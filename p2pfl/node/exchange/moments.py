@@ -17,7 +17,7 @@ from p2pfl.core.parameters import chunks
 from p2pfl.core.update.moments import SharedMoments, SliceSchedule
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Busy, Moments, Reason, Refused, SwapMoments
-from p2pfl.node.rpc import Rpc
+from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.work import Spawn, drive
 
 _BUSY_RETRY_S = 1.0

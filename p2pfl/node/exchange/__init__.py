@@ -1,0 +1,1 @@
+"""Both ends of an exchange, and fetching the model of a peer."""

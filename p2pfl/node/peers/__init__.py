@@ -1,0 +1,1 @@
+"""Requests to peers: finding, probing and trusting them, and what they publish."""

@@ -1,0 +1,1 @@
+"""The training cycle, and the models and checkpoints that it leaves."""
