@@ -8,7 +8,7 @@ import numpy as np
 
 from p2pfl.core.parameters import Vector
 from p2pfl.core.update.moments import SharedMoments
-from p2pfl.learning.batches import Batches
+from p2pfl.learning.data.batches import Batches
 from p2pfl.learning.numpy_learner import MLP
 from p2pfl.ports import Evaluation, Learner, State, Update
 

@@ -31,9 +31,9 @@ from _report import finish, progress, table
 from torch import nn
 
 import p2pfl
-from p2pfl.learning.built_in_tasks import BUILT_IN
 from p2pfl.learning.datasets import mnist5k
 from p2pfl.learning.partition import parse_partition, shards
+from p2pfl.learning.task.built_in_tasks import BUILT_IN
 
 NODES = 10
 PARTITION = "dirichlet:0.5"
@@ -45,7 +45,7 @@ STEPS = 600
 SAMPLE_STEPS = 20
 SAMPLE_S = 0.25
 TASK = f"""
-from p2pfl.learning.built_in_tasks import BUILT_IN
+from p2pfl.learning.task.built_in_tasks import BUILT_IN
 
 model = BUILT_IN["mnist5k"].model
 train_data = BUILT_IN["mnist5k"].train_data

@@ -39,8 +39,8 @@ import p2pfl
 from p2pfl.config import NodeConfig, TableConfig
 from p2pfl.core.privacy.budget import Budget
 from p2pfl.errors import ConfigError
-from p2pfl.learning.private import Mechanism
-from p2pfl.learning.threads import one_thread
+from p2pfl.learning.private.private import Mechanism
+from p2pfl.learning.simulated.threads import one_thread
 from p2pfl.sim.world import World
 from p2pfl.tables.fitting import fit_spec
 from p2pfl.tables.learner import TableLearner

@@ -28,10 +28,10 @@ from p2pfl.core.parameters import Vector
 from p2pfl.core.results.provenance import BEST, LATEST, SHARED, Provenance, contributors_text
 from p2pfl.core.wire.messages import AGE_MAX
 from p2pfl.errors import ConfigError
-from p2pfl.learning.data import Schema, as_data
+from p2pfl.learning.data.data import Schema, as_data
 from p2pfl.learning.loop_learner import ArrayWeights, LoopLearner, as_list
-from p2pfl.learning.private import Mechanism
-from p2pfl.learning.private_data import revealing_values
+from p2pfl.learning.private.private import Mechanism
+from p2pfl.learning.private.private_data import revealing_values
 from p2pfl.learning.task import is_module
 from p2pfl.loop_start import LoopStart
 from p2pfl.loop_thread import SYNC_TIMEOUT_S, WATCH_S, NodeThread

@@ -26,7 +26,7 @@ from p2pfl.core.wire.introduction import NO_MODEL, VALUES_MAX
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.lan.storage.checkpoint_file import CheckpointFile, newest
-from p2pfl.learning.batches import swarm_seed
+from p2pfl.learning.data.batches import swarm_seed
 from p2pfl.learning.no_data import NoData, opaque_layout
 from p2pfl.node import Node
 from p2pfl.ports import Checkpoint, Learner

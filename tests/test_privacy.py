@@ -16,7 +16,7 @@ from p2pfl.config import PrivacyConfig
 from p2pfl.core.events import Cycle, Evaluated
 from p2pfl.core.privacy.budget import Budget
 from p2pfl.errors import ConfigError
-from p2pfl.learning.private import Mechanism
+from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.task import BUILT_IN, build_learner
 from p2pfl.scenario.load import load
 from p2pfl.scenario.observe import journal_entries

@@ -24,7 +24,7 @@ from p2pfl.core.privacy.budget import Rows
 from p2pfl.core.privacy.privacy import sigma_for
 from p2pfl.errors import LearnerError, WireError
 from p2pfl.lan.storage.budget_file import BudgetFile
-from p2pfl.learning.private import Mechanism, Sum
+from p2pfl.learning.private.private import Mechanism, Sum
 from p2pfl.support.atomic_write import atomic_write
 from p2pfl.support.files import read_bounded
 from p2pfl.tables.schema import Record

@@ -28,7 +28,7 @@ from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.lan.storage.identity import device_path
 from p2pfl.lan.storage.kept_models import KeptModels
 from p2pfl.learning.partition import Shard, parse_partition, parse_shard
-from p2pfl.learning.private import Mechanism
+from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.slow_device import SlowDevice
 from p2pfl.learning.task import Task, build_learner, find_task, with_hyperparameters
 from p2pfl.node import check_config

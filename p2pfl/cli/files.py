@@ -18,7 +18,7 @@ from p2pfl.support.text import printable
 
 if TYPE_CHECKING:
     from p2pfl.lan.storage.checkpoint_file import CheckpointFile
-    from p2pfl.learning.personal import Personal
+    from p2pfl.learning.task.personal import Personal
     from p2pfl.ports import Checkpoint
 
 _LARGE_BYTES = 100_000_000
@@ -45,7 +45,7 @@ def init(path: Path, kind: str, overwrite: bool, as_json: bool, quiet: bool) -> 
     A pytest file is written next to it unless one exists. It trains the task on simulated nodes
     while some of them fail.
     """
-    from p2pfl.learning.template import write_template, write_test
+    from p2pfl.learning.task.template import write_template, write_test
 
     write_template(path, kind, overwrite=overwrite)
     test = write_test(path)
@@ -114,9 +114,9 @@ def export(
 
     def run_task(found: CheckpointFile) -> Checkpoint:
         from p2pfl.build import load_task, task_config
-        from p2pfl.learning.personal import fine_tune
-        from p2pfl.learning.scaling import Scaling
+        from p2pfl.learning.data.scaling import Scaling
         from p2pfl.learning.task import prepare
+        from p2pfl.learning.task.personal import fine_tune
         from p2pfl.tables.spec import FACT
 
         if FACT in found.about:
@@ -133,7 +133,7 @@ def export(
         parts = prepare(loaded, config.swarm, config.threads)
         tuned.append(fine_tune(parts, shard, found.saved, found.about["layout"], steps * mine))
         if pretrained:
-            from p2pfl.learning.pytorch.pretrained import save_pretrained
+            from p2pfl.learning.task.pretrained import save_pretrained
 
             save_pretrained(parts, out)
         if mine:  # the score was of the model before

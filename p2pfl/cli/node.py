@@ -150,7 +150,7 @@ def node(
     """
     with gc_paused():
         from p2pfl.build import prepare
-        from p2pfl.learning.workers import end_workers
+        from p2pfl.learning.data.workers import end_workers
 
     is_task_explicit = options["task"] is not None or any(
         parse_override(one)[0] == "task" for one in settings

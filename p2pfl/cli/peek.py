@@ -15,7 +15,7 @@ from p2pfl.cli.output import echo, progress_note
 from p2pfl.errors import ConfigError, TaskError
 
 if TYPE_CHECKING:
-    from p2pfl.learning.inversion import Reading
+    from p2pfl.learning.private.inversion import Reading
     from p2pfl.scenario.peek import Peek
 
 _ATTACK = "gradient inversion at the first dense layer (Phong et al. 2018; Fowl et al. 2022)"

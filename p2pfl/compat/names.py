@@ -45,13 +45,21 @@ MOVED: Mapping[str, str] = {
     **_moved("node", "node.exchange", "fault_models"),
     **_moved("node", "node.peers", "rpc peering one_way trust incompatible peer_settings"),
     **_moved("node", "node.peers", "shared_status documents"),
+    **_moved("learning", "learning.task", "task_loader factory built_in_tasks loading template"),
+    **_moved("learning", "learning.task", "personal"),
+    **_moved("learning.pytorch", "learning.task", "pretrained"),
+    **_moved("learning", "learning.simulated", "batched poison quadratic threads"),
+    **_moved("learning.pytorch", "learning.simulated", "stack"),
+    **_moved("learning", "learning.private", "private_data generators inversion"),
+    **_moved("learning", "learning.data", "batches scaling workers"),
     "p2pfl.readers.text": "p2pfl.support.decoding",
-    "p2pfl.learning.torch_data": "p2pfl.learning.pytorch.data",
+    "p2pfl.learning.pytorch.data": "p2pfl.learning.data.loader",
+    "p2pfl.learning.torch_data": "p2pfl.learning.data.loader",
     "p2pfl.learning.torch_device": "p2pfl.learning.pytorch.device",
     "p2pfl.learning.torch_loss": "p2pfl.learning.pytorch.loss",
     "p2pfl.learning.torch_optimizer": "p2pfl.learning.pytorch.optimizer",
     "p2pfl.learning.torch_private": "p2pfl.learning.pytorch.private",
-    "p2pfl.learning.torch_stack": "p2pfl.learning.pytorch.stack",
+    "p2pfl.learning.torch_stack": "p2pfl.learning.simulated.stack",
     "p2pfl.learning.torch_weights": "p2pfl.learning.pytorch.weights",
     "p2pfl.scenario.process_config": "p2pfl.scenario.process_engine.config",
     "p2pfl.scenario.stage_processes": "p2pfl.scenario.process_engine.stage",
@@ -62,6 +70,8 @@ NOW_PACKAGES = frozenset(
     [
         "p2pfl.core.links",
         "p2pfl.core.privacy",
+        "p2pfl.learning.private",
+        "p2pfl.learning.data",
     ]
 )
 """Modules that now lie in a package of their own name, which gives their names on request."""

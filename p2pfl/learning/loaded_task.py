@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from p2pfl.core.privacy.budget import Hashes
-from p2pfl.learning.data import Data, Schema
+from p2pfl.learning.data.data import Data, Schema
 from p2pfl.learning.task_type import Task
 from p2pfl.ports import Learner
 

@@ -21,10 +21,10 @@ from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Entry, Layout, Vector, chunks
 from p2pfl.errors import TaskError
-from p2pfl.learning.batches import Batches
-from p2pfl.learning.data import Data, as_arrays
+from p2pfl.learning.data.batches import Batches
+from p2pfl.learning.data.data import Data, as_arrays
 from p2pfl.learning.metrics import Scores
-from p2pfl.learning.private import Mechanism, Sum, clip_factors
+from p2pfl.learning.private.private import Mechanism, Sum, clip_factors
 from p2pfl.learning.validation import Arrays, checked_update, labelled
 from p2pfl.ports import PROGRESS, Evaluation, Learner, State, Update, pack_json, unpack_json
 

@@ -14,8 +14,8 @@ from sklearn.base import is_classifier
 
 from p2pfl.core.parameters import Entry, Layout, Vector, chunks
 from p2pfl.errors import LearnerError, TaskError
-from p2pfl.learning.batches import Batches
-from p2pfl.learning.data import Data, as_arrays
+from p2pfl.learning.data.batches import Batches
+from p2pfl.learning.data.data import Data, as_arrays
 from p2pfl.learning.loaded_task import LoadedTask
 from p2pfl.learning.metrics import Scores
 from p2pfl.learning.numpy_learner import EVALUATION_ROWS, cross_entropy

@@ -10,7 +10,7 @@ from typing import Any
 
 from p2pfl.core.wire.fields import brief_repr
 from p2pfl.errors import TaskError
-from p2pfl.learning.scaling import Scaling
+from p2pfl.learning.data.scaling import Scaling
 from p2pfl.learning.validation import Arrays, Metrics
 from p2pfl.ports import Learner
 

@@ -6,7 +6,8 @@
     trap      claims ever greater ages, so that a peer catches up with trap weights, trains on
               them and sends the result.
 
-Attackers pool what they see, and use nothing but their own messages. `learning/inversion.py` reads.
+Attackers pool what they see, and use nothing but their own messages.
+`learning/private/inversion.py` reads.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from p2pfl.core.parameters import Vector
 from p2pfl.core.update.momentum import QuasiGlobalMomentum
 from p2pfl.core.wire.messages import AGE_MAX, Body, Busy, CatchUp, Exchange, Flow, Packet
 from p2pfl.errors import PeerUnreachable
-from p2pfl.learning.inversion import Reading, Target
+from p2pfl.learning.private.inversion import Reading, Target
 from p2pfl.ports import HandlerResult, Response, Service, Transport
 from p2pfl.sim.host import Host
 from p2pfl.sim.world import World

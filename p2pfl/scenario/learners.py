@@ -25,14 +25,14 @@ from numpy.typing import NDArray
 from p2pfl.core.parameters import Vector
 from p2pfl.core.privacy.budget import Budget
 from p2pfl.errors import TaskError
-from p2pfl.learning import poison
-from p2pfl.learning.batched import TEST_ROWS, BatchedTrainer
-from p2pfl.learning.data import as_arrays, inputs_of, labels
-from p2pfl.learning.inversion import Target
+from p2pfl.learning.data.data import as_arrays, inputs_of, labels
 from p2pfl.learning.no_data import NoData
 from p2pfl.learning.partition import Shard, parse_partition, shards, shifted
-from p2pfl.learning.private import Mechanism
-from p2pfl.learning.quadratic import Quadratic
+from p2pfl.learning.private.inversion import Target
+from p2pfl.learning.private.private import Mechanism
+from p2pfl.learning.simulated import poison
+from p2pfl.learning.simulated.batched import TEST_ROWS, BatchedTrainer
+from p2pfl.learning.simulated.quadratic import Quadratic
 from p2pfl.learning.task import find_task, prepare, with_hyperparameters
 from p2pfl.node.status import format_metrics
 from p2pfl.ports import Checkpoint, Evaluation, Learner

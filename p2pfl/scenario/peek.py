@@ -19,11 +19,11 @@ from numpy.typing import NDArray
 from p2pfl.config import GossipConfig, NodeConfig, PrivacyConfig
 from p2pfl.core.privacy.budget import Budget
 from p2pfl.errors import TaskError
-from p2pfl.learning.data import Data, count, inputs_of, subset
-from p2pfl.learning.inversion import Reading, Target
-from p2pfl.learning.private import Mechanism
+from p2pfl.learning.data.data import Data, count, inputs_of, subset
+from p2pfl.learning.private.inversion import Reading, Target
+from p2pfl.learning.private.private import Mechanism
+from p2pfl.learning.simulated.threads import one_thread
 from p2pfl.learning.task import Task, prepare
-from p2pfl.learning.threads import one_thread
 from p2pfl.ports import Learner
 from p2pfl.scenario.curious import Curious
 from p2pfl.scenario.observe import Recorder

@@ -25,7 +25,7 @@ from p2pfl.core.exchange.mixing import consensus_distance
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.parts import Part
 from p2pfl.core.wire.messages import Flow
-from p2pfl.learning.threads import one_thread
+from p2pfl.learning.simulated.threads import one_thread
 from p2pfl.node import Node
 from p2pfl.scenario.churn import scenario_step_times
 from p2pfl.scenario.learners import Learners

@@ -20,7 +20,7 @@ from p2pfl.analytics.comparison import scores_text
 from p2pfl.config import TableConfig
 from p2pfl.core.parameters import Vector
 from p2pfl.errors import LearnerError
-from p2pfl.learning.private import Mechanism
+from p2pfl.learning.private.private import Mechanism
 from p2pfl.ports import Evaluation, Update
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.table_files import node_tables

@@ -1,7 +1,8 @@
 """The simulator's Byzantine attacks, each with its paper.
 
-An attack forges models, corrupts payloads, trains on poisoned data (`learning/poison.py`), sends
-extra traffic, or delays replies. `byzantine.py` applies it to a node's messages.
+An attack forges models, corrupts payloads, trains on poisoned data
+(`learning/simulated/poison.py`), sends extra traffic, or delays replies. `byzantine.py` applies it
+to a node's messages.
 
 In the formulas, a is the forged model and s is `[adversary] strength`. Where a paper uses the mean
 of honest gradients, these use the mean of honest models, because nodes exchange models.

@@ -15,9 +15,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector, chunks, squared
-from p2pfl.learning.batches import Batches, swarm_seed
+from p2pfl.learning.data.batches import Batches, swarm_seed
 from p2pfl.learning.numpy_learner import Floats, Views
-from p2pfl.learning.private import Mechanism, Sum
+from p2pfl.learning.private.private import Mechanism, Sum
 from p2pfl.learning.validation import checked_update
 from p2pfl.ports import MODEL, Evaluation, Learner, State, Update, pack_json
 from p2pfl.tables import scores

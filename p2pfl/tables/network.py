@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Entry, Layout, Vector, chunks
 from p2pfl.learning.numpy_learner import MLP, Floats, Views, cross_entropy
-from p2pfl.learning.private import Sum, clip_factors
+from p2pfl.learning.private.private import Sum, clip_factors
 from p2pfl.tables.encoding import Encoder, blocks
 from p2pfl.tables.spec import NumberLabel, Spec
 

@@ -12,12 +12,12 @@ from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError, TaskError
 from p2pfl.lan.storage.checkpoint_file import CheckpointFile
 from p2pfl.lan.storage.documents_file import load_documents
-from p2pfl.learning.data import shard_of
-from p2pfl.learning.factory import build_learner
-from p2pfl.learning.loading import read_data
+from p2pfl.learning.data.data import shard_of
+from p2pfl.learning.data.scaling import SCALING, Scaling, columns_of
 from p2pfl.learning.partition import Shard
-from p2pfl.learning.private import Mechanism
-from p2pfl.learning.scaling import SCALING, Scaling, columns_of
+from p2pfl.learning.private.private import Mechanism
+from p2pfl.learning.task.factory import build_learner
+from p2pfl.learning.task.loading import read_data
 from p2pfl.learning.task_type import Task
 from p2pfl.ports import Checkpoint, Learner
 from p2pfl.tables.agreement import Offer

@@ -12,7 +12,7 @@ from threadpoolctl import threadpool_limits
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError
 from p2pfl.lan.storage.checkpoint_file import CheckpointFile
-from p2pfl.learning.private import Mechanism
+from p2pfl.learning.private.private import Mechanism
 from p2pfl.ports import Checkpoint, Learner
 from p2pfl.tables.carry_over import carry_over
 from p2pfl.tables.fitting import fit_spec

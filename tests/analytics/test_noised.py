@@ -6,7 +6,7 @@ import pytest
 from p2pfl.analytics.noised import all_counts, noised_summary
 from p2pfl.config import PrivacyConfig, TableConfig
 from p2pfl.core.privacy.budget import Budget
-from p2pfl.learning.private import Mechanism
+from p2pfl.learning.private.private import Mechanism
 from p2pfl.tables.fitting import fit_spec
 from p2pfl.tables.site import Site
 from tests.tables.made_up import learner, patients, site

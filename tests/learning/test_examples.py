@@ -11,7 +11,7 @@ import pytest
 
 from p2pfl.errors import TaskError
 from p2pfl.learning.task import build_learner, find_task
-from p2pfl.learning.template import TEMPLATES, write_template
+from p2pfl.learning.task.template import TEMPLATES, write_template
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.stage_sim import simulate
 from tests.docs.reading import blocks
@@ -22,7 +22,7 @@ EXAMPLES = ROOT / "examples"
 LEARN = """
 import json, sys
 import numpy as np
-from p2pfl.learning.batched import BatchedTrainer
+from p2pfl.learning.simulated.batched import BatchedTrainer
 from p2pfl.learning.task import build_learner, find_task
 for name in sys.argv[1:]:
     task = find_task(name, allow_code=True)

@@ -10,7 +10,7 @@ from torch import nn
 from p2pfl.core.parameters import read_only
 from p2pfl.errors import LearnerError
 from p2pfl.learning.numpy_learner import MLP
-from p2pfl.learning.quadratic import Quadratic
+from p2pfl.learning.simulated.quadratic import Quadratic
 from p2pfl.learning.task import Task, build_learner
 
 

@@ -12,7 +12,7 @@ from p2pfl.config import PrivacyConfig
 from p2pfl.core.privacy.privacy import sigma_for
 from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.learning.numpy_learner import MLP
-from p2pfl.learning.private import Mechanism
+from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.task import Task, build_learner
 
 MODELS = {"numpy": lambda: MLP(3, 2), "torch": lambda: torch.nn.Linear(3, 2)}

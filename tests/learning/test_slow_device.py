@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from p2pfl.errors import LearnerError
-from p2pfl.learning.quadratic import Quadratic
+from p2pfl.learning.simulated.quadratic import Quadratic
 from p2pfl.learning.slow_device import SlowDevice
 
 START = np.zeros(3, np.float32)

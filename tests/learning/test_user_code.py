@@ -6,7 +6,7 @@ import pytest
 
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.user_code import user_errors
-from tests.learning.test_task import GOOD, built
+from tests.learning.task.test_task import GOOD, built
 
 METRICS = """
 calls = []

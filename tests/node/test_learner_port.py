@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from p2pfl.learning.quadratic import Quadratic
+from p2pfl.learning.simulated.quadratic import Quadratic
 from tests.node.swarm import Swarm, virtual
 
 GOAL = np.ones(3, np.float32)

@@ -10,7 +10,7 @@ import pytest
 
 from p2pfl.errors import ConfigError
 from p2pfl.learning.partition import Shard, parse_partition
-from p2pfl.learning.quadratic import Quadratic
+from p2pfl.learning.simulated.quadratic import Quadratic
 from p2pfl.learning.task import BUILT_IN, build_learner
 from p2pfl.ports import Learner
 from p2pfl.scenario.baseline import TIME_LIMIT_S, train_alone, with_baseline, with_baselines

@@ -18,7 +18,7 @@ import pytest
 from p2pfl.config import NodeConfig
 from p2pfl.core.events import Event, Exchanged, Fault, MemberChanged, Started, Stopped
 from p2pfl.core.wire.messages import Exchange, Packet
-from p2pfl.learning.quadratic import Quadratic
+from p2pfl.learning.simulated.quadratic import Quadratic
 from p2pfl.ports import Learner
 from p2pfl.scenario.load import dump
 from p2pfl.scenario.spec import Scenario

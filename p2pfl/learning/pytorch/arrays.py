@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from p2pfl.core.parameters.sparse import INDICES, SHAPE, VALUES, shape_of
-from p2pfl.learning.pytorch.data import as_tensor
+from p2pfl.learning.data.loader import as_tensor
 from p2pfl.ports import State
 
 _NUMPY_FLOATS = (torch.float16, torch.float32, torch.float64)

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.errors import ConfigError, TaskError
-from p2pfl.learning.pytorch.data import map_tensors, rows_of, targets_of
+from p2pfl.learning.data.loader import map_tensors, rows_of, targets_of
 from p2pfl.learning.user_code import is_out_of_memory
 from p2pfl.learning.validation import IGNORED
 

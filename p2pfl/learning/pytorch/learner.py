@@ -28,13 +28,13 @@ from torch import Tensor, nn
 
 from p2pfl.core.parameters import Vector
 from p2pfl.errors import LearnerError, TaskError
-from p2pfl.learning.batches import Batches
-from p2pfl.learning.data import Data
+from p2pfl.learning.data.batches import Batches
+from p2pfl.learning.data.data import Data
+from p2pfl.learning.data.loader import Loader, rows_of, tensors_of
 from p2pfl.learning.loaded_task import LoadedTask
 from p2pfl.learning.metrics import Scores
-from p2pfl.learning.private import Mechanism
+from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.pytorch.arrays import as_array
-from p2pfl.learning.pytorch.data import Loader, rows_of, tensors_of
 from p2pfl.learning.pytorch.device import Device, seeded
 from p2pfl.learning.pytorch.loss import Forward, check_classes
 from p2pfl.learning.pytorch.moments import Moments, restore_moments

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.errors import TaskError
-from p2pfl.learning.pytorch.data import TARGET_KEYS, targets_of
+from p2pfl.learning.data.loader import TARGET_KEYS, targets_of
 from p2pfl.learning.user_code import user_errors
 from p2pfl.learning.validation import IGNORED, describe
 

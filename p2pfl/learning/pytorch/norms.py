@@ -12,7 +12,7 @@ from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from p2pfl.errors import TaskError
-from p2pfl.learning.pytorch.data import rows_of
+from p2pfl.learning.data.loader import rows_of
 
 STATISTICS = ("running_mean", "running_var")
 _IS_HELD = "_p2pfl_is_held"

@@ -21,8 +21,8 @@ from torch.func import functional_call, grad, vmap
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from p2pfl.errors import TaskError
-from p2pfl.learning.private import Mechanism, Sum, sum_clipped
-from p2pfl.learning.pytorch.data import Loader
+from p2pfl.learning.data.loader import Loader
+from p2pfl.learning.private.private import Mechanism, Sum, sum_clipped
 from p2pfl.learning.pytorch.device import Device, seeded
 from p2pfl.learning.pytorch.loss import Forward
 from p2pfl.learning.task_type import Task

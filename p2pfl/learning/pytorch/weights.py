@@ -24,8 +24,8 @@ from torch.nn.parameter import is_lazy
 from p2pfl.core.parameters import SQRT, Entry, Layout, Vector
 from p2pfl.core.parameters.settings import Settings
 from p2pfl.errors import TaskError
+from p2pfl.learning.data.loader import as_tensor
 from p2pfl.learning.pytorch.arrays import bytes_of, is_dense, to_arrays
-from p2pfl.learning.pytorch.data import as_tensor
 from p2pfl.learning.pytorch.distributed import check_single_process
 from p2pfl.learning.pytorch.frozen import FrozenWatch
 from p2pfl.learning.pytorch.local import LocalTensors

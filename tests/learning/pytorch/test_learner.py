@@ -18,8 +18,8 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from p2pfl.errors import ConfigError, LearnerError, TaskError
 from p2pfl.lan.storage.checkpoint_file import Checkpoints
+from p2pfl.learning.data.loader import Loader
 from p2pfl.learning.partition import Shard, parse_partition
-from p2pfl.learning.pytorch.data import Loader
 from p2pfl.learning.pytorch.device import Device, find_device, seeded
 from p2pfl.learning.pytorch.loss import Forward
 from p2pfl.learning.pytorch.optimizer import Optimizer

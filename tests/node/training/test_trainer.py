@@ -14,7 +14,7 @@ from p2pfl.core.update.sample_weighting import RULES, SHARE_MIN, update_share
 from p2pfl.core.wire import layout_diff
 from p2pfl.core.wire.layout_diff import describe, difference
 from p2pfl.errors import TaskError
-from p2pfl.learning.quadratic import Quadratic
+from p2pfl.learning.simulated.quadratic import Quadratic
 from tests.node.swarm import virtual
 
 

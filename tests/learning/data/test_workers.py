@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
+from p2pfl.learning.data.workers import end_workers
 from p2pfl.learning.task import find_task
-from p2pfl.learning.workers import end_workers
 
 TASK = "def model(): return 'from the task'\ntrain_data = test_data = model\n"
 

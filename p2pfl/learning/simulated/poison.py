@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector
 from p2pfl.errors import TaskError
-from p2pfl.learning.data import as_arrays
+from p2pfl.learning.data.data import as_arrays
 from p2pfl.learning.task import Task, read_data
 from p2pfl.learning.validation import IGNORED, Arrays, labelled
 from p2pfl.ports import Update, Wrapper

@@ -17,7 +17,7 @@ from p2pfl.learning.partition import RULES, Partition, Shard, shards, shifted
 from p2pfl.learning.validation import Arrays, checked_data, describe
 
 if TYPE_CHECKING:
-    from p2pfl.learning.pytorch.data import Loader
+    from p2pfl.learning.data.loader import Loader
 
 Data: TypeAlias = "Arrays | Loader"
 
@@ -98,7 +98,7 @@ def as_data(given: Any, again: Callable[[], Any], schema: Schema, where: str) ->
             f"{where} gives {describe(given)}, expected (x, y) or, for a torch model, a Dataset, "
             "a DataLoader or an iterable of batches"
         )
-    from p2pfl.learning.pytorch.data import Loader
+    from p2pfl.learning.data.loader import Loader
 
     return Loader(given, again, where)
 

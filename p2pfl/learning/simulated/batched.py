@@ -24,11 +24,11 @@ from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Layout, Vector, chunks, read_only
 from p2pfl.errors import LearnerError, TaskError
-from p2pfl.learning.batches import Batches
-from p2pfl.learning.data import Data, count, subset
-from p2pfl.learning.jobs import STACK_MAX, STACK_MIN, Job, step_ranges
+from p2pfl.learning.data.batches import Batches
+from p2pfl.learning.data.data import Data, count, subset
 from p2pfl.learning.numpy_learner import MLP, sgd_steps
-from p2pfl.learning.private import Mechanism
+from p2pfl.learning.private.private import Mechanism
+from p2pfl.learning.simulated.jobs import STACK_MAX, STACK_MIN, Job, step_ranges
 from p2pfl.learning.task import Task, is_module, prepare
 from p2pfl.learning.user_code import user_errors
 from p2pfl.learning.validation import IGNORED, Arrays, checked_update
@@ -244,7 +244,7 @@ class BatchedTrainer:
             return None
         if not is_module(model):
             return NumpyStack(task, model, train, test) if isinstance(model, MLP) else None
-        from p2pfl.learning.pytorch.stack import TorchStack, can_be_stacked
+        from p2pfl.learning.simulated.stack import TorchStack, can_be_stacked
 
         return TorchStack(task, model, train, test, self.size) if can_be_stacked(model) else None
 

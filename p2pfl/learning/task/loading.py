@@ -11,18 +11,10 @@ import numpy as np
 
 from p2pfl.core.privacy.budget import Hashes
 from p2pfl.errors import TaskError
-from p2pfl.learning import private_data
-from p2pfl.learning.data import (
-    Data,
-    Schema,
-    as_data,
-    count,
-    fingerprints,
-    shard_of,
-    subset,
-)
+from p2pfl.learning.data.data import Data, Schema, as_data, count, fingerprints, shard_of, subset
 from p2pfl.learning.partition import Shard
-from p2pfl.learning.private import Mechanism
+from p2pfl.learning.private import private_data
+from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.task_type import Task
 from p2pfl.learning.user_code import user_errors
 from p2pfl.learning.validation import Arrays, checked_data

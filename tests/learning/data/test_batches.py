@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl.learning.batches import Batches, swarm_seed
+from p2pfl.learning.data.batches import Batches, swarm_seed
 
 
 @given(st.integers(1, 60), st.integers(1, 25), st.integers(0, 99))

@@ -6,7 +6,7 @@ import pytest
 from p2pfl.core.parameters import read_only
 from p2pfl.core.update.momentum import QuasiGlobalMomentum
 from p2pfl.errors import TaskError
-from p2pfl.learning.quadratic import Quadratic
+from p2pfl.learning.simulated.quadratic import Quadratic
 from p2pfl.ports import Learner
 
 TARGET = np.arange(5, dtype=np.float32)

@@ -23,8 +23,8 @@ from torch.utils import _pytree as pytree
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from p2pfl.core.parameters import Vector, chunks
-from p2pfl.learning.jobs import STACK_MIN, Job, step_ranges
-from p2pfl.learning.pytorch.data import tensors_of
+from p2pfl.learning.data.loader import tensors_of
+from p2pfl.learning.simulated.jobs import STACK_MIN, Job, step_ranges
 from p2pfl.learning.task_type import Task
 from p2pfl.learning.validation import Arrays
 

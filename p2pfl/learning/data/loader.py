@@ -24,7 +24,7 @@ from torch.utils.data import (
 
 from p2pfl.core.parameters import chunks
 from p2pfl.errors import TaskError
-from p2pfl.learning.batches import Batches
+from p2pfl.learning.data.batches import Batches
 from p2pfl.learning.validation import describe
 
 TARGET_KEYS = ("labels", "label", "targets", "target", "y")

@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.errors import TaskError
-from p2pfl.learning.data import Data, as_arrays
+from p2pfl.learning.data.data import Data, as_arrays
 from p2pfl.learning.validation import Arrays
 
 SCALING = "scaling"

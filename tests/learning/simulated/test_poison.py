@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from p2pfl.errors import TaskError
-from p2pfl.learning import poison
+from p2pfl.learning.simulated import poison
 from p2pfl.learning.task import BUILT_IN, build_learner
 
 DIGITS = BUILT_IN["digits-numpy"]

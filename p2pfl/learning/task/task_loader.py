@@ -18,10 +18,10 @@ from types import ModuleType
 from typing import Any
 
 from p2pfl.errors import CodeError, TaskError
-from p2pfl.learning.built_in_tasks import BUILT_IN
+from p2pfl.learning.data.workers import module_name
+from p2pfl.learning.task.built_in_tasks import BUILT_IN
 from p2pfl.learning.task_type import REQUIRED, Task
 from p2pfl.learning.user_code import user_errors
-from p2pfl.learning.workers import module_name
 
 _NOT_IN_FILES = {
     "scaling_in_use",

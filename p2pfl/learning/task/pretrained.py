@@ -17,7 +17,7 @@ from p2pfl.learning.pytorch.settings import are_placeholders
 from p2pfl.learning.user_code import user_errors
 
 if TYPE_CHECKING:
-    from p2pfl.learning.factory import Prepared
+    from p2pfl.learning.task.factory import Prepared
 
 log = logging.getLogger(__name__)
 

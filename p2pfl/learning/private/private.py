@@ -24,9 +24,9 @@ from p2pfl.core.parameters import Vector, chunks
 from p2pfl.core.privacy.budget import Budget, Hashes, Rows, is_unique
 from p2pfl.core.privacy.privacy import sigma_for
 from p2pfl.errors import TaskError
-from p2pfl.learning.data import Data, count, fingerprints
-from p2pfl.learning.generators import secret_generators
-from p2pfl.learning.private_data import check_id_count
+from p2pfl.learning.data.data import Data, count, fingerprints
+from p2pfl.learning.private.generators import secret_generators
+from p2pfl.learning.private.private_data import check_id_count
 from p2pfl.learning.user_code import is_out_of_memory
 
 log = logging.getLogger(__name__)

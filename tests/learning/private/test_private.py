@@ -16,7 +16,7 @@ from p2pfl.config import PrivacyConfig
 from p2pfl.core.privacy.budget import Budget
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.numpy_learner import MLP
-from p2pfl.learning.private import Mechanism
+from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.task import build_learner
 from tests.learning.pytorch.test_learner import X, Y, backbone, delta, normalised, task
 from tests.learning.test_learner import OPTIMIZERS, perceptron

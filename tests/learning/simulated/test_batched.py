@@ -12,9 +12,9 @@ from torch import nn
 
 from p2pfl.core.parameters import read_only
 from p2pfl.errors import LearnerError, TaskError
-from p2pfl.learning import batched
-from p2pfl.learning.batched import BatchedLearner, BatchedTrainer, default_stack_size
 from p2pfl.learning.numpy_learner import MLP, SoftmaxRegression
+from p2pfl.learning.simulated import batched
+from p2pfl.learning.simulated.batched import BatchedLearner, BatchedTrainer, default_stack_size
 from p2pfl.learning.task import Task, prepare
 
 FEATURES = 9

@@ -10,10 +10,10 @@ torch and data packages are imported only by tasks that use them. A Python file 
 caller allows it, because its path may come from a file that somebody else wrote.
 """
 
-from p2pfl.learning.built_in_tasks import BUILT_IN
-from p2pfl.learning.factory import Prepared, build_learner, is_module, prepare
-from p2pfl.learning.loading import read_data
-from p2pfl.learning.task_loader import check_code, find_task, task_file
+from p2pfl.learning.task.built_in_tasks import BUILT_IN
+from p2pfl.learning.task.factory import Prepared, build_learner, is_module, prepare
+from p2pfl.learning.task.loading import read_data
+from p2pfl.learning.task.task_loader import check_code, find_task, task_file
 from p2pfl.learning.task_type import REQUIRED, Task, with_hyperparameters
 
 __all__ = [

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from p2pfl.core.privacy.budget import Hashes, Rows
 from p2pfl.errors import TaskError
-from p2pfl.learning.data import Data, Schema, count, is_pair, subset
+from p2pfl.learning.data.data import Data, Schema, count, is_pair, subset
 from p2pfl.learning.task_type import Task
 from p2pfl.learning.user_code import user_errors
 from p2pfl.learning.validation import IGNORED, Arrays, describe

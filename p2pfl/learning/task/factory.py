@@ -14,17 +14,15 @@ import numpy as np
 
 from p2pfl.core.parameters import Layout
 from p2pfl.errors import TaskError
-from p2pfl.learning import private_data
-from p2pfl.learning.batches import swarm_seed
-from p2pfl.learning.data import (
-    Data,
-    as_arrays,
-    count,
-    shard_of,
-    subset,
-)
+from p2pfl.learning.data.batches import swarm_seed
+from p2pfl.learning.data.data import Data, as_arrays, count, shard_of, subset
+from p2pfl.learning.data.scaling import Scaling
 from p2pfl.learning.loaded_task import LoadedTask
-from p2pfl.learning.loading import (
+from p2pfl.learning.numpy_learner import NumpyLearner, NumpyModel
+from p2pfl.learning.partition import Shard
+from p2pfl.learning.private import private_data
+from p2pfl.learning.private.private import Mechanism
+from p2pfl.learning.task.loading import (
     PrivateReloading,
     Reloading,
     call_data,
@@ -32,10 +30,6 @@ from p2pfl.learning.loading import (
     read_data,
     setting_value,
 )
-from p2pfl.learning.numpy_learner import NumpyLearner, NumpyModel
-from p2pfl.learning.partition import Shard
-from p2pfl.learning.private import Mechanism
-from p2pfl.learning.scaling import Scaling
 from p2pfl.learning.task_type import Task
 from p2pfl.learning.user_code import UserLearner, user_errors
 from p2pfl.learning.validation import describe

@@ -8,7 +8,7 @@ import numpy as np
 
 from p2pfl.core.parameters import Vector
 from p2pfl.errors import TaskError
-from p2pfl.learning.data import count, shard_of, subset
+from p2pfl.learning.data.data import count, shard_of, subset
 from p2pfl.learning.partition import Shard
 from p2pfl.learning.task import Prepared
 from p2pfl.ports import OPTIMIZER, PROGRESS, Checkpoint, Evaluation

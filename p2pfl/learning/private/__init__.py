@@ -1,0 +1,1 @@
+"""Training with differential privacy, and the attack that it prevents."""
