@@ -19,7 +19,7 @@ from p2pfl.cli import cli
 from p2pfl.errors import CodeError
 from p2pfl.learning.task import build_learner, find_task
 from p2pfl.testing import Swarm
-from tests.test_loop import LOCAL, X, Y, until
+from tests.loop.test_swarm import LOCAL, X, Y, until
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
 

@@ -23,8 +23,8 @@ from p2pfl.scenario.observe import journal_entries
 from p2pfl.scenario.stage_sim import simulate
 from p2pfl.testing import Swarm
 from tests.lan.transport.test_http import come_true
+from tests.loop.test_swarm import X_TEST, Y_TEST, Loop, X, Y, join  # noqa: F401 (a fixture)
 from tests.node.swarm import virtual
-from tests.test_loop import X_TEST, Y_TEST, Loop, X, Y, join  # noqa: F401 (a fixture)
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
 MNIST = """from p2pfl.learning.datasets import mnist5k

@@ -14,12 +14,13 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
+from p2pfl.build.data_report import DataReport
+from p2pfl.build.model_change import convert_checkpoint
 from p2pfl.build.options import state_path
 from p2pfl.build.preparation import Prepared
 from p2pfl.compat.checkpoints import upgrade_checkpoint
 from p2pfl.config import DeviceConfig
 from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
-from p2pfl.dashboard.data import DataReport
 from p2pfl.dashboard.server import DashboardServer
 from p2pfl.dashboard.state import DashboardState
 from p2pfl.errors import NetworkError
@@ -31,7 +32,6 @@ from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.lan.credentials.revocations import EVIDENCE, EvidenceFiles
 from p2pfl.lan.discovery import advertising
 from p2pfl.lan.discovery.mdns import Mdns
-from p2pfl.lan.model_change import convert_checkpoint
 from p2pfl.lan.storage import state_files, tensorboard
 from p2pfl.lan.storage.checkpoint_file import Checkpoints
 from p2pfl.lan.storage.documents_file import keep_documents, load_documents

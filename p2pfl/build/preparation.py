@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias, cast
 
+from p2pfl.build.model_change import Follower
 from p2pfl.build.options import TASK_OPTIONS, state_path
 from p2pfl.config import DeviceConfig, TableConfig
 from p2pfl.core.wire import wire
@@ -22,7 +23,6 @@ from p2pfl.lan.credentials.invitation import Access, Invitation
 from p2pfl.lan.credentials.keys import parse_node
 from p2pfl.lan.discovery import advertising
 from p2pfl.lan.discovery.mdns import Announcement, keyed_name
-from p2pfl.lan.model_change import Follower
 from p2pfl.lan.storage import tensorboard
 from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.lan.storage.identity import device_path
@@ -216,7 +216,7 @@ def _source(
 
 
 def _without_data(config: DeviceConfig, invitation: Invitation | None) -> _Source:
-    from p2pfl import without_data
+    from p2pfl.build import without_data
 
     config = without_data.without_training(config)
     follower = without_data.ModelFollower(config, _likely_state_path(config), invitation)

@@ -12,10 +12,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.build.assembly import Assembled, TransportWrapper, assemble
+from p2pfl.build.model_change import run_until_change
 from p2pfl.build.options import config_from_options
 from p2pfl.build.preparation import Prepared, prepare
 from p2pfl.errors import ConfigError
-from p2pfl.lan.model_change import run_until_change
 from p2pfl.lan.worker import background
 from p2pfl.node import Node
 from p2pfl.node.status import describe

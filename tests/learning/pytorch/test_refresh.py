@@ -5,8 +5,8 @@ import pytest
 import torch
 from torch import nn
 
-from p2pfl.learning.loop_learner import LoopLearner
 from p2pfl.learning.pytorch.weights import ModuleWeights
+from p2pfl.loop.learner import LoopLearner
 from tests.core.world import gossip_state
 
 

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.optim import lr_scheduler
 
-from p2pfl.learning.pytorch.loop_optimizers import peak_learning_rate
+from p2pfl.loop.optimizers import peak_learning_rate
 
 SCHEDULERS = {
     "none": lambda optimizer: None,

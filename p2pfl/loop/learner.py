@@ -31,13 +31,13 @@ from p2pfl.core.parameters import LARGE_VALUES, Entry, Layout, Vector, chunks, i
 from p2pfl.core.parameters.settings import Settings
 from p2pfl.core.update.schedule import SharedSchedule
 from p2pfl.errors import LearnerError, TaskError
-from p2pfl.learning.hand_over_pace import HandOverPace
 from p2pfl.learning.user_code import user_errors
+from p2pfl.loop.hand_over_pace import HandOverPace
 from p2pfl.ports import MODEL, Clock, Evaluation, Learner, State, Update, with_prefix
 
 if TYPE_CHECKING:
-    from p2pfl.learning.pytorch.loop_optimizers import LoopOptimizers
     from p2pfl.learning.pytorch.weights import ModuleWeights
+    from p2pfl.loop.optimizers import LoopOptimizers
 
 Weights: TypeAlias = "ModuleWeights | ArrayWeights"
 
@@ -83,8 +83,8 @@ class LoopLearner(Learner):
         self._captured: State = {}
         self._optimizers: LoopOptimizers | None = None
         if optimizers := as_list(optimizer):
-            from p2pfl.learning.pytorch.loop_optimizers import LoopOptimizers, peak_learning_rate
             from p2pfl.learning.pytorch.second_moments import shared_moments
+            from p2pfl.loop.optimizers import LoopOptimizers, peak_learning_rate
 
             self._optimizers = LoopOptimizers(optimizers)
             self._rate = self._optimizers.learning_rate

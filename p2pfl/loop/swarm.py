@@ -1,6 +1,6 @@
 """`p2pfl.join`: a node in a background thread, for a training loop that exists already.
 
-The node is the same as that of `p2pfl node`; `learning/loop_learner.py` connects the loop to it.
+The node is the same as that of `p2pfl node`; `loop/learner.py` connects the loop to it.
 Once `join` has returned, only the loop's own thread touches the model.
 """
 
@@ -29,17 +29,17 @@ from p2pfl.core.results.provenance import BEST, LATEST, SHARED, Provenance, cont
 from p2pfl.core.wire.messages import AGE_MAX
 from p2pfl.errors import ConfigError
 from p2pfl.learning.data.data import Schema, as_data
-from p2pfl.learning.loop_learner import ArrayWeights, LoopLearner, as_list
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.private.private_data import revealing_values
 from p2pfl.learning.task import is_module
-from p2pfl.loop_start import LoopStart
-from p2pfl.loop_thread import SYNC_TIMEOUT_S, WATCH_S, NodeThread
+from p2pfl.loop.learner import ArrayWeights, LoopLearner, as_list
+from p2pfl.loop.start import LoopStart
+from p2pfl.loop.thread import SYNC_TIMEOUT_S, WATCH_S, NodeThread
 from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.support.text import one_line
 
 if TYPE_CHECKING:
-    from p2pfl.learning.private_loop import PrivateLoop
+    from p2pfl.loop.private import PrivateLoop
     from p2pfl.node.training.keeper import Keeper
 
 log = logging.getLogger(__name__)
@@ -151,8 +151,8 @@ def join(
     def make_learner(given: Any, mechanism: Mechanism | None) -> LoopLearner:
         if not is_module(given):
             return LoopLearner(ArrayWeights(given, shared, facts), optimizer, samples)
-        from p2pfl.learning.private_loop import PrivateLoop
         from p2pfl.learning.pytorch.weights import ModuleWeights
+        from p2pfl.loop.private import PrivateLoop
 
         weights = ModuleWeights(given, shared, facts, keeps_modes=mechanism is not None)
         if mechanism is None:

@@ -20,7 +20,7 @@ from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage.checkpoint_file import newest
 from p2pfl.lan.storage.identity import LOCK
 from p2pfl.learning.datasets import digits
-from p2pfl.learning.loop_learner import ArrayWeights, LoopLearner
+from p2pfl.loop.learner import ArrayWeights, LoopLearner
 
 LOCAL = {"bind": "127.0.0.1", "mdns": False, "quiet": True}
 X, Y, X_TEST, Y_TEST = map(torch.tensor, (*digits().train, *digits().test))
@@ -74,7 +74,7 @@ def test_two_loops_with_five_digits_each_learn_all_ten(join):
 
 
 def test_loops_learn_how_far_each_others_schedulers_have_decayed(join, monkeypatch):
-    monkeypatch.setattr("p2pfl.learning.loop_learner.LARGE_VALUES", 1000)
+    monkeypatch.setattr("p2pfl.loop.learner.LARGE_VALUES", 1000)
     early, late = Loop(0), Loop(1)
     torch.optim.lr_scheduler.ConstantLR(early.optimizer, 0.2)
     one = join("a", early.model, early.optimizer)

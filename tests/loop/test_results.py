@@ -11,8 +11,8 @@ from torch import nn
 import p2pfl
 from p2pfl.build import config_from_options
 from p2pfl.lan.storage.kept_models import choose_model, list_models
-from tests.test_loop import LOCAL, Loop, until
-from tests.test_loop import join as join
+from tests.loop.test_swarm import LOCAL, Loop, until
+from tests.loop.test_swarm import join as join
 
 
 def same(model, other):

@@ -10,11 +10,11 @@ from p2pfl.core.exchange import GossipState
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.data import Data
 from p2pfl.learning.data.loader import Loader
-from p2pfl.learning.loop_learner import LoopLearner, Weights
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.pytorch.device import Device
 from p2pfl.learning.pytorch.private import PrivateBackward
 from p2pfl.learning.task_type import Task
+from p2pfl.loop.learner import LoopLearner, Weights
 
 
 class PrivateLoop(LoopLearner):

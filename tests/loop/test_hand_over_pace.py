@@ -3,7 +3,7 @@
 import pytest
 
 from p2pfl.core.parameters import LARGE_VALUES
-from p2pfl.learning.hand_over_pace import HandOverPace
+from p2pfl.loop.hand_over_pace import HandOverPace
 
 STEP_S = 0.25
 LARGE = LARGE_VALUES + 1

@@ -18,7 +18,7 @@ from p2pfl.build import Prepared, RunningNode, banner, run_node
 from p2pfl.config import StopConfig
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.parameters import LARGE_VALUES, Vector
-from p2pfl.learning.loop_learner import LoopLearner
+from p2pfl.loop.learner import LoopLearner
 from p2pfl.node import Node
 from p2pfl.node.training.keeper import Keeper
 from p2pfl.node.training.privacy import Spending

@@ -8,8 +8,8 @@ import torch
 from torch import nn
 
 import p2pfl
-from p2pfl.loop_thread import NodeThread
-from tests.test_loop import LOCAL, until
+from p2pfl.loop.thread import NodeThread
+from tests.loop.test_swarm import LOCAL, until
 
 
 @pytest.fixture

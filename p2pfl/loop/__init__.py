@@ -1,0 +1,5 @@
+"""`p2pfl.join`: a node in a background thread, for a training loop that exists already."""
+
+from p2pfl.loop.swarm import Swarm, join
+
+__all__ = ["Swarm", "join"]
