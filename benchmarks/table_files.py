@@ -39,7 +39,7 @@ cpu_s = time.process_time() - began
 peak_kb = int(open("/proc/self/status").read().split("VmHWM:")[1].split()[0])
 print(json.dumps([cpu_s, peak_kb / 1000, refusal]))
 """
-OURS = "from p2pfl.tables.reading import ReadOptions, read_table"
+OURS = "from p2pfl.tables.reading.reading import ReadOptions, read_table"
 READ = "read_table(path, ReadOptions(label='label'))"
 
 Cells = Callable[[np.random.Generator, int], list[str]]

@@ -42,10 +42,10 @@ from p2pfl.errors import ConfigError
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.simulated.threads import one_thread
 from p2pfl.sim.world import World
-from p2pfl.tables.fitting import fit_spec
-from p2pfl.tables.learner import TableLearner
-from p2pfl.tables.predictor import Predictor
-from p2pfl.tables.site import Site
+from p2pfl.tables.model.learner import TableLearner
+from p2pfl.tables.model.predictor import Predictor
+from p2pfl.tables.model.site import Site
+from p2pfl.tables.spec.fitting import fit_spec
 
 Rows = list[dict[str, Any]]
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from p2pfl.errors import P2pflError
     from p2pfl.loop import Swarm, join
     from p2pfl.node import Node
-    from p2pfl.tables.predictor import load
+    from p2pfl.tables.model.predictor import load
 
 __version__ = "0.3.0"
 __all__ = [
@@ -44,7 +44,7 @@ _HOMES = {
     "RunningNode": "p2pfl.build",
     "Swarm": "p2pfl.loop",
     "join": "p2pfl.loop",
-    "load": "p2pfl.tables.predictor",
+    "load": "p2pfl.tables.model.predictor",
     "start_node": "p2pfl.build",
 }
 

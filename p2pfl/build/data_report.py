@@ -10,8 +10,8 @@ from p2pfl.core.replication.documents import Document
 from p2pfl.lan.transport.cache import TTL_FACTOR
 
 if TYPE_CHECKING:
-    from p2pfl.analytics.sites import SiteReader
     from p2pfl.node import Node
+    from p2pfl.tables.analytics.sites import SiteReader
 
 
 class DataReport:
@@ -45,8 +45,8 @@ class DataReport:
 
     def _make(self, documents: Collection[Document], live: Collection[str]) -> bytes:
         # imported at the first request, because most swarms have no tables
-        from p2pfl.analytics.report import make_report
-        from p2pfl.analytics.sites import SiteReader
+        from p2pfl.tables.analytics.report import make_report
+        from p2pfl.tables.analytics.sites import SiteReader
 
         self._reader = self._reader or SiteReader()
         report = make_report(self._node.config.swarm, self._reader.read(documents), live)

@@ -33,12 +33,12 @@ from p2pfl.learning.slow_device import SlowDevice
 from p2pfl.learning.task import Task, build_learner, find_task, with_hyperparameters
 from p2pfl.node import check_config
 from p2pfl.ports import Checkpoint, Learner
-from p2pfl.tables.reading import is_table
+from p2pfl.tables.reading.reading import is_table
 
 if TYPE_CHECKING:
-    from p2pfl.analytics.analyst import Analyst
-    from p2pfl.tables.scaled_task import ScaledTask
-    from p2pfl.tables.task import TableTask
+    from p2pfl.tables.analytics.analyst import Analyst
+    from p2pfl.tables.task.scaled_task import ScaledTask
+    from p2pfl.tables.task.task import TableTask
 
 
 log = logging.getLogger(__name__)
@@ -224,9 +224,9 @@ def _without_data(config: DeviceConfig, invitation: Invitation | None) -> _Sourc
 
 
 def _from_table(config: DeviceConfig, seed: int) -> _Source:
-    from p2pfl.analytics.analyst import Analyst
-    from p2pfl.tables import resuming
-    from p2pfl.tables.task import TableTask
+    from p2pfl.tables.analytics.analyst import Analyst
+    from p2pfl.tables.task import resuming
+    from p2pfl.tables.task.task import TableTask
 
     table = TableTask(config, seed, _likely_state_path(config))
     return _Source(
@@ -246,7 +246,7 @@ def _from_task(config: DeviceConfig, seed: int, *, allow_code: bool) -> _Source:
     recipe = located.model_dump_json(include={"swarm", "privacy", *TASK_OPTIONS})
     label = task.name + (f"-{shard.index + 1}-of-{shard.count}" if shard else "")
     if task.swarm_scaling:
-        from p2pfl.tables.scaled_task import ScaledTask
+        from p2pfl.tables.task.scaled_task import ScaledTask
 
         table = ScaledTask(task, shard, config, seed, _likely_state_path(config))
         return _Source(config, table.first_learner, recipe, label, table.follower, table)

@@ -30,13 +30,13 @@ from p2pfl.learning.data.batches import swarm_seed
 from p2pfl.learning.no_data import NoData, opaque_layout
 from p2pfl.node import Node
 from p2pfl.ports import Checkpoint, Learner
-from p2pfl.tables.agreement import Offer, best_offer
-from p2pfl.tables.carry_over import carry_over
-from p2pfl.tables.network import Network
-from p2pfl.tables.published import OFFER, TASK_LABEL, Published
-from p2pfl.tables.spec import Spec
-from p2pfl.tables.spec_file import spec_of_model
-from p2pfl.tables.table import name_key
+from p2pfl.tables.columns.table import name_key
+from p2pfl.tables.model.carry_over import carry_over
+from p2pfl.tables.model.network import Network
+from p2pfl.tables.spec.agreement import Offer, best_offer
+from p2pfl.tables.spec.published import OFFER, TASK_LABEL, Published
+from p2pfl.tables.spec.spec import Spec
+from p2pfl.tables.spec.spec_file import spec_of_model
 
 log = logging.getLogger(__name__)
 

@@ -117,7 +117,7 @@ def export(
         from p2pfl.learning.data.scaling import Scaling
         from p2pfl.learning.task import prepare
         from p2pfl.learning.task.personal import fine_tune
-        from p2pfl.tables.spec import FACT
+        from p2pfl.tables.spec.spec import FACT
 
         if FACT in found.about:
             raise ConfigError(

@@ -127,7 +127,7 @@ def read_config(path: str | Path | None) -> dict[str, Any]:
 def layout_of(task: str, swarm: str | None) -> str:
     """The digest of a task's model in a swarm; a task file is executed."""
     from p2pfl.learning.task import build_learner, find_task
-    from p2pfl.tables.reading import is_table
+    from p2pfl.tables.reading.reading import is_table
 
     if is_table(task):
         raise ConfigError(f"the model of {task} depends on all sites' tables; leave --task out")

@@ -19,8 +19,8 @@ from p2pfl.errors import ConfigError, NetworkError, StateError
 from p2pfl.support import system
 
 if TYPE_CHECKING:
-    from p2pfl.analytics.report import Report
     from p2pfl.lan.credentials.certificates import Credentials
+    from p2pfl.tables.analytics.report import Report
 
 _TIMEOUT_S = 20.0
 _ASKED_MAX = 8
@@ -83,11 +83,11 @@ def _saved_report(folder: Path) -> Report:
     Raises:
         StateError: it has none.
     """
-    from p2pfl.analytics.own_findings import load_own, with_own
-    from p2pfl.analytics.report import make_report
-    from p2pfl.analytics.sites import SiteReader
     from p2pfl.lan.storage.documents_file import load_documents
     from p2pfl.lan.storage.identity import is_in_use, swarm_of
+    from p2pfl.tables.analytics.own_findings import load_own, with_own
+    from p2pfl.tables.analytics.report import make_report
+    from p2pfl.tables.analytics.sites import SiteReader
 
     swarm = swarm_of(folder)
     published = SiteReader().read(load_documents(folder))
@@ -148,8 +148,8 @@ async def _request(address: str, credentials: Credentials | None) -> Report:
     """
     import aiohttp
 
-    from p2pfl.analytics.report import Report
     from p2pfl.lan.transport.status_request import read_body, request_statuses, session
+    from p2pfl.tables.analytics.report import Report
 
     (reply,) = await request_statuses([address], credentials, _TIMEOUT_S / 4)
     if reply.outcome == "keyed":
@@ -184,7 +184,7 @@ def _only(report: Report, names: Sequence[str]) -> Report:
     Raises:
         ConfigError: it has no such column.
     """
-    from p2pfl.tables.table import name_key
+    from p2pfl.tables.columns.table import name_key
 
     known = [name_key(column.name) for column in (report.label, *report.columns) if column]
     keys = [*map(name_key, names)]

@@ -8,13 +8,13 @@ import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import date, timedelta
 
-from p2pfl.analytics.columns import PERCENTILES, ColumnReport, Figures
-from p2pfl.analytics.figures import figure
-from p2pfl.analytics.findings import Metrics
-from p2pfl.analytics.report import Report, ScoreReport, SiteReport
 from p2pfl.cli.output import table_lines
 from p2pfl.support.text import one_line
-from p2pfl.tables.summary import CELL_ROWS
+from p2pfl.tables.analytics.columns import PERCENTILES, ColumnReport, Figures
+from p2pfl.tables.analytics.figures import figure
+from p2pfl.tables.analytics.findings import Metrics
+from p2pfl.tables.analytics.report import Report, ScoreReport, SiteReport
+from p2pfl.tables.spec.summary import CELL_ROWS
 
 _ALL = "(all)"
 _NONE = "-"

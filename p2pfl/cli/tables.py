@@ -22,7 +22,7 @@ from p2pfl.config.configuring import from_mapping
 from p2pfl.errors import ConfigError
 
 if TYPE_CHECKING:
-    from p2pfl.tables.spec import Spec
+    from p2pfl.tables.spec.spec import Spec
 
 _overwrite_option = click.option("--overwrite", is_flag=True, help="Replace files that exist.")
 _SHOWN_CLASSES = 6
@@ -63,9 +63,9 @@ def predict(
     TABLE has the columns that it was trained on, in any order; it needs no label.
     """
     from p2pfl.lan.storage.model_file import read_model
-    from p2pfl.tables.predictions_file import predictions_csv
-    from p2pfl.tables.predictor import predictor_of
-    from p2pfl.tables.site import read_options
+    from p2pfl.tables.model.predictions_file import predictions_csv
+    from p2pfl.tables.model.predictor import predictor_of
+    from p2pfl.tables.model.site import read_options
 
     if out is None and as_json:
         raise ConfigError("--json describes a written file; add --out FILE")
@@ -144,7 +144,7 @@ def spec(
     Sites that are given it with --spec use it as it is; --epsilon and the byzantine fault model
     need one. It holds means, quantiles and levels of the tables: read it before you pass it on.
     """
-    from p2pfl.tables.spec_file import spec_text
+    from p2pfl.tables.spec.spec_file import spec_text
 
     _check_new(out, overwrite=overwrite, inputs=tuple(map(Path, sources)))
     found = _spec_of(sources, _table_config(options), quiet=quiet or as_json)
@@ -165,7 +165,7 @@ def samples(folder: Path, overwrite: bool, as_json: bool, quiet: bool) -> None:
 
     They are the Breast Cancer Wisconsin data (Wolberg, Mangasarian, Street and Street; CC BY 4.0).
     """
-    from p2pfl.tables.samples import CLINICS, LABEL, NEW_PATIENTS, sample_files
+    from p2pfl.tables.task.samples import CLINICS, LABEL, NEW_PATIENTS, sample_files
 
     files = {folder / name: text for name, text in sample_files().items()}
     try:
@@ -197,11 +197,11 @@ def _table_config(options: dict[str, Any]) -> TableConfig:
 
 def _spec_of(sources: tuple[str, ...], config: TableConfig, *, quiet: bool) -> Spec:
     """Fit a spec to tables, or take that of a model."""
-    from p2pfl.tables.agreement import conflict
-    from p2pfl.tables.fitting import fit_spec
-    from p2pfl.tables.predictor import load
-    from p2pfl.tables.reading import describe, is_table
-    from p2pfl.tables.site import Site
+    from p2pfl.tables.model.predictor import load
+    from p2pfl.tables.model.site import Site
+    from p2pfl.tables.reading.reading import describe, is_table
+    from p2pfl.tables.spec.agreement import conflict
+    from p2pfl.tables.spec.fitting import fit_spec
 
     if len(sources) == 1 and not is_table(sources[0]):
         if config != TableConfig():

@@ -25,7 +25,7 @@ from p2pfl.learning.user_code import user_errors
 from p2pfl.scenario.spec import Scenario
 from p2pfl.support.files import read_bounded
 from p2pfl.support.toml import files_by_name, parse_toml
-from p2pfl.tables.reading import is_table
+from p2pfl.tables.reading.reading import is_table
 
 log = logging.getLogger(__name__)
 

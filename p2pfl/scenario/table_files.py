@@ -18,14 +18,14 @@ from p2pfl.config import TableConfig
 from p2pfl.errors import ConfigError
 from p2pfl.learning.partition import parse_partition, shards
 from p2pfl.scenario.spec import CLINICS, Scenario
-from p2pfl.tables import samples
-from p2pfl.tables.agreement import conflict
-from p2pfl.tables.fitting import fit_spec
-from p2pfl.tables.reading import read_for_prediction
-from p2pfl.tables.site import Site, read_options
-from p2pfl.tables.spec import Spec
-from p2pfl.tables.spec_file import read_spec, spec_text
-from p2pfl.tables.table import Categories, Cells, Column, name_key
+from p2pfl.tables.columns.table import Categories, Cells, Column, name_key
+from p2pfl.tables.model.site import Site, read_options
+from p2pfl.tables.reading.reading import read_for_prediction
+from p2pfl.tables.spec.agreement import conflict
+from p2pfl.tables.spec.fitting import fit_spec
+from p2pfl.tables.spec.spec import Spec
+from p2pfl.tables.spec.spec_file import read_spec, spec_text
+from p2pfl.tables.task import samples
 
 log = logging.getLogger(__name__)
 

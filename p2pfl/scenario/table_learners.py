@@ -15,8 +15,6 @@ from typing import Any
 
 import numpy as np
 
-from p2pfl.analytics.alone import STEPS_MIN, Alone
-from p2pfl.analytics.comparison import scores_text
 from p2pfl.config import TableConfig
 from p2pfl.core.parameters import Vector
 from p2pfl.errors import LearnerError
@@ -24,12 +22,14 @@ from p2pfl.learning.private.private import Mechanism
 from p2pfl.ports import Evaluation, Update
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.table_files import node_tables
-from p2pfl.tables import scores
-from p2pfl.tables.learner import TableLearner
-from p2pfl.tables.network import Network
-from p2pfl.tables.site import Site
-from p2pfl.tables.spec import ClassLabel, Spec
-from p2pfl.tables.table import Categories, Column
+from p2pfl.tables.analytics.alone import STEPS_MIN, Alone
+from p2pfl.tables.analytics.comparison import scores_text
+from p2pfl.tables.columns.table import Categories, Column
+from p2pfl.tables.model import scores
+from p2pfl.tables.model.learner import TableLearner
+from p2pfl.tables.model.network import Network
+from p2pfl.tables.model.site import Site
+from p2pfl.tables.spec.spec import ClassLabel, Spec
 
 _TEST_ROWS = 4000
 _ALONE_STEPS_MAX = 10_000

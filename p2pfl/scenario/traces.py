@@ -19,12 +19,12 @@ from pydantic import ConfigDict
 from p2pfl.config import NonNegative, Positive
 from p2pfl.config.configuring import from_mapping
 from p2pfl.errors import ConfigError
-from p2pfl.readers.columns import RawColumn
-from p2pfl.readers.delimited import read_csv
-from p2pfl.readers.grid import Expected, Grid, name_key, quoted
-from p2pfl.readers.numbers import decide_mark, parse_number, parse_numbers, proven_marks
 from p2pfl.scenario.spec import Table
 from p2pfl.support.files import FILE_BYTES, open_bounded
+from p2pfl.tables.readers.columns import RawColumn
+from p2pfl.tables.readers.delimited import read_csv
+from p2pfl.tables.readers.grid import Expected, Grid, name_key, quoted
+from p2pfl.tables.readers.numbers import decide_mark, parse_number, parse_numbers, proven_marks
 
 log = logging.getLogger(__name__)
 

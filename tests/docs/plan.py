@@ -19,7 +19,7 @@ ELSEWHERE: Mapping[str, str] = {
 PARSED: Mapping[str, str] = {
     r"p2pfl (node .*(--no-data|invitation\.txt)|doctor --join|invite --swarm clinics)": "needs a "
     "public host; tests/integration/test_sites.py",
-    r"p2pfl stats --swarm heart": "needs four hospitals; tests/analytics/test_nodes.py",
+    r"p2pfl stats --swarm heart": "needs four hospitals; tests/tables/analytics/test_nodes.py",
     r"p2pfl run churn-30": "tests/scenario/test_shipped.py runs it",
     r".* --engine processes": "takes a minute; tests/integration/test_processes.py",
     r"p2pfl record real": "of such a run; tests/integration/test_record.py",

@@ -4,10 +4,10 @@ import re
 
 import pytest
 
-from p2pfl.analytics.findings import Metrics, Scores
 from p2pfl.dashboard.server import DATA_VIEW, HEADERS, assets
-from tests.analytics.published import changed, documents, report_on
+from p2pfl.tables.analytics.findings import Metrics, Scores
 from tests.page.visit import CONTRASTS, texts, visit
+from tests.tables.analytics.published import changed, documents, report_on
 from tests.tables.made_up import patients
 
 URL = "http://127.0.0.1/"

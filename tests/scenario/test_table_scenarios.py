@@ -7,7 +7,7 @@ from p2pfl.scenario.baseline import with_baselines
 from p2pfl.scenario.load import load
 from p2pfl.scenario.stage_sim import simulate
 from p2pfl.scenario.table_files import node_tables
-from p2pfl.tables.site import Site
+from p2pfl.tables.model.site import Site
 from tests.tables.made_up import patients, write
 
 READING = 'table = {label = "state", ignore = ["cost"]}'

@@ -5,9 +5,9 @@ import csv
 import numpy as np
 
 from p2pfl.config import TableConfig
-from p2pfl.tables.fitting import fit_spec
-from p2pfl.tables.learner import TableLearner
-from p2pfl.tables.site import Site
+from p2pfl.tables.model.learner import TableLearner
+from p2pfl.tables.model.site import Site
+from p2pfl.tables.spec.fitting import fit_spec
 
 
 def patients(count, seed=0, wards=("east", "west"), ages=(20, 80), severe=False):

@@ -11,9 +11,9 @@ import pytest
 import p2pfl
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage.kept_models import list_models
-from p2pfl.tables import follower
-from p2pfl.tables.spec_file import read_spec
-from p2pfl.tables.summary import Summary
+from p2pfl.tables.spec.spec_file import read_spec
+from p2pfl.tables.spec.summary import Summary
+from p2pfl.tables.task import follower
 from tests.cli.commands import json_output, output, refusal
 from tests.tables.made_up import patients, write
 

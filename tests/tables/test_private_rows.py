@@ -7,8 +7,8 @@ import pytest
 
 from p2pfl.config import TableConfig
 from p2pfl.errors import TaskError
-from p2pfl.tables.site import Site
-from p2pfl.tables.spec import Spec
+from p2pfl.tables.model.site import Site
+from p2pfl.tables.spec.spec import Spec
 
 NUMBER = {"kind": "number", "range": [0, 2000]}
 DATE = {"kind": "date", "range": [19000, 21000]}

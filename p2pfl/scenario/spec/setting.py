@@ -15,7 +15,7 @@ from p2pfl.scenario.spec.selectors import (
     Names,
     Who,
 )
-from p2pfl.tables.reading import is_table
+from p2pfl.tables.reading.reading import is_table
 
 MODELLED = ("averaging", "quadratic")
 """Synthetic tasks without data, available only in the simulator."""

@@ -1,0 +1,78 @@
+"""The model that a site would have without the swarm; it never leaves the process.
+
+It has the site's own preprocessing and weight decay, no noise, and the same held-out rows.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from p2pfl.core.parameters import Vector
+from p2pfl.tables.analytics.comparison import compare
+from p2pfl.tables.analytics.findings import Scores
+from p2pfl.tables.model.carry_over import carry_over
+from p2pfl.tables.model.learner import TableLearner
+from p2pfl.tables.spec.fitting import fit_spec
+from p2pfl.tables.spec.spec import Spec
+
+STEPS_MIN = 3000
+"""Before it is compared with the swarm."""
+
+
+class Alone:
+    """A site's own model, for the rows and the label that a learner of the swarm has now.
+
+    Args:
+        shared: the site's learner in the swarm.
+        before: is continued, if it has the same classes.
+
+    Attributes:
+        examples: of `shared`, as they were then.
+        steps: taken so far.
+
+    Raises:
+        TaskError: the table cannot be used by itself.
+    """
+
+    def __init__(self, shared: TableLearner, before: Alone | None = None) -> None:
+        self.examples = shared.examples
+        self._shared = shared
+        self._learner = TableLearner(shared.site, _own_spec(shared), swarm="alone", seed=0)
+        self._weights: Vector = self._learner.initial()
+        self.steps: int = 0
+        if before is not None:
+            network = self._learner.network
+            kept = carry_over(before._learner.network, before._weights, network, self._weights)
+            if kept is not None:
+                self._weights = kept
+                self.steps = before.steps // 2  # it has yet to learn the new rows
+
+    def train(self, steps: int) -> None:
+        """Take local steps; blocks.
+
+        Raises:
+            LearnerError: the loss became non-finite.
+        """
+        self._weights = self._weights + self._learner.step(self._weights, steps, None).delta
+        self.steps += steps
+
+    def score(self, swarm: Vector) -> Scores | None:
+        """Compare with the swarm's weights; None if the file changed meanwhile, or one diverged."""
+        examples = self.examples
+        own = self._learner.examples
+        if not np.array_equal(examples.hashes[examples.held_out], own.hashes[own.held_out]):
+            return None
+        with np.errstate(all="ignore"):
+            together = self._shared.network.predict(swarm, examples.encoder, examples.held_out)
+            alone = self._learner.predict_held_out(self._weights)
+            if not (np.isfinite(together).all() and np.isfinite(alone).all()):
+                return None
+            return compare(examples.truth, together, alone, self._shared.spec.classes)
+
+
+def _own_spec(shared: TableLearner) -> Spec:
+    """The spec of the site's summary, with the swarm's classes so that predictions compare."""
+    own = fit_spec([shared.site.summary])
+    if own.label.kind == shared.spec.label.kind == "number":
+        return own
+    return own.model_copy(update={"label": shared.spec.label})

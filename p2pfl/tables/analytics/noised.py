@@ -1,0 +1,194 @@
+"""The statistics of a private site: one histogram per column, with Gaussian noise, released once.
+
+The bins come from the pinned spec, so they say nothing about the rows. A row counts once in each
+column, which bounds its effect on all counts by the root of the number of columns. Rows, means and
+quantiles are computed from the noised counts, which costs nothing more.
+
+The release is stored beside the budget's ledger. Every later start, in any swarm or state
+directory, publishes the same figures.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Literal
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.core.privacy.budget import Rows
+from p2pfl.core.privacy.privacy import sigma_for
+from p2pfl.errors import LearnerError, WireError
+from p2pfl.lan.storage.budget_file import BudgetFile
+from p2pfl.learning.private.private import Mechanism, Sum
+from p2pfl.support.atomic_write import atomic_write
+from p2pfl.support.files import read_bounded
+from p2pfl.tables.analytics.findings import Noised
+from p2pfl.tables.columns.schema import Record
+from p2pfl.tables.columns.table import Categories, Column, level_key
+from p2pfl.tables.model.site import Examples
+from p2pfl.tables.spec.spec import (
+    PRIVATE_KNOTS,
+    CategorySpec,
+    ClassLabel,
+    ColumnSpec,
+    LabelSpec,
+    NumberSpec,
+    Spec,
+)
+from p2pfl.tables.spec.summary import CategorySummary, ColumnSummary, Group, NumberSummary, Summary
+
+log = logging.getLogger(__name__)
+
+EPSILON_SHARE = 1 / 3
+"""Of the node's epsilon. Gaussian releases add up in squares, so that costs about 1 step in 7."""
+
+
+class _Stored(Record):
+    """A release, and the id of the ledger that paid for it."""
+
+    version: Literal[1] = 1
+    ledger: str
+    noised: Noised
+
+
+def release_once(
+    budget: BudgetFile, mechanism: Mechanism, spec: Spec, examples: Examples
+) -> Noised | None:
+    """The statistics that this budget has paid for, or pays for now; None if it cannot.
+
+    No step may be taken meanwhile.
+    """
+    path = budget.report.with_suffix(".statistics")
+    if (stored := _load(path)) is not None and stored.ledger == budget.id:
+        return stored.noised
+    config = mechanism.budget.config
+    assert config.epsilon is not None
+    epsilon = EPSILON_SHARE * config.epsilon
+    release = 1.0, sigma_for(epsilon, config.delta, 1)
+    if any(release in cohort.spent for cohort in mechanism.budget.ledger.cohorts):
+        log.warning("no statistics are published: they are paid for once, and %s is lost", path)
+        return None
+    try:
+        noised = noised_summary(mechanism, spec, examples, epsilon)
+    except LearnerError as error:
+        log.warning("no statistics are published: %s", error)
+        return None
+    try:
+        with atomic_write(path, private=True) as file:
+            file.write(_Stored(ledger=budget.id, noised=noised).pack())
+    except OSError as error:
+        log.warning("%s is not saved, so later starts have no statistics: %s", path, error.strerror)
+    return noised
+
+
+def noised_summary(mechanism: Mechanism, spec: Spec, examples: Examples, epsilon: float) -> Noised:
+    """Charge the budget of the training rows, and summarize them.
+
+    Raises:
+        LearnerError: the budget does not pay for it.
+    """
+    specs: list[LabelSpec | ColumnSpec] = [spec.label, *spec.columns]
+    sensitivity = math.sqrt(len(specs))
+    counts = mechanism.release(
+        lambda records: all_counts(spec, examples, examples.train[records]),
+        sensitivity=sensitivity,
+        epsilon=epsilon,
+    )
+    histograms = np.split(counts, np.cumsum([_bins(one) for one in specs])[:-1])
+    # every histogram estimates the rows, with a variance that grows with its bins
+    totals = [histogram.sum() for histogram in histograms]
+    rows = max(round(np.average(totals, weights=[1 / len(one) for one in histograms])), 1)
+    label, *columns = (
+        _summary(one, histogram, rows) for one, histogram in zip(specs, histograms, strict=True)
+    )
+    negative = spec.label.negative if isinstance(spec.label, ClassLabel) else ()
+    return Noised(
+        epsilon=epsilon,
+        noise=sensitivity * sigma_for(epsilon, mechanism.budget.config.delta, 1),
+        summary=Summary(rows=rows, label=label, columns=tuple(columns), negative=negative),
+    )
+
+
+def all_counts(spec: Spec, examples: Examples, rows: Rows) -> Sum:
+    """The exact histograms of the label and all columns, one after the other."""
+    table = examples.table
+    histograms = [_counts(spec.label, table.label, rows)]
+    histograms += [
+        _counts(one, table.features.get(key), rows) for key, one in spec.features.items()
+    ]
+    return np.concatenate(histograms).astype(np.float64)
+
+
+def _load(path: Path) -> _Stored | None:
+    try:
+        return _Stored.unpack(read_bounded(path))
+    except (OSError, WireError):
+        return None
+
+
+def _points(spec: LabelSpec | ColumnSpec) -> Sum:
+    """The values to the nearest of which a number is counted."""
+    assert not isinstance(spec, CategorySpec | ClassLabel)
+    if isinstance(spec, NumberSpec) and len(spec.knots) > 1:
+        return np.array(spec.knots)
+    return spec.mean + spec.deviation * np.linspace(-2, 2, PRIVATE_KNOTS)
+
+
+def _levels(spec: CategorySpec | ClassLabel) -> Sequence[str]:
+    return spec.classes if isinstance(spec, ClassLabel) else spec.levels
+
+
+def _bins(spec: LabelSpec | ColumnSpec) -> int:
+    """Levels and one for all others, or points; then one for missing values."""
+    if isinstance(spec, CategorySpec | ClassLabel):
+        return len(_levels(spec)) + 2
+    return len(_points(spec)) + 1
+
+
+def _counts(spec: LabelSpec | ColumnSpec, column: Column | None, rows: Rows) -> NDArray[np.intp]:
+    missing = _bins(spec) - 1
+    if column is None:
+        bins = np.full(len(rows), missing)
+    elif isinstance(column, Categories):
+        assert isinstance(spec, CategorySpec | ClassLabel)
+        places = {level_key(level): at for at, level in enumerate(_levels(spec))}
+        by_code = [places.get(key, missing - 1) for key in column.keys]
+        bins = np.array([*by_code, missing])[column.codes[rows]]
+    else:
+        points = _points(spec)
+        values = column.values[rows]
+        nearest = np.searchsorted((points[:-1] + points[1:]) / 2, values)
+        bins = np.where(np.isnan(values), missing, nearest)
+    return np.bincount(bins, minlength=missing + 1)
+
+
+def _summary(spec: LabelSpec | ColumnSpec, noised: Sum, rows: int) -> ColumnSummary:
+    if not isinstance(spec, NumberSpec | CategorySpec):
+        # a label is never missing, and has no other classes
+        noised[-2 if isinstance(spec, ClassLabel) else -1 :] = -np.inf
+    *counts, missing = _whole_counts(noised, rows)
+    if isinstance(spec, CategorySpec | ClassLabel):
+        levels = dict(zip(_levels(spec), counts[:-1], strict=True))
+        return CategorySummary(name=spec.name, missing=missing, levels=levels, others=counts[-1])
+    points = _points(spec).tolist()
+    is_coded = len(points) < PRIVATE_KNOTS
+    groups = tuple(Group(at, n, is_coded) for at, n in zip(points, counts, strict=True) if n)
+    column = NumberSummary(kind=spec.kind, name=spec.name, missing=missing, groups=groups)
+    mean = column.mean
+    squares = math.fsum(group.rows * (group.mean - mean) ** 2 for group in groups)
+    return column.model_copy(update={"squares": squares})
+
+
+def _whole_counts(noised: Sum, total: int) -> list[int]:
+    """The nearest counts that are not negative and have this total.
+
+    The projection onto a simplex: Held, Wolfe and Crowder, Mathematical Programming 6, 1974.
+    """
+    descending = -np.sort(-noised)
+    shift = np.max((descending.cumsum() - total) / np.arange(1, len(noised) + 1))
+    ends = np.rint(np.maximum(noised - shift, 0).cumsum()).astype(int)
+    return list(map(int, np.diff(ends, prepend=0)))

@@ -1,0 +1,1 @@
+"""Typed columns, and the bounds of a table."""

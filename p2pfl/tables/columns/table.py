@@ -1,0 +1,177 @@
+"""A table as it was understood: typed columns, and the keys by which sites compare them.
+
+Names and levels keep the user's spelling. Two spellings mean the same if their keys are equal.
+"""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import ClassVar, Literal, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.tables.readers.grid import name_key as name_key
+
+Kind: TypeAlias = Literal["number", "category", "date"]
+
+MISSING = -1
+"""The code of a missing value in `Categories.codes`."""
+
+_LOOKALIKES = str.maketrans("‘’“”‐–—−", "''\"\"----", "\u200b\u200e\u200f\xad")
+_NUMBER = re.compile(r"(-?)0*([0-9]+?)(?:(?:\.|,(?![0-9]{3}$))([0-9]+))?")
+
+
+def level_key(level: str) -> str:
+    """The form in which levels are compared: `Male.` is `male`, and `1.0` and `01` are `1`."""
+    plain = unicodedata.normalize("NFKC", level).translate(_LOOKALIKES)
+    key = " ".join(plain.casefold().split()).rstrip(". ")
+    if len(key) < 40 and (number := _NUMBER.fullmatch(key)):
+        sign, whole, fraction = number.groups("")
+        return f"{sign}{whole}.{fraction}".rstrip("0").removesuffix(".")
+    return key
+
+
+@dataclass(frozen=True, eq=False)
+class Numbers:
+    """A numeric column.
+
+    Attributes:
+        name: as the header spells it.
+        values: (rows,) float64, finite, or NaN where missing.
+    """
+
+    kind: ClassVar[Kind] = "number"
+    name: str
+    values: NDArray[np.float64]
+
+    @property
+    def is_missing(self) -> NDArray[np.bool_]:
+        """(rows,) whether a row has no value."""
+        return np.isnan(self.values)
+
+    def take(self, rows: NDArray[np.intp]) -> Numbers:
+        """The column of these rows only."""
+        return Numbers(self.name, self.values[rows])
+
+
+@dataclass(frozen=True, eq=False)
+class Dates:
+    """A column of dates, with or without a time of day.
+
+    Attributes:
+        name: as the header spells it.
+        values: (rows,) float64, days since 1970-01-01, or NaN where missing.
+    """
+
+    kind: ClassVar[Kind] = "date"
+    name: str
+    values: NDArray[np.float64]
+
+    @property
+    def is_missing(self) -> NDArray[np.bool_]:
+        """(rows,) whether a row has no value."""
+        return np.isnan(self.values)
+
+    def take(self, rows: NDArray[np.intp]) -> Dates:
+        """The column of these rows only."""
+        return Dates(self.name, self.values[rows])
+
+
+@dataclass(frozen=True, eq=False)
+class Categories:
+    """A column with a limited set of values, its levels.
+
+    Attributes:
+        name: as the header spells it.
+        levels: the most frequent spelling of each; their keys differ. Numbers come first, by
+            value, then texts by key.
+        codes: (rows,) int32, an index into `levels`, or `MISSING`.
+    """
+
+    kind: ClassVar[Kind] = "category"
+    name: str
+    levels: tuple[str, ...]
+    codes: NDArray[np.int32]
+
+    @property
+    def keys(self) -> tuple[str, ...]:
+        """The `level_key` of each level."""
+        return tuple(map(level_key, self.levels))
+
+    @property
+    def counts(self) -> NDArray[np.intp]:
+        """(levels,) the number of rows of each level."""
+        return np.bincount(self.codes + 1, minlength=len(self.levels) + 1)[1:]
+
+    @property
+    def is_missing(self) -> NDArray[np.bool_]:
+        """(rows,) whether a row has no value."""
+        return np.less(self.codes, 0)
+
+    def take(self, rows: NDArray[np.intp]) -> Categories:
+        """The column of these rows only, with the same levels."""
+        return Categories(self.name, self.levels, self.codes[rows])
+
+
+Column: TypeAlias = Numbers | Dates | Categories
+
+
+@dataclass(frozen=True, eq=False)
+class Table:
+    """The typed columns of a file, a DataFrame or a list of dicts.
+
+    Attributes:
+        source: what messages call it: the file's name.
+        row_numbers: (rows,) where each row stands in the source, as a spreadsheet counts.
+        features: the columns to learn from, by `name_key`, in the source's order.
+        label: `Categories` for classes, `Numbers` for regression; no value of it is missing.
+        left_out: the reason for each column that is neither a feature nor the label, by name.
+        notes: sentences on how the source was read.
+        warnings: sentences on what the user should look at.
+    """
+
+    source: str
+    row_numbers: NDArray[np.int64]
+    features: Mapping[str, Column]
+    label: Numbers | Categories | None = None
+    left_out: Mapping[str, str] = field(default_factory=dict)
+    notes: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def rows(self) -> int:
+        """The number of rows."""
+        return len(self.row_numbers)
+
+    def take(self, rows: NDArray[np.intp]) -> Table:
+        """The table of these rows only."""
+        return Table(
+            self.source,
+            self.row_numbers[rows],
+            {key: column.take(rows) for key, column in self.features.items()},
+            None if self.label is None else self.label.take(rows),
+            self.left_out,
+            self.notes,
+            self.warnings,
+        )
+
+
+@dataclass(frozen=True, eq=False)
+class Cells:
+    """The source's own cells as text, to be written again beside a result.
+
+    Attributes:
+        header: the names of all its columns.
+        columns: for each name, one text per row of the `Table`.
+        separator: that of the file; a comma if it had none.
+        decimal: its decimal mark.
+    """
+
+    header: tuple[str, ...]
+    columns: tuple[Sequence[str], ...]
+    separator: str = ","
+    decimal: str = "."

@@ -1,0 +1,1 @@
+"""A table's model: inputs, network, training, scores and predictions."""

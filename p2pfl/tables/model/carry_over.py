@@ -1,0 +1,105 @@
+"""Carries a trained model over to another spec, so that a new spec does not restart training.
+
+Each old input of a column is expressed, by least squares, as a linear function of that column's new
+inputs. Multiplying the first layer by that map gives nearly the same predictions. Outputs follow
+their classes, or the label's new scale.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.core.parameters import Vector
+from p2pfl.learning.numpy_learner import Floats
+from p2pfl.tables.columns.table import MISSING, Categories, Column, Numbers, level_key
+from p2pfl.tables.model.encoding import blocks, column_encoder, width
+from p2pfl.tables.model.network import LINEAR, Network
+from p2pfl.tables.spec.spec import CategorySpec, ColumnSpec, NumberLabel, NumberSpec, Spec
+
+_PROBES = 512
+_RIDGE = 1e-3
+_NEW_CLASS_LOGIT = -4.0
+
+
+def carry_over(old: Network, weights: Vector, new: Network, initial: Vector) -> Vector | None:
+    """The weights of `new` that predict as `old` does with `weights`.
+
+    Args:
+        initial: of the new model; they stay where the old one has nothing to say.
+
+    Returns:
+        (d,) float32; None if the two have other hidden layers or nothing in common to predict.
+    """
+    outputs = _output_map(old.spec, new.spec)
+    if outputs is None or old.spec.hidden != new.spec.hidden:
+        return None
+    arrays = {name: view.astype(float) for name, view in old.layout.views(weights).items()}
+    matrix, shift = outputs
+    for name in old.output_weights:
+        arrays[name] = arrays[name] @ matrix
+    output_bias = old.output_weights[-1]
+    arrays[output_bias] += shift
+    fresh = new.layout.views(initial)
+    carried = {name: np.zeros(fresh[name].shape) for name in old.input_weights}
+    places = dict(zip(old.spec.features, blocks(old.spec), strict=True))
+    columns = old.spec.features
+    for (key, column), block in zip(new.spec.features.items(), blocks(new.spec), strict=True):
+        if key not in columns or columns[key].kind != column.kind:
+            continue
+        inputs = _input_map(columns[key], column)
+        for name in old.input_weights:
+            mapped = inputs @ arrays[name][places[key]]
+            carried[name][block] = mapped[:-1]
+            arrays[output_bias if name == LINEAR else name.replace("weight", "bias")] += mapped[-1]
+    with np.errstate(over="ignore"):
+        result = new.layout.flatten(
+            {n: a.astype(np.float32) for n, a in (arrays | carried).items()}
+        )
+    return result if np.isfinite(result).all() else None
+
+
+def _input_map(old: ColumnSpec, new: ColumnSpec) -> NDArray[np.float64]:
+    """(new width + 1, old width): the old inputs from the new ones and a constant."""
+    probes = _probes(old, new)
+    inputs = _encoded(new, probes).astype(float)
+    inputs = np.c_[inputs, np.ones(len(inputs))]
+    gram = inputs.T @ inputs + _RIDGE * np.eye(inputs.shape[1])
+    return np.linalg.solve(gram, inputs.T @ _encoded(old, probes)).astype(float)
+
+
+def _probes(old: ColumnSpec, new: ColumnSpec) -> Column:
+    """Values of every sort that the column may have, a missing one included."""
+    if isinstance(old, CategorySpec) and isinstance(new, CategorySpec):
+        levels = (*old.levels, *new.levels, *(f"\0{number}" for number in range(32)))
+        return Categories(old.name, levels, np.arange(MISSING, len(levels), dtype=np.int32))
+    assert isinstance(old, NumberSpec) and isinstance(new, NumberSpec)
+    tails = old.mean + old.deviation * np.array([-3.0, 3.0])
+    knots = np.unique(np.r_[old.knots, new.knots, tails])
+    values = np.interp(np.linspace(0, len(knots) - 1, _PROBES), np.arange(len(knots)), knots)
+    return Numbers(old.name, np.r_[values, np.tile(old.knots, 4), np.nan])
+
+
+def _encoded(spec: ColumnSpec, column: Column) -> Floats:
+    rows = np.arange(len(column.is_missing))
+    inputs = np.zeros((len(rows), width(spec)), np.float32)
+    column_encoder(spec, column).fill(inputs, rows)
+    return inputs
+
+
+def _output_map(old: Spec, new: Spec) -> tuple[NDArray[np.float64], NDArray[np.float64]] | None:
+    """The matrix and the shift that turn the old outputs into the new ones."""
+    if isinstance(old.label, NumberLabel) and isinstance(new.label, NumberLabel):
+        scale = old.label.deviation / new.label.deviation
+        shift = (old.label.mean - new.label.mean) / new.label.deviation
+        return np.array([[scale]]), np.array([shift])
+    same = np.array([[level_key(a) == level_key(b) for b in new.classes] for a in old.classes])
+    if same.sum() < 2:
+        return None
+    matrix = same.astype(float)
+    shifts = np.where(same.any(axis=0), 0.0, _NEW_CLASS_LOGIT)
+    if len(old.classes) == 2:  # one logit, of the second class against the first
+        matrix = (matrix[1:] - matrix[:1]) / 2
+    if len(new.classes) == 2:
+        return matrix[:, 1:] - matrix[:, :1], shifts[1:]
+    return matrix, shifts

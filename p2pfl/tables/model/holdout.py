@@ -1,0 +1,80 @@
+"""Chooses the rows that a site keeps out of training, by a hash of each row.
+
+The choice does not depend on the order of rows or columns, and a row that was trained on is never
+held out after the file has grown.
+
+The mixing function is the finaliser of SplitMix64 (Steele, Lea, Flood, OOPSLA 2014).
+"""
+
+from __future__ import annotations
+
+import hashlib
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.tables.columns.table import Categories, Column, Table
+
+Hashes = NDArray[np.uint64]
+
+SHARE = 0.2
+_LEAST_SHARE = 0.05
+_ENOUGH_ROWS = 200
+_MOST_ROWS = 10_000
+
+
+def usual_share(rows: int) -> float:
+    """The share to hold out: a fifth, falling to 5 % once that is 200 rows; 10,000 rows at most."""
+    return min(SHARE, max(_ENOUGH_ROWS / rows, _LEAST_SHARE), _MOST_ROWS / rows)
+
+
+def row_hashes(table: Table, *, with_label: bool = False) -> Hashes:
+    """(rows,) a hash of each row's features; equal rows are numbered, so they differ too.
+
+    Args:
+        table: the rows.
+        with_label: hash it too, as privacy needs. One row more renumbers the rows that are equal
+            to it, which changes the training rows by only one if they are equal in everything.
+    """
+    columns = dict(table.features)
+    if with_label and table.label is not None:
+        columns[""] = table.label
+    hashes = np.zeros(table.rows, np.uint64)
+    for key, column in columns.items():
+        cells = _cell_bits(column)
+        cells ^= np.uint64(_text_hash(key))
+        np.add(hashes, _mix(cells), out=hashes, where=~column.is_missing)
+    order = np.argsort(hashes, kind="stable")
+    ordered = hashes[order]
+    hashes[order] += (np.arange(table.rows) - np.searchsorted(ordered, ordered)).astype(np.uint64)
+    return _mix(hashes)
+
+
+def with_labels(table: Table, hashes: Hashes) -> Hashes:
+    """The rows' hashes, changed by their label too, so that a corrected label is noticed."""
+    return hashes if table.label is None else hashes ^ _mix(_cell_bits(table.label))
+
+
+def is_held_out(hashes: Hashes, share: float) -> NDArray[np.bool_]:
+    """(rows,) true for about that share of the rows."""
+    return np.less(hashes, np.uint64(share * 2.0**64))
+
+
+def _cell_bits(column: Column) -> Hashes:
+    if isinstance(column, Categories):
+        return np.array([*map(_text_hash, column.keys), 0], np.uint64)[column.codes]
+    return (column.values + 0.0).view(np.uint64)  # the sum turns -0.0 into 0.0
+
+
+def _text_hash(text: str) -> int:
+    return int.from_bytes(hashlib.blake2b(text.encode(errors="replace"), digest_size=8).digest())
+
+
+def _mix(bits: Hashes) -> Hashes:
+    """Scramble in place."""
+    bits ^= bits >> np.uint64(30)
+    bits *= np.uint64(0xBF58476D1CE4E5B9)
+    bits ^= bits >> np.uint64(27)
+    bits *= np.uint64(0x94D049BB133111EB)
+    bits ^= bits >> np.uint64(31)
+    return bits

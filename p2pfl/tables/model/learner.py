@@ -1,0 +1,204 @@
+"""Trains a table's model by SGD, with settings that need no tuning.
+
+The weight decay is a fixed prior divided by the rows of all sites. It stops overfitting without a
+schedule, and without any agreement on when to stop. The ramps of each column decay as a group, by
+a group lasso (Yuan and Lin, JRSS B 68(1), 2006): an effect bends only where the data insist.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from functools import partial
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.core.parameters import Vector, chunks, squared
+from p2pfl.learning.data.batches import Batches, swarm_seed
+from p2pfl.learning.numpy_learner import Floats, Views
+from p2pfl.learning.private.private import Mechanism, Sum
+from p2pfl.learning.validation import checked_update
+from p2pfl.ports import MODEL, Evaluation, Learner, State, Update, pack_json
+from p2pfl.tables.model import scores
+from p2pfl.tables.model.encoding import ramp_blocks
+from p2pfl.tables.model.network import Network, Targets
+from p2pfl.tables.model.site import Examples, Site
+from p2pfl.tables.spec.spec import Spec
+
+READING = "reading"
+"""The JSON entry of a saved model that says how its site read the table."""
+
+RATE = 0.06
+BATCH_ROWS = 64
+CLASS_PRIOR = 20.0
+QUANTITY_PRIOR = 10.0
+_GROUP_LASSO = 2.0
+_GROUP_NORM_MIN = 0.02
+_SHRINK_MAX = 0.05
+_CLIP_NORM = 5.0
+_DECAY_MAX = 0.2
+_TINY = 1e-8
+"""Decayed weights stop here; subnormal numbers would make every product slow."""
+_RELOAD_S = 1.0
+_ROWS_AT_ONCE = 1024
+
+
+class TableLearner(Learner):
+    """The `Learner` of a site under one spec.
+
+    Args:
+        site: has the rows.
+        spec: describes the model.
+        swarm: its name seeds the initial weights.
+        seed: of the order of rows.
+        mechanism: makes the steps differentially private; the spec is then `Spec.for_privacy`.
+        learning_rate, batch_size: replace the defaults.
+
+    Attributes:
+        examples: the rows that it trains on and holds out.
+        swarm_rows: of all sites, for the weight decay; may be raised while it trains.
+
+    Raises:
+        TaskError: the site's table does not fit the spec.
+    """
+
+    def __init__(
+        self,
+        site: Site,
+        spec: Spec,
+        *,
+        swarm: str,
+        seed: int,
+        mechanism: Mechanism | None = None,
+        learning_rate: float | None = None,
+        batch_size: int | None = None,
+    ) -> None:
+        self.site = site
+        self.spec = spec
+        self.network = Network(spec)
+        self.layout = self.network.layout
+        self.swarm_rows = spec.rows
+        self.budget = mechanism.budget if mechanism else None
+        # with privacy, one unreadable new row must not decide whether the others are used
+        self.reload_every_s = None if mechanism else _RELOAD_S
+        self._ramps = ramp_blocks(spec)
+        self._swarm = swarm
+        self.mechanism = mechanism
+        self._rng = np.random.default_rng(seed)
+        self._rate = learning_rate or (_private_rate(spec.rows) if mechanism else RATE)
+        self._batch_rows = batch_size or BATCH_ROWS
+        self._use(site.examples(spec))
+
+    def initial(self) -> Vector:
+        """The weights all nodes of the swarm start from."""
+        return self.network.initial(np.random.default_rng(swarm_seed(self._swarm)))
+
+    def step(self, weights: Vector, steps: int, momentum: Vector | None) -> Update:
+        """Take local steps from `weights` and return the delta, as `Learner.step` says.
+
+        Raises:
+            LearnerError: loss or weights became non-finite.
+        """
+        z = weights.copy()
+        with np.errstate(all="ignore"):
+            if self.mechanism is None:
+                losses = self._steps(z, steps, momentum)
+            else:
+                losses = self._private_steps(z, steps, self.mechanism)
+        z[np.abs(z) < _TINY] = _TINY
+        return checked_update(z - weights, losses, self._rate)
+
+    def predict_held_out(self, weights: Vector) -> Sum:
+        """`Network.predict` for the rows whose labels are `examples.truth`."""
+        with np.errstate(all="ignore"):
+            return self.network.predict(weights, self.examples.encoder, self.examples.held_out)
+
+    def evaluate(self, weights: Vector) -> Evaluation:
+        """Score `weights` on the held-out rows."""
+        return scores.evaluate(self.examples.truth, self.predict_held_out(weights))
+
+    def state(self) -> State:
+        """How the table was read, so that new rows are read the same way."""
+        reading = self.site.config.model_dump(include={"missing", "decimal", "dates"})
+        return {MODEL + READING: pack_json(reading)}
+
+    def reload(self) -> str:
+        """Train on the file's present rows, if it has changed.
+
+        Raises:
+            TaskError: they cannot be used; the previous ones stay.
+        """
+        change = self.site.refresh()
+        if change:
+            self._use(self.site.examples(self.spec))
+        return change
+
+    def _use(self, examples: Examples) -> None:
+        train = examples.train
+        if self.mechanism is not None:
+            self.mechanism.use((examples.hashes[train, None], examples.targets[train]))
+        self.examples = examples
+        self.samples = len(train)
+        self._batches = Batches(len(train), self._batch_rows, self._rng)
+
+    def _steps(self, z: Vector, steps: int, momentum: Vector | None) -> Sum:
+        """Change `z` in place, and return the loss before each step."""
+        examples = self.examples
+        rows = examples.train[self._batches.next(steps)]
+        gradient = np.empty_like(z)
+        views = self.layout.views(z)
+        gradient_views = self.layout.views(gradient)
+        kept = self._kept_share(views)
+        losses = np.empty(steps)
+        for step, (x, y) in enumerate(_batches(examples, rows)):
+            losses[step] = self.network.gradient(views, x, y, gradient_views)
+            if (norm := math.sqrt(squared(gradient))) > _CLIP_NORM:
+                gradient *= _CLIP_NORM / norm
+            if momentum is not None:
+                gradient += momentum
+            gradient *= self._rate
+            z *= kept
+            z -= gradient
+        return losses
+
+    def _private_steps(self, z: Vector, steps: int, mechanism: Mechanism) -> Sum:
+        for _ in range(steps):
+            z -= self._rate * mechanism.gradient(partial(self._clipped_sum, self.layout.views(z)))
+        return np.zeros(steps)
+
+    def _clipped_sum(self, weights: Views, records: NDArray[np.intp], clip: float) -> Sum:
+        examples = self.examples
+        total = np.zeros(self.layout.size)
+        for at in chunks(len(records), _ROWS_AT_ONCE):
+            rows = examples.train[records[at]]
+            x = examples.inputs(rows)
+            total += self.network.clipped_sum(weights, x, examples.targets[rows], clip)
+        return total
+
+    def _kept_share(self, weights: Views) -> Vector:
+        """(d,) what the decay leaves of each weight in one step; all of the output's bias."""
+        prior = CLASS_PRIOR if self.spec.classes else QUANTITY_PRIOR
+        decay = min(prior / self.swarm_rows, _DECAY_MAX)
+        kept = np.full(self.layout.size, 1 - self._rate * decay, np.float32)
+        views = self.layout.views(kept)
+        views[self.network.output_weights[-1]][:] = 1
+        names = self.network.input_weights
+        for ramps in self._ramps:
+            norm = math.sqrt(sum(squared(weights[name][ramps]) for name in names))
+            shrink = self._rate * decay * _GROUP_LASSO / (norm + _GROUP_NORM_MIN)
+            for name in names:
+                views[name][ramps] = 1 - min(shrink, _SHRINK_MAX)
+        return kept
+
+
+def _private_rate(rows: int) -> float:
+    """The fewer the rows, the more of a private gradient is noise, and the shorter the steps."""
+    return min(max(0.004 * math.sqrt(rows), 0.1), 0.5)
+
+
+def _batches(examples: Examples, rows: NDArray[np.intp]) -> Iterator[tuple[Floats, Targets]]:
+    """Inputs and targets for (steps, batch) rows; several batches are encoded together."""
+    for at in chunks(len(rows), max(_ROWS_AT_ONCE // rows.shape[1], 1)):
+        inputs = examples.inputs(rows[at].ravel()).reshape(*rows[at].shape, -1)
+        yield from zip(inputs, examples.targets[rows[at]], strict=True)

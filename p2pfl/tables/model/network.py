@@ -1,0 +1,123 @@
+"""The default model of a table: a linear part plus an MLP, in numpy.
+
+It has one output for a quantity, one logit for two classes, and one for each of more classes.
+"""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.core.parameters import Entry, Layout, Vector, chunks
+from p2pfl.learning.numpy_learner import MLP, Floats, Views, cross_entropy
+from p2pfl.learning.private.private import Sum, clip_factors
+from p2pfl.tables.model.encoding import Encoder, blocks
+from p2pfl.tables.spec.spec import NumberLabel, Spec
+
+Targets = NDArray[np.int64] | Floats
+"""(n,) the numbers of classes, or a quantity in deviations from its mean."""
+
+LINEAR = "linear"
+_OUTPUT_DEVIATION = 0.05
+_FIRST_LAYER_GAIN = 0.3
+"""Of He's weights; random bends in thousands of ramps would take long to decay."""
+_INPUTS_AT_ONCE = 1 << 21
+"""Bounds the memory of a prediction."""
+
+
+class Network:
+    """The model that a spec describes.
+
+    Attributes:
+        layout: its weights, with the spec among the facts.
+        input_weights: the names of the arrays that multiply the inputs.
+        output_weights: the names of the arrays whose last axis runs over the outputs; bias last.
+    """
+
+    def __init__(self, spec: Spec) -> None:
+        self.spec = spec
+        self.inputs = blocks(spec)[-1].stop
+        outputs = len(spec.classes) if len(spec.classes) > 2 else 1
+        self._mlp = MLP(self.inputs, *spec.hidden, outputs)
+        entries = self._mlp.layout.entries
+        linear = (Entry(LINEAR, (self.inputs, outputs)),) if spec.hidden else ()
+        self.layout = Layout(linear + entries, spec.facts())
+        self.input_weights = [entry.name for entry in (*linear, entries[0])]
+        self.output_weights = [entry.name for entry in (*linear, *entries[-2:])]
+
+    def initial(self, rng: np.random.Generator) -> Vector:
+        """He weights for the hidden layers, and outputs near zero: (d,) float32.
+
+        Layers are drawn from the last to the first, so all specs share all but the first.
+        """
+        vector = np.zeros(self.layout.size, np.float32)
+        for name, view in reversed(self.layout.views(vector).items()):
+            if view.ndim == 2 and self.spec.hidden and name != LINEAR:
+                is_output = name in self.output_weights
+                deviation = _OUTPUT_DEVIATION if is_output else math.sqrt(2 / len(view))
+                if name in self.input_weights:
+                    deviation *= _FIRST_LAYER_GAIN
+                view[:] = rng.normal(0, deviation, view.shape)
+        return vector
+
+    def predict(self, weights: Vector, encoder: Encoder, rows: NDArray[np.intp]) -> Sum:
+        """For (n,) rows: (n, classes) probabilities, or (n,) the label in its own unit."""
+        views = self.layout.views(weights)
+        outputs = np.empty((len(rows), self._mlp.widths[-1]))
+        for at in chunks(len(rows), max(_INPUTS_AT_ONCE // self.inputs, 1)):
+            outputs[at] = self._activations(views, encoder.encode(rows[at]))[-1]
+        label = self.spec.label
+        if isinstance(label, NumberLabel):
+            return outputs[:, 0] * label.deviation + label.mean
+        if outputs.shape[1] == 1:
+            outputs = np.c_[np.zeros(len(rows)), outputs][:, : len(label.classes)]
+        odds = np.exp(outputs - outputs.max(axis=1, keepdims=True))
+        return np.asarray(odds / odds.sum(axis=1, keepdims=True))
+
+    def gradient(self, weights: Views, x: Floats, y: Targets, out: Views) -> float:
+        """Write the gradient of the mean loss over x, y into all of `out`, and return that loss."""
+        *values, error = self._activations(weights, x)
+        loss = self._loss(error, y)
+        if self.spec.hidden:
+            np.matmul(x.T, error, out=out[LINEAR])
+        self._mlp.backpropagate(weights, values, error, out)
+        return loss
+
+    def clipped_sum(self, weights: Views, x: Floats, y: Targets, clip: float) -> Sum:
+        """As `MLP.clipped_sum`, of a model without hidden layers."""
+        assert not self.spec.hidden
+        outputs = self._activations(weights, x[:, None])[-1][:, 0]
+        errors = self._errors(outputs, y).astype(float)
+        inputs = np.c_[x, np.ones(len(x))]
+        factors = clip_factors(np.sqrt((inputs**2).sum(1) * (errors**2).sum(1)), clip)
+        errors[factors == 0] = 0
+        return np.ravel(inputs.T @ (errors * factors[:, None]))
+
+    def _activations(self, weights: Views, x: Floats) -> list[Floats]:
+        values = self._mlp.activations(weights, x)
+        if self.spec.hidden:
+            values[-1] += x @ weights[LINEAR]
+        return values
+
+    def _loss(self, outputs: Floats, y: Targets) -> float:
+        """The mean loss; `outputs` (n, outputs) become its gradient."""
+        if outputs.shape[1] > 1:
+            return float(cross_entropy(outputs, y.astype(np.int64)))
+        errors = self._errors(outputs, y)
+        if self.spec.classes:
+            losses = np.logaddexp(0, outputs[:, 0]) - y * outputs[:, 0]
+        else:
+            losses = np.square(errors) / 2
+        np.divide(errors, len(y), out=outputs)
+        return float(losses.sum()) / len(y)
+
+    def _errors(self, outputs: Floats, y: Targets) -> Floats:
+        """(n, outputs) the gradient of each row's own loss by its outputs."""
+        if outputs.shape[1] > 1:
+            errors = outputs.copy()
+            cross_entropy(errors[:, None], y[:, None].astype(np.int64))
+            return errors
+        expected = 0.5 + 0.5 * np.tanh(outputs / 2) if self.spec.classes else outputs
+        return np.asarray(expected - y[:, None], np.float32)

@@ -1,0 +1,188 @@
+"""Applies a table's trained model to new rows: what `p2pfl.load` returns."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.config import TableConfig
+from p2pfl.config.configuring import from_mapping
+from p2pfl.core.parameters import Vector, is_finite
+from p2pfl.errors import ConfigError, StateError
+from p2pfl.lan.storage.model_file import SavedModel, read_model
+from p2pfl.ports import unpack_json
+from p2pfl.tables.columns.table import Categories, Cells, Table, level_key, name_key
+from p2pfl.tables.model.encoding import Encoder
+from p2pfl.tables.model.learner import READING
+from p2pfl.tables.model.network import Network
+from p2pfl.tables.model.site import read_options
+from p2pfl.tables.reading.options import ReadOptions
+from p2pfl.tables.reading.reading import read_for_prediction
+from p2pfl.tables.spec.spec import CategorySpec, NumberSpec, Spec
+from p2pfl.tables.spec.spec_file import spec_of_model
+
+_FAR = 10
+_FAR_SHARE = 0.01
+"""No more of a column lies so many deviations from its mean (Chebyshev's inequality)."""
+
+
+class Predictor:
+    """A trained model of a table, with all its preprocessing.
+
+    Rows are given as a pandas DataFrame, a list of dicts, or the path of a table. Columns are found
+    by name, in any order and letter case; further ones are ignored.
+
+    Attributes:
+        label: the name of the column that it predicts.
+        columns: the names of those that it reads.
+        classes: in the order of `predict_proba`, as numbers if all are; empty for regression.
+        spec: its preprocessing.
+    """
+
+    def __init__(self, spec: Spec, weights: Vector, options: ReadOptions | None = None) -> None:
+        self.spec = spec
+        self.label = spec.label.name
+        self.columns = list(spec.kinds)
+        self.classes = _typed(spec.classes)
+        self._network = Network(spec)
+        self._weights = weights
+        self._options = options or ReadOptions()
+
+    def __repr__(self) -> str:
+        what = ", ".join(self.spec.classes) or "a number"
+        return f"<Predictor of {self.label} ({what}) from {len(self.columns)} columns>"
+
+    def predict(self, rows: Any) -> NDArray[Any]:
+        """(n,) the likeliest class of each row, or the label in its own unit.
+
+        Raises:
+            TaskError: a column is absent, or a cell cannot be read; the text names it.
+        """
+        outputs = self.outputs(self.read(rows)[0])
+        return np.asarray(self.classes[outputs.argmax(axis=1)]) if self.spec.classes else outputs
+
+    def predict_proba(self, rows: Any) -> NDArray[np.float64]:
+        """(n, classes) the probability of each of `classes`.
+
+        Raises:
+            ConfigError: the model predicts a number.
+            TaskError: as `predict`.
+        """
+        if not self.spec.classes:
+            raise ConfigError(f"'{self.label}' is a number, and has no probabilities; use predict")
+        return self.outputs(self.read(rows)[0])
+
+    def read(self, rows: Any, given: ReadOptions | None = None) -> tuple[Table, Cells]:
+        """Read rows as the model's site read its own; `given` options take precedence.
+
+        Raises:
+            TaskError: as `predict`.
+        """
+        options = self._options if given is None else _combined(given, self._options)
+        if isinstance(rows, Mapping) and not any(np.ndim(value) for value in rows.values()):
+            rows = [rows]
+        kinds = self.spec.kinds
+        if optional := {column.name for column in self.spec.columns if column.optional}:
+            required = {name: kind for name, kind in kinds.items() if name not in optional}
+            header = read_for_prediction(rows, required, options)[1].header
+            present = set(map(name_key, header))
+            kinds = required | {name: kinds[name] for name in optional if name_key(name) in present}
+        return read_for_prediction(rows, kinds, options)
+
+    def outputs(self, table: Table) -> NDArray[np.float64]:
+        """For a table from `read`: (n, classes) probabilities, or (n,) numbers."""
+        encoder = Encoder(self.spec, table)
+        return self._network.predict(self._weights, encoder, np.arange(table.rows))
+
+    def cautions(self, table: Table) -> list[str]:
+        """Sentences on what in a table from `read` the model has hardly seen."""
+        sentences = []
+        for key, spec in self.spec.features.items():
+            column = table.features.get(key)
+            if column is None:
+                sentences.append(f"there is no column '{spec.name}'; it counts as missing")
+            elif isinstance(spec, CategorySpec) and isinstance(column, Categories):
+                known = set(map(level_key, spec.levels))
+                new = [at for at, level in enumerate(column.keys) if level not in known]
+                if new:
+                    sentences.append(
+                        f"'{spec.name}' has values that were rare or unseen in training, such as "
+                        f"'{column.levels[new[0]][:40]}', in {column.counts[new].sum():,} of "
+                        f"{table.rows:,} rows"
+                    )
+            elif isinstance(spec, NumberSpec) and not isinstance(column, Categories):
+                far = np.flatnonzero(np.abs(column.values - spec.mean) > _FAR * spec.deviation)
+                if len(far) > _FAR_SHARE * table.rows:
+                    sentences.append(
+                        f"'{spec.name}' lies far from its values in training in {len(far):,} of "
+                        f"{table.rows:,} rows, such as row {table.row_numbers[far[0]]}; "
+                        "is it in another unit?"
+                    )
+        return sentences
+
+
+def load(path: str | os.PathLike[str], model: str | None = None) -> Predictor:
+    """Load the model of a table, to predict with it.
+
+        model = p2pfl.load("heart.safetensors")
+        model.predict([{"age": 63, "sex": "male", "chol": 233}])
+
+    Args:
+        path: a file from `p2pfl export`, or a node's state directory.
+        model: one of those that `p2pfl models` lists there; by default the swarm's result.
+
+    Raises:
+        ConfigError: there is no model, it is damaged, or it was not trained on a table.
+    """
+    path = Path(path).expanduser()
+    return predictor_of(read_model(path, model), path)
+
+
+def predictor_of(saved: SavedModel, path: Path) -> Predictor:
+    """The predictor of a model that was read from `path`; raises as `load`."""
+    arrays = saved.arrays
+    spec = spec_of_model(saved.about, path)
+    if spec is None:
+        raise ConfigError(
+            f"{path} was not trained on a table; load the weights of `p2pfl export` into the model "
+            "of its task file"
+        )
+    try:
+        weights = Network(spec).layout.flatten(arrays)
+        reading = dict(unpack_json(arrays[READING])) if READING in arrays else {}
+        options = read_options(from_mapping(reading, TableConfig))
+    except (ValueError, TypeError, RecursionError) as error:
+        raise StateError(f"{path} is damaged: {error}") from None
+    if not is_finite(weights):
+        raise StateError(f"{path} is damaged: it has weights that are not finite")
+    return Predictor(spec, weights, options)
+
+
+def _combined(given: ReadOptions, saved: ReadOptions) -> ReadOptions:
+    return replace(
+        given,
+        missing=(*saved.missing, *given.missing),
+        decimal=given.decimal or saved.decimal,
+        dates=given.dates or saved.dates,
+    )
+
+
+def _typed(classes: tuple[str, ...]) -> NDArray[Any]:
+    """Classes as pandas would read them: booleans, integers or floats if all of them are."""
+    keys = [*map(level_key, classes)]
+    if keys and set(keys) <= {"false", "true"}:
+        return np.array([key == "true" for key in keys])
+    for kind in (int, float):
+        try:
+            numbers = [kind(key) for key in keys]
+        except ValueError:
+            continue
+        if [level_key(str(number)) for number in numbers] == keys:  # 007 stays text
+            return np.array(numbers)
+    return np.array(classes, object)

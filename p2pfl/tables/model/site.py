@@ -1,0 +1,238 @@
+"""One site's table: read, summarized, split, and read again when its file changes."""
+
+from __future__ import annotations
+
+import logging
+import os
+from dataclasses import dataclass, fields, replace
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+from pydantic import ValidationError
+
+from p2pfl.config import TableConfig
+from p2pfl.config.configuring import explain
+from p2pfl.errors import TaskError
+from p2pfl.learning.numpy_learner import Floats
+from p2pfl.support.atomic_write import FileWatch
+from p2pfl.tables.columns.table import Categories, Numbers, Table, level_key, name_key
+from p2pfl.tables.model import holdout
+from p2pfl.tables.model.encoding import Encoder
+from p2pfl.tables.model.network import Targets
+from p2pfl.tables.reading.options import ReadOptions
+from p2pfl.tables.reading.reading import read_table
+from p2pfl.tables.spec.spec import ClassLabel, NumberLabel, Spec
+from p2pfl.tables.spec.summary import CELL_ROWS, Summary, summarize
+
+log = logging.getLogger(__name__)
+
+_UNKNOWN = -1
+_TARGET_MAX = 1e6
+_CHANGES_UNREAD_MAX = 30
+"""A file that is written to all the time is read without waiting for it to rest."""
+_CACHED_INPUTS_MAX = 1 << 24
+
+
+@dataclass(frozen=True, eq=False)
+class Examples:
+    """A site's rows as a spec sees them.
+
+    Attributes:
+        targets: (rows,) what the model is to give for each.
+        train, held_out: row indices; rows of a class that the spec lacks are in neither.
+        hashes: (rows,) of the rows, the same under every spec.
+    """
+
+    table: Table
+    encoder: Encoder
+    targets: Targets
+    train: NDArray[np.intp]
+    held_out: NDArray[np.intp]
+    hashes: holdout.Hashes
+
+    def inputs(self, rows: NDArray[np.intp]) -> Floats:
+        """(n,) row indices -> (n, inputs); a small table is encoded only once."""
+        if self.table.rows * self.encoder.inputs > _CACHED_INPUTS_MAX:
+            return self.encoder.encode(rows)
+        return self._all_inputs[rows]
+
+    @cached_property
+    def _all_inputs(self) -> Floats:
+        return self.encoder.encode(np.arange(self.table.rows))
+
+    @cached_property
+    def truth(self) -> NDArray[Any]:
+        """The held-out rows' classes, or their label in its own unit."""
+        label = self.table.label
+        return (label.values if isinstance(label, Numbers) else self.targets)[self.held_out]
+
+
+def read_options(config: TableConfig) -> ReadOptions:
+    """The keys of a configuration that say how to read a file."""
+    return ReadOptions(**config.model_dump(include={field.name for field in fields(ReadOptions)}))
+
+
+class Site:
+    """Reads a site's table.
+
+    Args:
+        source: a file, a DataFrame or a list of dicts.
+        config: how to read it.
+        name: of the site.
+        pinned: the spec that says what the columns are; without one they are guessed.
+        is_private: nothing about one row may then depend on the others.
+
+    Attributes:
+        table: as it was read last.
+        summary: follows the table once `CELL_ROWS` rows have changed, so that two summaries do not
+            give a single row away.
+
+    Raises:
+        TaskError: the table cannot be used.
+    """
+
+    def __init__(
+        self,
+        source: Any,
+        config: TableConfig,
+        *,
+        name: str = "",
+        pinned: Spec | None = None,
+        is_private: bool = False,
+    ) -> None:
+        self.config = config
+        self.pinned = pinned
+        self._source = source
+        self._name = name
+        self._is_private = is_private
+        self._options = replace(read_options(config), is_private=is_private)
+        self._watch = FileWatch(Path(source)) if isinstance(source, str | os.PathLike) else None
+        self._changes_unread = 0
+        self._latest = self._read()
+        self.summary = self._summarize(self.table)
+        self._summarized = holdout.with_labels(*self._latest)
+
+    @property
+    def table(self) -> Table:
+        """The table as it was read last."""
+        return self._latest[0]
+
+    def refresh(self) -> str:
+        """Read the file again if it changed, and has rested since the last call; say what is new.
+
+        Raises:
+            TaskError: it cannot be used; the previous table stays.
+        """
+        if self._watch is not None and self._watch.has_changed():
+            self._changes_unread += 1
+            if self._changes_unread < _CHANGES_UNREAD_MAX:
+                return ""
+        if not self._changes_unread:
+            return ""
+        self._changes_unread = 0
+        table, hashes = self._read()
+        labelled = holdout.with_labels(table, hashes)
+        if len(np.setxor1d(labelled, self._summarized, assume_unique=True)) >= CELL_ROWS:
+            self.summary = self._summarize(table)
+            self._summarized = labelled
+        new = int(np.isin(hashes, self._latest[1], assume_unique=True, invert=True).sum())
+        gone = self.table.rows + new - table.rows
+        self._latest = table, hashes
+        return f"{table.source} was read again: {table.rows:,} rows, {new:,} new, {gone:,} gone"
+
+    def examples(self, spec: Spec) -> Examples:
+        """The rows under a spec; the file is read again if the spec sees other kinds in it.
+
+        Raises:
+            TaskError: the table does not fit the spec.
+        """
+        table, hashes = self._latest
+        if self.pinned is None and not self._is_read_as(table, spec):
+            table = self._read_as(spec, table)
+            if table.rows != len(hashes):
+                hashes = holdout.row_hashes(table)
+        targets = _targets(table, spec)
+        is_known = targets != _UNKNOWN if spec.classes else np.ones(table.rows, bool)
+        if not is_known.all():
+            self._report_class(table, spec, np.flatnonzero(~is_known))
+        is_held_out = holdout.is_held_out(hashes, self._holdout_share(table.rows))
+        train = np.flatnonzero(is_known & ~is_held_out)
+        if not len(train):
+            raise TaskError(f"{table.source} has no row left to train on; add rows, or --holdout 0")
+        held_out = np.flatnonzero(is_known & is_held_out)
+        return Examples(table, Encoder(spec, table), targets, train, held_out, hashes)
+
+    def _holdout_share(self, rows: int) -> float:
+        if self.config.holdout is not None:
+            return self.config.holdout
+        return holdout.SHARE if self._is_private else holdout.usual_share(rows)
+
+    def _read(self) -> tuple[Table, holdout.Hashes]:
+        if self.pinned is None:
+            table = read_table(self._source, self._options)
+        else:
+            table = self._read_as(self.pinned)
+        return table, holdout.row_hashes(table, with_label=self._is_private)
+
+    def _read_as(self, spec: Spec, guessed: Table | None = None) -> Table:
+        """Read the spec's columns, but for ignored ones and optional ones that are not there."""
+        options = replace(
+            self._options,
+            label=self._options.label or spec.label.name,
+            task="classification" if spec.classes else "regression",
+            negative=self._options.negative or _negative(spec),
+        )
+        skipped = set(map(name_key, options.ignore))
+        if optional := {key for key, column in spec.features.items() if column.optional}:
+            guessed = guessed or read_table(self._source, options)
+            skipped |= optional - {*guessed.features, *map(name_key, guessed.left_out)}
+        kinds = {name: kind for name, kind in spec.kinds.items() if name_key(name) not in skipped}
+        return read_table(self._source, options, kinds)
+
+    def _is_read_as(self, table: Table, spec: Spec) -> bool:
+        is_label = table.label is not None and table.label.kind == spec.label.kind
+        if not is_label or (_negative(spec) and not self._options.negative):
+            return False
+        return all(
+            table.features[key].kind == column.kind if key in table.features else column.optional
+            for key, column in spec.features.items()
+        )
+
+    def _summarize(self, table: Table) -> Summary:
+        negative = self._options.negative or (_negative(self.pinned) if self.pinned else ())
+        try:
+            return summarize(table, self._name, negative)
+        except ValidationError as error:
+            raise TaskError(explain(error, Summary, f"the summary of {table.source}")) from None
+
+    def _report_class(self, table: Table, spec: Spec, rows: NDArray[np.intp]) -> None:
+        """Raises `TaskError` if the spec is pinned here; another spec may yet get the class."""
+        assert isinstance(table.label, Categories)
+        found = table.label.levels[table.label.codes[rows[0]]]
+        problem = (
+            f"{table.source}, row {table.row_numbers[rows[0]]}: '{table.label.name}' is '{found}', "
+            f"but the spec has the classes {', '.join(spec.classes)}"
+        )
+        if self.pinned is not None:
+            raise TaskError(f"{problem}; add it there at every site, or correct the file")
+        log.warning("%s; %d such rows are left out until it has theirs", problem, len(rows))
+
+
+def _negative(spec: Spec) -> tuple[str, ...]:
+    return spec.label.negative if isinstance(spec.label, ClassLabel) else ()
+
+
+def _targets(table: Table, spec: Spec) -> Targets:
+    label = spec.label
+    if isinstance(label, NumberLabel):
+        assert isinstance(table.label, Numbers)
+        with np.errstate(over="ignore"):
+            scaled = (table.label.values - label.mean) / label.deviation
+        return scaled.clip(-_TARGET_MAX, _TARGET_MAX).astype(np.float32)
+    assert isinstance(table.label, Categories)
+    numbers = {level_key(name): at for at, name in enumerate(label.classes)}
+    classes = np.array([numbers.get(key, _UNKNOWN) for key in table.label.keys], np.int64)
+    return classes[table.label.codes]

@@ -1,0 +1,215 @@
+"""Reads CSV with any of the usual separators (RFC 4180, and what spreadsheets make of it).
+
+The first chunk decides the separator. Later chunks of regular rows are split at once, by pyarrow
+if it is installed and the file is large; all others go through the `csv` module.
+"""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections.abc import Iterator, Sequence
+from importlib.util import find_spec
+from itertools import repeat
+
+from p2pfl.errors import ConfigError
+from p2pfl.support.decoding import Readable, TextReader, is_binary
+from p2pfl.tables.readers.columns import BREAK, EXACT, JoinedPiece
+from p2pfl.tables.readers.grid import (
+    HEAD_ROWS,
+    Expected,
+    Grid,
+    GridBuilder,
+    filled,
+    find_header,
+    named,
+)
+
+SEPARATORS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
+_RARE_SEPARATORS = {" ": "spaces", ":": "colons", "~": "tildes", "^": "carets"}
+"""Tried only if the others do not divide the rows, since texts and times hold these too."""
+
+LINE_MAX = 2**20
+"""Characters of a line."""
+
+_BATCH_MIN = 2**21
+_BATCH_MAX = 2**24
+"""Characters that go to pyarrow at once; wider rows need more for its calls to pay."""
+
+_ARROW_PAYS_CELLS = 5_000_000
+_DECLARATION = re.compile(r'"?sep=([^\w"\n])"?[^\w\n]*\n', re.IGNORECASE)
+_END = "\uffff"
+"""A last line, which shows whether a quote was still open before it."""
+
+
+def read_csv(file: Readable, expected: Expected, encoding: str | None = None) -> Grid:
+    """Read a delimited text file that has a header.
+
+    Args:
+        file: open for binary reading.
+        expected: names that help to find the header, and limits.
+        encoding: overrides the guess.
+
+    Raises:
+        ConfigError: it is empty, not text, ragged, or beyond a limit.
+    """
+    reader = TextReader(file, expected.bytes_max, LINE_MAX, encoding)
+    chunks = (chunk.replace(BREAK, "").replace(EXACT, "") for chunk in reader)
+    beginning = _beginning(chunks)
+    if declared := _DECLARATION.match(beginning):
+        separator = declared[1]
+        beginning = beginning[declared.end() - 1 :]
+    else:
+        separator = _find_separator(beginning, expected.names)
+    records = _Records(separator, expected.row_word)
+    builder = GridBuilder(records.parse(beginning, 0), expected, separator)
+    _add_chunks(chunks, separator, records, builder)
+    if records.is_open:
+        raise records.unclosed(builder.rows_seen)
+    grid = builder.finish()
+    if separator != "," and len(grid.header) > 1:
+        name = (SEPARATORS | _RARE_SEPARATORS).get(separator, f"'{separator}'")
+        grid.notes.insert(0, f"cells are separated by {name}")
+    grid.encoding = reader.encoding
+    if len(grid.row_numbers) * len(grid.header) > _ARROW_PAYS_CELLS and not find_spec("pyarrow"):
+        grid.notes.append("pip install pyarrow makes reading a file of this size faster")
+    return grid
+
+
+def _beginning(chunks: Iterator[str]) -> str:
+    """Take chunks until they hold the rows among which the header is."""
+    text = ""
+    for chunk in chunks:
+        text += chunk
+        if text.count("\n") >= HEAD_ROWS or len(text) > 4 * LINE_MAX:
+            break
+    if is_binary(text):
+        raise ConfigError("it is not text; save it as CSV")
+    return text
+
+
+def _find_separator(text: str, names: Sequence[str]) -> str:
+    lines = text.split("\n", HEAD_ROWS)[:HEAD_ROWS]
+    fits = {separator: _fit(lines, separator, names) for separator in SEPARATORS}
+    if not any(divides for _, divides, *_ in fits.values()):
+        fits |= {separator: _fit(lines, separator, names) for separator in _RARE_SEPARATORS}
+    return max(fits, key=fits.__getitem__)
+
+
+def _fit(lines: Sequence[str], separator: str, names: Sequence[str]) -> tuple[int, bool, int, int]:
+    """Rate a separator: names found, whether it divides the header, rows that fit, and width."""
+    try:
+        rows = list(csv.reader(lines, delimiter=separator, skipinitialspace=True))
+    except csv.Error:
+        rows = [line.split(separator) for line in lines]
+    at = find_header(rows, names)
+    if at is None:
+        return 0, False, 0, 0
+    header = rows[at]
+    fitting = sum(len(row) == len(header) for row in rows[at:])
+    return named(header, names), filled(header) > 1, fitting, len(header)
+
+
+def _add_chunks(
+    chunks: Iterator[str], separator: str, records: _Records, builder: GridBuilder
+) -> None:
+    """Add each chunk in the fastest way that its rows allow."""
+    is_splittable = separator != " " and builder.width > 1 and separator.isascii()
+    batch_size = min(max(_BATCH_MIN, 2**15 * builder.width), _BATCH_MAX)
+    has_arrow = find_spec("pyarrow") is not None
+    is_large = False
+    for batch in _batches(chunks, batch_size):
+        is_large = is_large or sum(map(len, batch)) >= _BATCH_MIN
+        if is_splittable and is_large and has_arrow and not records.is_open:
+            from p2pfl.tables.readers.arrow import split_columns
+
+            columns = split_columns("".join(batch), separator, builder.width)
+            if columns is not None and builder.add_pieces(columns):
+                continue
+        for chunk in batch:
+            may_split = is_splittable and not records.is_open
+            pieces = _split_columns(chunk, separator, builder.width) if may_split else None
+            if pieces is None or not builder.add_pieces(pieces):
+                builder.add_rows(records.parse(chunk, builder.rows_seen))
+
+
+def _batches(chunks: Iterator[str], size: int) -> Iterator[list[str]]:
+    """Group chunks, so that each group but the last has `size` characters or more."""
+    batch = []
+    for chunk in chunks:
+        batch.append(chunk)
+        if sum(map(len, batch)) >= size:
+            yield batch
+            batch = []
+    if batch:
+        yield batch
+
+
+def _split_columns(chunk: str, separator: str, width: int) -> list[JoinedPiece] | None:
+    """Split a chunk if it has no quote, no empty row and no row of another width."""
+    if '"' in chunk:
+        return None
+    lines = chunk[:-1].split("\n")
+    if set(map(str.count, lines, repeat(separator))) != {width - 1}:
+        return None
+    if not all(map(str.strip, lines, repeat(f"{separator} \t\xa0"))):
+        return None
+    text = separator.join(lines)
+    cells = text.split(separator)
+    if " " in text and f"{separator} " in text:
+        cells = [cell.lstrip(" ") for cell in cells]
+    return [JoinedPiece.of(cells[index::width]) for index in range(width)]
+
+
+class _Records:
+    """Parses chunk after chunk; a quoted cell may go on in the next one."""
+
+    def __init__(self, separator: str, row_word: str) -> None:
+        self._separator = separator
+        self._row_word = row_word
+        self._unfinished: list[str] = []
+
+    @property
+    def is_open(self) -> bool:
+        return bool(self._unfinished)
+
+    def parse(self, chunk: str, rows_before: int) -> list[list[str]]:
+        lines = [*self._unfinished, *(f"{line}\n" for line in chunk[:-1].split("\n"))]
+        if self._separator == " ":
+            lines = [f"{line.strip()}\n" for line in lines]
+        reader = csv.reader([*lines, _END], delimiter=self._separator, skipinitialspace=True)
+        rows: list[list[str]] = []
+        done = 0
+        try:
+            for row in reader:
+                if reader.line_num > len(lines):
+                    break
+                if reader.line_num > done + 1 and self._holds_rows(row):
+                    raise self.unclosed(rows_before + len(rows))
+                rows.append(row)
+                done = reader.line_num
+        except csv.Error:
+            raise ConfigError(
+                f"{self._row_word} {rows_before + len(rows) + 1} has a cell of more than "
+                f"{csv.field_size_limit():,} characters, or a double quote that is never closed"
+            ) from None
+        self._unfinished = lines[done:]
+        if sum(map(len, self._unfinished)) > LINE_MAX:
+            raise self.unclosed(rows_before + len(rows))
+        return rows
+
+    def unclosed(self, rows_before: int) -> ConfigError:
+        return ConfigError(
+            f"{self._row_word} {rows_before + 1} opens a double quote that it does not close; "
+            "close it or take it out"
+        )
+
+    def _holds_rows(self, row: Sequence[str]) -> bool:
+        """Whether a cell has swallowed rows: each of its line breaks comes with a row's cells."""
+        if len(row) < 4 or self._separator == " ":
+            return False  # a sentence may well have so few
+        return any(
+            cell.count(self._separator) == cell.count("\n") * (len(row) - 1)
+            for cell in row
+            if "\n" in cell
+        )

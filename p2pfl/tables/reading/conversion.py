@@ -1,0 +1,284 @@
+"""Converts the cells of one column to numbers or dates, and guesses what they are.
+
+What a column does not show by itself, its decimal mark or its order of day and month, it takes from
+the other columns. What none shows is an error that names the cell and the option. With
+privacy no row may change how another is read, so any spelling but the default needs its option.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import filterfalse
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.errors import ConfigError
+from p2pfl.tables.columns.table import Dates, Kind, Numbers
+from p2pfl.tables.readers.columns import BREAK, NumberColumn, RawColumn, TextColumn
+from p2pfl.tables.readers.grid import quoted
+from p2pfl.tables.readers.numbers import (
+    Mark,
+    ParsedNumbers,
+    decide_mark,
+    parse_number,
+    parse_numbers,
+    proven_marks,
+)
+from p2pfl.tables.reading.dates import (
+    ORDERS,
+    Order,
+    is_iso,
+    numeric_date,
+    parse_dates,
+    possible_orders,
+    readings,
+)
+from p2pfl.tables.reading.identifiers import name_words
+from p2pfl.tables.reading.missing import Missing
+from p2pfl.tables.reading.options import ReadOptions
+
+PRIVATE_HINT = "with --epsilon that is not taken from the rows, so give"
+
+_SAMPLE_CELLS = 200
+_DATE_WORDS = {"date", "datum", "fecha", "dob", "birthdate", "birthday", "timestamp", "at"}
+_TRUTH = {"true": "1", "false": "0"}
+
+
+class CellError(ConfigError):
+    """A cell cannot be read; the text begins with its row and column."""
+
+
+@dataclass(eq=False)
+class Field:
+    """A column on its way to a type.
+
+    Attributes:
+        name: as the header spells it.
+        cells: its texts.
+        row_numbers: (rows,) for messages.
+        missing: its spellings of "no value".
+    """
+
+    name: str
+    cells: RawColumn
+    row_numbers: NDArray[np.int64]
+    missing: Missing
+
+    @cached_property
+    def look(self) -> Kind:
+        """What most of its cells are; a column without values counts as numbers."""
+        sample = self._sample()
+        if 2 * sum(parse_number(cell) is not None for cell in sample) >= len(sample):
+            return "date" if self._has_numeric_dates(sample) else "number"
+        if 2 * sum(bool(readings(cell)) for cell in sample) > len(sample):
+            return "date"
+        return "category"
+
+    @cached_property
+    def marks(self) -> set[Mark]:
+        """The decimal marks that its cells prove."""
+        return proven_marks(self.cells) if self.look == "number" else set()
+
+    @cached_property
+    def orders(self) -> tuple[set[Order], str | None]:
+        """The orders of day and month that its cells allow, and a cell for which it matters."""
+        texts, _ = self.distinct
+        return (set(ORDERS), None) if is_iso(texts) else possible_orders(texts)
+
+    @cached_property
+    def distinct(self) -> tuple[TextColumn, NDArray[np.intp]]:
+        """Its different cells, and for each row its index among them."""
+        texts, codes = self.cells.distinct()
+        return TextColumn(texts), codes
+
+    def error(self, row: int, problem: str) -> CellError:
+        """An error about the cell at an index."""
+        place = f"row {self.row_numbers[row]}, column {quoted(self.name)}"
+        return CellError(f"{place}: {quoted(self.cells[row])} {problem}")
+
+    def option(self, flag: str, value: str) -> str:
+        """An option for this column, as a shell takes it."""
+        return f"{flag} {shlex.quote(f'{self.name}={value.strip()[:40]}')}"
+
+    def _sample(self) -> list[str]:
+        """Some cells that have a value."""
+        sample = [c for c in self.cells.sample(_SAMPLE_CELLS) if not self.missing.is_blank(c)]
+        if len(sample) >= _SAMPLE_CELLS / 10 or len(self.cells) <= 2 * _SAMPLE_CELLS:
+            return sample
+        if isinstance(self.cells, NumberColumn):
+            return sample
+        sample = []
+        for piece in self.cells.pieces():
+            cells = piece.text().split(BREAK)
+            blanks = set(filter(self.missing.is_blank, set(cells)))
+            sample += filterfalse(blanks.__contains__, cells)
+            if len(sample) >= _SAMPLE_CELLS:
+                break
+        return sample[: 2 * _SAMPLE_CELLS]
+
+    def _has_numeric_dates(self, sample: list[str]) -> bool:
+        if not sample or not _DATE_WORDS & set(name_words(self.name)):
+            return False
+        return all(numeric_date(cell) is not None for cell in sample)
+
+
+@dataclass
+class Converter:
+    """Converts the columns of one source.
+
+    Attributes:
+        options: the user's decimal mark and order of dates.
+        separator: of a text file.
+        marks: the decimal marks that the source's columns prove.
+        orders: the orders that the source's columns of dates prove.
+        notes: receives sentences on the spellings that were met.
+    """
+
+    options: ReadOptions
+    separator: str | None
+    marks: set[Mark]
+    orders: set[Order]
+    notes: list[str] = field(default_factory=list)
+
+    @classmethod
+    def of(cls, fields: Iterable[Field], options: ReadOptions, separator: str | None) -> Converter:
+        """Learn the source's spellings from all its columns."""
+        found = cls(options, separator, set(), set())
+        for each in fields:
+            found.marks |= each.marks
+            if each.look == "date" and len(likely := _likely(*each.orders)) == 1:
+                found.orders |= likely
+        return found
+
+    def parse_numbers(self, column: Field) -> ParsedNumbers:
+        """Read a column as numbers, with its strays.
+
+        Raises:
+            ConfigError: the decimal mark is ambiguous.
+        """
+        mark = self.options.decimal or decide_mark(
+            column.cells, column.marks, self.marks, self.separator
+        )
+        if isinstance(mark, int):
+            raise column.error(
+                mark,
+                "can be read in two ways, with decimals or with thousands; name the decimal mark "
+                "with --decimal . or --decimal ,",
+            )
+        if mark == "," and self.options.is_private and not self.options.decimal:
+            raise ConfigError(f"it seems to have decimal commas; {PRIVATE_HINT} --decimal ,")
+        if mark == "," and (self.options.decimal or "," in column.marks):
+            self._note("numbers have a decimal comma")
+        parsed = parse_numbers(column.cells, mark, column.missing.blanks)
+        if column.missing.numbers:
+            parsed.values[np.isin(parsed.values, column.missing.numbers)] = np.nan
+        return parsed
+
+    def numbers(self, column: Field) -> Numbers:
+        """Read a column that must be numbers; true and false are 1 and 0.
+
+        Raises:
+            CellError: a cell is no number, or the decimal mark is ambiguous.
+        """
+        if column.look == "category":
+            cells = TextColumn(_TRUTH.get(cell.strip().lower(), cell) for cell in column.cells)
+            column = Field(column.name, cells, column.row_numbers, column.missing)
+        parsed = self.parse_numbers(column)
+        if len(parsed.strays):
+            raise stray_error(column, parsed, "a number")
+        return Numbers(column.name, parsed.values)
+
+    def parse_dates(self, column: Field) -> ParsedNumbers:
+        """Read a column as dates, with its strays.
+
+        Raises:
+            CellError: the order of day and month is ambiguous.
+        """
+        order = self._order(column)
+        texts, codes = column.distinct
+        values = parse_dates(texts, order, column.missing.blanks)[codes]
+        parsed = ParsedNumbers(values, np.flatnonzero(np.isinf(values)))
+        values[parsed.strays] = np.nan
+        placeholders = [readings(text).get(order) for text in column.missing.blanks]
+        placeholders += [numeric_date(str(number)) for number in column.missing.numbers]
+        if known := [days for days in placeholders if days is not None]:
+            parsed.values[np.isin(parsed.values, known)] = np.nan
+        return parsed
+
+    def dates(self, column: Field) -> Dates:
+        """Read a column that must be dates.
+
+        Raises:
+            CellError: a cell is no date, or the order of day and month is ambiguous.
+        """
+        parsed = self.parse_dates(column)
+        if len(parsed.strays):
+            raise self.date_error(column, parsed)
+        return Dates(column.name, parsed.values)
+
+    def date_error(self, column: Field, parsed: ParsedNumbers) -> CellError:
+        """The error for the first cell that is no date."""
+        is_other_order = bool(readings(column.cells[int(parsed.strays[0])]))
+        what = f"a date with the {ORDERS[self._order(column)]}"
+        return stray_error(column, parsed, what if is_other_order else "a date")
+
+    def _order(self, column: Field) -> Order:
+        possible, doubtful = column.orders
+        if len(possible) == len(ORDERS) and doubtful is None:
+            return "dmy"  # every cell shows its own order
+        if self.options.is_private:
+            return self._given_order(column)
+        choices = [_likely(possible, doubtful), possible & self.orders]
+        if self.options.dates in possible or (self.options.dates and doubtful):
+            choices.insert(0, {self.options.dates})
+        if doubtful is None:
+            choices.append({min(possible)})
+        elif "." in doubtful:
+            choices.append(possible & {"dmy"})  # whoever writes points puts the day first
+        for orders in choices:
+            if len(orders) == 1:
+                (order,) = orders
+                self._note(f"dates in {quoted(column.name)} have the {ORDERS[order]}")
+                return order
+        row = next(at for at, cell in enumerate(column.cells) if str(doubtful) in cell)
+        raise column.error(row, f"can be read in more than one way; give {_options(choices[0])}")
+
+    def _given_order(self, column: Field) -> Order:
+        if self.options.dates is None:
+            raise ConfigError(
+                f"the dates in {quoted(column.name)} need an order; {PRIVATE_HINT} "
+                f"{_options(_likely(*column.orders))}"
+            )
+        return self.options.dates
+
+    def _note(self, text: str) -> None:
+        if text not in self.notes:
+            self.notes.append(text)
+
+
+def _options(orders: set[Order]) -> str:
+    return " or ".join(f"--dates {order} ({ORDERS[order]})" for order in sorted(orders))
+
+
+def _likely(orders: set[Order], doubtful: str | None) -> set[Order]:
+    """31/01/24 is not the 24th of January 2031, but 24-01-31 may well be in 2024."""
+    if doubtful is not None and "-" in doubtful:
+        return orders
+    return orders - {"ymd"} or orders
+
+
+def stray_error(
+    column: Field, parsed: ParsedNumbers, what: str, *, is_guess: bool = False
+) -> CellError:
+    """The error for the first cell of a column that is not `what`, which may be our guess."""
+    row = int(parsed.strays[0])
+    others = len(parsed.strays) - 1
+    more = {0: "", 1: ", nor is 1 more cell"}.get(others, f", nor are {others:,} more cells")
+    fix = f"{column.option('--missing', column.cells[row])} if it means that there is no value"
+    if is_guess:
+        fix += f", or {column.option('--kind', 'category')} if the values are codes"
+    return column.error(row, f"is not {what}{more}; correct it, or give {fix}")

@@ -1,0 +1,70 @@
+"""Says in a few lines what was understood of a table."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from p2pfl.support.text import printable
+from p2pfl.support.units import list_text
+from p2pfl.tables.columns.table import Categories, Column, Numbers, Table
+
+_LISTED = 15
+
+
+def describe(table: Table) -> list[str]:
+    """Return printable lines on rows, label, columns and notes; warnings are not among them."""
+    features = list(table.features.values())
+    size = f"{_counted(table.rows, 'row')}, {_counted(len(features), 'feature')}"
+    lines = [] if table.label is None else [_label(table.label)]
+    for kind, title in (("number", "numbers"), ("category", "categories"), ("date", "dates")):
+        if names := [_feature(column) for column in features if column.kind == kind]:
+            lines.append(f"{title}: {listed(names)}")
+    shares = {column.name: column.is_missing.mean() for column in features}
+    gaps = sorted((name for name in shares if shares[name]), key=lambda name: -shares[name])
+    if gaps:
+        lines.append(f"missing: {listed([f'{name} {_percent(shares[name])}' for name in gaps])}")
+    if table.left_out:
+        reasons = [f"{name} ({reason})" for name, reason in table.left_out.items()]
+        lines.append(f"left out: {listed(reasons)}")
+    lines += table.notes
+    return [printable(f"{table.source}: {size}"), *(printable(f"  {line}") for line in lines)]
+
+
+def listed(texts: Sequence[str]) -> str:
+    """Join texts with commas; of many, only the first ones."""
+    return list_text([text[:120] for text in texts], _LISTED)
+
+
+def _label(label: Numbers | Categories) -> str:
+    if isinstance(label, Numbers):
+        low = _number(label.values.min())
+        return f"label {label.name}: a quantity from {low} to {_number(label.values.max())}"
+    classes = [
+        f"{level} ({rows:,})" for level, rows in zip(label.levels, label.counts, strict=True)
+    ]
+    return f"label {label.name}: {_counted(len(classes), 'class', 'classes')}: {listed(classes)}"
+
+
+def _feature(column: Column) -> str:
+    if isinstance(column, Categories):
+        return f"{column.name} ({len(column.levels):,})"
+    if isinstance(column, Numbers) or column.is_missing.all():
+        return column.name
+    days = np.floor([np.nanmin(column.values), np.nanmax(column.values)]).astype("datetime64[D]")
+    return f"{column.name} ({days[0]} to {days[1]})"
+
+
+def _counted(count: int, one: str, many: str | None = None) -> str:
+    return f"1 {one}" if count == 1 else f"{count:,} {many or one + 's'}"
+
+
+def _number(value: float) -> str:
+    return f"{value:.7g}"
+
+
+def _percent(share: float) -> str:
+    if share < 0.01:
+        return "<1%"
+    return ">99%" if 0.99 < share < 1 else f"{share:.0%}"

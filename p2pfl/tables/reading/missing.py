@@ -1,0 +1,54 @@
+"""Which cells mean "no value": the usual spellings, and those that `--missing` adds."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from p2pfl.tables.columns.table import level_key
+from p2pfl.tables.readers.numbers import parse_number
+
+_SPREADSHEET_ERRORS = "#n/a #na #nv #div/0! #value! #wert! #ref! #name? #num! #null!"
+_EVERYWHERE = frozenset(
+    ["", *f"? ?? . -- --- na n/a n.a. n.a nan null <na> nat \\n {_SPREADSHEET_ERRORS}".split()]
+)
+_AMONG_NUMBERS = frozenset(["-", "–", "—", "none", "nil", "unknown", "missing", "k.a.", "n.d."])
+"""In a category these may be levels."""
+
+
+class Missing:
+    """The spellings of "no value" in one column.
+
+    Args:
+        given: those that the user named for it.
+
+    Attributes:
+        blanks: all texts that mean it among numbers and dates, case-folded.
+        numbers: the numbers that mean it.
+    """
+
+    def __init__(self, given: Iterable[str] = ()) -> None:
+        texts = [text.strip().casefold() for text in given]
+        self.blanks = _EVERYWHERE | _AMONG_NUMBERS | set(texts)
+        self.numbers = [value for value in map(parse_number, texts) if value is not None]
+        self._keys = {*map(level_key, _EVERYWHERE), *map(level_key, texts)}
+
+    def is_blank(self, cell: str) -> bool:
+        """Whether a cell among numbers or dates has no value, by its text alone."""
+        return cell.strip().casefold() in self.blanks
+
+    def among(self, keys: Iterable[str], *, are_numbers: bool, is_private: bool) -> set[str]:
+        """Return those of a category's level keys that are no levels.
+
+        Args:
+            keys: all that the column has.
+            are_numbers: the levels are numbers, so a word such as "none" is not one of them.
+            is_private: what one key means must not depend on the others.
+        """
+        found = set(keys)
+        missing = found & self._keys
+        if is_private:
+            return missing
+        if are_numbers:
+            return missing | (found & _AMONG_NUMBERS)
+        is_sign = any("+" in key for key in found) or found - missing == {"-"}
+        return missing if is_sign else missing | (found & {"-"})

@@ -1,0 +1,261 @@
+"""Reads a table from a file, a DataFrame or a list of dicts, and types its columns.
+
+Every error is one sentence that begins with the source's name, and with row and column if it is
+about a cell.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.errors import ConfigError, TaskError
+from p2pfl.support.text import printable
+from p2pfl.tables.columns import limits
+from p2pfl.tables.columns.table import Categories, Cells, Column, Kind, Numbers, Table
+from p2pfl.tables.readers.grid import Grid, quoted
+from p2pfl.tables.reading import features, identifiers
+from p2pfl.tables.reading.conversion import PRIVATE_HINT, CellError, Converter, Field
+from p2pfl.tables.reading.description import describe as describe
+from p2pfl.tables.reading.description import listed
+from p2pfl.tables.reading.frames import read_objects
+from p2pfl.tables.reading.header import Header
+from p2pfl.tables.reading.label import read_label, two_classes
+from p2pfl.tables.reading.leaks import leaking
+from p2pfl.tables.reading.options import ReadOptions
+from p2pfl.tables.reading.sources import ENDINGS, read_file
+
+_KIND_OF_TASK: dict[str | None, Kind] = {"classification": "category", "regression": "number"}
+
+
+def is_table(path: str | os.PathLike[str]) -> bool:
+    """Whether a file's name says that it is a table."""
+    return os.fspath(path).lower().endswith(ENDINGS)
+
+
+def read_table(source: Any, options: ReadOptions, kinds: Mapping[str, Kind] | None = None) -> Table:
+    """Read a table to learn from; rows without a label are left out.
+
+    Args:
+        source: a path, a DataFrame, a list of dicts or a dict of columns.
+        options: the label, and what else the user says.
+        kinds: by name, exactly the features to read. None takes all columns and guesses their
+            kinds; identifiers and free text are then left out.
+
+    Raises:
+        TaskError: it is unreadable, ragged, ambiguous or beyond a limit, or lacks a column.
+    """
+    name = _name_of(source)
+    with _errors_of(name):
+        names = [*([options.label] if options.label else []), *(kinds or ())]
+        reading = _Reading(_read_grid(source, names, options), options, kinds)
+        table = reading.table(name)
+        if not table.features and kinds is None:
+            left_out = [f"{column} is {reason}" for column, reason in table.left_out.items()]
+            raise ConfigError(
+                f"it has no column to learn from: {listed(left_out) or 'there is only the label'}"
+            )
+        leaks = (
+            f"{name}: column {quoted(column)} alone predicts the label almost without error; if "
+            f"it is not known before the label is, give --ignore {shlex.quote(column)}"
+            for column in leaking(table)[:10]
+        )
+        return replace(table, warnings=tuple(map(printable, (*table.warnings, *leaks))))
+
+
+def read_for_prediction(
+    source: Any, kinds: Mapping[str, Kind], options: ReadOptions | None = None
+) -> tuple[Table, Cells]:
+    """Read the rows to predict; a label is not needed, and no row is left out for lack of one.
+
+    Args:
+        source: as for `read_table`, or a single row as a dict.
+        kinds: by name, the model's features.
+        options: how to read; what they say about the label is not used.
+
+    Returns:
+        The features, and the source's own cells of the same rows.
+
+    Raises:
+        TaskError: as `read_table`.
+    """
+    name = _name_of(source)
+    options = replace(options or ReadOptions(), label=None)
+    with _errors_of(name):
+        grid = _read_grid(source, kinds, options)
+        shown = [at for at in range(len(grid.header)) if not _is_padding(grid, at)]
+        header = tuple(grid.header[at] for at in shown)
+        columns = tuple(grid.columns[at] for at in shown)
+        reading = _Reading(grid, options, kinds)
+        table = reading.table(name)
+    return table, Cells(header, columns, grid.separator or ",", reading.decimal)
+
+
+def _name_of(source: Any) -> str:
+    return Path(source).name if isinstance(source, str | os.PathLike) else "the table"
+
+
+@contextmanager
+def _errors_of(name: str) -> Iterator[None]:
+    try:
+        yield
+    except CellError as error:
+        raise TaskError(printable(f"{name}, {error}")) from None
+    except ConfigError as error:
+        raise TaskError(printable(f"{name}: {error}")) from None
+
+
+def _read_grid(source: Any, names: Iterable[str], options: ReadOptions) -> Grid:
+    expected = limits.expecting(names)
+    if isinstance(source, str | os.PathLike):
+        grid = read_file(Path(source), expected, options)
+    else:
+        grid = read_objects(source, expected)
+    if not len(grid.row_numbers):
+        raise ConfigError("it has no data rows")
+    if options.is_private and not (options.encoding or (grid.encoding or "utf").startswith("utf")):
+        raise ConfigError(f"it seems not to be UTF-8; {PRIVATE_HINT} --encoding {grid.encoding}")
+    return grid
+
+
+def _is_padding(grid: Grid, index: int) -> bool:
+    """Whether a column has neither a name nor a value, as after a separator at the end of rows."""
+    return not grid.header[index] and not any(map(str.strip, grid.columns[index]))
+
+
+class _Reading:
+    """Turns a grid into a table, and empties the grid on the way to save memory."""
+
+    def __init__(self, grid: Grid, options: ReadOptions, kinds: Mapping[str, Kind] | None) -> None:
+        self._grid = grid
+        self._options = options
+        self._header = Header(grid.header, is_strict=kinds is None)
+        self._label_at = None
+        if options.label is not None:
+            self._label_at = self._header.index(options.label, "for --label")
+        self._missing = self._header.missing(options.missing)
+        self._kinds = self._header.kinds(options.kind)
+        self._left_out: dict[str, str] = {}
+        self._warnings: list[str] = []
+        chosen = self._choose(kinds)
+        self._fields = {at: self._field(at) for at in chosen}
+        fields = [*self._fields.values()]
+        if self._label_at is not None:
+            fields.append(self._field(self._label_at))
+        self._converter = Converter.of(fields, options, grid.separator)
+
+    @property
+    def decimal(self) -> str:
+        """The decimal mark of the source, for an output in its style."""
+        marks = self._converter.marks
+        is_comma = marks == {","} or (not marks and self._grid.separator == ";")
+        return self._options.decimal or ("," if is_comma else ".")
+
+    def table(self, source: str) -> Table:
+        label = None if self._label_at is None else self._label(self._label_at)
+        self._grid.columns.clear()
+        found: dict[str, Column] = {}
+        for at in list(self._fields):
+            field = self._fields.pop(at)
+            key = self._header.keys[at]
+            if key in self._kinds:
+                column: Column | str = features.as_kind(field, self._kinds[key], self._converter)
+            else:
+                column = features.guess(field, self._converter)
+            if isinstance(column, str):
+                self._left_out[field.name] = column
+            else:
+                found[key] = column
+        notes = [*self._grid.notes, *self._converter.notes]
+        if not (encoding := self._grid.encoding or "utf").startswith("utf"):
+            notes.insert(0, f"the text was read as {encoding}; --encoding names another encoding")
+        if identifiers.IDENTIFIER in self._left_out.values():
+            notes.append("--kind COLUMN=number or =category keeps a column that was left out")
+        warnings = tuple(f"{source}: {warning}" for warning in self._warnings)
+        numbers = self._grid.row_numbers
+        return Table(source, numbers, found, label, self._left_out, tuple(notes), warnings)
+
+    def _choose(self, kinds: Mapping[str, Kind] | None) -> list[int]:
+        """Return the places of the features, and note why the other columns are left out."""
+        header = self._header
+        ignored = header.ignored(self._options.ignore)
+        if self._label_at is not None and header.keys[self._label_at] in ignored:
+            raise ConfigError(
+                f"{quoted(str(self._options.label))} is the label; do not --ignore it"
+            )
+        wanted = set()
+        for name, kind in (kinds or {}).items():
+            at = header.index(name, "for the model")
+            self._kinds[header.keys[at]] = kind
+            wanted.add(at)
+        chosen = []
+        for at, name in enumerate(self._grid.header):
+            if at == self._label_at or _is_padding(self._grid, at):
+                continue
+            if at in wanted:
+                chosen.append(at)
+            elif not header.keys[at]:
+                self._left_out[f"column {at + 1}"] = "without a name"
+            elif header.keys[at] in ignored:
+                self._left_out[name] = "ignored"
+            elif kinds is not None:
+                self._left_out[name] = "not in the spec"
+            else:
+                chosen.append(header.index(name, ""))
+        return chosen
+
+    def _field(self, at: int) -> Field:
+        grid = self._grid
+        missing = self._missing[self._header.keys[at]]
+        return Field(grid.header[at], grid.columns[at], grid.row_numbers, missing)
+
+    def _label(self, at: int) -> Numbers | Categories:
+        options = self._options
+        kind = _KIND_OF_TASK.get(options.task) or self._kinds.get(self._header.keys[at])
+        if options.negative and kind == "number":
+            raise ConfigError("--negative needs classes, but the label is said to be a number")
+        label = read_label(
+            self._field(at), "category" if options.negative else kind, self._converter
+        )
+        if label.is_missing.all():
+            raise ConfigError(f"the label {quoted(label.name)} has no value in any row")
+        if isinstance(label, Categories):
+            label = self._classes(label)
+        if label.is_missing.any():
+            self._drop_rows(~label.is_missing)
+            label = label.take(np.flatnonzero(~label.is_missing))
+        return label
+
+    def _classes(self, label: Categories) -> Categories:
+        levels = listed([quoted(level) for level in label.levels])
+        if self._options.negative:
+            label, unseen = two_classes(label, self._options.negative)
+            if unseen:
+                self._warnings.append(
+                    f"no row has the label {quoted(unseen[0])} that --negative names; "
+                    f"{quoted(label.name)} has {levels}"
+                )
+        elif len(label.levels) == 1:
+            self._warnings.append(f"every row has the same label, {levels}")
+        return label
+
+    def _drop_rows(self, is_kept: NDArray[np.bool_]) -> None:
+        grid = self._grid
+        dropped = grid.row_numbers[~is_kept]
+        grid.notes.append(
+            f"rows without a label were left out: {len(dropped):,}, the first is row {dropped[0]}"
+        )
+        grid.columns.clear()
+        grid.row_numbers = grid.row_numbers[is_kept]
+        for at, field in self._fields.items():
+            self._fields[at] = Field(
+                field.name, field.cells.select(is_kept), grid.row_numbers, field.missing
+            )

@@ -1,0 +1,1 @@
+"""The spec of a table's model, and how sites agree on it."""

@@ -1,0 +1,201 @@
+"""How sites agree on a spec with no coordinator; pure functions of what they have published.
+
+Every site publishes its summary and offers the spec that it uses. It takes the best offer that fits
+its table: a pinned one, or else that of the highest generation. If the summaries show something
+that this spec lacks, it fits a new one to them, of the next generation. Sites that hold the same
+summaries fit the same spec, so they need not take turns.
+
+This ends, because a site that lacks some of a spec's summaries only ever adds to that spec: a site,
+a class, an optional column, or a quarter more rows.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable, Mapping
+from typing import Annotated, Literal
+
+from pydantic import Field
+
+from p2pfl.support.units import list_text
+from p2pfl.tables.columns.schema import Count, Record
+from p2pfl.tables.columns.table import level_key, name_key
+from p2pfl.tables.spec.fitting import fit_spec, number_of
+from p2pfl.tables.spec.spec import CategorySpec, ClassLabel, ColumnSpec, NumberSpec, Spec
+from p2pfl.tables.spec.summary import CategorySummary, ColumnSummary, NumberSummary, Summary
+
+GROWTH = 1.25
+_NEW_LEVELS_SHARE = 0.01
+_BEYOND_KNOTS_SHARE = 0.1
+"""A spec is outdated if it does not know so many of one site's values in one column."""
+_SITES_MAX = 1024
+_SHOWN = 4
+
+
+class Offer(Record):
+    """The spec that a site uses.
+
+    Attributes:
+        generation: how many specs came before it.
+        sites: ids of the nodes whose summaries went into it or into those.
+        is_pinned: the site was started with it and takes no other.
+    """
+
+    version: Literal[1] = 1
+    spec: Spec
+    generation: Count = 0
+    sites: Annotated[
+        tuple[Annotated[str, Field(max_length=64)], ...], Field(max_length=_SITES_MAX)
+    ] = ()
+    is_pinned: bool = False
+
+
+def best_offer(offers: Iterable[Offer]) -> Offer | None:
+    """The offer that wins; None if there is none."""
+    return max(offers, key=_rank, default=None)
+
+
+def decide(me: str, summaries: Mapping[str, Summary], offers: Collection[Offer]) -> Offer:
+    """What a site that is not pinned should use and offer.
+
+    Args:
+        me: its id.
+        summaries: by id, its own included.
+        offers: its own included.
+
+    Raises:
+        TaskError: a new spec is needed and cannot be made.
+    """
+    own = summaries[me]
+    known = summaries.values()
+    sites = {node: site for node, site in summaries.items() if not conflict(own, site, known)}
+    best = best_offer(offer for offer in offers if not misfit(own, offer.spec))
+    if best is None:
+        return Offer(spec=fit_spec(sites.values()), sites=tuple(sorted(sites)))
+    if best.is_pinned:
+        return best.model_copy(update={"is_pinned": False})
+    knows_all = sites.keys() >= set(best.sites)
+    label = best.spec.label
+    is_label_kept = not knows_all or (isinstance(label, ClassLabel) and bool(label.negative))
+    fitted = fit_spec(sites.values(), label if is_label_kept else None)
+    may_change = knows_all or not sites.keys() <= set(best.sites)
+    is_outdated = _has_grown(best.spec, fitted) or (
+        may_change and _differs(best.spec, fitted, sites.values())
+    )
+    if not is_outdated:
+        return best
+    return Offer(
+        spec=fitted,
+        generation=min(best.generation + 1, 2**40),
+        sites=tuple(sorted({*sites, *best.sites})[:_SITES_MAX]),
+    )
+
+
+def conflict(own: Summary, other: Summary, known: Iterable[Summary] = ()) -> str:
+    """Why two sites cannot train one model, and the fix; empty if they can.
+
+    Args:
+        known: further sites; one that has the columns of both shows that none was renamed.
+    """
+    if name_key(own.label.name) != name_key(other.label.name):
+        return _other_label(other.label.name, own)
+    has_quantity = "number" in (own.label.kind, other.label.kind)
+    is_numeric = _is_numeric(own.label) and _is_numeric(other.label)
+    if has_quantity and not is_numeric and not (own.negative or other.negative):
+        return f"'{own.label.name}' is a quantity at one site and text at the other; code it alike"
+    why = _other_columns(own, [column.name for column in other.columns], other.left_out)
+    if not why:
+        return ""
+    both = {*own.features, *other.features}
+    return "" if any(_has_columns(site, both) for site in known) else why
+
+
+def misfit(own: Summary, spec: Spec) -> str:
+    """Why a site cannot train under a spec; empty if it can."""
+    label = spec.label
+    if name_key(own.label.name) != name_key(label.name):
+        return _other_label(label.name, own)
+    has_negative = isinstance(label, ClassLabel) and bool(label.negative)
+    if own.negative and not has_negative:
+        return "it was made without --negative"
+    if label.kind == "number" and not _is_numeric(own.label):
+        return f"it takes '{label.name}' for a quantity, and here that is text"
+    if spec.classes and own.label.kind == "number" and not has_negative:
+        return f"it takes '{label.name}' for classes, and here that is a quantity"
+    return _other_columns(own, spec.kinds, ())
+
+
+def _rank(offer: Offer) -> tuple[bool, int, int, str, tuple[str, ...]]:
+    spec = offer.spec
+    return offer.is_pinned, offer.generation, spec.rows, spec.model_dump_json(), offer.sites
+
+
+def _other_label(name: str, own: Summary) -> str:
+    return f"its label is '{name}', not '{own.label.name}'; give both the same --label"
+
+
+def _is_numeric(label: ColumnSummary) -> bool:
+    return isinstance(label, NumberSummary) or math.inf not in map(number_of, label.levels)
+
+
+def _has_columns(site: Summary, keys: set[str]) -> bool:
+    return keys <= {*site.features, *map(name_key, site.left_out)}
+
+
+def _other_columns(own: Summary, names: Collection[str], left_out: Collection[str]) -> str:
+    """One table may lack some columns of the other; if both lack some, one was renamed."""
+    ours = {*own.features, *map(name_key, own.left_out)}
+    theirs = {*map(name_key, names), *map(name_key, left_out)}
+    only_there = [name for name in names if name_key(name) not in ours]
+    only_here = [column.name for key, column in own.features.items() if key not in theirs]
+    if not (only_there and only_here):
+        return ""
+    return (
+        f"it has the columns {_listed(only_there)} where this table has {_listed(only_here)}; "
+        "name them alike, or --ignore them"
+    )
+
+
+def _listed(names: list[str]) -> str:
+    return list_text([f"'{name[:40]}'" for name in names], _SHOWN)
+
+
+def _has_grown(spec: Spec, fitted: Spec) -> bool:
+    has_new_class = not _class_keys(fitted) <= _class_keys(spec)
+    optional = {key for key, column in fitted.features.items() if column.optional}
+    has_new_gap = any(key in optional and not one.optional for key, one in spec.features.items())
+    return has_new_class or has_new_gap or fitted.rows >= GROWTH * spec.rows
+
+
+def _class_keys(spec: Spec) -> set[str]:
+    return set(map(level_key, spec.classes))
+
+
+def _differs(spec: Spec, fitted: Spec, sites: Iterable[Summary]) -> bool:
+    """Whether the fitted spec has another form, or serves some site clearly better."""
+    old = spec.features
+    new = fitted.features
+    if _class_keys(spec) != _class_keys(fitted) or old.keys() != new.keys():
+        return True
+    if any((old[key].kind, old[key].optional) != (new[key].kind, new[key].optional) for key in old):
+        return True
+    for site in sites:
+        for key, column in site.features.items():
+            if key in old and column.rows:
+                gain = (_unknown(column, old[key]) - _unknown(column, new[key])) / column.rows
+                if gain > (_NEW_LEVELS_SHARE if column.kind == "category" else _BEYOND_KNOTS_SHARE):
+                    return True
+    return False
+
+
+def _unknown(column: ColumnSummary, spec: ColumnSpec) -> int:
+    """The rows with a level that the spec lacks, or with a value beyond its knots."""
+    if isinstance(column, CategorySummary) and isinstance(spec, CategorySpec):
+        known = set(map(level_key, spec.levels))
+        return sum(rows for level, rows in column.levels.items() if level_key(level) not in known)
+    if isinstance(column, NumberSummary) and isinstance(spec, NumberSpec) and spec.knots:
+        margin = 1e-3 * spec.deviation  # knots are rounded
+        low = spec.knots[0] - margin
+        high = spec.knots[-1] + margin
+        return sum(group.rows for group in column.groups if not low <= group.mean <= high)
+    return column.rows

@@ -1,0 +1,202 @@
+"""Takes part in the agreement on a spec (`agreement.py`) from beside a running node."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping, Sequence
+from typing import Protocol
+
+from p2pfl.core.replication.documents import Document
+from p2pfl.errors import ConfigError
+from p2pfl.lan.storage.checkpoint_file import CheckpointFile
+from p2pfl.node import Node
+from p2pfl.ports import Checkpoint, Executor, Learner
+from p2pfl.tables.spec.agreement import Offer, conflict, decide, misfit
+from p2pfl.tables.spec.published import OFFER, SUMMARY, Published
+from p2pfl.tables.spec.spec import Spec
+from p2pfl.tables.spec.summary import Summary
+
+log = logging.getLogger(__name__)
+
+_POLL_S = 0.25
+_QUIET_S = 1.5
+_WAIT_MAX_S = 10.0
+"""A decision waits until no summary has come for a while, so that sites that start together need
+only one new spec."""
+_YOUNG_AGE = 2000
+"""Local steps of about ten seconds; a younger model may be given up for a peer's spec."""
+_UNKNOWN_SITE = "unknown"
+
+
+class Participant(Protocol):
+    """Data and a model that depend on a spec."""
+
+    @property
+    def summary(self) -> Summary:
+        """Of the data as they are now."""
+        ...
+
+    def learner(self, spec: Spec) -> Learner:
+        """Build the learner for a spec; may block.
+
+        Raises:
+            ConfigError: the data do not fit it.
+        """
+        ...
+
+    def convert(self, found: CheckpointFile, learner: Learner) -> Checkpoint | None:
+        """See `lan.model_change.Follower`."""
+        ...
+
+    def on_summaries(self, summaries: Sequence[Summary]) -> None:
+        """Take note of the sites that train with this one, itself included."""
+        ...
+
+
+class SpecFollower:
+    """Publishes a site's summary and spec, and names the learner for each new spec.
+
+    Args:
+        participant: the site's data and model.
+        spec: with which its first node starts.
+        is_pinned: it never takes another.
+        is_resumed: it comes from a checkpoint, so other sites may have had a part in it.
+        shares: whether the summary's figures are published.
+        executor: runs what would block the event loop.
+    """
+
+    def __init__(
+        self,
+        participant: Participant,
+        spec: Spec,
+        *,
+        is_pinned: bool = False,
+        is_resumed: bool = False,
+        shares: bool = True,
+        executor: Executor = asyncio.to_thread,
+    ) -> None:
+        self.spec = spec
+        self._participant = participant
+        self._is_pinned = is_pinned
+        self._is_resumed = is_resumed
+        self._shares = shares
+        self._executor = executor
+        self._summaries = Published(SUMMARY, Summary)
+        self._offers = Published(OFFER, Offer)
+        self._published: Summary | None = None
+        self._warned: set[str] = set()
+
+    async def next_learner(self, node: Node) -> Learner:
+        """Watch the node's documents until they call for another spec."""
+        node.incompatible.expects_other_layouts = not self._is_pinned
+        store = node.documents.store
+        store.publish(OFFER, self._first_offer(node).pack(), node.clock())
+        self._published = None
+        decided: list[bytes] = []
+        while True:
+            documents = await self._settled(node, decided)
+            decided = _contents(documents)
+            learner = None
+            try:
+                offer = await self._executor(self._decide, node.id, documents, node.state.age)
+                if offer.spec != self.spec:
+                    learner = await self._executor(self._participant.learner, offer.spec)
+                store.publish(OFFER, offer.pack(), node.clock())
+            except ConfigError as error:
+                self._warn(f"this site keeps its spec, and cannot take the swarm's: {error}")
+                continue
+            if learner is not None:
+                self.spec = offer.spec
+                return learner
+
+    def convert(self, found: CheckpointFile, learner: Learner) -> Checkpoint | None:
+        """See `lan.model_change.Follower`."""
+        return self._participant.convert(found, learner)
+
+    def _first_offer(self, node: Node) -> Offer:
+        if self._is_pinned:
+            return Offer(spec=self.spec, is_pinned=True)
+        before = self._offers.read(node.documents.store).get(node.id)
+        if before is not None and before.sites and self._is_resumed:
+            return before.model_copy(update={"spec": self.spec})
+        sites = (node.id, _UNKNOWN_SITE) if self._is_resumed else (node.id,)
+        return Offer(spec=self.spec, sites=sites)
+
+    async def _settled(self, node: Node, decided: list[bytes]) -> list[Document]:
+        """Wait until the documents differ from those last decided on, and summaries have rested."""
+        store = node.documents.store
+        while True:
+            self._publish_summary(node)
+            if _contents(list(store)) != decided:
+                break
+            await asyncio.sleep(_POLL_S)
+        began = changed_at = node.clock()
+        summaries = store.named(SUMMARY)
+        while node.clock() < min(changed_at + _QUIET_S, began + _WAIT_MAX_S):
+            await asyncio.sleep(_POLL_S)
+            if store.named(SUMMARY) != summaries:
+                summaries = store.named(SUMMARY)
+                changed_at = node.clock()
+        return list(store)
+
+    def _publish_summary(self, node: Node) -> None:
+        summary = self._participant.summary
+        if summary is self._published:
+            return
+        self._published = summary
+        store = node.documents.store
+        if self._is_pinned and not self._shares:
+            store.publish(SUMMARY, b"", node.clock())
+            return
+        try:
+            store.publish(SUMMARY, self._shared(summary).pack(), node.clock())
+        except ConfigError as error:
+            self._warn(f"{error}; only its names are, so --ignore some columns")
+            self._shares = False
+            store.publish(SUMMARY, summary.withheld().pack(), node.clock())
+
+    def _shared(self, summary: Summary) -> Summary:
+        return summary if self._shares else summary.withheld()
+
+    def _decide(self, me: str, documents: Sequence[Document], age: int) -> Offer:
+        own = self._shared(self._participant.summary)
+        summaries = self._summaries.read(documents) | {me: own}
+        offers = self._offers.read(documents)
+        fellows = []
+        for node, site in summaries.items():
+            if why := conflict(own, site, summaries.values()):
+                self._warn(f"site '{site.site[:64]}' ({node[:8]}) trains apart: {why}")
+            else:
+                fellows.append(site)
+        self._participant.on_summaries(fellows)
+        if self._is_pinned:
+            return Offer(spec=self.spec, is_pinned=True)
+        self._warn_of_pins(own, offers)
+        if age > _YOUNG_AGE:
+            offers = self._with_same_layers(offers)
+        return decide(me, summaries, offers.values())
+
+    def _with_same_layers(self, offers: Mapping[str, Offer]) -> dict[str, Offer]:
+        """The offers to which a trained model can be carried over."""
+        kept = {node: one for node, one in offers.items() if one.spec.hidden == self.spec.hidden}
+        for node in offers.keys() - kept.keys():
+            self._warn(
+                f"node {node[:8]} trains apart: its model has other layers, as with --epsilon, so "
+                "this one would start anew; to join it, give --spec from `p2pfl spec --private`"
+            )
+        return kept
+
+    def _warn_of_pins(self, own: Summary, offers: Mapping[str, Offer]) -> None:
+        for node, offer in offers.items():
+            if offer.is_pinned and (why := misfit(own, offer.spec)):
+                self._warn(f"the spec that node {node[:8]} has pinned does not fit here: {why}")
+
+    def _warn(self, sentence: str) -> None:
+        if sentence not in self._warned and len(self._warned) < 256:
+            self._warned.add(sentence)
+            log.warning("%s", sentence)
+
+
+def _contents(documents: Sequence[Document]) -> list[bytes]:
+    return [one.data for one in documents if one.name in (SUMMARY, OFFER)]

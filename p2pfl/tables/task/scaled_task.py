@@ -1,0 +1,130 @@
+"""A Python task with `swarm_scaling = True`: its sites agree on a spec, and use its scaling."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+
+from p2pfl.config import DeviceConfig
+from p2pfl.errors import ConfigError, TaskError
+from p2pfl.lan.storage.checkpoint_file import CheckpointFile
+from p2pfl.lan.storage.documents_file import load_documents
+from p2pfl.learning.data.data import shard_of
+from p2pfl.learning.data.scaling import SCALING, Scaling, columns_of
+from p2pfl.learning.partition import Shard
+from p2pfl.learning.private.private import Mechanism
+from p2pfl.learning.task.factory import build_learner
+from p2pfl.learning.task.loading import read_data
+from p2pfl.learning.task_type import Task
+from p2pfl.ports import Checkpoint, Learner
+from p2pfl.tables.columns.limits import COLUMNS_MAX
+from p2pfl.tables.columns.table import Numbers, name_key
+from p2pfl.tables.spec.agreement import Offer
+from p2pfl.tables.spec.fitting import fit_spec
+from p2pfl.tables.spec.published import OFFER, TASK_LABEL, Published
+from p2pfl.tables.spec.spec import NumberSpec, Spec
+from p2pfl.tables.spec.summary import CELL_ROWS, NumberSummary, Summary, summarize_columns
+from p2pfl.tables.task.follower import SpecFollower
+from p2pfl.tables.task.resuming import last_checkpoint
+
+
+class ScaledTask:
+    """Summarizes a task's training data once, at the start; see `follower.Participant`.
+
+    Args:
+        task, shard: what this node trains.
+        config, seed, state_dir: as those of `TableTask`.
+
+    Raises:
+        ConfigError: the data are no table, or the node cannot take part in an agreement.
+    """
+
+    def __init__(
+        self, task: Task, shard: Shard | None, config: DeviceConfig, seed: int, state_dir: Path
+    ) -> None:
+        if config.privacy.is_on or config.fault_model == "byzantine":
+            raise ConfigError(
+                f"{task.name}: swarm_scaling publishes statistics and trusts those of others, so "
+                "it goes with neither --epsilon nor byzantine; scale by public constants instead"
+            )
+        self._task = task
+        self._shard = shard
+        self._config = config
+        self._seed = seed
+        self.summary = _summarize(task, shard, config.name)
+        resumed = self._resumed_spec(state_dir)
+        spec = resumed or fit_spec([self.summary])
+        self.follower = SpecFollower(self, spec, is_resumed=resumed is not None)
+
+    def first_learner(self, mechanism: Mechanism | None) -> Learner:
+        """The learner with which the node starts."""
+        return self.learner(self.follower.spec)
+
+    def learner(self, spec: Spec) -> Learner:
+        """The task's learner with the scaling of a spec.
+
+        Raises:
+            TaskError: the spec is of other columns, or the task cannot be used.
+        """
+        scaling = self._scaling(spec)
+        if scaling is None:
+            raise TaskError(f"{self._task.name}: x has other columns at other sites")
+        task = replace(self._task, scaling_in_use=scaling)
+        config = self._config
+        learner = build_learner(
+            task, swarm=config.swarm, seed=self._seed, shard=self._shard, threads=config.threads
+        )
+        scaled = f"inputs scaled by the mean and deviation of {spec.rows:,} rows"
+        learner.summary = f"{learner.summary}; {scaled}" if learner.summary else scaled
+        return learner
+
+    def convert(self, found: CheckpointFile, learner: Learner) -> Checkpoint | None:
+        """Keep the weights if nothing but the scaling differs; training soon adapts them."""
+        facts = {**learner.layout.facts, SCALING: found.about.get(SCALING, "")}
+        is_same = replace(learner.layout, facts=facts).digest == found.about["layout"]
+        return found.saved if is_same else None
+
+    def on_summaries(self, summaries: Sequence[Summary]) -> None:
+        """A task's own settings do not depend on the other sites."""
+
+    def banner_lines(self, readers: str) -> dict[str, str]:
+        """What is published, by the name of its line in the node's banner."""
+        return {
+            "shares:": f"with {readers}, for swarm_scaling: the names of columns, and counts and "
+            f"means of groups of {CELL_ROWS} rows or more, which is no privacy guarantee"
+        }
+
+    def _scaling(self, spec: Spec) -> Scaling | None:
+        """In the order of the task's columns; None if the spec lacks one."""
+        features = spec.features
+        found = [features.get(key) for key in self.summary.features]
+        columns = [column for column in found if isinstance(column, NumberSpec)]
+        if len(columns) < len(found):
+            return None
+        return Scaling(tuple(c.mean for c in columns), tuple(c.deviation for c in columns))
+
+    def _resumed_spec(self, state_dir: Path) -> Spec | None:
+        """The saved spec that gives the scaling of the checkpoint."""
+        found = last_checkpoint(state_dir)
+        saved = Scaling.of_model(found.about) if found else None
+        if saved is None:
+            return None
+        offers = Published(OFFER, Offer).read(load_documents(state_dir)).values()
+        return next((offer.spec for offer in offers if self._scaling(offer.spec) == saved), None)
+
+
+def _summarize(task: Task, shard: Shard | None, site: str) -> Summary:
+    train, schema = read_data(task, "train_data")
+    x = columns_of(shard_of(train, shard), f"{task.name}: train_data()")
+    if x.shape[1] > COLUMNS_MAX:
+        raise TaskError(f"{task.name}: swarm_scaling takes at most {COLUMNS_MAX:,} columns")
+    names: Sequence[str] = schema.columns
+    if len(set(map(name_key, names))) != x.shape[1]:
+        names = [f"x{place}" for place in range(x.shape[1])]
+    values = x.T.astype(np.float64)
+    columns = summarize_columns([Numbers(*column) for column in zip(names, values, strict=True)])
+    label = NumberSummary(kind="number", name=TASK_LABEL)
+    return Summary(site=site, rows=len(x), label=label, columns=columns)

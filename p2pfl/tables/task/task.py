@@ -1,0 +1,210 @@
+"""A table as the task of a node: which spec it starts with, and its learner under each spec."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from threadpoolctl import threadpool_limits
+
+from p2pfl.config import DeviceConfig
+from p2pfl.errors import ConfigError
+from p2pfl.lan.storage.checkpoint_file import CheckpointFile
+from p2pfl.learning.private.private import Mechanism
+from p2pfl.ports import Checkpoint, Learner
+from p2pfl.tables.columns.table import name_key
+from p2pfl.tables.model.carry_over import carry_over
+from p2pfl.tables.model.learner import TableLearner
+from p2pfl.tables.model.network import Network
+from p2pfl.tables.model.site import Site
+from p2pfl.tables.reading.reading import describe
+from p2pfl.tables.spec.fitting import fit_spec
+from p2pfl.tables.spec.spec import ClassLabel, Spec
+from p2pfl.tables.spec.spec_file import read_spec, spec_of_model
+from p2pfl.tables.spec.summary import CELL_ROWS, Summary
+from p2pfl.tables.task.follower import SpecFollower
+from p2pfl.tables.task.resuming import earlier_spec, last_checkpoint, with_earlier_options
+
+log = logging.getLogger(__name__)
+
+
+class TableTask:
+    """Reads the table that a configuration names as its task.
+
+    Args:
+        config: of the node.
+        seed: of the order of rows.
+        state_dir: where a checkpoint may have the spec to go on with.
+
+    Attributes:
+        config: with the table's options of the last start.
+        follower: agrees on the spec with other sites.
+        latest: the learner that was built last.
+
+    Raises:
+        ConfigError: the table, the spec or an option cannot be used.
+    """
+
+    latest: TableLearner
+
+    def __init__(self, config: DeviceConfig, seed: int, state_dir: Path) -> None:
+        found = last_checkpoint(state_dir)
+        config = config.model_copy(update={"table": with_earlier_options(config.table, state_dir)})
+        self.config = config
+        self._seed = seed
+        # as for torch, in the whole process: BLAS threads that wait for a busy core stall training
+        threadpool_limits(config.threads, user_api="blas")
+        self._shares = config.table.share_stats and not config.privacy.is_on
+        pinned = pinned_spec(config)
+        _check_options(config, pinned)
+        self.site = Site(
+            Path(config.task).expanduser(),
+            config.table,
+            name=config.name,
+            pinned=pinned,
+            is_private=config.privacy.is_on,
+        )
+        for warning in self.site.table.warnings:
+            log.warning("%s", warning)
+        resumed = None if pinned else earlier_spec(found, self.summary)
+        spec = pinned or resumed
+        self.follower = SpecFollower(
+            self,
+            spec or fit_spec([self.summary if self._shares else self.summary.withheld()]),
+            is_pinned=pinned is not None,
+            is_resumed=resumed is not None,
+            shares=self._shares,
+        )
+
+    @property
+    def summary(self) -> Summary:
+        """Of the table as it is now."""
+        return self.site.summary
+
+    def first_learner(self, mechanism: Mechanism | None) -> Learner:
+        """The learner with which the node starts.
+
+        Raises:
+            TaskError: the table does not fit the spec.
+        """
+        return self.learner(self.follower.spec, mechanism)
+
+    def learner(self, spec: Spec, mechanism: Mechanism | None = None) -> Learner:
+        """The learner for a spec.
+
+        Raises:
+            TaskError: the table does not fit it.
+        """
+        config = self.config
+        learner = TableLearner(
+            self.site,
+            spec,
+            swarm=config.swarm,
+            seed=self._seed,
+            mechanism=mechanism,
+            learning_rate=config.learning_rate,
+            batch_size=config.batch_size,
+        )
+        learner.summary = _describe_model(learner)
+        self.latest = learner
+        return learner
+
+    def convert(self, found: CheckpointFile, learner: Learner) -> Checkpoint | None:
+        """Continue a model of the same label under the learner's spec."""
+        spec = spec_of_model(found.about, found.path)
+        if spec is None or name_key(spec.label.name) != name_key(self.latest.spec.label.name):
+            return None
+        initial = learner.initial()
+        weights = carry_over(Network(spec), found.saved.weights, self.latest.network, initial)
+        if weights is not None:
+            return replace(found.saved, weights=weights, learner=learner.state())
+        log.warning(
+            "the new spec has other classes or layers, so training starts anew; `p2pfl models %s` "
+            "lists the previous model",
+            found.path.parent,
+        )
+        return Checkpoint(initial, None, None, 0, 0, 0, learner=learner.state())
+
+    def on_summaries(self, summaries: Sequence[Summary]) -> None:
+        """Fit the weight decay to the rows of all sites, unless their claims are not trusted."""
+        if self.config.fault_model == "crash":
+            rows = sum(site.rows for site in summaries)
+            self.latest.swarm_rows = max(self.latest.spec.rows, rows)
+
+    def banner_lines(self, readers: str) -> dict[str, str]:
+        """What was read and what is published, by the name of its line in the node's banner."""
+        understood = "\n        ".join(describe(self.site.table))
+        return {"table: ": understood, "shares:": self._shared(readers)}
+
+    def _shared(self, readers: str) -> str:
+        if self.config.privacy.is_on:
+            spec = "the spec, without noise: epsilon does not cover figures in it from your rows"
+            if not self.config.table.share_stats:
+                return f"with {readers}: {spec}; no statistics"
+            return (
+                f"with {readers}: {spec}; a noised histogram of each column, paid from the budget "
+                "once; --no-share-stats refuses"
+            )
+        if self._shares:
+            return (
+                f"with {readers}: the names of columns and classes, the number of rows, counts "
+                f"and means of groups of {CELL_ROWS} rows or more, each column's correlation with "
+                "the label, drift, and scores alone and in the swarm. That is no privacy "
+                "guarantee; --no-share-stats refuses"
+            )
+        if self.site.pinned is not None:
+            return (
+                f"with {readers}: the spec, the number of rows and the model's score; no statistics"
+            )
+        return (
+            f"with {readers}: the names of columns and classes, the number of rows and the model's "
+            "score; the model needs the statistics of one other site, or --spec"
+        )
+
+
+def pinned_spec(config: DeviceConfig) -> Spec | None:
+    """The spec of `--spec`, as this node uses it.
+
+    Raises:
+        ConfigError: it cannot be read, or is needed and not given.
+    """
+    if config.table.spec is not None:
+        spec = read_spec(Path(config.table.spec).expanduser())
+        return spec.for_privacy() if config.privacy.is_on else spec
+    fix = "write one with `p2pfl spec`, and give every site --spec FILE"
+    if config.privacy.is_on:
+        raise ConfigError(f"--epsilon needs a pinned spec, or statistics would reveal rows; {fix}")
+    if config.fault_model == "byzantine":
+        raise ConfigError(
+            f"--fault-model byzantine needs a pinned spec, or a member could change it; {fix}"
+        )
+    return None
+
+
+def _check_options(config: DeviceConfig, pinned: Spec | None) -> None:
+    table = config.table
+    if config.shard is not None:
+        raise ConfigError("--shard does not split a table; give each node a file of its own")
+    if pinned is None:
+        if table.label is None:
+            raise ConfigError(f"{config.task}: name the column to predict with --label COLUMN")
+        return
+    label = pinned.label
+    if table.label is not None and name_key(table.label) != name_key(label.name):
+        raise ConfigError(f"--label is '{table.label}', but {table.spec} predicts '{label.name}'")
+    if table.negative and not (isinstance(label, ClassLabel) and label.negative):
+        raise ConfigError(f"{table.spec} was written without --negative; write it again with that")
+
+
+def _describe_model(learner: TableLearner) -> str:
+    spec = learner.spec
+    classes = ", ".join(spec.classes) if len(spec.classes) <= 8 else f"{len(spec.classes)} classes"
+    model = f"linear plus MLP {'-'.join(map(str, spec.hidden))}" if spec.hidden else "additive"
+    origin = "pinned" if learner.site.pinned else f"made from {spec.rows:,} rows"
+    return (
+        f"predicts {spec.label.name} ({classes or 'a number'}) from {len(spec.columns)} columns; "
+        f"{model}; spec {learner.layout.digest[:6]}, {origin}; "
+        f"scored on {len(learner.examples.held_out):,} held-out rows"
+    )
