@@ -19,7 +19,7 @@ from _report import finish, table
 from p2pfl.learning.task import build_learner, find_task
 from p2pfl.scenario.checks import check_expectations, figures
 from p2pfl.scenario.load import load
-from p2pfl.scenario.stage_sim import simulate
+from p2pfl.scenario.sim_engine.stage_sim import simulate
 
 SEEDS = (0, 1, 2)
 FOLDER = Path("scenarios")

@@ -42,7 +42,7 @@ from p2pfl.learning.datasets import digits
 from p2pfl.learning.partition import Shard, parse_partition, shards
 from p2pfl.learning.task import BUILT_IN, Task, build_learner, find_task
 from p2pfl.ports import Evaluation, Learner
-from p2pfl.scenario.observe import Recorder
+from p2pfl.scenario.engine.observe import Recorder
 from p2pfl.sim.world import World
 
 Rows = list[dict[str, Any]]

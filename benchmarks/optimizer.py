@@ -17,10 +17,10 @@ from typing import Any
 
 from _report import progress, run_parts
 
-from p2pfl.scenario.baseline import with_baselines
 from p2pfl.scenario.checks import figures
 from p2pfl.scenario.load import load
-from p2pfl.scenario.stage_sim import simulate
+from p2pfl.scenario.sim_engine.baseline import with_baselines
+from p2pfl.scenario.sim_engine.stage_sim import simulate
 
 SEEDS = (20, 21, 22)
 SCENARIO = """

@@ -18,7 +18,7 @@ from _report import progress, run_parts
 from p2pfl.node.peers.rpc import Rpc
 from p2pfl.scenario.checks import figures
 from p2pfl.scenario.load import load
-from p2pfl.scenario.stage_sim import simulate
+from p2pfl.scenario.sim_engine.stage_sim import simulate
 
 WAVELETS = Path(__file__).parents[1] / "examples" / "private_images.py"
 

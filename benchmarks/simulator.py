@@ -29,8 +29,8 @@ from torch import nn
 
 from p2pfl.learning.task import BUILT_IN
 from p2pfl.scenario.load import load
+from p2pfl.scenario.sim_engine.stage_sim import simulate
 from p2pfl.scenario.spec import Scenario
-from p2pfl.scenario.stage_sim import simulate
 from p2pfl.scenario.trace import Progress, Trace
 
 CURVE, LARGE = (100, 300, 1000), (3000, 10_000)

@@ -18,7 +18,7 @@ from _report import run_parts
 
 from p2pfl.scenario.checks import figures
 from p2pfl.scenario.load import load
-from p2pfl.scenario.stage_sim import simulate
+from p2pfl.scenario.sim_engine.stage_sim import simulate
 from p2pfl.scenario.trace import Trace
 
 SEEDS = (20, 21, 22)

@@ -137,7 +137,7 @@ def growth() -> list[dict[str, Any]]:
 
 def traces() -> list[dict[str, Any]]:
     """A churn trace of 100 nodes, up to nearly the limit of its size."""
-    ours = "from p2pfl.scenario.traces import read_changes", "read_changes(path, 100)"
+    ours = "from p2pfl.scenario.engine.traces import read_changes", "read_changes(path, 100)"
     found = []
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "churn.csv")

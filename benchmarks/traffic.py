@@ -34,7 +34,7 @@ from p2pfl.learning.task import BUILT_IN
 from p2pfl.scenario.checks import figures, mean_accuracy
 from p2pfl.scenario.load import load
 from p2pfl.scenario.process_engine.faulty_transport import free_ports
-from p2pfl.scenario.stage_sim import simulate
+from p2pfl.scenario.sim_engine.stage_sim import simulate
 from p2pfl.scenario.trace import Trace
 
 DIGITS = ["task.name=digits-numpy"]

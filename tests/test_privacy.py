@@ -18,9 +18,9 @@ from p2pfl.core.privacy.budget import Budget
 from p2pfl.errors import ConfigError
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.task import BUILT_IN, build_learner
+from p2pfl.scenario.engine.observe import journal_entries
 from p2pfl.scenario.load import load
-from p2pfl.scenario.observe import journal_entries
-from p2pfl.scenario.stage_sim import simulate
+from p2pfl.scenario.sim_engine.stage_sim import simulate
 from p2pfl.testing import Swarm
 from tests.lan.transport.test_http import come_true
 from tests.loop.test_swarm import X_TEST, Y_TEST, Loop, X, Y, join  # noqa: F401 (a fixture)

@@ -16,7 +16,7 @@ from p2pfl.errors import ConfigError, TaskError
 
 if TYPE_CHECKING:
     from p2pfl.learning.private.inversion import Reading
-    from p2pfl.scenario.peek import Peek
+    from p2pfl.scenario.sim_engine.peek import Peek
 
 _ATTACK = "gradient inversion at the first dense layer (Phong et al. 2018; Fowl et al. 2022)"
 _NEIGHBOURS = {"curious": "a neighbour that only listens", "trap": "one that plants trap weights"}
@@ -54,7 +54,7 @@ def peek(task: str, epsilon: float, out: Path, as_json: bool) -> None:
     Nothing leaves this device, and no privacy budget is spent.
     """
     from p2pfl.learning.task import find_task
-    from p2pfl.scenario.peek import Peek
+    from p2pfl.scenario.sim_engine.peek import Peek
 
     def say(text: str) -> None:
         echo(text, err=as_json)
@@ -87,7 +87,7 @@ def peek(task: str, epsilon: float, out: Path, as_json: bool) -> None:
 
 def _show(attacked: Peek, readings: Mapping[str, Reading], out: Path) -> str:
     """Draw images and name the file, or else format a table."""
-    from p2pfl.scenario.peek import draw, image_shape, side_by_side
+    from p2pfl.scenario.sim_engine.peek import draw, image_shape, side_by_side
 
     assert attacked.target is not None
     shape, lines = image_shape(attacked.target.shape), []

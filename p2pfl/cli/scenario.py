@@ -259,8 +259,8 @@ def _run_and_exit(
         ConfigError: the folder cannot be used, or the engine cannot play the scenario.
         SystemExit: at the end.
     """
+    from p2pfl.scenario.output.progress import progress_display
     from p2pfl.scenario.play import play
-    from p2pfl.scenario.progress import progress_display
     from p2pfl.scenario.replay import LOG, SCENARIO, write_manifest
 
     if not no_report and missing_packages("matplotlib"):
@@ -313,8 +313,8 @@ def _write_results(
     """Write all files, print the result, and return whether the run passed."""
     from p2pfl.learning.task import task_file
     from p2pfl.scenario.checks import passed
-    from p2pfl.scenario.progress import print_result
-    from p2pfl.scenario.tables import summary, write_tables
+    from p2pfl.scenario.output.progress import print_result
+    from p2pfl.scenario.output.tables import summary, write_tables
 
     files = []
     again = f"run it again with: {command}"
@@ -325,7 +325,7 @@ def _write_results(
     try:
         files = write_tables(trace, folder, command=command)
         if not no_report:
-            from p2pfl.scenario.report import write_report
+            from p2pfl.scenario.output.report import write_report
 
             report, picture = folder / "report.html", folder / "curves.png"
             write_report(trace, report, command=command)
@@ -363,9 +363,9 @@ def replay(folder: Path, allow_code: bool, as_json: bool, quiet: bool) -> None:
     FOLDER is where `p2pfl run` left its files. The exit code is 0 only if every event was the same
     as recorded; otherwise the first one that differs is shown.
     """
-    from p2pfl.scenario.progress import progress_display
+    from p2pfl.scenario.output.progress import progress_display
     from p2pfl.scenario.replay import LOG, Diverged, read, read_manifest, versions
-    from p2pfl.scenario.stage_sim import simulate
+    from p2pfl.scenario.sim_engine.stage_sim import simulate
 
     spec, manifest = read_manifest(folder, allow_code=allow_code)
     recorded = read(folder / LOG) if (folder / LOG).is_file() else None

@@ -28,9 +28,9 @@ from p2pfl.support.units import count_text
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from p2pfl.scenario.sweep import Sweep
-    from p2pfl.scenario.sweep_table import Row
-    from p2pfl.scenario.workers import Summary
+    from p2pfl.scenario.sweep.sweep import Sweep
+    from p2pfl.scenario.sweep.sweep_table import Row
+    from p2pfl.scenario.sweep.workers import Summary
 
 _FAILURES = 5
 _A_WEEK_S = 7 * 24 * 3600.0
@@ -120,8 +120,8 @@ def sweep(
     runs. The exit code is 0 only if every run completed.
     """
     require_packages("a sweep", "loky", "matplotlib", "scipy")
-    from p2pfl.scenario import sweep_table
-    from p2pfl.scenario.sweep import lock_folder, plan_sweep, version_of
+    from p2pfl.scenario.sweep import sweep_table
+    from p2pfl.scenario.sweep.sweep import lock_folder, plan_sweep, version_of
 
     plan = plan_sweep(scenario, over, changes, seeds, allow_code=allow_code)
     path = out if out is not None else Path("sweeps", f"{plan.name}-{plan.digest}")
@@ -167,7 +167,7 @@ def sweep(
 
 def _finished_runs(plan: Sweep, path: Path, *, is_default: bool) -> dict[str, Summary]:
     """The summaries of the runs that need not be computed again, by id."""
-    from p2pfl.scenario.sweep import read_runs_of_0_1, read_summaries
+    from p2pfl.scenario.sweep.sweep import read_runs_of_0_1, read_summaries
 
     done: dict[str, Summary] = {}
     # the default folder of 0.1 ends in another digest
@@ -188,8 +188,8 @@ def _run(
     """Execute the missing runs, print each outcome, and add it to `done` or `failed`."""
     from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
-    from p2pfl.scenario.sweep import execute_runs
-    from p2pfl.scenario.workers import workers
+    from p2pfl.scenario.sweep.sweep import execute_runs
+    from p2pfl.scenario.sweep.workers import workers
 
     left = {run.id: run for run in plan.runs if run.id not in done}
     if not left:
@@ -250,7 +250,7 @@ def _print_plan(console: Console, plan: Sweep, path: Path, done: int) -> None:
 
 
 def _print_other_versions(console: Console, done: Mapping[str, Summary]) -> None:
-    from p2pfl.scenario.sweep import version_of
+    from p2pfl.scenario.sweep.sweep import version_of
 
     versions = Counter(map(version_of, done.values()))
     for version, count in sorted(versions.items()):
@@ -270,7 +270,7 @@ def _print_result(
     from rich.table import Table
     from rich.text import Text
 
-    from p2pfl.scenario.sweep_table import PICTURE, RUNS, TABLE, cells
+    from p2pfl.scenario.sweep.sweep_table import PICTURE, RUNS, TABLE, cells
 
     table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, header_style="bold")
     heads, *lines = cells(plan, found)

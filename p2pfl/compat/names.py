@@ -68,6 +68,12 @@ MOVED: Mapping[str, str] = {
     **_moved("tables", "tables.reading", "workbook"),
     **_moved("tables", "tables.columns", "table limits schema"),
     **_moved("readers", "tables.readers", "arrow columns delimited grid numbers"),
+    **_moved("scenario", "scenario.engine", "run director injectors stage observe churn traces"),
+    **_moved("scenario", "scenario.engine", "table_files"),
+    **_moved("scenario", "scenario.sim_engine", "stage_sim learners table_learners baseline"),
+    **_moved("scenario", "scenario.sim_engine", "central curious peek"),
+    **_moved("scenario", "scenario.sweep", "sweep_ids sweep_table workers"),
+    **_moved("scenario", "scenario.output", "report progress tables wording"),
     "p2pfl.readers.text": "p2pfl.support.decoding",
     "p2pfl.learning.pytorch.data": "p2pfl.learning.data.loader",
     "p2pfl.loop_start": "p2pfl.loop.start",
@@ -96,6 +102,7 @@ NOW_PACKAGES = frozenset(
         "p2pfl.tables.task",
         "p2pfl.tables.spec",
         "p2pfl.tables.reading",
+        "p2pfl.scenario.sweep",
     ]
 )
 """Modules that now lie in a package of their own name, which gives their names on request."""
@@ -163,7 +170,7 @@ MODULES: Mapping[str, Mapping[str, str]] = {
         **_from("scenario.checks", judged="check_expectations", up="nodes_up"),
         **_from("compat.adapters", "passed"),
     },
-    "p2pfl.scenario.virtual": _from("scenario.stage_sim", "simulate"),
+    "p2pfl.scenario.virtual": _from("scenario.sim_engine.stage_sim", "simulate"),
     "p2pfl.sim.presence": _from("sim.host", "Presence"),
 }
 """Modules that are gone, and where their names are."""

@@ -6,9 +6,9 @@ import asyncio
 from pathlib import Path
 from typing import Literal
 
-from p2pfl.scenario.director import Director
-from p2pfl.scenario.injectors import fault
-from p2pfl.scenario.run import Run, Show, expected_s
+from p2pfl.scenario.engine.director import Director
+from p2pfl.scenario.engine.injectors import fault
+from p2pfl.scenario.engine.run import Run, Show, expected_s
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.trace import Trace
 from p2pfl.support.system import require_posix
@@ -37,10 +37,10 @@ def play(
         ConfigError: the task or a file cannot be used, or the engine cannot play all of it.
         NetworkError: real nodes did not find each other.
     """
-    from p2pfl.scenario.baseline import with_baselines  # the stages import this module
+    from p2pfl.scenario.sim_engine.baseline import with_baselines  # the stages import this module
 
     if engine == "virtual":
-        from p2pfl.scenario.stage_sim import simulate
+        from p2pfl.scenario.sim_engine.stage_sim import simulate
 
         trace = simulate(scenario, show, events=events)
     else:

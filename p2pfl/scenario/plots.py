@@ -21,9 +21,9 @@ from numpy.typing import NDArray
 from p2pfl.core.topology import Rule
 from p2pfl.core.topology_analysis import Shape, adjacency
 from p2pfl.scenario.checks import figures, nodewise, passed
-from p2pfl.scenario.tables import series
+from p2pfl.scenario.output.tables import series
+from p2pfl.scenario.output.wording import baseline_curves, figure_text
 from p2pfl.scenario.trace import Floats, Trace
-from p2pfl.scenario.wording import baseline_curves, figure_text
 from p2pfl.support.units import count_text
 
 BLUE, ORANGE, RED = "#33669c", "#b8560f", "#cc3311"

@@ -175,7 +175,7 @@ class Attack:
         traffic: sends extra packets, `strength` times per second.
         equivocates: signs two different models for every seq.
         delays: delays each reply by `strength` times the initiator's timeout.
-        reads: how it reads training records; see `scenario/curious.py`.
+        reads: how it reads training records; see `scenario/sim_engine/curious.py`.
     """
 
     strength: float = 1.0

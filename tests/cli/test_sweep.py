@@ -206,7 +206,7 @@ def test_a_failed_or_crashed_run_is_isolated_reported_and_retried(workspace: Pat
 
 def test_a_worker_that_starts_after_its_sweep_has_ended_exits_silently() -> None:
     code = (
-        "from p2pfl.scenario.workers import Guard, _init_worker\n"
+        "from p2pfl.scenario.sweep.workers import Guard, _init_worker\n"
         "guard = Guard(); guard.close(); _init_worker(guard.group); print('still running')"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)

@@ -24,8 +24,8 @@ from p2pfl.lan.storage.journal import TABLES, SqliteJournal, events, read
 from p2pfl.scenario.load import load
 from p2pfl.scenario.replay import read_manifest, write_manifest
 from p2pfl.scenario.spec import Scenario
-from p2pfl.scenario.sweep import plan_sweep, read_runs_of_0_1, read_summaries
-from p2pfl.scenario.sweep_ids import scenario_digest
+from p2pfl.scenario.sweep.sweep import plan_sweep, read_runs_of_0_1, read_summaries
+from p2pfl.scenario.sweep.sweep_ids import scenario_digest
 from tests.cli.commands import json_output, output, refusal
 
 LOCAL = {"bind": "127.0.0.1", "mdns": False}
@@ -177,7 +177,7 @@ def test_a_run_folder_and_a_recording_give_their_scenarios(release, notices):
 @pytest.fixture
 def without_picture(monkeypatch):
     """Drawing takes longer than all the rest."""
-    monkeypatch.setattr("p2pfl.scenario.sweep_table.draw", lambda *_: None)
+    monkeypatch.setattr("p2pfl.scenario.sweep.sweep_table.draw", lambda *_: None)
 
 
 @pytest.mark.usefixtures("without_picture")

@@ -39,7 +39,7 @@ from p2pfl.cli import cli
 from p2pfl.cli.topology import resolve_rule
 from p2pfl.errors import P2pflError
 from p2pfl.scenario.load import load
-from p2pfl.scenario.sweep import plan_sweep
+from p2pfl.scenario.sweep.sweep import plan_sweep
 from tests.docs.plan import ELSEWHERE, PARSED, SHORT, matching
 from tests.docs.reading import ROOT, Cell, Command, Listing, Step
 from tests.integration.netns import Lan

@@ -35,7 +35,7 @@ from p2pfl.lan.topology_files import read_rule as read_topology
 from p2pfl.learning.datasets import load_npz
 from p2pfl.learning.partition import parse_partition, parse_shard
 from p2pfl.ports import Checkpoint
-from p2pfl.scenario.churn import schedule, step_times
+from p2pfl.scenario.engine.churn import schedule, step_times
 from p2pfl.scenario.load import load, topology_rule
 from p2pfl.scenario.record import estimate, read_journals
 from p2pfl.scenario.replay import read as read_events

@@ -18,8 +18,8 @@ from p2pfl.lan.storage.identity import IDENTITY, JOURNAL
 from p2pfl.lan.storage.journal import read
 from p2pfl.scenario.checks import figures, passed
 from p2pfl.scenario.process_engine.stage import run_processes
+from p2pfl.scenario.sim_engine.stage_sim import simulate
 from p2pfl.scenario.spec import Scenario
-from p2pfl.scenario.stage_sim import simulate
 from p2pfl.scenario.trace import Floats, Presence, Progress, Trace
 
 UP, PAUSED, DOWN = Presence.UP, Presence.PAUSED, Presence.DOWN

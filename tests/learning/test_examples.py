@@ -12,8 +12,8 @@ import pytest
 from p2pfl.errors import TaskError
 from p2pfl.learning.task import build_learner, find_task
 from p2pfl.learning.task.template import TEMPLATES, write_template
+from p2pfl.scenario.sim_engine.stage_sim import simulate
 from p2pfl.scenario.spec import Scenario
-from p2pfl.scenario.stage_sim import simulate
 from tests.docs.reading import blocks
 
 ROOT = Path(__file__).parents[2]

@@ -15,7 +15,7 @@ import pytest
 
 from p2pfl.config.configuring import from_mapping
 from p2pfl.scenario.checks import figures
-from p2pfl.scenario.report import recording, write_report
+from p2pfl.scenario.output.report import recording, write_report
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.trace import Mark, Trace
 from tests.page.node import EVIL

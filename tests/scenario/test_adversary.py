@@ -12,11 +12,11 @@ import pytest
 from p2pfl.config.configuring import from_mapping
 from p2pfl.errors import ConfigError
 from p2pfl.scenario.checks import figures, passed
-from p2pfl.scenario.learners import Learners
 from p2pfl.scenario.load import load
+from p2pfl.scenario.output.tables import series, summary
+from p2pfl.scenario.sim_engine.learners import Learners
+from p2pfl.scenario.sim_engine.stage_sim import simulate
 from p2pfl.scenario.spec import Scenario
-from p2pfl.scenario.stage_sim import simulate
-from p2pfl.scenario.tables import series, summary
 
 
 def scenario(changes: dict[str, Any] | None = None, **adversary: Any) -> Scenario:

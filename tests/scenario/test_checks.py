@@ -19,9 +19,9 @@ from p2pfl.scenario.checks import (
     recovery_s,
     worst_tenth,
 )
+from p2pfl.scenario.output.wording import actions_text, figure_text
 from p2pfl.scenario.spec import Expect
 from p2pfl.scenario.trace import Mark
-from p2pfl.scenario.wording import actions_text, figure_text
 from tests.scenario.traces import EXPECT, empty, made, made_scenario, without_accuracy
 
 

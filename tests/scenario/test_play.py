@@ -9,12 +9,12 @@ import numpy as np
 import pytest
 
 from p2pfl.config import NodeConfig
-from p2pfl.scenario.learners import Learners
+from p2pfl.scenario.engine.stage import Stage, Undo
 from p2pfl.scenario.play import expected_s, fault
 from p2pfl.scenario.replay import EventLog
+from p2pfl.scenario.sim_engine.learners import Learners
+from p2pfl.scenario.sim_engine.stage_sim import SimulatedStage, Simulation
 from p2pfl.scenario.spec import FAULTS, FaultEvent, FaultKind, Scenario
-from p2pfl.scenario.stage import Stage, Undo
-from p2pfl.scenario.stage_sim import SimulatedStage, Simulation
 from p2pfl.scenario.trace import Presence, Trace
 from p2pfl.sim.world import World
 

@@ -14,8 +14,8 @@ import pytest
 from p2pfl.core.events import Cycle, Evaluated, Event, Exchanged, Fault, MemberChanged
 from p2pfl.errors import ConfigError
 from p2pfl.scenario.replay import LOG, Diverged, EventLog, read
+from p2pfl.scenario.sim_engine.stage_sim import simulate
 from p2pfl.scenario.spec import Scenario
-from p2pfl.scenario.stage_sim import simulate
 
 CYCLE = Cycle(at=1.0, cycle=1, steps=5, age=5, own_steps=5, loss=0.5, seconds=0.1)
 EVENTS: list[tuple[int, int, Event]] = [

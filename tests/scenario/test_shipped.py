@@ -12,7 +12,7 @@ import pytest
 
 from p2pfl.scenario.checks import check_expectations, passed
 from p2pfl.scenario.load import load
-from p2pfl.scenario.stage_sim import simulate
+from p2pfl.scenario.sim_engine.stage_sim import simulate
 
 NUMPY = "task.name=digits-numpy"
 SECTION_7_7 = {

@@ -7,8 +7,8 @@ from pydantic import ValidationError
 
 from p2pfl.errors import ConfigError
 from p2pfl.scenario.play import play
-from p2pfl.scenario.stage_sim import simulate
-from tests.scenario.test_stage_sim import scenario
+from p2pfl.scenario.sim_engine.stage_sim import simulate
+from tests.scenario.sim_engine.test_stage_sim import scenario
 
 TASK = {"name": "digits-numpy", "partition": "classes:4", "no_data": "n1"}
 NETWORK = {"outbound_only": "n2", "sites": [["n3-n4"]]}

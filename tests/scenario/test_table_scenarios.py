@@ -3,10 +3,10 @@
 import pytest
 
 from p2pfl.errors import ConfigError
-from p2pfl.scenario.baseline import with_baselines
+from p2pfl.scenario.engine.table_files import node_tables
 from p2pfl.scenario.load import load
-from p2pfl.scenario.stage_sim import simulate
-from p2pfl.scenario.table_files import node_tables
+from p2pfl.scenario.sim_engine.baseline import with_baselines
+from p2pfl.scenario.sim_engine.stage_sim import simulate
 from p2pfl.tables.model.site import Site
 from tests.tables.made_up import patients, write
 

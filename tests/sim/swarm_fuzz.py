@@ -21,11 +21,11 @@ from typing import Any
 import numpy as np
 import tomli_w
 
-from p2pfl.scenario.learners import Learners
 from p2pfl.scenario.load import dump
 from p2pfl.scenario.replay import EventLog
+from p2pfl.scenario.sim_engine.learners import Learners
+from p2pfl.scenario.sim_engine.stage_sim import Simulation
 from p2pfl.scenario.spec import Scenario, names
-from p2pfl.scenario.stage_sim import Simulation
 from p2pfl.scenario.trace import Trace
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.host import Host, Presence

@@ -15,11 +15,11 @@ from p2pfl.core.wire import wire
 from p2pfl.core.wire.messages import AGE_MAX, Exchange, Packet
 from p2pfl.errors import WireError
 from p2pfl.scenario.checks import figures
-from p2pfl.scenario.learners import Learners
 from p2pfl.scenario.load import dump
 from p2pfl.scenario.replay import EventLog
+from p2pfl.scenario.sim_engine.learners import Learners
+from p2pfl.scenario.sim_engine.stage_sim import Simulation, simulate
 from p2pfl.scenario.spec import Scenario
-from p2pfl.scenario.stage_sim import Simulation, simulate
 from p2pfl.scenario.trace import Trace
 from p2pfl.sim.attacks import (
     AdversaryView,

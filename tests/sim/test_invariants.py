@@ -22,8 +22,8 @@ from p2pfl.core.exchange.mixing import (
 )
 from p2pfl.core.exchange.reply_cache import OpenExchange, OpenExchanges
 from p2pfl.node.exchange.initiator import Initiator
+from p2pfl.scenario.sim_engine.stage_sim import simulate
 from p2pfl.scenario.spec import Scenario
-from p2pfl.scenario.stage_sim import simulate
 from p2pfl.scenario.trace import Trace
 from tests.core.world import run_all
 

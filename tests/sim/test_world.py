@@ -21,8 +21,8 @@ from p2pfl.core.wire.messages import Exchange, Packet
 from p2pfl.learning.simulated.quadratic import Quadratic
 from p2pfl.ports import Learner
 from p2pfl.scenario.load import dump
+from p2pfl.scenario.sim_engine.stage_sim import simulate
 from p2pfl.scenario.spec import Scenario
-from p2pfl.scenario.stage_sim import simulate
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.host import Presence
 from p2pfl.sim.loop import Escape
@@ -384,7 +384,7 @@ EVERYTHING = Scenario.model_validate(
 def test_events_depend_on_the_seed_and_not_on_pythonhashseed() -> None:
     code = (
         "import sys, json; from p2pfl.scenario.spec import Scenario;"
-        "from p2pfl.scenario.stage_sim import simulate;"
+        "from p2pfl.scenario.sim_engine.stage_sim import simulate;"
         "print(simulate(Scenario.model_validate(json.loads(sys.argv[1]))).event_hash)"
     )
     command = [sys.executable, "-c", code, json.dumps(dump(EVERYTHING))]

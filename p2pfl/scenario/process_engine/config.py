@@ -12,7 +12,7 @@ import numpy as np
 
 from p2pfl.errors import ConfigError
 from p2pfl.learning.partition import parse_partition
-from p2pfl.scenario.churn import initially_absent
+from p2pfl.scenario.engine.churn import initially_absent
 from p2pfl.scenario.load import topology_rule
 from p2pfl.scenario.process_engine.faulty_transport import HOST
 from p2pfl.scenario.spec import FAULTS, MODELLED, Scenario

@@ -30,8 +30,11 @@ import tomli_w
 
 from p2pfl.config import StopConfig
 from p2pfl.errors import ConfigError, NetworkError
-from p2pfl.scenario.churn import scenario_step_times
-from p2pfl.scenario.observe import Recorder, Sample, from_journals
+from p2pfl.scenario.engine.churn import scenario_step_times
+from p2pfl.scenario.engine.observe import Recorder, Sample, from_journals
+from p2pfl.scenario.engine.run import Run, Show, first_exception
+from p2pfl.scenario.engine.stage import Stage, Undo
+from p2pfl.scenario.engine.table_files import node_tables
 from p2pfl.scenario.process_engine.config import (
     LOOPBACK_S,
     STATUS_S,
@@ -43,11 +46,8 @@ from p2pfl.scenario.process_engine.faulty_transport import HOST, FaultyNetwork, 
 from p2pfl.scenario.process_engine.guard import Guard
 from p2pfl.scenario.process_engine.poller import PULL_VALUES_MAX, Poller, fresh_status
 from p2pfl.scenario.process_engine.processes import TICK_S, Condition, NodeProcess
-from p2pfl.scenario.run import Run, Show, first_exception
+from p2pfl.scenario.sim_engine.stage_sim import conditions
 from p2pfl.scenario.spec import FaultEvent, NodeLink, Scenario
-from p2pfl.scenario.stage import Stage, Undo
-from p2pfl.scenario.stage_sim import conditions
-from p2pfl.scenario.table_files import node_tables
 from p2pfl.scenario.trace import Floats, Presence, Trace
 from p2pfl.sim.faults import Link
 from p2pfl.support.system import posix_signal

@@ -10,7 +10,7 @@ from p2pfl.lan.credentials.certificates import Credentials, read_pem
 from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.lan.credentials.keys import NodeKey, SwarmKey
 from p2pfl.lan.topology_files import load_rule
-from p2pfl.scenario.traces import read_changes, read_step_times
+from p2pfl.scenario.engine.traces import read_changes, read_step_times
 from p2pfl.support.toml import parse_toml
 
 KEY = SwarmKey(bytes(range(16)))

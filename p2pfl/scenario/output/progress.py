@@ -22,8 +22,7 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from p2pfl.scenario.checks import check_expectations, passed
-from p2pfl.scenario.trace import NodeProgress, Progress, Trace
-from p2pfl.scenario.wording import (
+from p2pfl.scenario.output.wording import (
     bound_text,
     figure_text,
     number,
@@ -32,6 +31,7 @@ from p2pfl.scenario.wording import (
     run_size_text,
     title,
 )
+from p2pfl.scenario.trace import NodeProgress, Progress, Trace
 from p2pfl.support.units import count_text
 
 _BARS = "▁▂▃▄▅▆▇█"

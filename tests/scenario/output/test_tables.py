@@ -13,9 +13,17 @@ import numpy as np
 import pytest
 
 from p2pfl.config.configuring import from_mapping
-from p2pfl.scenario import tables
+from p2pfl.scenario.output import tables
+from p2pfl.scenario.output.tables import (
+    NODES,
+    NODES_CSV,
+    SERIES,
+    SUMMARY,
+    summary,
+    total,
+    write_tables,
+)
 from p2pfl.scenario.spec import Scenario
-from p2pfl.scenario.tables import NODES, NODES_CSV, SERIES, SUMMARY, summary, total, write_tables
 from p2pfl.scenario.trace import Presence, Trace
 from tests.scenario.traces import empty, made, without_accuracy
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from numpy.typing import NDArray
 
 from p2pfl.errors import ConfigError
-from p2pfl.scenario.churn import initially_absent, schedule, select_nodes, step_times
+from p2pfl.scenario.engine.churn import initially_absent, schedule, select_nodes, step_times
 from p2pfl.scenario.spec import Compute, Scenario, names
 
 

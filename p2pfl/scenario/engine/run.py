@@ -12,11 +12,11 @@ import numpy as np
 
 from p2pfl.config import NodeConfig
 from p2pfl.scenario.checks import worst_tenth
-from p2pfl.scenario.director import Director
+from p2pfl.scenario.engine.director import Director
+from p2pfl.scenario.engine.observe import Recorder, Sample, topology_links
+from p2pfl.scenario.engine.stage import Stage
 from p2pfl.scenario.load import topology_rule
-from p2pfl.scenario.observe import Recorder, Sample, topology_links
 from p2pfl.scenario.spec import Scenario
-from p2pfl.scenario.stage import Stage
 from p2pfl.scenario.trace import Floats, NodeProgress, Presence, Progress, Trace
 from p2pfl.sim.world import rng_for
 

@@ -36,8 +36,8 @@ from p2pfl.config.configuring import from_mapping, parse_value
 from p2pfl.errors import CodeError, ConfigError
 from p2pfl.scenario.load import load
 from p2pfl.scenario.spec import Scenario
-from p2pfl.scenario.sweep_ids import digest, scenario_digest, settings
-from p2pfl.scenario.workers import Summary, Workers, failure_reason
+from p2pfl.scenario.sweep.sweep_ids import digest, scenario_digest, settings
+from p2pfl.scenario.sweep.workers import Summary, Workers, failure_reason
 from p2pfl.support.atomic_write import atomic_write
 from p2pfl.support.files import read_bounded
 from p2pfl.support.formats import check_format

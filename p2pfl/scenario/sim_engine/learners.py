@@ -36,9 +36,9 @@ from p2pfl.learning.simulated.quadratic import Quadratic
 from p2pfl.learning.task import find_task, prepare, with_hyperparameters
 from p2pfl.node.status import format_metrics
 from p2pfl.ports import Checkpoint, Evaluation, Learner
-from p2pfl.scenario.curious import Curious
+from p2pfl.scenario.sim_engine.curious import Curious
+from p2pfl.scenario.sim_engine.table_learners import TableLearners
 from p2pfl.scenario.spec import MODELLED, Scenario, TaskSpec
-from p2pfl.scenario.table_learners import TableLearners
 from p2pfl.sim.world import World
 
 _RATE = 0.02

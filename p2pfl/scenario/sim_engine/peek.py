@@ -25,8 +25,8 @@ from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.simulated.threads import one_thread
 from p2pfl.learning.task import Task, prepare
 from p2pfl.ports import Learner
-from p2pfl.scenario.curious import Curious
-from p2pfl.scenario.observe import Recorder
+from p2pfl.scenario.engine.observe import Recorder
+from p2pfl.scenario.sim_engine.curious import Curious
 from p2pfl.sim.isolation import outside
 from p2pfl.sim.world import World
 from p2pfl.support.atomic_write import atomic_write

@@ -25,10 +25,10 @@ import p2pfl
 from p2pfl.config.configuring import from_mapping
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.scenario.load import dump
+from p2pfl.scenario.output.tables import summary
 from p2pfl.scenario.play import play
 from p2pfl.scenario.process_engine.guard import Guard
 from p2pfl.scenario.spec import Scenario
-from p2pfl.scenario.tables import summary
 from p2pfl.support.system import interrupts_held, require_posix
 
 Summary: TypeAlias = Mapping[str, Any]

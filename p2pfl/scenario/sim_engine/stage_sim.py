@@ -27,14 +27,14 @@ from p2pfl.core.parameters.parts import Part
 from p2pfl.core.wire.messages import Flow
 from p2pfl.learning.simulated.threads import one_thread
 from p2pfl.node import Node
-from p2pfl.scenario.churn import scenario_step_times
-from p2pfl.scenario.learners import Learners
+from p2pfl.scenario.engine.churn import scenario_step_times
+from p2pfl.scenario.engine.observe import Recorder, Sample
+from p2pfl.scenario.engine.run import Run, Show, first_exception
+from p2pfl.scenario.engine.stage import Stage, Undo
 from p2pfl.scenario.load import topology_rule
-from p2pfl.scenario.observe import Recorder, Sample
 from p2pfl.scenario.replay import EventLog, LoggedEvent
-from p2pfl.scenario.run import Run, Show, first_exception
+from p2pfl.scenario.sim_engine.learners import Learners
 from p2pfl.scenario.spec import FaultEvent, NodeLink, Scenario
-from p2pfl.scenario.stage import Stage, Undo
 from p2pfl.scenario.trace import Floats, Trace
 from p2pfl.sim.byzantine import Adversary
 from p2pfl.sim.faults import Conditions, Link

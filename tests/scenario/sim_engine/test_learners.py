@@ -11,7 +11,7 @@ import pytest
 from p2pfl.errors import TaskError
 from p2pfl.learning.partition import Shard, parse_partition
 from p2pfl.learning.task import BUILT_IN, build_learner
-from p2pfl.scenario.learners import Learners, _seed
+from p2pfl.scenario.sim_engine.learners import Learners, _seed
 from p2pfl.scenario.spec import Scenario
 
 

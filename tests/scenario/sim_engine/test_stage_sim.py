@@ -10,11 +10,11 @@ import numpy as np
 import pytest
 
 from p2pfl.errors import ConfigError
-from p2pfl.scenario.learners import Learners
 from p2pfl.scenario.play import play
 from p2pfl.scenario.replay import LOG, Diverged, EventLog, read
+from p2pfl.scenario.sim_engine.learners import Learners
+from p2pfl.scenario.sim_engine.stage_sim import Simulation, simulate
 from p2pfl.scenario.spec import Scenario
-from p2pfl.scenario.stage_sim import Simulation, simulate
 from p2pfl.scenario.trace import STALENESS_EDGES, Presence, Progress
 
 AVERAGING: dict[str, Any] = {
@@ -139,7 +139,7 @@ def test_flows_under_way_and_lost_replies_are_accounted_for(
     assert trace.distance[-1] < trace.distance[0] / 3
     assert trace.pending.max() > 0
     assert trace.drift.max() < 1e-6
-    monkeypatch.setattr("p2pfl.scenario.stage_sim._flows_in_flight", lambda *_: iter(()))
+    monkeypatch.setattr("p2pfl.scenario.sim_engine.stage_sim._flows_in_flight", lambda *_: iter(()))
     assert simulate(lossy).drift.max() > 0.1
 
 

@@ -25,10 +25,8 @@ import tomli_w
 import p2pfl
 from p2pfl.dashboard.view import FIELDS, FORMAT
 from p2pfl.scenario.checks import check_expectations
-from p2pfl.scenario.spec import Scenario
-from p2pfl.scenario.tables import series, summary
-from p2pfl.scenario.trace import STALENESS_EDGES, Floats, Trace
-from p2pfl.scenario.wording import (
+from p2pfl.scenario.output.tables import series, summary
+from p2pfl.scenario.output.wording import (
     baseline_curves,
     bound_text,
     figure_text,
@@ -36,6 +34,8 @@ from p2pfl.scenario.wording import (
     percent,
     title,
 )
+from p2pfl.scenario.spec import Scenario
+from p2pfl.scenario.trace import STALENESS_EDGES, Floats, Trace
 
 SAMPLES, NODES, LINKS, MARKS = 1000, 1000, 6000, 1000
 """Maximum samples, nodes, links and marks in a report."""

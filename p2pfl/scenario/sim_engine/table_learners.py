@@ -20,8 +20,8 @@ from p2pfl.core.parameters import Vector
 from p2pfl.errors import LearnerError
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.ports import Evaluation, Update
+from p2pfl.scenario.engine.table_files import node_tables
 from p2pfl.scenario.spec import Scenario
-from p2pfl.scenario.table_files import node_tables
 from p2pfl.tables.analytics.alone import STEPS_MIN, Alone
 from p2pfl.tables.analytics.comparison import scores_text
 from p2pfl.tables.columns.table import Categories, Column

@@ -16,8 +16,8 @@ import numpy as np
 from p2pfl.core.parameters import Vector
 from p2pfl.errors import LearnerError
 from p2pfl.ports import Clock, Learner
-from p2pfl.scenario import central
-from p2pfl.scenario.learners import Learners
+from p2pfl.scenario.sim_engine import central
+from p2pfl.scenario.sim_engine.learners import Learners
 from p2pfl.scenario.trace import Trace
 from p2pfl.sim.host import Batchable
 

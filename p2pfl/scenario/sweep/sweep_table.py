@@ -24,11 +24,11 @@ from matplotlib.figure import Figure
 from matplotlib.transforms import ScaledTranslation
 from scipy.special import stdtrit
 
-from p2pfl.scenario import wording
+from p2pfl.scenario.output import wording
+from p2pfl.scenario.output.tables import json_number
 from p2pfl.scenario.spec import Bound
-from p2pfl.scenario.sweep import Axis, Cell, Sweep, version_of
-from p2pfl.scenario.tables import json_number
-from p2pfl.scenario.workers import Summary
+from p2pfl.scenario.sweep.sweep import Axis, Cell, Sweep, version_of
+from p2pfl.scenario.sweep.workers import Summary
 from p2pfl.support.units import count_text
 
 TABLE, MARKDOWN, RUNS, PICTURE = "table.csv", "table.md", "runs.csv", "sweep.png"

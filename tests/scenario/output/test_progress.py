@@ -12,8 +12,14 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from p2pfl.scenario import progress as shown
-from p2pfl.scenario.progress import Curves, print_result, progress_display, screen, status_line
+from p2pfl.scenario.output import progress as shown
+from p2pfl.scenario.output.progress import (
+    Curves,
+    print_result,
+    progress_display,
+    screen,
+    status_line,
+)
 from p2pfl.scenario.trace import NodeProgress, Progress, Trace
 from tests.scenario.traces import made, made_scenario
 

@@ -12,8 +12,15 @@ import pytest
 from matplotlib.image import imread
 
 from p2pfl.errors import ConfigError
-from p2pfl.scenario.sweep import Run, Sweep, lock_folder, parse_axis, plan_sweep, read_summaries
-from p2pfl.scenario.sweep_table import (
+from p2pfl.scenario.sweep.sweep import (
+    Run,
+    Sweep,
+    lock_folder,
+    parse_axis,
+    plan_sweep,
+    read_summaries,
+)
+from p2pfl.scenario.sweep.sweep_table import (
     Estimate,
     as_json,
     draw,

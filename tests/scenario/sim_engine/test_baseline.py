@@ -13,12 +13,17 @@ from p2pfl.learning.partition import Shard, parse_partition
 from p2pfl.learning.simulated.quadratic import Quadratic
 from p2pfl.learning.task import BUILT_IN, build_learner
 from p2pfl.ports import Learner
-from p2pfl.scenario.baseline import TIME_LIMIT_S, train_alone, with_baseline, with_baselines
-from p2pfl.scenario.central import train_fedavg, train_pooled
 from p2pfl.scenario.checks import figures
 from p2pfl.scenario.load import load
-from p2pfl.scenario.report import recording
-from p2pfl.scenario.stage_sim import simulate
+from p2pfl.scenario.output.report import recording
+from p2pfl.scenario.sim_engine.baseline import (
+    TIME_LIMIT_S,
+    train_alone,
+    with_baseline,
+    with_baselines,
+)
+from p2pfl.scenario.sim_engine.central import train_fedavg, train_pooled
+from p2pfl.scenario.sim_engine.stage_sim import simulate
 from tests.scenario.traces import made, made_scenario
 
 

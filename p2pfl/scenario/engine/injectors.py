@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
+from p2pfl.scenario.engine.stage import Stage, Undo
 from p2pfl.scenario.spec import FAULTS, FaultEvent, FaultKind
-from p2pfl.scenario.stage import Stage, Undo
 
 Injector: TypeAlias = Callable[..., Undo]
 INJECTORS: dict[str, Injector] = {}

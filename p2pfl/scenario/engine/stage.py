@@ -9,7 +9,7 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol, TypeAlias
 
-from p2pfl.scenario.observe import Sample
+from p2pfl.scenario.engine.observe import Sample
 from p2pfl.scenario.spec import FaultEvent, NodeLink
 from p2pfl.sim.faults import Link
 

@@ -13,10 +13,10 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
-from p2pfl.scenario.churn import ChurnAction, initially_absent, schedule, select_nodes
-from p2pfl.scenario.injectors import INJECTORS
+from p2pfl.scenario.engine.churn import ChurnAction, initially_absent, schedule, select_nodes
+from p2pfl.scenario.engine.injectors import INJECTORS
+from p2pfl.scenario.engine.stage import Stage, Undo
 from p2pfl.scenario.spec import FAULTS, ChurnEvent, FaultEvent, Scenario, Who
-from p2pfl.scenario.stage import Stage, Undo
 from p2pfl.scenario.trace import Mark
 from p2pfl.sim.faults import Link
 from p2pfl.sim.world import rng_for

@@ -23,8 +23,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.errors import ConfigError
+from p2pfl.scenario.engine.traces import read_changes, read_step_times
 from p2pfl.scenario.spec import Churn, Compute, Scenario, Who, count_of, resolve_names
-from p2pfl.scenario.traces import read_changes, read_step_times
 
 Intervals: TypeAlias = Iterable[tuple[float, float]]
 """Sorted (begin, end) intervals in which a node is offline; the last end may be infinite."""

@@ -9,7 +9,7 @@ import pytest
 
 from p2pfl.core.events import Cycle, Event, Exchanged, Started
 from p2pfl.core.topology import parse_rule
-from p2pfl.scenario.observe import Recorder, from_journals, topology_links
+from p2pfl.scenario.engine.observe import Recorder, from_journals, topology_links
 from p2pfl.scenario.trace import STALENESS_EDGES
 from tests.scenario.journals import write_journal
 

@@ -1,0 +1,1 @@
+"""Parameter sweeps: one scenario over a grid of values and seeds."""
