@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from p2pfl.core.events import Outcome
 from p2pfl.core.membership.members import UNKNOWN, Member
 from p2pfl.core.membership.reachability import Indirect
 from p2pfl.core.results.contributors import Progress
 from p2pfl.core.wire.messages import Status
+from p2pfl.node.components import Components
 from p2pfl.node.peers.rpc import ANOTHER_NODE
 from p2pfl.support.text import one_line
-
-if TYPE_CHECKING:
-    from p2pfl.node.node import Node
 
 OUTBOUND_ONLY = "outbound-only"
 HOST = "cannot call us"
@@ -22,7 +20,7 @@ HOST = "cannot call us"
 _CONNECTION_FAULTS = (Outcome.UNREACHABLE, Outcome.TIMEOUT, ANOTHER_NODE)
 
 
-def rows(node: Node) -> list[dict[str, Any]]:
+def rows(node: Components) -> list[dict[str, Any]]:
     """One row for each member, sorted by id."""
     now = node.clock()
     indirect = node.rpc.reachability.indirect
@@ -38,7 +36,7 @@ def rows(node: Node) -> list[dict[str, Any]]:
     return found
 
 
-def _row(node: Node, member: Member, now: float) -> dict[str, Any]:
+def _row(node: Components, member: Member, now: float) -> dict[str, Any]:
     reachability = node.rpc.reachability
     reach = ""
     if member.node in reachability.outbound_only:
@@ -63,7 +61,7 @@ def _row(node: Node, member: Member, now: float) -> dict[str, Any]:
     }
 
 
-def _vouched(node: Node, found: Indirect, now: float) -> dict[str, Any]:
+def _vouched(node: Components, found: Indirect, now: float) -> dict[str, Any]:
     """What a vouch changes in a member's row."""
     voucher = node.members.member(found.via)
     name = voucher.name if voucher is not None and voucher.name else found.via[:8]
@@ -80,7 +78,7 @@ def _vouched(node: Node, found: Indirect, now: float) -> dict[str, Any]:
     return row
 
 
-def progress(node: Node) -> list[Progress]:
+def progress(node: Components) -> list[Progress]:
     """Return the local steps of all members; of distant ones, only their status tells."""
     told = {e.status.node: e.values for e in node.status.gossip.others()} if node.status else {}
     live = {*node.members.live(), *node.rpc.reachability.indirect}
@@ -96,7 +94,7 @@ def progress(node: Node) -> list[Progress]:
     return found
 
 
-def refusals(node: Node) -> dict[str, dict[str, int]]:
+def refusals(node: Components) -> dict[str, dict[str, int]]:
     """The faults of peers, without failures to connect where no connection is expected."""
     reachability = node.rpc.reachability
     unreachable = {*reachability.outbound_only, *reachability.vouched_names}

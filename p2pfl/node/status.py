@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import p2pfl
 from p2pfl.core.events import STALENESS_EDGES, Evaluated
@@ -18,17 +18,15 @@ from p2pfl.core.replication.status import StatusEntry
 from p2pfl.core.results.score_watch import CHANCE, FALL
 from p2pfl.core.wire import Value
 from p2pfl.node import member_status
+from p2pfl.node.components import Components
 from p2pfl.ports import Evaluation
 from p2pfl.support.units import size_text
-
-if TYPE_CHECKING:
-    from p2pfl.node.node import Node
 
 NO_DATA = "no data"
 """The state of a member without data."""
 
 
-def state_of(node: Node) -> str:
+def state_of(node: Components) -> str:
     """Return the node's current activity as one word."""
     if node.responder.is_leaving:
         return "leaving"
@@ -57,7 +55,7 @@ def format_metrics(found: Evaluated | Evaluation | None) -> str:
     return "  ".join(f"{name} {value:.3g}" for name, value in figures.items())
 
 
-def _privacy(node: Node) -> dict[str, Any]:
+def _privacy(node: Components) -> dict[str, Any]:
     if (spending := node.trainer.spending) is None:
         return {}
     budget = spending.budget
@@ -69,7 +67,7 @@ def _privacy(node: Node) -> dict[str, Any]:
     return budget.config.model_dump(include={"epsilon", "delta"}) | figures | {"text": text}
 
 
-FIELDS: Mapping[str, Callable[[Node], Value]] = {
+FIELDS: Mapping[str, Callable[[Components], Value]] = {
     "name": lambda node: node.config.name,
     "state": state_of,
     "age": lambda node: node.state.age,
@@ -94,12 +92,12 @@ FIELDS: Mapping[str, Callable[[Node], Value]] = {
 """The status fields that every node gossips; `dashboard.view` defines how they are shown."""
 
 
-def read_fields(node: Node) -> dict[str, Value]:
+def read_fields(node: Components) -> dict[str, Value]:
     """The present values of `FIELDS`."""
     return {key: read(node) for key, read in FIELDS.items()}
 
 
-def describe(node: Node) -> dict[str, Any]:
+def describe(node: Components) -> dict[str, Any]:
     """Return a node's full status as JSON-compatible data."""
     now, state, counters = node.clock(), node.state, node.recorder.counters
     measured, shared = node.trainer.evaluation, node.status
@@ -161,7 +159,7 @@ def describe(node: Node) -> dict[str, Any]:
     }
 
 
-def _link(node: Node, peer: str) -> str:
+def _link(node: Components, peer: str) -> str:
     """How this node exchanges with a peer, and why; empty for whole models in float32."""
     if peer in node.rpc.metered and node.throttle.plan is None:
         return "the peer chooses: data plan"

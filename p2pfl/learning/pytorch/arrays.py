@@ -39,7 +39,7 @@ def _stored_type(tensor: Tensor) -> torch.dtype:
 
 
 def to_arrays(name: str, tensor: Tensor) -> dict[str, NDArray[Any]]:
-    """The arrays that store a tensor, as in `core/parameters/sparse.py`; they may share its memory."""
+    """The arrays that store a tensor, as in `parameters/sparse.py`; they may share its memory."""
     if is_dense(tensor):
         return {name: as_array(tensor)}
     entries = _coordinates(tensor)

@@ -1,4 +1,4 @@
-"""Finds the settings of a torch module that give its weights their meaning; see `core/parameters/settings.py`.
+"""Finds the settings of a torch module that give its weights their meaning; see `Settings`.
 
     labels       `config.id2label` of transformers, if the head is shared
     options      the scale of adapters, the number of attention heads, the activation

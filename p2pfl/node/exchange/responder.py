@@ -1,7 +1,7 @@
 """The handler of incoming requests, including the responder's side of an exchange.
 
     admit   checks the header: swarm, layout, recipient, incarnation, capacity
-    handle  dispatches on the request type; a model is mixed while it arrives (`core/exchange/mixing.py`)
+    handle  dispatches on the request type; a model is mixed while it arrives (`mixing.py`)
 
 Nothing here awaits, so an exchange is atomic. A refusal leaves the model unchanged, states its
 reason and is counted against the sender.

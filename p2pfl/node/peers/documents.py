@@ -1,4 +1,4 @@
-"""The gossip of documents (`core/replication/documents.py`) with members, and with peers of another layout.
+"""The gossip of documents with members, and with peers of another layout.
 
 Documents are how nodes agree on a layout, so they cross layouts, though never swarms or keys. Each
 request both pushes and pulls: it is enough that one of two nodes can connect to the other.

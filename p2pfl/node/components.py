@@ -1,0 +1,49 @@
+"""The parts of a `Node` that its status reads."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from p2pfl.config import NodeConfig
+from p2pfl.core.exchange import GossipState
+from p2pfl.core.membership import Membership
+from p2pfl.core.parameters import Layout
+from p2pfl.core.update.rest import Rest
+from p2pfl.node.exchange.catch_up import Puller
+from p2pfl.node.exchange.initiator import Initiator
+from p2pfl.node.exchange.responder import Responder
+from p2pfl.node.peers.incompatible import Incompatible
+from p2pfl.node.peers.rpc import Rpc
+from p2pfl.node.peers.shared_status import SharedStatus
+from p2pfl.node.peers.trust import Trust
+from p2pfl.node.recorder import Recorder
+from p2pfl.node.throttle import Throttle
+from p2pfl.node.training.keeper import Keeper
+from p2pfl.node.training.trainer import Trainer
+from p2pfl.ports import Clock, Transport
+
+
+class Components(Protocol):
+    """A `Node` has these attributes; they are only read."""
+
+    id: str
+    incarnation: int
+    config: NodeConfig
+    layout: Layout
+    clock: Clock
+    started_at: float
+    transport: Transport
+    state: GossipState
+    members: Membership
+    recorder: Recorder
+    throttle: Throttle
+    rest: Rest
+    trust: Trust
+    incompatible: Incompatible
+    status: SharedStatus | None
+    rpc: Rpc
+    initiator: Initiator
+    puller: Puller
+    responder: Responder
+    keeper: Keeper | None
+    trainer: Trainer
