@@ -87,18 +87,15 @@ def needs_network(scenario: Scenario) -> bool:
 
 
 def node_config(scenario: Scenario, index: int, step_s: float) -> dict[str, Any]:
-    """Return the non-default configuration of one node.
+    """Return the configuration of one node: the keys that the scenario sets, and its own.
 
     Args:
         step_s: the duration of its local steps.
     """
     node, task = scenario.node, scenario.task
     values: dict[str, Any] = node.model_dump(
-        mode="json", exclude_defaults=True, exclude_none=True, exclude={"swarm", "name", "topology"}
+        mode="json", exclude_unset=True, exclude_none=True, exclude={"swarm", "name", "topology"}
     )
-    for key in sorted(node.train.model_fields_set & {"momentum", "drift_correction"}):
-        # setting these to their defaults means more than leaving them out
-        values.setdefault("train", {})[key] = getattr(node.train, key)
     if "evaluate_every_s" not in node.train.model_fields_set:
         # evaluate as often as the swarm is sampled
         seconds = scenario.duration.seconds or 0.0

@@ -350,7 +350,7 @@ def test_the_faulty_network_is_used_only_if_needed(changes: dict[str, Any], need
     assert needs_network(scenario(**changes)) is needs
 
 
-def test_a_nodes_config_has_its_shard_and_non_default_values() -> None:
+def test_a_nodes_config_has_its_shard_and_the_given_values() -> None:
     node = {"gossip": {"codec": "int8", "mixing_weight": 0.5}, "train": {"momentum": 0.0}}
     task = {"name": "digits-numpy", "learning_rate": 0.03, "partition": "classes:3", "minimum": 5}
     spec = scenario(12, node=node, task=task, seed=7, topology="ring")
@@ -365,12 +365,21 @@ def test_a_nodes_config_has_its_shard_and_non_default_values() -> None:
         "topology": "ring",
         "learning_rate": 0.03,
         "step_s": 0.25,
-        "gossip": {"codec": "int8"},
+        "gossip": {"codec": "int8", "mixing_weight": 0.5},
         "train": {"momentum": 0.0, "evaluate_every_s": 0.5},
     }
     assert from_mapping({"task": "digits", **found[2]}, DeviceConfig).gossip.codec == "int8"
     rare = scenario(node={"train": {"evaluate_every_s": 7.0}})
     assert node_config(rare, 0, 0.25)["train"] == {"evaluate_every_s": 7.0}
+
+
+def test_real_nodes_get_the_keys_that_are_set_to_their_usual_values() -> None:
+    node = {
+        "train": {"cycle_target_s": 0.1, "share_schedule": True, "evaluate_every_s": 2.0},
+        "gossip": {"exchanges_per_cycle": 2},
+    }
+    found = node_config(scenario(node=node), 0, 0.25)
+    assert {table: found.get(table) for table in node} == node
 
 
 async def test_a_restarted_node_is_waited_for_until_it_has_caught_up(tmp_path: Path) -> None:
