@@ -18,6 +18,7 @@ from pydantic import BaseModel, BeforeValidator
 from pydantic.fields import FieldInfo
 
 from p2pfl.config import DeviceConfig, NodeConfig
+from p2pfl.config.auto import AUTO, WithAuto
 from p2pfl.scenario import spec
 from p2pfl.scenario.spec import FAULTS
 
@@ -27,7 +28,8 @@ HEAD = """# Configuration
 Every key of `p2pfl node --config FILE.toml`, with its bounds and its default. A key's name
 ends in its unit; `_s` is seconds. `--set KEY=VALUE` sets any of them on the command line
 (`--set gossip.codec=int8`); options win over `--set`, which wins over the file. An unknown key or a
-value out of bounds is an error that names the key and what is allowed.
+value out of bounds is an error that names the key and what is allowed. Where the default is
+`"auto"`, the node adapts the value as the table says; any value that you give holds as it is.
 
 ```toml
 task = "digits"
@@ -145,6 +147,8 @@ def rows(model: type[BaseModel]) -> list[str]:
             continue
         default = "required" if field.is_required() else f"`{shown(field.default)}`"
         default = DEFAULTS_AT_START.get(name, default)
+        if issubclass(model, WithAuto) and name in model.AUTO_KEYS:
+            default = f"`{shown(AUTO)}`"
         lines.append(f"| `{name}` | {default} | {bounds(field)} | {field.description} |")
     return lines
 

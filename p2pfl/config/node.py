@@ -77,7 +77,7 @@ class NodeConfig(Frozen):
     def _fits_together(self) -> NodeConfig:
         if self.fault_model == "crash" and self.robust != RobustConfig():
             raise ValueError('[robust] does nothing without fault_model = "byzantine"')
-        has_momentum = "momentum" in self.train.model_fields_set and self.train.momentum > 0
+        has_momentum = self.is_momentum_set and self.train.momentum > 0
         if self.fault_model == "byzantine" and has_momentum:
             raise ValueError(
                 f"train.momentum is {self.train.momentum:g}, must be 0 with fault_model = "
@@ -112,6 +112,10 @@ class NodeConfig(Frozen):
     def _is_guarded(self) -> bool:
         return self.fault_model == "byzantine" or self.privacy.is_on
 
+    def _allows(self, key: str) -> bool:
+        """Whether a key of `[train]` may change the steps; `momentum = 0` asks for plain ones."""
+        return not (self._is_guarded or (self.train.is_auto(key) and self.train.momentum == 0))
+
     @property
     def momentum(self) -> float:
         """beta of quasi-global momentum, as it is used."""
@@ -120,7 +124,7 @@ class NodeConfig(Frozen):
     @property
     def is_momentum_set(self) -> bool:
         """Whether `train.momentum` was given, and so holds whatever the swarm and the model."""
-        return "momentum" in self.train.model_fields_set
+        return not self.train.is_auto("momentum")
 
     def momentum_among(self, members: int) -> float:
         """beta in a swarm of so many members.
@@ -133,17 +137,13 @@ class NodeConfig(Frozen):
 
     @property
     def corrects_drift(self) -> bool:
-        """Whether drift correction is used; `momentum = 0` by itself asks for plain steps."""
-        if "drift_correction" not in self.train.model_fields_set and not self.train.momentum:
-            return False
-        return self.train.drift_correction and not self._is_guarded
+        """Whether drift correction is used."""
+        return self.train.drift_correction and self._allows("drift_correction")
 
     @property
     def shares_schedule(self) -> bool:
-        """Whether updates make up for the peers' learning rates; as for `corrects_drift`."""
-        if "share_schedule" not in self.train.model_fields_set and not self.train.momentum:
-            return False
-        return self.train.share_schedule and not self._is_guarded
+        """Whether updates make up for the peers' learning rates."""
+        return self.train.share_schedule and self._allows("share_schedule")
 
     @property
     def shares_moments(self) -> bool:

@@ -12,17 +12,20 @@ from pydantic import (
     model_validator,
 )
 
+from p2pfl.config.auto import WithAuto
 from p2pfl.config.base import Count, Frozen, NonNegative, Positive
 from p2pfl.support.units import bytes_per_s, check_hours, parse_plan
 
 
-class TrainConfig(Frozen):
+class TrainConfig(WithAuto):
     """How a node trains between exchanges (PROTOCOL section 3)."""
+
+    AUTO_KEYS = ("cycle_target_s", "momentum", "drift_correction", "share_schedule")
 
     cycle_target_s: Positive = Field(
         0.1,
-        description="a cycle aims at this much training time; local steps K adapt to it. Unless "
-        "it is set, it grows with a large model",
+        description="a cycle aims at this much training time; local steps K adapt to it. auto: "
+        "0.1, and more with a large model",
     )
     cycle_min_s: NonNegative = Field(
         0.1, description="a shorter cycle waits, so that a small model does not flood the LAN"
@@ -35,19 +38,19 @@ class TrainConfig(Frozen):
         ge=0,
         lt=1,
         description="beta of quasi-global momentum, which lengthens steps up to 1 / (1 - beta) "
-        "times; unless it is set, at most 1 - 1 / members. 0 switches it off",
+        "times; 0 switches it off. auto: 1 - 1 / the nodes that train, from 0.5 to 0.9",
     )
     drift_correction: bool = Field(
         True,
         description="learn from the exchanges how own data pull away from the swarm, and cancel "
         "that in every step; costs a copy of the model in memory. Off with privacy or the "
-        "byzantine fault model, and with `momentum = 0` unless it is set",
+        "byzantine fault model. auto: true unless `momentum = 0`",
     )
     share_schedule: bool = Field(
         True,
         description="a loop with over a million shared values scales its updates as if its "
         "learning rate had decayed as far as its neighbours' on average. Off with privacy or the "
-        "byzantine fault model, and by default with `momentum = 0`",
+        "byzantine fault model. auto: true unless `momentum = 0`",
     )
     share_moments: bool = Field(
         True,
@@ -73,8 +76,10 @@ class TrainConfig(Frozen):
     )
 
 
-class GossipConfig(Frozen):
+class GossipConfig(WithAuto):
     """How a node exchanges models (PROTOCOL sections 2, 4 and 5)."""
+
+    AUTO_KEYS = ("exchanges_per_cycle",)
 
     codec: str = Field(
         "auto",
@@ -90,7 +95,7 @@ class GossipConfig(Frozen):
     mixing_weight: float = Field(0.5, gt=0, le=1, description="c0, mixing weight of a fresh model")
     max_in_flight: Count = Field(2, description="exchanges this node may have in flight")
     exchanges_per_cycle: Count = Field(
-        2, description="exchanges started after each cycle; unless it is set, 1 on a busy processor"
+        2, description="exchanges started after each cycle. auto: 2, and 1 on a busy processor"
     )
     fresh_cycles: Positive = Field(
         1.0,

@@ -212,7 +212,7 @@ class StepController:
     def record_update(self, seconds: float) -> None:
         """Record how long an update took to be added to the model."""
         self._updates_s.append(seconds)
-        if "cycle_target_s" not in self._config.model_fields_set:
+        if self._config.is_auto("cycle_target_s"):
             least_s = CYCLE_PER_UPDATE * min(self._updates_s)
             self._target_s = max(self._config.cycle_target_s, least_s)
 

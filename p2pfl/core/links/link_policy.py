@@ -74,7 +74,7 @@ class LinkPolicy:
 
     def exchanges_per_cycle(self) -> int:
         """How many exchanges follow a cycle: on a busy processor one, unless it is configured."""
-        if self.meter.load.is_busy and "exchanges_per_cycle" not in self._config.model_fields_set:
+        if self.meter.load.is_busy and self._config.is_auto("exchanges_per_cycle"):
             return 1
         return self._config.exchanges_per_cycle
 
