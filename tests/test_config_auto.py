@@ -69,3 +69,15 @@ def test_sweeps_know_their_runs_of_release_0_3(tmp_path, setting, digest):
     path = tmp_path / "tiny.toml"
     path.write_text('nodes = 3\ntask = "digits-numpy"\nduration.seconds = 1\n')
     assert scenario_digest(load(str(path), [setting])) == digest
+
+
+def test_a_momentum_of_zero_switches_off_all_that_changes_a_step():
+    config = NodeConfig(train={"momentum": 0})
+    assert not (config.corrects_drift or config.shares_schedule or config.shares_moments)
+    assert config.weighting == "equal"
+
+
+def test_a_key_that_is_set_holds_beside_a_momentum_of_zero():
+    config = NodeConfig(train={"momentum": 0, "share_moments": True, "weighting": "linear"})
+    assert config.shares_moments
+    assert config.weighting == "linear"

@@ -148,9 +148,9 @@ class NodeConfig(Frozen):
     @property
     def shares_moments(self) -> bool:
         """Whether an optimizer's second moments are shared."""
-        return self.train.share_moments and not self._is_guarded
+        return self.train.share_moments and self._allows("share_moments")
 
     @property
     def weighting(self) -> str:
         """The rule of weighting by data, as it is used."""
-        return "equal" if self._is_guarded else self.train.weighting
+        return self.train.weighting if self._allows("weighting") else "equal"

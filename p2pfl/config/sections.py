@@ -20,7 +20,14 @@ from p2pfl.support.units import bytes_per_s, check_hours, parse_plan
 class TrainConfig(WithAuto):
     """How a node trains between exchanges (PROTOCOL section 3)."""
 
-    AUTO_KEYS = ("cycle_target_s", "momentum", "drift_correction", "share_schedule")
+    AUTO_KEYS = (
+        "cycle_target_s",
+        "momentum",
+        "drift_correction",
+        "share_schedule",
+        "share_moments",
+        "weighting",
+    )
 
     cycle_target_s: Positive = Field(
         0.1,
@@ -55,7 +62,7 @@ class TrainConfig(WithAuto):
     share_moments: bool = Field(
         True,
         description="average Adam's second moments with peers, for 6 to 13 % more bytes. Off with "
-        "privacy or the byzantine fault model",
+        "privacy or the byzantine fault model. auto: true unless `momentum = 0`",
     )
     evaluate_every_s: Positive = Field(
         2.0, description="shortest pause between evaluations; they take a tenth of the time at most"
@@ -64,7 +71,7 @@ class TrainConfig(WithAuto):
         "linear",
         description="share of its own update that a node applies, from 0.1 to 1, by r = its "
         "samples / the mean: linear (2 r), sqrt, or equal (1; tells nobody its count). Always "
-        "equal with privacy or the byzantine fault model",
+        "equal with privacy or the byzantine fault model. auto: linear unless `momentum = 0`",
     )
     rest_s: NonNegative = Field(
         120.0,
