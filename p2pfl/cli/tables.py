@@ -163,7 +163,7 @@ def spec(
 def samples(folder: Path, overwrite: bool, as_json: bool, quiet: bool) -> None:
     """Write tables to try p2pfl with into FOLDER: three clinics, and new patients.
 
-    They are the Breast Cancer Wisconsin data (Wolberg, Mangasarian, Street and Street; CC BY 4.0).
+    The data are made up: skin lesions, of whose patterns each clinic sees only a third often.
     """
     from p2pfl.tables.task.samples import CLINICS, LABEL, NEW_PATIENTS, sample_files
 
@@ -179,7 +179,8 @@ def samples(folder: Path, overwrite: bool, as_json: bool, quiet: bool) -> None:
     if as_json:
         echo(json.dumps({"files": [*map(str, files)], "label": LABEL}))
     elif not quiet:
-        echo(f"wrote {', '.join(map(str, files))}\nStart each clinic in a terminal of its own:")
+        echo(f"wrote {', '.join(map(str, files))}")
+        echo("The patients are made up. Start each clinic in a terminal of its own:")
         for clinic in CLINICS:
             table = _quoted(folder / f"{clinic}.csv")
             where = f"--name {clinic} --state-dir {clinic}"

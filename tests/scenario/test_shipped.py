@@ -23,7 +23,6 @@ SECTION_7_7 = {
 }
 OTHERS = {
     "demo": ["train.cycle_min_s=0.3"],
-    "clinics": ["duration.seconds=2", "measure.alone=false"],
     "hello-8": ["duration.seconds=12"],
     "ring-16": [NUMPY, "duration.cycles=80"],
     "stragglers": [NUMPY, "duration.seconds=15"],

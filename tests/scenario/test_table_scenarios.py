@@ -3,6 +3,7 @@
 import pytest
 
 from p2pfl.errors import ConfigError
+from p2pfl.scenario.checks import passed
 from p2pfl.scenario.engine.table_files import node_tables
 from p2pfl.scenario.load import load
 from p2pfl.scenario.sim_engine.baseline import with_baselines
@@ -75,3 +76,10 @@ def test_a_private_swarm_with_a_member_without_data_spends_its_budget(scenario):
 def test_what_does_not_fit_names_the_fix(scenario, task, said):
     with pytest.raises(ConfigError, match=said):
         simulate(scenario(task, nodes=3))
+
+
+@pytest.mark.slow
+def test_each_sample_clinic_gains_clearly_from_the_others():
+    trace = simulate(load("clinics", ["measure.samples=30"]))
+    assert passed(trace)
+    assert sum("the swarm is better here" in note for note in trace.notes) == 3

@@ -210,6 +210,7 @@ def test_the_spec_of_a_model_can_be_pinned(model, tmp_path):
 def test_the_samples_train_and_predict(tmp_path):
     north, *_, new = json_output("samples", tmp_path)["files"]
     train(tmp_path / north, label="diagnosis")
-    found = json_output("predict", tmp_path / "north", new, "--out", tmp_path / "out.csv")
+    out = tmp_path / "out.csv"
+    found = json_output("predict", tmp_path / "north", new, "--out", out, "--quiet")
     assert (found["rows"], set(found["classes"])) == (20, {"benign", "malignant"})
     assert "exists" in refusal("samples", tmp_path)

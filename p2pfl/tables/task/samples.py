@@ -1,48 +1,78 @@
-"""Sample tables for a first try: the breast cancer data that come with p2pfl, as three clinics.
+"""Sample tables for a first try: made-up skin lesions of three clinics.
 
-The clinics see different patients, so each has something to gain from the others.
+No patient is real, and the rule behind the diagnosis is no medical knowledge. Much of it lies in a
+lesion's pattern. Each clinic sees a third of the patterns often, and the others too rarely to learn
+them alone. Most other columns have few values, which keeps the model small and a run cheap.
 """
 
 from __future__ import annotations
 
-import numpy as np
+from typing import Any, TypeAlias
 
-from p2pfl.learning.datasets import breast_cancer_table
+import numpy as np
+from numpy.typing import NDArray
 
 LABEL = "diagnosis"
 CLINICS = ("north", "south", "west")
 NEW_PATIENTS = "new-patients.csv"
 
-_MEASURES = (
-    "radius",
-    "texture",
-    "perimeter",
-    "area",
-    "smoothness",
-    "compactness",
-    "concavity",
-    "concave_points",
-    "symmetry",
-    "fractal_dimension",
-)
-_COLUMNS = [f"{name}_{figure}" for figure in ("mean", "error", "worst") for name in _MEASURES]
-_DIAGNOSES = ("malignant", "benign")
-_SHARES = ((0.55, 0.3, 0.15), (0.2, 0.35, 0.45))
-"""Of the malignant and of the benign cases, how many each clinic sees."""
+_Columns: TypeAlias = dict[str, NDArray[Any]]
+
+_PATTERNS = 78
+_OFTEN = 18
+_RARELY = 9
+"""Rows of a pattern at a clinic."""
+_PATTERN_LOG_ODDS = 3.5
+_MEAN_AGES = (62, 55, 48)
 _NEW_ROWS = 20
+_SIGNS = {
+    "asymmetric": 0.6,
+    "irregular_border": 0.5,
+    "growing": 0.7,
+    "bleeding": 0.4,
+    "itching": 0.0,
+    "family_history": 0.3,
+}
+"""What each adds to the log odds of a malignant lesion."""
 
 
 def sample_files() -> dict[str, str]:
     """CSV texts by file name: one per clinic, and new patients without a diagnosis."""
-    rng = np.random.default_rng(0)
-    header = ",".join(["patient", *_COLUMNS])
-    files = {f"{clinic}.csv": f"{header},{LABEL}\n" for clinic in CLINICS}
-    files[NEW_PATIENTS] = f"{header}\n"
-    for number, (*values, code) in enumerate(rng.permutation(breast_cancer_table())):
-        row = ",".join([f"P-{1001 + number}", *(f"{value:.6g}" for value in values)])
-        if number < _NEW_ROWS:
-            files[NEW_PATIENTS] += f"{row}\n"
-        else:
-            clinic = CLINICS[rng.choice(len(CLINICS), p=_SHARES[int(code)])]
-            files[f"{clinic}.csv"] += f"{row},{_DIAGNOSES[int(code)]}\n"
+    rng = np.random.default_rng(1)
+    patterns = np.arange(_PATTERNS)
+    pattern_odds = rng.permutation(np.resize([-_PATTERN_LOG_ODDS, _PATTERN_LOG_ODDS], _PATTERNS))
+    files = {}
+    for at, clinic in enumerate(CLINICS):
+        counts = np.where(patterns % len(CLINICS) == at, _OFTEN, _RARELY)
+        seen = rng.permutation(patterns.repeat(counts))
+        columns = _findings(seen, _MEAN_AGES[at], rng)
+        is_malignant = rng.logistic(size=len(seen)) < pattern_odds[seen] + _log_odds(columns)
+        columns[LABEL] = np.where(is_malignant, "malignant", "benign")
+        files[f"{clinic}.csv"] = _csv(clinic, columns)
+    files[NEW_PATIENTS] = _csv("new", _findings(rng.choice(patterns, _NEW_ROWS), 55, rng))
     return files
+
+
+def _findings(patterns: NDArray[Any], mean_age: float, rng: np.random.Generator) -> _Columns:
+    rows = len(patterns)
+    return {
+        "age": rng.normal(mean_age, 14, rows).clip(18, 95).astype(int),
+        "sex": rng.choice(["female", "male"], rows),
+        "pattern": np.array([f"P{pattern + 1:02}" for pattern in patterns]),
+        "size_mm": 2 + rng.binomial(8, 0.45, rows),
+        **{name: rng.binomial(1, 0.35, rows) for name in _SIGNS},
+    }
+
+
+def _log_odds(columns: _Columns) -> NDArray[np.float64]:
+    """(rows,) what all but the pattern adds."""
+    odds = -1.3 + 0.03 * (columns["age"] - 55) + 0.3 * (columns["size_mm"] - 6)
+    odds += 0.4 * (columns["sex"] == "male")
+    return np.asarray(odds + sum(effect * columns[name] for name, effect in _SIGNS.items()))
+
+
+def _csv(place: str, columns: _Columns) -> str:
+    lines = [",".join(["patient", *columns])]
+    for number, cells in enumerate(zip(*columns.values(), strict=True), start=1):
+        lines.append(",".join([f"made-up-{place}-{number:04}", *map(str, cells)]))
+    return "\n".join(lines) + "\n"
