@@ -352,7 +352,6 @@ class Node:
             claims=rpc.claims,
             rest=rest,
             before_end=self.initiator.mix_whole,
-            count_members=lambda: len(members.live()),
             count_others=rpc.reachability.count_with_data,
             is_recent=lambda peer: rpc.supports(peer, Capability.EXTENSIONS),
             rng=rng,

@@ -74,7 +74,6 @@ class Trainer:
 
     Attributes:
         claims: returns what peers say of their data; see `Rpc.claims`.
-        count_members: returns how many members are not dead, including this node.
         count_others: returns how many other members train and are alive.
         is_recent: returns whether a peer runs release 0.3 or later.
         executor: runs the learner off the event loop.
@@ -95,7 +94,6 @@ class Trainer:
 
     config: NodeConfig
     learner: Learner
-    count_members: Callable[[], int]
     claims: Callable[[], list[tuple[int, float | None]]]
     count_others: Callable[[], int]
     is_recent: Callable[[str], bool]
@@ -308,7 +306,7 @@ class Trainer:
         release 0.2, which has none, it would make this node's data count more.
         """
         state = self.state
-        beta = state.delay.damped(self.config.momentum_among(self.count_members()))
+        beta = state.delay.damped(self.config.momentum_among(1 + self.count_others()))
         has_few_cycles = self.learner.is_loop and state.x.size > LARGE_VALUES
         if not (beta and has_few_cycles and self.learner.moments) or self.config.is_momentum_set:
             return 1.0, beta

@@ -15,7 +15,8 @@ from p2pfl.core.wire import layout_diff
 from p2pfl.core.wire.layout_diff import describe, difference
 from p2pfl.errors import TaskError
 from p2pfl.learning.simulated.quadratic import Quadratic
-from tests.node.swarm import virtual
+from tests.node.sites import HOST, SECOND_HOST, start_host, start_site
+from tests.node.swarm import NAMES, virtual
 
 
 def learner(target=1.0, **attributes):
@@ -133,3 +134,15 @@ def test_the_same_arrays_in_another_order_are_named_as_the_difference():
     entries = Entry("a", (2,)), Entry("b", (3,))
     theirs = layout_diff.describe(Layout(entries[::-1]))
     assert layout_diff.difference(Layout(entries), theirs).endswith("in another order")
+
+
+@pytest.mark.parametrize(("sites", "hosts", "beta"), [(4, 1, 0.75), (2, 2, 0.5)])
+@virtual
+async def test_momentum_counts_the_sites_behind_nats_and_no_member_without_data(
+    swarm, sites, hosts, beta
+):
+    nodes = [start_site(swarm, name) for name in NAMES[:sites]]
+    for name in (HOST, SECOND_HOST)[:hosts]:
+        start_host(swarm, name)
+    await asyncio.sleep(20)
+    assert [node.state.momentum.beta for node in nodes] == [beta] * sites
