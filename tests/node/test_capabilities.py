@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Probe
 from p2pfl.errors import PeerTimeout, UnknownMessageError
 from tests.node.swarm import TransportProxy, targets, virtual
@@ -40,10 +39,10 @@ async def test_a_peer_that_may_have_been_downgraded_is_asked_without_extensions(
     await asyncio.sleep(3)
     ours.transport.error = PeerTimeout("answered 400")
     await ours.rpc.call(peer.id, Probe(), extensions=GREETING)
-    assert not ours.rpc.supports(peer.id, Capability.EXTENSIONS)
+    assert not ours.rpc.packet(Probe(), peer.id, GREETING).extensions
     ours.transport.error = None
     await ours.rpc.call(peer.id, Probe(), extensions=GREETING)
-    assert ours.rpc.supports(peer.id, Capability.EXTENSIONS)
+    assert ours.rpc.packet(Probe(), peer.id, GREETING).extensions
 
 
 @pytest.mark.parametrize("fault_model", ["crash", "byzantine"])

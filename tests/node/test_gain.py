@@ -7,6 +7,7 @@ import pytest
 
 from p2pfl.core.parameters import LARGE_VALUES, SQRT, Entry, Layout
 from p2pfl.core.update.momentum import GAIN, beside_gain
+from p2pfl.core.wire.messages import Probe
 from p2pfl.ports import Update
 from tests.node.swarm import Quadratic, virtual
 
@@ -64,3 +65,15 @@ async def test_beside_a_node_of_release_0_2_there_is_momentum_and_no_gain(swarm)
 @pytest.mark.parametrize("members", [2, 3, 10])
 def test_gain_and_momentum_together_lengthen_steps_less_than_momentum_alone(members):
     assert GAIN / (1 - beside_gain(1 - 1 / members)) == pytest.approx(0.75 * members)
+
+
+@virtual
+async def test_an_unanswered_request_does_not_make_a_peer_one_of_release_0_2(swarm):
+    train = {"cycle_min_s": 2, "share_moments": False}
+    start = np.zeros(LARGE_VALUES + 1, np.float32)
+    node, peer = (swarm.start(name, Steady(start), train=train) for name in ("a1", "b2"))
+    await asyncio.sleep(5)
+    swarm.network.links.partition([node.transport.address], [peer.transport.address])
+    assert (await node.rpc.call(peer.id, Probe(), 0.1, extensions={"any": b""})).packet is None
+    node.state.mixes += 1
+    assert node.trainer._gain_and_momentum() == (GAIN, 0.0)

@@ -41,15 +41,20 @@ class PeerCapabilities:
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self._announced: dict[str, int] = {}
+        self._unanswered: dict[str, None] = {}
 
     def on_packet(self, peer: str, capabilities: int) -> None:
         """Note what a peer's packet announced; 0 from a node of release 0.2."""
         put_bounded(self._announced, peer, capabilities, self._limit)
+        self._unanswered.pop(peer, None)
 
     def on_extensions_unanswered(self, peer: str) -> None:
         """Send no extensions until the peer is heard again: it may run an older release now."""
-        if peer in self._announced:
-            self._announced[peer] &= ~Capability.EXTENSIONS.value
+        put_bounded(self._unanswered, peer, None, self._limit)
+
+    def reads_extensions(self, peer: str) -> bool:
+        """Whether extensions may be sent to the peer."""
+        return self.supports(peer, Capability.EXTENSIONS) and peer not in self._unanswered
 
     def is_known(self, peer: str) -> bool:
         """Whether a packet of this peer has arrived."""

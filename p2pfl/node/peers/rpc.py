@@ -195,7 +195,7 @@ class Rpc:
             extensions = {**self.state.link_policy.meter.load.extensions(), **(extensions or {})}
         if isinstance(body, Exchange | Flow) and self._schedule is not None:
             extensions = {**self._schedule.extensions(self.clock()), **(extensions or {})}
-        if to and self.supports(to, Capability.EXTENSIONS):
+        if to and self.capabilities.reads_extensions(to):
             extensions = {**self.reachability.extensions_for(to), **(extensions or {})}
         else:
             extensions = {}
