@@ -91,6 +91,8 @@ class Keeper:
         self._clock = clock
         self._executor = executor
         self._shared, self._best = store.earlier(saved)
+        if not store.is_enabled and saved.provenance.contributors:
+            self._shared = _without_weights(saved.provenance)
         self._contributors = Contributors(
             me, self._shared.provenance.contributors if self._shared else {}
         )
@@ -162,12 +164,15 @@ class Keeper:
 
     def default(self) -> str:
         """Name the swarm's result."""
+        if not self._store.is_enabled:
+            return LATEST
         shared = self._shared.provenance if self._shared else None
         return default_choice(self.latest(), shared, self._best)
 
     def has(self, choice: str | None) -> bool:
         """Whether there is a model of this name yet."""
-        return {SHARED: self._shared, BEST: self._best}.get(choice or "", True) is not None
+        shared = self._shared if self._store.is_enabled else None
+        return {SHARED: shared, BEST: self._best}.get(choice or "", True) is not None
 
     async def result(self, choice: str | None) -> Checkpoint | None:
         """Return the model of this name or id, by default the swarm's result; None is the latest.
@@ -180,7 +185,7 @@ class Keeper:
         choice = choice or self.default()
         if choice == LATEST or (choice == SHARED and self.latest().is_shared):
             return None
-        if choice == SHARED and shared is not None:
+        if choice == SHARED and self.has(SHARED):
             self._is_shared_lent = True
             return shared
         await self.flush()
@@ -208,7 +213,7 @@ class Keeper:
         if self._contributors.are_present:
             self._age_in_company = age
         shared = self._shared
-        if shared is not None and has_joined and not self._is_shared_written:
+        if shared is not None and has_joined and self._is_shared_unwritten():
             self._is_shared_lent = True
             self._writer.pending.setdefault(HISTORY, shared)  # the newcomer may spoil the model
         if shared is not None and self._contributors.last:
@@ -223,7 +228,7 @@ class Keeper:
         if self._clock() - self._updated_at > _USUAL_GAPS * self._state.cycle_s + _TICK_S:
             self._contributors.on_idle()
         is_mixed = self._changes() > max(self._changes_at_update, self._changes_at_copy)
-        if not (is_mixed and self._contributors.have_trained and self._store.is_enabled):
+        if not (is_mixed and self._contributors.have_trained):
             return
         self._contributors.advance()
         self._changes_at_copy = self._changes()
@@ -235,12 +240,13 @@ class Keeper:
             self._usual_gap = smoothed(self._usual_gap, gap)
         self._usual_gap = max(self._usual_gap, state.cycle_steps)
         provenance = replace(self.latest(), contributors=self._contributors.last, steps_apart=0)
-        if before is None or self._is_shared_lent:
-            weights = np.empty_like(state.x)
+        if self._store.is_enabled:
+            reusable = None if self._is_shared_lent else before
+            weights = np.empty_like(state.x) if reusable is None else reusable.weights
+            await drive(_copy(state.x, weights))
+            self._shared = self._model(weights, provenance)
         else:
-            weights = before.weights
-        await drive(_copy(state.x, weights))
-        self._shared = self._model(weights, provenance)
+            self._shared = _without_weights(provenance)
         self._is_shared_lent = False
         self._is_together = True
         if before is None or self._is_shared_written:  # the disk does not know of this company
@@ -281,7 +287,8 @@ class Keeper:
         shared = self._shared
         if shared is None or self._learner.has_private or self.latest().is_shared:
             return None
-        if shared.provenance.score is not None and shared.provenance.score.is_exact:
+        is_scored = shared.provenance.score is not None and shared.provenance.score.is_exact
+        if is_scored or not self._store.is_enabled:
             return None
         self._is_shared_lent = True
         return shared
@@ -373,12 +380,21 @@ class Keeper:
                 self._model(x if x.size > PART_VALUES else x.copy(), latest), HISTORY
             )
 
+    def _is_shared_unwritten(self) -> bool:
+        return self._store.is_enabled and not self._is_shared_written
+
     async def _write_shared(self) -> None:
         shared = self._shared
-        if shared is not None and not self._is_shared_written:
+        if shared is not None and self._is_shared_unwritten():
             self._is_shared_lent = True
             if await self._writer.write(shared, SHARED) and shared is self._shared:
                 self._is_shared_written = True
+
+
+def _without_weights(provenance: Provenance) -> Checkpoint:
+    """Where no models are kept, this stands for the shared one behind a model of this origin."""
+    together = replace(provenance, age=provenance.age - provenance.steps_apart, steps_apart=0)
+    return Checkpoint(np.empty(0, np.float32), None, None, together.age, 0, 0, provenance=together)
 
 
 def _finite(figure: float | None) -> float | None:

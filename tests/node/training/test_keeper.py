@@ -298,3 +298,29 @@ async def test_a_loop_that_has_ended_leaves_out_a_peers_later_cycle(swarm, tmp_p
     assert follower.state.x == pytest.approx(together + 5, abs=0.01)
     assert await result_of(follower) == pytest.approx(together, abs=0.01)
     assert leader.keeper.default() == "latest"
+
+
+@virtual
+async def test_checkpoints_name_their_contributors_though_no_models_are_kept(swarm, tmp_path):
+    def start_keeping_none(name, incarnation=1):
+        model = Quadratic(np.ones(10, np.float32))
+        (tmp_path / name).mkdir(exist_ok=True)
+        store = Checkpoints(tmp_path / name, model.layout, swarm="", node=name, incarnation=1)
+        models = KeptModels(tmp_path / name, store, 0, wall=asyncio.get_running_loop().time)
+        options = {"store": store, "models": models, "incarnation": incarnation}
+        swarm.start(name, model, saved=store.load(), **options)
+        return store
+
+    store = start_keeping_none("a1")
+    start_keeping_none("b2")
+    await asyncio.sleep(10)
+    await swarm.stop_all()
+    together = store.load().provenance
+    assert sorted(together.contributors.values()) == ["a1", "b2"]
+    assert together.steps_unshared == 0
+    start_keeping_none("a1", incarnation=2)
+    await asyncio.sleep(5)
+    await swarm.stop_all()
+    alone = store.load().provenance
+    assert alone.steps_unshared == alone.age - together.age > 0
+    assert not (tmp_path / "a1/models").exists()
