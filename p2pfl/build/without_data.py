@@ -150,7 +150,7 @@ class ModelFollower:
             # the model depends on a spec only if a node that has shared it offers one; that may
             # be a member of which this one has only heard, from another member without data
             members = {member.node for member in node.members.members()}
-            shared = (s for s in offers if s in members or node.rpc.capabilities.is_known(s))
+            shared = (s for s in offers if s in members or node.peers.was_heard(s))
             labels = {name_key(offers[site].spec.label.name) for site in shared}
             labels.add(name_key(TASK_LABEL))
         return {

@@ -156,7 +156,7 @@ class NodeThread:
         node = self.running.node
         self.keeper.after_last_update()
         members = node.members
-        peers = [peer for peer in node.initiator.neighbours() if node.rpc.has_data(peer)]
+        peers = [peer for peer in node.initiator.neighbours() if node.peers.has_data(peer)]
         steps = {peer: members.steps_of(peer) for peer in peers}
         deadline = node.clock() + limit_s
         while node.clock() < deadline and any(  # noqa: ASYNC110 (the core has no events)

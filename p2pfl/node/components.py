@@ -7,6 +7,7 @@ from typing import Protocol
 from p2pfl.config import NodeConfig
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.membership import Membership
+from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Layout
 from p2pfl.core.update.rest import Rest
 from p2pfl.node.exchange.catch_up import Puller
@@ -35,6 +36,7 @@ class Components(Protocol):
     transport: Transport
     state: GossipState
     members: Membership
+    peers: PeerTable
     recorder: Recorder
     throttle: Throttle
     rest: Rest

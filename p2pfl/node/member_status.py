@@ -7,11 +7,9 @@ from typing import Any
 from p2pfl.core.events import Outcome
 from p2pfl.core.membership.members import UNKNOWN, Member
 from p2pfl.core.membership.reachability import Indirect
-from p2pfl.core.results.contributors import Progress
 from p2pfl.core.wire.messages import Status
 from p2pfl.node.components import Components
 from p2pfl.node.peers.rpc import ANOTHER_NODE
-from p2pfl.support.text import one_line
 
 OUTBOUND_ONLY = "outbound-only"
 HOST = "cannot call us"
@@ -23,7 +21,7 @@ _CONNECTION_FAULTS = (Outcome.UNREACHABLE, Outcome.TIMEOUT, ANOTHER_NODE)
 def rows(node: Components) -> list[dict[str, Any]]:
     """One row for each member, sorted by id."""
     now = node.clock()
-    indirect = node.rpc.reachability.indirect
+    indirect = node.peers.reachability.indirect
     members = {member.node: member for member in node.members.members()}
     for peer in indirect.keys() - members.keys():
         members[peer] = Member(peer, (), Status.DEAD, now, now)
@@ -37,7 +35,7 @@ def rows(node: Components) -> list[dict[str, Any]]:
 
 
 def _row(node: Components, member: Member, now: float) -> dict[str, Any]:
-    reachability = node.rpc.reachability
+    reachability = node.peers.reachability
     reach = ""
     if member.node in reachability.outbound_only:
         reach = OUTBOUND_ONLY
@@ -52,7 +50,7 @@ def _row(node: Components, member: Member, now: float) -> dict[str, Any]:
         "left": member.left,
         # a member known only from rumours may be fake
         "is_met": member.direct_version != UNKNOWN or member.node in reachability.vouched_names,
-        "has_data": node.rpc.has_data(member.node),
+        "has_data": node.peers.has_data(member.node),
         "reach": reach,
         "via": None,
         "incarnation": member.incarnation,
@@ -78,25 +76,9 @@ def _vouched(node: Components, found: Indirect, now: float) -> dict[str, Any]:
     return row
 
 
-def progress(node: Components) -> list[Progress]:
-    """Return the local steps of all members; of distant ones, only their status tells."""
-    told = {e.status.node: e.values for e in node.status.gossip.others()} if node.status else {}
-    live = {*node.members.live(), *node.rpc.reachability.indirect}
-    found = [Progress(node.id, node.config.name, node.state.own_steps, is_live=True)]
-    for member in node.members.entries():
-        values = told.get(member.node, {})
-        name = member.name or one_line(str(values.get("name", member.node[:8]))[:64])
-        steps = values.get("own_steps")
-        if not isinstance(steps, int) or (member.name and not member.never_replied):
-            steps = member.own_steps
-        if member.node != node.id:
-            found.append(Progress(member.node, name, steps, member.node in live))
-    return found
-
-
 def refusals(node: Components) -> dict[str, dict[str, int]]:
     """The faults of peers, without failures to connect where no connection is expected."""
-    reachability = node.rpc.reachability
+    reachability = node.peers.reachability
     unreachable = {*reachability.outbound_only, *reachability.vouched_names}
     unreachable |= {address for peer in unreachable for address in node.members.addresses(peer)}
     found = {}

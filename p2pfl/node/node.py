@@ -23,20 +23,19 @@ from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.limits import LOSS_S, CheckpointPace
 from p2pfl.core.links.data_plan import DataPlan
 from p2pfl.core.membership import Membership
+from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.topology import parse_rule
 from p2pfl.core.trust import EquivocationProof, Reputation
 from p2pfl.core.update.correction import DriftCorrection
 from p2pfl.core.update.momentum import QuasiGlobalMomentum
 from p2pfl.core.update.rest import Rest
-from p2pfl.core.wire.capabilities import Capability
-from p2pfl.core.wire.messages import AGE_MAX, Status
+from p2pfl.core.wire.messages import AGE_MAX
 from p2pfl.errors import ConfigError
 from p2pfl.node.config_checks import check_config, check_throttle
 from p2pfl.node.exchange.catch_up import Puller
 from p2pfl.node.exchange.initiator import Initiator
 from p2pfl.node.exchange.moments import MomentSwaps
 from p2pfl.node.exchange.responder import Responder
-from p2pfl.node.member_status import progress
 from p2pfl.node.peers.documents import DocumentGossip
 from p2pfl.node.peers.incompatible import Incompatible
 from p2pfl.node.peers.one_way import OneWayLinks
@@ -196,6 +195,13 @@ class Node:
             revocations=revocations,
             on_proof=None if evidence is None else self._on_proof,
         )
+        self.peers = peers = PeerTable(
+            node_id,
+            members,
+            limit=limits.max_peers,
+            is_banned=trust.is_banned,
+            last_addresses=saved.peers,
+        )
         self.incompatible = incompatible = Incompatible(
             me=node_id,
             swarm=config.swarm,
@@ -218,8 +224,8 @@ class Node:
                 state=state,
                 clock=clock,
                 read_fields=lambda: read_fields(self),
-                is_live=self._is_live,
-                relies_on_us=lambda peer: self.rpc.reachability.relies_on_us(peer),
+                is_live=peers.is_member,
+                relies_on_us=peers.reachability.relies_on_us,
             )
         self.rpc = rpc = Rpc(
             me=node_id,
@@ -237,10 +243,10 @@ class Node:
             recorder=recorder,
             transport=transport,
             clock=clock,
-            last_addresses=dict(saved.peers),
+            peers=peers,
         )
         moments = learner.moments if config.shares_moments else None
-        swaps = MomentSwaps(moments=moments, rpc=rpc, rng=rng, spawn=self._spawn)
+        swaps = MomentSwaps(moments=moments, peers=peers, rpc=rpc, rng=rng, spawn=self._spawn)
         self.initiator = Initiator(
             me=node_id,
             config=config,
@@ -249,6 +255,7 @@ class Node:
             members=members,
             trust=trust,
             throttle=throttle,
+            peers=peers,
             rpc=rpc,
             swaps=swaps,
             recorder=recorder,
@@ -260,6 +267,7 @@ class Node:
             state=state,
             members=members,
             trust=trust,
+            peers=peers,
             rpc=rpc,
             recorder=recorder,
             rng=rng,
@@ -267,7 +275,7 @@ class Node:
         )
         self.one_way = OneWayLinks(
             members=members,
-            reachability=rpc.reachability,
+            peers=peers,
             rpc=rpc,
             clock=clock,
             spawn=self._spawn,
@@ -282,6 +290,7 @@ class Node:
             incompatible=incompatible,
             catch_up=self.puller.catch_up,
             one_way=self.one_way,
+            peers=peers,
             rpc=rpc,
             recorder=recorder,
             clock=clock,
@@ -295,6 +304,7 @@ class Node:
             members=members,
             trust=trust,
             incompatible=incompatible,
+            peers=peers,
             rpc=rpc,
             clock=clock,
             rng=rng,
@@ -312,6 +322,7 @@ class Node:
             incompatible=incompatible,
             one_way=self.one_way,
             uploads=self.puller.uploads,
+            peers=peers,
             rpc=rpc,
             swaps=swaps,
             recorder=recorder,
@@ -326,7 +337,7 @@ class Node:
                 store=models,
                 state=state,
                 learner=learner,
-                progress=lambda: progress(self),
+                peers=peers,
                 recorder=recorder,
                 clock=clock,
                 executor=executor,
@@ -349,11 +360,9 @@ class Node:
         self.trainer = Trainer(
             config=config,
             learner=learner,
-            claims=rpc.claims,
+            peers=peers,
             rest=rest,
             before_end=self.initiator.mix_whole,
-            count_others=rpc.reachability.count_with_data,
-            is_recent=lambda peer: rpc.supports(peer, Capability.EXTENSIONS),
             rng=rng,
             executor=executor,
             state=state,
@@ -422,11 +431,6 @@ class Node:
         await self.checkpointer.save(is_last=is_last)
         if self.keeper is not None:
             await self.keeper.flush()
-
-    def _is_live(self, peer: str) -> bool:
-        """Whether a peer is alive, as seen by this node or by a member in between."""
-        is_heard = self.members.status_of(peer) in (Status.ALIVE, Status.SUSPECT)
-        return is_heard or peer in self.rpc.reachability.indirect
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
         """Start a per-peer task in the node's TaskGroup; does nothing during shutdown."""

@@ -161,7 +161,7 @@ def describe(node: Components) -> dict[str, Any]:
 
 def _link(node: Components, peer: str) -> str:
     """How this node exchanges with a peer, and why; empty for whole models in float32."""
-    if peer in node.rpc.metered and node.throttle.plan is None:
+    if peer in node.peers.metered and node.throttle.plan is None:
         return "the peer chooses: data plan"
     link = node.state.times.known(peer)
     if link is None or link.choice is None or link.choice[:2] == ("float32", 1):

@@ -23,7 +23,7 @@ from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership import vouching
 from p2pfl.core.membership.members import ALIVE, DEAD, SUSPECT
 from p2pfl.core.membership.membership import Membership
-from p2pfl.core.membership.vouching import EXTENSION, MAX_HOPS, Reach, Vouch
+from p2pfl.core.membership.vouching import EXTENSION, MAX_HOPS, Claim, Reach, Vouch
 from p2pfl.core.wire.messages import Packet
 
 VIA = "via "
@@ -68,7 +68,7 @@ class Reachability:
     Args:
         members: its membership.
         limit: maximum number of members in each table.
-        has_data: whether a member that has been heard trains.
+        claim_of: returns what a member has said of its data.
         is_banned: such members are not listed, whoever vouches for them.
 
     Attributes:
@@ -82,7 +82,7 @@ class Reachability:
         members: Membership,
         *,
         limit: int,
-        has_data: Callable[[str], bool],
+        claim_of: Callable[[str], Claim],
         is_banned: Callable[[str], bool],
     ) -> None:
         self.outbound_only: dict[str, None] = {}
@@ -91,12 +91,11 @@ class Reachability:
         self.vouched_names: dict[str, str] = {}
         self._members = members
         self._limit = limit
-        self._has_data = has_data
+        self._claim_of = claim_of
         self._is_banned = is_banned
         self._failures: dict[str, int] = {}
         self._dial_backs: dict[str, _DialBack] = {}
         self._partners: dict[str, _Partner] = {}
-        self._claims: dict[str, tuple[int, float | None]] = {}
         self._lists: dict[str, bytes] = {}
         self._wants_vouches = False
 
@@ -198,9 +197,6 @@ class Reachability:
                 self.hosts[peer] = None
             else:
                 self.hosts.pop(peer, None)
-        if not self.is_idle:
-            claim = packet.samples, vouching.rounded_budget(packet.budget_left)
-            put_bounded(self._claims, peer, claim, self._limit)
 
     def relies_on_us(self, peer: str) -> bool:
         """Whether this node vouches to `peer` for members that it may not hear otherwise."""
@@ -232,8 +228,8 @@ class Reachability:
     def _vouch(self, node: str) -> Vouch:
         member = self._members.member(node)
         assert member is not None
-        samples, budget_left = self._claims.get(node, (0, None))
-        has_data = self._has_data(node)
+        has_data, samples, budget_left = self._claim_of(node)
+        budget_left = vouching.rounded_budget(budget_left)
         return Vouch(node, member.name, member.incarnation, 1, has_data, samples, budget_left)
 
     def _vouches(self) -> Iterator[Indirect]:
@@ -299,9 +295,3 @@ class Reachability:
     def _why_lost(self, node: str) -> str:
         member = self._members.member(node)
         return "left" if member is not None and member.left else UNVOUCHED
-
-    def count_with_data(self) -> int:
-        """How many other members train and are alive, first-hand or by a vouch."""
-        direct = [node for node in self._direct() if self._has_data(node)]
-        vouched = [node for node, (_, vouch) in self.indirect.items() if vouch.has_data]
-        return len({*direct, *vouched})

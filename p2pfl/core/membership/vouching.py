@@ -5,8 +5,8 @@ A node lists the members that it hears from for peers that cannot, as distance-v
 that a data plan would have to pay for. A member is never listed to the peer that vouched for it,
 and `MAX_HOPS` ends longer loops.
 
-A vouch is as trustworthy as the member that sends it. It shows in the status and counts for
-`privacy.members`, but never makes a neighbour or a source of models.
+A vouch is as trustworthy as the member that sends it. It makes a member (`peer_table.py`), but
+never a neighbour or a source of models.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from dataclasses import astuple
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import msgpack
 
@@ -30,6 +30,14 @@ MAX_HOPS = 3
 
 _LIST_BYTES_MAX = 400 * MAX_VOUCHES
 _BUDGET_STEPS = 100
+
+
+class Claim(NamedTuple):
+    """What a member says of its data; `samples` and `budget_left` are those of `Packet`."""
+
+    has_data: bool
+    samples: int
+    budget_left: float | None
 
 
 @frozen
@@ -50,6 +58,11 @@ class Vouch:
     has_data: Annotated[bool, flag]
     samples: Count
     budget_left: Annotated[float | None, optional(real)]
+
+    @property
+    def claim(self) -> Claim:
+        """What the member has said of its data."""
+        return Claim(self.has_data, self.samples, self.budget_left)
 
 
 @frozen

@@ -14,6 +14,8 @@ from collections import Counter, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from p2pfl.core.membership.peer_table import Peer
+
 _QUORUM = 0.9
 """More than this share must take part: in a swarm of up to ten, everybody."""
 _FAR_BEHIND = 2
@@ -21,16 +23,6 @@ _FAR_BEHIND = 2
 _UPDATES_OF_SLOW = 3
 """So many updates tell a slow member from one that is finishing."""
 _CHANGES_KEPT = 64
-
-
-@dataclass(frozen=True, slots=True)
-class Progress:
-    """What is known of a member, this node included; `steps` are its own local steps."""
-
-    node: str
-    name: str
-    steps: int
-    is_live: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,11 +60,11 @@ class Contributors:
         self._new_steps = Counter[str]()
         self._updates = Counter[str]()
 
-    def observe(self, members: Sequence[Progress], now: float) -> bool:
+    def observe(self, members: Sequence[Peer], now: float) -> bool:
         """Note the progress of all known members; return whether one has joined."""
-        live = {member.node for member in members if member.is_live}
+        live = {member.node for member in members if member.is_member}
         for member in members:
-            before = self._steps.get(member.node, 0 if member.is_live else member.steps)
+            before = self._steps.get(member.node, 0 if member.is_member else member.steps)
             has_changed = member.steps and member.steps != before  # a crash sets the count back
             if has_changed and (before or not self._was_partner(member.node)):
                 self._advanced[member.node] = member.name
@@ -83,8 +75,8 @@ class Contributors:
                     self._updates[member.node] += 1
                 else:  # its past steps are its part, and put nobody else behind
                     self._updates[member.node] = _UPDATES_OF_SLOW
-            if member.is_live != (member.node in self._live):
-                self.changes.append(Change(now, member.node, member.name, member.is_live))
+            if member.is_member != (member.node in self._live):
+                self.changes.append(Change(now, member.node, member.name, member.is_member))
         has_joined = bool(live - self._live)
         self._live = live
         self._steps = {member.node: member.steps for member in members}

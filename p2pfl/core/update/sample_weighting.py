@@ -11,8 +11,6 @@ import math
 from collections.abc import Callable, Collection, Mapping
 
 SHARE_MIN = 0.1
-PEERS = 16
-"""The mean is taken over so many peers, the most recently heard."""
 
 RULES: Mapping[str, Callable[[float], float]] = {
     "equal": lambda ratio: 1.0,

@@ -16,6 +16,7 @@ from p2pfl.core.codecs import standalone
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE, Transfer
 from p2pfl.core.membership import Membership
+from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.wire.messages import Model, Pull
 from p2pfl.node.exchange.download import FIRST_VALUES, Download
 from p2pfl.node.exchange.uploads import Uploads
@@ -40,6 +41,7 @@ class Puller:
     state: GossipState
     members: Membership
     trust: Trust
+    peers: PeerTable
     rpc: Rpc
     recorder: Recorder
     rng: np.random.Generator
@@ -49,10 +51,10 @@ class Puller:
     _mixes_at_download: int = 0
 
     def __post_init__(self) -> None:
-        self.download = Download(self.state, self.rpc, self._download_sources)
+        self.download = Download(self.state, self.peers, self.rpc, self._download_sources)
         self.uploads = Uploads(
             state=self.state,
-            reachability=self.rpc.reachability,
+            reachability=self.peers.reachability,
             has_data=self.rpc.learner.has_data,
             on_far_behind=lambda: self.spawn(self.resync(_GATHERING_S), name="catch up"),
         )
@@ -127,7 +129,7 @@ class Puller:
             # one attacker controls the median of one or two models, so accept that few only if
             # there are no more members; silent and suspended ones count too
             others = [peer for peer in self.members.verified() if peer != self.rpc.me]
-            if models and len(models) >= min(_MIN_MODELS, sum(map(self.rpc.has_data, others))):
+            if models and len(models) >= min(_MIN_MODELS, sum(map(self.peers.has_data, others))):
                 await drive(state.catch_up_with_median(models))
                 log.info("caught up to the median of %d models", len(models))
                 self.recorder.notice("resynced", f"{why}: {len(models)} models")
@@ -144,7 +146,7 @@ class Puller:
         ]
 
     def _download_sources(self) -> list[str]:
-        outbound_only = self.rpc.reachability.outbound_only
+        outbound_only = self.peers.reachability.outbound_only
         return [peer for peer in self._pull_candidates() if peer not in outbound_only]
 
     async def _pull_some(self, count: int) -> list[Model]:
@@ -165,7 +167,7 @@ class Puller:
 
     async def _pull(self, address: str, node: str) -> Model | None:
         """Pull a member's model; return None if it has none or the reply is invalid."""
-        if node in self.rpc.reachability.cannot_be_called():
+        if node in self.peers.reachability.cannot_be_called():
             return await self.uploads.next_model(node)
         limits = self.rpc.config.limits
         request = Pull(standalone(self.rpc.config.gossip.codec))

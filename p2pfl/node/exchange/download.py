@@ -14,6 +14,7 @@ import numpy as np
 from p2pfl.core.codecs import CODECS
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.links.links import MEDIUM_BYTES_PER_S, SHORTEST_S
+from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Vector, chunks
 from p2pfl.core.parameters.parts import PART_VALUES, span, unit_of
 from p2pfl.core.wire.messages import Model, Pull
@@ -31,8 +32,11 @@ class Download:
         sources: returns the peers that may be asked.
     """
 
-    def __init__(self, state: GossipState, rpc: Rpc, sources: Callable[[], Sequence[str]]) -> None:
+    def __init__(
+        self, state: GossipState, peers: PeerTable, rpc: Rpc, sources: Callable[[], Sequence[str]]
+    ) -> None:
         self._state, self._rpc, self._sources = state, rpc, sources
+        self._peers = peers
         self._weights: Vector | None = None
         self._next = 0
 
@@ -53,11 +57,11 @@ class Download:
         values, failures, is_fast = FIRST_VALUES, 0, True
         is_slow, least_age = False, max(age // 2, state.age)
         while failures < _FAILURES_MAX and (sources := self._sources()):
-            sources = [one for one in sources if one not in self._rpc.metered] or sources
+            sources = [one for one in sources if one not in self._peers.metered] or sources
             if failures or is_slow or peer not in sources:
                 peer = sources[(sources.index(peer) + 1) % len(sources) if peer in sources else 0]
             part, following = span(size, self._next, values)
-            is_free = is_fast and not self._rpc.throttle.plan and peer not in self._rpc.metered
+            is_free = is_fast and not self._rpc.throttle.plan and peer not in self._peers.metered
             codec = configured if configured in CODECS else "float32" if is_free else "int8"
             nbytes = CODECS[codec].nbytes(values)
             if not self._rpc.throttle.can_afford(nbytes):

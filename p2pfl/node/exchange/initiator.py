@@ -32,6 +32,7 @@ from p2pfl.core.exchange.reply_cache import OpenExchange
 from p2pfl.core.links.link_policy import is_lossy
 from p2pfl.core.links.links import Choice
 from p2pfl.core.membership import Membership
+from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import chunks
 from p2pfl.core.parameters.parts import PART_VALUES, size_of, span, unit_of
 from p2pfl.core.topology import Rule
@@ -99,6 +100,7 @@ class Initiator:
     members: Membership
     trust: Trust
     throttle: Throttle
+    peers: PeerTable
     rpc: Rpc
     swaps: MomentSwaps
     recorder: Recorder
@@ -160,7 +162,7 @@ class Initiator:
         try:
             async with asyncio.timeout(limit_s):
                 for peer in self.sample_neighbours(_WHOLE_MIXES):
-                    if peer not in self.rpc.metered and not self.state.link_policy.needs_whole(
+                    if peer not in self.peers.metered and not self.state.link_policy.needs_whole(
                         peer
                     ):
                         await self._mix_all_parts(peer)
@@ -222,8 +224,8 @@ class Initiator:
         free = self._unsuspected()
         avoided = self._backoff_until.keys() | self.state.open_exchanges.busy_peers()
         if self.throttle.plan is None:
-            avoided |= self.rpc.metered.keys() - self.rpc.reachability.hosts.keys()
-        avoided |= self.rpc.reachability.cannot_be_called()
+            avoided |= self.peers.metered.keys() - self.peers.reachability.hosts.keys()
+        avoided |= self.peers.reachability.cannot_be_called()
         if avoided:
             free = tuple([peer for peer in free if peer not in avoided])
         if self.trust.reputation:
@@ -238,7 +240,7 @@ class Initiator:
     def sample_neighbours(self, count: int) -> list[str]:
         """Return up to `count` random unsuspected neighbours, including busy ones."""
         peers = [peer for peer in self._unsuspected() if not self.trust.is_banned(peer)]
-        peers = [peer for peer in peers if peer not in self.rpc.reachability.outbound_only]
+        peers = [peer for peer in peers if peer not in self.peers.reachability.outbound_only]
         return [peers[at] for at in self.rng.permutation(len(peers))[:count]]
 
     def _is_trusted(self, peer: str, now: float) -> bool:
@@ -364,7 +366,7 @@ class Initiator:
             if reply is None:
                 return self._on_no_reply(exchange, request, result, has_begun=bool(settled))
             if isinstance(reply, Busy):
-                is_saving = peer in self.rpc.metered and peer in self.rpc.reachability.hosts
+                is_saving = peer in self.peers.metered and peer in self.peers.reachability.hosts
                 longest_s = METERED_SILENCE_S if is_saving else _BACKOFF_MAX_S
                 self._backoff_until[peer] = self.clock() + min(reply.retry_after_s, longest_s)
             elif isinstance(reply, Refused) and reply.reason in _BLOCKED:
@@ -390,7 +392,7 @@ class Initiator:
 
     def _was_only_behind(self, peer: str) -> bool:
         """Whether a peer asks for whole models only to catch up; see `uploads.py`."""
-        return peer in self.rpc.reachability.hosts or not self.rpc.has_data(peer)
+        return peer in self.peers.reachability.hosts or not self.peers.has_data(peer)
 
     def _measure_link(self, peer: str, request: Exchange, result: RpcResult) -> None:
         policy = self.state.link_policy

@@ -13,6 +13,7 @@ import numpy as np
 
 from p2pfl.core.codecs import MOMENTS, Encoded
 from p2pfl.core.exchange.mixing import Mixing
+from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import chunks
 from p2pfl.core.update.moments import SharedMoments, SliceSchedule
 from p2pfl.core.wire.capabilities import Capability
@@ -32,6 +33,7 @@ class MomentSwaps:
     """
 
     moments: SharedMoments | None
+    peers: PeerTable
     rpc: Rpc
     rng: np.random.Generator
     spawn: Spawn
@@ -45,7 +47,7 @@ class MomentSwaps:
 
     def after_exchange(self, peer: str, sent: Encoded) -> None:
         """Swap a slice with a peer that has just mixed `sent`, if one is due."""
-        if self.moments is None or not self.rpc.supports(peer, Capability.MOMENTS):
+        if self.moments is None or not self.peers.supports(peer, Capability.MOMENTS):
             return
         self._schedule.on_exchange(sent)
         if not self._is_swapping and (at := self._schedule.take(self.rng)):

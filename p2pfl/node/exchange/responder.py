@@ -21,6 +21,7 @@ from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.mixing import Mixing, MixResult
 from p2pfl.core.limits import RateLimiter
 from p2pfl.core.membership import Membership
+from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Layout
 from p2pfl.core.parameters.parts import size_of
 from p2pfl.core.trust import new_digest
@@ -80,6 +81,7 @@ class Responder:
     documents: DocumentGossip
     one_way: OneWayLinks
     uploads: Uploads
+    peers: PeerTable
     rpc: Rpc
     swaps: MomentSwaps
     recorder: Recorder
@@ -220,7 +222,7 @@ class Responder:
         if cache.find(peer, request.seq) is not None:
             return None  # a duplicate gets the cached reply
         arriving = self._arriving[peer]
-        callers = len(self.rpc.reachability.outbound_only)
+        callers = len(self.peers.reachability.outbound_only)
         if self.state.max_reply_weight() == 0:
             pause_s = _DOWNLOADING_RETRY_S if self.state.is_downloading else _CROSSED_RETRY_S
         elif (
@@ -306,7 +308,7 @@ class Responder:
             case Probe(target=str(target)) if (
                 target != self.me
                 and target in self.members.verified()
-                and target not in self.rpc.reachability.outbound_only
+                and target not in self.peers.reachability.outbound_only
             ):
                 # verified members only: a rumour could point us at an arbitrary address
                 onward = self.rpc.packet(Probe(), to=target)

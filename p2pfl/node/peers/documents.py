@@ -17,6 +17,7 @@ import numpy as np
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.membership import Membership
+from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.replication.documents import Document, DocumentStore
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Holding, Packet, Probe, Reason, Sync, Synced
@@ -54,6 +55,7 @@ class DocumentGossip:
     members: Membership
     trust: Trust
     incompatible: Incompatible
+    peers: PeerTable
     rpc: Rpc
     clock: Clock
     rng: np.random.Generator
@@ -130,8 +132,8 @@ class DocumentGossip:
             if other.reason is Reason.LAYOUT and self._can_sync.get(address, True)
         }
         for member in self.members.alive():
-            address = self.rpc.last_addresses.get(member)
-            if address is not None and self.rpc.supports(member, Capability.DOCUMENTS):
+            address = self.peers.last_addresses.get(member)
+            if address is not None and self.peers.supports(member, Capability.DOCUMENTS):
                 peers[address] = member
         return peers
 

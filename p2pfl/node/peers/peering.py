@@ -26,6 +26,7 @@ from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import RateLimiter
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.failure_detector import ProbeRequest
+from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.wire import introduction
 from p2pfl.core.wire.messages import Ack, Packet, Probe, Reason, Refused, Status
 from p2pfl.node.peers.incompatible import Incompatible
@@ -74,6 +75,7 @@ class Peering:
     incompatible: Incompatible
     catch_up: Callable[[str, str, int], Awaitable[None]]
     one_way: OneWayLinks
+    peers: PeerTable
     rpc: Rpc
     recorder: Recorder
     clock: Clock
@@ -104,10 +106,10 @@ class Peering:
         """
         members, clock = self.members, self.clock
         if request.via:
-            if self.rpc.reachability.is_vouched_for(request.target):
+            if self.peers.reachability.is_vouched_for(request.target):
                 members.on_nack(request.target)  # its silence says nothing of our own health
             for relay, address in request.via:
-                if relay in self.rpc.reachability.outbound_only:
+                if relay in self.peers.reachability.outbound_only:
                     continue
                 indirect = self._probe_through(relay, address, request)
                 self.spawn(indirect, name=f"probe {request.target[:8]} through {relay[:8]}")
@@ -140,7 +142,7 @@ class Peering:
             return not rpc.throttle.may_contact("probe")
         if self.members.status_of(target) is not Status.ALIVE:
             return False
-        if now - rpc.metered.get(target, -math.inf) < METERED_SILENCE_S:
+        if now - self.peers.metered.get(target, -math.inf) < METERED_SILENCE_S:
             return True
         return rpc.rest.pause_s(now) > 0 and now - self._probed_at < _RESTING_PROBE_S
 
@@ -209,7 +211,7 @@ class Peering:
 
     def remembered_peers(self) -> dict[str, str]:
         """Return id -> address of the peers to checkpoint, preferring live ones; newest last."""
-        answered, verified = self.rpc.last_addresses, set(self.members.verified())
+        answered, verified = self.peers.last_addresses, set(self.members.verified())
         kept = sorted(answered, key=lambda node: node in verified)[-_MAX_REMEMBERED:]
         return {node: answered[node] for node in kept}
 
@@ -219,7 +221,7 @@ class Peering:
         A member's static address is preferred to the one that it replied from: it may be a name.
         """
         given = {node: address for address, node in self._static.items() if node is not None}
-        replied = self.rpc.last_addresses
+        replied = self.peers.last_addresses
         live = sorted(replied.keys() & self.members.verified(), key=lambda n: (n not in given, n))
         addresses = [given.get(node, replied[node]) for node in live[:_MAX_SEEDS]]
         return [*addresses, *self._static]
@@ -275,7 +277,7 @@ class Peering:
         self.incompatible.undescribed.pop(address, None)
 
     def _missing(self) -> Iterator[tuple[str | None, tuple[str, ...]]]:
-        members, answered = self.members, self.rpc.last_addresses
+        members, answered = self.members, self.peers.last_addresses
         verified, is_banned = set(members.verified()), self.trust.is_banned
         for address, node in self._static.items():
             if node is None or (node not in verified and not is_banned(node)):

@@ -17,15 +17,14 @@ from p2pfl.core.codecs import Bytes, largest_nbytes
 from p2pfl.core.events import REJECTED, Outcome
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.mixing import Mixing, MixResult
-from p2pfl.core.limits import FREE_PER_ADDRESS, FREE_PER_HOST, ContactBackoff, put_bounded
+from p2pfl.core.limits import FREE_PER_ADDRESS, FREE_PER_HOST, ContactBackoff
 from p2pfl.core.links.cpu_load import claimed_load
 from p2pfl.core.membership import Membership
-from p2pfl.core.membership.reachability import Reachability
+from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Layout
 from p2pfl.core.parameters.parts import size_of
 from p2pfl.core.update.rest import Rest
-from p2pfl.core.update.sample_weighting import PEERS
-from p2pfl.core.wire.capabilities import ALL, Capability, PeerCapabilities
+from p2pfl.core.wire.capabilities import ALL, Capability
 from p2pfl.core.wire.messages import (
     Ack,
     Body,
@@ -44,7 +43,6 @@ from p2pfl.core.wire.messages import (
     QueryOutcome,
     Reason,
     Refused,
-    Status,
     SwapMoments,
     Sync,
     Synced,
@@ -121,12 +119,8 @@ class Rpc:
     Attributes:
         me, incarnation: of this node.
         status: the status gossip; None if it is disabled.
-        metered: when each peer that has a data plan was last heard.
-        last_addresses: where each member last replied from, most recent last; at most `max_peers`.
         announced: the capabilities that this node announces.
-        capabilities: those of its peers.
         settings: those of its peers' models.
-        reachability: the directions in which its links work.
     """
 
     me: str
@@ -135,6 +129,7 @@ class Rpc:
     layout: Layout
     state: GossipState
     members: Membership
+    peers: PeerTable
     trust: Trust
     learner: Learner
     throttle: Throttle
@@ -144,43 +139,22 @@ class Rpc:
     recorder: Recorder
     transport: Transport
     clock: Clock
-    last_addresses: dict[str, str] = field(default_factory=dict)
-    metered: dict[str, float] = field(default_factory=dict)
     announced: int = ALL
-    capabilities: PeerCapabilities = field(init=False)
     settings: PeerSettings = field(init=False)
-    reachability: Reachability = field(init=False)
-    _claims: dict[str, tuple[int, float | None]] = field(default_factory=dict)
     _addresses: ContactBackoff = field(init=False)
     _hosts: ContactBackoff = field(init=False)
 
     def __post_init__(self) -> None:
         self._tells_samples = self.config.weighting != "equal"
         self._rate_limit = int(self.config.throttle.rate_bytes_per_s)
-        self.capabilities = PeerCapabilities(self.config.limits.max_peers)
         self.settings = PeerSettings(self.learner, self.recorder, self.config.limits.max_peers)
         if not self.learner.has_data:
             self.announced |= Capability.NO_DATA.value
         if self.state.robust is not None:
             self.announced |= Capability.ROBUST.value
-        self.reachability = Reachability(
-            self.members,
-            limit=self.config.limits.max_peers,
-            has_data=self.has_data,
-            is_banned=self.trust.is_banned,
-        )
-        self.members.is_vouched_for = self.reachability.is_vouched_for
         self._addresses = ContactBackoff(FREE_PER_ADDRESS, self.config.limits.max_peers)
         self._hosts = ContactBackoff(FREE_PER_HOST, self.config.limits.max_peers)
         self._schedule = self.learner.schedule if self.config.shares_schedule else None
-
-    def supports(self, peer: str, capability: Capability) -> bool:
-        """Whether the peer's latest packet announced a capability."""
-        return self.capabilities.supports(peer, capability)
-
-    def has_data(self, peer: str) -> bool:
-        """Whether a peer that has been heard trains."""
-        return not self.supports(peer, Capability.NO_DATA)
 
     def packet(
         self, body: Body, to: str | None, extensions: Mapping[str, bytes] | None = None
@@ -195,8 +169,8 @@ class Rpc:
             extensions = {**self.state.link_policy.meter.load.extensions(), **(extensions or {})}
         if isinstance(body, Exchange | Flow) and self._schedule is not None:
             extensions = {**self._schedule.extensions(self.clock()), **(extensions or {})}
-        if to and self.capabilities.reads_extensions(to):
-            extensions = {**self.reachability.extensions_for(to), **(extensions or {})}
+        if to and self.peers.reads_extensions(to):
+            extensions = {**self.peers.reachability.extensions_for(to), **(extensions or {})}
         else:
             extensions = {}
         opened, trust = self.state.open_exchanges, self.trust
@@ -248,10 +222,8 @@ class Rpc:
         )
         if packet.rumours:
             self.recorder.members(self.members.on_rumours(packet.rumours, packet.sender, now))
-        put_bounded(self._claims, packet.sender, (packet.samples, packet.budget_left), PEERS)
-        self.capabilities.on_packet(packet.sender, packet.capabilities)
         try:
-            self.reachability.on_packet(packet)
+            self.peers.on_packet(packet, now)
         except WireError:
             self.trust.record_fault(packet.sender, Reason.MALFORMED)
         self.rest.on_news(packet.quiet_s, now)
@@ -262,29 +234,11 @@ class Rpc:
         if isinstance(packet.body, Exchange | Flow) and self._schedule is not None:
             self._schedule.on_peer(packet.sender, packet.extensions, now)
         # exchanges cannot be left to a slow peer that cannot start them
-        is_host = packet.sender in self.reachability.hosts
+        is_host = packet.sender in self.peers.reachability.hosts
         link.claimed_bandwidth = math.inf if is_host else packet.bandwidth or math.inf
-        if packet.is_metered:
-            put_bounded(self.metered, packet.sender, now, self.config.limits.max_peers)
-        else:
-            self.metered.pop(packet.sender, None)
         self.trust.on_message(packet, now)
         if packet.statuses and self.status is not None:
             self.status.gossip.receive(packet.statuses, now)
-
-    def claims(self) -> list[tuple[int, float | None]]:
-        """`Packet.samples` and `Packet.budget_left` of live peers that have data.
-
-        These are the recently heard ones, and those that others vouch for.
-        """
-        status_of = self.members.status_of
-        heard = [
-            claim
-            for peer, claim in self._claims.items()
-            if status_of(peer) is Status.ALIVE and self.has_data(peer)
-        ]
-        vouches = [vouch for _, vouch in self.reachability.indirect.values() if vouch.has_data]
-        return [*heard, *((vouch.samples, vouch.budget_left) for vouch in vouches)]
 
     def exchanged(
         self,
@@ -401,10 +355,7 @@ class Rpc:
             self._hosts.answered(host)
             return self._check_reply(address, packet, reply, expected, self.clock() - started)
         log.debug("%s: %s (%s)", address, outcome, detail)
-        if packet.recipient:
-            self.reachability.on_failure(packet.recipient)
-        if packet.extensions:
-            self.capabilities.on_extensions_unanswered(packet.recipient)
+        self.peers.on_unanswered(packet)
         if expected is not None and outcome is Outcome.WIRE:
             self.trust.record_fault(expected, Reason.MALFORMED)
         else:
@@ -436,7 +387,7 @@ class Rpc:
         if expected is not None and reply.sender != expected:
             # its address was given to another device, which refused what was not meant for it
             self.recorder.counters.count_peer_fault(expected, ANOTHER_NODE)
-            self.reachability.on_failure(expected)
+            self.peers.reachability.on_failure(expected)
             return RpcResult(None, Outcome.UNREACHABLE, seconds)
         difference = mismatch(swarm, layout, reply.swarm, reply.layout)
         if difference is not None:
@@ -451,10 +402,7 @@ class Rpc:
             return RpcResult(reply, None, seconds)
         self.on_message(reply, () if was_relayed else (reply.address,))
         if not was_relayed:
-            self.reachability.on_reply(reply.sender)
-            put_bounded(
-                self.last_addresses, reply.sender, reply.address, self.config.limits.max_peers
-            )
+            self.peers.on_reply(reply)
             fault = self._fault_of(packet.body, reply.body)
             if fault is not None:
                 self.trust.record_fault(reply.sender, fault)

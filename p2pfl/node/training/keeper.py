@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 import numpy as np
@@ -22,9 +22,10 @@ import numpy as np
 from p2pfl.config import NodeConfig
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import smoothed
+from p2pfl.core.membership.peer_table import Peer, PeerTable
 from p2pfl.core.parameters import Vector, chunks
 from p2pfl.core.parameters.parts import PART_VALUES
-from p2pfl.core.results.contributors import Contributors, Progress
+from p2pfl.core.results.contributors import Contributors
 from p2pfl.core.results.provenance import (
     BEST,
     HISTORY,
@@ -60,7 +61,6 @@ class Keeper:
 
     Args:
         me: this node's id.
-        progress: returns what is known of all members.
         saved: the checkpoint that the node starts from.
 
     Attributes:
@@ -75,7 +75,7 @@ class Keeper:
         store: ModelStore,
         state: GossipState,
         learner: Learner,
-        progress: Callable[[], Sequence[Progress]],
+        peers: PeerTable,
         recorder: Recorder,
         clock: Clock,
         executor: Executor,
@@ -86,7 +86,8 @@ class Keeper:
         self._store = store
         self._state = state
         self._learner = learner
-        self._progress = progress
+        self._me = me
+        self._peers = peers
         self._recorder = recorder
         self._clock = clock
         self._executor = executor
@@ -209,7 +210,8 @@ class Keeper:
     def _observe(self) -> None:
         now = self._clock()
         age = self._state.age
-        has_joined = self._contributors.observe(self._progress(), now)
+        own = Peer(self._me, self._config.name, self._state.own_steps, is_member=True)
+        has_joined = self._contributors.observe([own, *self._peers.peers()], now)
         if self._contributors.are_present:
             self._age_in_company = age
         shared = self._shared

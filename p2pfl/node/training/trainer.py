@@ -26,11 +26,13 @@ from p2pfl.core.aggregation import aggregate, is_enough
 from p2pfl.core.codecs import Encoded, Snapshot
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import StepController
+from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import LARGE_VALUES, Vector, chunks, is_finite, read_only, squared
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.update.momentum import GAIN, beside_gain
 from p2pfl.core.update.rest import Rest
 from p2pfl.core.update.sample_weighting import update_share
+from p2pfl.core.wire.capabilities import Capability
 from p2pfl.errors import ConfigError, LearnerError, TaskError
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.throttle import Throttle
@@ -73,9 +75,6 @@ class Trainer:
     """Trains until it is cancelled or a stop condition holds.
 
     Attributes:
-        claims: returns what peers say of their data; see `Rpc.claims`.
-        count_others: returns how many other members train and are alive.
-        is_recent: returns whether a peer runs release 0.3 or later.
         executor: runs the learner off the event loop.
         neighbours: returns the peers that can contribute models to robust aggregation.
         after_cycle: called after every cycle, to start exchanges.
@@ -94,9 +93,7 @@ class Trainer:
 
     config: NodeConfig
     learner: Learner
-    claims: Callable[[], list[tuple[int, float | None]]]
-    count_others: Callable[[], int]
-    is_recent: Callable[[str], bool]
+    peers: PeerTable
     rest: Rest
     before_end: Callable[[], Awaitable[None]]
     rng: np.random.Generator
@@ -204,8 +201,8 @@ class Trainer:
             return math.inf
         if self.spending is None:
             return 0.0
-        members = 1 + self.count_others()
-        others, state = [left for _, left in self.claims()], self.state
+        others = [claim.budget_left for claim in self.peers.trainers().values()]
+        members, state = 1 + len(others), self.state
         wait_s = self.spending.wait_s(self.clock(), members, others, state.mixes + state.lineage)
         self.rest.is_learning = not self.spending.is_over  # it has no loss to judge by
         return wait_s
@@ -280,7 +277,7 @@ class Trainer:
     async def _apply(self, update: Update, lineage: int) -> None:
         """Add an update to the model, weighted by this node's data and the swarm's size."""
         state = self.state
-        counts = [samples for samples, _ in self.claims() if samples]
+        counts = [claim.samples for claim in self.peers.trainers().values() if claim.samples]
         self.share = update_share(self.config.weighting, self.learner.samples, counts)
         gain, state.momentum.beta = self._gain_and_momentum()
         schedule = self.learner.schedule
@@ -306,13 +303,14 @@ class Trainer:
         release 0.2, which has none, it would make this node's data count more.
         """
         state = self.state
-        beta = state.delay.damped(self.config.momentum_among(1 + self.count_others()))
+        others = len(self.peers.trainers())
+        beta = state.delay.damped(self.config.momentum_among(1 + others))
         has_few_cycles = self.learner.is_loop and state.x.size > LARGE_VALUES
         if not (beta and has_few_cycles and self.learner.moments) or self.config.is_momentum_set:
             return 1.0, beta
-        if not all(map(self.is_recent, self.neighbours())):
+        if not all(self.peers.supports(peer, Capability.EXTENSIONS) for peer in self.neighbours()):
             return 1.0, beta
-        is_mixing = state.mixes > self._mixes_at_update and self.count_others() > 0
+        is_mixing = state.mixes > self._mixes_at_update and others > 0
         return GAIN if is_mixing else 1.0, beside_gain(beta)
 
     async def _aggregate(self) -> None:

@@ -87,7 +87,7 @@ def simulate(
 
 def _count_peers(node: Node) -> int:
     """The other members that a node takes for alive, first-hand or by a vouch."""
-    alive, indirect = node.members.alive(), node.rpc.reachability.indirect
+    alive, indirect = node.members.alive(), node.peers.reachability.indirect
     return len({*alive, *indirect} if indirect else alive) - 1
 
 

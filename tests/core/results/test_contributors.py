@@ -1,6 +1,7 @@
 """When a swarm has trained together."""
 
-from p2pfl.core.results.contributors import Contributors, Progress
+from p2pfl.core.membership.peer_table import Peer
+from p2pfl.core.results.contributors import Contributors
 
 
 def together_after(*counts):
@@ -8,9 +9,7 @@ def together_after(*counts):
     contributors = Contributors("a", {})
     found = []
     for anna, ben in counts:
-        contributors.observe(
-            [Progress("a", "anna", anna, True), Progress("b", "ben", ben, True)], 0
-        )
+        contributors.observe([Peer("a", "anna", anna, True), Peer("b", "ben", ben, True)], 0)
         found.append(contributors.have_trained)
         if found[-1]:
             contributors.advance()
@@ -28,7 +27,7 @@ def test_a_slow_member_counts_once_it_has_shown_that_it_goes_on():
 def test_after_a_restart_the_past_steps_of_a_peer_do_not_count_as_new():
     contributors = Contributors("a", {"a": "anna", "b": "ben"})
     for anna, ben in ((0, 1000), (8, 1008)):
-        members = [Progress("a", "anna", anna, True), Progress("b", "ben", ben, True)]
+        members = [Peer("a", "anna", anna, True), Peer("b", "ben", ben, True)]
         contributors.observe(members, 0)
     assert contributors.have_trained
 
@@ -36,6 +35,6 @@ def test_after_a_restart_the_past_steps_of_a_peer_do_not_count_as_new():
 def test_after_a_restart_a_partner_that_has_stopped_training_does_not_count():
     contributors = Contributors("a", {"a": "anna", "b": "ben"})
     for anna in (500, 508, 516):
-        members = [Progress("a", "anna", anna, True), Progress("b", "ben", 1000, True)]
+        members = [Peer("a", "anna", anna, True), Peer("b", "ben", 1000, True)]
         contributors.observe(members, 0)
         assert not contributors.have_trained

@@ -102,7 +102,7 @@ async def test_a_node_that_does_not_share_keeps_its_moments_to_itself(swarm, opt
     node = swarm.start("a1", ours, around=Listening, **options)
     peer = swarm.start("b2", theirs)
     await asyncio.sleep(5)
-    assert not peer.rpc.supports(node.id, Capability.MOMENTS)
+    assert not peer.peers.supports(node.id, Capability.MOMENTS)
     assert isinstance((await peer.rpc.call(node.id, swap_of(10))).body, Busy)
     assert not any(isinstance(packet.body, SwapMoments) for packet in node.transport.sent)
     assert (ours.second == 1).all()

@@ -141,7 +141,7 @@ async def test_loss_on_a_lan_makes_nobody_outbound_only_and_adds_no_byte(swarm):
     train = {"drift_correction": False}  # which has an extension of its own
     nodes = swarm.start_all(4, Quadratic(GOAL, 0.02), around=NoExtensions, train=train)
     await asyncio.sleep(15)
-    assert [node.rpc.reachability.outbound_only for node in nodes] == [{}] * 4
+    assert [node.peers.reachability.outbound_only for node in nodes] == [{}] * 4
 
 
 @virtual
@@ -162,7 +162,7 @@ async def test_a_malformed_extension_is_a_fault_and_changes_nothing(swarm, data)
     packet = replace(boris.rpc.packet(Probe(), to=anna.id), extensions={EXTENSION: data})
     anna.responder.handle(packet)
     assert describe(anna)["refusals"] == {boris.id: {"malformed": 1}}
-    assert anna.rpc.reachability.is_idle
+    assert anna.peers.reachability.is_idle
 
 
 # --- privacy -------------------------------------------------------------------------------------
@@ -344,10 +344,10 @@ async def test_a_revocation_at_one_site_excludes_the_member_everywhere(swarm):
     start_site(swarm, "a1", signer=True, revocations=revocations)
     boris, carla = (start_site(swarm, name, signer=True) for name in SITES[1:])
     await asyncio.sleep(10)
-    assert boris.rpc.reachability.count_with_data() == 2
+    assert len(boris.peers.trainers()) == 2
     revocations.new.append(revoke(carla.id))
     await asyncio.sleep(10)
     assert describe(boris)["denied"] == describe(host)["denied"] == [carla.id]
-    assert boris.rpc.reachability.count_with_data() == 1
+    assert len(boris.peers.trainers()) == 1
     assert mixes_since(swarm, "c3", 12) == 0
     assert mixes_since(swarm, "b2", 12) > 5

@@ -75,7 +75,7 @@ async def test_robust_nodes_send_no_sample_count(swarm):
     nodes = swarm.start_all(2, learner(samples=8), fault_model="byzantine")
     await asyncio.sleep(2)
     assert len(nodes[0].members.verified()) == 2
-    assert nodes[0].rpc.claims() == [(0, None)]
+    assert nodes[0].peers.trainers() == {nodes[1].id: (True, 0, None)}
 
 
 @given(st.sampled_from([*RULES]), st.integers(0, 10**6), st.lists(st.integers(1, 2**63 - 1)))

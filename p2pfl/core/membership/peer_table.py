@@ -1,0 +1,184 @@
+"""The one answer to who is in the swarm, and who of them trains.
+
+    peer      any node that has been heard, or heard of
+    member    a peer that the failure detector takes for alive or suspect (`membership.py`), or
+              for which such a member vouches because this node cannot reach it (`vouching.py`)
+    trainer   a member with data that is not under suspicion, and that is known first-hand or by a
+              vouch; a rumour is not enough, since anybody can start one
+
+So a swarm has the same trainers on a LAN and behind NATs. Momentum, weighting by data and
+`privacy.members` count trainers. The status gossip is for display, and nothing here reads it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from p2pfl.core.limits import put_bounded
+from p2pfl.core.membership.members import ALIVE, SUSPECT
+from p2pfl.core.membership.membership import Membership
+from p2pfl.core.membership.reachability import Reachability
+from p2pfl.core.membership.vouching import Claim
+from p2pfl.core.wire.capabilities import Capability
+from p2pfl.core.wire.messages import Packet
+
+_UNHEARD = Claim(has_data=True, samples=0, budget_left=None)
+
+
+class Peer(NamedTuple):
+    """What is known of a peer, by any route.
+
+    Attributes:
+        name: as it calls itself; the beginning of its id until that is known.
+        steps: the local steps that it has taken.
+    """
+
+    node: str
+    name: str
+    steps: int
+    is_member: bool
+
+
+@dataclass(slots=True)
+class _Heard:
+    """What a peer said in its latest packet."""
+
+    capabilities: int
+    claim: Claim
+    reads_extensions: bool
+
+
+class PeerTable:
+    """One node's knowledge of its peers.
+
+    Args:
+        me: this node's id.
+        members: its membership.
+        limit: how many peers are remembered.
+        is_banned: such a peer is no member, whoever vouches for it.
+        last_addresses: from a checkpoint.
+
+    Attributes:
+        reachability: the directions in which links work, and who vouches for whom.
+        last_addresses: where each member last replied from, most recent last.
+        metered: when each peer that has a data plan was last heard.
+    """
+
+    def __init__(
+        self,
+        me: str,
+        members: Membership,
+        *,
+        limit: int,
+        is_banned: Callable[[str], bool],
+        last_addresses: Mapping[str, str],
+    ) -> None:
+        self.reachability = Reachability(
+            members, limit=limit, claim_of=self.claim_of, is_banned=is_banned
+        )
+        self.last_addresses = dict(last_addresses)
+        self.metered: dict[str, float] = {}
+        self._me = me
+        self._members = members
+        self._limit = limit
+        self._heard: dict[str, _Heard] = {}
+        self._first_hand: list[str] = []
+        self._first_hand_version = -1
+        members.is_vouched_for = self.reachability.is_vouched_for
+
+    # --- who is who ------------------------------------------------------------------------------
+
+    def is_member(self, peer: str) -> bool:
+        """Whether a peer is in the swarm now."""
+        is_heard = self._members.status_of(peer) in (ALIVE, SUSPECT)
+        return is_heard or peer in self.reachability.indirect
+
+    def trainers(self) -> dict[str, Claim]:
+        """The other members that train, with what they say of their data."""
+        known = [*self._alive_first_hand(), *self.reachability.indirect]
+        claims = {peer: self.claim_of(peer) for peer in known}
+        return {peer: claim for peer, claim in claims.items() if claim.has_data}
+
+    def peers(self) -> list[Peer]:
+        """All that are remembered, members or not."""
+        known = {member.node: None for member in self._members.entries()}
+        return [self.peer(node) for node in known | self.reachability.indirect if node != self._me]
+
+    def peer(self, node: str) -> Peer:
+        """The record of any id."""
+        member = self._members.member(node)
+        name = (member and member.name) or self.reachability.vouched_names.get(node)
+        steps = member.own_steps if member else 0
+        return Peer(node, name or node[:8], steps, self.is_member(node))
+
+    def claim_of(self, peer: str) -> Claim:
+        """What a peer says of its data; by its voucher if it cannot be heard at present."""
+        if (indirect := self.reachability.indirect.get(peer)) is not None:
+            return indirect.vouch.claim
+        heard = self._heard.get(peer)
+        return _UNHEARD if heard is None else heard.claim
+
+    def has_data(self, peer: str) -> bool:
+        """Whether a peer trains, as far as is known."""
+        return self.claim_of(peer).has_data
+
+    def _alive_first_hand(self) -> list[str]:
+        members = self._members
+        if self._first_hand_version != members.version:
+            self._first_hand_version = members.version
+            others = (peer for peer in members.verified() if peer != self._me)
+            self._first_hand = [peer for peer in others if members.status_of(peer) is ALIVE]
+        return self._first_hand
+
+    # --- what they can do ------------------------------------------------------------------------
+
+    def was_heard(self, peer: str) -> bool:
+        """Whether a packet of this peer has arrived."""
+        return peer in self._heard
+
+    def supports(self, peer: str, capability: Capability) -> bool:
+        """Whether a peer's latest packet announced a capability; False if it was never heard."""
+        heard = self._heard.get(peer)
+        return heard is not None and bool(heard.capabilities & capability.value)
+
+    def reads_extensions(self, peer: str) -> bool:
+        """Whether extensions may be sent to a peer."""
+        heard = self._heard.get(peer)
+        return heard is not None and heard.reads_extensions
+
+    # --- input -----------------------------------------------------------------------------------
+
+    def on_packet(self, packet: Packet, now: float) -> None:
+        """Note what a member says of itself, and of those that it vouches for.
+
+        Raises:
+            WireError: its vouches are malformed; all else has been noted.
+        """
+        peer, capabilities = packet.sender, packet.capabilities
+        has_data = not capabilities & Capability.NO_DATA.value
+        claim = Claim(has_data, packet.samples, packet.budget_left)
+        reads_extensions = bool(capabilities & Capability.EXTENSIONS.value)
+        put_bounded(self._heard, peer, _Heard(capabilities, claim, reads_extensions), self._limit)
+        if packet.is_metered:
+            put_bounded(self.metered, peer, now, self._limit)
+        else:
+            self.metered.pop(peer, None)
+        self.reachability.on_packet(packet)
+
+    def on_reply(self, reply: Packet) -> None:
+        """A member has replied from its own address."""
+        self.reachability.on_reply(reply.sender)
+        put_bounded(self.last_addresses, reply.sender, reply.address, self._limit)
+
+    def on_unanswered(self, request: Packet) -> None:
+        """A request got no reply.
+
+        If it had extensions, the peer gets none until it is heard again: it may run an older
+        release now.
+        """
+        if request.recipient:
+            self.reachability.on_failure(request.recipient)
+        if request.extensions and (heard := self._heard.get(request.recipient)):
+            heard.reads_extensions = False
