@@ -14,7 +14,7 @@ from p2pfl.tables.analytics.columns import PERCENTILES, ColumnReport, Figures
 from p2pfl.tables.analytics.figures import figure
 from p2pfl.tables.analytics.findings import Metrics
 from p2pfl.tables.analytics.report import Report, ScoreReport, SiteReport
-from p2pfl.tables.spec.summary import CELL_ROWS
+from p2pfl.tables.columns.limits import CELL_ROWS
 
 _ALL = "(all)"
 _NONE = "-"

@@ -18,7 +18,7 @@ from p2pfl.config import TableConfig
 from p2pfl.errors import ConfigError
 from p2pfl.learning.partition import parse_partition, shards
 from p2pfl.scenario.spec import CLINICS, Scenario
-from p2pfl.tables.columns.table import Categories, Cells, Column, name_key
+from p2pfl.tables.columns.table import Categories, Cells, Column, Scalars, name_key
 from p2pfl.tables.model.site import Site, read_options
 from p2pfl.tables.reading.reading import read_for_prediction
 from p2pfl.tables.spec.agreement import conflict
@@ -110,12 +110,12 @@ def _split(scenario: Scenario, count: int) -> tuple[dict[str, Rows], Cells]:
     assert table.label is not None
     known = next(iter(table.features.values()))
     options = replace(read_options(task.table), ignore=())
-    column: Column
+    column: Column | None
     if task.split_by is None or name_key(task.split_by) == name_key(table.label.name):
         column = table.label
-    elif name_key(task.split_by) in table.features:
-        column = table.features[name_key(task.split_by)]
     else:
+        column = table.features.get(name_key(task.split_by))
+    if not isinstance(column, Scalars):
         raise ConfigError(f"task.split_by: {source.name} has no column '{task.split_by}' to go by")
     every_row, cells = read_for_prediction(source, {known.name: known.kind}, options)
     places = np.searchsorted(every_row.row_numbers, table.row_numbers)
@@ -129,7 +129,7 @@ def _split(scenario: Scenario, count: int) -> tuple[dict[str, Rows], Cells]:
     return {title: places[rows] for title, rows in parts.items()}, cells
 
 
-def _by_value(column: Column, count: int, without_data: int) -> dict[str, Rows]:
+def _by_value(column: Scalars, count: int, without_data: int) -> dict[str, Rows]:
     """One part per value; numbers with more values are cut into bands of about equal rows."""
     if missing := int(column.is_missing.sum()):
         log.warning("task.split_by: %d rows without '%s' are left out", missing, column.name)

@@ -24,7 +24,7 @@ from p2pfl.scenario.engine.table_files import node_tables
 from p2pfl.scenario.spec import Scenario
 from p2pfl.tables.analytics.alone import STEPS_MIN, Alone
 from p2pfl.tables.analytics.comparison import scores_text
-from p2pfl.tables.columns.table import Categories, Column
+from p2pfl.tables.columns.table import Categories, Column, Dates, Numbers
 from p2pfl.tables.model import scores
 from p2pfl.tables.model.learner import TableLearner
 from p2pfl.tables.model.network import Network
@@ -166,6 +166,7 @@ def _cells(column: Column) -> list[Any]:
     """The values of a column as a caller would give them."""
     if isinstance(column, Categories):
         return [None if code < 0 else column.levels[code] for code in column.codes.tolist()]
-    if column.kind == "date":
+    assert isinstance(column, Numbers | Dates)
+    if isinstance(column, Dates):
         return list((column.values * 86_400).astype("datetime64[s]").tolist())
     return list(column.values.tolist())

@@ -18,8 +18,10 @@ from p2pfl.tables.analytics.label_profile import opposition
 from p2pfl.tables.analytics.sites import KnownSite
 from p2pfl.tables.columns.schema import Record
 from p2pfl.tables.columns.table import level_key
-from p2pfl.tables.spec.fitting import number_of
-from p2pfl.tables.spec.summary import CategorySummary, ColumnSummary, Group, NumberSummary
+from p2pfl.tables.kinds import KINDS
+from p2pfl.tables.kinds.category import CategorySummary, number_of
+from p2pfl.tables.kinds.number import Group, NumberSummary
+from p2pfl.tables.kinds.protocol import ColumnSummary
 
 _ENOUGH_ROWS = 30
 _CONTINUOUS_GROUPS = 4
@@ -177,11 +179,7 @@ def _constants(columns: Mapping[str, ColumnSummary]) -> Iterator[DataWarning]:
 
 def _commonest(column: ColumnSummary) -> tuple[str, float]:
     """The most frequent value that is known, and its share of the values."""
-    if isinstance(column, CategorySummary):
-        counts = [(rows, level) for level, rows in column.levels.items()]
-    else:
-        counts = [(one.rows, f"{one.mean:.10g}") for one in column.groups if one.is_constant]
-    rows, value = max(counts, default=(0, ""))
+    value, rows = column.commonest()
     return value, rows / column.rows
 
 
@@ -274,7 +272,7 @@ def _codings(columns: Mapping[str, ColumnSummary]) -> Iterator[DataWarning]:
 
     def content(site: str) -> str:
         kind = filled[site].kind
-        return _levels(levels[site]) or ("texts" if kind == "category" else f"{kind}s")
+        return _levels(levels[site]) or ("texts" if kind == "category" else KINDS[kind].plural)
 
     alike = {site: [other for other in filled if is_alike(site, other)] for site in filled}
     usual = max(filled, key=lambda site: (len(alike[site]), filled[site].rows))

@@ -7,21 +7,17 @@ has only the mean and size of each group of neighbouring values.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.tables.columns.schema import Record
 from p2pfl.tables.columns.table import level_key
-from p2pfl.tables.spec.fitting import number_of
-from p2pfl.tables.spec.summary import (
-    CategorySummary,
-    ColumnSummary,
-    NumberSummary,
-    merge_categories,
-    merge_numbers,
-)
+from p2pfl.tables.kinds import KINDS
+from p2pfl.tables.kinds.category import CategorySummary, merge_categories, number_of
+from p2pfl.tables.kinds.date import DateSummary
+from p2pfl.tables.kinds.number import NumberSummary, merge_numbers
+from p2pfl.tables.kinds.protocol import ColumnSummary
 
 Floats = NDArray[np.float64]
 
@@ -67,7 +63,7 @@ class ColumnReport(Record):
     """
 
     name: str
-    kind: Literal["number", "date", "category"]
+    kind: str
     edges: tuple[float, ...] = ()
     levels: tuple[str, ...] = ()
     overall: Figures
@@ -85,9 +81,19 @@ def column_report(columns: Mapping[str, ColumnSummary]) -> ColumnReport:
     kind = usual_kind(columns)
     if kind == "category":
         return _categories({at: c for at, c in columns.items() if isinstance(c, CategorySummary)})
+    if not issubclass(KINDS[kind].summary, NumberSummary):
+        return _counts_only({at: c for at, c in columns.items() if c.kind == kind})
     numbers = {at: c for at, c in columns.items() if isinstance(c, NumberSummary)}
     # an empty column is read as numbers, whatever it is at other sites
     return _numbers({at: c for at, c in numbers.items() if c.kind == kind or not c.rows})
+
+
+def _counts_only(columns: Mapping[str, ColumnSummary]) -> ColumnReport:
+    sites = {site: Figures(values=one.rows, missing=one.missing) for site, one in columns.items()}
+    values = sum(one.values for one in sites.values())
+    overall = Figures(values=values, missing=sum(one.missing for one in sites.values()))
+    first = next(iter(columns.values()))
+    return ColumnReport(name=first.name, kind=first.kind, overall=overall, sites=sites)
 
 
 def _categories(columns: Mapping[str, CategorySummary]) -> ColumnReport:
@@ -155,7 +161,7 @@ def _codes(column: NumberSummary) -> Floats:
     """The values of a column that has only a few, such as grades; none for any other column."""
     constant = [group for group in column.groups if group.is_constant]
     codes = np.unique([group.mean for group in constant])
-    if column.kind == "date" or not 0 < len(codes) <= BINS:
+    if isinstance(column, DateSummary) or not 0 < len(codes) <= BINS:
         return np.empty(0)
     # a group that is not constant may be a frequent value with a few rare ones
     others = {group.mean for group in column.groups if not group.is_constant}

@@ -16,9 +16,9 @@ from numpy.typing import NDArray
 
 from p2pfl.tables.analytics.figures import figure
 from p2pfl.tables.analytics.findings import Metrics, Scores
+from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.schema import NUMBER_MAX
 from p2pfl.tables.model.scores import auc
-from p2pfl.tables.spec.summary import CELL_ROWS
 
 Predictions: TypeAlias = NDArray[np.float64]
 """(n, classes) probabilities, or (n,) a quantity."""

@@ -1,8 +1,7 @@
 """Tests whether the rows that are added to a site's table differ from those that it had.
 
 A column has drifted if some share of its new rows is off by more than chance allows, and by a tenth
-at least: the share below a value (the two-sample Kolmogorov-Smirnov test), that of a level, or that
-of missing values. Dates always move on, and are not tested.
+at least: that of missing values, or one that its kind compares (`ColumnSummary.changes`).
 
 The baseline is kept in the state directory, so rows that came while the node was stopped count too.
 """
@@ -17,23 +16,17 @@ from typing import Literal
 
 import msgpack
 import numpy as np
-from numpy.typing import NDArray
 
 from p2pfl.errors import WireError
 from p2pfl.support.atomic_write import atomic_write
 from p2pfl.support.files import read_bounded
 from p2pfl.tables.analytics.findings import DRIFTS_MAX, Drift
-from p2pfl.tables.columns.limits import ROWS_MAX
-from p2pfl.tables.columns.schema import NUMBER_MAX, Record
-from p2pfl.tables.columns.table import Categories, Column, Numbers, Table, level_key
+from p2pfl.tables.columns.limits import CELL_ROWS, ROWS_MAX
+from p2pfl.tables.columns.schema import Record
+from p2pfl.tables.columns.table import Column, Table
+from p2pfl.tables.kinds.protocol import ColumnSummary
 from p2pfl.tables.model.holdout import Hashes
-from p2pfl.tables.spec.summary import (
-    CELL_ROWS,
-    CategorySummary,
-    ColumnSummary,
-    NumberSummary,
-    Summary,
-)
+from p2pfl.tables.spec.summary import Summary
 
 log = logging.getLogger(__name__)
 
@@ -144,41 +137,9 @@ def _drifts(old: ColumnSummary, new: Column, chance: float) -> Iterator[Drift]:
         after = 1 - known / rows
         if abs(after - before) > _limit(old_rows, rows, chance):
             yield Drift(column=new.name, rows=rows, figure="missing", before=before, after=after)
-    if min(old.rows, known) < CELL_ROWS:
-        return
-    limit = _limit(old.rows, known, chance)
-    if isinstance(old, NumberSummary) and isinstance(new, Numbers):
-        values = np.sort(new.values[~is_missing])
-        if _distance(old, values) > limit:
-            before, after = np.clip([old.mean, values.mean()], -NUMBER_MAX, NUMBER_MAX)
-            yield Drift(column=new.name, rows=rows, figure="mean", before=before, after=after)
-    elif isinstance(old, CategorySummary) and isinstance(new, Categories):
-        counts = {level_key(level): count for level, count in old.levels.items()}
-        for level, key, count in zip(new.levels, new.keys, new.counts.tolist(), strict=True):
-            # a level that the summary does not count may have had nearly `CELL_ROWS` rows
-            before = (counts.get(key) or min(old.others, CELL_ROWS - 1)) / old.rows
-            after = count / known
-            if count >= CELL_ROWS and abs(after - before) > limit:
-                yield Drift(
-                    column=new.name,
-                    rows=rows,
-                    figure="level",
-                    level=level[:100],
-                    before=before,
-                    after=after,
-                )
-
-
-def _distance(old: NumberSummary, values: NDArray[np.float64]) -> float:
-    """How far the share of sorted values below a group's mean is from what the groups allow."""
-    means, rows, is_constant = map(np.array, zip(*old.groups, strict=True))
-    ends = rows.cumsum() / old.rows
-    starts = ends - rows / old.rows
-    below = np.searchsorted(values, means, "left") / len(values)
-    up_to = np.searchsorted(values, means, "right") / len(values)
-    exact = np.maximum(np.abs(below - starts), np.abs(up_to - ends))
-    at_least = np.maximum(starts - up_to, below - ends)
-    return float(np.where(is_constant, exact, at_least).max())
+    if old.kind == new.kind and min(old.rows, known) >= CELL_ROWS:
+        for change in old.changes(new, _limit(old.rows, known, chance)):
+            yield Drift(column=new.name, rows=rows, **change._asdict())
 
 
 def _limit(old_rows: int, new_rows: int, chance: float) -> float:

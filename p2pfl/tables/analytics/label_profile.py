@@ -20,9 +20,9 @@ from p2pfl.tables.analytics.findings import (
     Correlations,
     Profile,
 )
-from p2pfl.tables.columns.table import Categories, Table, level_key
+from p2pfl.tables.columns.limits import CELL_ROWS
+from p2pfl.tables.columns.table import Categories, Scalars, Table, level_key
 from p2pfl.tables.model.site import Examples
-from p2pfl.tables.spec.summary import CELL_ROWS
 
 _ROWS_MAX = 20_000
 _LEVELS_MAX = 8
@@ -89,6 +89,8 @@ def opposition(ours: Profile, our_rows: int, theirs: Profile, their_rows: int) -
 def _terms(table: Table, rows: NDArray[np.intp]) -> Iterator[tuple[str, NDArray[np.float64]]]:
     """Each column as numbers; a category as one indicator for each frequent level."""
     for key, whole in table.features.items():
+        if not isinstance(whole, Scalars):
+            continue
         column = whole.take(rows)
         if not isinstance(column, Categories):
             yield key, column.values

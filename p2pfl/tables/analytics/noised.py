@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Literal
 
@@ -28,18 +27,13 @@ from p2pfl.support.atomic_write import atomic_write
 from p2pfl.support.files import read_bounded
 from p2pfl.tables.analytics.findings import Noised
 from p2pfl.tables.columns.schema import Record
-from p2pfl.tables.columns.table import Categories, Column, level_key
+from p2pfl.tables.columns.table import Column
+from p2pfl.tables.kinds.category import CategorySummary
+from p2pfl.tables.kinds.number import NumberSummary
+from p2pfl.tables.kinds.protocol import ColumnSpec
 from p2pfl.tables.model.site import Examples
-from p2pfl.tables.spec.spec import (
-    PRIVATE_KNOTS,
-    CategorySpec,
-    ClassLabel,
-    ColumnSpec,
-    LabelSpec,
-    NumberSpec,
-    Spec,
-)
-from p2pfl.tables.spec.summary import CategorySummary, ColumnSummary, Group, NumberSummary, Summary
+from p2pfl.tables.spec.spec import ClassLabel, Spec
+from p2pfl.tables.spec.summary import Summary
 
 log = logging.getLogger(__name__)
 
@@ -91,20 +85,24 @@ def noised_summary(mechanism: Mechanism, spec: Spec, examples: Examples, epsilon
     Raises:
         LearnerError: the budget does not pay for it.
     """
-    specs: list[LabelSpec | ColumnSpec] = [spec.label, *spec.columns]
+    specs = [spec.label.as_column(), *spec.columns]
     sensitivity = math.sqrt(len(specs))
     counts = mechanism.release(
         lambda records: all_counts(spec, examples, examples.train[records]),
         sensitivity=sensitivity,
         epsilon=epsilon,
     )
-    histograms = np.split(counts, np.cumsum([_bins(one) for one in specs])[:-1])
+    histograms = np.split(counts, np.cumsum([one.bins for one in specs])[:-1])
     # every histogram estimates the rows, with a variance that grows with its bins
     totals = [histogram.sum() for histogram in histograms]
     rows = max(round(np.average(totals, weights=[1 / len(one) for one in histograms])), 1)
+    # a label is never missing, and has no other classes
+    histograms[0][-2 if spec.classes else -1 :] = -np.inf
     label, *columns = (
-        _summary(one, histogram, rows) for one, histogram in zip(specs, histograms, strict=True)
+        one.summary_of(_whole_counts(histogram, rows))
+        for one, histogram in zip(specs, histograms, strict=True)
     )
+    assert isinstance(label, NumberSummary | CategorySummary)
     negative = spec.label.negative if isinstance(spec.label, ClassLabel) else ()
     return Noised(
         epsilon=epsilon,
@@ -116,7 +114,7 @@ def noised_summary(mechanism: Mechanism, spec: Spec, examples: Examples, epsilon
 def all_counts(spec: Spec, examples: Examples, rows: Rows) -> Sum:
     """The exact histograms of the label and all columns, one after the other."""
     table = examples.table
-    histograms = [_counts(spec.label, table.label, rows)]
+    histograms = [_counts(spec.label.as_column(), table.label, rows)]
     histograms += [
         _counts(one, table.features.get(key), rows) for key, one in spec.features.items()
     ]
@@ -130,57 +128,9 @@ def _load(path: Path) -> _Stored | None:
         return None
 
 
-def _points(spec: LabelSpec | ColumnSpec) -> Sum:
-    """The values to the nearest of which a number is counted."""
-    assert not isinstance(spec, CategorySpec | ClassLabel)
-    if isinstance(spec, NumberSpec) and len(spec.knots) > 1:
-        return np.array(spec.knots)
-    return spec.mean + spec.deviation * np.linspace(-2, 2, PRIVATE_KNOTS)
-
-
-def _levels(spec: CategorySpec | ClassLabel) -> Sequence[str]:
-    return spec.classes if isinstance(spec, ClassLabel) else spec.levels
-
-
-def _bins(spec: LabelSpec | ColumnSpec) -> int:
-    """Levels and one for all others, or points; then one for missing values."""
-    if isinstance(spec, CategorySpec | ClassLabel):
-        return len(_levels(spec)) + 2
-    return len(_points(spec)) + 1
-
-
-def _counts(spec: LabelSpec | ColumnSpec, column: Column | None, rows: Rows) -> NDArray[np.intp]:
-    missing = _bins(spec) - 1
-    if column is None:
-        bins = np.full(len(rows), missing)
-    elif isinstance(column, Categories):
-        assert isinstance(spec, CategorySpec | ClassLabel)
-        places = {level_key(level): at for at, level in enumerate(_levels(spec))}
-        by_code = [places.get(key, missing - 1) for key in column.keys]
-        bins = np.array([*by_code, missing])[column.codes[rows]]
-    else:
-        points = _points(spec)
-        values = column.values[rows]
-        nearest = np.searchsorted((points[:-1] + points[1:]) / 2, values)
-        bins = np.where(np.isnan(values), missing, nearest)
-    return np.bincount(bins, minlength=missing + 1)
-
-
-def _summary(spec: LabelSpec | ColumnSpec, noised: Sum, rows: int) -> ColumnSummary:
-    if not isinstance(spec, NumberSpec | CategorySpec):
-        # a label is never missing, and has no other classes
-        noised[-2 if isinstance(spec, ClassLabel) else -1 :] = -np.inf
-    *counts, missing = _whole_counts(noised, rows)
-    if isinstance(spec, CategorySpec | ClassLabel):
-        levels = dict(zip(_levels(spec), counts[:-1], strict=True))
-        return CategorySummary(name=spec.name, missing=missing, levels=levels, others=counts[-1])
-    points = _points(spec).tolist()
-    is_coded = len(points) < PRIVATE_KNOTS
-    groups = tuple(Group(at, n, is_coded) for at, n in zip(points, counts, strict=True) if n)
-    column = NumberSummary(kind=spec.kind, name=spec.name, missing=missing, groups=groups)
-    mean = column.mean
-    squares = math.fsum(group.rows * (group.mean - mean) ** 2 for group in groups)
-    return column.model_copy(update={"squares": squares})
+def _counts(spec: ColumnSpec, column: Column | None, rows: Rows) -> NDArray[np.intp]:
+    bins = spec.binned(spec.empty(len(rows)) if column is None else column.take(rows))
+    return np.bincount(bins, minlength=spec.bins)
 
 
 def _whole_counts(noised: Sum, total: int) -> list[int]:

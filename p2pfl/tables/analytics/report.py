@@ -11,9 +11,9 @@ from p2pfl.tables.analytics.columns import ColumnReport, column_report
 from p2pfl.tables.analytics.comparison import Verdict, verdict, verdict_text
 from p2pfl.tables.analytics.findings import Scores
 from p2pfl.tables.analytics.sites import KnownSite
+from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.schema import Record
 from p2pfl.tables.spec.published import TASK_LABEL
-from p2pfl.tables.spec.summary import CELL_ROWS
 
 FIGURES_MAX = 20_000
 """Columns times sites; further columns are checked, but not listed."""

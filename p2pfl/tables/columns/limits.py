@@ -23,6 +23,9 @@ LEVELS_MAX = 10_000
 
 CLASSES_MAX = 1_000
 
+CELL_ROWS = 10
+"""No published figure is of fewer rows."""
+
 
 def expecting(names: Iterable[str]) -> Expected:
     """The limits for a table whose header should have these names."""

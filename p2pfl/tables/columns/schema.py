@@ -7,6 +7,7 @@ interpreted: whoever shows one makes it printable.
 from __future__ import annotations
 
 import zlib
+from collections.abc import Iterable
 from typing import Annotated, Self, TypeAlias
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
@@ -49,3 +50,18 @@ class Record(BaseModel):
             first = error.errors()[0]
             where = ".".join(map(str, first["loc"]))[:80] or "it"
             raise WireError(f"{where}: {first['msg'][:120]}") from None
+
+
+class StrictRecord(Record):
+    """A record that refuses unknown keys, since they would change what it means."""
+
+    model_config = ConfigDict(extra="forbid")
+
+
+def require_distinct(what: str, keys: Iterable[str]) -> None:
+    """For a validator: raises `ValueError` if a key occurs twice."""
+    seen = set()
+    for key in keys:
+        if key in seen:
+            raise ValueError(f"{what} have '{key}' twice")
+        seen.add(key)

@@ -5,18 +5,20 @@ Names and levels keep the user's spelling. Two spellings mean the same if their 
 
 from __future__ import annotations
 
+import hashlib
 import re
 import unicodedata
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import ClassVar, Literal, TypeAlias
+from typing import ClassVar, Protocol, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.tables.readers.grid import name_key as name_key
 
-Kind: TypeAlias = Literal["number", "category", "date"]
+Kind: TypeAlias = str
+"""The name of a kind of column; see `p2pfl.tables.kinds`."""
 
 MISSING = -1
 """The code of a missing value in `Categories.codes`."""
@@ -33,6 +35,39 @@ def level_key(level: str) -> str:
         sign, whole, fraction = number.groups("")
         return f"{sign}{whole}.{fraction}".rstrip("0").removesuffix(".")
     return key
+
+
+def text_hash(text: str) -> int:
+    """64 bits that depend on the text alone."""
+    return int.from_bytes(hashlib.blake2b(text.encode(errors="replace"), digest_size=8).digest())
+
+
+class Column(Protocol):
+    """The values of a column of any kind."""
+
+    kind: ClassVar[Kind]
+
+    @property
+    def name(self) -> str:
+        """As the header spells it."""
+        ...
+
+    @property
+    def is_missing(self) -> NDArray[np.bool_]:
+        """(rows,) whether a row has no value."""
+        ...
+
+    def take(self, rows: NDArray[np.intp]) -> Column:
+        """The column of these rows only."""
+        ...
+
+    def bits(self) -> NDArray[np.uint64]:
+        """(rows,) a new array that is equal where the values are, in any table."""
+        ...
+
+    def describe(self) -> str:
+        """Its name, and in a few words what it holds."""
+        ...
 
 
 @dataclass(frozen=True, eq=False)
@@ -57,6 +92,14 @@ class Numbers:
         """The column of these rows only."""
         return Numbers(self.name, self.values[rows])
 
+    def bits(self) -> NDArray[np.uint64]:
+        """See `Column`."""
+        return (self.values + 0.0).view(np.uint64)  # the sum turns -0.0 into 0.0
+
+    def describe(self) -> str:
+        """Its name."""
+        return self.name
+
 
 @dataclass(frozen=True, eq=False)
 class Dates:
@@ -79,6 +122,17 @@ class Dates:
     def take(self, rows: NDArray[np.intp]) -> Dates:
         """The column of these rows only."""
         return Dates(self.name, self.values[rows])
+
+    def bits(self) -> NDArray[np.uint64]:
+        """See `Column`."""
+        return Numbers(self.name, self.values).bits()
+
+    def describe(self) -> str:
+        """Its name, and its first and last day."""
+        if self.is_missing.all():
+            return self.name
+        days = np.floor([np.nanmin(self.values), np.nanmax(self.values)]).astype("datetime64[D]")
+        return f"{self.name} ({days[0]} to {days[1]})"
 
 
 @dataclass(frozen=True, eq=False)
@@ -116,8 +170,17 @@ class Categories:
         """The column of these rows only, with the same levels."""
         return Categories(self.name, self.levels, self.codes[rows])
 
+    def bits(self) -> NDArray[np.uint64]:
+        """See `Column`."""
+        return np.array([*map(text_hash, self.keys), 0], np.uint64)[self.codes]
 
-Column: TypeAlias = Numbers | Dates | Categories
+    def describe(self) -> str:
+        """Its name, and the number of its levels."""
+        return f"{self.name} ({len(self.levels):,})"
+
+
+Scalars: TypeAlias = Numbers | Dates | Categories
+"""The columns that have one value in a row, by which rows can be sorted and grouped."""
 
 
 @dataclass(frozen=True, eq=False)

@@ -11,14 +11,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector
-from p2pfl.learning.numpy_learner import Floats
-from p2pfl.tables.columns.table import MISSING, Categories, Column, Numbers, level_key
-from p2pfl.tables.model.encoding import blocks, column_encoder, width
+from p2pfl.tables.columns.table import level_key
+from p2pfl.tables.model.encoding import blocks
 from p2pfl.tables.model.network import LINEAR, Network
-from p2pfl.tables.spec.spec import CategorySpec, ColumnSpec, NumberLabel, NumberSpec, Spec
+from p2pfl.tables.spec.spec import NumberLabel, Spec
 
-_PROBES = 512
-_RIDGE = 1e-3
 _NEW_CLASS_LOGIT = -4.0
 
 
@@ -47,7 +44,7 @@ def carry_over(old: Network, weights: Vector, new: Network, initial: Vector) -> 
     for (key, column), block in zip(new.spec.features.items(), blocks(new.spec), strict=True):
         if key not in columns or columns[key].kind != column.kind:
             continue
-        inputs = _input_map(columns[key], column)
+        inputs = column.input_map(columns[key])
         for name in old.input_weights:
             mapped = inputs @ arrays[name][places[key]]
             carried[name][block] = mapped[:-1]
@@ -57,34 +54,6 @@ def carry_over(old: Network, weights: Vector, new: Network, initial: Vector) -> 
             {n: a.astype(np.float32) for n, a in (arrays | carried).items()}
         )
     return result if np.isfinite(result).all() else None
-
-
-def _input_map(old: ColumnSpec, new: ColumnSpec) -> NDArray[np.float64]:
-    """(new width + 1, old width): the old inputs from the new ones and a constant."""
-    probes = _probes(old, new)
-    inputs = _encoded(new, probes).astype(float)
-    inputs = np.c_[inputs, np.ones(len(inputs))]
-    gram = inputs.T @ inputs + _RIDGE * np.eye(inputs.shape[1])
-    return np.linalg.solve(gram, inputs.T @ _encoded(old, probes)).astype(float)
-
-
-def _probes(old: ColumnSpec, new: ColumnSpec) -> Column:
-    """Values of every sort that the column may have, a missing one included."""
-    if isinstance(old, CategorySpec) and isinstance(new, CategorySpec):
-        levels = (*old.levels, *new.levels, *(f"\0{number}" for number in range(32)))
-        return Categories(old.name, levels, np.arange(MISSING, len(levels), dtype=np.int32))
-    assert isinstance(old, NumberSpec) and isinstance(new, NumberSpec)
-    tails = old.mean + old.deviation * np.array([-3.0, 3.0])
-    knots = np.unique(np.r_[old.knots, new.knots, tails])
-    values = np.interp(np.linspace(0, len(knots) - 1, _PROBES), np.arange(len(knots)), knots)
-    return Numbers(old.name, np.r_[values, np.tile(old.knots, 4), np.nan])
-
-
-def _encoded(spec: ColumnSpec, column: Column) -> Floats:
-    rows = np.arange(len(column.is_missing))
-    inputs = np.zeros((len(rows), width(spec)), np.float32)
-    column_encoder(spec, column).fill(inputs, rows)
-    return inputs
 
 
 def _output_map(old: Spec, new: Spec) -> tuple[NDArray[np.float64], NDArray[np.float64]] | None:

@@ -8,12 +8,10 @@ The mixing function is the finaliser of SplitMix64 (Steele, Lea, Flood, OOPSLA 2
 
 from __future__ import annotations
 
-import hashlib
-
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.tables.columns.table import Categories, Column, Table
+from p2pfl.tables.columns.table import Table, text_hash
 
 Hashes = NDArray[np.uint64]
 
@@ -41,8 +39,8 @@ def row_hashes(table: Table, *, with_label: bool = False) -> Hashes:
         columns[""] = table.label
     hashes = np.zeros(table.rows, np.uint64)
     for key, column in columns.items():
-        cells = _cell_bits(column)
-        cells ^= np.uint64(_text_hash(key))
+        cells = column.bits()
+        cells ^= np.uint64(text_hash(key))
         np.add(hashes, _mix(cells), out=hashes, where=~column.is_missing)
     order = np.argsort(hashes, kind="stable")
     ordered = hashes[order]
@@ -52,22 +50,12 @@ def row_hashes(table: Table, *, with_label: bool = False) -> Hashes:
 
 def with_labels(table: Table, hashes: Hashes) -> Hashes:
     """The rows' hashes, changed by their label too, so that a corrected label is noticed."""
-    return hashes if table.label is None else hashes ^ _mix(_cell_bits(table.label))
+    return hashes if table.label is None else hashes ^ _mix(table.label.bits())
 
 
 def is_held_out(hashes: Hashes, share: float) -> NDArray[np.bool_]:
     """(rows,) true for about that share of the rows."""
     return np.less(hashes, np.uint64(share * 2.0**64))
-
-
-def _cell_bits(column: Column) -> Hashes:
-    if isinstance(column, Categories):
-        return np.array([*map(_text_hash, column.keys), 0], np.uint64)[column.codes]
-    return (column.values + 0.0).view(np.uint64)  # the sum turns -0.0 into 0.0
-
-
-def _text_hash(text: str) -> int:
-    return int.from_bytes(hashlib.blake2b(text.encode(errors="replace"), digest_size=8).digest())
 
 
 def _mix(bits: Hashes) -> Hashes:

@@ -21,7 +21,7 @@ from p2pfl.learning.private.private import Mechanism, Sum
 from p2pfl.learning.validation import checked_update
 from p2pfl.ports import MODEL, Evaluation, Learner, State, Update, pack_json
 from p2pfl.tables.model import scores
-from p2pfl.tables.model.encoding import ramp_blocks
+from p2pfl.tables.model.encoding import sparse_groups
 from p2pfl.tables.model.network import Network, Targets
 from p2pfl.tables.model.site import Examples, Site
 from p2pfl.tables.spec.spec import Spec
@@ -82,7 +82,7 @@ class TableLearner(Learner):
         self.budget = mechanism.budget if mechanism else None
         # with privacy, one unreadable new row must not decide whether the others are used
         self.reload_every_s = None if mechanism else _RELOAD_S
-        self._ramps = ramp_blocks(spec)
+        self._ramps = sparse_groups(spec)
         self._swarm = swarm
         self.mechanism = mechanism
         self._rng = np.random.default_rng(seed)

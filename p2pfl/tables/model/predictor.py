@@ -17,19 +17,15 @@ from p2pfl.core.parameters import Vector, is_finite
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage.model_file import SavedModel, read_model
 from p2pfl.ports import unpack_json
-from p2pfl.tables.columns.table import Categories, Cells, Table, level_key, name_key
+from p2pfl.tables.cells.options import ReadOptions
+from p2pfl.tables.columns.table import Cells, Table, level_key, name_key
 from p2pfl.tables.model.encoding import Encoder
 from p2pfl.tables.model.learner import READING
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.model.site import read_options
-from p2pfl.tables.reading.options import ReadOptions
 from p2pfl.tables.reading.reading import read_for_prediction
-from p2pfl.tables.spec.spec import CategorySpec, NumberSpec, Spec
+from p2pfl.tables.spec.spec import Spec
 from p2pfl.tables.spec.spec_file import spec_of_model
-
-_FAR = 10
-_FAR_SHARE = 0.01
-"""No more of a column lies so many deviations from its mean (Chebyshev's inequality)."""
 
 
 class Predictor:
@@ -107,23 +103,8 @@ class Predictor:
             column = table.features.get(key)
             if column is None:
                 sentences.append(f"there is no column '{spec.name}'; it counts as missing")
-            elif isinstance(spec, CategorySpec) and isinstance(column, Categories):
-                known = set(map(level_key, spec.levels))
-                new = [at for at, level in enumerate(column.keys) if level not in known]
-                if new:
-                    sentences.append(
-                        f"'{spec.name}' has values that were rare or unseen in training, such as "
-                        f"'{column.levels[new[0]][:40]}', in {column.counts[new].sum():,} of "
-                        f"{table.rows:,} rows"
-                    )
-            elif isinstance(spec, NumberSpec) and not isinstance(column, Categories):
-                far = np.flatnonzero(np.abs(column.values - spec.mean) > _FAR * spec.deviation)
-                if len(far) > _FAR_SHARE * table.rows:
-                    sentences.append(
-                        f"'{spec.name}' lies far from its values in training in {len(far):,} of "
-                        f"{table.rows:,} rows, such as row {table.row_numbers[far[0]]}; "
-                        "is it in another unit?"
-                    )
+            elif caution := spec.caution(column, table.row_numbers):
+                sentences.append(caution)
         return sentences
 
 

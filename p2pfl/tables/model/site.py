@@ -18,14 +18,15 @@ from p2pfl.config.configuring import explain
 from p2pfl.errors import TaskError
 from p2pfl.learning.numpy_learner import Floats
 from p2pfl.support.atomic_write import FileWatch
+from p2pfl.tables.cells.options import ReadOptions
+from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import Categories, Numbers, Table, level_key, name_key
 from p2pfl.tables.model import holdout
 from p2pfl.tables.model.encoding import Encoder
 from p2pfl.tables.model.network import Targets
-from p2pfl.tables.reading.options import ReadOptions
 from p2pfl.tables.reading.reading import read_table
 from p2pfl.tables.spec.spec import ClassLabel, NumberLabel, Spec
-from p2pfl.tables.spec.summary import CELL_ROWS, Summary, summarize
+from p2pfl.tables.spec.summary import Summary, summarize
 
 log = logging.getLogger(__name__)
 

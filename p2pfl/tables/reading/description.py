@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import numpy as np
-
 from p2pfl.support.text import printable
 from p2pfl.support.units import list_text
-from p2pfl.tables.columns.table import Categories, Column, Numbers, Table
+from p2pfl.tables.columns.table import Categories, Numbers, Table
+from p2pfl.tables.kinds import KINDS
 
 _LISTED = 15
 
@@ -18,9 +17,9 @@ def describe(table: Table) -> list[str]:
     features = list(table.features.values())
     size = f"{_counted(table.rows, 'row')}, {_counted(len(features), 'feature')}"
     lines = [] if table.label is None else [_label(table.label)]
-    for kind, title in (("number", "numbers"), ("category", "categories"), ("date", "dates")):
-        if names := [_feature(column) for column in features if column.kind == kind]:
-            lines.append(f"{title}: {listed(names)}")
+    for name, kind in KINDS.items():
+        if columns := [column.describe() for column in features if column.kind == name]:
+            lines.append(f"{kind.plural}: {listed(columns)}")
     shares = {column.name: column.is_missing.mean() for column in features}
     gaps = sorted((name for name in shares if shares[name]), key=lambda name: -shares[name])
     if gaps:
@@ -45,15 +44,6 @@ def _label(label: Numbers | Categories) -> str:
         f"{level} ({rows:,})" for level, rows in zip(label.levels, label.counts, strict=True)
     ]
     return f"label {label.name}: {_counted(len(classes), 'class', 'classes')}: {listed(classes)}"
-
-
-def _feature(column: Column) -> str:
-    if isinstance(column, Categories):
-        return f"{column.name} ({len(column.levels):,})"
-    if isinstance(column, Numbers) or column.is_missing.all():
-        return column.name
-    days = np.floor([np.nanmin(column.values), np.nanmax(column.values)]).astype("datetime64[D]")
-    return f"{column.name} ({days[0]} to {days[1]})"
 
 
 def _counted(count: int, one: str, many: str | None = None) -> str:

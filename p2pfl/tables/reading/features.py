@@ -1,4 +1,4 @@
-"""Types the columns that a model learns from: as the user or a spec says, or by their cells."""
+"""Types the columns that a model learns from: by their cells, where no kind is given."""
 
 from __future__ import annotations
 
@@ -9,31 +9,18 @@ from collections import Counter
 import numpy as np
 
 from p2pfl.errors import ConfigError
+from p2pfl.tables.cells import identifiers
+from p2pfl.tables.cells.conversion import Converter, Field, stray_error
+from p2pfl.tables.cells.levels import Levels, count_levels
 from p2pfl.tables.columns import limits
-from p2pfl.tables.columns.table import Categories, Column, Dates, Kind, Numbers
+from p2pfl.tables.columns.table import Categories, Column, Dates, Numbers
 from p2pfl.tables.readers.grid import quoted
 from p2pfl.tables.readers.numbers import ParsedNumbers
-from p2pfl.tables.reading import identifiers
-from p2pfl.tables.reading.conversion import Converter, Field, stray_error
-from p2pfl.tables.reading.levels import Levels, count_levels
 
 _SCALE_STEPS = 12
 """Numbers and words with so few values, such as 1, 2, 3 and "4+", are the levels of a scale."""
 
 _QUANTITY = re.compile(r"[-+]?\d[\d.,]* ?([^\W\d_][^\d]{0,7}|°.?)")
-
-
-def as_kind(column: Field, kind: Kind, converter: Converter) -> Column:
-    """Read a column of a known kind.
-
-    Raises:
-        ConfigError: a cell is not of that kind, or is ambiguous.
-    """
-    if kind == "number":
-        return converter.numbers(column)
-    if kind == "date":
-        return converter.dates(column)
-    return count_levels(column, limit=None, is_private=converter.options.is_private).column
 
 
 def guess(column: Field, converter: Converter) -> Column | str:

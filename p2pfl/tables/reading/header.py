@@ -6,14 +6,14 @@ import difflib
 import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from typing import cast, get_args
 
 from p2pfl.errors import ConfigError
+from p2pfl.tables.cells.missing import Missing
 from p2pfl.tables.columns.table import Kind
+from p2pfl.tables.kinds import KINDS
 from p2pfl.tables.readers.grid import name_key, quoted
 from p2pfl.tables.readers.numbers import parse_number
 from p2pfl.tables.reading.description import listed
-from p2pfl.tables.reading.missing import Missing
 
 _PANDAS_INDEX = re.compile(r"Unnamed: \d+")
 
@@ -76,12 +76,12 @@ class Header:
         found = {}
         for text in given:
             name, _, kind = text.rpartition("=")
-            if not name or kind.strip().lower() not in get_args(Kind):
+            if not name or kind.strip().lower() not in KINDS:
+                *others, last = (f"COLUMN={known}" for known in KINDS)
                 raise ConfigError(
-                    f"--kind is {quoted(text)}, expected COLUMN=number, COLUMN=category or "
-                    "COLUMN=date"
+                    f"--kind is {quoted(text)}, expected {', '.join(others)} or {last}"
                 )
-            found[self._key(name, "for --kind")] = cast(Kind, kind.strip().lower())
+            found[self._key(name, "for --kind")] = kind.strip().lower()
         return found
 
     def missing(self, given: Iterable[str]) -> dict[str, Missing]:

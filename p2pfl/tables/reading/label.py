@@ -7,12 +7,12 @@ from collections.abc import Sequence
 import numpy as np
 
 from p2pfl.errors import ConfigError
+from p2pfl.tables.cells.conversion import Converter, Field, stray_error
+from p2pfl.tables.cells.levels import count_levels
 from p2pfl.tables.columns import limits
 from p2pfl.tables.columns.table import MISSING, Categories, Kind, Numbers, level_key
 from p2pfl.tables.readers.grid import quoted
-from p2pfl.tables.reading.conversion import Converter, Field, stray_error
 from p2pfl.tables.reading.features import has_slips
-from p2pfl.tables.reading.levels import count_levels
 
 BINARY = ("negative", "positive")
 """The classes under `--negative`."""
@@ -37,6 +37,8 @@ def read_label(column: Field, kind: Kind | None, converter: Converter) -> Number
             f"the label {quoted(column.name)} holds dates, which cannot be predicted; "
             "add a column with a number of days, and name that"
         )
+    if kind not in (None, "number", "category"):
+        raise ConfigError(f"the label {quoted(column.name)} must be a number or a category")
     if kind == "number":
         return converter.numbers(column)
     if kind is None and column.look == "number":

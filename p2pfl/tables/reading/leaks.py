@@ -10,7 +10,7 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.tables.columns.table import Categories, Column, Numbers, Table
+from p2pfl.tables.columns.table import Categories, Numbers, Scalars, Table
 
 _SAMPLE_ROWS = 10_000
 _EVIDENCE_MIN = 10
@@ -27,10 +27,11 @@ def leaking(table: Table) -> list[str]:
     # shuffled, as a file that is sorted by its label would make every constant column a leak
     rows = np.random.default_rng(0).choice(table.rows, min(table.rows, _SAMPLE_ROWS), replace=False)
     label = table.label.take(rows)
-    return [column.name for column in table.features.values() if _leaks(column.take(rows), label)]
+    columns = [column for column in table.features.values() if isinstance(column, Scalars)]
+    return [column.name for column in columns if _leaks(column.take(rows), label)]
 
 
-def _leaks(column: Column, label: Numbers | Categories) -> bool:
+def _leaks(column: Scalars, label: Numbers | Categories) -> bool:
     values = (
         column.codes if isinstance(column, Categories) else np.nan_to_num(column.values, nan=np.inf)
     )

@@ -19,18 +19,20 @@ from numpy.typing import NDArray
 
 from p2pfl.errors import ConfigError, TaskError
 from p2pfl.support.text import printable
+from p2pfl.tables.cells import identifiers
+from p2pfl.tables.cells.conversion import PRIVATE_HINT, CellError, Converter, Field
+from p2pfl.tables.cells.options import ReadOptions
 from p2pfl.tables.columns import limits
 from p2pfl.tables.columns.table import Categories, Cells, Column, Kind, Numbers, Table
+from p2pfl.tables.kinds import KINDS
 from p2pfl.tables.readers.grid import Grid, quoted
-from p2pfl.tables.reading import features, identifiers
-from p2pfl.tables.reading.conversion import PRIVATE_HINT, CellError, Converter, Field
+from p2pfl.tables.reading import features
 from p2pfl.tables.reading.description import describe as describe
 from p2pfl.tables.reading.description import listed
 from p2pfl.tables.reading.frames import read_objects
 from p2pfl.tables.reading.header import Header
 from p2pfl.tables.reading.label import read_label, two_classes
 from p2pfl.tables.reading.leaks import leaking
-from p2pfl.tables.reading.options import ReadOptions
 from p2pfl.tables.reading.sources import ENDINGS, read_file
 
 _KIND_OF_TASK: dict[str | None, Kind] = {"classification": "category", "regression": "number"}
@@ -167,7 +169,7 @@ class _Reading:
             field = self._fields.pop(at)
             key = self._header.keys[at]
             if key in self._kinds:
-                column: Column | str = features.as_kind(field, self._kinds[key], self._converter)
+                column: Column | str = KINDS[self._kinds[key]].convert(field, self._converter)
             else:
                 column = features.guess(field, self._converter)
             if isinstance(column, str):

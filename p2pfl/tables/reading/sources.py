@@ -12,10 +12,10 @@ from typing import BinaryIO
 
 from p2pfl.errors import ConfigError
 from p2pfl.support.files import open_bounded
+from p2pfl.tables.cells.options import ReadOptions
 from p2pfl.tables.readers.delimited import read_csv
 from p2pfl.tables.readers.grid import Expected, Grid
 from p2pfl.tables.reading.frames import read_parquet
-from p2pfl.tables.reading.options import ReadOptions
 from p2pfl.tables.reading.workbook import read_workbook
 
 TEXT_ENDINGS = (".csv", ".tsv", ".tab", ".txt", ".data", ".dat")

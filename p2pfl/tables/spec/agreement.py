@@ -20,14 +20,13 @@ from pydantic import Field
 from p2pfl.support.units import list_text
 from p2pfl.tables.columns.schema import Count, Record
 from p2pfl.tables.columns.table import level_key, name_key
-from p2pfl.tables.spec.fitting import fit_spec, number_of
-from p2pfl.tables.spec.spec import CategorySpec, ClassLabel, ColumnSpec, NumberSpec, Spec
-from p2pfl.tables.spec.summary import CategorySummary, ColumnSummary, NumberSummary, Summary
+from p2pfl.tables.kinds.category import number_of
+from p2pfl.tables.kinds.number import NumberSummary
+from p2pfl.tables.spec.fitting import fit_spec
+from p2pfl.tables.spec.spec import ClassLabel, Spec
+from p2pfl.tables.spec.summary import LabelSummary, Summary
 
 GROWTH = 1.25
-_NEW_LEVELS_SHARE = 0.01
-_BEYOND_KNOTS_SHARE = 0.1
-"""A spec is outdated if it does not know so many of one site's values in one column."""
 _SITES_MAX = 1024
 _SHOWN = 4
 
@@ -134,7 +133,7 @@ def _other_label(name: str, own: Summary) -> str:
     return f"its label is '{name}', not '{own.label.name}'; give both the same --label"
 
 
-def _is_numeric(label: ColumnSummary) -> bool:
+def _is_numeric(label: LabelSummary) -> bool:
     return isinstance(label, NumberSummary) or math.inf not in map(number_of, label.levels)
 
 
@@ -179,23 +178,9 @@ def _differs(spec: Spec, fitted: Spec, sites: Iterable[Summary]) -> bool:
         return True
     if any((old[key].kind, old[key].optional) != (new[key].kind, new[key].optional) for key in old):
         return True
-    for site in sites:
-        for key, column in site.features.items():
-            if key in old and column.rows:
-                gain = (_unknown(column, old[key]) - _unknown(column, new[key])) / column.rows
-                if gain > (_NEW_LEVELS_SHARE if column.kind == "category" else _BEYOND_KNOTS_SHARE):
-                    return True
-    return False
-
-
-def _unknown(column: ColumnSummary, spec: ColumnSpec) -> int:
-    """The rows with a level that the spec lacks, or with a value beyond its knots."""
-    if isinstance(column, CategorySummary) and isinstance(spec, CategorySpec):
-        known = set(map(level_key, spec.levels))
-        return sum(rows for level, rows in column.levels.items() if level_key(level) not in known)
-    if isinstance(column, NumberSummary) and isinstance(spec, NumberSpec) and spec.knots:
-        margin = 1e-3 * spec.deviation  # knots are rounded
-        low = spec.knots[0] - margin
-        high = spec.knots[-1] + margin
-        return sum(group.rows for group in column.groups if not low <= group.mean <= high)
-    return column.rows
+    return any(
+        new[key].serves_better(old[key], column)
+        for site in sites
+        for key, column in site.features.items()
+        if key in old and column.kind == old[key].kind and column.rows
+    )

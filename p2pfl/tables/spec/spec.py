@@ -7,80 +7,26 @@ only nodes with equal specs mix, and every checkpoint and export holds it.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from itertools import pairwise
 from typing import Annotated, Any, Literal, TypeAlias
 
-import numpy as np
-from pydantic import ConfigDict, Field, model_validator
+from pydantic import Field, model_validator
 
 from p2pfl.tables.columns.limits import CLASSES_MAX, COLUMNS_MAX
-from p2pfl.tables.columns.schema import Count, Number, Record, Text
+from p2pfl.tables.columns.schema import Count, Number, StrictRecord, Text, require_distinct
 from p2pfl.tables.columns.table import Kind, level_key, name_key
-from p2pfl.tables.spec.summary import LEVELS_MAX
+from p2pfl.tables.kinds import KINDS
+from p2pfl.tables.kinds.category import CategorySpec
+from p2pfl.tables.kinds.number import Deviation, NumberSpec, without_range
+from p2pfl.tables.kinds.protocol import ColumnSpec, one_of
 
 FACT = "table-spec"
 """The name of the spec among the facts of a layout, and in a model file's metadata."""
 
-KNOTS_MAX = 33
-PRIVATE_KNOTS = 9
-"""Each weight gets its share of the noise, so a private model has few."""
 KNOTS_AND_LEVELS_MAX = 20_000
 """Of all columns together; it bounds the model that a peer's spec can ask for."""
 
-Deviation: TypeAlias = Annotated[float, Field(ge=1e-100, le=1e101)]
 
-
-class _Strict(Record):
-    model_config = ConfigDict(extra="forbid")
-
-
-class NumberSpec(_Strict):
-    """A column of numbers, or of dates as days since 1970.
-
-    `range = [low, high]` may be given in place of mean, deviation and knots.
-
-    Attributes:
-        knots: ascending values at which the column's effect can bend.
-        optional: a table may lack the column.
-    """
-
-    kind: Literal["number", "date"]
-    name: Text
-    mean: Number
-    deviation: Deviation
-    knots: Annotated[tuple[Number, ...], Field(max_length=KNOTS_MAX)] = ()
-    optional: bool = False
-
-    @model_validator(mode="before")
-    @classmethod
-    def _from_range(cls, values: Any) -> Any:
-        if not isinstance(values, Mapping) or "range" not in values:
-            return values
-        knots = np.linspace(*_ends(values["range"]), PRIVATE_KNOTS).tolist()
-        return _without_range(values) | {"knots": knots}
-
-    @model_validator(mode="after")
-    def _ascends(self) -> NumberSpec:
-        if any(low >= high for low, high in pairwise(self.knots)):
-            raise ValueError(f"the knots of '{self.name}' must ascend")
-        return self
-
-
-class CategorySpec(_Strict):
-    """A categorical column; values that are not among `levels` share a few hashed inputs."""
-
-    kind: Literal["category"] = "category"
-    name: Text
-    levels: Annotated[tuple[Text, ...], Field(max_length=LEVELS_MAX)] = ()
-    optional: bool = False
-
-    @model_validator(mode="after")
-    def _is_distinct(self) -> CategorySpec:
-        _require_distinct(f"the levels of '{self.name}'", [*map(level_key, self.levels)])
-        return self
-
-
-class ClassLabel(_Strict):
+class ClassLabel(StrictRecord):
     """A label with classes; of two, the second is the positive one.
 
     Attributes:
@@ -92,15 +38,19 @@ class ClassLabel(_Strict):
     classes: Annotated[tuple[Text, ...], Field(min_length=1, max_length=CLASSES_MAX)]
     negative: Annotated[tuple[Text, ...], Field(max_length=CLASSES_MAX)] = ()
 
+    def as_column(self) -> ColumnSpec:
+        """The spec of a column with the same values, by which they can be counted."""
+        return CategorySpec.model_construct(name=self.name, levels=self.classes)
+
     @model_validator(mode="after")
     def _is_distinct(self) -> ClassLabel:
-        _require_distinct("the classes", [*map(level_key, self.classes)])
+        require_distinct("the classes", [*map(level_key, self.classes)])
         if self.negative and self.classes != ("negative", "positive"):
             raise ValueError('with negative, classes must be ["negative", "positive"]')
         return self
 
 
-class NumberLabel(_Strict):
+class NumberLabel(StrictRecord):
     """A label that is a quantity; the model predicts it in deviations from the mean."""
 
     kind: Literal["number"] = "number"
@@ -108,18 +58,22 @@ class NumberLabel(_Strict):
     mean: Number
     deviation: Deviation
 
+    def as_column(self) -> ColumnSpec:
+        """The spec of a column with the same values, by which they can be counted."""
+        return NumberSpec(name=self.name, mean=self.mean, deviation=self.deviation)
+
     @model_validator(mode="before")
     @classmethod
     def _from_range(cls, values: Any) -> Any:
         has_range = isinstance(values, Mapping) and "range" in values
-        return _without_range(values) if has_range else values
+        return without_range(values) if has_range else values
 
 
-ColumnSpec: TypeAlias = Annotated[NumberSpec | CategorySpec, Field(discriminator="kind")]
+_AnySpec: TypeAlias = Annotated[ColumnSpec, one_of(kind.spec for kind in KINDS.values())]
 LabelSpec: TypeAlias = Annotated[ClassLabel | NumberLabel, Field(discriminator="kind")]
 
 
-class Spec(_Strict):
+class Spec(StrictRecord):
     """The label, the encoding of each column, and the model.
 
     Attributes:
@@ -134,7 +88,7 @@ class Spec(_Strict):
         64,
     )
     label: LabelSpec
-    columns: Annotated[tuple[ColumnSpec, ...], Field(min_length=1, max_length=COLUMNS_MAX)]
+    columns: Annotated[tuple[_AnySpec, ...], Field(min_length=1, max_length=COLUMNS_MAX)]
 
     @property
     def features(self) -> dict[str, ColumnSpec]:
@@ -163,43 +117,13 @@ class Spec(_Strict):
 
     def for_privacy(self) -> Spec:
         """The spec of the small, additive model that is trained with differential privacy."""
-        return self.model_copy(update={"hidden": (), "columns": tuple(map(_thin, self.columns))})
+        columns = tuple(column.for_privacy() for column in self.columns)
+        return self.model_copy(update={"hidden": (), "columns": columns})
 
     @model_validator(mode="after")
     def _is_bounded(self) -> Spec:
-        _require_distinct("the names", [name_key(one.name) for one in (self.label, *self.columns)])
-        size = sum(len(c.knots if isinstance(c, NumberSpec) else c.levels) for c in self.columns)
+        require_distinct("the names", [name_key(one.name) for one in (self.label, *self.columns)])
+        size = sum(column.size for column in self.columns)
         if size > KNOTS_AND_LEVELS_MAX:
             raise ValueError(f"has {size:,} knots and levels, at most {KNOTS_AND_LEVELS_MAX:,} fit")
         return self
-
-
-def _thin(column: ColumnSpec) -> ColumnSpec:
-    if isinstance(column, CategorySpec) or len(column.knots) <= PRIVATE_KNOTS:
-        return column
-    kept = np.linspace(0, len(column.knots) - 1, PRIVATE_KNOTS).round().astype(int)
-    return column.model_copy(update={"knots": tuple(column.knots[at] for at in kept)})
-
-
-def _ends(given: Any) -> tuple[float, float]:
-    match given:
-        case [int() | float() as low, int() | float() as high] if -1e100 < low < high < 1e100:
-            return low, high
-    raise ValueError("range must be [low, high], as in [18, 90]")
-
-
-def _without_range(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Replace `range` by a mean in its middle, two deviations from either end."""
-    if both := {"mean", "deviation", "knots"}.intersection(values):
-        raise ValueError(f"range replaces {', '.join(sorted(both))}; give one or the other")
-    low, high = _ends(values["range"])
-    others = {key: value for key, value in values.items() if key != "range"}
-    return others | {"mean": (low + high) / 2, "deviation": (high - low) / 4}
-
-
-def _require_distinct(what: str, keys: list[str]) -> None:
-    seen = set()
-    for key in keys:
-        if key in seen:
-            raise ValueError(f"{what} have '{key}' twice")
-        seen.add(key)

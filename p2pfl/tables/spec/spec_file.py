@@ -14,6 +14,7 @@ from p2pfl.config.configuring import explain
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.support.files import read_user_file
 from p2pfl.support.toml import parse_toml
+from p2pfl.tables.kinds import KINDS
 from p2pfl.tables.spec.spec import FACT, Spec
 
 _WIDTH = 100
@@ -114,7 +115,8 @@ def _first_mistake(error: ValidationError, values: Mapping[str, Any]) -> str:
             where = ""
             keys = list(path)
     if mistake["type"].startswith("union_tag"):
-        return f'{where}kind must be "number", "category" or, for a column, "date"'
+        others = " or ".join(f'"{kind}"' for kind in KINDS if kind not in ("number", "category"))
+        return f'{where}kind must be "number", "category" or, for a column, {others}'
     if not keys:
         return f"{where}{message}"
     if mistake["type"] == "extra_forbidden":

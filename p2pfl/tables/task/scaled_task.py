@@ -20,13 +20,14 @@ from p2pfl.learning.task.factory import build_learner
 from p2pfl.learning.task.loading import read_data
 from p2pfl.learning.task_type import Task
 from p2pfl.ports import Checkpoint, Learner
-from p2pfl.tables.columns.limits import COLUMNS_MAX
+from p2pfl.tables.columns.limits import CELL_ROWS, COLUMNS_MAX
 from p2pfl.tables.columns.table import Numbers, name_key
+from p2pfl.tables.kinds.number import NumberSpec, NumberSummary
 from p2pfl.tables.spec.agreement import Offer
 from p2pfl.tables.spec.fitting import fit_spec
 from p2pfl.tables.spec.published import OFFER, TASK_LABEL, Published
-from p2pfl.tables.spec.spec import NumberSpec, Spec
-from p2pfl.tables.spec.summary import CELL_ROWS, NumberSummary, Summary, summarize_columns
+from p2pfl.tables.spec.spec import Spec
+from p2pfl.tables.spec.summary import Summary, summarize_columns
 from p2pfl.tables.task.follower import SpecFollower
 from p2pfl.tables.task.resuming import last_checkpoint
 

@@ -14,6 +14,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.lan.storage.checkpoint_file import CheckpointFile
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.ports import Checkpoint, Learner
+from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.model.carry_over import carry_over
 from p2pfl.tables.model.learner import TableLearner
@@ -23,7 +24,7 @@ from p2pfl.tables.reading.reading import describe
 from p2pfl.tables.spec.fitting import fit_spec
 from p2pfl.tables.spec.spec import ClassLabel, Spec
 from p2pfl.tables.spec.spec_file import read_spec, spec_of_model
-from p2pfl.tables.spec.summary import CELL_ROWS, Summary
+from p2pfl.tables.spec.summary import Summary
 from p2pfl.tables.task.follower import SpecFollower
 from p2pfl.tables.task.resuming import earlier_spec, last_checkpoint, with_earlier_options
 

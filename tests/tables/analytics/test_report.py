@@ -9,8 +9,11 @@ import pytest
 from p2pfl.cli.stats_text import report_lines
 from p2pfl.tables.analytics.findings import FINDINGS, Findings, Metrics, Scores
 from p2pfl.tables.analytics.report import Report
+from p2pfl.tables.kinds.category import CategorySummary
+from p2pfl.tables.kinds.date import DateSummary
+from p2pfl.tables.kinds.number import Group, NumberSummary
 from p2pfl.tables.spec.published import SUMMARY
-from p2pfl.tables.spec.summary import CategorySummary, Group, NumberSummary, Summary
+from p2pfl.tables.spec.summary import Summary
 from tests.tables.analytics.published import changed, document, documents, report_on
 from tests.tables.made_up import patients, site, write
 
@@ -127,8 +130,8 @@ def test_whatever_valid_figures_peers_publish_give_a_report():
             pick(0.0, 5e-324, 1e-99, 1.0, 2.5, 1e100, -1e100) for _ in range(pick(0, 1, 9))
         )
         groups = [Group(mean, pick(1, 40, 2**30), pick(True, False)) for mean in means]
-        kind = pick("number", "number", "date")
-        return NumberSummary(kind=kind, name=name, groups=groups, squares=pick(0.0, 1e250))
+        kind = pick(NumberSummary, NumberSummary, DateSummary)
+        return kind(name=name, groups=groups, squares=pick(0.0, 1e250))
 
     def published(node):
         columns = [column(name) for name in pick("a", "ab", "ac", "")]

@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 
 from p2pfl.errors import TaskError
+from p2pfl.tables.cells.options import ReadOptions
 from p2pfl.tables.columns import limits
 from p2pfl.tables.columns.table import Categories
-from p2pfl.tables.reading.options import ReadOptions
 from p2pfl.tables.reading.reading import describe, read_for_prediction, read_table
 
 CLEAN = """\

@@ -6,8 +6,8 @@ import zipfile
 import pytest
 
 from p2pfl.errors import TaskError
+from p2pfl.tables.cells.options import ReadOptions
 from p2pfl.tables.columns import limits
-from p2pfl.tables.reading.options import ReadOptions
 from p2pfl.tables.reading.reading import read_table
 from tests.tables.reading.test_reading import CLEAN, content, values
 

@@ -7,16 +7,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pfl.errors import WireError
+from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import Numbers, Table
+from p2pfl.tables.kinds.number import NumberSummary, merge_numbers
 from p2pfl.tables.spec.fitting import fit_spec
-from p2pfl.tables.spec.summary import (
-    CELL_ROWS,
-    Summary,
-    merge_numbers,
-    summarize,
-    summarize_column,
-    summarize_columns,
-)
+from p2pfl.tables.spec.summary import Summary, summarize, summarize_columns
 from tests.tables.made_up import patients, site
 
 
@@ -37,7 +32,7 @@ def test_any_numbers_give_groups_of_ten_rows_and_a_valid_spec(runs):
 def test_merged_summaries_give_the_exact_mean_and_deviation_and_close_quantiles():
     rng = np.random.default_rng(0)
     parts = [1e9 + rng.lognormal(shift, 1, 2000) for shift in (0, 1, 3)]
-    merged = merge_numbers([summarize_column(Numbers("x", part)) for part in parts])
+    merged = merge_numbers([NumberSummary.of(Numbers("x", part)) for part in parts])
     pooled = np.concatenate(parts)
     assert merged.mean == pytest.approx(pooled.mean(), rel=1e-14)
     assert merged.deviation == pytest.approx(pooled.std(), rel=1e-7)

@@ -17,6 +17,18 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.errors import ConfigError
+from p2pfl.tables.cells.dates import (
+    ORDERS,
+    Order,
+    is_iso,
+    numeric_date,
+    parse_dates,
+    possible_orders,
+    readings,
+)
+from p2pfl.tables.cells.identifiers import name_words
+from p2pfl.tables.cells.missing import Missing
+from p2pfl.tables.cells.options import ReadOptions
 from p2pfl.tables.columns.table import Dates, Kind, Numbers
 from p2pfl.tables.readers.columns import BREAK, NumberColumn, RawColumn, TextColumn
 from p2pfl.tables.readers.grid import quoted
@@ -28,18 +40,6 @@ from p2pfl.tables.readers.numbers import (
     parse_numbers,
     proven_marks,
 )
-from p2pfl.tables.reading.dates import (
-    ORDERS,
-    Order,
-    is_iso,
-    numeric_date,
-    parse_dates,
-    possible_orders,
-    readings,
-)
-from p2pfl.tables.reading.identifiers import name_words
-from p2pfl.tables.reading.missing import Missing
-from p2pfl.tables.reading.options import ReadOptions
 
 PRIVATE_HINT = "with --epsilon that is not taken from the rows, so give"
 

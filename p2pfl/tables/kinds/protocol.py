@@ -1,0 +1,202 @@
+"""What a kind of column brings, from the cells of a file to the inputs of the network.
+
+    cells --convert--> Column --of--> ColumnSummary --fit--> ColumnSpec --encoder--> inputs
+
+Summaries and specs come from peers, so their fields carry their own bounds. A spec is part of the
+layout's digest: the JSON of a released one never changes, and neither do its inputs.
+"""
+
+from __future__ import annotations
+
+import operator
+from abc import abstractmethod
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import reduce
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, Protocol, Self
+
+import numpy as np
+from numpy.typing import NDArray
+from pydantic import Field as Bounds
+from pydantic import GetPydanticSchema
+
+from p2pfl.learning.numpy_learner import Floats
+from p2pfl.tables.cells.conversion import Converter, Field
+from p2pfl.tables.columns.schema import Count, Record, StrictRecord, Text
+from p2pfl.tables.columns.table import Column
+
+_RIDGE = 1e-3
+
+
+@dataclass(frozen=True, kw_only=True)
+class ColumnKind:
+    """A kind of column.
+
+    Attributes:
+        plural: what a description calls such columns.
+        convert: reads cells as this kind; raises `ConfigError` for one that is not.
+        summary, spec: its records; their `kind` is its name.
+    """
+
+    plural: str
+    convert: Callable[[Field, Converter], Column]
+    summary: type[ColumnSummary]
+    spec: type[ColumnSpec]
+
+
+class Change(NamedTuple):
+    """A figure in which new rows differ from a summary."""
+
+    figure: Literal["mean", "level"]
+    before: float
+    after: float
+    level: str = ""
+
+
+class ColumnSummary(Record):
+    """What a site publishes about a column; with only a name, it is that of a withheld one.
+
+    Attributes:
+        missing: rows without a value.
+    """
+
+    kind: str
+    name: Text
+    missing: Count = 0
+
+    @classmethod
+    @abstractmethod
+    def of(cls, column: Any, columns: int = 1) -> Self:
+        """Summarize a column of this kind, in a table of so many; no figure has under 10 rows."""
+
+    @property
+    @abstractmethod
+    def rows(self) -> int:
+        """The number of values."""
+
+    def commonest(self) -> tuple[str, int]:
+        """The most frequent value that is known, and its rows."""
+        return "", 0
+
+    def changes(self, new: Any, limit: float) -> Iterator[Change]:
+        """Where a share of new rows of this kind is further than `limit` from the summary's."""
+        return iter(())
+
+
+@dataclass(frozen=True, kw_only=True)
+class Fitting:
+    """What the spec of a column depends on, besides its summaries.
+
+    Attributes:
+        kinds: the number of columns of each; a wide table has fewer inputs for each column.
+    """
+
+    kinds: Counter[str]
+
+
+class ColumnEncoder(Protocol):
+    """Turns the rows of one column into inputs."""
+
+    def fill(self, out: Floats, rows: NDArray[np.intp]) -> None:
+        """Write the inputs of (n,) rows into (n, width) zeros."""
+        ...
+
+
+class ColumnSpec(StrictRecord):
+    """How all sites encode a column.
+
+    Attributes:
+        optional: a table may lack the column. Each kind declares it, as its last field.
+    """
+
+    kind: str
+    name: Text
+    if TYPE_CHECKING:
+        optional: bool = False
+
+    @classmethod
+    @abstractmethod
+    def fit(cls, summaries: Sequence[Any], fitting: Fitting) -> Self:
+        """The spec for some sites' summaries of this kind, the largest site first."""
+
+    @property
+    @abstractmethod
+    def size(self) -> int:
+        """The values that it lists; a `Spec` bounds their sum, and with it the model."""
+
+    def for_privacy(self) -> Self:
+        """With few inputs, since each weight gets its share of the noise."""
+        return self
+
+    # --- encode ---------------------------------------------------------------------------------
+
+    @property
+    @abstractmethod
+    def width(self) -> int:
+        """The number of inputs."""
+
+    @property
+    def sparse_group(self) -> slice | None:
+        """The inputs whose weights decay as a group, by a group lasso."""
+        return None
+
+    @abstractmethod
+    def encoder(self, column: Any) -> ColumnEncoder:
+        """The encoder of a column of this kind."""
+
+    @abstractmethod
+    def empty(self, rows: int) -> Column:
+        """A column in which every value is missing."""
+
+    def encode(self, column: Column) -> Floats:
+        """(rows, width) the inputs of a whole column."""
+        rows = np.arange(len(column.is_missing))
+        inputs = np.zeros((len(rows), self.width), np.float32)
+        self.encoder(column).fill(inputs, rows)
+        return inputs
+
+    # --- carry over -----------------------------------------------------------------------------
+
+    @abstractmethod
+    def input_map(self, old: Self) -> NDArray[np.float64]:
+        """(width + 1, old width): an earlier spec's inputs, from these and a constant."""
+
+    # --- compare --------------------------------------------------------------------------------
+
+    @abstractmethod
+    def serves_better(self, old: Self, summary: Any) -> bool:
+        """Whether a site with this summary gains enough for all to give up an earlier spec."""
+
+    def caution(self, column: Any, row_numbers: NDArray[np.int64]) -> str:
+        """A sentence on what in rows to predict the model has hardly seen; empty if nothing."""
+        return ""
+
+    # --- count, for the noised statistics of a private site -------------------------------------
+
+    @property
+    @abstractmethod
+    def bins(self) -> int:
+        """Of a histogram that depends on the spec alone; the last is for missing values."""
+
+    @abstractmethod
+    def binned(self, column: Any) -> NDArray[np.intp]:
+        """(rows,) the bin of each row."""
+
+    @abstractmethod
+    def summary_of(self, counts: Sequence[int]) -> ColumnSummary:
+        """The summary of a column with this histogram."""
+
+
+def least_squares_map(old: ColumnSpec, new: ColumnSpec, probes: Column) -> NDArray[np.float64]:
+    """An `input_map` that fits values of every sort that the column may have."""
+    inputs = new.encode(probes).astype(float)
+    inputs = np.c_[inputs, np.ones(len(inputs))]
+    gram = inputs.T @ inputs + _RIDGE * np.eye(inputs.shape[1])
+    return np.linalg.solve(gram, inputs.T @ old.encode(probes)).astype(float)
+
+
+def one_of(records: Iterable[type[Record]]) -> GetPydanticSchema:
+    """The annotation of a field that holds one of these records, told apart by `kind`."""
+    union: Any = Annotated[reduce(operator.or_, records), Bounds(discriminator="kind")]
+    return GetPydanticSchema(lambda _, handler: handler.generate_schema(union))
