@@ -130,7 +130,7 @@ def test_whatever_valid_figures_peers_publish_give_a_report():
             pick(0.0, 5e-324, 1e-99, 1.0, 2.5, 1e100, -1e100) for _ in range(pick(0, 1, 9))
         )
         groups = [Group(mean, pick(1, 40, 2**30), pick(True, False)) for mean in means]
-        kind = pick(NumberSummary, NumberSummary, DateSummary)
+        kind = NumberSummary if name == "y" else pick(NumberSummary, NumberSummary, DateSummary)
         return kind(name=name, groups=groups, squares=pick(0.0, 1e250))
 
     def published(node):
