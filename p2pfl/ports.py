@@ -114,6 +114,7 @@ class Learner(Protocol):
         layout: names and shapes of the shared arrays.
         settings: what gives them their meaning besides; may be replaced while it trains.
         summary: tells the user what is shared, private and frozen.
+        task_digest: short, in hex, of the task's file or built-in name; empty for tables and loops.
         budget: what its steps are charged to, if they are differentially private.
         has_data: False for a member that only mixes; its `initial` weights are never used.
         is_loop: `step` waits for a training loop of the user's, which the node cannot pause.
@@ -128,6 +129,7 @@ class Learner(Protocol):
     layout: Layout
     settings: Settings = Settings()
     summary: str = ""
+    task_digest: str = ""
     budget: Budget | None = None
     has_data: bool = True
     is_loop: bool = False

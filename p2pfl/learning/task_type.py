@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
@@ -51,6 +52,7 @@ class Task:
         is_private: it is trained with differential privacy; likewise.
         is_precision_given: float32 then applies to a frozen base of half precision too; likewise.
         path: the user's file, None for a built-in task.
+        digest: `source_digest` of that file as it was loaded, or of a built-in task's name.
 
     Raises:
         TaskError: a constant is out of bounds.
@@ -85,6 +87,7 @@ class Task:
     is_private: bool = False
     is_precision_given: bool = False
     path: Path | None = None
+    digest: str = ""
 
     def __post_init__(self) -> None:
         def require(names: Iterable[str], holds: Callable[[Any], bool], bound: str) -> None:
@@ -127,6 +130,11 @@ def with_hyperparameters(task: Task, **given: Any) -> Task:
             f"{changes['learning_rate']:g} is for plain SGD"
         )
     return replace(task, **changes) if changes else task
+
+
+def source_digest(source: bytes) -> str:
+    """The first 12 digits that `sha256sum` prints for a file, once its line ends are Unix's."""
+    return hashlib.sha256(source.replace(b"\r\n", b"\n")).hexdigest()[:12]
 
 
 def _is_number(value: object) -> bool:

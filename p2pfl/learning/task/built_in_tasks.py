@@ -8,7 +8,7 @@ from typing import Any
 
 from p2pfl.learning import datasets
 from p2pfl.learning.numpy_learner import MLP
-from p2pfl.learning.task_type import Task
+from p2pfl.learning.task_type import Task, source_digest
 
 
 def _perceptron(*widths: int) -> Callable[[], Any]:
@@ -37,6 +37,7 @@ def _built_in(
         train_data=lambda: data().train,
         test_data=lambda: data().test,
         learning_rate=learning_rate,
+        digest=source_digest(name.encode()),
     )
 
 

@@ -69,6 +69,7 @@ def build_learner(
     if mechanism is not None and shard is None:  # a shard's records depend on all the others
         mechanism.ids = parts.ids
     learner = parts.learner(train, seed, parts.model, mechanism)
+    learner.task_digest = task.digest
     if task.reload_every_s is None:
         return learner
     if mechanism is not None:

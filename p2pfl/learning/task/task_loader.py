@@ -20,13 +20,14 @@ from typing import Any
 from p2pfl.errors import CodeError, TaskError
 from p2pfl.learning.data.workers import module_name
 from p2pfl.learning.task.built_in_tasks import BUILT_IN
-from p2pfl.learning.task_type import REQUIRED, Task
+from p2pfl.learning.task_type import REQUIRED, Task, source_digest
 from p2pfl.learning.user_code import user_errors
 
 _NOT_IN_FILES = {
     "scaling_in_use",
     "name",
     "path",
+    "digest",
     "device",
     "precision",
     "is_private",
@@ -93,6 +94,7 @@ def _load(path: Path) -> Task:
     sys.modules[name] = module  # dataclasses look their module up there
     try:
         with user_errors("running the file", path):
+            digest = source_digest(path.read_bytes())
             spec.loader.exec_module(module)
     except TaskError:
         del sys.modules[name]
@@ -109,7 +111,7 @@ def _load(path: Path) -> Task:
         if isinstance(given.get(name), int | ModuleType):  # a counter or an import of that name
             del given[name]
     given.setdefault("classes", lambda: _encoded_classes(found))
-    return Task(name=path.name, path=path, **given)
+    return Task(name=path.name, path=path, digest=digest, **given)
 
 
 def _encoded_classes(names: Mapping[str, Any]) -> Any:

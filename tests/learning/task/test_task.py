@@ -1,8 +1,10 @@
 """Tasks: built in or from a file, and one clear sentence where they cannot be used."""
 
+import hashlib
 import sys
 import textwrap
 from dataclasses import replace
+from importlib.resources import files
 from itertools import pairwise
 
 import numpy as np
@@ -271,3 +273,19 @@ def test_a_learning_rate_for_a_task_with_its_own_optimizer_is_refused():
     assert with_hyperparameters(own, batch_size=4).batch_size == 4
     with pytest.raises(TaskError, match=r"mine\.py: optimizer\(\) brings its own learning rate"):
         with_hyperparameters(own, learning_rate=0.01)
+
+
+def test_a_learner_names_its_task_by_a_digest_that_line_ends_do_not_change(tmp_path):
+    source = files("p2pfl.learning").joinpath("templates/numpy_task.py").read_bytes()
+    source += b"reload_every_s = 60\n"
+
+    def digest(task):
+        return build_learner(find_task(task, allow_code=True), swarm="s", seed=0).task_digest
+
+    def of_file(name, text):
+        (tmp_path / name).write_bytes(text)
+        return digest(str(tmp_path / name))
+
+    assert of_file("here.py", source) == hashlib.sha256(source).hexdigest()[:12]
+    assert of_file("windows.py", source.replace(b"\n", b"\r\n")) == of_file("unix.py", source)
+    assert digest("digits-numpy") == hashlib.sha256(b"digits-numpy").hexdigest()[:12]
