@@ -7,7 +7,7 @@ simulator an in-memory network, a virtual clock and a modelled compute time.
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass, field
 from functools import partial
@@ -105,6 +105,44 @@ def unpack_json(entry: Bytes) -> Any:
     return json.loads(entry.tobytes())
 
 
+@dataclass(frozen=True, slots=True)
+class Examination:
+    """What a site finds of a model that is to be sealed.
+
+    Attributes:
+        evaluation: on its test data.
+        figures: further ones for the report, as they may be published.
+    """
+
+    evaluation: Evaluation
+    figures: bytes = b""
+
+
+class Examiner(Protocol):
+    """Calibrates and scores the models that are sealed; runs off the event loop, between steps.
+
+    All that it returns leaves the site. The node does not ask it where privacy or
+    `--no-share-stats` forbid that.
+    """
+
+    @property
+    def rows(self) -> int:
+        """The training rows, as they may be published."""
+        ...
+
+    def tally(self, weights: Vector) -> bytes:
+        """Say how this site's labels differ from what the model predicts for them."""
+        ...
+
+    def shift(self, tallies: Sequence[bytes]) -> tuple[int, Vector]:
+        """From untrusted tallies: where the output's bias lies in the weights, and what to add."""
+        ...
+
+    def examine(self, weights: Vector, *, in_detail: bool) -> Examination:
+        """Score the model; `in_detail` if it may be the one that a report is made of."""
+        ...
+
+
 class Learner(Protocol):
     """A model and its data. Its methods run off the event loop and, but for `state`, one at a time.
 
@@ -121,6 +159,7 @@ class Learner(Protocol):
         has_private: the model has values of its own, so equal weights give unequal models.
         moments: shares the second moments of its optimizer, if that has some.
         schedule: is told its learning rates, if they may decay apart from those of its peers.
+        examiner: of models that are sealed; without one they are only evaluated.
         samples: size of the training data; 0 if it is not known.
         evaluation_steps: estimated cost of `evaluate`, in local steps; None if it is never called.
         reload_every_s: pause between calls of `reload`.
@@ -136,6 +175,7 @@ class Learner(Protocol):
     has_private: bool = False
     moments: SharedMoments | None = None
     schedule: SharedSchedule | None = None
+    examiner: Examiner | None = None
     samples: int = 0
     evaluation_steps: float | None = 0.0
     reload_every_s: float | None = None

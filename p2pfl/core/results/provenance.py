@@ -6,15 +6,19 @@ is the last *shared* model, unless a later one has plainly outgrown it.
 
 from __future__ import annotations
 
+from base64 import b64decode, b64encode
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from p2pfl.core.results.seal import Seal, pack, unpack_seal
+from p2pfl.errors import WireError
 from p2pfl.support.units import list_text
 
 LATEST = "latest"
 SHARED = "shared"
 BEST = "best"
 HISTORY = "history"
+SEALED = "sealed"
 
 TOLERANCE = 0.02
 """A difference in accuracy that is not worth the risk of having forgotten something."""
@@ -63,6 +67,37 @@ class Score:
 
 
 @dataclass(frozen=True, slots=True)
+class Sealed:
+    """The seal of a kept model.
+
+    Attributes:
+        model_id, is_final: as in `seal.Seal`.
+        record: the seal itself, in base64.
+    """
+
+    model_id: str
+    is_final: bool
+    record: str
+
+    @classmethod
+    def of(cls, seal: Seal) -> Sealed:
+        """The form in which a seal is stored."""
+        return cls(seal.model_id, seal.is_final, b64encode(pack(seal)).decode())
+
+
+def decode_seal(record: str) -> Seal:
+    """Parse a `Sealed.record`; that does not check it.
+
+    Raises:
+        WireError: it is damaged.
+    """
+    try:
+        return unpack_seal(b64decode(record, validate=True))
+    except ValueError as error:
+        raise WireError(str(error)) from None
+
+
+@dataclass(frozen=True, slots=True)
 class Provenance:
     """When a model was taken, who trained it, and how good it is.
 
@@ -79,6 +114,7 @@ class Provenance:
     contributors: Mapping[str, str] = field(default_factory=dict)
     steps_apart: int = 0
     score: Score | None = None
+    sealed: Sealed | None = None
 
     @property
     def is_shared(self) -> bool:

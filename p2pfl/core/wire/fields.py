@@ -73,6 +73,13 @@ def real(name: str, value: Any) -> float:
     return float(value)
 
 
+def number(name: str, value: Any) -> float:
+    """Accept a number from -`REAL_MAX` to `REAL_MAX`."""
+    if type(value) not in (int, float) or not abs(value) <= REAL_MAX:
+        raise WireError(f"{name} is {brief_repr(value)}, expected a finite number")
+    return float(value)
+
+
 def text(longest: int) -> Check:
     """Accept a string of at most `longest` characters."""
 

@@ -14,6 +14,9 @@ from p2pfl.core.results.provenance import Provenance
 
 KEY = "provenance"
 """JSON with the fields of `Provenance`; unknown ones are ignored. p2pfl 0.2 did not write it."""
+MODEL_ID = "model_id"
+SEAL = "seal"
+"""In the metadata of a sealed model that was chosen or exported; see `provenance.Sealed`."""
 
 _ADAPTER = TypeAdapter(Provenance)
 
@@ -51,6 +54,8 @@ def for_export(provenance: Provenance) -> dict[str, str]:
         "contributors": json.dumps(dict(provenance.contributors)),
         "steps_apart": str(provenance.steps_apart),
     }
+    if provenance.sealed is not None:
+        about |= {MODEL_ID: provenance.sealed.model_id, SEAL: provenance.sealed.record}
     if (score := public(provenance).score) is not None:
         figures = ("accuracy", "loss", "samples", "is_exact")
         about["score"] = json.dumps({name: getattr(score, name) for name in figures})

@@ -22,6 +22,7 @@ from p2pfl.learning.validation import checked_update
 from p2pfl.ports import MODEL, Evaluation, Learner, State, Update, pack_json
 from p2pfl.tables.model import scores
 from p2pfl.tables.model.encoding import sparse_groups
+from p2pfl.tables.model.examiner import TableExaminer
 from p2pfl.tables.model.network import Network, Targets
 from p2pfl.tables.model.site import Examples, Site
 from p2pfl.tables.spec.spec import Spec
@@ -89,6 +90,7 @@ class TableLearner(Learner):
         self._rate = learning_rate or (_private_rate(spec.rows) if mechanism else RATE)
         self._batch_rows = batch_size or BATCH_ROWS
         self._use(site.examples(spec))
+        self.examiner = TableExaminer(site, self.network, lambda: self.examples)
 
     def initial(self) -> Vector:
         """The weights all nodes of the swarm start from."""

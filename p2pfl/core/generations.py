@@ -1,0 +1,26 @@
+"""Generations: how a model that a user has restored replaces those of all other nodes.
+
+The high bits of a model's age count restores, and the low bits its local steps. So the generation
+is in every checkpoint and every exchange, and nodes of earlier releases pass it on unread. A model
+of a higher generation replaces one of a lower, however many steps that has.
+"""
+
+from __future__ import annotations
+
+_STEP_BITS = 36
+"""Enough for ten years at 200 steps a second, and for 131,072 generations."""
+
+
+def generation_of(age: int) -> int:
+    """How often the swarm was continued from a restored model, at least."""
+    return age >> _STEP_BITS
+
+
+def steps_of(age: int) -> int:
+    """The local steps in a model of this age."""
+    return age & ((1 << _STEP_BITS) - 1)
+
+
+def age_of(generation: int, steps: int) -> int:
+    """The age of a model of this generation with so many local steps."""
+    return generation << _STEP_BITS | steps

@@ -1,0 +1,268 @@
+"""A seal: one model, and the signed receipt of every site that has scored it.
+
+A seal stands by itself. It is stored beside the weights and in exports, never expires, and any
+holder may pass it on. Seals are totally ordered (`Seal.rank`), so members that have seen the same
+ones have the same result. Fields are serialised in declaration order, and never change; what a
+later release adds goes into `Receipt.facts` or `Receipt.figures`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import astuple, replace
+from enum import StrEnum
+from typing import Annotated, Any, TypeAlias, TypeVar
+
+import msgpack
+import numpy as np
+from blake3 import blake3
+
+from p2pfl.core.generations import generation_of
+from p2pfl.core.parameters import Vector
+from p2pfl.core.wire.fields import (
+    label,
+    many,
+    matches,
+    number,
+    one_of,
+    optional,
+    packed,
+    parsed,
+    raw,
+    text,
+)
+from p2pfl.core.wire.messages import Age, Count, NodeId, Real
+from p2pfl.errors import WireError
+from p2pfl.support.frozen import frozen
+
+T = TypeVar("T")
+
+SITES_MAX = 50
+"""A larger swarm does not seal: each member needs a document more, of which there are 256."""
+FIGURES_BYTES_MAX = 16_000
+ENTRIES_MAX = 16
+"""Of a receipt's scores, and of its facts."""
+_ID_DIGITS = 12
+
+Digest: TypeAlias = Annotated[bytes, raw(32)]
+Name: TypeAlias = Annotated[str, label(64)]
+LayoutDigest: TypeAlias = Annotated[str, matches("[0-9a-f]{16}")]
+Sentence: TypeAlias = Annotated[str, label(200)]
+IsSigned: TypeAlias = Callable[[str, bytes, bytes], bool]
+"""(node, message, proof) -> whether that node has signed it; see `ports.Signer`."""
+
+
+class Why(StrEnum):
+    """Why a site that has trained is not asked to sign."""
+
+    UNABLE = "unable"
+    """It is there, but runs an earlier release or a training loop."""
+    ABSENT = "absent"
+    """It is away, and still counts as one of the swarm."""
+    DROPPED = "dropped"
+    """It is away, and the others have stopped waiting for it."""
+
+
+@frozen
+class Site:
+    """A member with data; `rows` are those that it trains on, 0 if it does not tell."""
+
+    node: NodeId
+    name: Name
+    rows: Count
+
+
+@frozen
+class Unsigned:
+    """A site whose receipt a candidate does not need."""
+
+    node: NodeId
+    name: Name
+    why: Annotated[Why, one_of(Why)]
+
+
+@frozen
+class Candidate:
+    """A frozen model, and who has to sign it.
+
+    Attributes:
+        run: 1, until somebody begins the next run of this swarm.
+        era: grows whenever sites, their rows or the layout change; only within one do losses
+            compare.
+        number: grows with every proposal.
+        age: of the model.
+        model: see `model_digest`.
+        sites: sorted by id.
+        members: how many sites the run was to have; 0 if it has no end.
+        ending: why the run ends with this model; empty if it goes on.
+        at: Unix seconds, by the proposer's clock.
+    """
+
+    swarm: Annotated[str, text(64)]
+    layout: LayoutDigest
+    run: Age
+    era: Age
+    number: Age
+    age: Age
+    model: Digest
+    sites: Annotated[tuple[Site, ...], many(parsed(Site), SITES_MAX)]
+    unsigned: Annotated[tuple[Unsigned, ...], many(parsed(Unsigned), 2 * SITES_MAX)]
+    members: Count
+    ending: Sentence
+    at: Real
+
+    @property
+    def digest(self) -> bytes:
+        """What receipts refer to."""
+        return blake3(pack(self)).digest()
+
+    @property
+    def epoch(self) -> tuple[int, int]:
+        """The run and the model's generation; a seal of an earlier epoch no longer counts."""
+        return self.run, generation_of(self.age)
+
+    @property
+    def roster(self) -> dict[str, str]:
+        """Names by id, of the sites that make up the swarm."""
+        expected = (one for one in self.unsigned if one.why is not Why.DROPPED)
+        return {one.node: one.name for one in (*self.sites, *expected)}
+
+
+@frozen
+class Measure:
+    """A score, such as `auc`."""
+
+    name: Name
+    value: Annotated[float, number]
+
+
+@frozen
+class Fact:
+    """What a site states of how it ran, such as its `epsilon`."""
+
+    name: Name
+    value: Sentence
+
+
+@frozen
+class Receipt:
+    """One site's statement that it holds a candidate's model, and of how good that is there.
+
+    Attributes:
+        candidate, model: their digests.
+        rows, test_rows: that it trains and scores on; 0 if it does not tell.
+        loss: on its test rows; None if it has none, or does not tell.
+        figures: further ones for the report, which the protocol does not read.
+        proof: its public key and its signature of `signed_bytes`; empty in an open swarm.
+    """
+
+    node: NodeId
+    name: Name
+    candidate: Digest
+    model: Digest
+    rows: Count
+    test_rows: Count
+    loss: Annotated[float | None, optional(number)]
+    scores: Annotated[tuple[Measure, ...], many(parsed(Measure), ENTRIES_MAX)]
+    facts: Annotated[tuple[Fact, ...], many(parsed(Fact), ENTRIES_MAX)]
+    figures: Annotated[bytes, packed(FIGURES_BYTES_MAX)]
+    proof: Annotated[bytes, raw(0, 96)]
+
+    def signed_bytes(self) -> bytes:
+        """What the site signs."""
+        return b"p2pfl-receipt-1" + pack(replace(self, proof=b""))
+
+
+@frozen
+class Seal:
+    """A candidate with the receipts of all its sites.
+
+    Attributes:
+        receipts: sorted by id. The last seal of a run also has those that absent sites gave for
+            the same model before.
+    """
+
+    candidate: Annotated[Candidate, parsed(Candidate)]
+    receipts: Annotated[tuple[Receipt, ...], many(parsed(Receipt), 2 * SITES_MAX)]
+
+    @property
+    def model_id(self) -> str:
+        """The name of its model, the same at every site."""
+        return self.candidate.model.hex()[:_ID_DIGITS]
+
+    @property
+    def is_final(self) -> bool:
+        """Whether the run ends with it."""
+        return bool(self.candidate.ending)
+
+    @property
+    def loss(self) -> float | None:
+        """The mean over the test rows of all sites that may be chosen by; None if there is none."""
+        return _mean([(one.loss, one.test_rows) for one in self.receipts if one.loss is not None])
+
+    @property
+    def rank(self) -> tuple[Any, ...]:
+        """The higher is the result: a run with an end takes the lowest loss, others the newest."""
+        candidate = self.candidate
+        loss = self.loss if candidate.members else None
+        merit = (False, candidate.number) if loss is None else (True, -loss)
+        company = candidate.era, len(candidate.sites)
+        return *candidate.epoch, self.is_final, *company, *merit, candidate.digest
+
+    def mean_score(self, name: str) -> float | None:
+        """The mean of the sites' scores of this name, by their test rows."""
+        scores = [(m, one.test_rows) for one in self.receipts for m in one.scores]
+        return _mean([(measure.value, rows) for measure, rows in scores if measure.name == name])
+
+    def defect(self, is_signed: IsSigned | None) -> str:
+        """Say what is wrong with it; empty if it holds. Without `is_signed`, proofs are not read."""
+        candidate = self.candidate
+        digest = candidate.digest
+        receipts = {one.node: one for one in self.receipts}
+        if not candidate.sites or len(receipts) != len(self.receipts):
+            return "it names no site, or one twice"
+        for site in candidate.sites:
+            if site.node not in receipts or receipts[site.node].candidate != digest:
+                return f"it lacks the receipt of {site.name}"
+        for one in self.receipts:
+            if one.model != candidate.model:
+                return f"the receipt of {one.name} is for another model"
+            if is_signed is not None and not is_signed(one.node, one.signed_bytes(), one.proof):
+                return f"the signature of {one.name} does not hold"
+        return ""
+
+
+def model_digest(layout: str, weights: Vector) -> bytes:
+    """The hash of a layout's digest and of all bits of its weights, (d,) float32."""
+    digest = blake3(layout.encode())
+    digest.update(np.ascontiguousarray(weights, "<f4").view(np.uint8).data)
+    return digest.digest()
+
+
+def pack(record: Any) -> bytes:
+    """Serialise a record of this module or of `statement.py`."""
+    return bytes(msgpack.packb(astuple(record)))
+
+
+def unpacker(kind: type[T]) -> Callable[[bytes], T]:
+    """Return the function that parses untrusted bytes of `pack`, or raises `WireError`."""
+    check = parsed(kind)
+    name = kind.__name__.lower()
+
+    def unpack(data: bytes) -> T:
+        try:
+            values = msgpack.unpackb(data, max_array_len=4 * SITES_MAX, max_map_len=0)
+        except (ValueError, RecursionError, msgpack.UnpackException) as error:
+            raise WireError(f"{name} is not msgpack: {type(error).__name__}") from None
+        record: T = check(name, values)
+        return record
+
+    return unpack
+
+
+unpack_seal = unpacker(Seal)
+
+
+def _mean(weighted: list[tuple[float, int]]) -> float | None:
+    total = sum(weight for _, weight in weighted)
+    return sum(value * weight for value, weight in weighted) / total if total else None

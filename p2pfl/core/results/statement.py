@@ -1,0 +1,105 @@
+"""The one document in which a member says all that sealing needs to know of it.
+
+A member answers the proposals of others by changing its own statement, and documents spread
+through any member. So sealing has no requests but those that move a model.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import numpy as np
+
+from p2pfl.core.parameters import Vector
+from p2pfl.core.results.seal import (
+    FIGURES_BYTES_MAX,
+    Candidate,
+    Digest,
+    LayoutDigest,
+    Name,
+    Receipt,
+    Seal,
+    Sentence,
+    unpacker,
+)
+from p2pfl.core.wire.fields import flag, optional, packed, parsed
+from p2pfl.core.wire.messages import Age, Count
+from p2pfl.support.frozen import frozen
+
+DOCUMENT = "run"
+
+
+@frozen
+class Proposal:
+    """A candidate, and how to get its weights.
+
+    Attributes:
+        base: the digest of the weights that are moved; `shifted` makes the candidate's of them.
+        shift_at, shift: the place of the output's bias, and what is added to it as float32.
+        drafts: how often sites are still asked for a tally; at 0 they sign.
+    """
+
+    candidate: Annotated[Candidate, parsed(Candidate)]
+    base: Digest
+    shift_at: Count = 0
+    shift: Annotated[bytes, packed(FIGURES_BYTES_MAX)] = b""
+    drafts: Count = 0
+
+
+@frozen
+class Answer:
+    """A site's answer to the candidate with this digest: a tally, a receipt, or neither for no."""
+
+    candidate: Digest
+    tally: Annotated[bytes | None, optional(packed(FIGURES_BYTES_MAX))] = None
+    receipt: Annotated[Receipt | None, optional(parsed(Receipt))] = None
+
+
+@frozen
+class Statement:
+    """What a member is, wants and has.
+
+    Attributes:
+        is_paused: it does not train at present, as in its quiet hours.
+        rows: see `Site`.
+        run, generation: its epoch; `members`, `ending` and `wants` hold only in that.
+        members: its `stop.members`; 0 without.
+        ending: why it asks for the run to end; empty if it does not.
+        is_urgent: the end is not to wait for absent sites.
+        wants: it asks for a seal with at least this number.
+        result: the highest seal whose model it has stored.
+    """
+
+    name: Name
+    layout: LayoutDigest
+    has_data: Annotated[bool, flag]
+    is_paused: Annotated[bool, flag] = False
+    rows: Count = 0
+    run: Age = 1
+    generation: Count = 0
+    members: Count = 0
+    ending: Sentence = ""
+    is_urgent: Annotated[bool, flag] = False
+    wants: Age = 0
+    proposal: Annotated[Proposal | None, optional(parsed(Proposal))] = None
+    answer: Annotated[Answer | None, optional(parsed(Answer))] = None
+    result: Annotated[Seal | None, optional(parsed(Seal))] = None
+
+    @property
+    def epoch(self) -> tuple[int, int]:
+        """See `Candidate.epoch`."""
+        return self.run, self.generation
+
+
+unpack_statement = unpacker(Statement)
+
+
+def shifted(base: Vector, at: int, shift: bytes) -> Vector:
+    """Add a proposal's shift to a copy of (d,) weights; a shift that does not fit is left out."""
+    if not shift or len(shift) % 4 or at + len(shift) // 4 > base.size:
+        return base
+    values = np.frombuffer(shift, "<f4")
+    weights = base.copy()
+    with np.errstate(all="ignore"):
+        weights[at : at + len(values)] += values
+    return weights

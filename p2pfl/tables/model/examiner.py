@@ -1,0 +1,150 @@
+"""Calibrates and scores a table's model before it is sealed.
+
+Where sites have other shares of the classes, the error of a model that is frozen at one moment
+lies almost wholly in the output's bias. So each site tallies its labels and the model's mean
+prediction for them, and the bias is shifted until the two agree over all sites.
+
+Like a summary, all figures follow a changing file only once `CELL_ROWS` rows differ.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.core.parameters import Vector
+from p2pfl.errors import WireError
+from p2pfl.ports import Examination
+from p2pfl.tables.columns.schema import Count, Number, Record
+from p2pfl.tables.model import scores
+from p2pfl.tables.model.network import Network
+from p2pfl.tables.model.site import Examples, Site
+from p2pfl.tables.spec.spec import NumberLabel
+from p2pfl.tables.spec.summary import CELL_ROWS
+
+_TALLIED_ROWS = 2000
+_SHIFT_MAX = 4.0
+_SHARE_MIN = 1e-6
+
+
+class Tally(Record):
+    """Of one site's training rows, for each class or for the quantity.
+
+    Attributes:
+        true, predicted: the mean of the labels, and of the model's predictions.
+    """
+
+    rows: Count
+    true: tuple[Number, ...]
+    predicted: tuple[Number, ...]
+
+
+class TableExaminer:
+    """The `Examiner` of a table.
+
+    Args:
+        examples: returns the rows that the learner has at present.
+    """
+
+    def __init__(self, site: Site, network: Network, examples: Callable[[], Examples]) -> None:
+        self._site = site
+        self._network = network
+        self._latest = examples
+        self._examples = examples()
+        self._summary = site.summary
+
+    @property
+    def rows(self) -> int:
+        """The training rows, as they may be published."""
+        return len(self._examples.train)
+
+    def tally(self, weights: Vector) -> bytes:
+        """Say how this site's labels differ from what the model predicts for them."""
+        examples = self._published()
+        if len(examples.train) < CELL_ROWS:
+            return b""
+        measure = self._class_means if self._network.spec.classes else self._quantity_means
+        with np.errstate(all="ignore"):
+            true, predicted = measure(weights, examples)
+        if not np.isfinite(predicted).all():
+            return b""
+        return Tally(rows=self.rows, true=true.tolist(), predicted=predicted.tolist()).pack()
+
+    def shift(self, tallies: Sequence[bytes]) -> tuple[int, Vector]:
+        """From untrusted tallies: where the output's bias lies in the weights, and what to add."""
+        network = self._network
+        places = network.layout.views(np.arange(network.layout.size))[network.output_weights[-1]]
+        shift = np.zeros(len(places))
+        if usable := self._usable(tallies):
+            rows = [one.rows for one in usable]
+            true = np.average([one.true for one in usable], axis=0, weights=rows)
+            predicted = np.average([one.predicted for one in usable], axis=0, weights=rows)
+            shift += self._gap(true, predicted)
+        return int(places[0]), shift.clip(-_SHIFT_MAX, _SHIFT_MAX).astype(np.float32)
+
+    def examine(self, weights: Vector, *, in_detail: bool) -> Examination:
+        """Score the model on the held-out rows."""
+        examples = self._published()
+        rows = examples.held_out if len(examples.held_out) >= CELL_ROWS else examples.held_out[:0]
+        with np.errstate(all="ignore"):
+            predicted = self._network.predict(weights, examples.encoder, rows)
+            return Examination(scores.evaluate(examples.truth[: len(rows)], predicted))
+
+    def _published(self) -> Examples:
+        if self._site.summary is not self._summary:
+            self._summary = self._site.summary
+            self._examples = self._latest()
+        return self._examples
+
+    def _class_means(
+        self, weights: Vector, examples: Examples
+    ) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+        """Each class is sampled by itself, so that a rare one is measured as well as the rest."""
+        classes = len(self._network.spec.classes)
+        labels = examples.targets[examples.train].astype(np.int64)
+        counts = np.bincount(labels, minlength=classes).astype(float)
+        counts[(counts > 0) & (counts < CELL_ROWS)] = CELL_ROWS / 2  # too few to be told
+        shares = counts / counts.sum()
+        present = np.flatnonzero(counts)
+        predicted = np.zeros(classes)
+        for one in present:
+            rows = _spread(examples.train[labels == one], _TALLIED_ROWS // len(present) + 1)
+            probabilities = self._network.predict(weights, examples.encoder, rows)
+            predicted += shares[one] * probabilities.mean(axis=0)
+        return shares, predicted
+
+    def _quantity_means(
+        self, weights: Vector, examples: Examples
+    ) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+        label = self._network.spec.label
+        assert isinstance(label, NumberLabel)
+        true = examples.targets[examples.train].mean(dtype=float) * label.deviation + label.mean
+        rows = _spread(examples.train, _TALLIED_ROWS)
+        predicted = self._network.predict(weights, examples.encoder, rows).mean()
+        return np.array([true]), np.array([predicted])
+
+    def _usable(self, tallies: Sequence[bytes]) -> list[Tally]:
+        size = len(self._network.spec.classes) or 1
+        found = []
+        for data in filter(None, tallies):
+            with suppress(WireError):
+                found.append(Tally.unpack(data))
+        return [one for one in found if one.rows and len(one.true) == len(one.predicted) == size]
+
+    def _gap(
+        self, true: NDArray[np.float64], predicted: NDArray[np.float64]
+    ) -> NDArray[np.float64]:
+        """(outputs,) the shift that takes the predicted means towards the true ones."""
+        label = self._network.spec.label
+        if isinstance(label, NumberLabel):
+            return (true - predicted) / label.deviation
+        gaps = np.log(true.clip(_SHARE_MIN) / predicted.clip(_SHARE_MIN))
+        return gaps if len(gaps) > 2 else gaps[-1:] - gaps[:1]
+
+
+def _spread(rows: NDArray[np.intp], most: int) -> NDArray[np.intp]:
+    """At most so many of these rows, evenly from all of them."""
+    return rows[:: -(-len(rows) // most)]
