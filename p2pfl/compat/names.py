@@ -65,7 +65,7 @@ MOVED: Mapping[str, str] = {
     **_moved("tables", "tables.spec", "spec_file summary fitting agreement published"),
     **_moved("tables", "tables.reading", "conversion dates description features frames header"),
     **_moved("tables", "tables.reading", "identifiers label leaks levels missing options sources"),
-    **_moved("tables", "tables.reading", "workbook"),
+    "p2pfl.tables.workbook": "p2pfl.tables.workbooks.process",
     **_moved("tables", "tables.columns", "table limits schema"),
     **_moved("readers", "tables.readers", "arrow columns delimited grid numbers"),
     **_moved("scenario", "scenario.engine", "run director injectors stage observe churn traces"),

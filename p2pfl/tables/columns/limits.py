@@ -27,6 +27,11 @@ CELL_ROWS = 10
 """No published figure is of fewer rows."""
 
 
+def workbook_memory_bytes(unpacked_bytes: int) -> int:
+    """The memory that reading a workbook may take: two copies of the most cells, and its texts."""
+    return 768 * 2**20 + 4 * unpacked_bytes
+
+
 def expecting(names: Iterable[str]) -> Expected:
     """The limits for a table whose header should have these names."""
     return Expected(

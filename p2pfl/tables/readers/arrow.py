@@ -77,9 +77,9 @@ class ArrowPiece:
 
 def split_columns(text: str, separator: str, width: int) -> list[ArrowPiece] | None:
     """Split whole lines if each is a row of `width` cells and none is empty; else return None."""
-    is_padded = " " in text and f"{separator} " in text
+    is_padded = " " in text and (f"{separator} " in text or "\n " in text or text[0] == " ")
     has_quotes = '"' in text
-    if is_padded and has_quotes and re.search(f'{re.escape(separator)} +"', text):
+    if is_padded and has_quotes and re.search(f'(?m)(?:^|{re.escape(separator)}) +"', text):
         return None
     data = text.encode()
     names = [str(index) for index in range(width)]

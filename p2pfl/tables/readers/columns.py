@@ -11,6 +11,7 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from decimal import Decimal
 from itertools import chain, compress, count, islice
 from typing import Any, Protocol, TypeAlias, overload
 
@@ -249,6 +250,11 @@ def cell_text(value: object) -> str:
         case float() | np.floating():
             text = _number_text(value)
             return text + EXACT if "." in text else text
+        case Decimal():
+            text = str(value)
+            return text + EXACT if "." in text else text
+        case np.timedelta64():
+            return cell_text(value.astype("timedelta64[us]").item())
         case datetime.datetime():
             return str(value).removesuffix(" 00:00:00")
         case bytes():

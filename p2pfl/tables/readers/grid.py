@@ -103,6 +103,7 @@ class Grid:
         separator: of a text file.
         notes: sentences on how the source was read.
         encoding: of a text file that is not plain ASCII.
+        warnings: sentences on what the user should look at.
     """
 
     header: list[str]
@@ -111,6 +112,7 @@ class Grid:
     separator: str | None = None
     notes: list[str] = field(default_factory=list)
     encoding: str | None = None
+    warnings: list[str] = field(default_factory=list)
 
     def keep(self, is_kept: NDArray[np.bool_]) -> None:
         """Drop all rows but those of the (rows,) mask."""

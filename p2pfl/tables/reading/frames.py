@@ -1,84 +1,20 @@
-"""Takes the cells of sources that have types: Parquet, DataFrames, lists of dicts, dicts of lists.
+"""Takes the cells of Python objects: DataFrames, lists of dicts, dicts of lists.
 
-pandas is never imported, and pyarrow only for a Parquet file.
+Neither pandas nor pyarrow is imported.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice
-from typing import Any, BinaryIO
+from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from p2pfl.errors import ConfigError
-from p2pfl.tables.readers.columns import JoinedPiece, NumberColumn, RawColumn, TextColumn, cell_text
+from p2pfl.tables.readers.columns import NumberColumn, RawColumn, TextColumn, cell_text
 from p2pfl.tables.readers.grid import Expected, Grid, name_key, quoted
-
-_BLOCK_ROWS = 4096
-
-
-def read_parquet(file: BinaryIO, expected: Expected) -> Grid:
-    """Read a Parquet file, column by column.
-
-    Raises:
-        ConfigError: pyarrow is not installed, or the file is damaged or beyond a limit.
-    """
-    try:
-        import pyarrow as pa
-        import pyarrow.parquet as pq
-    except ImportError:
-        raise ConfigError("Parquet needs pyarrow; pip install pyarrow, or save it as CSV") from None
-    try:
-        parquet = pq.ParquetFile(file)
-        about = parquet.metadata
-        expected.check_size(about.num_rows, about.num_columns)
-        size = sum(about.row_group(at).total_byte_size for at in range(about.num_row_groups))
-        budget = _Budget(expected.bytes_max)
-        budget.spend(size)
-        names = [name for name in parquet.schema_arrow.names if not name.startswith("__index_")]
-        if len(set(names)) < len(names):
-            raise ConfigError("two of its columns have the same name; rename one")
-        columns = [_parquet_column(parquet, name, budget) for name in names]
-    except (pa.ArrowException, OSError, OverflowError, UnicodeError) as error:
-        cause = str(error).partition("\n")[0].rstrip(".")
-        raise ConfigError(f"it cannot be read as Parquet ({cause}); save it again") from None
-    return _grid(names, columns, about.num_rows)
-
-
-class _Budget:
-    """Counts unpacked bytes: a text that Parquet stores once may stand in every row."""
-
-    def __init__(self, limit: int) -> None:
-        self._limit = limit
-        self._spent = 0
-
-    def spend(self, size: int) -> None:
-        self._spent += size
-        if self._spent > self._limit:
-            raise ConfigError(
-                f"unpacked it has more than {self._limit:,} bytes, which is the limit; "
-                "save a part of it"
-            )
-
-
-def _parquet_column(parquet: Any, name: str, budget: _Budget) -> RawColumn:
-    import pyarrow as pa
-
-    stored = parquet.schema_arrow.field(name).type
-    if pa.types.is_integer(stored) or pa.types.is_floating(stored):
-        return NumberColumn(parquet.read([name], use_threads=False).column(name).to_numpy())
-    column = TextColumn()
-    for batch in parquet.iter_batches(_BLOCK_ROWS, columns=[name], use_threads=False):
-        values = batch.column(name)
-        if pa.types.is_temporal(stored) and not pa.types.is_duration(stored):
-            values = values.cast(pa.string())
-        elif pa.types.is_decimal(stored):
-            values = values.cast(pa.float64())
-        cells = list(map(cell_text, values.to_pylist()))
-        budget.spend(sum(map(len, cells)))
-        column.append(JoinedPiece.of(cells))
-    return column
 
 
 def read_objects(source: Any, expected: Expected) -> Grid:
@@ -88,6 +24,7 @@ def read_objects(source: Any, expected: Expected) -> Grid:
         ConfigError: it is none of these, its columns differ in length, or it is beyond a limit.
     """
     if hasattr(source, "column_names"):  # pyarrow
+        expected.check_size(len(source), len(source.column_names))
         source = source.to_pydict()
     elif hasattr(source, "iloc") and not hasattr(source, "columns"):  # one row of pandas
         source = [source.to_dict()]
@@ -106,7 +43,7 @@ def read_objects(source: Any, expected: Expected) -> Grid:
             raise ConfigError(
                 f"column {quoted(str(name))} has {len(values):,} values, the first has {rows:,}"
             )
-    return _grid([name for name, _ in pairs], [_column(values) for _, values in pairs], rows)
+    return typed_grid([name for name, _ in pairs], [_column(values) for _, values in pairs], rows)
 
 
 def _is_column(values: object) -> bool:
@@ -141,6 +78,8 @@ def _values(rows: Sequence[Mapping[Any, Any]], names: Sequence[Any]) -> list[Any
 def _column(values: Any) -> RawColumn:
     if hasattr(values, "dtype"):
         array = np.asarray(values)
+        if array.dtype.kind == "f" and "int" in str(values.dtype).lower() and is_rounded(array):
+            return TextColumn(map(cell_text, values))
         if array.ndim == 1 and array.dtype.kind in "iuf":
             return NumberColumn(array)
         if array.dtype.kind == "M":
@@ -149,6 +88,12 @@ def _column(values: Any) -> RawColumn:
     return TextColumn(map(cell_text, values))
 
 
-def _grid(names: Sequence[Any], columns: list[RawColumn], rows: int) -> Grid:
+def is_rounded(floats: NDArray[Any]) -> bool:
+    """Whether integers may have lost digits when a gap among them made them floats."""
+    return bool((np.abs(floats) >= 2.0**53).any())
+
+
+def typed_grid(names: Sequence[Any], columns: list[RawColumn], rows: int) -> Grid:
+    """The grid of a source that names its columns, and has nothing but data in its rows."""
     header = [" ".join(str(name).split()) for name in names]
     return Grid(header, columns, np.arange(1, rows + 1, dtype=np.int64))

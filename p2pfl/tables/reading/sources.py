@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import codecs
 import gzip
 import io
+import lzma
 import os
 import zipfile
 import zlib
@@ -14,21 +16,33 @@ from p2pfl.errors import ConfigError
 from p2pfl.support.files import open_bounded
 from p2pfl.tables.cells.options import ReadOptions
 from p2pfl.tables.readers.delimited import read_csv
-from p2pfl.tables.readers.grid import Expected, Grid
-from p2pfl.tables.reading.frames import read_parquet
-from p2pfl.tables.reading.workbook import read_workbook
+from p2pfl.tables.readers.grid import Expected, Grid, quoted
+from p2pfl.tables.reading.parquet import read_parquet
+from p2pfl.tables.workbooks.archive import part_key
+from p2pfl.tables.workbooks.process import read_workbook
 
 TEXT_ENDINGS = (".csv", ".tsv", ".tab", ".txt", ".data", ".dat")
-ENDINGS = (*TEXT_ENDINGS, ".gz", ".zip", ".xlsx", ".xlsm", ".xls", ".ods", ".parquet", ".pq")
+_TYPED_ENDINGS = (".xlsx", ".xlsm", ".xlsb", ".xltx", ".xltm", ".xls", ".ods", ".parquet", ".pq")
+ENDINGS = (*TEXT_ENDINGS, ".gz", ".zip", *_TYPED_ENDINGS)
 
 _GZIP = b"\x1f\x8b"
-_ZIP = b"PK\x03\x04"
+_ZIP = (b"PK\x03\x04", b"PK\x05\x06")
 _OLD_EXCEL = b"\xd0\xcf\x11\xe0"
 _PARQUET = b"PAR1"
 _OTHER_FORMATS = {
     b"%PDF": "a PDF document",
     b"SQLite format": "an SQLite database",
-    b"BZh91AY": "packed with bzip2",
+    b"ARROW1": "an Arrow or Feather file",
+    b"$FL2@(#)": "an SPSS file",
+    b"$FL3@(#)": "an SPSS file",
+    b"<stata_dta>": "a Stata file",
+    bytes(12) + b"\xc2\xea\x81\x60": "a SAS file",
+    b"RDX3\n": "an R file",
+    b"X\n\0\0\0": "an R file",
+    b"MIME-Version:": "a web archive",
+    b"7z\xbc\xaf": "packed with 7-Zip",
+    b"Rar!\x1a": "packed with RAR",
+    **{b"BZh%d1AY" % level: "packed with bzip2" for level in range(1, 10)},
     b"\xfd7zXZ": "packed with xz",
     b"\x28\xb5\x2f\xfd": "packed with zstd",
     b"<!DOCTYPE": "a web page",
@@ -39,6 +53,13 @@ _OTHER_FORMATS = {
     b'{"': "JSON",
     b"version https://git-lfs": "a Git LFS pointer, not the data",
 }
+_OTHER_ARCHIVES = {
+    "word/document.xml": "a Word document",
+    "ppt/presentation.xml": "a PowerPoint presentation",
+    "index/document.iwa": "a document of Numbers, Pages or Keynote",
+}
+_WORKBOOK_PARTS = {"_rels/.rels", "xl/workbook.xml", "xl/workbook.bin", "content.xml"}
+_ENCRYPTED = 0x1
 
 
 def read_file(path: Path, expected: Expected, options: ReadOptions) -> Grid:
@@ -50,7 +71,7 @@ def read_file(path: Path, expected: Expected, options: ReadOptions) -> Grid:
     try:
         with open_bounded(path, expected.bytes_max) as file:
             return _read(file, expected, options)
-    except (gzip.BadGzipFile, zipfile.BadZipFile, zlib.error, EOFError):
+    except (gzip.BadGzipFile, zipfile.BadZipFile, zlib.error, lzma.LZMAError, EOFError):
         raise ConfigError("it is damaged or cut off; copy or save it again") from None
     except OSError as error:
         raise ConfigError(f"it cannot be read: {error.strerror or error}") from None
@@ -59,21 +80,34 @@ def read_file(path: Path, expected: Expected, options: ReadOptions) -> Grid:
 def _read(file: BinaryIO, expected: Expected, options: ReadOptions) -> Grid:
     assert isinstance(file, io.BufferedReader)
     magic = file.peek(32)
+    if magic.startswith((*_ZIP, _OLD_EXCEL, _PARQUET)) and not file.seekable():
+        raise ConfigError("only text can be read from a pipe; give the name of the file")
     if magic.startswith(_ZIP):
         return _read_zip(file, expected, options)
     if magic.startswith(_OLD_EXCEL):
-        return read_workbook(file, expected, options.sheet)
+        return read_workbook(file, os.fstat(file.fileno()).st_size, expected, options.sheet)
     if magic.startswith(_PARQUET):
         return read_parquet(file, expected)
-    for beginning, what in _OTHER_FORMATS.items():
-        if magic.startswith(beginning):
-            raise ConfigError(f"it is {what}; give the table as CSV, xlsx or Parquet")
+    _refuse_other_formats(magic)
     if not magic.startswith(_GZIP):
         return read_csv(file, expected, options.encoding)
     with gzip.GzipFile(fileobj=file) as unpacked:
         if file.seekable():
             _check_unpacked_size(file, unpacked, expected.bytes_max)
+        _check_packed_text(unpacked.peek(512))
         return read_csv(unpacked, expected, options.encoding)
+
+
+def _refuse_other_formats(magic: bytes) -> None:
+    for beginning, what in _OTHER_FORMATS.items():
+        if magic.removeprefix(codecs.BOM_UTF8).lstrip().startswith(beginning):
+            raise _other_format(what)
+
+
+def _check_packed_text(magic: bytes) -> None:
+    if magic.startswith((*_ZIP, _OLD_EXCEL, _PARQUET, _GZIP)) or magic[257:262] == b"ustar":
+        raise ConfigError("it is packed, and holds a workbook, Parquet or an archive; unpack it")
+    _refuse_other_formats(magic)
 
 
 def _check_unpacked_size(file: BinaryIO, unpacked: gzip.GzipFile, limit: int) -> None:
@@ -92,24 +126,36 @@ def _check_unpacked_size(file: BinaryIO, unpacked: gzip.GzipFile, limit: int) ->
 def _read_zip(file: BinaryIO, expected: Expected, options: ReadOptions) -> Grid:
     try:
         with zipfile.ZipFile(file) as archive:
-            names = archive.namelist()
-            if "xl/workbook.xml" in names or "content.xml" in names:
-                return read_workbook(file, expected, options.sheet, archive)
-            tables = [
-                name
-                for name in names
-                if name.lower().endswith(TEXT_ENDINGS) and not name.startswith("__MACOSX")
-            ]
-            if len(tables) != 1:
-                raise ConfigError(
-                    f"it is a zip archive with {len(tables)} CSV files, expected one; unpack it"
-                )
-            if archive.getinfo(tables[0]).file_size > expected.bytes_max:
+            parts = set(map(part_key, archive.namelist()))
+            for part in parts & _OTHER_ARCHIVES.keys():
+                raise _other_format(_OTHER_ARCHIVES[part])
+            if parts & _WORKBOOK_PARTS:
+                size = sum(member.file_size for member in archive.infolist())
+                return read_workbook(file, size, expected, options.sheet)
+            member = _only_table(archive)
+            if member.file_size > expected.bytes_max:
                 raise _too_large(expected.bytes_max)
-            with archive.open(tables[0]) as unpacked:
+            if member.flag_bits & _ENCRYPTED:
+                raise ConfigError("it has a password; unpack it")
+            with archive.open(member) as unpacked:
                 return read_csv(unpacked, expected, options.encoding)
     except RuntimeError:
-        raise ConfigError("it has a password, or is packed in a rare way; unpack it") from None
+        raise ConfigError("it is packed by a method that Python lacks; unpack it") from None
+
+
+def _only_table(archive: zipfile.ZipFile) -> zipfile.ZipInfo:
+    members = [one for one in archive.infolist() if not one.filename.startswith("__MACOSX")]
+    tables = [one for one in members if one.filename.lower().endswith(TEXT_ENDINGS)]
+    if len(tables) == 1:
+        return tables[0]
+    typed = [one.filename for one in members if one.filename.lower().endswith(_TYPED_ENDINGS)]
+    if typed and not tables:
+        raise ConfigError(f"it is a zip archive that holds {quoted(typed[0])}; unpack it")
+    raise ConfigError(f"it is a zip archive with {len(tables)} CSV files, expected one; unpack it")
+
+
+def _other_format(what: str) -> ConfigError:
+    return ConfigError(f"it is {what}; give the table as CSV, xlsx or Parquet")
 
 
 def _too_large(limit: int) -> ConfigError:

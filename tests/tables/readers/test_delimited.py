@@ -114,3 +114,11 @@ def test_later_chunks_are_read_like_the_first(monkeypatch, splitter):
         np.testing.assert_array_equal(ours.strays, theirs.strays)
         cells, codes = chunked.columns[1].distinct()
         assert [cells[code] for code in codes] == list(whole.columns[1])
+
+
+@pytest.mark.parametrize("start", ["", "c,0\n"])
+def test_pyarrow_leaves_a_blank_before_the_first_quote_of_a_row_to_python(start):
+    pytest.importorskip("pyarrow")
+    from p2pfl.tables.readers.arrow import split_columns
+
+    assert split_columns(f'{start} "a",1\n', ",", 2) is None

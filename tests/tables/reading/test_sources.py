@@ -10,10 +10,9 @@ from p2pfl.tables.cells.options import ReadOptions
 from p2pfl.tables.columns import limits
 from p2pfl.tables.reading.reading import read_table
 from tests.tables.reading.test_reading import CLEAN, content, values
+from tests.tables.workbooks.written import write_parts, write_workbook
 
 OPTIONS = ReadOptions(label="ill")
-MAIN = 'xmlns="http://schemas.openxmlformats.org/spreadsheetml/2006/main"'
-RELATIONS = "http://schemas.openxmlformats.org/officeDocument/2006/relationships"
 ROWS = {
     2: ["Patients"],
     4: ["patient_id", "age", "kg", "sex", "visit", "ill"],
@@ -21,38 +20,6 @@ ROWS = {
     6: [102, "41", "?", "male", "2024-02-03", "no"],
     8: [103, 55, 1080.25, "female", "", "no"],
 }
-
-
-def cell_xml(place, value):
-    if isinstance(value, str):
-        return f'<c r="{place}" t="inlineStr"><is><t>{value}</t></is></c>'
-    return f'<c r="{place}"><v>{value}</v></c>'
-
-
-def write_workbook(path, sheets, letters="BCDEFG"):
-    names = links = ""
-    with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED) as archive:
-        for at, (name, rows) in enumerate(sheets.items(), start=1):
-            names += f'<sheet name="{name}" sheetId="{at}" r:id="r{at}"/>'
-            links += (
-                f'<Relationship Id="r{at}" Type="{RELATIONS}/worksheet" '
-                f'Target="worksheets/sheet{at}.xml"/>'
-            )
-            data = ""
-            for number, row in rows.items():
-                places = [f"{letter}{number}" for letter in letters]
-                data += f'<row r="{number}">{"".join(map(cell_xml, places, row))}</row>'
-            sheet = f"<worksheet {MAIN}><sheetData>{data}</sheetData></worksheet>"
-            archive.writestr(f"xl/worksheets/sheet{at}.xml", sheet)
-        book = f'<workbook {MAIN} xmlns:r="{RELATIONS}"><sheets>{names}</sheets></workbook>'
-        archive.writestr("xl/workbook.xml", book)
-        archive.writestr("xl/_rels/workbook.xml.rels", f"<Relationships>{links}</Relationships>")
-        archive.writestr(
-            "_rels/.rels",
-            f'<Relationships><Relationship Id="r" Type="{RELATIONS}/officeDocument" '
-            'Target="xl/workbook.xml"/></Relationships>',
-        )
-    return path
 
 
 @pytest.fixture
@@ -113,8 +80,11 @@ def test_dataframes_and_parquet_equal_the_file(tmp_path, csv_file):
         (b"PAR1 and no more", "Parquet"),
         (b"<!DOCTYPE html>", "it is a web page"),
         (gzip.compress(b"a,ill\n" + b"1,0\n" * 1000), "unpacked it has more than 1,000 bytes"),
+        (b"\xef\xbb\xbf\r\n<html><table>", "it is a web page"),
+        (b"ARROW1\0\0", "Feather"),
+        (gzip.compress(b"PAR1 and no more"), "holds a workbook, Parquet or an archive; unpack"),
     ],
-    ids=range(7),
+    ids=range(10),
 )
 def test_an_unusable_file_gets_one_sentence(tmp_path, monkeypatch, data, words):
     monkeypatch.setattr(limits, "BYTES_MAX", 1000)
@@ -122,6 +92,19 @@ def test_an_unusable_file_gets_one_sentence(tmp_path, monkeypatch, data, words):
         (tmp_path / "a.csv").write_bytes(data)
     with pytest.raises(TaskError, match=f"a.csv: .*{words}"):
         read_table(tmp_path / "a.csv", OPTIONS)
+
+
+@pytest.mark.parametrize(
+    ("names", "words"),
+    [
+        (["_rels/.rels", "word/document.xml"], "it is a Word document"),
+        (["export/a.xlsx"], "holds 'export/a.xlsx'; unpack it"),
+        (["a.csv", "b.csv"], "with 2 CSV files"),
+    ],
+)
+def test_another_archive_is_called_what_it_is(tmp_path, names, words):
+    with pytest.raises(TaskError, match=words):
+        read_table(write_parts(tmp_path / "a.xlsx", dict.fromkeys(names, "")), OPTIONS)
 
 
 def test_reading_imports_neither_pandas_nor_torch(tmp_path):
