@@ -151,6 +151,11 @@ class NodeConfig(Frozen):
         return self.train.share_moments and self._allows("share_moments")
 
     @property
+    def tells_samples(self) -> bool:
+        """Whether peers learn the number of samples, by which they weight their own updates."""
+        return self.train.weighting != "equal" and not self._is_guarded
+
+    @property
     def weighting(self) -> str:
         """The rule of weighting by data, as it is used."""
         return self.train.weighting if self._allows("weighting") else "equal"

@@ -26,9 +26,8 @@ from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.topology import parse_rule
 from p2pfl.core.trust import EquivocationProof, Reputation
-from p2pfl.core.update.correction import DriftCorrection
-from p2pfl.core.update.momentum import QuasiGlobalMomentum
 from p2pfl.core.update.rest import Rest
+from p2pfl.core.update.rule import choose_rule
 from p2pfl.core.wire.messages import AGE_MAX
 from p2pfl.errors import ConfigError
 from p2pfl.node.config_checks import check_config, check_throttle
@@ -158,12 +157,9 @@ class Node:
             saved.weights,
             config.gossip,
             limits,
-            QuasiGlobalMomentum(config.momentum, saved.momentum, saved.previous),
+            choose_rule(config, learner, saved),
             rng,
             robust=config.robust if config.fault_model == "byzantine" else None,
-            correction=DriftCorrection(self.layout.size, saved.correction)
-            if config.corrects_drift
-            else None,
             age=min(saved.age, AGE_MAX),
             own_steps=saved.own_steps,
             steps_apart=saved.provenance.steps_unshared,
@@ -245,7 +241,7 @@ class Node:
             clock=clock,
             peers=peers,
         )
-        moments = learner.moments if config.shares_moments else None
+        moments = state.rule.shared_moments
         swaps = MomentSwaps(moments=moments, peers=peers, rpc=rpc, rng=rng, spawn=self._spawn)
         self.initiator = Initiator(
             me=node_id,

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from p2pfl.core.parameters import LARGE_VALUES, SQRT, Entry, Layout
-from p2pfl.core.update.momentum import GAIN, beside_gain
+from p2pfl.core.update.gain import GAIN, beside_gain
 from p2pfl.core.wire.messages import Probe
 from p2pfl.ports import Update
 from tests.node.swarm import Quadratic, virtual
@@ -26,6 +26,13 @@ class Steady(Quadratic):
 
     def step(self, weights, steps, drift):
         return Update(np.full_like(weights, steps), steps, 0.0, 1.0)
+
+
+def gain_and_beta_after_a_mix(node):
+    rule, delta = node.state.rule, np.zeros_like(node.state.x)
+    neighbours = node.initiator.neighbours()
+    list(rule.scale(delta, node.layout, node.peers, neighbours, node.state.mixes + 1))
+    return rule.factors.gain, rule.factors.beta
 
 
 @pytest.mark.parametrize(
@@ -58,8 +65,7 @@ async def test_beside_a_node_of_release_0_2_there_is_momentum_and_no_gain(swarm)
     new = swarm.start("a1", Steady(start), train=train)
     swarm.start("b2", Steady(start), train=train).rpc.announced = 0
     await asyncio.sleep(5)
-    new.state.mixes += 1
-    assert new.trainer._gain_and_momentum() == (1.0, 0.5)
+    assert gain_and_beta_after_a_mix(new) == (1.0, 0.5)
 
 
 @pytest.mark.parametrize("members", [2, 3, 10])
@@ -75,5 +81,4 @@ async def test_an_unanswered_request_does_not_make_a_peer_one_of_release_0_2(swa
     await asyncio.sleep(5)
     swarm.network.links.partition([node.transport.address], [peer.transport.address])
     assert (await node.rpc.call(peer.id, Probe(), 0.1, extensions={"any": b""})).packet is None
-    node.state.mixes += 1
-    assert node.trainer._gain_and_momentum() == (GAIN, 0.0)
+    assert gain_and_beta_after_a_mix(node) == (GAIN, 0.0)

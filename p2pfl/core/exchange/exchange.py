@@ -41,7 +41,6 @@ from p2pfl.core.exchange.mixing import (
     Mixing,
     MixingBudget,
     MixResult,
-    Step,
     add_flow_step,
     add_near_flow_step,
     mixing_weight,
@@ -52,11 +51,13 @@ from p2pfl.core.exchange.reply_cache import OpenExchange, OpenExchanges, ReplyCa
 from p2pfl.core.limits import smoothed
 from p2pfl.core.links.link_policy import LinkPolicy
 from p2pfl.core.links.links import PeerTimes, slow_bytes_per_s
-from p2pfl.core.parameters import Vector, chunks, read_only, squared
+from p2pfl.core.parameters import Vector, chunks, squared
 from p2pfl.core.parameters.parts import Part, Values, size_of
 from p2pfl.core.update.correction import DriftCorrection
 from p2pfl.core.update.delay import Delay
-from p2pfl.core.update.momentum import QuasiGlobalMomentum
+from p2pfl.core.update.momentum import Momentum, QuasiGlobalMomentum
+from p2pfl.core.update.rule import UpdateRule
+from p2pfl.core.update.stage import AddedUpdate
 from p2pfl.core.wire.messages import (
     AGE_MAX,
     Ack,
@@ -90,7 +91,7 @@ class GossipState:
     Args:
         weights: x, (d,) float32; owned and changed in place from now on.
         config, limits: the parts of the configuration that concern exchanges.
-        momentum: quasi-global momentum, restored or fresh.
+        momentum: the update rule; or, for a rule of only that and `correction`, the momentum.
         rng: for codecs with stochastic rounding.
         robust: settings of robust mode; None under the crash fault model.
         correction: drift correction, restored or fresh; None switches it off.
@@ -102,7 +103,7 @@ class GossipState:
         distances: distance statistics, kept in every mode.
         robust: the filter of robust mode; None under the crash fault model.
         catching_up: whether the node is behind, or fetching a model.
-        delay: how many cycles this node's round trips take.
+        rule: what happens to a training update.
         times, link_policy: estimates of the links, and what is decided from them.
     """
 
@@ -111,7 +112,7 @@ class GossipState:
         weights: Vector,
         config: GossipConfig,
         limits: LimitsConfig,
-        momentum: QuasiGlobalMomentum,
+        momentum: UpdateRule | QuasiGlobalMomentum,
         rng: np.random.Generator,
         *,
         robust: RobustConfig | None = None,
@@ -129,9 +130,7 @@ class GossipState:
         self.mixes = 0
         self.lineage = 0
         self.catching_up = CatchUpState(config.catch_up_ratio)
-        self.momentum = momentum
-        self.correction = correction
-        self.delay = Delay(config)
+        self.rule = _as_rule(momentum, correction, config)
         self.snapshots = Snapshots(rng)
         is_adaptive = config.codec == AUTO and robust is None
         slow_rate = slow_bytes_per_s(weights.size) if is_adaptive else 0.0
@@ -159,9 +158,22 @@ class GossipState:
         self._rng = rng
         self._version = 0
         self._budget = MixingBudget(config.mixing_weight)
-        self._mixes_at_start = 0
-        self._mixes_at_end = 0
         self._next_expiry = -math.inf
+
+    @property
+    def momentum(self) -> QuasiGlobalMomentum:
+        """That of `rule`."""
+        return self.rule.momentum.estimate
+
+    @property
+    def correction(self) -> DriftCorrection | None:
+        """That of `rule`."""
+        return self.rule.correction
+
+    @property
+    def delay(self) -> Delay:
+        """That of `rule`."""
+        return self.rule.momentum.delay
 
     @property
     def is_downloading(self) -> bool:
@@ -196,29 +208,18 @@ class GossipState:
     # --- changes of the model -------------------------------------------------------------------
 
     def drift(self) -> Vector | None:
-        """Return what the next cycle's steps subtract: the correction, plus the momentum if
-        something mixed since the last cycle began, or within a long round trip (`delay.py`).
-
-        Mixes are counted from start to start because most exchanges finish during training: a node
-        that trains without pauses has almost none between two cycles.
-        """
-        mixed, self._mixes_at_start = self.mixes > self._mixes_at_start, self.mixes
-        drift = self.momentum.gated(mixed or self.delay.is_between_flows)
-        if drift is None and self.correction is not None and self.correction.term is not None:
-            return read_only(self.correction.term)
-        return drift
+        """Return what the next cycle's steps subtract; see `UpdateRule.drift`."""
+        return self.rule.drift(self.mixes)
 
     def pace(self, now: float) -> float:
         """Return the local steps per second; 0 unless the node trains with drift correction."""
-        return 0.0 if self.correction is None else self.correction.pace.steps_per_s(now)
+        return self.rule.pace(now)
 
     def on_cycle(self, seconds: float, learning_rate: float, now: float) -> None:
         """Record the time since the previous cycle, after `apply`."""
         self.cycle_s = smoothed(self.cycle_s, seconds)
-        self.delay.measure(self.times.median_s(), self.cycle_s)
-        if self.correction is not None:
-            steps = self.cycle_steps if learning_rate > 0 else 0
-            self.correction.pace.on_cycle(steps, self.cycle_s, now)
+        steps = self.cycle_steps if learning_rate > 0 else 0
+        self.rule.on_cycle(steps, self.cycle_s, self.times.median_s(), now)
 
     def apply(
         self, delta: Vector, steps: int, learning_rate: float, lineage: int, share: float = 1.0
@@ -234,10 +235,7 @@ class GossipState:
         """
         if lineage != self.lineage:
             return
-        mixed, self._mixes_at_end = self.mixes > self._mixes_at_end, self.mixes
-        self.delay.on_cycle(has_mixed=mixed)
-        mixed = mixed or self.delay.is_between_flows
-        x = self.x
+        is_mixed = self.rule.momentum.end_cycle(self.mixes)
         norm, update_norm = yield from self._add(delta)
         if lineage != self.lineage:
             return
@@ -248,15 +246,8 @@ class GossipState:
         if self._has_scale:
             self.distances.record_norm(norm)
             self.distances.update_norm = smoothed(self.distances.update_norm, update_norm)
-        # learning costs a model of memory; without it, a restored correction would never fade
-        is_correcting = self.correction is not None and self.correction.term is not None
-        if self.mixes or is_correcting or self.momentum.previous is not None:
-            update = None
-            if self.correction is not None:
-                update = self.correction.begin_update(delta, learning_rate * steps * share)
-            yield from self.momentum.learn(x, learning_rate, steps, mixed, update_norm, update)
-        if lineage != self.lineage:
-            self.momentum.reset()
+        added = AddedUpdate(delta, update_norm, steps, learning_rate, share, is_mixed)
+        yield from self.rule.learn(self.x, added, has_mixed=self.mixes > 0)
 
     def merge(self, moved: Vector, lineage: int) -> Iterator[None]:
         """Add an aggregation rule's delta, (d,) float32, unless the weights have been replaced."""
@@ -288,11 +279,7 @@ class GossipState:
         self.lineage += 1
         self.catching_up.on_replaced()
         self.age = min(age, AGE_MAX)
-        self._mixes_at_start = self._mixes_at_end = self.mixes
-        self.delay.on_replaced()
-        self.momentum.reset()
-        if self.correction is not None:
-            self.correction.reset()
+        self.rule.reset(self.mixes)
         self._version += 1
 
     def _replace(self, model: Encoded, age: int) -> Mixing:
@@ -478,7 +465,8 @@ class GossipState:
         if exchange.is_settling:
             return None
         x, payload = self._values(exchange.part), flow.payload
-        subtract = self._accounted(subtract_flow_step(x, payload, norm), exchange.part, peers_pace)
+        subtract = subtract_flow_step(x, payload, norm)
+        subtract = self.rule.watch_flow(subtract, self.x, exchange.part, peers_pace)
         if payload.codec == TERNARY:
             x = Part(self.x, exchange.part)
         exchange.is_settling = True
@@ -499,27 +487,6 @@ class GossipState:
             self._version += 1
 
         return Mixing(flow.payload, step, finalize, done=exchange.settled)
-
-    def _accounted(self, step: Step, part: bytes, peers_pace: float) -> Step:
-        """Return a flow's step, which keeps the flow from the correction unless both ends learn."""
-        correction = self.correction
-        if correction is None:
-            return step
-        if peers_pace:
-            correction.count(peers_pace)
-            return step
-        x = self._values(part)
-        lineage = self.lineage
-
-        def excluding(at: slice) -> bool:
-            if correction.term is None or lineage != self.lineage:
-                return step(at)
-            before = x[at].copy()
-            flows = step(at)
-            correction.exclude(part, at, x[at] - before)
-            return flows
-
-        return excluding
 
     def unanswered(self, exchange: OpenExchange, now: float) -> None:
         """Free the exchange's slot and schedule a `QueryOutcome`, with exponential backoff."""
@@ -709,7 +676,7 @@ class GossipState:
             step = add_near_flow_step(x, received, payload, weight, self.ranges, norm)
         else:
             step = add_flow_step(self._values(received.part), received, weight, self._rng, norm)
-        step = self._accounted(step, received.part, peers_pace)
+        step = self.rule.watch_flow(step, self.x, received.part, peers_pace)
         mixing = Mixing(received, step, finalize, is_reply=payload is received)
         return flow, MixResult(Outcome.FLOW, weight, tau, norm), mixing
 
@@ -812,6 +779,18 @@ class GossipState:
         self._next_expiry = now + self._config.dedup_window_s / _EXPIRIES_PER_HORIZON
         self.reply_cache.expire(now)
         return self.open_exchanges.expire(now)
+
+
+def _as_rule(
+    given: UpdateRule | QuasiGlobalMomentum,
+    correction: DriftCorrection | None,
+    config: GossipConfig,
+) -> UpdateRule:
+    if isinstance(given, UpdateRule):
+        return given
+    beta = given.beta
+    momentum = Momentum(given, Delay(config), lambda _: beta)
+    return UpdateRule(momentum=momentum, correction=correction)
 
 
 def _inconclusive(reply: Reply, seq: int) -> Outcome | Refusal | None:

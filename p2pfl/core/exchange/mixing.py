@@ -18,7 +18,6 @@ import math
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -26,16 +25,13 @@ from numpy.typing import NDArray
 from p2pfl.core.codecs import Encoded, codec_of, near
 from p2pfl.core.events import Outcome, Refusal
 from p2pfl.core.parameters import squared
-from p2pfl.core.parameters.parts import Part, Values
+from p2pfl.core.parameters.parts import Part, Step, Values
 
 STALENESS_MAX = 1e6
 """Upper bound on staleness, in cycles."""
 
 WEIGHT_MIN = 0.05
 """Smallest mixing weight that justifies an exchange; below it the reply is `Busy`."""
-
-Step: TypeAlias = Callable[[slice], bool]
-"""Processes one chunk; returns False to stop the flow from that chunk on."""
 
 
 class Mixing:

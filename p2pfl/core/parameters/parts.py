@@ -7,6 +7,7 @@ any part.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TypeAlias
 
 import numpy as np
@@ -90,3 +91,5 @@ class Part:
 
 
 Values: TypeAlias = Vector | Part
+Step: TypeAlias = Callable[[slice], bool]
+"""Processes one chunk; returns False to stop the flow from that chunk on."""

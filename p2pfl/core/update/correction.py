@@ -25,7 +25,9 @@ import numpy as np
 
 from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import Vector
-from p2pfl.core.parameters.parts import BLOCK, Part, Values
+from p2pfl.core.parameters.parts import BLOCK, Part, Step, Values
+from p2pfl.core.update.stage import Stage
+from p2pfl.core.wire.messages import Body, Exchange, Packet, QueryOutcome
 
 GAIN = 0.15
 LEAK = 0.015
@@ -96,8 +98,8 @@ class Pace:
         return max(self._own / self._fastest, PACE_MIN) if self._fastest else 1.0
 
 
-class DriftCorrection:
-    """The correction of one node.
+class DriftCorrection(Stage):
+    """The stage that keeps c.
 
     Args:
         size: d, values of the model.
@@ -111,12 +113,14 @@ class DriftCorrection:
     def __init__(self, size: int, term: Vector | None = None) -> None:
         self.pace = Pace()
         self._size = size
+        self._resets = 0
         self.reset()
         self.term = term
 
     def reset(self) -> None:
         """Start anew after the weights were replaced."""
         blocks = -(-self._size // BLOCK)
+        self._resets += 1
         self.term = None
         self._waited = np.zeros(blocks, np.float32)
         self._gap = np.ones(blocks, np.float32)
@@ -124,6 +128,43 @@ class DriftCorrection:
         self._excluded: Vector | None = None
         self._has_counted = False
         self._has_excluded = False
+
+    def on_cycle(self, steps: int, cycle_s: float, round_trip_s: float, now: float) -> None:
+        """Measure the pace."""
+        self.pace.on_cycle(steps, cycle_s, now)
+
+    def extensions(self, body: Body, request: Packet | None, now: float) -> dict[str, bytes]:
+        """The pace: an initiator offers to learn from the flow, and a responder confirms."""
+        is_offered = request is not None and unpack_pace(request.extensions) > 0
+        if is_offered or isinstance(body, Exchange | QueryOutcome):
+            return pack_pace(self.pace.steps_per_s(now))
+        return {}
+
+    def saved(self) -> dict[str, Vector | None]:
+        """c."""
+        return {"correction": self.term}
+
+    def watch_flow(self, step: Step, x: Vector, part: bytes, peers_pace: float) -> Step:
+        """Return the step of a flow into a part of x, which is excluded unless both ends learn.
+
+        Args:
+            peers_pace: the peer's steps per second if they do; else 0.
+        """
+        if peers_pace:
+            self.count(peers_pace)
+            return step
+        values: Values = Part(x, part) if part else x
+        resets = self._resets
+
+        def excluding(at: slice) -> bool:
+            if self.term is None or resets != self._resets:
+                return step(at)
+            before = values[at].copy()
+            flows = step(at)
+            self.exclude(part, at, values[at] - before)
+            return flows
+
+        return excluding
 
     def count(self, peers_steps_per_s: float) -> None:
         """Note a flow with a peer that learns from it too."""

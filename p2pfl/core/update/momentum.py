@@ -14,24 +14,18 @@ Arrays are replaced or dropped, never cleared in place: the worker thread may st
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import numpy as np
 
 from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import Vector, chunks, read_only, squared
 from p2pfl.core.update.correction import CorrectionUpdate
+from p2pfl.core.update.delay import Delay
+from p2pfl.core.update.stage import Factors, Stage, SwarmView
 
 JUMP = 2.0
 """Movement is clipped to this multiple of the mean training update's norm."""
-GAIN = 1.5
-"""A factor for updates, as the server's rate in FedOpt (Reddi et al., arXiv:2003.00295). Unlike
-momentum, it needs no cycles to build up. At 2, nodes with different classes take turns to win."""
-
-
-def beside_gain(beta: float) -> float:
-    """Return the beta that lengthens steps half as much; `GAIN` makes up for most of that."""
-    return max(2 * beta - 1, 0.0)
 
 
 class QuasiGlobalMomentum:
@@ -128,3 +122,58 @@ class QuasiGlobalMomentum:
             yield
         self.previous = previous
         self.drift = drift
+
+
+class Momentum(Stage):
+    """The stage that chooses beta, and the cycles in which momentum is applied and updated.
+
+    Those are the cycles with a mix, and those within a long round trip of one (`delay.py`). Mixes
+    are counted from start to start, and from end to end, because most exchanges finish during
+    training: a node that trains without pauses has almost none between two cycles.
+
+    Args:
+        beta_among: returns beta for so many nodes that train.
+    """
+
+    def __init__(
+        self, estimate: QuasiGlobalMomentum, delay: Delay, beta_among: Callable[[int], float]
+    ) -> None:
+        self.estimate = estimate
+        self.delay = delay
+        self.is_on = estimate.beta > 0
+        self._beta_among = beta_among
+        self.ignore_mixes(0)
+
+    def ignore_mixes(self, mixes: int) -> None:
+        """Count only the mixes after so many."""
+        self._mixes_at_start = self._mixes_at_end = mixes
+
+    def begin_cycle(self, mixes: int) -> Vector | None:
+        """Return `estimate.drift` if it applies to the cycle that begins."""
+        has_mixed = mixes > self._mixes_at_start
+        self._mixes_at_start = mixes
+        return self.estimate.gated(has_mixed or self.delay.is_between_flows)
+
+    def end_cycle(self, mixes: int) -> bool:
+        """Return whether the estimate learns from the cycle that has ended."""
+        has_mixed = mixes > self._mixes_at_end
+        self._mixes_at_end = mixes
+        self.delay.on_cycle(has_mixed=has_mixed)
+        return has_mixed or self.delay.is_between_flows
+
+    def adjust(self, factors: Factors, swarm: SwarmView) -> None:
+        """Set beta by the size of the swarm, and lower it where round trips are long."""
+        factors.beta = self.delay.damped(self._beta_among(1 + len(swarm.trainers)))
+
+    def on_cycle(self, steps: int, cycle_s: float, round_trip_s: float, now: float) -> None:
+        """Measure the delay."""
+        self.delay.measure(round_trip_s, cycle_s)
+
+    def saved(self) -> dict[str, Vector | None]:
+        """The estimate, and the weights from which it measures movement."""
+        return {"momentum": self.estimate.drift, "previous": self.estimate.previous}
+
+    def reset(self) -> None:
+        """See `Stage`."""
+        self.delay.on_replaced()
+        self.estimate.reset()

@@ -10,6 +10,8 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Mapping
 
+from p2pfl.core.update.stage import Factors, Stage, SwarmView
+
 SHARE_MIN = 0.1
 
 RULES: Mapping[str, Callable[[float], float]] = {
@@ -30,3 +32,21 @@ def update_share(rule: str, own: int, others: Collection[int]) -> float:
     """
     ratio = own * (1 + len(others)) / (own + sum(others)) if own else 1.0
     return min(max(RULES[rule](ratio), SHARE_MIN), 1.0)
+
+
+class DataShare(Stage):
+    """The stage that sets `Factors.share`. Every packet tells its sender's samples.
+
+    Args:
+        rule: one of `RULES`.
+        samples: returns this node's count, which changes with its data.
+    """
+
+    def __init__(self, rule: str, samples: Callable[[], int]) -> None:
+        self._rule = rule
+        self._samples = samples
+
+    def adjust(self, factors: Factors, swarm: SwarmView) -> None:
+        """Compare with the trainers that tell their count."""
+        counts = [claim.samples for claim in swarm.trainers.values() if claim.samples]
+        factors.share = update_share(self._rule, self._samples(), counts)

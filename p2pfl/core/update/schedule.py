@@ -15,6 +15,9 @@ from collections.abc import Collection, Mapping
 from statistics import median
 from typing import NamedTuple
 
+from p2pfl.core.update.stage import Factors, Stage, SwarmView
+from p2pfl.core.wire.messages import Body, Exchange, Flow, Packet
+
 FACTOR_MAX = 4.0
 """An update is scaled by at most this, up or down."""
 _IDLE_S = 30.0
@@ -102,3 +105,23 @@ class SharedSchedule:
             self._seen_steps = self._steps
             self._seen_at = now
         return now - self._seen_at < _IDLE_S
+
+
+class Schedule(Stage):
+    """The stage that sets `Factors.rate` from a learner's levels, which travel with exchanges."""
+
+    def __init__(self, levels: SharedSchedule) -> None:
+        self._levels = levels
+
+    def adjust(self, factors: Factors, swarm: SwarmView) -> None:
+        """Move to the mean level of the node and its neighbours."""
+        factors.rate = self._levels.factor(swarm.neighbours)
+
+    def extensions(self, body: Body, request: Packet | None, now: float) -> dict[str, bytes]:
+        """The own level."""
+        return self._levels.extensions(now) if isinstance(body, Exchange | Flow) else {}
+
+    def on_packet(self, packet: Packet, now: float) -> None:
+        """Note the sender's level."""
+        if isinstance(packet.body, Exchange | Flow):
+            self._levels.on_peer(packet.sender, packet.extensions, now)

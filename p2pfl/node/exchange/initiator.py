@@ -37,7 +37,7 @@ from p2pfl.core.parameters import chunks
 from p2pfl.core.parameters.parts import PART_VALUES, size_of, span, unit_of
 from p2pfl.core.topology import Rule
 from p2pfl.core.trust import new_digest, statement_bytes
-from p2pfl.core.update.correction import pack_pace, unpack_pace
+from p2pfl.core.update.correction import unpack_pace
 from p2pfl.core.wire.messages import (
     Body,
     Busy,
@@ -355,8 +355,7 @@ class Initiator:
             nbytes = request.payload.nbytes
             throttle.reserve(nbytes)
             timeout_s = self.rpc.timeout_s(peer, request) + throttle.transfer_s(nbytes)
-            pace = pack_pace(state.pace(self.clock()))
-            result = await self.rpc.call(peer, request, timeout_s, room, begin, pace)
+            result = await self.rpc.call(peer, request, timeout_s, room, begin)
             reply = result.body
             is_refused = isinstance(reply, Busy | Refused)
             self._measure_link(peer, request, result)
@@ -458,8 +457,7 @@ class Initiator:
         request, peer = QueryOutcome(exchange.seq), exchange.peer
         nbytes = exchange.nbytes  # the reply may be the lost flow
         timeout_s = self.rpc.timeout_s(peer, request, nbytes) + self.throttle.transfer_s(nbytes)
-        pace = pack_pace(self.state.pace(self.clock()))
-        result = await self.rpc.call(peer, request, timeout_s, extensions=pace)
+        result = await self.rpc.call(peer, request, timeout_s)
         if payload_of(result.body) is not None:
             # lets the timeout adapt to a link that has become slow
             self.state.times.of(peer).whole.on_reply(result.seconds)

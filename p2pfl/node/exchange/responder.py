@@ -25,7 +25,7 @@ from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Layout
 from p2pfl.core.parameters.parts import size_of
 from p2pfl.core.trust import new_digest
-from p2pfl.core.update.correction import pack_pace, unpack_pace
+from p2pfl.core.update.correction import unpack_pace
 from p2pfl.core.wire.messages import (
     Ack,
     Body,
@@ -280,7 +280,6 @@ class Responder:
             self.fault_models.on_call(packet)
         reply: Body
         mixing: Mixing | None = None
-        peers_pace = unpack_pace(packet.extensions)
         match body:
             case Exchange() if (declined := self.uploads.on_exchange(sender, body)) is not None:
                 state.decline(sender, packet.incarnation, body.seq, now)
@@ -293,7 +292,7 @@ class Responder:
                     body,
                     newest_steps=steps,
                     now=now,
-                    peers_pace=peers_pace,
+                    peers_pace=unpack_pace(packet.extensions),
                 )
                 self.one_way.on_exchange(sender, reply)
                 mixing = mixing or Mixing(body.payload)
@@ -325,8 +324,7 @@ class Responder:
                 self.trust.record_fault(sender, Reason.MALFORMED)
                 reply = Refused(Reason.MALFORMED, f"{type(body).__name__} is not a request")
         try:
-            extensions = pack_pace(state.pace(now)) if peers_pace else None
-            return Response(self.rpc.packet(reply, sender, extensions), mixing)
+            return Response(self.rpc.packet(reply, sender, request=packet), mixing)
         except BaseException:
             if mixing is not None:
                 mixing.abort()  # nobody will drive it

@@ -145,7 +145,7 @@ class Rpc:
     _hosts: ContactBackoff = field(init=False)
 
     def __post_init__(self) -> None:
-        self._tells_samples = self.config.weighting != "equal"
+        self._tells_samples = self.config.tells_samples
         self._rate_limit = int(self.config.throttle.rate_bytes_per_s)
         self.settings = PeerSettings(self.learner, self.recorder, self.config.limits.max_peers)
         if not self.learner.has_data:
@@ -154,23 +154,30 @@ class Rpc:
             self.announced |= Capability.ROBUST.value
         self._addresses = ContactBackoff(FREE_PER_ADDRESS, self.config.limits.max_peers)
         self._hosts = ContactBackoff(FREE_PER_HOST, self.config.limits.max_peers)
-        self._schedule = self.learner.schedule if self.config.shares_schedule else None
 
     def packet(
-        self, body: Body, to: str | None, extensions: Mapping[str, bytes] | None = None
+        self,
+        body: Body,
+        to: str | None,
+        extensions: Mapping[str, bytes] | None = None,
+        *,
+        request: Packet | None = None,
     ) -> Packet:
         """Wrap `body` in a packet for member `to`, or for an unknown node if None.
 
-        The extensions are left out unless `to` is known to read them.
+        The extensions are left out unless `to` is known to read them. `request` is the packet that
+        `body` answers.
         """
         if isinstance(body, Exchange | Pull | Probe):
             extensions = {**self.settings.extensions(), **(extensions or {})}
         if isinstance(body, Flow) and self.learner.budget is None:  # load may depend on records
             extensions = {**self.state.link_policy.meter.load.extensions(), **(extensions or {})}
-        if isinstance(body, Exchange | Flow) and self._schedule is not None:
-            extensions = {**self._schedule.extensions(self.clock()), **(extensions or {})}
+        extensions = {
+            **self.state.rule.extensions(body, request, self.clock()),
+            **(extensions or {}),
+        }
         if to and self.peers.reads_extensions(to):
-            extensions = {**self.peers.reachability.extensions_for(to), **(extensions or {})}
+            extensions = {**self.peers.reachability.extensions_for(to), **extensions}
         else:
             extensions = {}
         opened, trust = self.state.open_exchanges, self.trust
@@ -231,8 +238,7 @@ class Rpc:
         link.rate_limit = min(packet.rate_limit or math.inf, self._rate_limit or math.inf)
         if isinstance(packet.body, Flow):
             link.load = claimed_load(packet.extensions)
-        if isinstance(packet.body, Exchange | Flow) and self._schedule is not None:
-            self._schedule.on_peer(packet.sender, packet.extensions, now)
+        self.state.rule.on_packet(packet, now)
         # exchanges cannot be left to a slow peer that cannot start them
         is_host = packet.sender in self.peers.reachability.hosts
         link.claimed_bandwidth = math.inf if is_host else packet.bandwidth or math.inf

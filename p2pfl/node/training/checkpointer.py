@@ -79,29 +79,14 @@ class Checkpointer:
         if self.store is None:
             return 0
         provenance = UNKNOWN if self.keeper is None else await self.keeper.before_checkpoint()
-        drift = self.state.momentum.drift
-        previous = self.state.momentum.previous
-        correction = self.state.correction.term if self.state.correction else None
-        if not self.pace.is_whole:
-            previous = None  # which costs a restart one cycle of momentum
-            if not is_last:
-                drift = correction = None
+        terms = self.state.rule.saved(has_room=self.pace.is_whole, is_last=is_last)
         state = self.state
         peers = self.peers()
         # a large model is written as it changes: each of its values is valid by itself
         x = state.x if state.x.size > PART_VALUES else state.x.copy()
-        counts = state.age, state.own_steps, self.cycles()
+        saved = Checkpoint(x, None, None, state.age, state.own_steps, self.cycles(), peers, is_last)
+        saved = replace(saved, provenance=provenance, **terms)
         try:
-            saved = Checkpoint(
-                x,
-                drift,
-                previous,
-                *counts,
-                peers,
-                is_last,
-                provenance=provenance,
-                correction=correction,
-            )
             return await self.executor(self._write, self.store, saved)
         except OSError as error:
             self.recorder.fault("checkpoint", f"not written, the previous one is intact: {error}")

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 
@@ -27,12 +27,9 @@ from p2pfl.core.codecs import Encoded, Snapshot
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import StepController
 from p2pfl.core.membership.peer_table import PeerTable
-from p2pfl.core.parameters import LARGE_VALUES, Vector, chunks, is_finite, read_only, squared
+from p2pfl.core.parameters import Vector, chunks, is_finite, read_only, squared
 from p2pfl.core.parameters.parts import PART_VALUES
-from p2pfl.core.update.momentum import GAIN, beside_gain
 from p2pfl.core.update.rest import Rest
-from p2pfl.core.update.sample_weighting import update_share
-from p2pfl.core.wire.capabilities import Capability
 from p2pfl.errors import ConfigError, LearnerError, TaskError
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.throttle import Throttle
@@ -87,7 +84,6 @@ class Trainer:
         evaluation: the newest evaluation that may be published.
         own_evaluation: the newest of all, for this device's terminal.
         spending: schedules the steps of a private node.
-        share: of the newest update that was applied; see `core/update/sample_weighting.py`.
         data_change: describes the latest change of the training data.
     """
 
@@ -112,12 +108,10 @@ class Trainer:
     evaluation: events.Evaluated | None = None
     own_evaluation: Evaluation | None = None
     spending: Spending | None = None
-    share: float = 1.0
     data_change: str = ""
     _pace: StepController = field(init=False)
     _good: Snapshot | None = None
     _failures: int = 0
-    _mixes_at_update: int = 0
     _has_announced: bool = False
     _step_s: float = 0.0
     _faults: dict[str, str] = field(default_factory=dict)
@@ -275,43 +269,19 @@ class Trainer:
             yield snapshot
 
     async def _apply(self, update: Update, lineage: int) -> None:
-        """Add an update to the model, weighted by this node's data and the swarm's size."""
-        state = self.state
-        counts = [claim.samples for claim in self.peers.trainers().values() if claim.samples]
-        self.share = update_share(self.config.weighting, self.learner.samples, counts)
-        gain, state.momentum.beta = self._gain_and_momentum()
-        schedule = self.learner.schedule
-        rate_factor = 1.0 if schedule is None else schedule.factor(self.neighbours())
-        if self.share < 1:
-            await drive(_scale(update.delta, self.share))
-        if gain * rate_factor != 1:  # running statistics are measurements, and would overshoot
-            trained = update.delta[: self.learner.layout.trained_size]
-            await drive(_scale(trained, gain * rate_factor))
+        """Add an update to the model as the update rule says (`core/update/rule.py`)."""
+        state, rule = self.state, self.state.rule
+        layout = self.learner.layout
+        await drive(rule.scale(update.delta, layout, self.peers, self.neighbours(), state.mixes))
         if self.keeper is not None:
             await self.keeper.before_update()
         began = self.clock()
-        learning_rate = rate_factor * update.learning_rate
-        work = state.apply(update.delta, update.steps, learning_rate, lineage, gain * self.share)
-        await drive(work, passes=3)
+        learning_rate = rule.factors.rate * update.learning_rate
+        scale = rule.factors.gain * rule.factors.share
+        await drive(
+            state.apply(update.delta, update.steps, learning_rate, lineage, scale), passes=3
+        )
         self._pace.record_update(self.clock() - began)
-        self._mixes_at_update = state.mixes
-
-    def _gain_and_momentum(self) -> tuple[float, float]:
-        """A loop with a large model has few cycles, so a gain stands in for some of its momentum.
-
-        Only Adam gets one: SGD's rate may already be the largest that is stable. Beside a node of
-        release 0.2, which has none, it would make this node's data count more.
-        """
-        state = self.state
-        others = len(self.peers.trainers())
-        beta = state.delay.damped(self.config.momentum_among(1 + others))
-        has_few_cycles = self.learner.is_loop and state.x.size > LARGE_VALUES
-        if not (beta and has_few_cycles and self.learner.moments) or self.config.is_momentum_set:
-            return 1.0, beta
-        if not all(self.peers.supports(peer, Capability.EXTENSIONS) for peer in self.neighbours()):
-            return 1.0, beta
-        is_mixing = state.mixes > self._mixes_at_update and others > 0
-        return GAIN if is_mixing else 1.0, beside_gain(beta)
 
     async def _aggregate(self) -> None:
         """Apply the robust aggregation rule once enough models are buffered."""
@@ -445,12 +415,6 @@ def _encode(weights: Vector, out: Encoded) -> None:
     rng = np.random.default_rng(0)
     for at in chunks(out.size):
         out.write(at, weights[at], rng)
-
-
-def _scale(delta: Vector, factor: float) -> Iterator[None]:
-    for at in chunks(delta.size):
-        delta[at] *= np.float32(factor)
-        yield
 
 
 def _aggregation_delta(robust: RobustConfig, own: Vector, others: tuple[Vector, ...]) -> Vector:

@@ -22,7 +22,7 @@ def correcting(size=SIZE, beta=0.0):
     state.mixes += 1
     state.cycle_steps = STEPS
     state.momentum.previous = state.x.copy()
-    state.correction = DriftCorrection(size, np.zeros(size, np.float32))
+    state.rule.correction = DriftCorrection(size, np.zeros(size, np.float32))
     for cycle in range(5):
         state.on_cycle(1.0, ETA, now=cycle - 4)
     return state
@@ -114,7 +114,7 @@ def test_blocks_that_no_longer_mix_forget_their_correction():
 
 def test_a_correction_fades_after_a_restart_alone_without_the_previous_weights():
     state = gossip_state(normal(SIZE))
-    state.correction = DriftCorrection(SIZE, np.ones(SIZE, np.float32))
+    state.rule.correction = DriftCorrection(SIZE, np.ones(SIZE, np.float32))
     for _ in range(60):
         train(state)
     assert not state.drift().any()

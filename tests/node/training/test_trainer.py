@@ -67,7 +67,7 @@ async def test_a_node_with_little_data_pulls_less_while_the_other_is_there(swarm
     assert swarm.vectors().mean() == pytest.approx(mean, abs=0.02)
     await swarm.stop("a1")
     await asyncio.sleep(2)
-    assert small.trainer.share == 1
+    assert small.state.rule.factors.share == 1
 
 
 @virtual

@@ -1,0 +1,217 @@
+"""The update rule: all that happens to a training update, from the learner to the weights x.
+
+A cycle has K local steps at the learning rate eta:
+
+    1. `drift`    each step also subtracts eta (beta m + c): the momentum and the correction
+    2. `scale`    the learner returns its movement, delta; the stages choose factors, and
+                  delta *= share * rate * gain
+    3.            x += delta (`GossipState.apply`), while exchanges go on adding flows to x
+    4. `learn`    m and c are updated from all that has moved x since the previous cycle
+
+`choose_rule` lists the stages in their order. It decides once, at the start, which are in force;
+`NodeConfig` switches all off with privacy or in robust mode. docs/optimizer.md has the formulas.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Any, Protocol
+
+import numpy as np
+
+from p2pfl.config import NodeConfig
+from p2pfl.core.membership.peer_table import PeerTable
+from p2pfl.core.parameters import LARGE_VALUES, Layout, Vector, chunks, read_only
+from p2pfl.core.parameters.parts import Step
+from p2pfl.core.update.correction import DriftCorrection
+from p2pfl.core.update.delay import Delay
+from p2pfl.core.update.gain import Gain
+from p2pfl.core.update.moments import SharedMoments
+from p2pfl.core.update.momentum import Momentum, QuasiGlobalMomentum
+from p2pfl.core.update.sample_weighting import DataShare
+from p2pfl.core.update.schedule import Schedule, SharedSchedule
+from p2pfl.core.update.stage import AddedUpdate, Factors, Stage, SwarmView
+from p2pfl.core.wire.messages import Body, Packet
+
+
+def choose_rule(config: NodeConfig, learner: LearnerTraits, saved: SavedTerms) -> UpdateRule:
+    """Return the rule of a node, with the state that its checkpoint holds."""
+    size = learner.layout.size
+    estimate = QuasiGlobalMomentum(config.momentum, saved.momentum, saved.previous)
+    is_large_adam_loop = learner.is_loop and size > LARGE_VALUES and learner.moments is not None
+    has_gain = is_large_adam_loop and config.momentum > 0 and not config.is_momentum_set
+    is_weighted = config.weighting != "equal"
+    schedule = learner.schedule if config.shares_schedule else None
+    return UpdateRule(
+        # share: a node with few samples applies less of its update
+        data_share=DataShare(config.weighting, lambda: learner.samples) if is_weighted else None,
+        # rate: as if the learning rate had decayed as far as those of the neighbours
+        schedule=Schedule(schedule) if schedule else None,
+        # beta and m: steps go on in the direction in which the swarm has moved
+        momentum=Momentum(estimate, Delay(config.gossip), config.momentum_among),
+        # gain: a longer update and a smaller beta, where cycles are few
+        gain=Gain() if has_gain else None,
+        # c: steps stop doing what mixing keeps undoing
+        correction=DriftCorrection(size, saved.correction) if config.corrects_drift else None,
+        # inside the optimizer: Adam's second moments are averaged with those of peers
+        shared_moments=learner.moments if config.shares_moments else None,
+    )
+
+
+@dataclass(kw_only=True)
+class UpdateRule:
+    """The stages of one node; None for one that is switched off.
+
+    Attributes:
+        momentum: is there even when it is off, since the correction learns in its pass.
+        factors: of the latest update.
+    """
+
+    data_share: DataShare | None = None
+    schedule: Schedule | None = None
+    momentum: Momentum
+    gain: Gain | None = None
+    correction: DriftCorrection | None = None
+    shared_moments: SharedMoments | None = None
+    factors: Factors = field(default_factory=Factors)
+    _resets: int = 0
+
+    @property
+    def names(self) -> list[str]:
+        """Of the stages in force, in their order."""
+        stages = {
+            "data_share": self.data_share,
+            "schedule": self.schedule,
+            "momentum": self.momentum.is_on,
+            "gain": self.gain,
+            "correction": self.correction,
+            "shared_moments": self.shared_moments,
+        }
+        return [name for name, stage in stages.items() if stage]
+
+    @property
+    def _stages(self) -> Iterator[Stage]:
+        stages = self.data_share, self.schedule, self.momentum, self.gain, self.correction
+        return filter(None, stages)
+
+    # --- a cycle ---------------------------------------------------------------------------------
+
+    def drift(self, mixes: int) -> Vector | None:
+        """Return what the next cycle's steps subtract, (d,) read-only, after so many mixes."""
+        drift = self.momentum.begin_cycle(mixes)  # it includes the correction
+        if drift is None and self.correction is not None and self.correction.term is not None:
+            return read_only(self.correction.term)
+        return drift
+
+    def scale(
+        self,
+        delta: Vector,
+        layout: Layout,
+        peers: PeerTable,
+        neighbours: tuple[str, ...],
+        mixes: int,
+    ) -> Iterator[None]:
+        """Let the stages choose `factors`, and scale an update, (d,) float32, in place."""
+        swarm = SwarmView(peers, peers.trainers(), neighbours, mixes)
+        self.factors = factors = Factors()
+        for stage in self._stages:
+            stage.adjust(factors, swarm)
+        self.momentum.estimate.beta = factors.beta
+        # running statistics are measurements, and would overshoot
+        statistics = delta[layout.trained_size :]
+        statistics *= np.float32(factors.share)
+        factor = np.float32(factors.share * factors.rate * factors.gain)
+        for at in chunks(layout.trained_size) if factor != 1 else ():
+            delta[at] *= factor
+            yield
+
+    def learn(self, x: Vector, update: AddedUpdate, *, has_mixed: bool) -> Iterator[None]:
+        """Update m and c, in the same passes over x; `has_mixed`: the node ever has."""
+        estimate, correction, resets = self.momentum.estimate, self.correction, self._resets
+        # learning costs a model of memory; without it, a restored correction would never fade
+        is_correcting = correction is not None and correction.term is not None
+        if not (has_mixed or is_correcting or estimate.previous is not None):
+            return
+        of_correction = None
+        if correction is not None:
+            rates = update.learning_rate * update.steps * update.scale
+            of_correction = correction.begin_update(update.delta, rates)
+        yield from estimate.learn(
+            x, update.learning_rate, update.steps, update.is_mixed, update.norm, of_correction
+        )
+        if resets != self._resets:
+            estimate.reset()
+
+    def on_cycle(self, steps: int, cycle_s: float, round_trip_s: float, now: float) -> None:
+        """See `Stage`."""
+        for stage in self._stages:
+            stage.on_cycle(steps, cycle_s, round_trip_s, now)
+
+    def reset(self, mixes: int) -> None:
+        """Start anew after the weights were replaced."""
+        self._resets += 1
+        self.momentum.ignore_mixes(mixes)
+        for stage in self._stages:
+            stage.reset()
+
+    # --- exchanges -------------------------------------------------------------------------------
+
+    def extensions(self, body: Body, request: Packet | None, now: float) -> dict[str, bytes]:
+        """See `Stage`."""
+        found: dict[str, bytes] = {}
+        for stage in self._stages:
+            found |= stage.extensions(body, request, now)
+        return found
+
+    def on_packet(self, packet: Packet, now: float) -> None:
+        """See `Stage`."""
+        for stage in self._stages:
+            stage.on_packet(packet, now)
+
+    def pace(self, now: float) -> float:
+        """Return the local steps per second; 0 unless the node learns from flows."""
+        return 0.0 if self.correction is None else self.correction.pace.steps_per_s(now)
+
+    def watch_flow(self, step: Step, x: Vector, part: bytes, peers_pace: float) -> Step:
+        """Return the step of a flow into a part of x; see `DriftCorrection.watch_flow`."""
+        if self.correction is None:
+            return step
+        return self.correction.watch_flow(step, x, part, peers_pace)
+
+    # --- checkpoints -----------------------------------------------------------------------------
+
+    def saved(self, *, has_room: bool, is_last: bool) -> dict[str, Any]:
+        """The stages' entries of a `Checkpoint`; without room for them, only the last has any."""
+        entries: dict[str, Vector | None] = {}
+        for stage in self._stages if has_room or is_last else ():
+            entries |= stage.saved()
+        if not has_room:
+            entries["previous"] = None  # which costs a restart one cycle of momentum
+        return entries
+
+
+class LearnerTraits(Protocol):
+    """What the rule needs to know of a `Learner`."""
+
+    layout: Layout
+    is_loop: bool
+    samples: int
+    moments: SharedMoments | None
+    schedule: SharedSchedule | None
+
+
+class SavedTerms(Protocol):
+    """The entries of a `Checkpoint` that `UpdateRule.saved` gives."""
+
+    @property
+    def momentum(self) -> Vector | None:
+        """See `QuasiGlobalMomentum.drift`."""
+
+    @property
+    def previous(self) -> Vector | None:
+        """See `QuasiGlobalMomentum.previous`."""
+
+    @property
+    def correction(self) -> Vector | None:
+        """See `DriftCorrection.term`."""

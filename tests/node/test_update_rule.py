@@ -1,0 +1,71 @@
+"""Which stages of the update rule a node has, and what it saves and says of them."""
+
+import asyncio
+
+import numpy as np
+import pytest
+
+from p2pfl.config import NodeConfig
+from p2pfl.core.parameters import LARGE_VALUES
+from p2pfl.core.update.rule import choose_rule
+from p2pfl.core.update.schedule import SharedSchedule
+from p2pfl.node.status import describe
+from p2pfl.ports import Checkpoint
+from tests.node.swarm import Quadratic, virtual
+from tests.node.test_gain import Steady
+
+FRESH = Checkpoint(np.zeros(1, np.float32), None, None, 0, 0, 0)
+ALL = ["data_share", "schedule", "momentum", "gain", "correction", "shared_moments"]
+
+
+class Scheduled(Steady):
+    schedule = SharedSchedule(1.0)
+
+
+@pytest.mark.parametrize(
+    ("config", "names"),
+    [
+        ({}, ALL),
+        ({"train": {"momentum": 0.9}}, [name for name in ALL if name != "gain"]),
+        ({"train": {"momentum": 0}}, []),
+        ({"train": {"momentum": 0, "drift_correction": True}}, ["correction"]),
+        ({"fault_model": "byzantine"}, []),
+        ({"privacy": {"epsilon": 3}}, []),
+    ],
+)
+def test_the_configuration_chooses_the_stages_of_a_large_loop(config, names):
+    learner = Scheduled(np.zeros(LARGE_VALUES + 1, np.float32))
+    assert choose_rule(NodeConfig(**config), learner, FRESH).names == names
+
+
+@pytest.mark.parametrize(
+    ("has_room", "is_last", "names"),
+    [
+        (True, False, {"momentum", "previous", "correction"}),
+        (False, True, {"momentum", "correction"}),
+        (False, False, set()),
+    ],
+)
+def test_without_room_only_the_last_checkpoint_has_the_stages_state(has_room, is_last, names):
+    x = np.ones(4, np.float32)
+    rule = choose_rule(NodeConfig(), Quadratic(x), Checkpoint(x, x, x, 1, 1, 1, correction=x))
+    saved = rule.saved(has_room=has_room, is_last=is_last)
+    assert {name for name, array in saved.items() if array is not None} == names
+
+
+@virtual
+async def test_the_status_names_the_stages_in_force(swarm):
+    node = swarm.start("a1", Quadratic(np.ones(4, np.float32)))
+    await asyncio.sleep(1)
+    assert describe(node)["update_rule"] == ["data_share", "momentum", "correction"]
+
+
+@virtual
+async def test_a_node_with_plain_steps_still_tells_peers_how_to_weight_theirs(swarm):
+    few, many = (Quadratic(np.ones(4, np.float32)) for _ in range(2))
+    few.samples = 10
+    many.samples = 10_000
+    small = swarm.start("a1", few)
+    swarm.start("b2", many, train={"momentum": 0})
+    await asyncio.sleep(3)
+    assert describe(small)["update_share"] == 0.1
