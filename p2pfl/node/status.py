@@ -20,6 +20,7 @@ from p2pfl.core.wire import Value
 from p2pfl.node import member_status
 from p2pfl.node.components import Components
 from p2pfl.ports import Evaluation
+from p2pfl.support.text import LINE_MAX
 from p2pfl.support.units import size_text
 
 NO_DATA = "no data"
@@ -108,6 +109,8 @@ def describe(node: Components) -> dict[str, Any]:
         "swarm": node.config.swarm,
         "layout": node.layout.digest,
         "parameters": node.layout.size,
+        "label": node.layout.facts.get("label"),
+        "classes": node.layout.facts.get("classes", "")[:LINE_MAX] or None,
         "version": p2pfl.__version__,
         "address": node.transport.address,
         "incarnation": node.incarnation,

@@ -29,17 +29,19 @@ class SavedModel:
     chosen: CheckpointFile | None = None
 
 
-def read_model(path: Path, choice: str | None = None) -> SavedModel:
+def read_model(path: Path, choice: str | None = None, *, saves_first: bool = True) -> SavedModel:
     """Read a model; a node that runs in a state directory saves first.
 
     Args:
         choice: among the models of a state directory, as in `choose_model`.
+        saves_first: False takes what is on the disk, and leaves a running node alone.
 
     Raises:
         ConfigError: there is no model, or it is damaged.
     """
     if path.is_dir():
-        state_files.request_export(path)
+        if saves_first:
+            state_files.request_export(path)
         found = choose_model(path, choice)
         return SavedModel(*_of_checkpoint(found), found)
     if not path.is_file():

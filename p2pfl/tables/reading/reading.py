@@ -6,6 +6,7 @@ about a cell.
 
 from __future__ import annotations
 
+import io
 import os
 import shlex
 from collections.abc import Iterable, Iterator, Mapping
@@ -25,6 +26,7 @@ from p2pfl.tables.cells.options import ReadOptions
 from p2pfl.tables.columns import limits
 from p2pfl.tables.columns.table import Categories, Cells, Column, Kind, Numbers, Table
 from p2pfl.tables.kinds import KINDS
+from p2pfl.tables.readers.delimited import read_csv
 from p2pfl.tables.readers.grid import Grid, quoted
 from p2pfl.tables.reading import features
 from p2pfl.tables.reading.description import describe as describe
@@ -79,7 +81,7 @@ def read_for_prediction(
     """Read the rows to predict; a label is not needed, and no row is left out for lack of one.
 
     Args:
-        source: as for `read_table`, or a single row as a dict.
+        source: as for `read_table`, a single row as a dict, or CSV in an `io.BytesIO`.
         kinds: by name, the model's features.
         options: how to read; what they say about the label is not used.
 
@@ -119,6 +121,8 @@ def _read_grid(source: Any, names: Iterable[str], options: ReadOptions) -> Grid:
     expected = limits.expecting(names)
     if isinstance(source, str | os.PathLike):
         grid = read_file(Path(source), expected, options)
+    elif isinstance(source, io.BytesIO):
+        grid = read_csv(source, expected, options.encoding)
     else:
         grid = read_objects(source, expected)
     if not len(grid.row_numbers):
