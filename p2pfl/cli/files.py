@@ -61,7 +61,7 @@ def init(path: Path, kind: str, overwrite: bool, as_json: bool, quiet: bool) -> 
 @click.command(
     epilog="""\b
 Examples:
-  p2pfl export ~/.local/state/p2pfl/kitchen/laptop model.safetensors
+  p2pfl export laptop model.safetensors
   p2pfl export runs/demo/n1 model.npz
   p2pfl export runs/demo/n1 best.npz --model best
   p2pfl export runs/demo/n1 mine.npz --mine
@@ -100,7 +100,7 @@ def export(
     as_json: bool,
     quiet: bool,
 ) -> None:
-    """Save the trained model of STATE_DIR as OUT (.safetensors or .npz), with parameter names.
+    """Save a node's trained model as OUT (.safetensors or .npz), with parameter names.
 
     The file has all that load_state_dict needs: shared, private and frozen values and statistics.
     Its metadata say when the model was trained, by whom, and its score.

@@ -13,7 +13,14 @@ import click
 import p2pfl
 from p2pfl.cli.access import observer, observer_options
 from p2pfl.cli.completion import swarms, tasks
-from p2pfl.cli.options import F, FloatRange, combine, json_list_option, layout_of
+from p2pfl.cli.options import (
+    F,
+    FloatRange,
+    combine,
+    json_list_option,
+    layout_of,
+    running_node_argument,
+)
 from p2pfl.cli.output import echo, table_lines
 from p2pfl.compat.outputs import with_old_fields
 from p2pfl.errors import NetworkError
@@ -164,26 +171,25 @@ def doctor(task: str | None, as_json: bool, join: str | None, **options: Any) ->
 
 
 @click.command(
-    epilog="\b\nExamples:\n  p2pfl status\n  p2pfl status http://192.168.1.5:4000\n"
+    epilog="\b\nExamples:\n  p2pfl status north\n  p2pfl status http://192.168.1.5:4000\n"
     "  p2pfl status --json | jq .accuracy\n  p2pfl status --key-file swarm.key"
 )
-@click.argument("url", required=False)
+@running_node_argument
 @observer_options
 @click.option("--json", "as_json", is_flag=True, help="Print the raw JSON, one line for each node.")
-def status(url: str | None, interfaces: tuple[str, ...], as_json: bool, **keys: str | None) -> None:
-    """Show what one node is doing; without URL, every node that mDNS finds.
+def status(
+    which: str | None, interfaces: tuple[str, ...], as_json: bool, **keys: str | None
+) -> None:
+    """Show what one node is doing; if none is named, every node that mDNS finds.
 
-    Nodes of a swarm with a key reply only if you give the key.
+    Nodes of a swarm with a key reply only if you give the key, or name a node of this device.
     """
-    from p2pfl.cli.resolve import address_of, discover
+    from p2pfl.cli.resolve import credentials_for, find_running
     from p2pfl.lan.transport.status_request import request_statuses
 
-    credentials = observer(**keys)
-    if url is not None:
-        addresses = [address_of(url, credentials)]
-    else:
-        seen = system.run(discover(interfaces, credentials))
-        addresses = [one.addresses[0] for one in seen]
+    credentials = credentials_for(which, **keys)
+    seen = system.run(find_running(which, interfaces, credentials))
+    addresses = [one.addresses[0] for one in seen]
     answers = system.run(request_statuses(addresses, credentials, _STATUS_TIMEOUT_S))
     # mDNS lists a crashed node for minutes
     failed = [answer for answer in answers if answer.outcome != "node"]

@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from p2pfl.cli.completion import state_dirs
-from p2pfl.cli.options import json_option, quiet_option
+from p2pfl.cli.options import json_option, quiet_option, saved_node_argument
 from p2pfl.cli.output import echo, table_lines
 from p2pfl.support.text import one_line
 from p2pfl.support.units import count_text, size_text
@@ -22,9 +21,7 @@ if TYPE_CHECKING:
     from p2pfl.lan.storage.checkpoint_file import CheckpointFile
     from p2pfl.lan.storage.kept_models import Listed, Listing
 
-state_dir_argument = click.argument(
-    "state_dir", type=click.Path(path_type=Path), shell_complete=state_dirs
-)
+state_dir_argument = saved_node_argument("state_dir")
 model_option = click.option(
     "--model",
     metavar="best|shared|latest|ID",
@@ -35,14 +32,14 @@ model_option = click.option(
 @click.command(
     epilog="""\b
 Examples:
-  p2pfl models ~/.local/state/p2pfl/kitchen/laptop
-  p2pfl export ~/.local/state/p2pfl/kitchen/laptop m.safetensors --model best
+  p2pfl models laptop
+  p2pfl export laptop m.safetensors --model best
 """
 )
 @state_dir_argument
 @json_option
 def models(state_dir: Path, as_json: bool) -> None:
-    """List the models that the node of STATE_DIR has kept, newest first.
+    """List the models that a node has kept, newest first.
 
     `latest` is its checkpoint, `shared` the last model that the whole swarm trained, and `best`
     the best on its own test data. The others are a history that thins out with age.
@@ -159,7 +156,7 @@ Example:
 @json_option
 @quiet_option
 def restore(state_dir: Path, model: str, as_json: bool, quiet: bool) -> None:
-    """Continue the swarm from a model that the stopped node of STATE_DIR has kept.
+    """Continue the swarm from a model that a stopped node has kept.
 
     When this node starts again, all others take the model over, so one node is enough. With
     --fault-model byzantine no node trusts a single one: stop them all, and restore on each.

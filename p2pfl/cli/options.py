@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 import click
 
+from p2pfl.cli.completion import state_dirs
 from p2pfl.errors import ConfigError
 from p2pfl.support.files import read_bounded
 from p2pfl.support.system import stop_signals
@@ -34,6 +35,28 @@ allow_code = click.option(
     is_flag=True,
     help="Allow running a Python file named in the input; it runs with all your permissions.",
 )
+running_node_argument = click.argument(
+    "which", metavar="[NAME|STATE_DIR|ADDRESS]", required=False, shell_complete=state_dirs
+)
+
+
+def saved_node_argument(name: str, metavar: str = "NAME|STATE_DIR") -> Callable[[F], F]:
+    """An argument that names a node of this device; the command gets the path of its state."""
+
+    def resolved(ctx: click.Context, _: click.Parameter, given: Path | None) -> Path | None:
+        if given is None or ctx.resilient_parsing:
+            return given
+        from p2pfl.cli.resolve import path_of
+
+        return path_of(given)
+
+    return click.argument(
+        name,
+        metavar=metavar,
+        type=click.Path(path_type=Path),
+        callback=resolved,
+        shell_complete=state_dirs,
+    )
 
 
 def combine(*options: Callable[[Any], Any]) -> Callable[[F], F]:

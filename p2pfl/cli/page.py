@@ -6,25 +6,21 @@ import json
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from os.path import expanduser, isdir
 from pathlib import Path
 from threading import Thread
 
 import aiohttp
 import click
 
-from p2pfl.cli.access import KEY_FIX, observer, observer_options
-from p2pfl.cli.options import interruptible, json_list_option
+from p2pfl.cli.access import KEY_FIX, observer_options
+from p2pfl.cli.options import interruptible, json_list_option, running_node_argument
 from p2pfl.cli.output import echo, open_in_browser
-from p2pfl.cli.resolve import address_of, discover
+from p2pfl.cli.resolve import credentials_for, find_running
 from p2pfl.cli.trust import write_secret
 from p2pfl.compat.outputs import with_old_fields
-from p2pfl.errors import ConfigError, NetworkError, StateError
-from p2pfl.lan.addresses import join, parse
+from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.lan.credentials.certificates import SERVER_NAME, Credentials, format_utc
 from p2pfl.lan.credentials.keys import NODE_KEY
-from p2pfl.lan.storage.identity import JOURNAL
-from p2pfl.lan.storage.journal import read
 from p2pfl.lan.transport.status_request import StatusReply, request_statuses, session
 from p2pfl.support import system
 from p2pfl.support.text import printable
@@ -51,7 +47,7 @@ Examples:
   p2pfl page --prometheus --key-file swarm.key --out prometheus.pem
 """
 )
-@click.argument("which", metavar="[ADDRESS|STATE_DIR|NAME]", required=False)
+@running_node_argument
 @observer_options
 @click.option(
     "--port",
@@ -85,7 +81,7 @@ def page(
     """
     if prometheus and (open_browser or as_json):
         raise ConfigError("--prometheus excludes --open and --json; give one of them")
-    credentials = observer(**keys)
+    credentials = credentials_for(which, **keys)
     is_out_needed = prometheus and credentials is not None and not credentials.is_strict
     if is_out_needed != (out is not None):
         raise ConfigError(_OUT_MISSING if is_out_needed else _OUT_USELESS)
@@ -150,16 +146,10 @@ async def _find_nodes(
     """Return the selected nodes that reply, and an error message for each of the others.
 
     Raises:
-        ConfigError: `which` can be neither an address, a directory nor a name.
-        NetworkError: there is no such node.
-        StateError: no node was ever started in that directory.
+        as `find_running`.
     """
-    address = None if which is None else _address(which, credentials)
-    if address is None:
-        seen = await discover(interfaces, credentials, name=which)
-        addresses = [one.addresses[0] for one in seen]
-    else:
-        addresses = [address]
+    seen = await find_running(which, interfaces, credentials)
+    addresses = [one.addresses[0] for one in seen]
     nodes, errors = [], []
     for answer in await request_statuses(addresses, credentials, _TIMEOUT_S):
         if answer.outcome == "keyed":
@@ -183,45 +173,6 @@ async def _refuses_page(address: str, credentials: Credentials | None) -> bool:
         ):
             return not response.ok
     return False
-
-
-def _address(which: str, credentials: Credentials | None) -> str | None:
-    """Resolve an address or a state directory to an address; None if `which` is a node name.
-
-    Raises:
-        ConfigError: it is none of the three.
-        StateError: no node was ever started in that directory.
-    """
-    if isdir(folder := expanduser(which)):  # noqa: PTH111 (pathlib raises for an unknown user)
-        return _address_in(Path(folder))
-    try:
-        return address_of(which, credentials)
-    except ConfigError:
-        if "://" in which:
-            raise
-        if "/" in which:
-            raise ConfigError(
-                f"'{which}' is neither a directory nor an address; expected HOST:PORT, the state "
-                "directory of a node, or a node's name"
-            ) from None
-        return None
-
-
-def _address_in(state_dir: Path) -> str:
-    """Return the address at which the node of this state directory last listened.
-
-    Raises:
-        StateError: it was never started, or its journal cannot be read.
-    """
-    journal = state_dir / JOURNAL
-    started = read(journal, "started") if journal.is_file() else []
-    if not started:
-        raise StateError(
-            f"{state_dir} is not the state directory of a node that was started; `p2pfl node` "
-            "prints its own"
-        )
-    host, port = parse(started[-1]["address"])
-    return join("127.0.0.1" if host in ("::", "0.0.0.0") else host, port)  # noqa: S104
 
 
 # --- for Prometheus -------------------------------------------------------------------------------

@@ -1,23 +1,168 @@
-"""Resolve command-line arguments to running nodes, by address or through mDNS.
+"""Resolves the word with which a command names a node.
+
+Every command reads it the same way, in this order:
+
+    a state directory    ./north
+    a node's name        north, or clinics/north: a node of this user in its default directory
+    an address           192.168.1.5:4000, for commands that ask a running node
+    a name on the LAN    through mDNS, for the same commands
 
 If no node matches, the error lists what was seen instead and which option to give.
 """
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING
 
-from p2pfl.cli.access import KEY_FIX
-from p2pfl.errors import ConfigError, NetworkError
-from p2pfl.lan.addresses import join, parse
+from p2pfl.cli.access import KEY_FIX, observer
+from p2pfl.errors import ConfigError, NetworkError, StateError
+from p2pfl.lan.addresses import join, numeric_host, parse
 from p2pfl.lan.discovery.mdns import browse, is_keyed, keyed_name
+from p2pfl.lan.storage.identity import IDENTITY, JOURNAL, LOCK, default_path, is_in_use
+from p2pfl.ports import PeerAnnouncement
+from p2pfl.support.text import nfc
 
 if TYPE_CHECKING:
     from p2pfl.lan.credentials.certificates import Credentials
-    from p2pfl.ports import PeerAnnouncement
 
 BROWSE_S = 2.0
+
+
+def state_dir_of(which: str, swarm: str | None = None) -> Path | None:
+    """The state directory that a word names; None if it names no node of this device.
+
+    Of several nodes with one name, the only one that runs is taken.
+
+    Raises:
+        ConfigError: several nodes have that name.
+    """
+    folder = Path(os.path.expanduser(which))  # noqa: PTH111 (pathlib raises for an unknown user)
+    is_folder = bool(which) and os.path.isdir(folder)
+    if is_folder and _is_state_dir(folder):
+        return folder
+    named = _named(nfc(which), swarm)
+    named = [one for one in named if _is_running(one)] or named
+    if len(named) > 1:
+        choices = ", ".join(f"{one.parent.name}/{one.name}" for one in named)
+        raise ConfigError(f"several nodes here are called '{which}'; give one of {choices}")
+    return next(iter(named), folder if is_folder else None)
+
+
+def path_of(given: Path) -> Path:
+    """The state directory that a word names, or else the word as the path of a file.
+
+    Raises:
+        ConfigError: as `state_dir_of`.
+    """
+    return given if os.path.isfile(given) else state_dir_of(str(given)) or given
+
+
+def _named(which: str, swarm: str | None) -> list[Path]:
+    """The default state directories that exist for NAME or SWARM/NAME."""
+    given_swarm, _, name = which.rpartition("/")
+    swarm = given_swarm or swarm
+    found = []
+    with suppress(OSError, StateError, UnicodeError):  # as without a home directory
+        path = default_path(swarm or "any", name)
+        found = [path] if swarm else sorted(path.parent.parent.glob(f"*/{path.name}"))
+    return [path for path in found if name and _is_state_dir(path)]
+
+
+def _is_state_dir(path: Path) -> bool:
+    return os.path.isfile(path / IDENTITY)
+
+
+def _is_running(state_dir: Path) -> bool:
+    try:
+        return is_in_use(state_dir)
+    except OSError:
+        return False
+
+
+def credentials_for(which: str | None, **keys: str | None) -> Credentials | None:
+    """The credentials of the options; without any, the key that the named node has saved.
+
+    Raises:
+        as `observer`.
+    """
+    from p2pfl.lan.credentials.certificates import Credentials
+    from p2pfl.lan.credentials.invitation import INVITATION_FILE, Invitation
+
+    if which is None or any(value is not None for value in keys.values()):
+        return observer(**keys)
+    with suppress(ConfigError):  # it is then asked without a key, and says what it needs
+        state_dir = state_dir_of(which)
+        if state_dir is not None and (
+            key := Invitation.parse(str(state_dir / INVITATION_FILE)).key
+        ):
+            return Credentials.observer(key)
+    return None
+
+
+async def find_running(
+    which: str | None,
+    interfaces: Sequence[str],
+    credentials: Credentials | None,
+    swarm: str | None = None,
+) -> list[PeerAnnouncement]:
+    """The running nodes that a word names, each with an address; without a word, all on the LAN.
+
+    Raises:
+        ConfigError: the word can be neither an address, a directory nor a name.
+        NetworkError: there is no such node.
+        StateError: the node of that directory does not run, or never ran.
+    """
+    if which is None:
+        return await discover(interfaces, credentials, swarm=swarm)
+    state_dir = state_dir_of(which, swarm)
+    is_path = "/" in which or os.sep in which
+    if state_dir is not None and (is_path or state_dir == Path(which) or _is_running(state_dir)):
+        return [PeerAnnouncement((_address_in(state_dir),))]
+    if ":" in which or which in ("", "localhost") or numeric_host(which) is not None:
+        return [PeerAnnouncement((address_of(which, credentials),))]
+    if is_path:
+        raise ConfigError(
+            f"'{which}' is neither a directory nor an address; expected HOST:PORT, the state "
+            "directory of a node, or a node's name"
+        )
+    try:
+        return await discover(interfaces, credentials, swarm=swarm, name=which)
+    except NetworkError:
+        if state_dir is None:
+            raise
+        raise _stopped(state_dir) from None
+
+
+def _address_in(state_dir: Path) -> str:
+    """The address at which the node of this state directory listens.
+
+    Raises:
+        StateError: it was never started, has stopped, or its journal cannot be read.
+    """
+    from p2pfl.lan.storage.journal import read
+
+    if os.path.isfile(state_dir / LOCK) and not _is_running(state_dir):
+        raise _stopped(state_dir)
+    journal = state_dir / JOURNAL
+    started = read(journal, "started") if journal.is_file() else []
+    if not started:
+        raise StateError(
+            f"{state_dir} is not the state directory of a node that was started; `p2pfl node` "
+            "prints its own"
+        )
+    host, port = parse(started[-1]["address"])
+    return join("127.0.0.1" if host in ("::", "0.0.0.0") else host, port)  # noqa: S104
+
+
+def _stopped(state_dir: Path) -> StateError:
+    return StateError(
+        f"the node of {state_dir} is not running; start it as before, or see what it has kept with "
+        "`p2pfl models`"
+    )
 
 
 def address_of(text: str, credentials: Credentials | None) -> str:

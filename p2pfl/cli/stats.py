@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import difflib
 import json
-import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -12,8 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from p2pfl.cli.access import KEY_FIX, observer, observer_options
-from p2pfl.cli.completion import state_dirs
-from p2pfl.cli.options import json_option
+from p2pfl.cli.options import json_option, running_node_argument
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError, NetworkError, StateError
 from p2pfl.support import system
@@ -31,14 +29,13 @@ _NO_TABLES = "start a node with `p2pfl node TABLE --label COLUMN`, or wait until
 @click.command(
     epilog="""\b
 Examples:
+  p2pfl stats north                    a node of this device, running or not
   p2pfl stats --swarm heart            from any node that mDNS finds
   p2pfl stats 192.168.1.5:4000 --key-file swarm.key
-  p2pfl stats state --column chol      from a state directory
+  p2pfl stats north --column age
 """
 )
-@click.argument(
-    "which", metavar="[ADDRESS|STATE_DIR|NAME]", required=False, shell_complete=state_dirs
-)
+@running_node_argument
 @click.option("--swarm", metavar="NAME", help="The swarm; needed if mDNS finds several.")
 @click.option(
     "--column", "columns", multiple=True, metavar="NAME", help="Show this column only (repeatable)."
@@ -58,12 +55,14 @@ def stats(
     Any member has the figures of all sites. A site's own state directory also has the scores that
     it does not publish.
     """
+    from p2pfl.cli.resolve import state_dir_of
     from p2pfl.cli.stats_text import report_lines
 
     if which is None and keys["cert"] is None and keys["state_dir"] is not None:
         which = keys["state_dir"]
-    if which is not None and os.path.isdir(folder := os.path.expanduser(which)):  # noqa: PTH111
-        report = _saved_report(Path(folder))
+    state_dir = None if which is None else state_dir_of(which, swarm)
+    if state_dir is not None:
+        report = _saved_report(state_dir)
     else:
         report = system.run(_ask(which, swarm, interfaces, observer(**keys)))
     if swarm not in (None, report.swarm):
@@ -116,7 +115,7 @@ async def _ask(
     failures = []
     for address in (await _addresses(which, swarm, interfaces, credentials))[:_ASKED_MAX]:
         try:
-            return await _request(address, credentials)
+            return await request_report(address, credentials)
         except NetworkError as error:
             failures.append(error)
     raise failures[0]
@@ -125,22 +124,15 @@ async def _ask(
 async def _addresses(
     which: str | None, swarm: str | None, interfaces: Sequence[str], credentials: Credentials | None
 ) -> list[str]:
-    from p2pfl.cli.resolve import address_of, discover
+    from p2pfl.cli.resolve import find_running
 
-    if which is not None and ":" in which:
-        return [address_of(which, credentials)]
-    if which is not None and ("/" in which or os.sep in which):
-        raise ConfigError(
-            f"'{which}' is neither a directory nor an address; give HOST:PORT, the state directory "
-            "of a node that was started on a table, or --swarm NAME"
-        )
-    seen = await discover(interfaces, credentials, swarm=swarm, name=which)
+    seen = await find_running(which, interfaces, credentials, swarm)
     if len(swarms := sorted({one.swarm or "?" for one in seen})) > 1:
         raise ConfigError(f"there are several swarms ({', '.join(swarms)}); give --swarm NAME")
     return [one.addresses[0] for one in seen]
 
 
-async def _request(address: str, credentials: Credentials | None) -> Report:
+async def request_report(address: str, credentials: Credentials | None) -> Report:
     """Fetch and validate one node's report.
 
     Raises:

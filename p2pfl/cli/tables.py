@@ -12,10 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from p2pfl.cli.completion import state_dirs
 from p2pfl.cli.config_options import FORMAT_OPTIONS, READING_OPTIONS, config_options
 from p2pfl.cli.models import choice_notes, describe_model, model_option
-from p2pfl.cli.options import json_option, quiet_option
+from p2pfl.cli.options import json_option, quiet_option, saved_node_argument
 from p2pfl.cli.output import echo
 from p2pfl.config import TableConfig
 from p2pfl.config.configuring import from_mapping
@@ -35,9 +34,7 @@ Examples:
   p2pfl predict heart.safetensors new.xlsx --out predictions.csv
 """
 )
-@click.argument(
-    "source", metavar="MODEL", type=click.Path(path_type=Path), shell_complete=state_dirs
-)
+@saved_node_argument("source", "MODEL")
 @click.argument("table", type=click.Path(path_type=Path))
 @click.option(
     "--out", type=click.Path(path_type=Path), help="A .csv or .tsv file. Default: standard output."
@@ -59,7 +56,7 @@ def predict(
 ) -> None:
     """Write the rows of TABLE with a column `prediction`, and the probability of each class.
 
-    MODEL is the state directory of a node that trains on a table, or a file from `p2pfl export`.
+    MODEL is the name or state directory of a node on a table, or a file from `p2pfl export`.
     TABLE has the columns that it was trained on, in any order; it needs no label.
     """
     from p2pfl.lan.storage.model_file import read_model

@@ -84,6 +84,24 @@ def _state_path(swarm: str, name: str | None, state_dir: Path | None) -> Path:
     return state_dir
 
 
+def _named_state_dir(which: str, swarm: str, *, has_other_name: bool) -> Path:
+    """Return the state directory of a node that is named by an argument.
+
+    Raises:
+        ConfigError: there is none, or an option names a node too.
+    """
+    from p2pfl.cli.resolve import state_dir_of
+
+    if has_other_name:
+        raise ConfigError(f"'{which}' names the node already; leave out --name and --state-dir")
+    found = state_dir_of(which, None if swarm == "default" else swarm)
+    if found is None:
+        raise ConfigError(
+            f"there is no node '{which}' on this device; give the state directory that it prints"
+        )
+    return found
+
+
 def _print_result(as_json: bool, text: str, **about: object) -> None:
     echo(json.dumps(with_old_fields(about)) if as_json else text)
 
@@ -241,23 +259,32 @@ def show(text: str | None, key_file: str | None, qr: bool, as_json: bool) -> Non
 @click.command(
     epilog="""\b
 Examples:
+  p2pfl invite north
   p2pfl invite --swarm kitchen
   p2pfl node my_task.py --join p2pfl-invite-...      on another device
 """,
 )
+@click.argument("which", metavar="[NAME|STATE_DIR]", required=False, shell_complete=state_dirs)
 @_node_options
 @_qr_option
 @json_option
 def invite(
-    swarm: str, name: str | None, state_dir: Path | None, qr: bool | None, as_json: bool
+    which: str | None,
+    swarm: str,
+    name: str | None,
+    state_dir: Path | None,
+    qr: bool | None,
+    as_json: bool,
 ) -> None:
     """Print an invitation with which another device joins the swarm of this device's node.
 
-    It holds the swarm's name, its key if any, the model's digest and this node's addresses. Give
-    the same options as to `p2pfl node`, which must have been started once.
+    It holds the swarm's name, its key if any, the model's digest and this node's addresses. Name
+    the node, or give the same options as to `p2pfl node`; it must have been started once.
     """
     from p2pfl.lan.credentials.invitation import INVITATION_FILE, Invitation
 
+    if which is not None:
+        state_dir = _named_state_dir(which, swarm, has_other_name=bool(name or state_dir))
     file = _state_path(swarm, name, state_dir) / INVITATION_FILE
     if not file.is_file():
         raise ConfigError(

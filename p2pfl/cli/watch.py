@@ -19,10 +19,11 @@ from typing import TYPE_CHECKING, TypeAlias
 import aiohttp
 import click
 
-from p2pfl.cli.access import KEY_FIX, observer, observer_options
+from p2pfl.cli.access import KEY_FIX, observer_options
+from p2pfl.cli.completion import state_dirs
 from p2pfl.cli.options import FloatRange, require_packages
 from p2pfl.cli.output import echo
-from p2pfl.cli.resolve import address_of, discover
+from p2pfl.cli.resolve import credentials_for, discover, find_running
 from p2pfl.cli.watch_view import Snapshot, View, clock
 from p2pfl.errors import NetworkError
 from p2pfl.lan.transport.outgoing import connection_error
@@ -47,11 +48,11 @@ Search: TypeAlias = Callable[[], Awaitable[list[str]]]
 
 
 @click.command(
-    epilog="\b\nExamples:\n  p2pfl watch\n  p2pfl watch 192.168.1.5:4000\n"
+    epilog="\b\nExamples:\n  p2pfl watch\n  p2pfl watch north\n  p2pfl watch 192.168.1.5:4000\n"
     "  p2pfl watch --swarm kitchen --key-file swarm.key\n"
     "  p2pfl watch --json | jq '.nodes[] | [.name, .accuracy]'"
 )
-@click.argument("addresses", nargs=-1, metavar="[ADDRESS]...")
+@click.argument("nodes", nargs=-1, metavar="[NAME|STATE_DIR|ADDRESS]...", shell_complete=state_dirs)
 @click.option("--swarm", metavar="NAME", type=nfc, help="Watch only nodes of this swarm.")
 @observer_options
 @click.option("--once", is_flag=True, help="Print one table and exit.")
@@ -66,7 +67,7 @@ Search: TypeAlias = Callable[[], Awaitable[list[str]]]
     help="Interval between lines if the output is not a terminal.",
 )
 def watch(
-    addresses: tuple[str, ...],
+    nodes: tuple[str, ...],
     swarm: str | None,
     interfaces: tuple[str, ...],
     once: bool,
@@ -74,14 +75,19 @@ def watch(
     every_s: float,
     **keys: str | None,
 ) -> None:
-    """Show the swarm live in the terminal; without ADDRESS, the one that mDNS finds.
+    """Show the swarm live in the terminal; if no node is named, the one that mDNS finds.
 
     The data comes from the first node that replies; if it dies, from another member. If the output
     is not a terminal, one line is printed every few seconds. Keys: q quits, ? shows help. Nodes of
     a swarm with a key reply only if you give the key.
     """
-    credentials = observer(**keys)
-    candidates = [address_of(address, credentials) for address in addresses]
+    credentials = credentials_for(next(iter(nodes), None), **keys)
+    candidates = [
+        address
+        for which in nodes
+        for found in system.run(find_running(which, interfaces, credentials, swarm))
+        for address in found.addresses
+    ]
     is_screen = not (once or as_json) and _is_terminal()
     if is_screen:
         require_packages("the screen (--once prints a table instead)", "textual", "plotext")

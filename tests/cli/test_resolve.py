@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
+from pathlib import Path
+
 import pytest
 
+from p2pfl import start_node
 from p2pfl.cli import resolve
-from p2pfl.cli.resolve import address_of, discover
+from p2pfl.cli.resolve import address_of, discover, state_dir_of
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.keys import SwarmKey
 from p2pfl.lan.discovery.mdns import keyed_name
+from p2pfl.lan.storage.identity import JOURNAL, StateDir, default_path
+from p2pfl.lan.storage.journal import read
 from p2pfl.ports import PeerAnnouncement
+from tests.cli.commands import json_output, refusal
 
 KEY = SwarmKey.new()
 KEYED, OTHER = keyed_name(KEY.tag), keyed_name(SwarmKey.new().tag)
@@ -92,3 +99,57 @@ async def test_without_a_match_the_error_lists_what_was_seen(
     assert "no node 'pi' was seen, but in kitchen" in await discovered(
         monkeypatch, ["kitchen"], name="pi"
     )
+
+
+# --- a node of this device ------------------------------------------------------------------------
+
+
+@pytest.fixture
+def home(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
+    monkeypatch.chdir(tmp_path)
+
+
+def opened(swarm, name):
+    return StateDir.open(default_path(swarm, name), swarm=swarm, layout=None)
+
+
+def test_a_name_means_the_one_node_that_has_it_or_runs(home):
+    opened("kitchen", "anna").close()
+    assert state_dir_of("anna") == default_path("kitchen", "anna")
+    assert [state_dir_of(word) for word in ("boris", "*", "attic/anna", "kitchen/")] == [None] * 4
+    with opened("attic", "anna"):
+        assert state_dir_of("anna") == default_path("attic", "anna")
+    with pytest.raises(ConfigError, match="give one of attic/anna, kitchen/anna"):
+        state_dir_of("anna")
+    assert state_dir_of("kitchen/anna") == state_dir_of("anna", "kitchen")
+
+
+def test_a_state_directory_wins_over_a_name_but_another_folder_does_not(home):
+    opened("kitchen", "anna").close()
+    Path("anna").mkdir()
+    assert state_dir_of("anna") == default_path("kitchen", "anna")
+    StateDir.open(Path("anna"), swarm="attic", layout=None).close()
+    assert state_dir_of("anna") == Path("anna")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("key", [None, KEY.text], ids=["open", "keyed"])
+async def test_every_command_takes_the_name_of_a_node(home, key):
+    async def run(command, *arguments):
+        return await asyncio.to_thread(command, *arguments)
+
+    here = {"name": "anna", "mdns": False, "bind": "127.0.0.1", "key": key, "step_s": 0.05}
+    async with start_node("kitchen", task="digits-numpy", **here) as node:
+        journal = default_path("kitchen", "anna") / JOURNAL
+        while not (journal.is_file() and read(journal, "started")):  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+        assert (await run(json_output, "status", "anna"))["node"] == node.id
+        assert (await run(json_output, "watch", "anna"))["node"] == node.id
+        assert (await run(json_output, "invite", "anna"))["swarm"] == "kitchen"
+        assert (await run(json_output, "export", "anna", "m.npz"))["swarm"] == "kitchen"
+    assert (await run(json_output, "models", "anna"))["models"]
+    assert "not trained on a table" in await run(refusal, "predict", "anna", "new.csv")
+    assert "no statistics of a table" in await run(refusal, "stats", "anna")
+    assert "has no model 'abc'" in await run(refusal, "restore", "anna", "abc")
+    assert "is not running" in await run(refusal, "page", "kitchen/anna")

@@ -140,7 +140,8 @@ def choose_model(state_dir: Path, choice: str | None = None) -> CheckpointFile:
     """
     if not state_dir.is_dir():
         raise ConfigError(
-            f"there is no state directory {state_dir}; give the one a node was started with"
+            f"there is no state directory {state_dir}, and no node of that name here; give the "
+            "directory that a node prints at its start"
         )
     try:
         return _choose(state_dir, choice)
