@@ -11,6 +11,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequen
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 from typing import Any, Protocol, TypeAlias, TypeVar, cast, runtime_checkable
 
 import numpy as np
@@ -22,6 +23,7 @@ from p2pfl.core.exchange.mixing import Mixing
 from p2pfl.core.parameters import Layout, Vector
 from p2pfl.core.parameters.settings import Settings
 from p2pfl.core.privacy.budget import Budget
+from p2pfl.core.results.listing import Listed, Listing
 from p2pfl.core.results.provenance import UNKNOWN, Provenance
 from p2pfl.core.update.moments import SharedMoments
 from p2pfl.core.update.schedule import SharedSchedule
@@ -551,6 +553,63 @@ class Store(Protocol):
         Raises:
             OSError: it could not be written; the previous one is intact.
         """
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class StoredModel:
+    """A checkpoint or a kept model as it was loaded, whatever its layout.
+
+    Attributes:
+        path: the file that it was read from.
+        layout: names and shapes; every dtype is float32, as the file has it.
+        saved: the node's state; may lack momentum and moments.
+        about: the facts of its layout, and that layout's digest as "layout".
+    """
+
+    path: Path
+    layout: Layout
+    saved: Checkpoint
+    about: Mapping[str, str]
+
+
+class ModelFiles(Protocol):
+    """The files of a node's checkpoint and kept models; all methods may block.
+
+    Attributes:
+        layout: of the models that are written.
+        lock: is held while kept models are written and deleted.
+    """
+
+    layout: Layout
+    lock: AbstractContextManager[object]
+
+    def listing(self) -> Listing:
+        """List the checkpoint and the kept models, of all layouts."""
+        ...
+
+    def load(self, choice: str) -> StoredModel:
+        """Load a model by its name or id, without momentum and moments.
+
+        Raises:
+            ConfigError: there is no such model, or it is damaged.
+        """
+        ...
+
+    def write(self, model: Checkpoint, reason: str) -> None:
+        """Add a kept model atomically.
+
+        Raises:
+            OSError: it could not be written.
+        """
+        ...
+
+    def delete(self, model: Listed) -> None:
+        """Delete a kept model, if it is still there."""
+        ...
+
+    def free_bytes(self) -> float:
+        """Return how much more the disk takes."""
         ...
 
 

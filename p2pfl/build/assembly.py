@@ -34,7 +34,7 @@ from p2pfl.lan.discovery import advertising
 from p2pfl.lan.discovery.mdns import Mdns
 from p2pfl.lan.storage import state_files, tensorboard
 from p2pfl.lan.storage.checkpoint_file import Checkpoints
-from p2pfl.lan.storage.documents_file import keep_documents, load_documents
+from p2pfl.lan.storage.documents_file import load_documents, save_documents
 from p2pfl.lan.storage.identity import (
     IDENTITY,
     JOURNAL,
@@ -42,13 +42,15 @@ from p2pfl.lan.storage.identity import (
     node_key,
 )
 from p2pfl.lan.storage.journal import SqliteJournal
-from p2pfl.lan.storage.kept_models import KeptModels
+from p2pfl.lan.storage.kept_models import ModelDirectory
 from p2pfl.lan.storage.protection import protect
 from p2pfl.lan.transport.forward_proxy import configured_proxy
 from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.lan.worker import Worker, background
 from p2pfl.node import Node
+from p2pfl.node.peers.documents import keep_documents
 from p2pfl.node.status import describe
+from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Discovery, Journal, Transport
 from p2pfl.support import system
 from p2pfl.support.atomic_write import atomic_write
@@ -151,7 +153,7 @@ async def assemble(
         if ready.follower is not None:
             convert_checkpoint(path, checkpoints, learner, ready.follower)
         saved = checkpoints.load()
-        models = KeptModels(path, checkpoints, config.kept_models_bytes)
+        models = KeptModels(ModelDirectory(path, checkpoints), config.kept_models_bytes, time.time)
         if ready.choose_start is not None:
             saved = ready.choose_start(saved, models)
         checkpoints.save_frozen(learner.frozen)
@@ -199,7 +201,9 @@ async def assemble(
             node.trust.ban(offender)
         node.documents.store.restore(load_documents(path))
         node.documents.is_active = True
-        services["documents"] = partial(keep_documents, path, node.documents.store)
+        services["documents"] = partial(
+            keep_documents, node.documents.store, partial(save_documents, path), asyncio.to_thread
+        )
         dashboard.data = DataReport(node)
         if ready.analyst is not None:
             services["analytics"] = partial(ready.analyst.run, node, path)

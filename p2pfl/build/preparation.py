@@ -26,12 +26,12 @@ from p2pfl.lan.discovery.mdns import Announcement, keyed_name
 from p2pfl.lan.storage import tensorboard
 from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.lan.storage.identity import device_path
-from p2pfl.lan.storage.kept_models import KeptModels
 from p2pfl.learning.partition import Shard, parse_partition, parse_shard
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.slow_device import SlowDevice
 from p2pfl.learning.task import Task, build_learner, find_task, with_hyperparameters
 from p2pfl.node import check_config
+from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Checkpoint, Learner
 from p2pfl.tables.reading.reading import is_table
 

@@ -17,9 +17,9 @@ from p2pfl.support.text import one_line
 from p2pfl.support.units import count_text, size_text
 
 if TYPE_CHECKING:
+    from p2pfl.core.results.listing import Listed, Listing
     from p2pfl.core.results.provenance import Provenance
     from p2pfl.lan.storage.checkpoint_file import CheckpointFile
-    from p2pfl.lan.storage.kept_models import Listed, Listing
 
 state_dir_argument = saved_node_argument("state_dir")
 model_option = click.option(

@@ -14,10 +14,11 @@ from hashlib import blake2b
 import numpy as np
 
 from p2pfl.core.parameters import Layout, Vector, squared
+from p2pfl.core.results.listing import model_id
 from p2pfl.core.results.provenance import BEST, HISTORY, SHARED, Provenance
-from p2pfl.lan.storage.kept_models import KeptModels, model_id
 from p2pfl.loop.learner import LoopLearner
 from p2pfl.node import Node
+from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Checkpoint, pack_json, unpack_json
 
 log = logging.getLogger(__name__)

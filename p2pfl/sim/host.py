@@ -1,4 +1,4 @@
-"""A simulated host: its compute device, disk, signer and process.
+"""A simulated host: its compute device, signer and process.
 
 Computation is real; only its duration is modelled. A result depends only on its inputs, so a job
 can be announced to the learner when it begins (`Batchable`) and computed in a batch at any real
@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from enum import IntEnum
-from errno import ENOSPC
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
 
@@ -20,7 +19,8 @@ import numpy as np
 from p2pfl.core.events import Event
 from p2pfl.core.parameters import Vector
 from p2pfl.node import Node
-from p2pfl.ports import Checkpoint, Learner
+from p2pfl.ports import Learner
+from p2pfl.sim.disk import Disk
 from p2pfl.sim.loop import HostContext
 
 if TYPE_CHECKING:
@@ -90,69 +90,6 @@ class Device:
         return function(*args)
 
 
-@dataclass(slots=True)
-class Disk:
-    """A simulated disk, which survives crashes and can fail.
-
-    As on a real disk, checkpoints are atomic and the previous one is kept. A power cut during a
-    write leaves the newest checkpoint unreadable.
-
-    Attributes:
-        incarnation: starts so far; written at each start, before anything else.
-        node: the node's id, made at the first start.
-        newest, previous: the last two checkpoints; `newest` is None after a torn write.
-        is_full: nothing can be written.
-        is_torn: the next write is interrupted by a power cut, which calls `cut`.
-        torn: number of interrupted writes.
-    """
-
-    incarnation: int = 0
-    node: str = ""
-    newest: Checkpoint | None = None
-    previous: Checkpoint | None = None
-    is_full: bool = False
-    is_torn: bool = False
-    torn: int = 0
-    cut: Callable[[], None] = field(default=lambda: None)
-
-    def save(self, checkpoint: Checkpoint) -> None:
-        """Write a checkpoint.
-
-        Raises:
-            OSError: the disk is full; existing checkpoints are intact.
-        """
-        if self.is_full:
-            raise OSError(ENOSPC, "No space left on device")
-        self.previous = self.newest or self.previous
-        if self.is_torn:
-            self.newest, self.is_torn, self.torn = None, False, self.torn + 1
-            self.cut()
-            return
-        self.newest = _copy(checkpoint)
-
-    def load(self) -> Checkpoint | None:
-        """Return a copy of the newest readable checkpoint."""
-        checkpoint = self.newest or self.previous
-        return None if checkpoint is None else _copy(checkpoint)
-
-    def wipe(self) -> None:
-        """Erase the checkpoints and the identity."""
-        self.incarnation, self.node = 0, ""
-        self.newest = self.previous = None
-
-
-def _copy(checkpoint: Checkpoint) -> Checkpoint:
-    """Copy all arrays, since the node updates them in place."""
-    return replace(
-        checkpoint,
-        weights=checkpoint.weights.copy(),
-        learner={name: array.copy() for name, array in checkpoint.learner.items()},
-        momentum=None if checkpoint.momentum is None else checkpoint.momentum.copy(),
-        previous=None if checkpoint.previous is None else checkpoint.previous.copy(),
-        correction=None if checkpoint.correction is None else checkpoint.correction.copy(),
-    )
-
-
 class SimSigner:
     """The `Signer` of a simulated host, using a keyed hash in place of Ed25519.
 
@@ -195,7 +132,7 @@ def _key(node: str) -> bytes:
 
 @dataclass(slots=True, eq=False)
 class Process:
-    """One incarnation of a host's node; also serves as its `Journal` and `Store`.
+    """One incarnation of a host's node; also serves as its `Journal`.
 
     Attributes:
         node: the running node.
@@ -205,7 +142,6 @@ class Process:
 
     transport: MemoryTransport
     device: Device
-    disk: Disk
     on_event: Callable[[Event], None]
     node: Node = field(init=False)
     task: asyncio.Task[None] | None = None
@@ -216,11 +152,6 @@ class Process:
         """Forward an event, unless the process was killed."""
         if not self.transport.is_unplugged:
             self.on_event(event)
-
-    def save(self, checkpoint: Checkpoint) -> None:
-        """Write to the disk; see `Disk.save`."""
-        if not self.transport.is_unplugged:
-            self.disk.save(checkpoint)
 
 
 @dataclass(slots=True, eq=False)
@@ -235,6 +166,7 @@ class Host:
         latency_s, loss_probability, up_bytes_per_s, down_bytes_per_s: overrides for its connection;
             None keeps the default.
         site: see `MemoryTransport`.
+        kept_models_bytes: as in a device's configuration.
         clock_ahead_s: how far its clock is ahead of virtual time.
         process: None while it is down.
         wiped, starts: number of disk wipes and of starts.
@@ -253,6 +185,7 @@ class Host:
     up_bytes_per_s: float | None = None
     down_bytes_per_s: float | None = None
     site: str = ""
+    kept_models_bytes: float | None = None
     clock_ahead_s: float = 0.0
     presence: Presence = Presence.ABSENT
     process: Process | None = None

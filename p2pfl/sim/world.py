@@ -32,8 +32,11 @@ from p2pfl.config import NodeConfig, PrivacyConfig, StatusConfig
 from p2pfl.core.events import Event, Fault
 from p2pfl.errors import P2pflError
 from p2pfl.node import Node, check_config
+from p2pfl.node.peers.documents import keep_documents
 from p2pfl.node.recorder import BUG
+from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Learner, PeerAnnouncement, Transport, with_defaults
+from p2pfl.sim.disk import OpenDisk
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.host import Device, Host, Presence, Process, SimSigner
 from p2pfl.sim.isolation import isolated
@@ -44,6 +47,10 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 _PORT = 4000
+_EPOCH_S = 1.7e9
+"""Unix time at which every world begins."""
+_KEPT_MODELS_BYTES = 4e6
+"""In place of a device's 1 GB, since all disks share one memory."""
 
 
 class Recorder(Protocol):
@@ -76,6 +83,7 @@ class World:
         conditions: of the network.
         recorder: takes every event.
         signs: every node signs its snapshots and checks those of others.
+        is_lean: nodes keep no models besides their checkpoints, and gossip no documents.
 
     Raises:
         ConfigError: `config` names an unknown rule, or its window is too small for the rule.
@@ -97,6 +105,7 @@ class World:
         conditions: Conditions | None = None,
         recorder: Recorder,
         signs: bool = False,
+        is_lean: bool = False,
     ) -> None:
         check_config(config)
         self.seed = seed
@@ -109,6 +118,7 @@ class World:
         self.deaths: dict[str, str] = {}
         self.wrap_transport: Callable[[Host, MemoryTransport], Transport] | None = None
         self._signs = signs
+        self._is_lean = is_lean
         self._config = config
         if "status" not in config.model_fields_set:
             self._config = config.model_copy(update={"status": StatusConfig(enabled=False)})
@@ -172,7 +182,12 @@ class World:
         device = Device(
             learner, host.step_s, self._jitter, self.rng("device", host.place, host.starts)
         )
-        process = Process(transport, device, disk, partial(self._on_event, host.place))
+        process = Process(transport, device, partial(self._on_event, host.place))
+        files = OpenDisk(disk, learner.layout, lambda: transport.is_unplugged)
+        clock = self._clock(host)
+        models = KeptModels(
+            files, host.kept_models_bytes, lambda: _EPOCH_S + clock(), _KEPT_MODELS_BYTES
+        )
         announcement = PeerAnnouncement(
             (host.address,), disk.node, config.swarm, learner.layout.digest, name=host.name
         )
@@ -186,18 +201,21 @@ class World:
             else self.wrap_transport(host, transport),
             discovery=MemoryDiscovery(self.network, announcement),
             journal=process,
-            store=process,
-            clock=self._clock(host),
+            store=files,
+            clock=clock,
             executor=device,
             rng=rng,
             saved=disk.load(),
+            models=None if self._is_lean else models,
             signer=self.signer(disk.node) if self._signs else None,
         )
+        node.documents.store.restore(disk.documents)
+        node.documents.is_active = not self._is_lean
         host.starts += 1
         host.presence, host.process = Presence.UP, process
         disk.cut = lambda: self.kill(host)
         process.task = self._tasks.create_task(
-            self._run_process(host, process, node),
+            self._run_process(host, process, files),
             name=f"process of {host.name}",
             context=host.context.variables,
         )
@@ -280,9 +298,9 @@ class World:
 
     # --- processes ------------------------------------------------------------------------------
 
-    async def _run_process(self, host: Host, process: Process, node: Node) -> None:
+    async def _run_process(self, host: Host, process: Process, files: OpenDisk) -> None:
         try:
-            reason = await node.run()
+            reason = await _run_node(process.node, files, process.device)
         except asyncio.CancelledError:
             reason = "cancelled"
         except (P2pflError, ExceptionGroup, ValueError, ArithmeticError, LookupError) as error:
@@ -302,6 +320,19 @@ class World:
         host.messages += process.transport.messages
         host.presence, host.process = Presence.DOWN, None
         self._recorder.on_down(host.place)
+
+
+async def _run_node(node: Node, files: OpenDisk, device: Device) -> str:
+    """Run a node beside the task that saves its documents; return why it stopped."""
+    if not node.documents.is_active:
+        return await node.run()
+    async with asyncio.TaskGroup() as tasks:
+        keeping = keep_documents(node.documents.store, files.save_documents, device)
+        task = tasks.create_task(keeping, name="saving documents")
+        try:
+            return await node.run()
+        finally:
+            task.cancel()
 
 
 @contextmanager

@@ -13,7 +13,8 @@ from p2pfl.core.parameters import Vector
 from p2pfl.errors import LearnerError
 from p2pfl.learning.simulated.quadratic import Quadratic
 from p2pfl.ports import Checkpoint, Evaluation, Update
-from p2pfl.sim.host import EVALUATION_STEPS, Device, Disk
+from p2pfl.sim.disk import Disk
+from p2pfl.sim.host import EVALUATION_STEPS, Device
 from p2pfl.sim.loop import run
 
 WEIGHTS = np.zeros(2, np.float32)

@@ -394,3 +394,35 @@ def test_events_depend_on_the_seed_and_not_on_pythonhashseed() -> None:
         assert simulate(EVERYTHING.model_copy(update={"seed": 12})).event_hash != event_hash
         assert process.communicate(timeout=120)[0].decode().strip() == event_hash
     assert len(event_hash) == 32
+
+
+@running(3)
+async def test_the_shared_model_and_the_documents_survive_a_kill(world, recorder):
+    first, second, third = world.hosts
+    await asyncio.sleep(1)
+    third.node.documents.store.publish("note", b"kept", third.node.clock())
+    await asyncio.sleep(5)
+    world.kill(third)
+    world.kill(second)
+    await asyncio.sleep(20)
+    world.kill(first)
+    result = first.disk.choose().saved
+    assert sorted(result.provenance.contributors.values()) == ["n1", "n2", "n3"]
+    assert result.age < first.disk.newest.age
+    world.start(first)
+    assert first.node.keeper.default() == "shared"
+    assert first.node.documents.store.named("note")[third.disk.node].data == b"kept"
+
+
+@running(2)
+async def test_kept_models_are_thinned_out_and_a_full_disk_keeps_them(world, recorder):
+    host = world.hosts[0]
+    await world.stop(host)
+    host.kept_models_bytes = 4 * 5 * 4
+    world.start(host)
+    await asyncio.sleep(30)
+    assert len(host.disk.models) == 4
+    host.disk.is_full = True
+    before = list(host.disk.models)
+    await asyncio.sleep(30)
+    assert list(host.disk.models) == before

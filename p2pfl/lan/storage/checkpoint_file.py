@@ -41,7 +41,7 @@ from p2pfl.core.results.provenance import UNKNOWN
 from p2pfl.core.wire import layout_diff
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage import provenance_text
-from p2pfl.ports import OPTIMIZER, Checkpoint, State
+from p2pfl.ports import OPTIMIZER, Checkpoint, State, StoredModel
 from p2pfl.support.atomic_write import atomic_write
 from p2pfl.support.files import open_nonblocking
 
@@ -83,21 +83,12 @@ _DTYPE_NAMES = {dtype: name for name, dtype in _DTYPES.items()}
 
 
 @dataclass(frozen=True, slots=True)
-class CheckpointFile:
-    """A loaded checkpoint.
+class CheckpointFile(StoredModel):
+    """A checkpoint that was read from a file.
 
-    Attributes:
-        path: the file that it was read from.
-        layout: names and shapes; every dtype is float32, as the file has it.
-        saved: the node's state; lacks momentum and moments if read with `training=False`.
-        about: format, swarm, layout, node, incarnation, age, own_steps, cycles, peers (JSON),
-            saved_at (ISO 8601), p2pfl (version), blake2b (checksum).
+    Its `about` has format, swarm, layout, node, incarnation, age, own_steps, cycles, peers (JSON),
+    saved_at (ISO 8601), p2pfl (version) and blake2b (checksum).
     """
-
-    path: Path
-    layout: Layout
-    saved: Checkpoint
-    about: Mapping[str, str]
 
     def write_as(self, file: BinaryIO, saved: Checkpoint, more: Mapping[str, str]) -> None:
         """Write `saved` with the metadata of this file, and `more`; raises as `write`."""

@@ -7,25 +7,18 @@ runs. The shared model is the newest that was taken while the swarm trained toge
 
 from __future__ import annotations
 
-import errno
-import logging
-import math
 import shutil
-import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, replace
-from hashlib import blake2b
+from contextlib import AbstractContextManager, suppress
+from dataclasses import replace
 from pathlib import Path
 from threading import Lock
 
+from p2pfl.core.results.listing import Listed, Listing, model_id
 from p2pfl.core.results.provenance import (
     BEST,
     LATEST,
     SHARED,
     Provenance,
-    default_choice,
-    supersedes,
 )
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage import provenance_text
@@ -41,83 +34,8 @@ from p2pfl.lan.storage.checkpoint_file import (
     read,
     read_about,
 )
-from p2pfl.ports import OPTIMIZER, Checkpoint
+from p2pfl.ports import Checkpoint, StoredModel
 from p2pfl.support.atomic_write import TEMPORARY, atomic_write
-from p2pfl.support.units import size_text
-
-log = logging.getLogger(__name__)
-
-_BUDGET_BYTES = 1e9
-_BUDGET_MODELS = 3.5
-"""The default budget is the larger of the two: room for the shared, the best and an earlier one."""
-_MODELS_MAX = 24
-_FREE_MODELS = 5
-"""So much of the disk stays free for the next checkpoint, which has moments too."""
-
-
-@dataclass(frozen=True, slots=True)
-class Listed:
-    """A model on the disk, known by its header.
-
-    Attributes:
-        id: six hex digits; `LATEST` for the checkpoint.
-        reason: why it was written: `LATEST`, `SHARED`, `BEST` or `HISTORY`.
-        layout: the digest of its model.
-    """
-
-    id: str
-    path: Path
-    reason: str
-    provenance: Provenance
-    layout: str
-    nbytes: int
-
-
-@dataclass(frozen=True, slots=True)
-class Listing:
-    """All models of a state directory, newest first."""
-
-    models: Sequence[Listed]
-
-    @property
-    def latest(self) -> Listed | None:
-        """The checkpoint; if a crash came before the first, the newest kept model."""
-        others = [model for model in self.models if model.reason != BEST]
-        checkpoints = [model for model in others if model.reason == LATEST]
-        return next(iter(checkpoints or others or self.models), None)
-
-    @property
-    def shared(self) -> Listed | None:
-        """The last model of the whole swarm; never one that was picked for its score."""
-        shared = (m for m in self.fitting() if m.provenance.is_shared and m.reason != BEST)
-        return next(shared, None)
-
-    @property
-    def best(self) -> Listed | None:
-        """The best on the node's test data."""
-        return next((model for model in self.fitting() if model.reason == BEST), None)
-
-    @property
-    def default(self) -> str:
-        """The name of the swarm's result."""
-        if self.latest is None:
-            return LATEST
-        shared, best = (model.provenance if model else None for model in (self.shared, self.best))
-        return default_choice(self.latest.provenance, shared, best)
-
-    def named(self) -> dict[str, Listed]:
-        """The models that have a name."""
-        found = {LATEST: self.latest, SHARED: self.shared, BEST: self.best}
-        return {name: model for name, model in found.items() if model is not None}
-
-    def find(self, choice: str) -> Listed | None:
-        """The model of this name or id."""
-        return (self.named() | {model.id: model for model in self.models}).get(choice.lower())
-
-    def fitting(self) -> list[Listed]:
-        """The models with the latest's layout; a table's can change as members agree on it."""
-        latest = self.latest
-        return [model for model in self.models if latest and model.layout == latest.layout]
 
 
 def list_models(state_dir: Path) -> Listing:
@@ -170,7 +88,7 @@ def _choose(state_dir: Path, choice: str | None) -> CheckpointFile:
             f"{state_dir} has no model '{choice}': {why}; `p2pfl models {state_dir}` lists all"
         )
     try:
-        return _chosen(read(model.path, training=False), name)
+        return _chosen(read(Path(model.path), training=False), name)
     except StateError as error:
         raise StateError(f"{error}; `p2pfl models {state_dir}` lists others for --model") from None
 
@@ -197,11 +115,6 @@ def _listed(path: Path) -> Listed | None:
         return None
 
 
-def model_id(provenance: Provenance) -> str:
-    """The id of a kept model."""
-    return blake2b(f"{provenance.at!r} {provenance.age}".encode(), digest_size=3).hexdigest()
-
-
 def model_path(state_dir: Path, provenance: Provenance) -> Path:
     """The file of a kept model."""
     return state_dir / MODELS / f"{model_id(provenance)}.safetensors"
@@ -218,133 +131,45 @@ def keep_copy(state_dir: Path, found: CheckpointFile, model: Checkpoint, reason:
         found.write_as(file, model, {KEPT_AS: reason})
 
 
-class KeptModels:
-    """The `ModelStore` of a real node.
+class ModelDirectory:
+    """The `ModelFiles` of a real node.
 
     Args:
         directory: the state directory, which this process has locked.
         checkpoints: writes the files.
-        budget_bytes: for all kept models; None is 1 GB, or more for a large model.
-        wall: returns Unix seconds.
     """
 
-    def __init__(
-        self,
-        directory: Path,
-        checkpoints: Checkpoints,
-        budget_bytes: float | None = None,
-        wall: Callable[[], float] = time.time,
-    ) -> None:
-        self.is_enabled = budget_bytes != 0
+    def __init__(self, directory: Path, checkpoints: Checkpoints) -> None:
+        self.layout = checkpoints.layout
+        self.lock: AbstractContextManager[object] = Lock()
         self._directory = directory
         self._checkpoints = checkpoints
-        self._budget_bytes = budget_bytes
-        self._wall = wall
-        self._lock = Lock()
-        self._has_warned = False
-        self._now = max((m.provenance.at for m in list_models(directory).models), default=0.0)
         with suppress(OSError):
             for file in (directory / MODELS).glob(TEMPORARY):
                 file.unlink()
 
-    def now(self) -> float:
-        """Unix seconds that always grow, even if the device's clock is set back."""
-        self._now = max(self._wall(), self._now + 1e-6)
-        return self._now
-
     def listing(self) -> Listing:
-        """The models that fit this node."""
-        models = list_models(self._directory).models
-        return Listing([m for m in models if m.layout == self._checkpoints.layout.digest])
+        """See `list_models`."""
+        return list_models(self._directory)
 
-    def earlier(self, saved: Checkpoint) -> tuple[Checkpoint | None, Provenance | None]:
-        """Return the shared model and describe the best, as `ModelStore.earlier` says."""
-        if not self.is_enabled:
-            return None, None
-        listing = self.listing()
-        best = listing.best.provenance if listing.best else None
-        kept = Listing([model for model in listing.models if model.reason != LATEST]).shared
-        if kept is None or supersedes(saved.provenance, kept.provenance):
-            if not saved.provenance.is_shared:
-                return None, best
-            return _without_training(replace(saved, weights=saved.weights.copy())), best
-        try:
-            return read(kept.path).saved, best
-        except (OSError, StateError) as error:
-            log.warning("the last shared model is lost: %s", error)
-            return None, best
+    def load(self, choice: str) -> StoredModel:
+        """See `choose_model`."""
+        return choose_model(self._directory, choice)
 
-    def load(self, choice: str) -> Checkpoint:
-        """Load a model; see `choose_model`."""
-        return choose_model(self._directory, choice).saved
+    def write(self, model: Checkpoint, reason: str) -> None:
+        """Add a kept model."""
+        self._make_folder()
+        self._checkpoints.save_as(model_path(self._directory, model.provenance), model, reason)
 
-    def keep(self, model: Checkpoint, reason: str) -> None:
-        """Write a model, and delete those for which there is no room any more.
+    def delete(self, model: Listed) -> None:
+        """Delete a kept model, if it is still there."""
+        Path(model.path).unlink(missing_ok=True)
 
-        Raises:
-            OSError: it could not be written.
-        """
-        model = _without_training(model)
-        nbytes = model.weights.nbytes + sum(array.nbytes for array in model.learner.values())
-        budget = self._budget_bytes
-        if budget is None:
-            budget = max(_BUDGET_BYTES, _BUDGET_MODELS * nbytes)
-        if nbytes > budget:
-            if self.is_enabled and not self._has_warned:
-                log.warning(
-                    "only the latest model is kept: one takes %s, and kept_models_bytes is %s",
-                    size_text(nbytes),
-                    size_text(budget),
-                )
-            self._has_warned = True
-            return
+    def free_bytes(self) -> float:
+        """Of the disk that holds the kept models."""
+        return shutil.disk_usage(self._make_folder()).free
+
+    def _make_folder(self) -> Path:
         folder = self._directory / MODELS
-        with self._lock:
-            folder.mkdir(mode=0o700, exist_ok=True)
-            if reason != SHARED and shutil.disk_usage(folder).free < _FREE_MODELS * nbytes:
-                raise OSError(errno.ENOSPC, "the rest of the disk is left to checkpoints")
-            self._checkpoints.save_as(model_path(self._directory, model.provenance), model, reason)
-            for surplus in _surplus(list_models(self._directory), budget, self.now()):
-                surplus.path.unlink(missing_ok=True)
-
-
-def _without_training(saved: Checkpoint) -> Checkpoint:
-    own = {name: array for name, array in saved.learner.items() if not name.startswith(OPTIMIZER)}
-    return replace(saved, momentum=None, previous=None, correction=None, peers={}, learner=own)
-
-
-def _surplus(listing: Listing, budget_bytes: float, now: float) -> list[Listed]:
-    """Choose the kept models to delete: beaten ones, then history, then the best."""
-    kept = Listing([model for model in listing.models if model.reason != LATEST])
-    fitting = Listing([model for model in listing.fitting() if model.reason != LATEST])
-    essential = [model for model in (fitting.shared, fitting.best) if model is not None]
-    others = [model for model in kept.models if model not in essential]
-    history = [model for model in others if not _is_beaten(model, fitting.best)]
-
-    def is_too_much() -> bool:
-        models = [*essential, *history]
-        return len(models) > _MODELS_MAX or sum(m.nbytes for m in models) > budget_bytes
-
-    while is_too_much():
-        if history:
-            history.remove(_least_missed(history, now))
-        else:
-            essential.pop()
-    return [model for model in kept.models if model not in essential and model not in history]
-
-
-def _is_beaten(model: Listed, best: Listed | None) -> bool:
-    """Whether this was the best model, and another now is on the same test data."""
-    ours, theirs = model.provenance.score, best.provenance.score if best else None
-    return model.reason == BEST and ours is not None and bool(theirs and theirs.is_comparable(ours))
-
-
-def _least_missed(history: Sequence[Listed], now: float) -> Listed:
-    """The model, of those newest first, whose loss leaves the smallest gap on a log scale of time.
-
-    So the history thins out with age. Its two ends stay for as long as there are others.
-    """
-    if len(history) < 3:
-        return history[0]
-    ago = [math.log1p(max(now - model.provenance.at, 0.0)) for model in history]
-    return history[min(range(1, len(ago) - 1), key=lambda at: ago[at + 1] - ago[at - 1])]
+        folder.mkdir(mode=0o700, exist_ok=True)
+        return folder

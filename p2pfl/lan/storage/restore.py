@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from p2pfl.core.results.listing import model_id
 from p2pfl.core.results.provenance import HISTORY
 from p2pfl.core.wire.messages import AGE_MAX
 from p2pfl.errors import ConfigError, StateError
@@ -27,7 +28,6 @@ from p2pfl.lan.storage.kept_models import (
     is_picked_privately,
     keep_copy,
     list_models,
-    model_id,
 )
 from p2pfl.support.atomic_write import atomic_write
 

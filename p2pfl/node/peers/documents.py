@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -25,7 +26,7 @@ from p2pfl.node.peers.incompatible import Incompatible
 from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.peers.trust import Trust
 from p2pfl.node.work import Spawn
-from p2pfl.ports import Clock
+from p2pfl.ports import Clock, Executor
 
 _TICK_S = 0.25
 _FANOUT = 3
@@ -36,6 +37,9 @@ _PAUSE_S = 0.05
 """Between two requests to one peer; keeps well below its rate limit."""
 _REQUESTS_MAX = 200
 _PIECE_BYTES_MAX = 24_000
+_SAVE_POLL_S = 1.0
+_SAVE_PAUSE_MAX_S = 60.0
+_SAVE_BYTES_PER_S = 20_000
 
 M = TypeVar("M", Sync, Synced)
 
@@ -70,6 +74,7 @@ class DocumentGossip:
     _idle_since: float = -math.inf
 
     def __post_init__(self) -> None:
+        self.rng = self.rng.spawn(1)[0]  # so that syncs change no other draw of the node
         self.store = DocumentStore(
             self.me,
             self.incarnation,
@@ -194,3 +199,23 @@ class DocumentGossip:
             return True
         message = document.signed_bytes(self.config.swarm)
         return bool(document.proof) and signer.is_signed(document.author, message, document.proof)
+
+
+async def keep_documents(
+    store: DocumentStore, save: Callable[[Sequence[Document]], None], executor: Executor
+) -> None:
+    """Save the documents after they have changed, large ones less often, and when cancelled."""
+    # documents may have been published before this task first runs
+    saved = None if list(store) else store.changes
+    try:
+        while True:
+            await asyncio.sleep(_SAVE_POLL_S)
+            if store.changes != saved:
+                changes = store.changes
+                await executor(save, list(store))
+                saved = changes  # only now: a cancelled write may never have begun
+                size = sum(one.size for one in store)
+                await asyncio.sleep(min(size / _SAVE_BYTES_PER_S, _SAVE_PAUSE_MAX_S))
+    finally:
+        if store.changes != saved:
+            save(list(store))

@@ -146,6 +146,7 @@ class Simulation:
             conditions=conditions(scenario),
             recorder=self.recorder,
             signs=scenario.adversary.definition.equivocates,
+            is_lean=scenario.lean,
         )
         self._configure_hosts(learners)
         self._stage = SimulatedStage(scenario, self.world, learners, self.recorder)

@@ -48,6 +48,11 @@ class Scenario(Table):
         "random-2", description="neighbour rule, or a file in topologies/; see p2pfl topology list"
     )
     seed: int = Field(0, ge=0, le=2**62, description="seeds all randomness")
+    lean: bool = Field(
+        False,
+        description="simulated nodes keep no models besides their checkpoints and gossip no "
+        "documents, which saves time and memory in very large swarms",
+    )
     task: TaskSpec = TaskSpec()
     duration: Duration
     node: NodeConfig = NodeConfig()

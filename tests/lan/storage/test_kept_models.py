@@ -13,7 +13,8 @@ from p2pfl.errors import StateError
 from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.checkpoint_file import Checkpoints
 from p2pfl.lan.storage.identity import StateDir
-from p2pfl.lan.storage.kept_models import KeptModels, choose_model, list_models
+from p2pfl.lan.storage.kept_models import ModelDirectory, choose_model, list_models
+from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Checkpoint
 from tests.cli.commands import json_output, output, refusal
 
@@ -25,7 +26,9 @@ class Disk:
     def __init__(self, path, budget_bytes=None):
         self.now = 0.0
         self.checkpoints = Checkpoints(path, LAYOUT, swarm="s", node="a" * 32, incarnation=1)
-        self.models = KeptModels(path, self.checkpoints, budget_bytes, lambda: self.now)
+        self.models = KeptModels(
+            ModelDirectory(path, self.checkpoints), budget_bytes, lambda: self.now
+        )
 
     def add(self, reason, age, accuracy=None, apart=0):
         self.now = float(age)

@@ -2,6 +2,7 @@
 
 import asyncio
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 import numpy as np
 import pytest
@@ -10,7 +11,8 @@ from p2pfl.core.replication.documents import LIFETIME_S, DocumentStore
 from p2pfl.core.wire import wire
 from p2pfl.core.wire.messages import DOCUMENT_BYTES_MAX, DOCUMENTS_MAX, Piece, Sync
 from p2pfl.errors import ConfigError, PeerUnreachable
-from p2pfl.lan.storage.documents_file import DOCUMENTS, keep_documents, load_documents
+from p2pfl.lan.storage.documents_file import DOCUMENTS, load_documents, save_documents
+from p2pfl.node.peers.documents import keep_documents
 from p2pfl.ports import PeerAnnouncement
 from tests.node.swarm import TARGET, ManualDiscovery, Quadratic, TransportProxy, virtual
 
@@ -151,7 +153,9 @@ def test_the_store_is_bounded():
 async def test_documents_survive_a_restart_and_a_damaged_file_is_ignored(tmp_path, caplog):
     store = DocumentStore("a" * 8, 1)
     async with asyncio.TaskGroup() as tasks:
-        keeping = tasks.create_task(keep_documents(tmp_path, store))
+        keeping = tasks.create_task(
+            keep_documents(store, partial(save_documents, tmp_path), asyncio.to_thread)
+        )
         await asyncio.sleep(0)
         store.publish("note", b"a", 0)
         keeping.cancel()

@@ -14,10 +14,11 @@ from p2pfl.dashboard.state import DashboardState
 from p2pfl.errors import ConfigError
 from p2pfl.lan.storage.checkpoint_file import Checkpoints
 from p2pfl.lan.storage.export import export
-from p2pfl.lan.storage.kept_models import KeptModels, choose_model, list_models
+from p2pfl.lan.storage.kept_models import ModelDirectory, choose_model, list_models
 from p2pfl.lan.storage.restore import restore
 from p2pfl.learning.task import find_task, prepare
 from p2pfl.node.status import describe
+from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Update
 from tests.node.swarm import Quadratic, virtual
 
@@ -45,7 +46,7 @@ def start(swarm, folder, name, model, incarnation=1, **options):
     store = Checkpoints(
         directory, model.layout, swarm="default", node=name, incarnation=incarnation
     )
-    models = KeptModels(directory, store, wall=asyncio.get_running_loop().time)
+    models = KeptModels(ModelDirectory(directory, store), None, asyncio.get_running_loop().time)
     options = {"train": PACE, "incarnation": incarnation} | options
     return swarm.start(name, model, store=store, models=models, saved=store.load(), **options)
 
@@ -306,7 +307,9 @@ async def test_checkpoints_name_their_contributors_though_no_models_are_kept(swa
         model = Quadratic(np.ones(10, np.float32))
         (tmp_path / name).mkdir(exist_ok=True)
         store = Checkpoints(tmp_path / name, model.layout, swarm="", node=name, incarnation=1)
-        models = KeptModels(tmp_path / name, store, 0, wall=asyncio.get_running_loop().time)
+        models = KeptModels(
+            ModelDirectory(tmp_path / name, store), 0, asyncio.get_running_loop().time
+        )
         options = {"store": store, "models": models, "incarnation": incarnation}
         swarm.start(name, model, saved=store.load(), **options)
         return store

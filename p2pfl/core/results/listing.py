@@ -1,0 +1,120 @@
+"""The models that a node has stored: which has which name, and which to delete for room."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from hashlib import blake2b
+from os import PathLike
+
+from p2pfl.core.results.provenance import BEST, LATEST, SHARED, Provenance, default_choice
+
+MODELS_MAX = 24
+
+
+@dataclass(frozen=True, slots=True)
+class Listed:
+    """A model on the disk, known by its header.
+
+    Attributes:
+        id: six hex digits; `LATEST` for the checkpoint.
+        reason: why it was written: `LATEST`, `SHARED`, `BEST` or `HISTORY`.
+        layout: the digest of its model.
+    """
+
+    id: str
+    path: PathLike[str]
+    reason: str
+    provenance: Provenance
+    layout: str
+    nbytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class Listing:
+    """All models of a state directory, newest first."""
+
+    models: Sequence[Listed]
+
+    @property
+    def latest(self) -> Listed | None:
+        """The checkpoint; if a crash came before the first, the newest kept model."""
+        others = [model for model in self.models if model.reason != BEST]
+        checkpoints = [model for model in others if model.reason == LATEST]
+        return next(iter(checkpoints or others or self.models), None)
+
+    @property
+    def shared(self) -> Listed | None:
+        """The last model of the whole swarm; never one that was picked for its score."""
+        shared = (m for m in self.fitting() if m.provenance.is_shared and m.reason != BEST)
+        return next(shared, None)
+
+    @property
+    def best(self) -> Listed | None:
+        """The best on the node's test data."""
+        return next((model for model in self.fitting() if model.reason == BEST), None)
+
+    @property
+    def default(self) -> str:
+        """The name of the swarm's result."""
+        if self.latest is None:
+            return LATEST
+        shared, best = (model.provenance if model else None for model in (self.shared, self.best))
+        return default_choice(self.latest.provenance, shared, best)
+
+    def named(self) -> dict[str, Listed]:
+        """The models that have a name."""
+        found = {LATEST: self.latest, SHARED: self.shared, BEST: self.best}
+        return {name: model for name, model in found.items() if model is not None}
+
+    def find(self, choice: str) -> Listed | None:
+        """The model of this name or id."""
+        return (self.named() | {model.id: model for model in self.models}).get(choice.lower())
+
+    def fitting(self) -> list[Listed]:
+        """The models with the latest's layout; a table's can change as members agree on it."""
+        latest = self.latest
+        return [model for model in self.models if latest and model.layout == latest.layout]
+
+
+def model_id(provenance: Provenance) -> str:
+    """The id of a kept model."""
+    return blake2b(f"{provenance.at!r} {provenance.age}".encode(), digest_size=3).hexdigest()
+
+
+def surplus(listing: Listing, budget_bytes: float, now: float) -> list[Listed]:
+    """Choose the kept models to delete: beaten ones, then history, then the best."""
+    kept = Listing([model for model in listing.models if model.reason != LATEST])
+    fitting = Listing([model for model in listing.fitting() if model.reason != LATEST])
+    essential = [model for model in (fitting.shared, fitting.best) if model is not None]
+    others = [model for model in kept.models if model not in essential]
+    history = [model for model in others if not _is_beaten(model, fitting.best)]
+
+    def is_too_much() -> bool:
+        models = [*essential, *history]
+        return len(models) > MODELS_MAX or sum(m.nbytes for m in models) > budget_bytes
+
+    while is_too_much():
+        if history:
+            history.remove(_least_missed(history, now))
+        else:
+            essential.pop()
+    return [model for model in kept.models if model not in essential and model not in history]
+
+
+def _is_beaten(model: Listed, best: Listed | None) -> bool:
+    """Whether this was the best model, and another now is on the same test data."""
+    ours, theirs = model.provenance.score, best.provenance.score if best else None
+    return model.reason == BEST and ours is not None and bool(theirs and theirs.is_comparable(ours))
+
+
+def _least_missed(history: Sequence[Listed], now: float) -> Listed:
+    """The model, of those newest first, whose loss leaves the smallest gap on a log scale of time.
+
+    So the history thins out with age. Its two ends stay for as long as there are others.
+    """
+    if len(history) < 3:
+        return history[0]
+    ago = [math.log1p(max(now - model.provenance.at, 0.0)) for model in history]
+    return history[min(range(1, len(ago) - 1), key=lambda at: ago[at + 1] - ago[at - 1])]

@@ -1,0 +1,112 @@
+"""The `ModelStore` of every node: what it keeps of a model, and within which budget."""
+
+from __future__ import annotations
+
+import errno
+import logging
+from collections.abc import Callable
+from dataclasses import replace
+
+from p2pfl.core.results.listing import Listing, surplus
+from p2pfl.core.results.provenance import LATEST, SHARED, Provenance, supersedes
+from p2pfl.errors import ConfigError
+from p2pfl.ports import OPTIMIZER, Checkpoint, ModelFiles
+from p2pfl.support.units import size_text
+
+log = logging.getLogger(__name__)
+
+_BUDGET_BYTES = 1e9
+_BUDGET_MODELS = 3.5
+"""The default budget is the larger of the two: room for the shared, the best and an earlier one."""
+_FREE_MODELS = 5
+"""So much of the disk stays free for the next checkpoint, which has moments too."""
+
+
+class KeptModels:
+    """Keeps models in a node's files, and thins them out.
+
+    Args:
+        files: a state directory, or a simulated disk.
+        budget_bytes: for all kept models; None is `default_bytes`, or more for a large model.
+        wall: returns Unix seconds.
+    """
+
+    def __init__(
+        self,
+        files: ModelFiles,
+        budget_bytes: float | None,
+        wall: Callable[[], float],
+        default_bytes: float = _BUDGET_BYTES,
+    ) -> None:
+        self.is_enabled = budget_bytes != 0
+        self._files = files
+        self._budget_bytes = budget_bytes
+        self._default_bytes = default_bytes
+        self._wall = wall
+        self._has_warned = False
+        self._now = max((model.provenance.at for model in files.listing().models), default=0.0)
+
+    def now(self) -> float:
+        """Unix seconds that always grow, even if the device's clock is set back."""
+        self._now = max(self._wall(), self._now + 1e-6)
+        return self._now
+
+    def listing(self) -> Listing:
+        """The models that fit this node."""
+        models = self._files.listing().models
+        return Listing([model for model in models if model.layout == self._files.layout.digest])
+
+    def earlier(self, saved: Checkpoint) -> tuple[Checkpoint | None, Provenance | None]:
+        """Return the shared model and describe the best, as `ModelStore.earlier` says."""
+        if not self.is_enabled:
+            return None, None
+        listing = self.listing()
+        best = listing.best.provenance if listing.best else None
+        kept = Listing([model for model in listing.models if model.reason != LATEST]).shared
+        if kept is None or supersedes(saved.provenance, kept.provenance):
+            if not saved.provenance.is_shared:
+                return None, best
+            return without_training(replace(saved, weights=saved.weights.copy())), best
+        try:
+            return self.load(kept.id), best
+        except (OSError, ConfigError) as error:
+            log.warning("the last shared model is lost: %s", error)
+            return None, best
+
+    def load(self, choice: str) -> Checkpoint:
+        """Load a model; see `ModelFiles.load`."""
+        return self._files.load(choice).saved
+
+    def keep(self, model: Checkpoint, reason: str) -> None:
+        """Write a model, and delete those for which there is no room any more.
+
+        Raises:
+            OSError: it could not be written.
+        """
+        model = without_training(model)
+        nbytes = model.weights.nbytes + sum(array.nbytes for array in model.learner.values())
+        budget = self._budget_bytes
+        if budget is None:
+            budget = max(self._default_bytes, _BUDGET_MODELS * nbytes)
+        if nbytes > budget:
+            if self.is_enabled and not self._has_warned:
+                log.warning(
+                    "only the latest model is kept: one takes %s, and kept_models_bytes is %s",
+                    size_text(nbytes),
+                    size_text(budget),
+                )
+            self._has_warned = True
+            return
+        files = self._files
+        with files.lock:
+            if reason != SHARED and files.free_bytes() < _FREE_MODELS * nbytes:
+                raise OSError(errno.ENOSPC, "the rest of the disk is left to checkpoints")
+            files.write(model, reason)
+            for unwanted in surplus(files.listing(), budget, self.now()):
+                files.delete(unwanted)
+
+
+def without_training(saved: Checkpoint) -> Checkpoint:
+    """A checkpoint as a kept model has it: without momentum, moments and peers."""
+    own = {name: array for name, array in saved.learner.items() if not name.startswith(OPTIMIZER)}
+    return replace(saved, momentum=None, previous=None, correction=None, peers={}, learner=own)
