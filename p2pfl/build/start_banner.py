@@ -1,4 +1,8 @@
-"""What a node prints when it starts."""
+"""What a node prints when it starts: a few short lines, or with `verbose` all that it knows.
+
+The short form leaves out detail, but no warning. A privacy guarantee is never quoted without its
+conditions, so a private node prints them in both.
+"""
 
 from __future__ import annotations
 
@@ -10,52 +14,71 @@ from p2pfl.lan.credentials.keys import group_digits
 from p2pfl.lan.discovery import advertising
 
 
-def banner(started: RunningNode, ready: Prepared) -> str:
-    """Format the node's identity, who can join and read its data, and its URLs."""
+def banner(started: RunningNode, ready: Prepared, *, verbose: bool = False) -> str:
+    """Format the node's name, its page, its task, and who can join and read its data."""
     config = ready.config
-    access = ready.access
+    is_open = ready.access.tag is None
+    readers = "anybody on this network" if is_open else "every member of this swarm"
+    page, status = _addresses(started, ready, verbose=verbose)
+    chosen = f"   ({ready.chosen})" if ready.chosen else ""
+    lines = {
+        f"node {started.id[:8]}": _title(started, ready),
+        "page:  ": page if config.page else "",
+        "id:    ": group_digits(started.id) if verbose else "",
+        "table: ": "",
+        "model: ": ready.learner.summary,
+        "trust: ": _trust(ready),
+        "shares:": "",
+        "data:  ": _exposure(ready, readers, verbose=verbose),
+        "state: ": f"{state_path(config)}{chosen}",
+        "status:": f"{status}   (Ctrl-C stops)",
+    }
+    if ready.table is not None:
+        lines |= ready.table.banner_lines(readers, verbose=verbose)
+    indented = {name: text.replace("\n", "\n        ") for name, text in lines.items()}
+    return "\n".join(f"{name} {text}" for name, text in indented.items() if text)
+
+
+def _title(started: RunningNode, ready: Prepared) -> str:
     status = started.status()
+    title = f"'{ready.config.name}' of swarm '{ready.config.swarm}'"
+    if status["layout"] == NO_MODEL:
+        title += ": no model yet"
+    elif ready.analyst is None:  # a table's model changes its size as sites join
+        title += f": {status['parameters']:,} weights"
+    return title + (f", continuing at age {status['age']}" if status["age"] else "")
+
+
+def _addresses(started: RunningNode, ready: Prepared, *, verbose: bool) -> tuple[str, str]:
+    """How to reach the node's page and its status."""
     host, _, port = started.address.rpartition(":")
     here = f"localhost:{port}" if host in ("[::]", "0.0.0.0") else started.address  # noqa: S104
+    if ready.access.tag is None:
+        addresses = advertising.own_addresses(started.address, ready.config)
+        shown = addresses if verbose else addresses[:1]
+        return "  ".join(f"http://{at}/" for at in shown), f"http://{here}/v1/status"
+    key = "--cert ... --state-dir ..." if ready.access.swarm_key is None else "--key-file ..."
+    return f"p2pfl page https://{here} {key}", f"p2pfl status https://{here} {key}"
+
+
+def _trust(ready: Prepared) -> str:
+    access = ready.access
     if access.tag is None:
-        trust = (
-            "OPEN: anybody on this network can read this swarm's models and join it, under any id; "
-            "`p2pfl key new` makes a key"
-        )
-        readers = "anybody on this network"
-        addresses = advertising.own_addresses(started.address, config)
-        page = "  ".join(f"http://{at}/" for at in addresses)
-        status_hint = f"http://{here}/v1/status"
-    else:
-        is_strict = access.swarm_key is None
-        who = "nodes that were admitted by the key of" if is_strict else "holders of the key"
-        trust = f"only {who} {access.tag}, over TLS"
-        readers = "every member of this swarm"
-        key = "--cert ... --state-dir ..." if is_strict else "--key-file ..."
-        page, status_hint = (
-            f"p2pfl {command} https://{here} {key}" for command in ("page", "status")
-        )
-    exposed = (
+        return "OPEN: anybody on this network can read and join it; `p2pfl key new` makes a key"
+    is_strict = access.swarm_key is None
+    who = "nodes that were admitted by the key of" if is_strict else "holders of the key"
+    return f"only {who} {access.tag}, over TLS"
+
+
+def _exposure(ready: Prepared, readers: str, *, verbose: bool) -> str:
+    """What others can learn of this node's data."""
+    if ready.budget is not None:
+        return "\n".join(ready.budget.describe())
+    if ready.config.no_data:
+        return "none here; this member could read data out of models trained without --epsilon"
+    if not verbose:
+        return "members can read training data out of its models; --epsilon 3 protects"
+    return (
         "neighbours can read training data out of the models that they receive; "
         f"{readers} can become a neighbour; `p2pfl peek` shows it, --epsilon 3 protects"
     )
-    if config.no_data:
-        exposed = (
-            "none here; this member receives the models of all others, and could read training "
-            "data out of those that are trained without --epsilon"
-        )
-    size = "no model yet" if status["layout"] == NO_MODEL else f"{status['parameters']:,} weights"
-    chosen = f"   ({ready.chosen})" if ready.chosen else ""
-    resumed = f", continuing at age {status['age']}" if status["age"] else ""
-    lines = {
-        f"node {started.id[:8]}": f"'{config.name}' of swarm '{config.swarm}': {size}{resumed}",
-        "id:    ": group_digits(started.id),
-        **(ready.table.banner_lines(readers) if ready.table else {}),
-        "model: ": ready.learner.summary,
-        "trust: ": trust,
-        "data:  ": "\n        ".join(ready.budget.describe()) if ready.budget else exposed,
-        "state: ": f"{state_path(config)}{chosen}",
-        "page:  ": page if config.page else "",
-        "status:": f"{status_hint}   (Ctrl-C stops)",
-    }
-    return "\n".join(f"{name} {text}" for name, text in lines.items() if text)

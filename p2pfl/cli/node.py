@@ -6,8 +6,8 @@ import asyncio
 import os
 import signal
 import sys
-from collections import Counter
-from collections.abc import Mapping
+import time
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -30,12 +30,14 @@ from p2pfl.config import DeviceConfig
 from p2pfl.config.configuring import parse_override, put
 from p2pfl.errors import ConfigError
 from p2pfl.support import system
-from p2pfl.support.units import size_text
+from p2pfl.support.text import one_line
 
 if TYPE_CHECKING:
     from p2pfl.build import Prepared, RunningNode
 
-_REPORT_S = 5.0
+_POLL_S = 1.0
+_POLL_PER_MEMBER_S = 0.01
+"""The status of a large swarm takes long to build."""
 _SIGHUP_EXIT_CODE = 129
 """Exit code after SIGHUP: a failure for a service manager, which then starts the node again."""
 
@@ -130,6 +132,11 @@ Examples:
 )
 @allow_code
 @quiet_option
+@click.option(
+    "--verbose",
+    is_flag=True,
+    help="Print how the table was read, all that is shared, and the protocol's figures.",
+)
 @click.option("--network", type=click.Path(path_type=Path), hidden=True, help="For experiments.")
 def node(
     config_file: str | None,
@@ -137,6 +144,7 @@ def node(
     network: Path | None,
     allow_code: bool,
     quiet: bool,
+    verbose: bool,
     key: str | None,
     join: str | None,
     **options: Any,
@@ -155,14 +163,14 @@ def node(
     is_task_explicit = options["task"] is not None or any(
         parse_override(one)[0] == "task" for one in settings
     )
-    config = load_config(config_file, settings, options)
+    config = load_config(config_file, settings, options, join)
     _renice(config.nice)
     try:
         ready = prepare(config, key, join=join, allow_code=allow_code or is_task_explicit)
     except KeyboardInterrupt:
         echo("stopped while the task was being loaded; nothing was written", err=True)
         sys.exit(INTERRUPTED)
-    reason, code = system.run(_run(ready, network, quiet=quiet))
+    reason, code = system.run(_run(ready, network, quiet=quiet, verbose=verbose))
     if not quiet:
         _report(f"stopped: {reason}")
     with suppress(OSError):
@@ -174,7 +182,10 @@ def node(
 
 
 def load_config(
-    config_file: str | None, settings: tuple[str, ...], options: dict[str, Any]
+    config_file: str | None,
+    settings: tuple[str, ...],
+    options: dict[str, Any],
+    join: str | None = None,
 ) -> DeviceConfig:
     """Merge a TOML file, `--set` and options; later sources override earlier ones.
 
@@ -187,6 +198,11 @@ def load_config(
         put(values, *parse_override(setting))
     is_without_data = values.get("no_data") or options.get("no_data")
     if "task" not in values and options.get("task") is None and not is_without_data:
+        if join is not None:
+            from p2pfl.cli.task_hint import task_hint
+            from p2pfl.lan.credentials.invitation import Invitation
+
+            raise ConfigError(f"no TASK given: {task_hint(Invitation.parse(join))}")
         raise ConfigError(
             "no TASK given; try `p2pfl node digits-numpy`, a table with --label, or your own "
             "file from `p2pfl init my_task.py`"
@@ -213,7 +229,9 @@ def _renice(nice: int) -> None:
         ) from None
 
 
-async def _run(ready: Prepared, network: Path | None, *, quiet: bool) -> tuple[str, int]:
+async def _run(
+    ready: Prepared, network: Path | None, *, quiet: bool, verbose: bool
+) -> tuple[str, int]:
     """Run the node; return the reason why it stopped and the exit code.
 
     Args:
@@ -244,70 +262,51 @@ async def _run(ready: Prepared, network: Path | None, *, quiet: bool) -> tuple[s
 
             wrap_transport = on_faulty_network(network, ready.seed)
         async with run_node(ready, wrap_transport) as started:
-            jobs = {} if quiet else {"progress": _print_progress(started, ready)}
+            jobs = {} if quiet else {"progress": _print_progress(started, ready, verbose=verbose)}
             async with background(**jobs):
                 return await started.stopped(), 0
     return "by a signal", code
 
 
-async def _print_progress(started: RunningNode, ready: Prepared) -> None:
-    """Print the banner, then a progress line every `_REPORT_S`."""
+async def _print_progress(started: RunningNode, ready: Prepared, *, verbose: bool) -> None:
+    """Print the banner, then what is new; when cancelled, how the run stands."""
     from p2pfl.build import banner
-    from p2pfl.node.status import format_metrics
+    from p2pfl.cli.node_news import NodeNews
 
-    _report(banner(started, ready))
+    _report(banner(started, ready, verbose=verbose))
+    news = NodeNews(ready.analyst.news if ready.analyst else list, verbose=verbose)
+    began = time.monotonic()
     told = started.node.trainer.data_change
     layout = started.node.layout
-    while True:
-        await asyncio.sleep(_REPORT_S)
-        if started.node.layout != layout:
-            layout = started.node.layout
-            told = ""
-            _report(f"agreed with the swarm: {started.node.trainer.learner.summary}")
-        if started.node.trainer.data_change is not told:
-            told = started.node.trainer.data_change
-            _report(f"data: {told}")
-        status, found = started.status(), started.node.trainer.own_evaluation
-        if found is not None:  # a private node tells only its terminal
-            status |= {"accuracy": found.accuracy, "test": format_metrics(found)}
-        _report(_progress(status))
-        for line in ready.analyst.news() if ready.analyst else ():
-            _report(f"  {line}")
-        if status["plan_left"] is not None:
-            _report(f"  data plan: {size_text(status['plan_left'])} left")
-        if status["state"] == "downloading":
-            _report(f"  downloading the swarm's model: {status['downloaded'] or 0:.0%}")
-        if status["state"] == "resting":
-            _report("  resting: no node learns anything new (train.rest_s)")
-        if status["privacy"]:
-            _report(f"  privacy: {status['privacy']['text']}")
+    try:
+        while True:
+            status = _own_status(started)
+            if started.node.layout != layout:
+                layout = started.node.layout
+                told = ""
+                summary = started.node.trainer.learner.summary
+                _tell([f"agreed with the swarm: {summary if verbose else summary.split(';')[0]}"])
+            if started.node.trainer.data_change is not told:
+                told = started.node.trainer.data_change
+                _tell([f"data: {told}"] if told else [])
+            _tell(news.lines(status, time.monotonic() - began))
+            await asyncio.sleep(_POLL_S + _POLL_PER_MEMBER_S * len(status["members"]))
+    finally:
+        _tell(news.last_lines(started.status()))
 
 
-def _progress(status: Mapping[str, Any]) -> str:
-    """Format one progress line, plus one line per reason for throttling."""
-    accuracy = "" if status["accuracy"] is None else f"accuracy {status['accuracy']:.3f}"
-    accuracy = f"{accuracy}  {status['test']}".strip()
-    if not accuracy and status["loss"] is not None:
-        accuracy = f"training loss {status['loss']:.3g}"
-    alive = sum(member["status"] == "alive" for member in status["members"])
-    activity = "no data" if status["state"] == "no data" else f"cycle {status['cycles']}"
-    figures = f"age {status['age']}  {accuracy}" if accuracy else f"age {status['age']}"
-    return (
-        f"{activity}  {figures}  peers {alive}  "
-        f"{_format_exchanges(status['exchanges'])}  staleness {status['staleness_cycles']:.2f}"
-        + "".join(f"\n  {sentence}" for sentence in status["throttled"])
-    )
+def _own_status(started: RunningNode) -> dict[str, Any]:
+    """The status with the score that a private node tells only its terminal."""
+    from p2pfl.node.status import format_metrics
+
+    found = started.node.trainer.own_evaluation
+    own = {} if found is None else {"accuracy": found.accuracy, "test": format_metrics(found)}
+    return started.status() | own
 
 
-def _format_exchanges(exchanges: Mapping[str, Mapping[str, int]]) -> str:
-    """Format the number of successful exchanges or, if none, of failures and their main cause."""
-    from p2pfl.core.events import ACCEPTED
-
-    ended = Counter(exchanges["initiator"]) + Counter(exchanges["responder"])
-    took_effect = sum(ended[outcome] for outcome in ACCEPTED)
-    if took_effect or not ended:
-        return f"exchanges {took_effect}"
-    return f"exchanges 0 ({ended.total()} failed, mostly: {ended.most_common(1)[0][0]})"
+def _tell(lines: Sequence[str]) -> None:
+    for line in lines:
+        _report(f"{time.strftime('%H:%M:%S')}  {one_line(line)}")
 
 
 def _report(text: str) -> None:

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from rich.cells import cell_len, set_cell_size
 
 from p2pfl.dashboard.view import FORMAT, HEARD_OF, LEFT, SWARM, Field, format_value, number
+from p2pfl.dashboard.wording import result_text, run_text
 from p2pfl.support.text import printable
 
 POINTS_MAX = 800
@@ -41,6 +42,7 @@ class View:
         addresses: failover candidates, most recently heard first and the source's own last.
         counts: `6 nodes: 4 training, 1 suspect, 1 dead, and 12 only heard of`.
         figures, traffic: of the whole swarm, and of the source node, each in a line.
+        progress: how the run stands and its result, as far as the node tells.
         notices: the source node's warnings and reasons for throttling.
         events, exchanges: time and sentence of each, the newest first.
         accuracy: time and accuracy of each point, by the id of the node.
@@ -110,6 +112,7 @@ class View:
         )
         self._incompatible = [f"{address}: {why}" for address, why in raw["incompatible"].items()]
         self.notices = [printable(text) for text in (*raw["warnings"], *raw["throttled"])]
+        self.progress = [text for text in (run_text(raw), result_text(raw)) if text]
         self.at = _time(raw["at"])
         self.events = [
             (_time(one["at"]), printable(f"{self.label(one['node'])} {one['kind']}{detail}"))
@@ -163,7 +166,8 @@ class View:
 
     def line(self) -> str:
         """Format a one-line summary."""
-        return "  ".join([self.swarm, self.counts, self.figures, self.traffic, *self.notices])
+        parts = self.swarm, self.counts, *self.progress, self.figures, self.traffic, *self.notices
+        return "  ".join(parts)
 
     def table(self) -> str:
         """Format the whole view as a plain table."""
@@ -171,6 +175,7 @@ class View:
         widths = [max(map(cell_len, column)) for column in zip(*shown, strict=True)]
         lines = [
             f"swarm '{self.swarm}'  {self.counts}",
+            *self.progress,
             self._about,
             "",
             *("  ".join(map(set_cell_size, row, widths[: self.columns])).rstrip() for row in shown),

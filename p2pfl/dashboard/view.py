@@ -184,6 +184,15 @@ _NO_MEMBER: Mapping[str, Any] = {
 }
 
 
+def progress_of(status: Mapping[str, Any]) -> Mapping[str, Any] | None:
+    """Return the state and the result of the run; None for a node that tells neither.
+
+    In JSON they are called `progress`, because there `run` is the swarm's name, as in 0.1.
+    """
+    found = status.get("progress") or status.get("run")
+    return found if isinstance(found, Mapping) else None
+
+
 def reports(status: Mapping[str, Any]) -> dict[str, Mapping[str, Any]]:
     """Return the gossiped status reports of other nodes, by id."""
     return {report["node"]: report for report in status.get("reports") or ()}
@@ -246,7 +255,8 @@ def view(
             "histogram": _histogram(figures.get("histogram"), "share"),
         },
         "staleness": _histogram(status["staleness_histogram"], "counts"),
-        "privacy": status.get("privacy"),
+        **{key: status.get(key) for key in ("label", "classes", "privacy")},
+        "progress": progress_of(status),
         "warnings": list(status.get("warnings") or ()),
         "throttled": list(status.get("throttled") or ()),
     }

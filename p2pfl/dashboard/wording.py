@@ -1,4 +1,4 @@
-"""Human-readable descriptions of exchange outcomes and membership changes.
+"""Human-readable descriptions of exchange outcomes, membership changes and a result.
 
 An unknown outcome is shown verbatim, never dropped.
 """
@@ -11,8 +11,9 @@ from typing import Any
 from p2pfl.core.events import ACCEPTED, REFUSED, REJECTED, Exchanged, MemberChanged, Outcome
 from p2pfl.core.membership.reachability import UNVOUCHED, VIA
 from p2pfl.core.wire.messages import Reason, Status
-from p2pfl.dashboard.view import number
+from p2pfl.dashboard.view import number, progress_of
 from p2pfl.support.text import printable
+from p2pfl.support.units import list_text
 
 _OUTCOMES: Mapping[tuple[str, str], str] = {
     (Outcome.SWAP, "initiator"): "model stored for robust aggregation",
@@ -83,6 +84,8 @@ _REPORTS: Mapping[str, str] = {
 }
 """By the beginning of a reason that ends in the id of the member that reported the change."""
 
+_SITES_SHOWN = 8
+
 FIRST_CONTACT = "met"
 _DIRECT = (FIRST_CONTACT, "heard", "restarted")
 """Reasons that stem from direct contact; all others stem from rumours or timeouts."""
@@ -104,6 +107,20 @@ def merge(at: float, event: Exchanged) -> dict[str, Any]:
         "is_accepted": event.outcome in ACCEPTED,
         "why": describe_exchange(event),
     }
+
+
+def run_text(status: Mapping[str, Any]) -> str:
+    """Say how the run of a status or a view stands; empty if it does not tell."""
+    return printable((progress_of(status) or {}).get("text") or "")
+
+
+def result_text(status: Mapping[str, Any]) -> str:
+    """Describe the result in a status or a view; empty if there is none."""
+    result = (progress_of(status) or {}).get("result")
+    if not result:
+        return ""
+    score = f": {result['score']}" if result["score"] else ""
+    return printable(f"model {result['id']} of {list_text(result['sites'], _SITES_SHOWN)}{score}")
 
 
 def describe_exchange(event: Exchanged) -> str:

@@ -1,28 +1,19 @@
-"""The progress line of `p2pfl node`, and its choice of state directory."""
+"""The banner of `p2pfl node`, its hint at a task, and its choice of state directory."""
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import pytest
 
-from p2pfl.build import Prepared, host_name, prepare, state_path
-from p2pfl.cli.node import _format_exchanges, load_config
+from p2pfl.build import Prepared, banner, host_name, prepare, run_node, state_path
+from p2pfl.cli.node import load_config
+from p2pfl.lan.credentials.invitation import INVITATION_FILE
+from p2pfl.lan.credentials.keys import SwarmKey
 from p2pfl.lan.storage.identity import StateDir, default_path
-
-
-@pytest.mark.parametrize(
-    ("initiated", "answered", "message"),
-    [
-        ({}, {}, "exchanges 0"),
-        ({"timeout": 2, "unreachable": 1}, {}, "exchanges 0 (3 failed, mostly: timeout)"),
-        ({"timeout": 2}, {"flow": 1}, "exchanges 1"),
-    ],
-)
-def test_failed_exchanges_are_reported_if_none_succeeded(
-    initiated: dict[str, int], answered: dict[str, int], message: str
-) -> None:
-    assert _format_exchanges({"initiator": initiated, "responder": answered}) == message
+from p2pfl.tables.task.samples import sample_files
+from tests.cli.commands import refusal
 
 
 def test_a_renamed_host_keeps_its_state_unless_a_name_is_given(
@@ -39,3 +30,47 @@ def test_a_renamed_host_keeps_its_state_unless_a_name_is_given(
     assert state_path(ready().config) == old
     assert ready().config.name == host_name()
     assert state_path(ready(name="new").config) == default_path("default", "new")
+
+
+def prepared(folder, task, key=None, **options):
+    options |= {"task": task, "mdns": False, "bind": "127.0.0.1", "state_dir": str(folder / "s")}
+    return prepare(load_config(None, (), options | {"swarm": "clinics", "step_s": 0.05}), key)
+
+
+@pytest.fixture
+def table(tmp_path):
+    (tmp_path / "north.csv").write_text(sample_files()["north.csv"])
+    return str(tmp_path / "north.csv")
+
+
+async def test_the_banner_is_short_and_verbose_says_the_rest(tmp_path, table):
+    ready = prepared(tmp_path, table, label="diagnosis")
+    async with run_node(ready) as node:
+        short, long = banner(node, ready), banner(node, ready, verbose=True)
+    lines = short.replace(str(tmp_path), "").splitlines()
+    assert lines[1].startswith("page:")
+    assert len(lines) <= 10
+    assert max(map(len, lines)) <= 90
+    for fact in ("predicts diagnosis", "left out: patient", "OPEN", "can read training data"):
+        assert fact in short
+    assert "weights" not in short
+    assert "groups of 10 rows or more" in long
+
+
+async def hint(folder):
+    return await asyncio.to_thread(refusal, "node", "--join", folder / "s" / INVITATION_FILE)
+
+
+async def test_joining_without_a_task_names_the_swarms_label(tmp_path, table):
+    async with run_node(prepared(tmp_path, table, SwarmKey.new().text, label="diagnosis")) as node:
+        while len(node.node.documents.store) < 2:  # noqa: ASYNC110 (polling)
+            await asyncio.sleep(0.05)
+        said = await hint(tmp_path)
+    assert "'clinics' predicts diagnosis from age, " in said
+    assert "--label diagnosis" in said
+    assert "the task file of whoever invited you" in await hint(tmp_path)
+
+
+async def test_joining_without_a_task_names_a_built_in_one(tmp_path):
+    async with run_node(prepared(tmp_path, "breast-cancer")):
+        assert "add `breast-cancer`" in await hint(tmp_path)

@@ -81,11 +81,8 @@ async def test_key_holders_mix_and_a_stranger_gets_nothing(
     )
     await stranger.until(lambda now: f"key-{drawn.tag}" in json.dumps(now["incompatible"]))
     assert "OPEN: anybody on this network can read" in stranger.output
-    for node, whose in (
-        (stranger, "anybody on this network"),
-        (anna, "every member of this swarm"),
-    ):
-        assert f"can read training data out of the models that they receive; {whose}" in node.output
+    for node in (stranger, anna):
+        assert "members can read training data out of its models" in node.output
     await anna.until(lambda now: len(now["refusals"]) > 0)
     cycles = (await anna.status())["cycles"]
     now = await anna.until(lambda now: now["cycles"] > cycles + 20 and alive(now))

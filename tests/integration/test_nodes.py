@@ -288,11 +288,9 @@ async def test_a_node_survives_a_closed_standard_output(nodes: Nodes) -> None:
         anna.start(out=out)
         out.close()
         assert lines.readline().startswith("node ")
-        for word in ("id: ", "trust: ", "data: ", "state: "):
-            assert lines.readline().startswith(word)
         anna.address = lines.readline().split("/")[2]
-    # it prints a line every five seconds
-    await anna.until(lambda now: now["uptime_s"] > 6)
+    # it prints its score after five seconds
+    await anna.until(lambda now: now["uptime_s"] > 7)
     assert await anna.stop() == 0
 
 

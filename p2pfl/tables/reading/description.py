@@ -31,6 +31,15 @@ def describe(table: Table) -> list[str]:
     return [printable(f"{table.source}: {size}"), *(printable(f"  {line}") for line in lines)]
 
 
+def outline(table: Table) -> list[str]:
+    """Return printable lines on the rows, what was left out, and what had to be guessed."""
+    line = f"{table.source}, {_counted(table.rows, 'row')}"
+    if table.left_out:
+        reasons = [f"{name} ({reason})" for name, reason in table.left_out.items()]
+        line += f"; left out: {listed(reasons)}"
+    return [printable(text) for text in (line, *table.notes)]
+
+
 def listed(texts: Sequence[str]) -> str:
     """Join texts with commas; of many, only the first ones."""
     return list_text([text[:120] for text in texts], _LISTED)

@@ -91,7 +91,7 @@ class ScaledTask:
     def on_summaries(self, summaries: Sequence[Summary]) -> None:
         """A task's own settings do not depend on the other sites."""
 
-    def banner_lines(self, readers: str) -> dict[str, str]:
+    def banner_lines(self, readers: str, *, verbose: bool = False) -> dict[str, str]:
         """What is published, by the name of its line in the node's banner."""
         return {
             "shares:": f"with {readers}, for swarm_scaling: the names of columns, and counts and "

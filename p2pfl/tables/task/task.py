@@ -14,13 +14,14 @@ from p2pfl.errors import ConfigError
 from p2pfl.lan.storage.checkpoint_file import CheckpointFile
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.ports import Checkpoint, Learner
+from p2pfl.support.units import count_text
 from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.model.carry_over import carry_over
 from p2pfl.tables.model.learner import TableLearner
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.model.site import Site
-from p2pfl.tables.reading.reading import describe
+from p2pfl.tables.reading.description import describe, outline
 from p2pfl.tables.spec.fitting import fit_spec
 from p2pfl.tables.spec.spec import ClassLabel, Spec
 from p2pfl.tables.spec.spec_file import read_spec, spec_of_model
@@ -134,10 +135,16 @@ class TableTask:
             rows = sum(site.rows for site in summaries)
             self.latest.swarm_rows = max(self.latest.spec.rows, rows)
 
-    def banner_lines(self, readers: str) -> dict[str, str]:
+    def banner_lines(self, readers: str, *, verbose: bool = False) -> dict[str, str]:
         """What was read and what is published, by the name of its line in the node's banner."""
-        understood = "\n        ".join(describe(self.site.table))
-        return {"table: ": understood, "shares:": self._shared(readers)}
+        table = self.site.table
+        if verbose:
+            return {"table: ": "\n".join(describe(table)), "shares:": self._shared(readers)}
+        lines = {"table: ": "\n".join(outline(table)), "model: ": _purpose(self.latest.spec)}
+        if self.config.privacy.is_on:
+            return lines | {"shares:": self._shared(readers)}
+        what = "statistics of columns" if self._shares else "names of columns, the number of rows"
+        return lines | {"shares:": f"{what} and scores, without noise; --verbose lists all"}
 
     def _shared(self, readers: str) -> str:
         if self.config.privacy.is_on:
@@ -199,13 +206,17 @@ def _check_options(config: DeviceConfig, pinned: Spec | None) -> None:
         raise ConfigError(f"{table.spec} was written without --negative; write it again with that")
 
 
+def _purpose(spec: Spec) -> str:
+    classes = ", ".join(spec.classes) if len(spec.classes) <= 8 else f"{len(spec.classes)} classes"
+    columns = count_text(len(spec.columns), "column")
+    return f"predicts {spec.label.name} ({classes or 'a number'}) from {columns}"
+
+
 def _describe_model(learner: TableLearner) -> str:
     spec = learner.spec
-    classes = ", ".join(spec.classes) if len(spec.classes) <= 8 else f"{len(spec.classes)} classes"
     model = f"linear plus MLP {'-'.join(map(str, spec.hidden))}" if spec.hidden else "additive"
     origin = "pinned" if learner.site.pinned else f"made from {spec.rows:,} rows"
     return (
-        f"predicts {spec.label.name} ({classes or 'a number'}) from {len(spec.columns)} columns; "
-        f"{model}; spec {learner.layout.digest[:6]}, {origin}; "
+        f"{_purpose(spec)}; {model}; spec {learner.layout.digest[:6]}, {origin}; "
         f"scored on {len(learner.examples.held_out):,} held-out rows"
     )

@@ -1,0 +1,162 @@
+"""What a running node tells its terminal: who came and went, how good the model is, what it awaits.
+
+A line is printed only if it differs from the last one of its topic. Changes of state are told at
+once. Figures, which change all the time, are told ever more rarely, and not while the swarm rests.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from p2pfl.core.events import ACCEPTED
+from p2pfl.dashboard.wording import result_text, run_text
+from p2pfl.support.units import list_text, size_text
+
+_PAUSE_MIN_S = 5.0
+_PAUSE_MAX_S = 60.0
+_PAUSE_PER_UPTIME = 0.2
+_NAMES_SHOWN = 6
+
+_LEFT = "left"
+_DEAD = "stopped answering"
+_UNLISTED = "dropped out"
+_PATIENCE_S = {_LEFT: 5.0, _DEAD: 5.0, _UNLISTED: 30.0}
+"""Nodes start anew when they agree on another spec, which is no departure."""
+
+Status = Mapping[str, Any]
+
+
+class Attendance:
+    """Follows which members are there."""
+
+    def __init__(self) -> None:
+        self._here: dict[str, str] = {}
+        self._missed_since: dict[str, float] = {}
+        self._gone: set[str] = set()
+
+    def changes(self, members: Sequence[Mapping[str, Any]], now: float) -> str:
+        """One line on who came and went since the last call; empty if nobody did."""
+        met = {member["node"]: member for member in members if member["is_met"]}
+        live = {node for node, member in met.items() if member["status"] != "dead"}
+        names: dict[str, list[str]] = {}
+        for node in live - self._here.keys():
+            self._here[node] = met[node]["name"] or node[:8]
+            verb = "came back" if node in self._gone else "joined"
+            names.setdefault(verb, []).append(self._here[node])
+        missed = self._here.keys() - live
+        self._missed_since = {node: self._missed_since.get(node, now) for node in missed}
+        for node, since in self._missed_since.items():
+            verb = _UNLISTED if node not in met else _LEFT if met[node]["left"] else _DEAD
+            if now - since >= _PATIENCE_S[verb]:
+                names.setdefault(verb, []).append(self._here.pop(node))
+                self._gone.add(node)
+        self._gone &= met.keys()
+        if not names:
+            return ""
+        told = "; ".join(f"{_listed(who)} {verb}" for verb, who in sorted(names.items()))
+        company = f"now with {_listed([*self._here.values()])}" if self._here else "alone now"
+        return f"{told}; {company}"
+
+
+class NodeNews:
+    """Turns a node's statuses into lines.
+
+    Args:
+        comparisons: returns the new lines on the swarm against training alone.
+        verbose: tell the protocol's figures too, every few seconds.
+    """
+
+    def __init__(
+        self, comparisons: Callable[[], list[str]] = list, *, verbose: bool = False
+    ) -> None:
+        self._comparisons = comparisons
+        self._verbose = verbose
+        self._attendance = Attendance()
+        self._told: dict[str, str] = {}
+        self._figures_at = _PAUSE_MIN_S
+
+    def lines(self, status: Status, now: float) -> list[str]:
+        """What is new in a status; `now` is in seconds since the start."""
+        was_resting = bool(self._told.get("rest"))
+        changes = self._attendance.changes(status["members"], now)
+        lines = [changes] if changes else []
+        is_resting = status["state"] == "resting"
+        is_due = now >= self._figures_at and (self._verbose or not is_resting)
+        if is_due or (is_resting and not was_resting):
+            pause_s = min(max(_PAUSE_PER_UPTIME * now, _PAUSE_MIN_S), _PAUSE_MAX_S)
+            self._figures_at = now + (_PAUSE_MIN_S if self._verbose else pause_s)
+            lines += self._changed(_figures(status, verbose=self._verbose))
+            lines += self._comparisons()
+            lines += self._changed({"result": _result_text(status)})
+        return lines + self._changed(_states(status))
+
+    def last_lines(self, status: Status) -> list[str]:
+        """What has not been told of the run when the node stops."""
+        return self._changed({"run": run_text(status), "result": _result_text(status)})
+
+    def _changed(self, topics: Mapping[str, str]) -> list[str]:
+        lines = [text for topic, text in topics.items() if text and text != self._told.get(topic)]
+        self._told |= topics
+        return lines
+
+
+def _states(status: Status) -> dict[str, str]:
+    is_resting = status["state"] == "resting"
+    return {
+        "run": run_text(status),
+        "throttled": "; ".join(status["throttled"]),
+        "rest": "resting: no node learns anything new (train.rest_s)" if is_resting else "",
+    }
+
+
+def _result_text(status: Status) -> str:
+    text = result_text(status)
+    return text and f"result: {text}"
+
+
+def _figures(status: Status, *, verbose: bool) -> dict[str, str]:
+    plan_left = status["plan_left"]
+    is_downloading = status["state"] == "downloading"
+    downloaded = f"downloading the swarm's model: {status['downloaded'] or 0:.0%}"
+    return {
+        "score": _score_text(status) + (_protocol_text(status) if verbose else ""),
+        "exchanges": _failure_text(status["exchanges"]),
+        "plan": "" if plan_left is None else f"data plan: {size_text(plan_left)} left",
+        "download": downloaded if is_downloading else "",
+        "privacy": f"privacy: {status['privacy']['text']}" if status["privacy"] else "",
+    }
+
+
+def _score_text(status: Status) -> str:
+    score = "" if status["accuracy"] is None else f"accuracy {status['accuracy']:.3f}"
+    score = f"{score}  {status['test']}".strip()
+    if not score and status["loss"] is not None:
+        score = f"training loss {status['loss']:.3g}"
+    peers = sum(member["status"] == "alive" for member in status["members"])
+    return f"{score or status['state']}  peers {peers}"
+
+
+def _protocol_text(status: Status) -> str:
+    ended = _outcomes(status["exchanges"])
+    return (
+        f"  cycle {status['cycles']}  age {status['age']}"
+        f"  exchanges {sum(ended[outcome] for outcome in ACCEPTED)}"
+        f"  staleness {status['staleness_cycles']:.2f}"
+    )
+
+
+def _failure_text(exchanges: Mapping[str, Mapping[str, int]]) -> str:
+    ended = _outcomes(exchanges)
+    if not ended or any(ended[outcome] for outcome in ACCEPTED):
+        return ""
+    return f"no exchange of models has succeeded yet; mostly: {ended.most_common(1)[0][0]}"
+
+
+def _outcomes(exchanges: Mapping[str, Mapping[str, int]]) -> Counter[str]:
+    return Counter(exchanges["initiator"]) + Counter(exchanges["responder"])
+
+
+def _listed(names: Sequence[str]) -> str:
+    return list_text(sorted(names), _NAMES_SHOWN)
