@@ -62,7 +62,7 @@ READING = ("export", "predict", "record", "stats")
 _CRASH_OR_WARNING = re.compile(r"Traceback|Exception ignored|Warning: ")
 _RETRY_S = 0.3
 _CTRL_C = "^C"
-_LATER = "cycle "
+_LATER = re.compile(r"\d\d:\d\d:\d\d  ")
 """What a node prints only after some seconds of training is not waited for."""
 
 
@@ -340,7 +340,7 @@ class Session:
         shown, until = list(node.command.shown or ()), time.monotonic() + TIMEOUT_S
         if _CTRL_C in shown:
             shown = shown[: shown.index(_CTRL_C)]
-        shown = [line for line in shown if not line.startswith(_LATER)]
+        shown = [line for line in shown if not _LATER.match(line)]
         if node.command.text.startswith("p2pfl node"):
             shown.append("status: ...")
         while (lost := missing_lines(shown, self._relative_paths(node.stdout))) or not node.stdout:
