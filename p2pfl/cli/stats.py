@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 import json
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -40,12 +41,14 @@ Examples:
 @click.option(
     "--column", "columns", multiple=True, metavar="NAME", help="Show this column only (repeatable)."
 )
+@click.option("--all", "is_whole", is_flag=True, help="Show every column, as a pipe gets them.")
 @observer_options
 @json_option
 def stats(
     which: str | None,
     swarm: str | None,
     columns: tuple[str, ...],
+    is_whole: bool,
     interfaces: tuple[str, ...],
     as_json: bool,
     **keys: str | None,
@@ -72,7 +75,8 @@ def stats(
     if as_json:
         echo(json.dumps(report.model_dump(mode="json")))
         return
-    for line in report_lines(report):
+    is_brief = sys.stdout.isatty() and not (is_whole or columns)
+    for line in report_lines(report, is_brief=is_brief):
         echo(line)
 
 

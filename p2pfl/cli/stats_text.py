@@ -1,4 +1,4 @@
-"""The report of `p2pfl stats` as lines of text; what matters most comes last, near the prompt."""
+"""The report of `p2pfl stats` as lines of text: a summary of one screen, then the columns."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from datetime import date, timedelta
 
 from p2pfl.cli.output import table_lines
 from p2pfl.support.text import one_line
+from p2pfl.support.units import list_text
 from p2pfl.tables.analytics.columns import PERCENTILES, ColumnReport, Figures
 from p2pfl.tables.analytics.figures import figure
 from p2pfl.tables.analytics.findings import Metrics
@@ -20,6 +21,8 @@ _ALL = "(all)"
 _NONE = "-"
 _LEVELS = 6
 _NAME_MAX = 24
+_BRIEF_WARNINGS = 5
+_BRIEF_COLUMNS = 12
 _BARS = " ▁▂▃▄▅▆▇█"
 _PLAIN_BARS = " .:-=+*#@"
 _METRICS = {
@@ -28,25 +31,36 @@ _METRICS = {
 }
 
 
-def report_lines(report: Report) -> Iterator[str]:
-    """Columns, sites, warnings and scores."""
-    for column in report.columns:
-        yield from _column(column)
-        yield ""
-    if report.label is not None and report.label.kind != "category":
-        yield from _column(report.label, "the label ")
-        yield ""
+def report_lines(report: Report, *, is_brief: bool = False) -> Iterator[str]:
+    """Sites, scores and warnings, then the columns; if brief, a pointer in place of these."""
     yield from _sites(report)
-    if report.warnings:
-        yield ""
-        yield "Warnings"
-        for warning in report.warnings:
-            yield from _wrapped(f"  ! {warning}", "    ")
     yield ""
     yield from _scores(report)
     yield ""
+    if report.warnings:
+        yield from _warnings(report, _BRIEF_WARNINGS if is_brief else len(report.warnings))
+        yield ""
     for note in report.notes:
         yield from _wrapped(note)
+    if is_brief:
+        names = list_text([_short(column.name) for column in report.columns], _BRIEF_COLUMNS)
+        yield ""
+        yield from _wrapped(f"Columns: {names or 'none'}. --column NAME shows one, --all all.")
+        return
+    if report.label is not None and report.label.kind != "category":
+        yield ""
+        yield from _column(report.label, "the label ")
+    for column in report.columns:
+        yield ""
+        yield from _column(column)
+
+
+def _warnings(report: Report, most: int) -> Iterator[str]:
+    yield "Warnings"
+    for warning in report.warnings[:most]:
+        yield from _wrapped(f"  ! {warning}", "    ")
+    if len(report.warnings) > most:
+        yield f"  and {len(report.warnings) - most} more; --all lists them"
 
 
 def _sites(report: Report) -> Iterator[str]:

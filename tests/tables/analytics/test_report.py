@@ -164,3 +164,14 @@ def test_sites_that_share_most_of_many_classes_are_told_only_the_others():
     (warning,) = report_on(*sites).warnings
     assert warning.text == "the label 'state' has the classes y here, but g, x at a"
     assert "all is well" in warning.fix
+
+
+def test_the_text_begins_with_a_summary_of_one_screen():
+    report = report_on(*(documents(name, rows) for name, rows in zip("abc", ROWS, strict=False)))
+    *brief, pointer = report_lines(report, is_brief=True)
+    whole = list(report_lines(report))
+    assert brief[0].startswith("Swarm ")
+    assert len(brief) < 24
+    assert "--column NAME" in pointer
+    assert whole[: len(brief)] == brief
+    assert "age (number)" in whole[len(brief) :]
