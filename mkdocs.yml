@@ -19,6 +19,7 @@ nav:
   - Training:
       - Tables: tables.md
       - Statistics of tables: statistics.md
+      - Serving predictions: serving.md
       - Table formats: table-files.md
       - Models and task files: models.md
       - Your training loop: training-loop.md

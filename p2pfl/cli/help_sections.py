@@ -12,7 +12,7 @@ Sections: TypeAlias = Mapping[str, str]
 
 COMMANDS: Sections = {
     "Get started": "demo samples node init spec invite",
-    "Use the result": "predict models export restore",
+    "Use the result": "predict serve models export restore",
     "Watch and troubleshoot": "status stats page watch peers doctor",
     "Access and privacy": "key id cert evidence peek",
     "Experiments": "run sweep replay record topology",

@@ -34,6 +34,7 @@ FLAGS = {
     "init": BOTH,
     # runs until it is stopped; `status --json` asks it
     "node": {QUIET},
+    "serve": {QUIET},
     # print their answer and nothing else
     "invite": {JSON},
     "key new": {JSON},

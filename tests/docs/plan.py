@@ -12,6 +12,7 @@ from collections.abc import Mapping
 
 ELSEWHERE: Mapping[str, str] = {
     r"python3 -m venv |pip install ": "needs a package index",
+    r"curl .*:8000/": "needs `p2pfl serve`; tests/tables/serving/test_server.py sends the same",
     r"\. \.venv/bin/activate": "belongs to the reader's shell",
 }
 """Never run."""
@@ -20,6 +21,7 @@ PARSED: Mapping[str, str] = {
     r"p2pfl (node .*(--no-data|invitation\.txt)|doctor --join|invite --swarm clinics)": "needs a "
     "public host; tests/integration/test_sites.py",
     r"p2pfl stats --swarm heart": "needs four hospitals; tests/tables/analytics/test_nodes.py",
+    r"p2pfl serve ": "takes a fixed port; tests/cli/test_serve.py runs it",
     r"p2pfl run churn-30": "tests/scenario/test_shipped.py runs it",
     r".* --engine processes": "takes a minute; tests/integration/test_processes.py",
     r"p2pfl record real": "of such a run; tests/integration/test_record.py",

@@ -122,6 +122,7 @@ def _read_grid(source: Any, names: Iterable[str], options: ReadOptions) -> Grid:
     if isinstance(source, str | os.PathLike):
         grid = read_file(Path(source), expected, options)
     elif isinstance(source, io.BytesIO):
+        source.seek(0)  # a model with optional columns reads it twice
         grid = read_csv(source, expected, options.encoding)
     else:
         grid = read_objects(source, expected)

@@ -1,0 +1,114 @@
+"""Turns the body of a request into rows, and their predictions into the body of an answer.
+
+Rows are read by `Predictor.read`, as in `p2pfl predict`, and never written to the disk.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import re
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.errors import TaskError
+from p2pfl.tables.cells.options import ReadOptions
+from p2pfl.tables.columns.table import Cells, Table
+from p2pfl.tables.model.predictions_file import predictions_csv
+from p2pfl.tables.model.predictor import Predictor
+from p2pfl.tables.serving.served_model import ServedModel
+from p2pfl.tables.spec.spec import CategorySpec
+
+JSON = "application/json"
+CSV = "text/csv"
+
+ROWS_MAX = 100_000
+"""Of a request; an answer can be hundreds of times as large as short rows."""
+
+_BEGINS_AS_JSON = re.compile(rb'(\xef\xbb\xbf)?\s*(\[\s*[{\]]|\{\s*["}])')
+_JSON_SHAPE = 'expected one row as {"column": value, ...}, or a list of such rows'
+
+
+def format_of(body: bytes, content_type: str) -> str:
+    """`JSON` or `CSV`; the body decides if the type is neither, as with curl's default."""
+    if content_type in (JSON, CSV):
+        return content_type
+    return JSON if _BEGINS_AS_JSON.match(body) else CSV
+
+
+def read_rows(
+    predictor: Predictor, body: bytes, form: str, options: ReadOptions
+) -> tuple[Table, Cells]:
+    """Read a body in one of the two formats.
+
+    Raises:
+        TaskError: it is malformed, too long, lacks a column, or has a cell that cannot be read.
+    """
+    if not body.strip():
+        raise TaskError("the request has no body; send rows as JSON or CSV")
+    table, cells = predictor.read(_json_rows(body) if form == JSON else io.BytesIO(body), options)
+    _check_count(table.rows)
+    return table, cells
+
+
+def _json_rows(body: bytes) -> list[dict[str, Any]]:
+    try:
+        found = json.loads(body)
+    except (ValueError, RecursionError) as error:
+        raise TaskError(f"the body is not JSON: {error}") from None
+    rows = found if isinstance(found, list) else [found]
+    _check_count(len(rows))
+    for number, row in enumerate(rows, start=1):
+        if not isinstance(row, dict):
+            raise TaskError(f"row {number} is no object; {_JSON_SHAPE}")
+        for name, value in row.items():
+            if isinstance(value, list | dict):
+                raise TaskError(f"'{name[:40]}' of row {number} is no single value; {_JSON_SHAPE}")
+    return rows
+
+
+def _check_count(rows: int) -> None:
+    if rows > ROWS_MAX:
+        raise TaskError(f"the request has {rows:,} rows, at most {ROWS_MAX:,} fit; send parts")
+
+
+def csv_answer(predictor: Predictor, table: Table, cells: Cells) -> bytes:
+    """The rows with their predictions, as `p2pfl predict` writes them."""
+    return predictions_csv(cells, predictor.spec.classes, predictor.outputs(table), cells.separator)
+
+
+def json_answer(model: ServedModel, table: Table, notes: list[str]) -> bytes:
+    """One prediction for each row, in their order."""
+    predictor = model.predictor
+    predictions = _predictions(predictor, predictor.outputs(table))
+    answer = {"model": model.id, "label": predictor.label, "predictions": predictions}
+    return json.dumps(answer | {"notes": notes}).encode()
+
+
+def _predictions(predictor: Predictor, outputs: NDArray[np.float64]) -> list[dict[str, Any]]:
+    names = predictor.spec.classes
+    if not names:
+        return [{"prediction": value} for value in outputs.tolist()]
+    likeliest = predictor.classes[outputs.argmax(axis=1)].tolist()
+    return [
+        {"prediction": best, "probabilities": dict(zip(names, chances, strict=True))}
+        for best, chances in zip(likeliest, outputs.round(6).tolist(), strict=True)
+    ]
+
+
+def description(model: ServedModel) -> dict[str, Any]:
+    """What the model predicts, and from which columns."""
+    spec = model.predictor.spec
+    columns = [
+        {"name": column.name, "kind": column.kind, "optional": column.optional}
+        | ({"levels": column.levels} if isinstance(column, CategorySpec) else {})
+        for column in spec.columns
+    ]
+    return {
+        "model": model.id,
+        "label": spec.label.name,
+        "classes": spec.classes,
+        "columns": columns,
+    }

@@ -1,0 +1,169 @@
+"""The HTTP routes of `p2pfl serve`.
+
+    GET  /, /v1/model   what the model predicts, its columns, and the limits
+    POST /v1/predict    rows as JSON or CSV; the answer has the same format unless Accept differs
+
+Every answer names its model in a header, and an error is `{"error": sentence}`. Pages of other
+sites are refused as by a node (`lan.transport.browsers`). There is neither TLS nor a password.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Collection
+from contextlib import asynccontextmanager
+from http import HTTPStatus
+
+from aiohttp import hdrs, web
+from aiohttp.typedefs import Handler
+
+from p2pfl.errors import ConfigError, NetworkError
+from p2pfl.lan.addresses import join
+from p2pfl.lan.transport.browsers import is_own_host, refusal
+from p2pfl.support.units import size_text
+from p2pfl.tables.cells.options import ReadOptions
+from p2pfl.tables.serving import formats
+from p2pfl.tables.serving.served_model import ModelSource, ServedModel
+
+MODEL_HEADER = "P2pfl-Model"
+NOTES_HEADER = "P2pfl-Notes"
+
+_NOTES_IN_HEADER = 3
+_BODY_TIMEOUT_S = 60.0
+_SHUTDOWN_S = 2.0
+_ROUTES = "POST rows to /v1/predict, or GET /v1/model"
+
+
+class PredictionServer:
+    """Answers requests with the model that a source has in service.
+
+    Args:
+        source: of the model.
+        bytes_max: of a request's body.
+        options: how to read rows, where not as the model's site did.
+        hosts: names to accept in the Host header, besides addresses and this device's name.
+    """
+
+    def __init__(
+        self,
+        source: ModelSource,
+        bytes_max: int,
+        options: ReadOptions | None = None,
+        hosts: Collection[str] = (),
+    ) -> None:
+        self._source = source
+        self._bytes_max = bytes_max
+        self._options = options or ReadOptions()
+        self._hosts = {host.lower() for host in hosts}
+        self._computing = asyncio.Semaphore(1)  # bounds the memory of tables and answers
+
+    @asynccontextmanager
+    async def listening(self, host: str, port: int) -> AsyncIterator[str]:
+        """Serve for the duration of the block; yields `host:port`.
+
+        Raises:
+            NetworkError: the address is taken, or not of this device.
+        """
+        app = web.Application(middlewares=[self._guard], client_max_size=self._bytes_max + 1)
+        app.router.add_get("/", self._describe)
+        app.router.add_get("/v1/model", self._describe)
+        app.router.add_post("/v1/predict", self._predict)
+        runner = web.AppRunner(
+            app, access_log=None, shutdown_timeout=_SHUTDOWN_S, auto_decompress=False
+        )
+        await runner.setup()
+        try:
+            try:
+                await web.TCPSite(runner, host, port).start()
+            except (OSError, UnicodeError) as error:
+                why = str(getattr(error, "strerror", None) or error).rpartition(": ")[2]
+                raise NetworkError(
+                    f"cannot listen on {join(host, port)}: {why}; give another --port or --bind"
+                ) from None
+            yield join(*runner.addresses[0][:2])
+        finally:
+            await runner.cleanup()
+
+    @web.middleware
+    async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        if why := refusal(request.headers, self._hosts):
+            if not is_own_host(request.headers.get(hdrs.HOST, ""), self._hosts):
+                why += ", or start `p2pfl serve` with --allow-host NAME"
+            return _error(HTTPStatus.FORBIDDEN, why)
+        try:
+            return await handler(request)
+        except web.HTTPRequestEntityTooLarge:
+            return self._too_large()
+        except web.HTTPClientError as error:
+            response = _error(error.status, f"{error.reason}; {_ROUTES}", self._source.model)
+            if hdrs.ALLOW in error.headers:
+                response.headers[hdrs.ALLOW] = error.headers[hdrs.ALLOW]
+            return response
+
+    async def _describe(self, request: web.Request) -> web.Response:
+        model = self._source.model
+        limits = {"limits": {"bytes": self._bytes_max, "rows": formats.ROWS_MAX}}
+        return _response(json.dumps(formats.description(model) | limits).encode(), model)
+
+    async def _predict(self, request: web.Request) -> web.Response:
+        is_packed = request.headers.get(hdrs.CONTENT_ENCODING, "identity") != "identity"
+        if is_packed or request.content_type.startswith("multipart/"):
+            why = "send the rows as the body itself, unpacked, as with curl --data-binary @FILE"
+            return _error(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, why, self._source.model)
+        if (request.content_length or 0) > self._bytes_max:
+            return self._too_large()
+        try:
+            async with asyncio.timeout(_BODY_TIMEOUT_S):
+                body = await request.read()
+        except (TimeoutError, ConnectionError, web.RequestPayloadError):
+            why = f"the whole body did not arrive within {_BODY_TIMEOUT_S:g} s"
+            return _error(HTTPStatus.REQUEST_TIMEOUT, why, self._source.model)
+        given = formats.format_of(body, request.content_type)
+        wanted = _answer_format(request.headers.get(hdrs.ACCEPT, ""), given)
+        async with self._computing:
+            return await asyncio.to_thread(self._answer, self._source.model, body, given, wanted)
+
+    def _answer(self, model: ServedModel, body: bytes, given: str, wanted: str) -> web.Response:
+        predictor = model.predictor
+        try:
+            table, cells = formats.read_rows(predictor, body, given, self._options)
+        except ConfigError as error:
+            return _error(HTTPStatus.BAD_REQUEST, str(error), model)
+        notes = [*table.warnings, *predictor.cautions(table)]
+        if wanted == formats.JSON:
+            return _response(formats.json_answer(model, table, notes), model)
+        response = _response(formats.csv_answer(predictor, table, cells), model, formats.CSV)
+        if notes:
+            response.headers[NOTES_HEADER] = json.dumps(notes[:_NOTES_IN_HEADER])
+        return response
+
+    def _too_large(self) -> web.Response:
+        why = (
+            f"the body has more than {size_text(self._bytes_max)}; send the rows in parts, or "
+            "start `p2pfl serve` with a larger --max-mb"
+        )
+        return _error(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, why, self._source.model)
+
+
+def _answer_format(accept: str, given: str) -> str:
+    """The format of the request, unless only the other one is asked for."""
+    named = [form for form in (formats.JSON, formats.CSV) if form in accept.lower()]
+    return named[0] if len(named) == 1 else given
+
+
+def _response(
+    body: bytes, model: ServedModel | None, form: str = formats.JSON, status: int = HTTPStatus.OK
+) -> web.Response:
+    headers = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
+    if model is not None:
+        headers[MODEL_HEADER] = model.id
+    if form == formats.JSON:
+        body += b"\n"
+    return web.Response(
+        body=body, status=status, content_type=form, charset="utf-8", headers=headers
+    )
+
+
+def _error(status: int, why: str, model: ServedModel | None = None) -> web.Response:
+    return _response(json.dumps({"error": why}).encode(), model, status=status)

@@ -1,0 +1,34 @@
+"""`p2pfl serve` as a process."""
+
+import json
+import re
+import signal
+import subprocess
+import sys
+from http.client import HTTPConnection
+
+import pytest
+
+from tests.cli.commands import refusal
+from tests.tables.made_up import patients, write
+from tests.tables.test_nodes import STATE, train
+
+
+@pytest.mark.slow
+def test_it_serves_on_loopback_until_ctrl_c(tmp_path):
+    train(write(tmp_path / "north.csv", patients(100)), **STATE)
+    command = [sys.executable, "-W", "error", "-m", "p2pfl", "serve", tmp_path / "north"]
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+    with subprocess.Popen([*command, "--port", "0"], **pipes) as process:
+        try:
+            said = "".join(process.stdout.readline() for _ in range(3))
+            port = re.search(r"up to 10 MB .* http://127\.0\.0\.1:(\d+)/v1/predict", said)[1]
+            client = HTTPConnection("127.0.0.1", int(port))
+            client.request("POST", "/v1/predict", '{"age": 70, "ward": "west", "pulse": 60}')
+            assert f"serving {json.load(client.getresponse())['model']}" in said
+            client.close()
+            assert "another --port" in refusal("serve", tmp_path / "north", "--port", port)
+            process.send_signal(signal.SIGINT)
+            assert (process.communicate()[1], process.returncode) == ("", 0)
+        finally:
+            process.kill()
