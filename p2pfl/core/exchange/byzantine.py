@@ -16,6 +16,7 @@ counts, so sending more often gains no influence on the quantile. Nothing here c
 from __future__ import annotations
 
 import math
+from typing import NamedTuple
 
 from p2pfl.config import RobustConfig
 from p2pfl.core.aggregation import CLIP, is_enough
@@ -25,7 +26,16 @@ from p2pfl.core.exchange.mixing import FlowNorm, MixResult
 from p2pfl.core.exchange.reply_cache import OpenExchange
 from p2pfl.core.limits import put_bounded, smoothed
 from p2pfl.core.parameters import Vector, chunks, squared
-from p2pfl.core.wire.messages import CatchUp, CaughtUp, Exchange, Flow, ModelReply, Reason, Reply
+from p2pfl.core.wire.messages import (
+    CatchUp,
+    CaughtUp,
+    Exchange,
+    Flow,
+    ModelReply,
+    Reason,
+    Refused,
+    Reply,
+)
 
 CORRUPT_FACTOR = 30.0
 """A model is corrupt beyond this multiple of our norm or of the mean distance to peers."""
@@ -49,6 +59,25 @@ _INITIAL_CLIP_FRACTION = 0.1
 """The clip radius until then, as a fraction of the reach; applies after every restart."""
 _VOTERS_PER_WITNESS = 3
 """The verdicts of the latest `rescue_after` times so many peers are remembered."""
+
+
+class Admitted(NamedTuple):
+    """A request's model is mixed.
+
+    Attributes:
+        max_distance: the flow is cut off once the model proves to be farther away.
+        scale: clipping factor for the mixing weight.
+    """
+
+    max_distance: float = math.inf
+    scale: float = 1.0
+
+
+class Withheld(NamedTuple):
+    """A request's model is not mixed: it is refused, or else it was buffered for aggregation."""
+
+    result: MixResult
+    refusal: Refused | None = None
 
 
 def distance_and_norm(x: Vector, received: Encoded) -> tuple[float, float]:
@@ -171,7 +200,7 @@ class DistanceFilter:
 
 
 class ByzantineFilter:
-    """Accepts, clips, buffers or rejects received models in robust mode.
+    """The `ModelFilter` of robust mode: it accepts, clips, buffers or rejects received models.
 
     Args:
         config: how models are mixed.
@@ -180,6 +209,10 @@ class ByzantineFilter:
     Attributes:
         window: (d,) models by peer that await aggregation; each is used once.
     """
+
+    needs_whole = True
+    trusts_one_peer = False
+    has_scale = True
 
     def __init__(self, config: RobustConfig, distances: DistanceFilter) -> None:
         self.config = config
@@ -190,6 +223,29 @@ class ByzantineFilter:
     def clips(self) -> bool:
         """Whether each model is mixed alone, clipped, instead of together with others."""
         return self.config.rule == CLIP
+
+    def plausible_age(self, claimed: int) -> int:
+        """See `DistanceFilter.plausible_age`."""
+        return self._distances.plausible_age(claimed)
+
+    def request_clip(self) -> float:
+        """The clip radius."""
+        return self._distances.clip()
+
+    def judge(self, peer: str, x: Vector, request: Exchange) -> Admitted | Withheld:
+        """Clip a request's model or buffer it, as the rule says; its payload must be complete."""
+        if not self.clips:
+            kept = self.keep(peer, x, request.payload, request.age)
+            is_kept = kept.outcome == Outcome.SWAP
+            return Withheld(kept, None if is_kept else Refused(Reason.NORM, "broken"))
+        scale = self.clip_factor(peer, x, request)
+        if isinstance(scale, MixResult):
+            detail = f"{scale.distance:.3g} away, expected at most {scale.reach:.3g}"
+            return Withheld(scale, Refused(Reason.DISTANCE, detail))
+        return Admitted(scale=scale)
+
+    def on_mixed(self, distance: float) -> None:
+        """Nothing: `judge` has recorded it."""
 
     def check_reply(self, pending: OpenExchange, reply: Reply) -> MixResult | None:
         """Return the rejection of a reply that is invalid in robust mode, otherwise None."""

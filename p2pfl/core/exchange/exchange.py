@@ -9,7 +9,7 @@ processes one chunk per step and must be exhausted. Other calls may interleave b
 - An untrained node never averages: it catches up by copying a peer's weights. That starts a new
   *lineage*, and flows and deltas computed from the replaced weights are dropped.
 - In robust mode (`fault_model = "byzantine"`) a node never catches up from a single peer's offer,
-  and `byzantine.py` filters every received model.
+  and every received model is filtered (`filters.py`).
 """
 
 from __future__ import annotations
@@ -34,8 +34,9 @@ from p2pfl.core.codecs import (
 )
 from p2pfl.core.events import Outcome, Refusal, refused, rejected
 from p2pfl.core.exchange.absence import Absences
-from p2pfl.core.exchange.byzantine import ROUNDING, ByzantineFilter, DistanceFilter
+from p2pfl.core.exchange.byzantine import ROUNDING, Admitted, ByzantineFilter, DistanceFilter
 from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE, CatchUpState
+from p2pfl.core.exchange.filters import CrashFilter, ModelFilter
 from p2pfl.core.exchange.mixing import (
     FlowNorm,
     Mixing,
@@ -81,8 +82,6 @@ _BUSY_RETRY_S = 0.05
 _NO_HISTORY_RETRY_S = 0.5
 _EXPIRIES_PER_HORIZON = 100
 """Expiry scans all entries, so it runs only this often per deduplication window."""
-_SCALE_SIZE = 64
-"""Smallest model whose norm indicates its scale; fewer values may all be near zero by chance."""
 
 
 class GossipState:
@@ -101,7 +100,8 @@ class GossipState:
 
     Attributes:
         distances: distance statistics, kept in every mode.
-        robust: the filter of robust mode; None under the crash fault model.
+        filter: judges received models, by the fault model.
+        robust: that filter in robust mode; None under the crash fault model.
         catching_up: whether the node is behind, or fetching a model.
         rule: what happens to a training update.
         times, link_policy: estimates of the links, and what is decided from them.
@@ -132,16 +132,16 @@ class GossipState:
         self.catching_up = CatchUpState(config.catch_up_ratio)
         self.rule = _as_rule(momentum, correction, config)
         self.snapshots = Snapshots(rng)
-        is_adaptive = config.codec == AUTO and robust is None
+        self.distances = DistanceFilter(robust or RobustConfig(), limits.max_peers)
+        self.robust = None if robust is None else ByzantineFilter(robust, self.distances)
+        self.filter: ModelFilter = self.robust or CrashFilter(self.distances, weights.size)
+        is_adaptive = config.codec == AUTO and not self.filter.needs_whole
         slow_rate = slow_bytes_per_s(weights.size) if is_adaptive else 0.0
         self.times = PeerTimes(limits.max_peers, slow_rate)
         self.link_policy = LinkPolicy(
-            weights.size, self.times, config, limits, is_robust=robust is not None
+            weights.size, self.times, config, limits, is_robust=self.filter.needs_whole
         )
-        self.distances = DistanceFilter(robust or RobustConfig(), limits.max_peers)
-        self.robust = ByzantineFilter(robust, self.distances) if robust is not None else None
-        self._has_scale = robust is not None or weights.size >= _SCALE_SIZE
-        if self._has_scale:
+        if self.filter.has_scale:
             self.distances.record_norm(math.sqrt(squared(weights)))
         self.open_exchanges = OpenExchanges(
             horizon_s=config.dedup_window_s, limit=limits.max_unresolved, first=first_seq
@@ -151,7 +151,9 @@ class GossipState:
             limit_bytes=max(limits.reply_cache_bytes, 2 * largest_nbytes(weights.size)),
             limit_peers=limits.max_peers,
         )
-        replaces = robust is None and config.staleness_exponent and config.catch_up_ratio
+        replaces = (
+            self.filter.trusts_one_peer and config.staleness_exponent and config.catch_up_ratio
+        )
         missed_cycles = config.missed_cycles if replaces else 0
         self._absences = Absences(missed_cycles, limits.max_peers, steps_apart)
         self._config = config
@@ -243,7 +245,7 @@ class GossipState:
         self.own_steps += steps
         self.cycle_steps = steps
         self._absences.on_cycle(steps, has_moved=update_norm > 0)
-        if self._has_scale:
+        if self.filter.has_scale:
             self.distances.record_norm(norm)
             self.distances.update_norm = smoothed(self.distances.update_norm, update_norm)
         added = AddedUpdate(delta, update_norm, steps, learning_rate, share, is_mixed)
@@ -273,7 +275,7 @@ class GossipState:
     def take_over(self, weights: Vector, age: int) -> None:
         """Start a new lineage with these weights, (d,) float32, which are owned from now on."""
         self.x = weights
-        if self._has_scale and not self.distances.norm:
+        if self.filter.has_scale and not self.distances.norm:
             # a node that began with zeros would judge distances by its first, tiny one
             self.distances.record_norm(math.sqrt(squared(weights)))
         self.lineage += 1
@@ -332,11 +334,9 @@ class GossipState:
             self.catching_up.fall_behind()
 
     def _raise_age(self, age: int) -> None:
-        """Raise the age to that of a mixed-in model; in robust mode only as far as plausible."""
+        """Raise the age to that of a mixed-in model, as far as that is plausible."""
         self.catching_up.on_current()
-        if self.robust is not None:
-            age = self.distances.plausible_age(age)
-        self.age = min(max(self.age, age), AGE_MAX)
+        self.age = min(max(self.age, self.filter.plausible_age(age)), AGE_MAX)
 
     # --- the initiator --------------------------------------------------------------------------
 
@@ -352,11 +352,7 @@ class GossipState:
         exchange = self.open_exchanges.open(
             peer, self.own_steps, self.lineage, self._request_weight(), now
         )
-        max_distance = self.distances.farthest()
-        if self.robust is not None:
-            exchange.clip = self.distances.clip()
-        elif math.isfinite(max_distance):
-            exchange.clip = max_distance
+        exchange.clip = self.filter.request_clip()
         return exchange
 
     def max_reply_weight(self) -> float:
@@ -418,11 +414,9 @@ class GossipState:
         times = self.times.of(exchange.peer)
         passed = (self.own_steps - exchange.own_steps) / max(self.cycle_steps, 1)
         times.lag_cycles = smoothed(times.lag_cycles, passed)
-        if self.robust is not None:
-            rejection = self.robust.check_reply(exchange, reply)
-            if rejection is not None:
-                self.open_exchanges.close(exchange)
-                return rejection, None
+        if (rejection := self.filter.check_reply(exchange, reply)) is not None:
+            self.open_exchanges.close(exchange)
+            return rejection, None
         if isinstance(reply, Flow) and exchange.lineage == self.lineage:
             limit = ROUNDING * exchange.weight * exchange.clip if exchange.clip else math.inf
             norm = FlowNorm(limit)
@@ -442,10 +436,11 @@ class GossipState:
                 return MixResult(Outcome.CATCH_UP), None
             case CaughtUp():
                 return MixResult(Outcome.CAUGHT_UP), None
-            case ModelReply() if self.robust is not None:
-                return self._buffer(self.robust, exchange.peer, reply.payload, reply.age), None
             case ModelReply():
-                return MixResult(Outcome.IGNORED), None  # a member in another mode
+                kept = self.filter.keep(exchange.peer, self.x, reply.payload, reply.age)
+                if kept.outcome == Outcome.SWAP:
+                    self._raise_age(reply.age)
+                return kept, None
             case Refused():
                 if reply.reason is Reason.DISTANCE:
                     self.distances.record_refusal(exchange.peer)
@@ -508,7 +503,7 @@ class GossipState:
         expected = size_of(self.x.size, payload.part) if payload.part else self.x.size
         if payload.size != expected:
             return Refused(Reason.SHAPE, f"model has {payload.size} values, expected {expected}")
-        if self.robust is not None and (payload.part or payload.codec == NEAR):
+        if self.filter.needs_whole and (payload.part or payload.codec == NEAR):
             return Refused(Reason.PARTIAL, "robust mode judges whole models only")
         return None
 
@@ -564,63 +559,69 @@ class GossipState:
             return misfit, MixResult(refused(Reason.SHAPE)), None
         if not cache.has_place(peer):
             return Busy(_BUSY_RETRY_S), MixResult(Outcome.BUSY), None
-        if self.robust is not None:
-            return self._on_robust_request(
-                self.robust, peer, incarnation, request, newest_steps, now
-            )
+        if unequal := self._on_unequal_ages(peer, incarnation, request, now):
+            return unequal
+        verdict = self.filter.judge(peer, self.x, request)
+        if isinstance(verdict, Admitted):
+            peers_pace = peers_pace if self.pace(now) else 0.0
+            return self._mix(peer, incarnation, request, verdict, newest_steps, peers_pace, now)
+        self.decline(peer, incarnation, request.seq, now)
+        if verdict.refusal is not None:
+            return verdict.refusal, verdict.result, None
+        self._raise_age(request.age)
+        mine = self.snapshots.blank(request.payload.codec, self.x.size)
+        reply = ModelReply(request.seq, self.age, self.own_steps, mine)
+        return reply, verdict.result, self._encoding(mine)
+
+    def _on_unequal_ages(
+        self, peer: str, incarnation: int, request: Exchange, now: float
+    ) -> tuple[Reply, MixResult, Mixing | None] | None:
+        """Answer a request if either model is so far behind that it must not be averaged."""
+        cache = self.reply_cache
+        if not self.filter.trusts_one_peer:
+            is_behind = self.should_catch_up(self.filter.plausible_age(request.age))
+            if self.age and request.age and not is_behind:
+                return None
+            # an untrained node has no reference to filter by; it pulls several models first
+            cache.keep(peer, incarnation, Cancelled(request.seq), now)
+            return Busy(_NO_HISTORY_RETRY_S), MixResult(Outcome.BUSY), None
         is_ahead = request.age < self._config.catch_up_ratio * self.age
         is_whole = not request.payload.part and request.payload.codec != NEAR
         if is_whole:  # waiting for a download would cost more than averaging a stale part
             self._notice_absence(peer, request.age)
             is_ahead |= self._absences.should_offer(peer, request, self.age - request.age)
         is_behind = self.should_catch_up(request.age)
+        if not (is_ahead or is_behind):
+            return None
         if not is_whole:
-            if (is_ahead or is_behind) and max(self.age, request.age) >= DOWNLOAD_FROM_AGE:
-                if is_behind:
-                    self.catching_up.on_older_model(peer, request.age)
-                cancelled = cache.keep(peer, incarnation, Cancelled(request.seq, self.age), now)
-                return cancelled.reply, MixResult(Outcome.CANCELLED), None
-        elif is_ahead:
+            if max(self.age, request.age) < DOWNLOAD_FROM_AGE:
+                return None
+            if is_behind:
+                self.catching_up.on_older_model(peer, request.age)
+            cancelled = cache.keep(peer, incarnation, Cancelled(request.seq, self.age), now)
+            return cancelled.reply, MixResult(Outcome.CANCELLED), None
+        if is_ahead:
             # nothing is mixed, so a retry gets Cancelled; our model overwrites the request
             cache.keep(peer, incarnation, Cancelled(request.seq), now)
             offer = CatchUp(request.seq, self.age, request.payload)
             return offer, MixResult(Outcome.CATCH_UP), self._encoding(request.payload)
-        elif is_behind:
-            caught_up = CaughtUp(request.seq)
-            cache.keep(peer, incarnation, caught_up, now)
-            return (
-                caught_up,
-                MixResult(Outcome.CAUGHT_UP),
-                self._replace(request.payload, request.age),
-            )
-        max_distance = min(self.distances.farthest(), request.clip or math.inf)
-        return self._mix(
-            peer,
-            incarnation,
-            request,
-            newest_steps,
-            now,
-            max_distance=max_distance,
-            peers_pace=peers_pace if self.pace(now) else 0.0,
-        )
+        caught_up = CaughtUp(request.seq)
+        cache.keep(peer, incarnation, caught_up, now)
+        return caught_up, MixResult(Outcome.CAUGHT_UP), self._replace(request.payload, request.age)
 
     def _mix(
         self,
         peer: str,
         incarnation: int,
         request: Exchange,
+        admitted: Admitted,
         newest_steps: int,
+        peers_pace: float,
         now: float,
-        *,
-        max_distance: float = math.inf,
-        scale: float = 1.0,
-        peers_pace: float = 0.0,
     ) -> tuple[Reply, MixResult, Mixing | None]:
         """Mix the request's model into ours, weighted by staleness.
 
         Args:
-            max_distance: the flow is cut off once the model proves to be farther away.
-            scale: clipping factor for the weight.
             peers_pace: of the initiator, if both ends learn from the flow; else 0.
         """
         times = self.times.of(peer)
@@ -648,8 +649,8 @@ class GossipState:
             # cached, so that a later duplicate of the request cannot take effect
             self.reply_cache.keep(peer, incarnation, Cancelled(request.seq), now)
             return Busy(_BUSY_RETRY_S), MixResult(Outcome.BUSY), None
-        weight *= scale
-        norm = FlowNorm(weight * max_distance)
+        weight *= admitted.scale
+        norm = FlowNorm(weight * admitted.max_distance)
         if self._may_over_relax(request):
             weight *= near.OVER_RELAXATION
         self._budget.answered(weight)
@@ -668,8 +669,8 @@ class GossipState:
         def finalize(is_whole: bool) -> None:
             cached.is_mixing = False
             self._version += 1
-            if is_whole and self.robust is None and self._has_scale:
-                self.distances.record_distance(norm.norm / weight)
+            if is_whole:
+                self.filter.on_mixed(norm.norm / weight)
 
         if received.codec == NEAR:
             x = Part(self.x, received.part)
@@ -691,50 +692,6 @@ class GossipState:
             and request.weight == 0.5  # only a node's sole request can reserve so much
             and not self.open_exchanges.in_flight
         )
-
-    def _on_robust_request(
-        self,
-        robust: ByzantineFilter,
-        peer: str,
-        incarnation: int,
-        request: Exchange,
-        newest_steps: int,
-        now: float,
-    ) -> tuple[Reply, MixResult, Mixing | None]:
-        """Handle a request in robust mode: clip and mix its model, or buffer it for aggregation.
-
-        The payload is complete, because its distance must be known before anything is mixed.
-        """
-        cancelled = Cancelled(request.seq)
-        if 0 in (self.age, request.age) or self.should_catch_up(
-            self.distances.plausible_age(request.age)
-        ):
-            # an untrained node has no reference to filter by; it pulls several models first
-            self.reply_cache.keep(peer, incarnation, cancelled, now)
-            return Busy(_NO_HISTORY_RETRY_S), MixResult(Outcome.BUSY), None
-        if not robust.clips:
-            self.reply_cache.keep(peer, incarnation, cancelled, now)
-            result = self._buffer(robust, peer, request.payload, request.age)
-            if result.outcome != Outcome.SWAP:
-                return Refused(Reason.NORM, "broken"), result, None
-            mine = self.snapshots.blank(request.payload.codec, self.x.size)
-            return (
-                ModelReply(request.seq, self.age, self.own_steps, mine),
-                result,
-                self._encoding(mine),
-            )
-        scale = robust.clip_factor(peer, self.x, request)
-        if isinstance(scale, MixResult):
-            self.reply_cache.keep(peer, incarnation, cancelled, now)
-            detail = f"{scale.distance:.3g} away, expected at most {scale.reach:.3g}"
-            return Refused(Reason.DISTANCE, detail), scale, None
-        return self._mix(peer, incarnation, request, newest_steps, now, scale=scale)
-
-    def _buffer(self, robust: ByzantineFilter, peer: str, model: Encoded, age: int) -> MixResult:
-        result = robust.keep(peer, self.x, model, age)
-        if result.outcome == Outcome.SWAP:
-            self._raise_age(age)
-        return result
 
     def _encoding(self, encoded: Encoded) -> Mixing:
         """Return the work of encoding the current weights into `encoded`."""

@@ -346,7 +346,7 @@ class Initiator:
                 return state.snapshots.buffers.take(nbytes) if reused is None else reused
 
             def begin(packet: Packet) -> Mixing | None:
-                if not isinstance(packet.body, Flow) or state.robust is not None or codec == NEAR:
+                if not isinstance(packet.body, Flow) or state.filter.needs_whole or codec == NEAR:
                     return None  # settled once the whole reply is there
                 mixed, mixing = state.settle(exchange, packet.body, unpack_pace(packet.extensions))
                 settled.append(mixed)

@@ -101,7 +101,7 @@ class Responder:
     @property
     def needs_whole_payload(self) -> bool:
         """True in robust mode, which measures a model's distance before mixing it."""
-        return self.state.robust is not None
+        return self.state.filter.needs_whole
 
     def status(self) -> dict[str, Any]:
         """Return the node's public status."""

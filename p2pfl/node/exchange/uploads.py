@@ -59,7 +59,7 @@ class Uploads:
         if state.reply_cache.find(peer, request.seq) is not None:
             return None  # a duplicate gets the cached reply
         is_far_behind = state.should_catch_up(request.age)
-        if state.robust is not None:
+        if not state.filter.trusts_one_peer:
             self._hand_over(peer, request)
             if is_far_behind and not state.catching_up.is_fetching:
                 self.on_far_behind()

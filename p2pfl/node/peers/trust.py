@@ -206,7 +206,7 @@ class Trust:
         ):
             return False
         self.deny(revocation)
-        if self.state.robust is None:
+        if self.state.filter.trusts_one_peer:
             # our model may stem from the revoked node: lower its age so that no peer catches up
             # with it, and if we are still joining, catch up with an older one first
             self.state.age = min(self.state.age, self.state.own_steps)
