@@ -1,4 +1,4 @@
-"""A node's model and the state machine of both ends of an exchange (PROTOCOL sections 2 to 5).
+"""The state machine of both ends of an exchange (PROTOCOL sections 2 to 5).
 
 `GossipState` does no I/O and takes the time as an argument. It returns whole-vector arithmetic to
 the caller, either as a `Mixing` that advances as payload bytes arrive, or as an iterator that
@@ -6,8 +6,7 @@ processes one chunk per step and must be exhausted. Other calls may interleave b
 
 - Payloads have been validated (length, layout, finiteness) before they get here.
 - An exchange takes effect at both ends or at neither (`reply_cache.py`).
-- An untrained node never averages: it catches up by copying a peer's weights. That starts a new
-  *lineage*, and flows and deltas computed from the replaced weights are dropped.
+- An untrained node never averages: it catches up by copying a peer's weights (`replica.py`).
 - In robust mode (`fault_model = "byzantine"`) a node never catches up from a single peer's offer,
   and every received model is filtered (`filters.py`).
 """
@@ -15,8 +14,6 @@ processes one chunk per step and must be exhausted. Other calls may interleave b
 from __future__ import annotations
 
 import math
-from collections.abc import Generator, Iterator, Sequence
-from functools import cached_property
 
 import numpy as np
 
@@ -27,16 +24,13 @@ from p2pfl.core.codecs import (
     TERNARY,
     Encoded,
     Snapshot,
-    Snapshots,
     codec_of,
     largest_nbytes,
     near,
 )
 from p2pfl.core.events import Outcome, Refusal, refused, rejected
-from p2pfl.core.exchange.absence import Absences
-from p2pfl.core.exchange.byzantine import ROUNDING, Admitted, ByzantineFilter, DistanceFilter
-from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE, CatchUpState
-from p2pfl.core.exchange.filters import CrashFilter, ModelFilter
+from p2pfl.core.exchange.byzantine import ROUNDING, Admitted
+from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE
 from p2pfl.core.exchange.mixing import (
     FlowNorm,
     Mixing,
@@ -48,19 +42,18 @@ from p2pfl.core.exchange.mixing import (
     staleness,
     subtract_flow_step,
 )
+from p2pfl.core.exchange.replica import Replica
 from p2pfl.core.exchange.reply_cache import OpenExchange, OpenExchanges, ReplyCache
 from p2pfl.core.limits import smoothed
 from p2pfl.core.links.link_policy import LinkPolicy
 from p2pfl.core.links.links import PeerTimes, slow_bytes_per_s
-from p2pfl.core.parameters import Vector, chunks, squared
-from p2pfl.core.parameters.parts import Part, Values, size_of
+from p2pfl.core.parameters import Vector
+from p2pfl.core.parameters.parts import Part, size_of
 from p2pfl.core.update.correction import DriftCorrection
 from p2pfl.core.update.delay import Delay
 from p2pfl.core.update.momentum import Momentum, QuasiGlobalMomentum
 from p2pfl.core.update.rule import UpdateRule
-from p2pfl.core.update.stage import AddedUpdate
 from p2pfl.core.wire.messages import (
-    AGE_MAX,
     Ack,
     Busy,
     Cancelled,
@@ -84,8 +77,8 @@ _EXPIRIES_PER_HORIZON = 100
 """Expiry scans all entries, so it runs only this often per deduplication window."""
 
 
-class GossipState:
-    """The weights, age, open exchanges and reply cache of one node.
+class GossipState(Replica):
+    """A node's model (`Replica`) with its open exchanges and its reply cache.
 
     Args:
         weights: x, (d,) float32; owned and changed in place from now on.
@@ -99,11 +92,6 @@ class GossipState:
         first_seq: see `OpenExchanges`.
 
     Attributes:
-        distances: distance statistics, kept in every mode.
-        filter: judges received models, by the fault model.
-        robust: that filter in robust mode; None under the crash fault model.
-        catching_up: whether the node is behind, or fetching a model.
-        rule: what happens to a training update.
         times, link_policy: estimates of the links, and what is decided from them.
     """
 
@@ -122,27 +110,24 @@ class GossipState:
         steps_apart: int = 0,
         first_seq: int = 0,
     ) -> None:
-        self.x = weights
-        self.age = age
-        self.own_steps = own_steps
-        self.cycle_steps = 1
-        self.cycle_s = 0.0
-        self.mixes = 0
-        self.lineage = 0
-        self.catching_up = CatchUpState(config.catch_up_ratio)
-        self.rule = _as_rule(momentum, correction, config)
-        self.snapshots = Snapshots(rng)
-        self.distances = DistanceFilter(robust or RobustConfig(), limits.max_peers)
-        self.robust = None if robust is None else ByzantineFilter(robust, self.distances)
-        self.filter: ModelFilter = self.robust or CrashFilter(self.distances, weights.size)
+        rule = _as_rule(momentum, correction, config)
+        super().__init__(
+            weights,
+            config,
+            limits,
+            rule,
+            rng,
+            robust=robust,
+            age=age,
+            own_steps=own_steps,
+            steps_apart=steps_apart,
+        )
         is_adaptive = config.codec == AUTO and not self.filter.needs_whole
         slow_rate = slow_bytes_per_s(weights.size) if is_adaptive else 0.0
         self.times = PeerTimes(limits.max_peers, slow_rate)
         self.link_policy = LinkPolicy(
             weights.size, self.times, config, limits, is_robust=self.filter.needs_whole
         )
-        if self.filter.has_scale:
-            self.distances.record_norm(math.sqrt(squared(weights)))
         self.open_exchanges = OpenExchanges(
             horizon_s=config.dedup_window_s, limit=limits.max_unresolved, first=first_seq
         )
@@ -151,192 +136,15 @@ class GossipState:
             limit_bytes=max(limits.reply_cache_bytes, 2 * largest_nbytes(weights.size)),
             limit_peers=limits.max_peers,
         )
-        replaces = (
-            self.filter.trusts_one_peer and config.staleness_exponent and config.catch_up_ratio
-        )
-        missed_cycles = config.missed_cycles if replaces else 0
-        self._absences = Absences(missed_cycles, limits.max_peers, steps_apart)
         self._config = config
-        self._rng = rng
-        self._version = 0
         self._budget = MixingBudget(config.mixing_weight)
         self._next_expiry = -math.inf
-
-    @property
-    def momentum(self) -> QuasiGlobalMomentum:
-        """That of `rule`."""
-        return self.rule.momentum.estimate
-
-    @property
-    def correction(self) -> DriftCorrection | None:
-        """That of `rule`."""
-        return self.rule.correction
-
-    @property
-    def delay(self) -> Delay:
-        """That of `rule`."""
-        return self.rule.momentum.delay
-
-    @property
-    def is_downloading(self) -> bool:
-        """Whether a large model is being fetched; meanwhile the node mixes nothing."""
-        return self.catching_up.is_downloading
-
-    def snapshot(self, codec: str, now: float) -> Snapshot:
-        """Return the current weights, encoded with `codec`.
-
-        The caller exhausts `snapshot.work` before reading, and releases it with a `with` block.
-        """
-        return self.snapshots.acquire(
-            self.x, codec, version=self._version, age=self.age, own_steps=self.own_steps, now=now
-        )
-
-    def part_snapshot(self, codec: str, part: bytes, now: float) -> Snapshot:
-        """As `snapshot`, for a part of the weights or for the near codec."""
-        if not part and codec != NEAR:
-            return self.snapshot(codec, now)
-        encoded = self.snapshots.blank(codec, size_of(self.x.size, part), part)
-        work = iter(self._encoding(encoded))
-        return Snapshot(encoded, self._version, self.age, self.own_steps, now, work, users=1)
-
-    @cached_property
-    def ranges(self) -> near.Ranges:
-        """Of the near codec."""
-        return near.Ranges(self.x)
-
-    def _values(self, part: bytes) -> Values:
-        return Part(self.x, part) if part else self.x
-
-    # --- changes of the model -------------------------------------------------------------------
-
-    def drift(self) -> Vector | None:
-        """Return what the next cycle's steps subtract; see `UpdateRule.drift`."""
-        return self.rule.drift(self.mixes)
-
-    def pace(self, now: float) -> float:
-        """Return the local steps per second; 0 unless the node trains with drift correction."""
-        return self.rule.pace(now)
 
     def on_cycle(self, seconds: float, learning_rate: float, now: float) -> None:
         """Record the time since the previous cycle, after `apply`."""
         self.cycle_s = smoothed(self.cycle_s, seconds)
         steps = self.cycle_steps if learning_rate > 0 else 0
         self.rule.on_cycle(steps, self.cycle_s, self.times.median_s(), now)
-
-    def apply(
-        self, delta: Vector, steps: int, learning_rate: float, lineage: int, share: float = 1.0
-    ) -> Iterator[None]:
-        """Add a training update: x += delta, u += K, h += K.
-
-        Args:
-            delta: (d,) float32, finite.
-            steps: K.
-            learning_rate: eta.
-            lineage: `self.lineage` when the cycle began; an update of replaced weights is dropped.
-            share: by which `delta` has been scaled.
-        """
-        if lineage != self.lineage:
-            return
-        is_mixed = self.rule.momentum.end_cycle(self.mixes)
-        norm, update_norm = yield from self._add(delta)
-        if lineage != self.lineage:
-            return
-        self.age = min(self.age + steps, AGE_MAX)
-        self.own_steps += steps
-        self.cycle_steps = steps
-        self._absences.on_cycle(steps, has_moved=update_norm > 0)
-        if self.filter.has_scale:
-            self.distances.record_norm(norm)
-            self.distances.update_norm = smoothed(self.distances.update_norm, update_norm)
-        added = AddedUpdate(delta, update_norm, steps, learning_rate, share, is_mixed)
-        yield from self.rule.learn(self.x, added, has_mixed=self.mixes > 0)
-
-    def merge(self, moved: Vector, lineage: int) -> Iterator[None]:
-        """Add an aggregation rule's delta, (d,) float32, unless the weights have been replaced."""
-        if lineage == self.lineage:
-            self.mixes += 1
-            yield from self._add(moved)
-
-    def _add(self, delta: Vector) -> Generator[None, None, tuple[float, float]]:
-        """Add a delta; return the norms of the new weights and of the delta."""
-        x, of_x, of_delta = self.x, 0.0, 0.0
-        self._version += 1
-        for at in chunks(x.size):
-            x[at] += delta[at]
-            of_x, of_delta = of_x + squared(x[at]), of_delta + squared(delta[at])
-            yield
-        self._version += 1
-        return math.sqrt(of_x), math.sqrt(of_delta)
-
-    def roll_back(self, good: Vector) -> Mixing:
-        """Restore earlier weights, (d,) float32, and start a new lineage."""
-        return self._replace(Encoded("float32", good.size, good.view(np.uint8)), self.age)
-
-    def take_over(self, weights: Vector, age: int) -> None:
-        """Start a new lineage with these weights, (d,) float32, which are owned from now on."""
-        self.x = weights
-        if self.filter.has_scale and not self.distances.norm:
-            # a node that began with zeros would judge distances by its first, tiny one
-            self.distances.record_norm(math.sqrt(squared(weights)))
-        self.lineage += 1
-        self.catching_up.on_replaced()
-        self.age = min(age, AGE_MAX)
-        self.rule.reset(self.mixes)
-        self._version += 1
-
-    def _replace(self, model: Encoded, age: int) -> Mixing:
-        """Replace the weights atomically once `model` is fully decoded.
-
-        Work in progress finishes on the old array. Of two concurrent replacements, the first to
-        complete wins.
-        """
-        lineage, fresh = self.lineage, np.empty_like(self.x)
-
-        def copy(at: slice) -> bool:
-            fresh[at] = model.values(at)
-            return True
-
-        def finalize(is_whole: bool) -> None:
-            if is_whole and lineage == self.lineage:
-                self.take_over(fresh, age)
-
-        return Mixing(model, copy, finalize)
-
-    def catch_up(self, model: Model) -> Iterator[None]:
-        """Take over a pulled model if this node is still far behind it."""
-        if model.payload is not None and self.should_catch_up(model.age):
-            yield from self._replace(model.payload, model.age)
-
-    def catch_up_with_median(self, models: Sequence[Model]) -> Iterator[None]:
-        """Take over the coordinate-wise median of several models, to bootstrap or resync.
-
-        Ages are self-reported, so their median is used too.
-        """
-        usable = [model for model in models if model.payload is not None]
-        if usable:
-            ages = sorted(model.age for model in usable)
-            stack = np.stack([model.payload.values() for model in usable if model.payload])
-            yield
-            median = np.empty_like(self.x)
-            for at in chunks(median.size):
-                median[at] = np.median(stack[:, at], axis=0)
-                yield
-            self.distances.forget_verdicts()
-            encoded = Encoded("float32", median.size, median.view(np.uint8))
-            yield from self._replace(encoded, ages[len(ages) // 2])
-
-    def should_catch_up(self, others_age: int) -> bool:
-        """Whether this model's age is negligible compared with `others_age` steps."""
-        return self.catching_up.is_due(self.age, others_age)
-
-    def _notice_absence(self, peer: str, others_age: int) -> None:
-        if self._absences.have_we_missed(peer, others_age - self.age):
-            self.catching_up.fall_behind()
-
-    def _raise_age(self, age: int) -> None:
-        """Raise the age to that of a mixed-in model, as far as that is plausible."""
-        self.catching_up.on_current()
-        self.age = min(max(self.age, self.filter.plausible_age(age)), AGE_MAX)
 
     # --- the initiator --------------------------------------------------------------------------
 
@@ -693,20 +501,6 @@ class GossipState:
             and not self.open_exchanges.in_flight
         )
 
-    def _encoding(self, encoded: Encoded) -> Mixing:
-        """Return the work of encoding the current weights into `encoded`."""
-        x = Part(self.x, encoded.part) if encoded.part or encoded.codec == NEAR else self.x
-
-        def step(at: slice) -> bool:
-            if isinstance(x, Part) and encoded.codec == NEAR:
-                ranges = self.ranges.of_blocks[x.blocks(at)]
-                near.encode_request(x[at], ranges, self._rng, encoded.chunk(at).view(near.REQUEST))
-            else:
-                encoded.write(at, x[at], self._rng)
-            return True
-
-        return Mixing(encoded, step)
-
     def on_query_outcome(
         self, peer: str, incarnation: int, request: QueryOutcome, now: float
     ) -> Reply:
@@ -721,13 +515,6 @@ class GossipState:
                 return Busy(_BUSY_RETRY_S)
             cache.keep(peer, incarnation, cancelled, now)
         return cancelled
-
-    def model(self, codec: str, part: bytes = b"") -> tuple[Model, Mixing | None]:
-        """Reply to a `Pull` with the weights, or without a payload while the model is untrained."""
-        if self.age == 0:
-            return Model(0, None), None
-        encoded = self.snapshots.blank(codec, size_of(self.x.size, part), part)
-        return Model(self.age, encoded), self._encoding(encoded)
 
     def expire(self, now: float) -> list[OpenExchange]:
         """Drop entries older than the deduplication window; return the abandoned exchanges."""

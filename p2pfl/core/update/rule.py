@@ -5,7 +5,7 @@ A cycle has K local steps at the learning rate eta:
     1. `drift`    each step also subtracts eta (beta m + c): the momentum and the correction
     2. `scale`    the learner returns its movement, delta; the stages choose factors, and
                   delta *= share * rate * gain
-    3.            x += delta (`GossipState.apply`), while exchanges go on adding flows to x
+    3.            x += delta (`Replica.apply`), while exchanges go on adding flows to x
     4. `learn`    m and c are updated from all that has moved x since the previous cycle
 
 `choose_rule` lists the stages in their order. It decides once, at the start, which are in force;
