@@ -573,7 +573,7 @@ class StoredModel:
     about: Mapping[str, str]
 
 
-class ModelFiles(Protocol):
+class ModelFiles(Store, Protocol):
     """The files of a node's checkpoint and kept models; all methods may block.
 
     Attributes:
@@ -586,6 +586,14 @@ class ModelFiles(Protocol):
 
     def listing(self) -> Listing:
         """List the checkpoint and the kept models, of all layouts."""
+        ...
+
+    def checkpoint(self) -> StoredModel | None:
+        """Load the newest valid checkpoint as `load` does; None if none was ever saved.
+
+        Raises:
+            StateError: all are damaged.
+        """
         ...
 
     def load(self, choice: str) -> StoredModel:
@@ -602,6 +610,10 @@ class ModelFiles(Protocol):
         Raises:
             OSError: it could not be written.
         """
+        ...
+
+    def write_copy(self, found: StoredModel, reason: str) -> None:
+        """Add a loaded model to the kept ones, under its own layout; raises as `write`."""
         ...
 
     def delete(self, model: Listed) -> None:

@@ -15,7 +15,6 @@ from typing import Any, TypeAlias
 import numpy as np
 
 from p2pfl.build.data_report import DataReport
-from p2pfl.build.model_change import convert_checkpoint
 from p2pfl.build.options import state_path
 from p2pfl.build.preparation import Prepared
 from p2pfl.compat.checkpoints import upgrade_checkpoint
@@ -48,6 +47,7 @@ from p2pfl.lan.transport.forward_proxy import configured_proxy
 from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.lan.worker import Worker, background
 from p2pfl.node import Node
+from p2pfl.node.model_change import convert_checkpoint
 from p2pfl.node.peers.documents import keep_documents
 from p2pfl.node.status import describe
 from p2pfl.node.training.kept_models import KeptModels
@@ -150,10 +150,12 @@ async def assemble(
             privacy=protected.mark,
         )
         upgrade_checkpoint(path, learner, checkpoints)
+        files = ModelDirectory(path, checkpoints)
+        saved = None
         if ready.follower is not None:
-            convert_checkpoint(path, checkpoints, learner, ready.follower)
-        saved = checkpoints.load()
-        models = KeptModels(ModelDirectory(path, checkpoints), config.kept_models_bytes, time.time)
+            saved = convert_checkpoint(files, learner, ready.follower)
+        saved = saved or checkpoints.load()
+        models = KeptModels(files, config.kept_models_bytes, time.time)
         if ready.choose_start is not None:
             saved = ready.choose_start(saved, models)
         checkpoints.save_frozen(learner.frozen)

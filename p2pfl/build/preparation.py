@@ -11,7 +11,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias, cast
 
-from p2pfl.build.model_change import Follower
 from p2pfl.build.options import TASK_OPTIONS, state_path
 from p2pfl.config import DeviceConfig, TableConfig
 from p2pfl.core.wire import wire
@@ -25,12 +24,15 @@ from p2pfl.lan.discovery import advertising
 from p2pfl.lan.discovery.mdns import Announcement, keyed_name
 from p2pfl.lan.storage import tensorboard
 from p2pfl.lan.storage.budget_file import BudgetFile
+from p2pfl.lan.storage.checkpoint_file import newest
+from p2pfl.lan.storage.documents_file import load_documents
 from p2pfl.lan.storage.identity import device_path
 from p2pfl.learning.partition import Shard, parse_partition, parse_shard
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.slow_device import SlowDevice
 from p2pfl.learning.task import Task, build_learner, find_task, with_hyperparameters
 from p2pfl.node import check_config
+from p2pfl.node.model_change import Follower
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Checkpoint, Learner
 from p2pfl.tables.reading.reading import is_table
@@ -219,7 +221,9 @@ def _without_data(config: DeviceConfig, invitation: Invitation | None) -> _Sourc
     from p2pfl.build import without_data
 
     config = without_data.without_training(config)
-    follower = without_data.ModelFollower(config, _likely_state_path(config), invitation)
+    path = _likely_state_path(config)
+    found = newest(path, training=False) if path.is_dir() else None
+    follower = without_data.ModelFollower(config, found, invitation)
     return _Source(config, follower.first_learner, follower=follower)
 
 
@@ -228,7 +232,10 @@ def _from_table(config: DeviceConfig, seed: int) -> _Source:
     from p2pfl.tables.task import resuming
     from p2pfl.tables.task.task import TableTask
 
-    table = TableTask(config, seed, _likely_state_path(config))
+    path = _likely_state_path(config)
+    found = resuming.last_checkpoint(path)
+    options = resuming.with_earlier_options(config.table, path)
+    table = TableTask(config.model_copy(update={"table": options}), seed, found)
     return _Source(
         table.config,
         table.first_learner,
@@ -246,9 +253,11 @@ def _from_task(config: DeviceConfig, seed: int, *, allow_code: bool) -> _Source:
     recipe = located.model_dump_json(include={"swarm", "privacy", *TASK_OPTIONS})
     label = task.name + (f"-{shard.index + 1}-of-{shard.count}" if shard else "")
     if task.swarm_scaling:
+        from p2pfl.tables.task.resuming import last_checkpoint
         from p2pfl.tables.task.scaled_task import ScaledTask
 
-        table = ScaledTask(task, shard, config, seed, _likely_state_path(config))
+        path = _likely_state_path(config)
+        table = ScaledTask(task, shard, config, seed, last_checkpoint(path), load_documents(path))
         return _Source(config, table.first_learner, recipe, label, table.follower, table)
     make_learner = partial(
         build_learner, task, swarm=config.swarm, seed=seed, shard=shard, threads=config.threads

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
@@ -12,13 +11,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.build.assembly import Assembled, TransportWrapper, assemble
-from p2pfl.build.model_change import run_until_change
 from p2pfl.build.options import config_from_options
 from p2pfl.build.preparation import Prepared, prepare
 from p2pfl.errors import ConfigError
 from p2pfl.lan.worker import background
 from p2pfl.node import Node
+from p2pfl.node.model_change import run_following
 from p2pfl.node.status import describe
+from p2pfl.ports import Learner
 
 
 class RunningNode:
@@ -112,24 +112,19 @@ async def run_node(
         as `assemble`.
     """
 
-    async def run(parts: Assembled, ready: Prepared) -> str:
-        if (follower := ready.follower) is None:
-            return await parts.run()
-        began = time.monotonic()
-        while True:
-            outcome = await run_until_change(parts.run(), parts.node, follower)
-            if isinstance(outcome, str):
-                return outcome
-            await stack.aclose()
-            ready = ready.with_learner(outcome)
-            parts = await stack.enter_async_context(assemble(ready, wrap_transport))
-            parts.node.started_at = began
-            handle.node = parts.node
+    async def reopen(learner: Learner) -> Assembled:
+        nonlocal ready
+        await stack.aclose()
+        ready = ready.with_learner(learner)
+        parts = await stack.enter_async_context(assemble(ready, wrap_transport))
+        handle.node = parts.node
+        return parts
 
     async with AsyncExitStack() as stack:
         first = await stack.enter_async_context(assemble(ready, wrap_transport))
+        running = run_following(first, ready.follower, reopen, asyncio.to_thread)
         try:
-            async with background(node=run(first, ready)) as (task,):
+            async with background(node=running) as (task,):
                 handle = RunningNode(first.node, task)
                 del first  # or it would outlive its replacement
                 yield handle

@@ -16,7 +16,6 @@ import asyncio
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from pathlib import Path
 
 import numpy as np
 
@@ -25,11 +24,10 @@ from p2pfl.core.replication.documents import Document
 from p2pfl.core.wire.introduction import NO_MODEL, VALUES_MAX
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.credentials.invitation import Invitation
-from p2pfl.lan.storage.checkpoint_file import CheckpointFile, newest
 from p2pfl.learning.data.batches import swarm_seed
 from p2pfl.learning.no_data import NoData, opaque_layout
-from p2pfl.node import Node
-from p2pfl.ports import Checkpoint, Learner
+from p2pfl.node.model_change import NodeView
+from p2pfl.ports import Checkpoint, Learner, StoredModel
 from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.model.carry_over import carry_over
 from p2pfl.tables.model.network import Network
@@ -67,11 +65,11 @@ def without_training(config: DeviceConfig) -> DeviceConfig:
 
 
 class ModelFollower:
-    """The `lan.model_change.Follower` of a member without data.
+    """The `node.model_change.Follower` of a member without data.
 
     Args:
         config: of the node.
-        state_dir: where a checkpoint may be.
+        found: its checkpoint.
         invitation: with which it joins.
 
     Raises:
@@ -79,17 +77,16 @@ class ModelFollower:
     """
 
     def __init__(
-        self, config: DeviceConfig, state_dir: Path, invitation: Invitation | None
+        self, config: DeviceConfig, found: StoredModel | None, invitation: Invitation | None
     ) -> None:
         self._config = config
         self._offers = Published(OFFER, Offer)
         self._spec: Spec | None = None
         self._has_warned = False
-        found = newest(state_dir, training=False) if state_dir.is_dir() else None
         if found is not None and (found.saved.own_steps or found.saved.learner):
             raise StateError(
-                f"state directory {state_dir} belongs to a node that trains; give the member "
-                "without data another --name or --state-dir"
+                f"state directory {found.path.parent} belongs to a node that trains; give the "
+                "member without data another --name or --state-dir"
             )
         digest, values = _first_model(found, invitation)
         if found is not None and found.about["layout"] == digest:
@@ -101,21 +98,22 @@ class ModelFollower:
         """The learner with which the node starts."""
         return self._first
 
-    async def next_learner(self, node: Node) -> Learner:
+    async def next_learner(self, node: NodeView) -> Learner:
         """Wait until a spec or a caller names the model that this member should hold."""
-        store = node.documents.store
+        store = node.documents
         changes = None
         offers: dict[str, Offer] = {}
         best = None
         follows_specs = self._spec is not None and self._config.fault_model != "byzantine"
         while True:
             is_agreeing = follows_specs or bool(offers)
-            node.incompatible.expects_other_layouts = is_agreeing or not node.state.age
+            node.expect_other_layouts(is_agreeing or not node.age)
             await asyncio.sleep(_POLL_S)
-            if changes != (latest := (store.changes, len(node.members.members()))):
+            members = node.acquaintances()
+            if changes != (latest := (store.changes, len(members))):
                 changes = latest
-                offers = await asyncio.to_thread(self._admissible_offers, list(store), node)
-                best = await asyncio.to_thread(best_offer, offers.values())
+                offers = await node.executor(self._admissible_offers, list(store), members, node)
+                best = await node.executor(best_offer, offers.values())
             if best is not None and best.spec.label.name != TASK_LABEL and best.spec != self._spec:
                 self._spec = best.spec
                 return NoData(Network(best.spec).layout)
@@ -124,7 +122,7 @@ class ModelFollower:
                 self._spec = None
                 return NoData(opaque_layout(*called))
 
-    def convert(self, found: CheckpointFile, learner: Learner) -> Checkpoint | None:
+    def convert(self, found: StoredModel, learner: Learner) -> Checkpoint | None:
         """Carry the model over to the new spec; else wait for that of a site."""
         if found.layout.is_opaque and found.layout.entries == learner.layout.entries:
             return found.saved  # only the scaling of its inputs differs
@@ -137,10 +135,12 @@ class ModelFollower:
                 return replace(found.saved, weights=weights)
         return Checkpoint(learner.initial(), None, None, 0, 0, 0)
 
-    def _admissible_offers(self, documents: Sequence[Document], node: Node) -> dict[str, Offer]:
+    def _admissible_offers(
+        self, documents: Sequence[Document], members: set[str], node: NodeView
+    ) -> dict[str, Offer]:
         """The sites' specs that may replace this member's model, by site."""
         offers = self._offers.read(documents)
-        if not node.state.age:
+        if not node.age:
             return offers
         if self._config.fault_model == "byzantine":
             return {}  # any member could publish a spec, and sites pin theirs
@@ -149,19 +149,18 @@ class ModelFollower:
         else:
             # the model depends on a spec only if a node that has shared it offers one; that may
             # be a member of which this one has only heard, from another member without data
-            members = {member.node for member in node.members.members()}
-            shared = (s for s in offers if s in members or node.peers.was_heard(s))
+            shared = (s for s in offers if s in members or node.has_heard(s))
             labels = {name_key(offers[site].spec.label.name) for site in shared}
             labels.add(name_key(TASK_LABEL))
         return {
             site: one for site, one in offers.items() if name_key(one.spec.label.name) in labels
         }
 
-    def _first_caller(self, node: Node) -> tuple[str, int] | None:
+    def _first_caller(self, node: NodeView) -> tuple[str, int] | None:
         """The digest and size of a caller's model, while this member has none."""
         if node.layout.digest != NO_MODEL:
             return None
-        called = next(iter(node.puller.uploads.introduced.values()), None)
+        called = next(iter(node.callers.values()), None)
         if called is None or called[1] <= VALUES_MAX:
             return called
         if not self._has_warned:
@@ -176,19 +175,19 @@ class ModelFollower:
 
 
 def _rescaled(
-    node: Node, offers: Mapping[str, Offer], best: Offer | None
+    node: NodeView, offers: Mapping[str, Offer], best: Offer | None
 ) -> tuple[str, int] | None:
     """The digest and size of the same model under the best scaling, if no member has that yet."""
     if best is None or best.spec.label.name != TASK_LABEL:
         return None
     sites = {site for site, offer in offers.items() if offer.spec == best.spec}
-    if not sites.isdisjoint(node.members.verified()):
+    if any(map(node.has_met, sites)):
         return None
-    called = (model for site, model in node.puller.uploads.introduced.items() if site in sites)
+    called = (model for site, model in node.callers.items() if site in sites)
     return next((model for model in called if model[1] == node.layout.size), None)
 
 
-def _first_model(found: CheckpointFile | None, invitation: Invitation | None) -> tuple[str, int]:
+def _first_model(found: StoredModel | None, invitation: Invitation | None) -> tuple[str, int]:
     """The digest and size of the model with which a member starts.
 
     Raises:

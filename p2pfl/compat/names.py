@@ -54,7 +54,7 @@ MOVED: Mapping[str, str] = {
     **_moved("learning", "learning.data", "batches scaling workers"),
     **_moved("learning", "loop", "hand_over_pace"),
     **_moved("", "build", "without_data"),
-    **_moved("lan", "build", "model_change"),
+    **_moved("lan", "node", "model_change"),
     **_moved("", "tables", "analytics readers"),
     **_moved("analytics", "tables.analytics", "alone analyst checks columns comparison drift"),
     **_moved("analytics", "tables.analytics", "figures findings label_profile noised own_findings"),

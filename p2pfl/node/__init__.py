@@ -3,11 +3,12 @@
 Transport, discovery, clock, executor and randomness are injected, so the same code runs on a LAN
 and in the simulator.
 
-    node.py     Node: components, background loops, shutdown
-    training/   the training cycle, checkpoints and kept models
-    exchange/   both ends of an exchange, and fetching a peer's model
-    peers/      requests, discovery, probes, trust, and what peers publish
-    status.py   the status shown to peers, users and tools
+    node.py          Node: components, background loops, shutdown
+    model_change.py  replaces the node when the swarm agrees on another model
+    training/        the training cycle, checkpoints and kept models
+    exchange/        both ends of an exchange, and fetching a peer's model
+    peers/           requests, discovery, probes, trust, and what peers publish
+    status.py        the status shown to peers, users and tools
 """
 
 from p2pfl.node.config_checks import check_config

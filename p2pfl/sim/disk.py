@@ -13,7 +13,7 @@ from p2pfl.core.parameters import Layout
 from p2pfl.core.replication.documents import Document
 from p2pfl.core.results.listing import Listed, Listing, model_id
 from p2pfl.core.results.provenance import LATEST
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, StateError
 from p2pfl.node.training.kept_models import without_training
 from p2pfl.ports import Checkpoint, StoredModel
 
@@ -40,6 +40,13 @@ class File:
         nbytes = saved.weights.nbytes + sum(array.nbytes for array in saved.learner.values())
         path = _FOLDER / self.id
         return Listed(self.id, path, self.reason, saved.provenance, self.layout.digest, nbytes)
+
+    def stored(self) -> StoredModel:
+        """A copy of it, as a real file would be read."""
+        about = {name.replace(" ", "_"): text for name, text in self.layout.facts.items()}
+        about["layout"] = self.layout.digest
+        saved = replace(without_training(self.saved), peers=self.saved.peers)
+        return StoredModel(_FOLDER / self.id, self.layout, _copy(saved), about)
 
 
 @dataclass(slots=True)
@@ -114,11 +121,12 @@ class Disk:
         listed = listing.find(choice or listing.default)
         if listed is None:
             raise ConfigError(f"the simulated disk has no model '{choice or LATEST}'")
-        file = self._files()[listed.id]
-        about = {name.replace(" ", "_"): text for name, text in file.layout.facts.items()}
-        about["layout"] = file.layout.digest
-        saved = replace(without_training(file.saved), peers=file.saved.peers)
-        return StoredModel(_FOLDER / listed.id, Layout(file.layout.entries), _copy(saved), about)
+        return self._files()[listed.id].stored()
+
+    def checkpoint(self) -> StoredModel | None:
+        """Load the newest readable checkpoint that a node has written."""
+        file = self._files().get(LATEST)
+        return None if file is None else file.stored()
 
     def wipe(self) -> None:
         """Erase everything, the identity too."""
@@ -158,6 +166,17 @@ class OpenDisk:
         if not self.is_killed():
             self.disk.save(saved, self.layout)
 
+    def resume(self) -> Checkpoint | None:
+        """Load the checkpoint for the node.
+
+        Raises:
+            StateError: it is of another model.
+        """
+        latest = self.disk.listing().find(LATEST)
+        if latest is not None and latest.reason == LATEST and latest.layout != self.layout.digest:
+            raise StateError("the checkpoint on the simulated disk is of another model")
+        return self.disk.load()
+
     def save_documents(self, documents: Sequence[Document]) -> None:
         """Replace the documents, unless the disk is full."""
         if not (self.is_killed() or self.disk.is_full):
@@ -167,6 +186,10 @@ class OpenDisk:
         """See `Disk.listing`."""
         return self.disk.listing()
 
+    def checkpoint(self) -> StoredModel | None:
+        """See `Disk.checkpoint`."""
+        return self.disk.checkpoint()
+
     def load(self, choice: str) -> StoredModel:
         """See `Disk.choose`."""
         return self.disk.choose(choice)
@@ -175,6 +198,11 @@ class OpenDisk:
         """See `Disk.keep`."""
         if not self.is_killed():
             self.disk.keep(File(model, self.layout, reason))
+
+    def write_copy(self, found: StoredModel, reason: str) -> None:
+        """Keep a model that was loaded from this disk."""
+        if not self.is_killed():
+            self.disk.keep(File(replace(found.saved, peers={}), found.layout, reason))
 
     def delete(self, model: Listed) -> None:
         """Delete a kept model, if it is still there."""

@@ -90,6 +90,12 @@ class Device:
         return function(*args)
 
 
+async def at_once(function: Callable[..., T], /, *args: Any) -> T:
+    """The `Executor` of work that takes no virtual time."""
+    await asyncio.sleep(0)
+    return function(*args)
+
+
 class SimSigner:
     """The `Signer` of a simulated host, using a keyed hash in place of Ed25519.
 
@@ -132,17 +138,17 @@ def _key(node: str) -> bytes:
 
 @dataclass(slots=True, eq=False)
 class Process:
-    """One incarnation of a host's node; also serves as its `Journal`.
+    """The process of a host; also serves as the `Journal` of its node.
 
     Attributes:
-        node: the running node.
+        node, device: the running node and its executor; new ones after a change of the model.
         on_event: receives its events.
         pauses: number of pauses still in effect.
     """
 
     transport: MemoryTransport
-    device: Device
     on_event: Callable[[Event], None]
+    device: Device = field(init=False)
     node: Node = field(init=False)
     task: asyncio.Task[None] | None = None
     pauses: int = 0
@@ -169,7 +175,7 @@ class Host:
         kept_models_bytes: as in a device's configuration.
         clock_ahead_s: how far its clock is ahead of virtual time.
         process: None while it is down.
-        wiped, starts: number of disk wipes and of starts.
+        wiped, starts: number of disk wipes, and of nodes that were started.
         cycles: cycles completed when it last went down.
         bytes_out, messages: totals of its earlier processes.
     """

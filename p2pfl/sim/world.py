@@ -22,6 +22,7 @@ import logging
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from typing import Protocol, TypeVar
 
@@ -32,16 +33,18 @@ from p2pfl.config import NodeConfig, PrivacyConfig, StatusConfig
 from p2pfl.core.events import Event, Fault
 from p2pfl.errors import P2pflError
 from p2pfl.node import Node, check_config
+from p2pfl.node.model_change import convert_checkpoint, run_following
 from p2pfl.node.peers.documents import keep_documents
 from p2pfl.node.recorder import BUG
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Learner, PeerAnnouncement, Transport, with_defaults
 from p2pfl.sim.disk import OpenDisk
 from p2pfl.sim.faults import Conditions
-from p2pfl.sim.host import Device, Host, Presence, Process, SimSigner
+from p2pfl.sim.host import Device, Host, Presence, Process, SimSigner, at_once
 from p2pfl.sim.isolation import isolated
 from p2pfl.sim.loop import HostContext, VirtualLoop
 from p2pfl.sim.network import MemoryDiscovery, MemoryTransport, Network
+from p2pfl.sim.program import Program, SimulatedNode
 
 log = logging.getLogger(__name__)
 
@@ -77,7 +80,7 @@ class World:
         names: the n host names.
         config: shared by all nodes, except for the name. Status gossip is off unless `status` is
             set: it costs time and memory, and the simulator can inspect nodes directly.
-        learner: (place, starts so far) -> the node's learner.
+        learner: (place, starts so far) -> the node's learner, or a whole `Program`.
         step_s: (n,) median seconds of a local step.
         jitter: sigma of its lognormal spread from job to job.
         conditions: of the network.
@@ -99,7 +102,7 @@ class World:
         seed: int,
         names: Sequence[str],
         config: NodeConfig,
-        learner: Callable[[int, int], Learner],
+        learner: Callable[[int, int], Learner | Program],
         step_s: Sequence[float] | NDArray[np.float64],
         jitter: float = 0.0,
         conditions: Conditions | None = None,
@@ -111,10 +114,9 @@ class World:
         self.seed = seed
         self.loop = VirtualLoop()
         self.network = Network(self.rng("network"), conditions)
-        self.hosts = [
-            Host(place, name, _address(place), float(step_s[place]), HostContext(name))
-            for place, name in enumerate(names)
-        ]
+        self.hosts: list[Host] = []
+        for place, name in enumerate(names):
+            self.add_host(name, float(step_s[place]))
         self.deaths: dict[str, str] = {}
         self.wrap_transport: Callable[[Host, MemoryTransport], Transport] | None = None
         self._signs = signs
@@ -126,6 +128,12 @@ class World:
         self._jitter = jitter
         self._recorder = recorder
         self._tasks: asyncio.TaskGroup | None = None
+
+    def add_host(self, name: str, step_s: float) -> Host:
+        """Add a host that is not started, at any time."""
+        place = len(self.hosts)
+        self.hosts.append(Host(place, name, _address(place), step_s, HostContext(name)))
+        return self.hosts[place]
 
     def rng(self, concern: str, *numbers: int) -> np.random.Generator:
         """Return an independent generator for one concern."""
@@ -161,16 +169,18 @@ class World:
     # --- host operations ------------------------------------------------------------------------
 
     def start(self, host: Host) -> None:
-        """Start a host's process, resuming from its checkpoint if there is one."""
+        """Start a host's process, resuming from its checkpoint if there is one.
+
+        Raises:
+            ConfigError: its task or its disk cannot be used.
+        """
         if host.process is not None or self._tasks is None:
             return
         disk = host.disk
-        disk.incarnation += 1
         disk.node = disk.node or _identity(self.seed, host.place, host.wiped)
-        config = self._config.model_copy(update={"name": host.name})
-        learner = with_defaults(self._learner(host.place, host.starts))
-        if not learner.has_data:
-            config = config.model_copy(update={"privacy": PrivacyConfig()})
+        program = self._learner(host.place, host.starts)
+        if not isinstance(program, Program):
+            program = Program(program)
         transport = self.network.attach(host.address, host.context)
         transport.latency_s = host.latency_s
         transport.loss_probability = host.loss_probability
@@ -178,16 +188,53 @@ class World:
         transport.down_bytes_per_s = host.down_bytes_per_s
         transport.site = host.site
         transport.owner = disk.node
-        rng = self.rng("node", host.place, host.starts)
-        device = Device(
-            learner, host.step_s, self._jitter, self.rng("device", host.place, host.starts)
+        process = Process(transport, partial(self._on_event, host.place))
+        is_torn, disk.is_torn = disk.is_torn, False  # there is no process yet that could be cut
+        first = self._open(host, process, program)
+        disk.is_torn = is_torn
+        host.presence, host.process = Presence.UP, process
+        disk.cut = lambda: self.kill(host)
+
+        async def reopen(learner: Learner) -> SimulatedNode:
+            if transport.is_unplugged:
+                raise asyncio.CancelledError
+            return self._open(host, process, replace(program, learner=learner))
+
+        running = run_following(first, program.follower, reopen, at_once)
+        process.task = self._tasks.create_task(
+            self._run_process(host, process, running),
+            name=f"process of {host.name}",
+            context=host.context.variables,
         )
-        process = Process(transport, device, partial(self._on_event, host.place))
-        files = OpenDisk(disk, learner.layout, lambda: transport.is_unplugged)
+        # a task that is cancelled before it starts never awaits the coroutine
+        process.task.add_done_callback(lambda _: running.close())
+
+    def _open(self, host: Host, process: Process, program: Program) -> SimulatedNode:
+        """Build a node from a host's disk, as `build.assemble` does from a state directory.
+
+        Raises:
+            StateError: the checkpoint is of another model, and cannot be converted.
+        """
+        disk = host.disk
+        disk.incarnation += 1
+        transport = process.transport
+        learner = with_defaults(program.learner)
+        config = (program.config or self._config).model_copy(update={"name": host.name})
+        if not learner.has_data:
+            config = config.model_copy(update={"privacy": PrivacyConfig()})
+        device_rng = self.rng("device", host.place, host.starts)
+        device = process.device = Device(learner, host.step_s, self._jitter, device_rng)
         clock = self._clock(host)
+        files = OpenDisk(disk, learner.layout, lambda: transport.is_unplugged)
+        saved = None
+        if program.follower is not None:
+            saved = convert_checkpoint(files, learner, program.follower)
+        saved = saved or files.resume()
         models = KeptModels(
             files, host.kept_models_bytes, lambda: _EPOCH_S + clock(), _KEPT_MODELS_BYTES
         )
+        if program.choose_start is not None:
+            saved = program.choose_start(saved, models)
         announcement = PeerAnnouncement(
             (host.address,), disk.node, config.swarm, learner.layout.digest, name=host.name
         )
@@ -204,21 +251,19 @@ class World:
             store=files,
             clock=clock,
             executor=device,
-            rng=rng,
-            saved=disk.load(),
+            rng=self.rng("node", host.place, host.starts),
+            saved=saved,
             models=None if self._is_lean else models,
             signer=self.signer(disk.node) if self._signs else None,
         )
-        node.documents.store.restore(disk.documents)
-        node.documents.is_active = not self._is_lean
         host.starts += 1
-        host.presence, host.process = Presence.UP, process
-        disk.cut = lambda: self.kill(host)
-        process.task = self._tasks.create_task(
-            self._run_process(host, process, files),
-            name=f"process of {host.name}",
-            context=host.context.variables,
-        )
+        services = dict(program.services)
+        if not self._is_lean:
+            store = node.documents.store
+            store.restore(disk.documents)
+            node.documents.is_active = True
+            services["documents"] = lambda _: keep_documents(store, files.save_documents, at_once)
+        return SimulatedNode(node, services)
 
     def _on_event(self, place: int, event: Event) -> None:
         if type(event) is Fault and event.kind == BUG:
@@ -298,9 +343,9 @@ class World:
 
     # --- processes ------------------------------------------------------------------------------
 
-    async def _run_process(self, host: Host, process: Process, files: OpenDisk) -> None:
+    async def _run_process(self, host: Host, process: Process, running: Awaitable[str]) -> None:
         try:
-            reason = await _run_node(process.node, files, process.device)
+            reason = await running
         except asyncio.CancelledError:
             reason = "cancelled"
         except (P2pflError, ExceptionGroup, ValueError, ArithmeticError, LookupError) as error:
@@ -320,19 +365,6 @@ class World:
         host.messages += process.transport.messages
         host.presence, host.process = Presence.DOWN, None
         self._recorder.on_down(host.place)
-
-
-async def _run_node(node: Node, files: OpenDisk, device: Device) -> str:
-    """Run a node beside the task that saves its documents; return why it stopped."""
-    if not node.documents.is_active:
-        return await node.run()
-    async with asyncio.TaskGroup() as tasks:
-        keeping = keep_documents(node.documents.store, files.save_documents, device)
-        task = tasks.create_task(keeping, name="saving documents")
-        try:
-            return await node.run()
-        finally:
-            task.cancel()
 
 
 @contextmanager

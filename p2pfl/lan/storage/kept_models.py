@@ -152,6 +152,15 @@ class ModelDirectory:
         """See `list_models`."""
         return list_models(self._directory)
 
+    def save(self, saved: Checkpoint) -> None:
+        """See `Checkpoints.save`."""
+        self._checkpoints.save(saved)
+
+    def checkpoint(self) -> StoredModel | None:
+        """See `newest`."""
+        found = newest(self._directory, training=False)
+        return None if found is None else _chosen(found, LATEST)
+
     def load(self, choice: str) -> StoredModel:
         """See `choose_model`."""
         return choose_model(self._directory, choice)
@@ -160,6 +169,11 @@ class ModelDirectory:
         """Add a kept model."""
         self._make_folder()
         self._checkpoints.save_as(model_path(self._directory, model.provenance), model, reason)
+
+    def write_copy(self, found: StoredModel, reason: str) -> None:
+        """See `keep_copy`."""
+        file = CheckpointFile(found.path, found.layout, found.saved, found.about)
+        keep_copy(self._directory, file, replace(found.saved, peers={}), reason)
 
     def delete(self, model: Listed) -> None:
         """Delete a kept model, if it is still there."""

@@ -9,9 +9,8 @@ from typing import Protocol
 
 from p2pfl.core.replication.documents import Document
 from p2pfl.errors import ConfigError
-from p2pfl.lan.storage.checkpoint_file import CheckpointFile
-from p2pfl.node import Node
-from p2pfl.ports import Checkpoint, Executor, Learner
+from p2pfl.node.model_change import NodeView
+from p2pfl.ports import Checkpoint, Learner, StoredModel
 from p2pfl.tables.spec.agreement import Offer, conflict, decide, misfit
 from p2pfl.tables.spec.published import OFFER, SUMMARY, Published
 from p2pfl.tables.spec.spec import Spec
@@ -45,8 +44,8 @@ class Participant(Protocol):
         """
         ...
 
-    def convert(self, found: CheckpointFile, learner: Learner) -> Checkpoint | None:
-        """See `lan.model_change.Follower`."""
+    def convert(self, found: StoredModel, learner: Learner) -> Checkpoint | None:
+        """See `node.model_change.Follower`."""
         ...
 
     def on_summaries(self, summaries: Sequence[Summary]) -> None:
@@ -63,7 +62,6 @@ class SpecFollower:
         is_pinned: it never takes another.
         is_resumed: it comes from a checkpoint, so other sites may have had a part in it.
         shares: whether the summary's figures are published.
-        executor: runs what would block the event loop.
     """
 
     def __init__(
@@ -74,23 +72,21 @@ class SpecFollower:
         is_pinned: bool = False,
         is_resumed: bool = False,
         shares: bool = True,
-        executor: Executor = asyncio.to_thread,
     ) -> None:
         self.spec = spec
         self._participant = participant
         self._is_pinned = is_pinned
         self._is_resumed = is_resumed
         self._shares = shares
-        self._executor = executor
         self._summaries = Published(SUMMARY, Summary)
         self._offers = Published(OFFER, Offer)
         self._published: Summary | None = None
         self._warned: set[str] = set()
 
-    async def next_learner(self, node: Node) -> Learner:
+    async def next_learner(self, node: NodeView) -> Learner:
         """Watch the node's documents until they call for another spec."""
-        node.incompatible.expects_other_layouts = not self._is_pinned
-        store = node.documents.store
+        node.expect_other_layouts(not self._is_pinned)
+        store = node.documents
         store.publish(OFFER, self._first_offer(node).pack(), node.clock())
         self._published = None
         decided: list[bytes] = []
@@ -99,9 +95,9 @@ class SpecFollower:
             decided = _contents(documents)
             learner = None
             try:
-                offer = await self._executor(self._decide, node.id, documents, node.state.age)
+                offer = await node.executor(self._decide, node.id, documents, node.age)
                 if offer.spec != self.spec:
-                    learner = await self._executor(self._participant.learner, offer.spec)
+                    learner = await node.executor(self._participant.learner, offer.spec)
                 store.publish(OFFER, offer.pack(), node.clock())
             except ConfigError as error:
                 self._warn(f"this site keeps its spec, and cannot take the swarm's: {error}")
@@ -110,22 +106,22 @@ class SpecFollower:
                 self.spec = offer.spec
                 return learner
 
-    def convert(self, found: CheckpointFile, learner: Learner) -> Checkpoint | None:
-        """See `lan.model_change.Follower`."""
+    def convert(self, found: StoredModel, learner: Learner) -> Checkpoint | None:
+        """See `node.model_change.Follower`."""
         return self._participant.convert(found, learner)
 
-    def _first_offer(self, node: Node) -> Offer:
+    def _first_offer(self, node: NodeView) -> Offer:
         if self._is_pinned:
             return Offer(spec=self.spec, is_pinned=True)
-        before = self._offers.read(node.documents.store).get(node.id)
+        before = self._offers.read(node.documents).get(node.id)
         if before is not None and before.sites and self._is_resumed:
             return before.model_copy(update={"spec": self.spec})
         sites = (node.id, _UNKNOWN_SITE) if self._is_resumed else (node.id,)
         return Offer(spec=self.spec, sites=sites)
 
-    async def _settled(self, node: Node, decided: list[bytes]) -> list[Document]:
+    async def _settled(self, node: NodeView, decided: list[bytes]) -> list[Document]:
         """Wait until the documents differ from those last decided on, and summaries have rested."""
-        store = node.documents.store
+        store = node.documents
         while True:
             self._publish_summary(node)
             if _contents(list(store)) != decided:
@@ -140,12 +136,12 @@ class SpecFollower:
                 changed_at = node.clock()
         return list(store)
 
-    def _publish_summary(self, node: Node) -> None:
+    def _publish_summary(self, node: NodeView) -> None:
         summary = self._participant.summary
         if summary is self._published:
             return
         self._published = summary
-        store = node.documents.store
+        store = node.documents
         if self._is_pinned and not self._shares:
             store.publish(SUMMARY, b"", node.clock())
             return

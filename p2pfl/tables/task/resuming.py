@@ -17,6 +17,7 @@ from p2pfl.config.configuring import from_mapping
 from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.checkpoint_file import CheckpointFile, newest
 from p2pfl.lan.storage.identity import is_in_use
+from p2pfl.ports import StoredModel
 from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.spec.agreement import misfit
 from p2pfl.tables.spec.spec import Spec
@@ -70,7 +71,7 @@ def with_earlier_options(given: TableConfig, state_dir: Path) -> TableConfig:
     return from_mapping(values, TableConfig, where=str(state_dir / state_files.TASK))
 
 
-def earlier_spec(found: CheckpointFile | None, own: Summary) -> Spec | None:
+def earlier_spec(found: StoredModel | None, own: Summary) -> Spec | None:
     """The spec of the last start, if the table still fits it; lost columns become optional."""
     spec = spec_of_model(found.about, found.path) if found else None
     if spec is None or misfit(own, spec):

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from pathlib import Path
 
 import numpy as np
 
 from p2pfl.config import DeviceConfig
+from p2pfl.core.replication.documents import Document
 from p2pfl.errors import ConfigError, TaskError
-from p2pfl.lan.storage.checkpoint_file import CheckpointFile
-from p2pfl.lan.storage.documents_file import load_documents
 from p2pfl.learning.data.data import shard_of
 from p2pfl.learning.data.scaling import SCALING, Scaling, columns_of
 from p2pfl.learning.partition import Shard
@@ -19,7 +17,7 @@ from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.task.factory import build_learner
 from p2pfl.learning.task.loading import read_data
 from p2pfl.learning.task_type import Task
-from p2pfl.ports import Checkpoint, Learner
+from p2pfl.ports import Checkpoint, Learner, StoredModel
 from p2pfl.tables.columns.limits import CELL_ROWS, COLUMNS_MAX
 from p2pfl.tables.columns.table import Numbers, name_key
 from p2pfl.tables.kinds.number import NumberSpec, NumberSummary
@@ -29,7 +27,6 @@ from p2pfl.tables.spec.published import OFFER, TASK_LABEL, Published
 from p2pfl.tables.spec.spec import Spec
 from p2pfl.tables.spec.summary import Summary, summarize_columns
 from p2pfl.tables.task.follower import SpecFollower
-from p2pfl.tables.task.resuming import last_checkpoint
 
 
 class ScaledTask:
@@ -37,14 +34,21 @@ class ScaledTask:
 
     Args:
         task, shard: what this node trains.
-        config, seed, state_dir: as those of `TableTask`.
+        config, seed, found: as those of `TableTask`.
+        documents: that the node held at its last stop.
 
     Raises:
         ConfigError: the data are no table, or the node cannot take part in an agreement.
     """
 
     def __init__(
-        self, task: Task, shard: Shard | None, config: DeviceConfig, seed: int, state_dir: Path
+        self,
+        task: Task,
+        shard: Shard | None,
+        config: DeviceConfig,
+        seed: int,
+        found: StoredModel | None,
+        documents: Sequence[Document],
     ) -> None:
         if config.privacy.is_on or config.fault_model == "byzantine":
             raise ConfigError(
@@ -56,7 +60,7 @@ class ScaledTask:
         self._config = config
         self._seed = seed
         self.summary = _summarize(task, shard, config.name)
-        resumed = self._resumed_spec(state_dir)
+        resumed = self._resumed_spec(found, documents)
         spec = resumed or fit_spec([self.summary])
         self.follower = SpecFollower(self, spec, is_resumed=resumed is not None)
 
@@ -82,7 +86,7 @@ class ScaledTask:
         learner.summary = f"{learner.summary}; {scaled}" if learner.summary else scaled
         return learner
 
-    def convert(self, found: CheckpointFile, learner: Learner) -> Checkpoint | None:
+    def convert(self, found: StoredModel, learner: Learner) -> Checkpoint | None:
         """Keep the weights if nothing but the scaling differs; training soon adapts them."""
         facts = {**learner.layout.facts, SCALING: found.about.get(SCALING, "")}
         is_same = replace(learner.layout, facts=facts).digest == found.about["layout"]
@@ -107,13 +111,14 @@ class ScaledTask:
             return None
         return Scaling(tuple(c.mean for c in columns), tuple(c.deviation for c in columns))
 
-    def _resumed_spec(self, state_dir: Path) -> Spec | None:
+    def _resumed_spec(
+        self, found: StoredModel | None, documents: Sequence[Document]
+    ) -> Spec | None:
         """The saved spec that gives the scaling of the checkpoint."""
-        found = last_checkpoint(state_dir)
         saved = Scaling.of_model(found.about) if found else None
         if saved is None:
             return None
-        offers = Published(OFFER, Offer).read(load_documents(state_dir)).values()
+        offers = Published(OFFER, Offer).read(documents).values()
         return next((offer.spec for offer in offers if self._scaling(offer.spec) == saved), None)
 
 

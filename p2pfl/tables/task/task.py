@@ -11,9 +11,8 @@ from threadpoolctl import threadpool_limits
 
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError
-from p2pfl.lan.storage.checkpoint_file import CheckpointFile
 from p2pfl.learning.private.private import Mechanism
-from p2pfl.ports import Checkpoint, Learner
+from p2pfl.ports import Checkpoint, Learner, StoredModel
 from p2pfl.support.units import count_text
 from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import name_key
@@ -27,7 +26,7 @@ from p2pfl.tables.spec.spec import ClassLabel, Spec
 from p2pfl.tables.spec.spec_file import read_spec, spec_of_model
 from p2pfl.tables.spec.summary import Summary
 from p2pfl.tables.task.follower import SpecFollower
-from p2pfl.tables.task.resuming import earlier_spec, last_checkpoint, with_earlier_options
+from p2pfl.tables.task.resuming import earlier_spec
 
 log = logging.getLogger(__name__)
 
@@ -38,10 +37,10 @@ class TableTask:
     Args:
         config: of the node.
         seed: of the order of rows.
-        state_dir: where a checkpoint may have the spec to go on with.
+        found: the checkpoint, which may have the spec to go on with.
 
     Attributes:
-        config: with the table's options of the last start.
+        config: as given.
         follower: agrees on the spec with other sites.
         latest: the learner that was built last.
 
@@ -51,9 +50,7 @@ class TableTask:
 
     latest: TableLearner
 
-    def __init__(self, config: DeviceConfig, seed: int, state_dir: Path) -> None:
-        found = last_checkpoint(state_dir)
-        config = config.model_copy(update={"table": with_earlier_options(config.table, state_dir)})
+    def __init__(self, config: DeviceConfig, seed: int, found: StoredModel | None) -> None:
         self.config = config
         self._seed = seed
         # as for torch, in the whole process: BLAS threads that wait for a busy core stall training
@@ -113,7 +110,7 @@ class TableTask:
         self.latest = learner
         return learner
 
-    def convert(self, found: CheckpointFile, learner: Learner) -> Checkpoint | None:
+    def convert(self, found: StoredModel, learner: Learner) -> Checkpoint | None:
         """Continue a model of the same label under the learner's spec."""
         spec = spec_of_model(found.about, found.path)
         if spec is None or name_key(spec.label.name) != name_key(self.latest.spec.label.name):

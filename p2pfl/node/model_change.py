@@ -1,0 +1,182 @@
+"""Changes the model of a running device by replacing its node; a `Node` never changes its layout.
+
+A `Follower` watches the node and names the next learner. The node then shuts down as usual, its
+checkpoint is kept and converted, and a new node starts with the same id and address. Real devices
+and simulated hosts differ only in how they open that node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
+from typing import Protocol
+
+from p2pfl.core.parameters import Layout
+from p2pfl.core.results.provenance import HISTORY, SHARED, UNKNOWN, Provenance
+from p2pfl.errors import ConfigError
+from p2pfl.node.node import Node
+from p2pfl.ports import Checkpoint, Executor, Learner, ModelFiles, StoredModel
+
+log = logging.getLogger(__name__)
+
+
+class NodeView:
+    """All that a follower sees of a node.
+
+    Attributes:
+        id, layout, clock: the node's.
+        documents: its copy of the swarm's documents, to read and to publish in.
+        executor: runs what would block the event loop.
+    """
+
+    def __init__(self, node: Node, executor: Executor) -> None:
+        self.id = node.id
+        self.layout: Layout = node.layout
+        self.clock = node.clock
+        self.documents = node.documents.store
+        self.executor = executor
+        self._node = node
+
+    @property
+    def age(self) -> int:
+        """The local steps in its model."""
+        return self._node.state.age
+
+    @property
+    def callers(self) -> Mapping[str, tuple[str, int]]:
+        """The digest and size of each model that a node has introduced, by that node's id."""
+        return self._node.puller.uploads.introduced
+
+    def acquaintances(self) -> set[str]:
+        """The members that it remembers, present or not, also those only heard of."""
+        return {member.node for member in self._node.members.members()}
+
+    def has_heard(self, peer: str) -> bool:
+        """Whether a peer has spoken to it with the same model."""
+        return self._node.peers.was_heard(peer)
+
+    def has_met(self, peer: str) -> bool:
+        """Whether a peer is a member that it knows first-hand."""
+        return peer in self._node.members.verified()
+
+    def expect_other_layouts(self, are_expected: bool) -> None:
+        """Say whether the swarm is agreeing on a model, so that another one is no mistake."""
+        self._node.incompatible.expects_other_layouts = are_expected
+
+
+class Follower(Protocol):
+    """Decides which model a device trains."""
+
+    async def next_learner(self, node: NodeView) -> Learner:
+        """Watch a running node until it should be replaced by one with the returned learner."""
+        ...
+
+    def convert(self, found: StoredModel, learner: Learner) -> Checkpoint | None:
+        """The checkpoint from which `learner` continues a model of another layout.
+
+        Returns:
+            None if that model is none of this follower's business.
+        """
+        ...
+
+
+class Opened(Protocol):
+    """A node with its files and services, ready to run."""
+
+    @property
+    def node(self) -> Node:
+        """The node."""
+        ...
+
+    async def run(self) -> str:
+        """Run the node with its services; return the reason why it stopped."""
+        ...
+
+
+async def run_following(
+    opened: Opened,
+    follower: Follower | None,
+    reopen: Callable[[Learner], Awaitable[Opened]],
+    executor: Executor,
+) -> str:
+    """Run a node, and each that replaces it, until one stops; return its reason.
+
+    Args:
+        follower: None never replaces the node.
+        reopen: closes what the stopped node had opened, and opens a node with this learner.
+        executor: for the follower.
+    """
+    if follower is None:
+        return await opened.run()
+    while True:
+        outcome = await _run_until_change(opened, follower, executor)
+        if isinstance(outcome, str):
+            return outcome
+        started_at = opened.node.started_at
+        opened = await reopen(outcome)
+        opened.node.started_at = started_at
+
+
+async def _run_until_change(
+    opened: Opened, follower: Follower, executor: Executor
+) -> str | Learner:
+    """Await the reason why a node stopped, or stop it for the follower's next learner."""
+    async with asyncio.TaskGroup() as tasks:
+        running = tasks.create_task(opened.run(), name="node")
+        view = NodeView(opened.node, executor)
+        following = tasks.create_task(follower.next_learner(view), name="follower")
+        try:
+            await asyncio.wait([running, following], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            running.cancel()
+            following.cancel()
+    return following.result() if running.cancelled() else running.result()
+
+
+def convert_checkpoint(
+    files: ModelFiles, learner: Learner, follower: Follower
+) -> Checkpoint | None:
+    """If the checkpoint has another layout than the learner, keep it and convert it.
+
+    The last shared model is converted too, or the result would be one that may have forgotten the
+    members who have left. If the disk takes nothing, that is logged and the old files are intact.
+
+    Returns:
+        The converted checkpoint; None if there was nothing for the follower to convert.
+
+    Raises:
+        StateError: all checkpoints are damaged.
+    """
+    found = files.checkpoint()
+    if found is None or found.about["layout"] == learner.layout.digest:
+        return None
+    saved = follower.convert(found, learner)
+    if saved is None:
+        return None
+    before = found.saved.provenance
+    provenance = _converted(before) if saved.age > 0 else UNKNOWN
+    saved = replace(saved, peers=found.saved.peers, provenance=provenance)
+    try:
+        files.write_copy(found, SHARED if before.is_shared else HISTORY)
+        if saved.age > 0 and not before.is_shared:
+            _convert_shared(files, learner, follower)
+        files.save(saved)
+    except OSError as error:
+        log.warning("the new model is not saved yet, and training goes on: %s", error.strerror)
+    return saved
+
+
+def _convert_shared(files: ModelFiles, learner: Learner, follower: Follower) -> None:
+    try:
+        shared = files.load(SHARED)
+    except ConfigError:
+        return  # there is none, or it is damaged
+    if (saved := follower.convert(shared, learner)) is not None:
+        files.write(replace(saved, provenance=_converted(shared.saved.provenance)), SHARED)
+
+
+def _converted(provenance: Provenance) -> Provenance:
+    """A moment later, since the time is part of a kept model's id."""
+    return replace(provenance, at=provenance.at + 1e-3, score=None)
