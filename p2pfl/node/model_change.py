@@ -115,7 +115,9 @@ async def run_following(
         if isinstance(outcome, str):
             return outcome
         started_at = opened.node.started_at
+        cycles = opened.node.trainer.cycles_of_run
         opened = await reopen(outcome)
+        opened.node.trainer.cycles_of_run = cycles
         opened.node.started_at = started_at
 
 

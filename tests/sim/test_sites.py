@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from p2pfl.core.events import Cycle, Stopped
 from p2pfl.tables.spec.spec_file import spec_of_model
 from tests.sim.sites import Sites, until
 from tests.tables.made_up import patients
@@ -57,3 +58,20 @@ def test_a_site_with_a_full_disk_takes_a_new_spec_all_the_same(sites):
         assert classes(east.disk.choose()) == ("ill", "severe", "well")
 
     sites.play(script)
+
+
+def test_cycles_are_counted_on_after_a_new_spec(sites):
+    east = sites.add("east", patients(100), cycles=30)
+    west = sites.add("west", patients(100, 1, severe=True))
+
+    async def script():
+        sites.start(east)
+        await until(lambda: east.node.trainer.cycles >= 10)
+        sites.start(west)
+        await until(lambda: east.node is None)
+
+    sites.play(script)
+    events = [event for place, event in sites.events if place == east.place]
+    reasons = [event.reason for event in events if isinstance(event, Stopped)]
+    assert reasons == ["cancelled", "30 cycles are done"]
+    assert sum(isinstance(event, Cycle) for event in events) == 30

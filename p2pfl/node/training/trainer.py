@@ -79,6 +79,7 @@ class Trainer:
         before_pause: awaited before training pauses, to write a checkpoint.
         cycles: completed cycles, including those of earlier incarnations.
         keeper: is shown the model before each update, and every evaluation.
+        cycles_of_run: those that count for `stop.cycles`, also of nodes that this one replaces.
         last_cycle_at: when the latest cycle ended, shifted to exclude pauses.
         loss: mean of the newest cycle.
         evaluation: the newest evaluation that may be published.
@@ -103,6 +104,7 @@ class Trainer:
     before_pause: Callable[[], Awaitable[None]]
     cycles: int
     keeper: Keeper | None = None
+    cycles_of_run: int = 0
     last_cycle_at: float = field(init=False)
     loss: float | None = None
     evaluation: events.Evaluated | None = None
@@ -129,7 +131,7 @@ class Trainer:
         Raises:
             Finished: a stop condition holds.
         """
-        clock, stop, before = self.clock, self.config.stop, self.cycles
+        clock, stop = self.clock, self.config.stop
         began, reload_s = clock(), self.learner.reload_every_s or math.inf
         evaluations = Periodic(self.config.train.evaluate_every_s, math.inf)
         reloads = Periodic(reload_s, began + reload_s)
@@ -139,9 +141,9 @@ class Trainer:
             started = clock()
             if wait_s := self._wait_s():
                 await self._idle(wait_s)
-            elif await self._cycle():
+            elif self.cycles_of_run != stop.cycles and await self._cycle():
                 self.after_cycle()
-            done = self.cycles - before
+            done = self.cycles_of_run
             is_spent = self.spending is not None and self.spending.is_over
             over = stop.cycles is not None and (done >= stop.cycles or is_spent)
             if over:
@@ -242,6 +244,7 @@ class Trainer:
         state.on_cycle(now - self.last_cycle_at, update.learning_rate, now)
         self.last_cycle_at = now
         self.cycles += 1
+        self.cycles_of_run += 1
         loss = math.nan if self.spending else update.loss
         self.rest.on_cycle(loss, self.evaluation.accuracy if self.evaluation else None, now)
         self.loss = loss if math.isfinite(loss) else None
