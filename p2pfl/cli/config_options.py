@@ -15,6 +15,7 @@ Command: TypeAlias = Callable[..., None]
 
 FORMAT_OPTIONS = (
     ("--missing", "[COLUMN=]TEXT", ""),
+    ("--not-missing", "[COLUMN=]TEXT", ""),
     ("--decimal", "", ""),
     ("--dates", "", ""),
     ("--encoding", "NAME", ""),

@@ -77,7 +77,7 @@ def predict(
     classes = predictor.spec.classes
     separator = "\t" if out is not None and out.suffix.lower() == ".tsv" else cells.separator
     data = predictions_csv(cells, classes, outputs, separator)
-    notes = [*rows.warnings, *predictor.cautions(rows)]
+    notes = [*rows.notes, *rows.warnings, *predictor.cautions(rows)]
     if saved.chosen is not None:
         notes += choice_notes(source, saved.chosen, model)
     for note in () if quiet else notes:
@@ -144,11 +144,15 @@ def spec(
     from p2pfl.tables.spec.spec_file import spec_text
 
     _check_new(out, overwrite=overwrite, inputs=tuple(map(Path, sources)))
-    found = _spec_of(sources, _table_config(options), quiet=quiet or as_json)
+    config = _table_config(options)
+    found, warnings = _spec_of(sources, config, private=private, quiet=quiet or as_json)
     _write(out, spec_text(found.for_privacy() if private else found).encode())
     if as_json:
-        echo(json.dumps({"file": str(out), "label": found.label.name, "columns": found.kinds}))
+        facts = {"file": str(out), "label": found.label.name, "columns": found.kinds}
+        echo(json.dumps(facts | {"warnings": warnings}))
     elif not quiet:
+        for warning in warnings:
+            echo(warning)
         echo(f"wrote {out}; read it, then at every site: p2pfl node TABLE --spec {_quoted(out)}")
 
 
@@ -193,29 +197,30 @@ def _table_config(options: dict[str, Any]) -> TableConfig:
     return from_mapping(given, TableConfig, where="options")
 
 
-def _spec_of(sources: tuple[str, ...], config: TableConfig, *, quiet: bool) -> Spec:
-    """Fit a spec to tables, or take that of a model."""
+def _spec_of(
+    sources: tuple[str, ...], config: TableConfig, *, private: bool, quiet: bool
+) -> tuple[Spec, list[str]]:
+    """Fit a spec to tables, or take that of a model; also return the warnings of their nodes."""
+    from p2pfl.tables.analytics.rehearsal import fit_and_check, private_refusals
     from p2pfl.tables.model.predictor import load
     from p2pfl.tables.model.site import Site
     from p2pfl.tables.reading.reading import describe, is_table
-    from p2pfl.tables.spec.agreement import conflict
-    from p2pfl.tables.spec.fitting import fit_spec
 
     if len(sources) == 1 and not is_table(sources[0]):
         if config != TableConfig():
             raise ConfigError(f"{sources[0]} is no table (csv, tsv, xlsx, parquet)")
-        return load(sources[0]).spec
+        return load(sources[0]).spec, []
     if config.label is None:
         raise ConfigError("name the column to predict with --label COLUMN")
-    summaries = []
+    sites = {}
     for source in sources:
-        site = Site(Path(source), config)
-        for line in () if quiet else (*describe(site.table), *site.table.warnings):
+        sites[source] = site = Site(Path(source), config)
+        for line in () if quiet else describe(site.table):
             echo(line)
-        summaries.append(site.summary)
-        if why := conflict(summaries[0], site.summary):
-            raise ConfigError(f"{source} does not go with {sources[0]}: {why}")
-    return fit_spec(summaries)
+    found, warnings = fit_and_check(sites)
+    if private:
+        warnings += private_refusals(sites, config, found)
+    return found, warnings
 
 
 def _check_new(path: Path, *, overwrite: bool, inputs: tuple[Path, ...] = ()) -> None:

@@ -29,6 +29,9 @@ class TableConfig(Frozen):
     missing: tuple[str, ...] = Field(
         (), description="further spellings of a missing value: -9 in all columns, chol=0 in one"
     )
+    not_missing: tuple[str, ...] = Field(
+        (), description="usual spellings of a missing value that are values: NA, or region=NA"
+    )
     kind: tuple[str, ...] = Field(
         (),
         description="what a column holds, as in zip=category: number, category or date; for the "
@@ -61,7 +64,7 @@ class TableConfig(Frozen):
         True, description="publish statistics of the table's columns to the swarm"
     )
 
-    @field_validator("negative", "ignore", "missing", "kind", mode="before")
+    @field_validator("negative", "ignore", "missing", "not_missing", "kind", mode="before")
     @classmethod
     def _as_list(cls, value: object) -> object:
         return (value,) if isinstance(value, str | int | float) else value

@@ -214,3 +214,14 @@ def test_the_samples_train_and_predict(tmp_path):
     found = json_output("predict", tmp_path / "north", new, "--out", out, "--quiet")
     assert (found["rows"], set(found["classes"])) == (20, {"benign", "malignant"})
     assert "exists" in refusal("samples", tmp_path)
+
+
+def test_predict_says_how_it_read_and_reads_as_its_site_did(tmp_path):
+    table = write(tmp_path / "a.csv", patients(100, wards=("EU", "NA")))
+    train(table, not_missing="ward=NA", **STATE)
+    new = tmp_path / "new.csv"
+    new.write_text("age;ward;pulse\n40,5;NA;70\n60;EU;80\nTotal;;150\n")
+    said = output("predict", tmp_path / "a", new)
+    assert "numbers have a decimal comma" in said
+    assert "the totals or notes from row 4 on were skipped" in said
+    assert p2pfl.load(tmp_path / "a").read(new)[0].features["ward"].levels == ("EU", "NA")

@@ -7,6 +7,7 @@ privacy no row may change how another is read, so any spelling but the default n
 
 from __future__ import annotations
 
+import math
 import shlex
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -20,22 +21,25 @@ from p2pfl.errors import ConfigError
 from p2pfl.tables.cells.dates import (
     ORDERS,
     Order,
+    has_offset,
     is_iso,
     numeric_date,
     parse_dates,
     possible_orders,
     readings,
 )
+from p2pfl.tables.cells.durations import is_certain, parse_hours
 from p2pfl.tables.cells.identifiers import name_words
 from p2pfl.tables.cells.missing import Missing
 from p2pfl.tables.cells.options import ReadOptions
 from p2pfl.tables.columns.table import Dates, Kind, Numbers
 from p2pfl.tables.readers.columns import BREAK, NumberColumn, RawColumn, TextColumn
-from p2pfl.tables.readers.grid import quoted
+from p2pfl.tables.readers.grid import name_key, quoted
 from p2pfl.tables.readers.numbers import (
     Mark,
     ParsedNumbers,
     decide_mark,
+    first_ambiguous,
     parse_number,
     parse_numbers,
     proven_marks,
@@ -45,6 +49,11 @@ PRIVATE_HINT = "with --epsilon that is not taken from the rows, so give"
 
 _SAMPLE_CELLS = 200
 _DATE_WORDS = {"date", "datum", "fecha", "dob", "birthdate", "birthday", "timestamp", "at"}
+_MARK_HINT = "name the decimal mark with --decimal . or --decimal ,"
+_TYPICAL_FACTOR = 10
+"""A value within this factor of a column's typical one fits the column."""
+_FRACTION_MAX = 2
+"""A column whose typical value is larger does not hold percentages as fractions."""
 _TRUTH = {"true": "1", "false": "0"}
 
 
@@ -61,22 +70,29 @@ class Field:
         cells: its texts.
         row_numbers: (rows,) for messages.
         missing: its spellings of "no value".
+        is_category: the source stores it as one.
     """
 
     name: str
     cells: RawColumn
     row_numbers: NDArray[np.int64]
     missing: Missing
+    is_category: bool = False
 
     @cached_property
     def look(self) -> Kind:
         """What most of its cells are; a column without values counts as numbers."""
-        sample = self._sample()
+        sample = self.sample
         if 2 * sum(parse_number(cell) is not None for cell in sample) >= len(sample):
             return "date" if self._has_numeric_dates(sample) else "number"
         if 2 * sum(bool(readings(cell)) for cell in sample) > len(sample):
             return "date"
         return "category"
+
+    @cached_property
+    def has_durations(self) -> bool:
+        """Whether most of its cells are durations or times of day, with their seconds."""
+        return self.look == "category" and 2 * sum(map(is_certain, self.sample)) > len(self.sample)
 
     @cached_property
     def marks(self) -> set[Mark]:
@@ -95,6 +111,11 @@ class Field:
         texts, codes = self.cells.distinct()
         return TextColumn(texts), codes
 
+    @property
+    def is_called_date(self) -> bool:
+        """Whether its name says that it holds dates."""
+        return bool(_DATE_WORDS & set(name_words(self.name)))
+
     def error(self, row: int, problem: str) -> CellError:
         """An error about the cell at an index."""
         place = f"row {self.row_numbers[row]}, column {quoted(self.name)}"
@@ -104,7 +125,8 @@ class Field:
         """An option for this column, as a shell takes it."""
         return f"{flag} {shlex.quote(f'{self.name}={value.strip()[:40]}')}"
 
-    def _sample(self) -> list[str]:
+    @cached_property
+    def sample(self) -> list[str]:
         """Some cells that have a value."""
         sample = [c for c in self.cells.sample(_SAMPLE_CELLS) if not self.missing.is_blank(c)]
         if len(sample) >= _SAMPLE_CELLS / 10 or len(self.cells) <= 2 * _SAMPLE_CELLS:
@@ -121,7 +143,7 @@ class Field:
         return sample[: 2 * _SAMPLE_CELLS]
 
     def _has_numeric_dates(self, sample: list[str]) -> bool:
-        if not sample or not _DATE_WORDS & set(name_words(self.name)):
+        if not sample or not self.is_called_date:
             return False
         return all(numeric_date(cell) is not None for cell in sample)
 
@@ -160,15 +182,7 @@ class Converter:
         Raises:
             ConfigError: the decimal mark is ambiguous.
         """
-        mark = self.options.decimal or decide_mark(
-            column.cells, column.marks, self.marks, self.separator
-        )
-        if isinstance(mark, int):
-            raise column.error(
-                mark,
-                "can be read in two ways, with decimals or with thousands; name the decimal mark "
-                "with --decimal . or --decimal ,",
-            )
+        mark = self._mark(column)
         if mark == "," and self.options.is_private and not self.options.decimal:
             raise ConfigError(f"it seems to have decimal commas; {PRIVATE_HINT} --decimal ,")
         if mark == "," and (self.options.decimal or "," in column.marks):
@@ -176,15 +190,44 @@ class Converter:
         parsed = parse_numbers(column.cells, mark, column.missing.blanks)
         if column.missing.numbers:
             parsed.values[np.isin(parsed.values, column.missing.numbers)] = np.nan
+        self._check_percentages(column, parsed)
         return parsed
 
+    def parse_hours(self, column: Field) -> ParsedNumbers:
+        """Read a column as durations, with its strays."""
+        texts, codes = column.distinct
+        hours = np.full(len(texts), math.nan)
+        needs_seconds = any(map(is_certain, texts))  # 59:30 beside 1:02:10 is minutes
+        for at, text in enumerate(texts):
+            if not column.missing.is_blank(text):
+                is_unclear = needs_seconds and ":" in text and not is_certain(text)
+                value = None if is_unclear else parse_hours(text)
+                hours[at] = math.inf if value is None else value
+        values = hours[codes]
+        parsed = ParsedNumbers(values, np.flatnonzero(np.isinf(values)))
+        values[parsed.strays] = np.nan
+        return parsed
+
+    def hours(self, column: Field, parsed: ParsedNumbers) -> Numbers:
+        """Take what `parse_hours` has read.
+
+        Raises:
+            CellError: a cell is no duration.
+        """
+        if len(parsed.strays):
+            raise stray_error(column, parsed, "a duration such as 36:30:00")
+        self._note(f"the times in {quoted(column.name)} are read as hours")
+        return Numbers(column.name, parsed.values)
+
     def numbers(self, column: Field) -> Numbers:
-        """Read a column that must be numbers; true and false are 1 and 0.
+        """Read a column that must be numbers; true and false are 1 and 0, and durations hours.
 
         Raises:
             CellError: a cell is no number, or the decimal mark is ambiguous.
         """
         if column.look == "category":
+            if any(":" in cell or is_certain(cell) for cell in column.sample):
+                return self.hours(column, self.parse_hours(column))
             cells = TextColumn(_TRUTH.get(cell.strip().lower(), cell) for cell in column.cells)
             column = Field(column.name, cells, column.row_numbers, column.missing)
         parsed = self.parse_numbers(column)
@@ -201,6 +244,8 @@ class Converter:
         order = self._order(column)
         texts, codes = column.distinct
         values = parse_dates(texts, order, column.missing.blanks)[codes]
+        if has_offset(texts):
+            self._note(f"the times in {quoted(column.name)} are converted from their zone to UTC")
         parsed = ParsedNumbers(values, np.flatnonzero(np.isinf(values)))
         values[parsed.strays] = np.nan
         placeholders = [readings(text).get(order) for text in column.missing.blanks]
@@ -226,6 +271,70 @@ class Converter:
         what = f"a date with the {ORDERS[self._order(column)]}"
         return stray_error(column, parsed, what if is_other_order else "a date")
 
+    def _mark(self, column: Field) -> Mark:
+        """The decimal mark: by the user, the column, the file, the model's site, the separator."""
+        options = self.options
+        if options.decimal:
+            is_refuted = column.marks and options.decimal not in column.marks
+            row = first_ambiguous(column.cells) if is_refuted and not options.is_private else None
+            if row is not None:
+                raise column.error(
+                    row,
+                    f"can be read in two ways, and other cells of its column contradict --decimal "
+                    f"{options.decimal}; leave that out, or write all numbers alike",
+                )
+            return options.decimal
+        is_proven = len(column.marks) == 1 or len(self.marks) == 1
+        if options.trained.decimal and not is_proven:
+            mark: Mark | int = options.trained.decimal
+        else:
+            mark = decide_mark(column.cells, column.marks, self.marks, self.separator)
+        if isinstance(mark, int):
+            raise column.error(
+                mark, f"can be read in two ways, with decimals or with thousands; {_MARK_HINT}"
+            )
+        if not is_proven and name_key(column.name) in options.trained.sizes:
+            self._check_size(column, mark)
+        return mark
+
+    def _check_size(self, column: Field, mark: Mark) -> None:
+        """Refuse a mark that the file does not prove, if only the other one fits the model."""
+        row = first_ambiguous(column.cells)
+        if row is None:
+            return
+        values = parse_numbers(column.cells, mark).values
+        others = parse_numbers(column.cells, "," if mark == "." else ".").values
+        differs = np.abs(values - others) > 0
+        if not differs.any():
+            return
+        size = self.options.trained.sizes[name_key(column.name)]
+        if 1 / _TYPICAL_FACTOR < np.median(np.abs(others[differs])) / size < _TYPICAL_FACTOR:
+            raise column.error(
+                row,
+                f"would be read as {values[row]:g}, but values in training were near {size:g}; "
+                f"{_MARK_HINT}",
+            )
+        if mark not in (cell := column.cells[row]):
+            self._note(f"{quoted(cell)} in {quoted(column.name)} is read as {values[row]:g}")
+
+    def _check_percentages(self, column: Field, parsed: ParsedNumbers) -> None:
+        """Say that 5% is 0.05, and refuse that for a model which has learnt it as 5."""
+        cells = column.cells
+        if isinstance(cells, NumberColumn) or not any(one.holds("%") for one in cells.pieces()):
+            return
+        rows = [at for at, cell in enumerate(cells) if "%" in cell and parsed.values[at] != 0]
+        values = np.abs(parsed.values[rows])
+        if np.isnan(values).all():
+            return
+        size = self.options.trained.sizes.get(name_key(column.name), 0)
+        if size > _FRACTION_MAX and _TYPICAL_FACTOR * np.nanmedian(values) < size:
+            raise column.error(
+                rows[0],
+                f"would be read as {parsed.values[rows[0]]:g}, but values in training were near "
+                f"{size:g}; write the column without percent signs",
+            )
+        self._note(f"percentages in {quoted(column.name)} are read as fractions: 5% is 0.05")
+
     def _order(self, column: Field) -> Order:
         possible, doubtful = column.orders
         if len(possible) == len(ORDERS) and doubtful is None:
@@ -235,6 +344,9 @@ class Converter:
         choices = [_likely(possible, doubtful), possible & self.orders]
         if self.options.dates in possible or (self.options.dates and doubtful):
             choices.insert(0, {self.options.dates})
+        elif (usual := self.options.trained.dates) and usual in possible:
+            is_refuted = usual != "ymd" and len(choices[1]) == 1
+            choices.insert(0, choices[1] if is_refuted else {usual})
         if doubtful is None:
             choices.append({min(possible)})
         elif "." in doubtful:

@@ -60,6 +60,7 @@ _TIME = re.compile(
     r" ?(?:z|utc|gmt)?(?:([-+])(\d\d):?(\d\d)?)?",
     re.ASCII | re.IGNORECASE,
 )
+_OFFSET = re.compile(r":\d\d[^-+:\0]{0,14}[-+](?!00:?(?:00)?(?:\0|$))\d\d")
 _ISO_PIECE = re.compile(r"(?:(?:\d{4}-\d\d-\d\d(?:[T ]\d\d:\d\d(?::\d\d(?:\.\d{1,6})?)?)?)?\0)*+")
 
 
@@ -84,6 +85,20 @@ def numeric_date(cell: str) -> float | None:
     if value.is_integer() and 1800_00_00 < value < 2200_00_00:
         return _days(int(value) // 10_000, int(value) // 100 % 100, int(value) % 100)
     return None
+
+
+def unix_date(cell: str) -> float | None:
+    """Read seconds or milliseconds since 1970, of the years 1973 to 2096."""
+    value = parse_number(cell)
+    if value is None:
+        return None
+    seconds = value / 1000 if value >= 1e11 else value
+    return seconds / _DAY_S if 1e8 <= seconds < 4e9 else None
+
+
+def has_offset(column: RawColumn) -> bool:
+    """Whether a time has a zone other than UTC, so that it is not read as it stands."""
+    return any(_OFFSET.search(piece.text()) for piece in column.pieces() if piece.holds(":"))
 
 
 def possible_orders(cells: Iterable[str]) -> tuple[set[Order], str | None]:
@@ -144,6 +159,8 @@ def _value(cell: str, order: Order, blanks: Collection[str]) -> float:
     value = readings(cell).get(order)
     if value is None:
         value = numeric_date(cell)
+    if value is None:
+        value = unix_date(cell)
     return math.inf if value is None else value
 
 

@@ -25,6 +25,11 @@ def name_words(name: str) -> list[str]:
     return re.findall(r"[^\W_]+|#", spaced.casefold()) or [""]
 
 
+def is_quantity(name: str) -> bool:
+    """Whether a column's name is that of a quantity, whatever its values look like."""
+    return bool(_QUANTITIES & set(name_words(name)))
+
+
 def is_numeric_identifier(name: str, values: NDArray[np.float64]) -> bool:
     """Whether whole numbers name their rows, by the column's name or since none repeats."""
     known = values[:50_000]
@@ -37,7 +42,7 @@ def is_numeric_identifier(name: str, values: NDArray[np.float64]) -> bool:
         return distinct > min(len(known) / 2, 64)
     if words[-1] in _COUNTERS and distinct >= 0.95 * len(known):
         return True
-    if distinct < len(known) or len(known) < 20 or _QUANTITIES & set(words):
+    if distinct < len(known) or len(known) < 20 or is_quantity(name):
         return False
     # so many measurements of this range would have repeated a value (the birthday problem)
     expected_repeats = len(known) ** 2 / 2 / (known.max() - known.min() + 1)

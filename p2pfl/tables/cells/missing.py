@@ -20,17 +20,20 @@ class Missing:
 
     Args:
         given: those that the user named for it.
+        kept: usual ones that the user named as values.
 
     Attributes:
         blanks: all texts that mean it among numbers and dates, case-folded.
         numbers: the numbers that mean it.
     """
 
-    def __init__(self, given: Iterable[str] = ()) -> None:
+    def __init__(self, given: Iterable[str] = (), kept: Iterable[str] = ()) -> None:
         texts = [text.strip().casefold() for text in given]
-        self.blanks = _EVERYWHERE | _AMONG_NUMBERS | set(texts)
+        values = {text.strip().casefold() for text in kept} - {""}
+        self._kept = set(map(level_key, values)) - {""}
+        self.blanks = ((_EVERYWHERE | _AMONG_NUMBERS) - values) | set(texts)
         self.numbers = [value for value in map(parse_number, texts) if value is not None]
-        self._keys = {*map(level_key, _EVERYWHERE), *map(level_key, texts)}
+        self._keys = (set(map(level_key, _EVERYWHERE)) - self._kept) | set(map(level_key, texts))
 
     def is_blank(self, cell: str) -> bool:
         """Whether a cell among numbers or dates has no value, by its text alone."""
@@ -46,9 +49,10 @@ class Missing:
         """
         found = set(keys)
         missing = found & self._keys
+        unsure = found - self._kept
         if is_private:
             return missing
         if are_numbers:
-            return missing | (found & _AMONG_NUMBERS)
+            return missing | (unsure & _AMONG_NUMBERS)
         is_sign = any("+" in key for key in found) or found - missing == {"-"}
-        return missing if is_sign else missing | (found & {"-"})
+        return missing if is_sign else missing | (unsure & {"-"})

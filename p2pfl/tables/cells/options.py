@@ -2,8 +2,28 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from typing import Literal
+
+EDITION = 2
+"""Of the rules that guess kinds and hold rows out; 1 is that of release 0.3."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Trained:
+    """What a model knows of its table, for rows to predict that do not speak for themselves.
+
+    Attributes:
+        decimal, dates: the options of its site; what a file proves goes before them.
+        sizes: by key, the typical absolute value of a column of numbers.
+        has_level: whether the column of a key had a text as a level.
+    """
+
+    decimal: Literal[".", ","] | None = None
+    dates: Literal["dmy", "mdy", "ymd"] | None = None
+    sizes: Mapping[str, float] = field(default_factory=dict)
+    has_level: Callable[[str, str], bool] = lambda key, text: False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -16,6 +36,7 @@ class ReadOptions:
         negative: values of the label that form the class `negative`; all others are `positive`.
         ignore: columns to leave out.
         missing: more spellings of "no value": `-9` in every column, `chol=0` in one.
+        not_missing: usual spellings of it that are values: `NA` everywhere, or `region=NA`.
         kind: `zip=category` sets a column's kind: number, category or date; the label's too.
         decimal: the decimal mark, for numbers such as 1.234 that can be read in two ways.
         dates: the order of day, month and year, for dates such as 01/02/2024.
@@ -23,6 +44,8 @@ class ReadOptions:
         sheet: of a workbook, by name; None takes the one that has the expected columns.
         is_private: of --epsilon: a cell means the same whatever the other rows hold, so a spelling
             that only they would show must be given.
+        edition: a resumed run keeps the one with which it began.
+        trained: of the model for which the rows are read.
     """
 
     label: str | None = None
@@ -30,9 +53,12 @@ class ReadOptions:
     negative: tuple[str, ...] = ()
     ignore: tuple[str, ...] = ()
     missing: tuple[str, ...] = ()
+    not_missing: tuple[str, ...] = ()
     kind: tuple[str, ...] = ()
     decimal: Literal[".", ","] | None = None
     dates: Literal["dmy", "mdy", "ymd"] | None = None
     encoding: str | None = None
     sheet: str | None = None
     is_private: bool = False
+    edition: int = EDITION
+    trained: Trained = Trained()

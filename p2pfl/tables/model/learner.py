@@ -123,6 +123,8 @@ class TableLearner(Learner):
     def state(self) -> State:
         """How the table was read, so that new rows are read the same way."""
         reading = self.site.config.model_dump(include={"missing", "decimal", "dates"})
+        if kept := self.site.config.not_missing:  # release 0.3 refuses a key that it does not know
+            reading["not_missing"] = kept
         return {MODEL + READING: pack_json(reading)}
 
     def reload(self) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Mapping
 from dataclasses import replace
@@ -17,8 +18,11 @@ from p2pfl.core.parameters import Vector, is_finite
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage.model_file import SavedModel, read_model
 from p2pfl.ports import unpack_json
-from p2pfl.tables.cells.options import ReadOptions
+from p2pfl.tables.cells.options import ReadOptions, Trained
 from p2pfl.tables.columns.table import Cells, Table, level_key, name_key
+from p2pfl.tables.kinds.category import CategorySpec
+from p2pfl.tables.kinds.number import NumberSpec
+from p2pfl.tables.kinds.protocol import ColumnSpec
 from p2pfl.tables.model.encoding import Encoder
 from p2pfl.tables.model.learner import READING
 from p2pfl.tables.model.network import Network
@@ -26,6 +30,8 @@ from p2pfl.tables.model.site import read_options
 from p2pfl.tables.reading.reading import read_for_prediction
 from p2pfl.tables.spec.spec import Spec
 from p2pfl.tables.spec.spec_file import spec_of_model
+
+log = logging.getLogger(__name__)
 
 
 class Predictor:
@@ -60,7 +66,7 @@ class Predictor:
         Raises:
             TaskError: a column is absent, or a cell cannot be read; the text names it.
         """
-        outputs = self.outputs(self.read(rows)[0])
+        outputs = self._outputs_of(rows)
         return np.asarray(self.classes[outputs.argmax(axis=1)]) if self.spec.classes else outputs
 
     def predict_proba(self, rows: Any) -> NDArray[np.float64]:
@@ -72,7 +78,7 @@ class Predictor:
         """
         if not self.spec.classes:
             raise ConfigError(f"'{self.label}' is a number, and has no probabilities; use predict")
-        return self.outputs(self.read(rows)[0])
+        return self._outputs_of(rows)
 
     def read(self, rows: Any, given: ReadOptions | None = None) -> tuple[Table, Cells]:
         """Read rows as the model's site read its own; `given` options take precedence.
@@ -80,7 +86,7 @@ class Predictor:
         Raises:
             TaskError: as `predict`.
         """
-        options = self._options if given is None else _combined(given, self._options)
+        options = self._combined(given or ReadOptions())
         if isinstance(rows, Mapping) and not any(np.ndim(value) for value in rows.values()):
             rows = [rows]
         kinds = self.spec.kinds
@@ -106,6 +112,32 @@ class Predictor:
             elif caution := spec.caution(column, table.row_numbers):
                 sentences.append(caution)
         return sentences
+
+    def _outputs_of(self, rows: Any) -> NDArray[np.float64]:
+        """An array does not show which rows of a file it lacks, so that is logged."""
+        table, _ = self.read(rows)
+        skipped = [f"{table.source}: {note}" for note in table.notes if " skipped" in note]
+        for sentence in (*table.warnings, *skipped):
+            log.warning("%s", sentence)
+        return self.outputs(table)
+
+    def _combined(self, given: ReadOptions) -> ReadOptions:
+        saved = self._options
+        sizes = {key: size for key, one in self.spec.features.items() if (size := _size(one))}
+        return replace(
+            given,
+            missing=(*saved.missing, *given.missing),
+            not_missing=(*saved.not_missing, *given.not_missing),
+            encoding=given.encoding or saved.encoding,
+            sheet=given.sheet or saved.sheet,
+            trained=Trained(
+                decimal=saved.decimal, dates=saved.dates, sizes=sizes, has_level=self._has_level
+            ),
+        )
+
+    def _has_level(self, key: str, text: str) -> bool:
+        column = self.spec.features[key]
+        return isinstance(column, CategorySpec) and column.places([text])[0] < len(column.levels)
 
 
 def load(path: str | os.PathLike[str], model: str | None = None) -> Predictor:
@@ -145,13 +177,12 @@ def predictor_of(saved: SavedModel, path: Path) -> Predictor:
     return Predictor(spec, weights, options)
 
 
-def _combined(given: ReadOptions, saved: ReadOptions) -> ReadOptions:
-    return replace(
-        given,
-        missing=(*saved.missing, *given.missing),
-        decimal=given.decimal or saved.decimal,
-        dates=given.dates or saved.dates,
-    )
+def _size(column: ColumnSpec) -> float:
+    """The typical absolute value of a column of numbers; 0 for another kind."""
+    if not isinstance(column, NumberSpec):
+        return 0.0
+    sizes = [abs(knot) for knot in column.knots if knot]
+    return float(np.median(sizes)) if sizes else abs(column.mean)
 
 
 def _typed(classes: tuple[str, ...]) -> NDArray[Any]:

@@ -59,6 +59,8 @@ class Expected:
         rows_max, columns_max, cells_max, bytes_max: larger files are refused.
         row_word: what messages call a row.
         allows_short_rows: cells that a row lacks at its end are empty, and no error.
+        keeps_doubtful_rows: rows that look like units or totals stay, for the caller to decide; the
+            gaps of a single column stay too, and other empty rows get a note.
     """
 
     names: tuple[str, ...] = ()
@@ -68,6 +70,7 @@ class Expected:
     bytes_max: int
     row_word: str = "row"
     allows_short_rows: bool = False
+    keeps_doubtful_rows: bool = False
 
     def check_size(self, rows: int, columns: int) -> None:
         """Check the size of a table, or of as much of it as was read.
@@ -104,6 +107,9 @@ class Grid:
         notes: sentences on how the source was read.
         encoding: of a text file that is not plain ASCII.
         warnings: sentences on what the user should look at.
+        may_have_units, doubtful_last_rows: what `Expected.keeps_doubtful_rows` has kept, as the
+            first row and at the end.
+        categories: the places of the columns that the source stores as categories.
     """
 
     header: list[str]
@@ -113,12 +119,25 @@ class Grid:
     notes: list[str] = field(default_factory=list)
     encoding: str | None = None
     warnings: list[str] = field(default_factory=list)
+    may_have_units: bool = False
+    doubtful_last_rows: int = 0
+    categories: frozenset[int] = frozenset()
 
     def keep(self, is_kept: NDArray[np.bool_]) -> None:
         """Drop all rows but those of the (rows,) mask."""
         for index, column in enumerate(self.columns):
             self.columns[index] = column.select(is_kept)
         self.row_numbers = self.row_numbers[is_kept]
+
+
+def units_note(row: str) -> str:
+    """Say that a row, such as "row 2", was taken for units."""
+    return f"{row} was skipped: it holds units"
+
+
+def footer_note(row: str) -> str:
+    """Say that the rows from this one on were taken for totals or notes."""
+    return f"the totals or notes from {row} on were skipped"
 
 
 def filled(row: Row) -> int:
@@ -182,13 +201,20 @@ class GridBuilder:
         self._first = at + 1
         self._count = at + 1
         self._repeats = 0
+        self._comments = 0
+        self._gaps = 0
+        self._open_gaps = 0
         self._footnotes: list[tuple[int, Row]] = []
         self._notes: list[str] = []
         if any(map(filled, head[:at])):
             self._notes.append(f"the header is {self._row(at + 1)}; what is above it was skipped")
-        if at + 1 < len(head) and _is_units(head[at + 1], below[1:]):
+        has_units = at + 1 < len(head) and _is_units(head[at + 1], below[1:])
+        self._keeps_units = (
+            has_units and expected.keeps_doubtful_rows and len(head[at + 1]) == self.width
+        )
+        if has_units and not self._keeps_units:
             self._count += 1
-            self._notes.append(f"{self._row(self._count)} was skipped: it holds units")
+            self._notes.append(units_note(self._row(self._count)))
         self.add_rows(head[self._count :])
 
     @property
@@ -202,11 +228,14 @@ class GridBuilder:
         Raises:
             ConfigError: one is ragged, or the source is beyond a limit.
         """
-        kept = []
+        kept: list[Row] = []
         for row in rows:
             self._count += 1
             if not (row and row[0].strip()) and not "".join(row).strip():
+                self._open_gaps += 1
                 continue
+            if self._open_gaps:
+                kept += self._close_gaps(self._count)
             if row == self._header_row:
                 self._repeats += 1
             elif len(row) == self.width and not self._footnotes and self.width > 1:
@@ -230,7 +259,7 @@ class GridBuilder:
             ConfigError: the source is beyond a limit.
         """
         may_repeat = all(p.holds(name) for p, name in zip(pieces, self._header_row, strict=False))
-        if self._footnotes or may_repeat:
+        if self._footnotes or self._open_gaps or may_repeat:
             return False
         rows = len(pieces[0])
         self._numbers.frombytes((self._count + 1 + np.arange(rows, dtype=np.int64)).tobytes())
@@ -243,16 +272,39 @@ class GridBuilder:
         numbers = np.array(self._numbers, np.int64)
         header = self._header[: self.width]
         grid = Grid(header, list(self._columns), numbers, self._separator, self._notes)
-        if self._repeats:
-            grid.notes.append(f"repetitions of the header were skipped: {self._repeats:,}")
+        grid.may_have_units = self._keeps_units
+        skipped = {
+            "repetitions of the header": self._repeats,
+            "comments that begin with #": self._comments,
+            "empty rows": self._gaps,
+        }
+        grid.notes += [
+            f"{what} were skipped: {count:,}" for what, count in skipped.items() if count
+        ]
         rows = len(numbers)
         while rows > max(1, len(numbers) - 10) and _is_footer(self._columns, rows - 1):
             rows -= 1
+        if self._expected.keeps_doubtful_rows:
+            grid.doubtful_last_rows = len(numbers) - rows
+            rows = len(numbers)
         footer = [*numbers[rows:].tolist(), *(number for number, _ in self._footnotes)]
         if footer:
-            grid.notes.append(f"the totals or notes from {self._row(footer[0])} on were skipped")
+            grid.notes.append(footer_note(self._row(footer[0])))
             grid.keep(np.arange(len(numbers)) < rows)
         return grid
+
+    def _close_gaps(self, next_row: int) -> list[Row]:
+        """Account for the empty rows before a filled one; return those that are data."""
+        count = self._open_gaps
+        self._open_gaps = 0
+        if not self._expected.keeps_doubtful_rows:
+            return []
+        if self.width > 1:
+            self._gaps += count
+            return []
+        self._expected.check_size(next_row - self._first, 1)
+        self._numbers.extend(range(next_row - count, next_row))
+        return [[""]] * count
 
     def _append(self, pieces: Iterable[Piece]) -> None:
         self._expected.check_size(self._count - self._first, 1)
@@ -263,7 +315,10 @@ class GridBuilder:
     def _fitted(self, row: Row) -> Row | None:
         """Bring an irregular row to the header's width; None if it is no data."""
         first = row[0].strip()
-        if first.startswith("```") or (first.startswith("#") and len(row) < self._named):
+        if first.startswith("```"):
+            return None
+        if first.startswith("#") and len(row) < self._named:
+            self._comments += 1
             return None
         allows_short = self._expected.allows_short_rows
         if len(row) < self._named and not allows_short and _is_remark(row):

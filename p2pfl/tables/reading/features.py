@@ -11,15 +11,21 @@ import numpy as np
 from p2pfl.errors import ConfigError
 from p2pfl.tables.cells import identifiers
 from p2pfl.tables.cells.conversion import Converter, Field, stray_error
+from p2pfl.tables.cells.dates import readings, unix_date
 from p2pfl.tables.cells.levels import Levels, count_levels
 from p2pfl.tables.columns import limits
 from p2pfl.tables.columns.table import Categories, Column, Dates, Numbers
+from p2pfl.tables.readers.columns import BREAK, NumberColumn
 from p2pfl.tables.readers.grid import quoted
 from p2pfl.tables.readers.numbers import ParsedNumbers
 
 _SCALE_STEPS = 12
 """Numbers and words with so few values, such as 1, 2, 3 and "4+", are the levels of a scale."""
 
+_PADDED = re.compile(r"\x00(0[0-9]+) *(?=\x00)")
+_VERSION = re.compile(r"\d+(\.\d+)+")
+_VERSION_WORDS = {"version", "ver", "firmware", "revision", "rev", "build", "section", "chapter"}
+_TIME_WORDS = {"time", "ts", "epoch", "unix", "created", "updated"}
 _QUANTITY = re.compile(r"[-+]?\d[\d.,]* ?([^\W\d_][^\d]{0,7}|°.?)")
 
 
@@ -29,13 +35,16 @@ def guess(column: Field, converter: Converter) -> Column | str:
     Raises:
         ConfigError: a cell is a stray or ambiguous, or the column has too many levels.
     """
+    if converter.options.edition > 1 and (found := _by_spelling(column, converter)) is not None:
+        return found
     if column.look == "number":
         parsed = converter.parse_numbers(column)
-        if not len(parsed.strays):
-            is_identifier = identifiers.is_numeric_identifier(column.name, parsed.values)
-            return identifiers.IDENTIFIER if is_identifier else Numbers(column.name, parsed.values)
         if identifiers.is_numeric_identifier(column.name, parsed.values):
+            if all(unix_date(cell) is not None for cell in column.sample) and _is_time(column):
+                converter.notes.append(f"{column.option('--kind', 'date')} reads Unix times")
             return identifiers.IDENTIFIER
+        if not len(parsed.strays):
+            return _numbers_or_codes(column, parsed, converter)
         if has_slips(column, parsed):
             raise stray_error(column, parsed, "a number", is_guess=True)
     elif column.look == "date":
@@ -43,7 +52,75 @@ def guess(column: Field, converter: Converter) -> Column | str:
         if len(parsed.strays):
             raise converter.date_error(column, parsed)
         return Dates(column.name, parsed.values)
-    return _category(count_levels(column))
+    levels = count_levels(column)
+    if _may_have_code_na(column, levels.column):
+        converter.notes.append(
+            f"'NA' in {quoted(column.name)} counts as missing; if it is a code, give "
+            f"{column.option('--not-missing', 'NA')}"
+        )
+    return _category(levels)
+
+
+def _by_spelling(column: Field, converter: Converter) -> Column | str | None:
+    """Type stored categories, durations, and what only looks like a date; None for all else."""
+    if column.has_durations:
+        parsed = converter.parse_hours(column)
+        return None if len(parsed.strays) else converter.hours(column, parsed)
+    is_coded = column.look == "number" and column.is_category
+    is_version = column.look == "date" and not column.is_called_date and _has_versions(column)
+    return _category(count_levels(column)) if is_coded or is_version else None
+
+
+def _has_versions(column: Field) -> bool:
+    """Whether cells such as 2.1.10 are versions, by the name or since many are no dates."""
+    if not all(_VERSION.fullmatch(cell.strip()) for cell in column.sample):
+        return False
+    others = sum(not readings(cell) for cell in column.sample)
+    is_named = bool(_VERSION_WORDS & set(identifiers.name_words(column.name)))
+    return is_named or others > len(column.sample) / 10
+
+
+def _is_time(column: Field) -> bool:
+    return column.is_called_date or bool(_TIME_WORDS & set(identifiers.name_words(column.name)))
+
+
+def _numbers_or_codes(column: Field, parsed: ParsedNumbers, converter: Converter) -> Column:
+    """Whole numbers with zeros in front are codes, unless they are too many for a category."""
+    numbers = Numbers(column.name, parsed.values)
+    example = padded_code(column, numbers)
+    if example is None:
+        return numbers
+    seen = f"{quoted(column.name)} has zeros in front, as in {quoted(example)}"
+    levels = count_levels(column)
+    if converter.options.edition > 1 and len(levels.column.levels) <= limits.LEVELS_MAX:
+        found = _category(levels) if levels.is_whole else None
+        if isinstance(found, Categories):
+            option = column.option("--kind", "number")
+            converter.notes.append(f"{seen}, so it holds codes; {option} makes it a quantity")
+            return found
+    converter.notes.append(f"{seen}; if it holds codes, give {column.option('--kind', 'category')}")
+    return numbers
+
+
+def padded_code(column: Field, numbers: Numbers) -> str | None:
+    """Return a cell such as 01067, if all are whole and the name is not that of a quantity."""
+    if isinstance(column.cells, NumberColumn) or identifiers.is_quantity(column.name):
+        return None
+    if (numbers.values % 1 > 0).any() or (numbers.values < 0).any():
+        return None
+    for piece in column.cells.pieces():
+        for found in _PADDED.finditer(f"{BREAK}{piece.text()}{BREAK}"):
+            if float(found[1]) not in column.missing.numbers:
+                return found[1]
+    return None
+
+
+def _may_have_code_na(column: Field, found: Categories) -> bool:
+    """Whether NA stands among other codes of two capitals, as North America and Namibia do."""
+    is_coded = all(len(level) == 2 and level.isupper() for level in found.levels)
+    if not is_coded or len(found.levels) < 2 or not found.is_missing.any():
+        return False
+    return "NA" in column.distinct[0] and column.missing.is_blank("NA")
 
 
 def has_slips(column: Field, parsed: ParsedNumbers) -> bool:

@@ -43,7 +43,10 @@ def read_objects(source: Any, expected: Expected) -> Grid:
             raise ConfigError(
                 f"column {quoted(str(name))} has {len(values):,} values, the first has {rows:,}"
             )
-    return typed_grid([name for name, _ in pairs], [_column(values) for _, values in pairs], rows)
+    grid = typed_grid([name for name, _ in pairs], [_column(values) for _, values in pairs], rows)
+    types = [str(getattr(values, "dtype", "")) for _, values in pairs]
+    grid.categories = frozenset(at for at, name in enumerate(types) if name == "category")
+    return grid
 
 
 def _is_column(values: object) -> bool:

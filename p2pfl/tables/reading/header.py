@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import difflib
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 
 from p2pfl.errors import ConfigError
@@ -84,29 +84,42 @@ class Header:
             found[self._key(name, "for --kind")] = kind.strip().lower()
         return found
 
-    def missing(self, given: Iterable[str]) -> dict[str, Missing]:
+    def missing(self, given: Iterable[str], kept: Iterable[str] = ()) -> dict[str, Missing]:
         """Return each column's spellings of "no value", by key.
+
+        Args:
+            given, kept: what `--missing` and `--not-missing` say.
 
         Raises:
             ConfigError: a column is not there.
         """
-        everywhere: list[str] = []
-        own: dict[str, list[str]] = {}
+        more = self._by_column(given, "--missing")
+        fewer = self._by_column(kept, "--not-missing")
+        usual = Missing(more[None], fewer[None])
+        return {
+            key: Missing(more[None] + more[key], fewer[None] + fewer[key])
+            if key in more or key in fewer
+            else usual
+            for key in self.keys
+        }
+
+    def _by_column(self, given: Iterable[str], option: str) -> dict[str | None, list[str]]:
+        """The texts of an option by the key of their column; under None those for all."""
+        found: dict[str | None, list[str]] = defaultdict(list)
         for text in given:
             name, equals, value = text.partition("=")
             if equals and (self._has(name) or any(map(str.isalnum, name))):
-                own.setdefault(self._key(name, "for --missing"), []).extend(self._values(value))
+                found[self._key(name, f"for {option}")] += self._values(value, option)
             else:
-                everywhere += self._values(text)
-        usual = Missing(everywhere)
-        return {key: Missing(everywhere + own[key]) if key in own else usual for key in self.keys}
+                found[None] += self._values(text, option)
+        return found
 
     @staticmethod
-    def _values(text: str) -> list[str]:
+    def _values(text: str, option: str) -> list[str]:
         if "," not in text or parse_number(text) is not None:
             return [text]
         if "=" in text:
-            raise ConfigError("--missing names several columns at once; give it once for each")
+            raise ConfigError(f"{option} names several columns at once; give it once for each")
         return [text, *text.split(",")]
 
     def _has(self, name: str) -> bool:

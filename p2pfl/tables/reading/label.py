@@ -12,7 +12,7 @@ from p2pfl.tables.cells.levels import count_levels
 from p2pfl.tables.columns import limits
 from p2pfl.tables.columns.table import MISSING, Categories, Kind, Numbers, level_key
 from p2pfl.tables.readers.grid import quoted
-from p2pfl.tables.reading.features import has_slips
+from p2pfl.tables.reading.features import has_slips, padded_code
 
 BINARY = ("negative", "positive")
 """The classes under `--negative`."""
@@ -39,14 +39,16 @@ def read_label(column: Field, kind: Kind | None, converter: Converter) -> Number
         )
     if kind not in (None, "number", "category"):
         raise ConfigError(f"the label {quoted(column.name)} must be a number or a category")
-    if kind == "number":
+    is_current = converter.options.edition > 1
+    if kind == "number" or (kind is None and is_current and column.has_durations):
         return converter.numbers(column)
     if kind is None and column.look == "number":
         parsed = converter.parse_numbers(column)
         if len(parsed.strays) and has_slips(column, parsed):
             raise stray_error(column, parsed, "a number", is_guess=True)
         numbers = Numbers(column.name, parsed.values)
-        if not len(parsed.strays) and not _are_codes(numbers):
+        is_coded = is_current and (column.is_category or _are_padded_codes(column, numbers))
+        if not (len(parsed.strays) or is_coded or _are_codes(numbers)):
             return numbers
     classes = _classes(column, is_guess=kind is None, is_private=converter.options.is_private)
     if kind is None and column.look == "number" and len(classes.levels) > 2:
@@ -55,6 +57,12 @@ def read_label(column: Field, kind: Kind | None, converter: Converter) -> Number
             f"{classes.levels[0]} makes two of them, {column.option('--kind', 'number')} a quantity"
         )
     return classes
+
+
+def _are_padded_codes(column: Field, label: Numbers) -> bool:
+    known = label.values[~label.is_missing]
+    is_few = len(np.unique(known)) <= min(limits.CLASSES_MAX, len(known) / 3)
+    return is_few and padded_code(column, label) is not None
 
 
 def _are_codes(label: Numbers) -> bool:

@@ -6,6 +6,7 @@ its metadata and its dictionaries, before the values are written out.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any, BinaryIO
 
 from p2pfl.errors import ConfigError
@@ -39,7 +40,18 @@ def read_parquet(file: BinaryIO, expected: Expected) -> Grid:
     except (pa.ArrowException, OSError, UnicodeError) as error:
         cause = str(error).partition("\n")[0].rstrip(".")
         raise ConfigError(f"it cannot be read as Parquet ({cause}); save it again") from None
-    return typed_grid(names, columns, about.num_rows)
+    grid = typed_grid(names, columns, about.num_rows)
+    coded = _categories_of_pandas(parquet.schema_arrow)
+    grid.categories = frozenset(at for at, name in enumerate(names) if name in coded)
+    return grid
+
+
+def _categories_of_pandas(schema: Any) -> set[str]:
+    """Parquet has no categories of numbers, so pandas names them in its own metadata."""
+    with suppress(LookupError, TypeError, ValueError):
+        columns = schema.pandas_metadata["columns"]
+        return {one["field_name"] for one in columns if one["pandas_type"] == "categorical"}
+    return set()
 
 
 class _Budget:

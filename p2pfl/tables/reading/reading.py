@@ -9,7 +9,7 @@ from __future__ import annotations
 import io
 import os
 import shlex
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -22,15 +22,17 @@ from p2pfl.errors import ConfigError, TaskError
 from p2pfl.support.text import printable
 from p2pfl.tables.cells import identifiers
 from p2pfl.tables.cells.conversion import PRIVATE_HINT, CellError, Converter, Field
+from p2pfl.tables.cells.missing import Missing
 from p2pfl.tables.cells.options import ReadOptions
 from p2pfl.tables.columns import limits
 from p2pfl.tables.columns.table import Categories, Cells, Column, Kind, Numbers, Table
 from p2pfl.tables.kinds import KINDS
 from p2pfl.tables.readers.delimited import read_csv
-from p2pfl.tables.readers.grid import Grid, quoted
+from p2pfl.tables.readers.grid import Expected, Grid, quoted
 from p2pfl.tables.reading import features
 from p2pfl.tables.reading.description import describe as describe
 from p2pfl.tables.reading.description import listed
+from p2pfl.tables.reading.doubtful_rows import skip_rows_without_data
 from p2pfl.tables.reading.frames import read_objects
 from p2pfl.tables.reading.header import Header
 from p2pfl.tables.reading.label import read_label, two_classes
@@ -60,7 +62,7 @@ def read_table(source: Any, options: ReadOptions, kinds: Mapping[str, Kind] | No
     name = _name_of(source)
     with _errors_of(name):
         names = [*([options.label] if options.label else []), *(kinds or ())]
-        reading = _Reading(_read_grid(source, names, options), options, kinds)
+        reading = _Reading(_read_grid(source, limits.expecting(names), options), options, kinds)
         table = reading.table(name)
         if not table.features and kinds is None:
             left_out = [f"{column} is {reason}" for column, reason in table.left_out.items()]
@@ -94,7 +96,10 @@ def read_for_prediction(
     name = _name_of(source)
     options = replace(options or ReadOptions(), label=None)
     with _errors_of(name):
-        grid = _read_grid(source, kinds, options)
+        expected = replace(limits.expecting(kinds), keeps_doubtful_rows=True)
+        grid = _read_grid(source, expected, options)
+        missing = Header(grid.header, is_strict=False).missing(options.missing, options.not_missing)
+        skip_rows_without_data(grid, kinds, missing, options.trained)
         shown = [at for at in range(len(grid.header)) if not _is_padding(grid, at)]
         header = tuple(grid.header[at] for at in shown)
         columns = tuple(grid.columns[at] for at in shown)
@@ -117,8 +122,7 @@ def _errors_of(name: str) -> Iterator[None]:
         raise TaskError(printable(f"{name}: {error}")) from None
 
 
-def _read_grid(source: Any, names: Iterable[str], options: ReadOptions) -> Grid:
-    expected = limits.expecting(names)
+def _read_grid(source: Any, expected: Expected, options: ReadOptions) -> Grid:
     if isinstance(source, str | os.PathLike):
         grid = read_file(Path(source), expected, options)
     elif isinstance(source, io.BytesIO):
@@ -148,10 +152,10 @@ class _Reading:
         self._label_at = None
         if options.label is not None:
             self._label_at = self._header.index(options.label, "for --label")
-        self._missing = self._header.missing(options.missing)
+        self._missing = self._header.missing(options.missing, options.not_missing)
         self._kinds = self._header.kinds(options.kind)
         self._left_out: dict[str, str] = {}
-        self._warnings: list[str] = []
+        self._warnings = list(grid.warnings)
         chosen = self._choose(kinds)
         self._fields = {at: self._field(at) for at in chosen}
         fields = [*self._fields.values()]
@@ -163,8 +167,9 @@ class _Reading:
     def decimal(self) -> str:
         """The decimal mark of the source, for an output in its style."""
         marks = self._converter.marks
-        is_comma = marks == {","} or (not marks and self._grid.separator == ";")
-        return self._options.decimal or ("," if is_comma else ".")
+        is_comma = not marks and self._grid.separator == ";"
+        usual = self._options.trained.decimal or ("," if is_comma else ".")
+        return self._options.decimal or (min(marks) if len(marks) == 1 else usual)
 
     def table(self, source: str) -> Table:
         label = None if self._label_at is None else self._label(self._label_at)
@@ -222,29 +227,37 @@ class _Reading:
     def _field(self, at: int) -> Field:
         grid = self._grid
         missing = self._missing[self._header.keys[at]]
-        return Field(grid.header[at], grid.columns[at], grid.row_numbers, missing)
+        is_category = at in grid.categories
+        return Field(grid.header[at], grid.columns[at], grid.row_numbers, missing, is_category)
 
     def _label(self, at: int) -> Numbers | Categories:
         options = self._options
         kind = _KIND_OF_TASK.get(options.task) or self._kinds.get(self._header.keys[at])
         if options.negative and kind == "number":
             raise ConfigError("--negative needs classes, but the label is said to be a number")
-        label = read_label(
-            self._field(at), "category" if options.negative else kind, self._converter
-        )
+        field = self._field(at)
+        label = read_label(field, "category" if options.negative else kind, self._converter)
         if label.is_missing.all():
-            raise ConfigError(f"the label {quoted(label.name)} has no value in any row")
+            problem = f"the label {quoted(label.name)} has no value in any row"
+            raise ConfigError("; ".join([problem, *self._grid.warnings]))
         if isinstance(label, Categories):
             label = self._classes(label)
         if label.is_missing.any():
             self._drop_rows(~label.is_missing)
+            if isinstance(label, Categories):
+                self._note_lost_class(field, label)
             label = label.take(np.flatnonzero(~label.is_missing))
         return label
 
     def _classes(self, label: Categories) -> Categories:
         levels = listed([quoted(level) for level in label.levels])
         if self._options.negative:
-            label, unseen = two_classes(label, self._options.negative)
+            given = label
+            label, unseen = two_classes(given, self._options.negative)
+            positive = np.unique(given.codes[label.codes == 1]).tolist()
+            if positive:
+                names = listed([quoted(given.levels[code]) for code in positive])
+                self._grid.notes.append(f"positive stands for {names}")
             if unseen:
                 self._warnings.append(
                     f"no row has the label {quoted(unseen[0])} that --negative names; "
@@ -253,6 +266,18 @@ class _Reading:
         elif len(label.levels) == 1:
             self._warnings.append(f"every row has the same label, {levels}")
         return label
+
+    def _note_lost_class(self, field: Field, label: Categories) -> None:
+        texts = (
+            field.cells[row].strip() for row in np.flatnonzero(label.is_missing)[:1000].tolist()
+        )
+        usual = Missing()
+        lost = next((text for text in texts if text.isalpha() and usual.is_blank(text)), None)
+        if lost is not None:
+            self._grid.notes.append(
+                f"the label {quoted(lost)} counts as missing; if it is a class, give "
+                f"{field.option('--not-missing', lost)}"
+            )
 
     def _drop_rows(self, is_kept: NDArray[np.bool_]) -> None:
         grid = self._grid
@@ -263,6 +288,6 @@ class _Reading:
         grid.columns.clear()
         grid.row_numbers = grid.row_numbers[is_kept]
         for at, field in self._fields.items():
-            self._fields[at] = Field(
-                field.name, field.cells.select(is_kept), grid.row_numbers, field.missing
+            self._fields[at] = replace(
+                field, cells=field.cells.select(is_kept), row_numbers=grid.row_numbers
             )

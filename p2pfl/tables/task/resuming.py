@@ -26,7 +26,17 @@ from p2pfl.tables.spec.summary import Summary
 
 log = logging.getLogger(__name__)
 
-_REMEMBERED = ("label", "negative", "ignore", "missing", "kind", "spec", "holdout", "share_stats")
+_REMEMBERED = (
+    "label",
+    "negative",
+    "ignore",
+    "missing",
+    "not_missing",
+    "kind",
+    "spec",
+    "holdout",
+    "share_stats",
+)
 """Not those that describe the form of one file, such as its encoding."""
 
 
@@ -88,4 +98,4 @@ def _spelled(key: str, value: object) -> str:
     if key == "share_stats":
         return "--no-share-stats"
     values = value if isinstance(value, list) else [value]
-    return " ".join(f"--{key} {shlex.quote(str(one))}" for one in values)
+    return " ".join(f"--{key.replace('_', '-')} {shlex.quote(str(one))}" for one in values)

@@ -91,8 +91,8 @@ def _grid_of(answer: Iterator[Any]) -> Grid:
         for text, count in pieces:
             column.append(JoinedPiece(text, count))
         columns.append(column)
-    numbers = np.frombuffer(about["row_numbers"], np.int64).copy()
-    return Grid(about["header"], columns, numbers, notes=about["notes"], warnings=about["warnings"])
+    numbers = np.frombuffer(about.pop("row_numbers"), np.int64).copy()
+    return Grid(columns=columns, row_numbers=numbers, **about)
 
 
 def _answer(data: bytes, expected: Expected, sheet: str | None) -> Iterator[Any]:
@@ -106,6 +106,8 @@ def _answer(data: bytes, expected: Expected, sheet: str | None) -> Iterator[Any]
         "row_numbers": grid.row_numbers.tobytes(),
         "notes": grid.notes,
         "warnings": grid.warnings,
+        "may_have_units": grid.may_have_units,
+        "doubtful_last_rows": grid.doubtful_last_rows,
     }
     for column in grid.columns:
         yield [(piece.text(), len(piece)) for piece in column.pieces()]
