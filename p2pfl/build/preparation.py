@@ -235,11 +235,12 @@ def _from_table(config: DeviceConfig, seed: int) -> _Source:
     path = _likely_state_path(config)
     found = resuming.last_checkpoint(path)
     options = resuming.with_earlier_options(config.table, path)
-    table = TableTask(config.model_copy(update={"table": options}), seed, found)
+    split = resuming.earlier_split(path)
+    table = TableTask(config.model_copy(update={"table": options}), seed, found, split)
     return _Source(
         table.config,
         table.first_learner,
-        recipe=resuming.recipe(table.config.table),
+        recipe=resuming.recipe(table.config.table, table.site.split),
         label=Path(config.task).name,
         follower=table.follower,
         table=table,

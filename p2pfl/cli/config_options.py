@@ -25,6 +25,7 @@ READING_OPTIONS = (
     ("--label", "COLUMN", ""),
     ("--negative", "VALUE", ""),
     ("--ignore", "COLUMN", ""),
+    ("--group", "COLUMN", ""),
     ("--kind", "COLUMN=KIND", ""),
     *FORMAT_OPTIONS,
 )

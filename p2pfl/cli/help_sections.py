@@ -21,7 +21,7 @@ COMMANDS: Sections = {
 NODE_OPTIONS: Sections = {
     "To begin with": "--swarm --join --name --minutes",
     "Tables": "--label --negative --ignore --missing --kind --spec --holdout --share-stats "
-    "--not-missing --decimal --dates --encoding --sheet",
+    "--group --not-missing --decimal --dates --encoding --sheet",
     "Access and privacy": "--key-file --key --epsilon --cert --swarm-cert --deny --deny-list "
     "--fault-model --change-protection",
     "Network": "--peer --no-data --port --bind --advertise --interface --mdns --topology --codec",

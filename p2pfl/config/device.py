@@ -26,6 +26,11 @@ class TableConfig(Frozen):
         (), description="values of the label that count as negative; all others count as positive"
     )
     ignore: tuple[str, ...] = Field((), description="columns to leave out")
+    group: str | None = Field(
+        None,
+        description="column, such as a patient's id, whose rows are held out together and whose "
+        "values stay here; by default an identifier that repeats, and none if empty",
+    )
     missing: tuple[str, ...] = Field(
         (), description="further spellings of a missing value: -9 in all columns, chol=0 in one"
     )
@@ -74,6 +79,11 @@ class TableConfig(Frozen):
     def _emptied(cls, value: object) -> object:
         """TOML has no None with which to take back the spec of the last start."""
         return None if value == [] else value
+
+    @field_validator("group", mode="before")
+    @classmethod
+    def _ungrouped(cls, value: object) -> object:
+        return "" if value == [] else value
 
 
 NO_TASK = "(no data)"

@@ -3,6 +3,7 @@
 import asyncio
 import csv
 import json
+import zlib
 from contextlib import AsyncExitStack
 
 import numpy as np
@@ -10,6 +11,7 @@ import pytest
 
 import p2pfl
 from p2pfl.errors import ConfigError, StateError
+from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.kept_models import list_models
 from p2pfl.tables.spec.spec_file import read_spec
 from p2pfl.tables.spec.summary import Summary
@@ -225,3 +227,30 @@ def test_predict_says_how_it_read_and_reads_as_its_site_did(tmp_path):
     assert "numbers have a decimal comma" in said
     assert "the totals or notes from row 4 on were skipped" in said
     assert p2pfl.load(tmp_path / "a").read(new)[0].features["ward"].levels == ("EU", "NA")
+
+
+def test_a_run_keeps_its_split_and_publishes_no_value_of_a_group(tmp_path, caplog):
+    rows = [row | {"family": f"kin{at // 20}"} for at, row in enumerate(patients(400))]
+    table = write(tmp_path / "a.csv", rows)
+    train(table, group="family", **STATE)
+    second = train(table)
+    assert "--group family" in caplog.text
+    assert "hold-out" not in caplog.text
+    documents = [zlib.decompress(one.data) for one in second.documents.store]
+    assert documents
+    assert not any(b"kin1" in one for one in documents)
+
+
+def test_a_run_of_release_0_3_goes_on_with_its_split_and_its_kinds_and_warns(tmp_path, caplog):
+    rows = [
+        row | {"patient_id": at // 3, "zip": f"0{at % 4}"} for at, row in enumerate(patients(300))
+    ]
+    table = write(tmp_path / "a.csv", rows)
+    train(table, kind="zip=number", group="", **STATE)
+    state_files.save_task(tmp_path / "a", json.dumps({"table": STATE}))
+    for _ in range(2):
+        caplog.clear()
+        node = train(table)
+        assert "the same 'patient_id' lie on both sides of the hold-out" in caplog.text
+        summary = Summary.unpack(node.documents.store.named("summary")[node.id].data)
+        assert summary.features["zip"].kind == "number"

@@ -106,7 +106,9 @@ def _split(scenario: Scenario, count: int) -> tuple[dict[str, Rows], Cells]:
     task = scenario.task
     source = Path(task.name).expanduser()
     pinned = read_spec(Path(task.table.spec)) if task.table.spec else None
-    table = Site(source, task.table.model_copy(update={"ignore": ()}), pinned=pinned).table
+    table = Site(
+        source, task.table.model_copy(update={"ignore": (), "group": ""}), pinned=pinned
+    ).table
     assert table.label is not None
     known = next(iter(table.features.values()))
     options = replace(read_options(task.table), ignore=())

@@ -160,7 +160,9 @@ class Analyst:
             return self._own.profile
         self._examined = site.summary
         examples = learner.examples
-        reading = site.config.model_dump_json(exclude={"share_stats", "holdout", "not_missing"})
+        reading = site.config.model_dump_json(
+            exclude={"share_stats", "holdout", "group", "not_missing"}
+        )
         reading += "".join(site.config.not_missing)
         reading += learner.spec.label.model_dump_json(include={"kind", "negative"})
         # the swarm's spec may see other kinds or classes in the file than the site does

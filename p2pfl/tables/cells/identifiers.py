@@ -14,6 +14,12 @@ FREE_TEXT = "free text"
 _IDS = {"id", "ids", "uid", "uuid", "guid", "mrn", "ssn", "iban", "identifier", "phone", "pid"}
 _JOINED_ID = re.compile(r"(patient|customer|client|user|case|record|row|order|subject|sample)id")
 _COUNTERS = {"no", "nr", "num", "number", "nummer", "index", "idx", "key", "row", "code", "#"}
+_PERSON = "patient|subject|participant|respondent|proband|person|individual"
+_MEMBER = "pat|pt|subj|usubj|customer|client|user|student|employee|member|household|animal"
+_NUMBERED = "id|uid|uuid|identifier|no|nr|nbr|num|number|nummer|code|key|name|#"
+_SUBJECT = re.compile(
+    rf"({_PERSON})|({_PERSON}|{_MEMBER}|patienten)({_NUMBERED})|id({_PERSON}|{_MEMBER}|code)|mrn|ssn"
+)
 _PERSONAL = {"name", "surname", "firstname", "lastname", "email", "mail", "address", "url"}
 _PROSE = {"comment", "comments", "note", "notes", "remark", "remarks", "description", "text"}
 _QUANTITIES = {"year", "age", "day", "days", "week", "month", "time", "hour"}
@@ -23,6 +29,21 @@ def name_words(name: str) -> list[str]:
     """Split a column's name into lower-case words: `PatientID` has two."""
     spaced = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name)
     return re.findall(r"[^\W_]+|#", spaced.casefold()) or [""]
+
+
+def names_subject(name: str) -> bool:
+    """Whether a column is called like the identifier of a person: `patient`, `CustomerNo`."""
+    return bool(_SUBJECT.fullmatch("".join(name_words(name))))
+
+
+def names_identifier(name: str) -> bool:
+    """Whether a column is called like an identifier of anything."""
+    return names_subject(name) or _is_id(name_words(name))
+
+
+def is_varied(distinct: int, filled: int) -> bool:
+    """Whether a column has too many different values to be one like `ward_id`."""
+    return distinct > min(filled / 2, 64)
 
 
 def is_quantity(name: str) -> bool:
@@ -39,7 +60,7 @@ def is_numeric_identifier(name: str, values: NDArray[np.float64]) -> bool:
     words = name_words(name)
     distinct = len(np.unique(known))
     if _is_id(words):
-        return distinct > min(len(known) / 2, 64)
+        return is_varied(distinct, len(known))
     if words[-1] in _COUNTERS and distinct >= 0.95 * len(known):
         return True
     if distinct < len(known) or len(known) < 20 or is_quantity(name):
@@ -65,12 +86,12 @@ def why_no_category(name: str, levels: Collection[str], filled: int) -> str | No
     words = name_words(name)
     share = len(levels) / filled
     words_per_text = sum(level.count(" ") + 1 for level in levels) / len(levels)
-    is_varied = share > 0.5 or len(levels) > 64
-    if is_varied and words[-1] in _PROSE:
+    has_many = is_varied(len(levels), filled)
+    if has_many and words[-1] in _PROSE:
         return FREE_TEXT
-    if (is_varied and _is_id(words)) or (share > 0.5 and words[-1] in _PERSONAL):
+    if (has_many and _is_id(words)) or (share > 0.5 and words[-1] in _PERSONAL):
         return IDENTIFIER
-    is_prose = words_per_text >= 5 and is_varied and len(levels) >= 10
+    is_prose = words_per_text >= 5 and has_many and len(levels) >= 10
     if is_prose or (share > 0.9 and filled >= 20) or (share > 0.5 and len(levels) > 100):
         return FREE_TEXT if words_per_text >= 4 else IDENTIFIER
     return None

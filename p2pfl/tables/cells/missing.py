@@ -39,6 +39,10 @@ class Missing:
         """Whether a cell among numbers or dates has no value, by its text alone."""
         return cell.strip().casefold() in self.blanks
 
+    def means_none(self, cell: str) -> bool:
+        """Whether a cell has no value, also by a number that the user named."""
+        return self.is_blank(cell) or bool(self.numbers and parse_number(cell) in self.numbers)
+
     def among(self, keys: Iterable[str], *, are_numbers: bool, is_private: bool) -> set[str]:
         """Return those of a category's level keys that are no levels.
 

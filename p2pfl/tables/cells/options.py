@@ -35,6 +35,7 @@ class ReadOptions:
         task: whether the label holds classes or a quantity; it wins over `kind`.
         negative: values of the label that form the class `negative`; all others are `positive`.
         ignore: columns to leave out.
+        group: the column that says which rows belong together; it is no feature.
         missing: more spellings of "no value": `-9` in every column, `chol=0` in one.
         not_missing: usual spellings of it that are values: `NA` everywhere, or `region=NA`.
         kind: `zip=category` sets a column's kind: number, category or date; the label's too.
@@ -45,6 +46,7 @@ class ReadOptions:
         is_private: of --epsilon: a cell means the same whatever the other rows hold, so a spelling
             that only they would show must be given.
         edition: a resumed run keeps the one with which it began.
+        earlier_group: the column by which a resumed run holds rows out, if it is still there.
         trained: of the model for which the rows are read.
     """
 
@@ -52,6 +54,7 @@ class ReadOptions:
     task: Literal["classification", "regression"] | None = None
     negative: tuple[str, ...] = ()
     ignore: tuple[str, ...] = ()
+    group: str | None = None
     missing: tuple[str, ...] = ()
     not_missing: tuple[str, ...] = ()
     kind: tuple[str, ...] = ()
@@ -61,4 +64,5 @@ class ReadOptions:
     sheet: str | None = None
     is_private: bool = False
     edition: int = EDITION
+    earlier_group: str | None = None
     trained: Trained = Trained()

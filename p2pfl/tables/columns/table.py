@@ -10,6 +10,7 @@ import re
 import unicodedata
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import ClassVar, Protocol, TypeAlias
 
 import numpy as np
@@ -184,6 +185,28 @@ Scalars: TypeAlias = Numbers | Dates | Categories
 
 
 @dataclass(frozen=True, eq=False)
+class Groups:
+    """A column that says which rows belong together, such as the visits of one patient.
+
+    Attributes:
+        name: as the header spells it.
+        bits: (rows,) a hash of each cell; 0 where a row belongs to no group.
+    """
+
+    name: str
+    bits: NDArray[np.uint64]
+
+    @cached_property
+    def sizes(self) -> NDArray[np.intp]:
+        """(groups,) the number of rows of each."""
+        return np.unique(self.bits[self.bits != 0], return_counts=True)[1]
+
+    def take(self, rows: NDArray[np.intp]) -> Groups:
+        """The column of these rows only."""
+        return Groups(self.name, self.bits[rows])
+
+
+@dataclass(frozen=True, eq=False)
 class Table:
     """The typed columns of a file, a DataFrame or a list of dicts.
 
@@ -195,6 +218,7 @@ class Table:
         left_out: the reason for each column that is neither a feature nor the label, by name.
         notes: sentences on how the source was read.
         warnings: sentences on what the user should look at.
+        groups: the column of `--group`, or else the identifiers that repeat, the likeliest first.
     """
 
     source: str
@@ -204,6 +228,7 @@ class Table:
     left_out: Mapping[str, str] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
+    groups: tuple[Groups, ...] = ()
 
     @property
     def rows(self) -> int:
@@ -220,6 +245,7 @@ class Table:
             self.left_out,
             self.notes,
             self.warnings,
+            tuple(one.take(rows) for one in self.groups),
         )
 
 

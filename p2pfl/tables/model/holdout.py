@@ -11,7 +11,7 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.tables.columns.table import Table, text_hash
+from p2pfl.tables.columns.table import Groups, Table, text_hash
 
 Hashes = NDArray[np.uint64]
 
@@ -19,11 +19,16 @@ SHARE = 0.2
 _LEAST_SHARE = 0.05
 _ENOUGH_ROWS = 200
 _MOST_ROWS = 10_000
+_FEWEST_GROUPS = 20
 
 
-def usual_share(rows: int) -> float:
-    """The share to hold out: a fifth, falling to 5 % once that is 200 rows; 10,000 rows at most."""
-    return min(SHARE, max(_ENOUGH_ROWS / rows, _LEAST_SHARE), _MOST_ROWS / rows)
+def usual_share(rows: int, groups: int) -> float:
+    """The share to hold out: a fifth, falling to 5 % once that is 200 groups.
+
+    It is 10,000 rows at most, unless those are fewer than 20 groups. A row by itself is a group.
+    """
+    most = max(_MOST_ROWS / rows, _FEWEST_GROUPS / groups)
+    return min(SHARE, max(_ENOUGH_ROWS / groups, _LEAST_SHARE), most)
 
 
 def row_hashes(table: Table, *, with_label: bool = False) -> Hashes:
@@ -34,18 +39,21 @@ def row_hashes(table: Table, *, with_label: bool = False) -> Hashes:
         with_label: hash it too, as privacy needs. One row more renumbers the rows that are equal
             to it, which changes the training rows by only one if they are equal in everything.
     """
-    columns = dict(table.features)
-    if with_label and table.label is not None:
-        columns[""] = table.label
-    hashes = np.zeros(table.rows, np.uint64)
-    for key, column in columns.items():
-        cells = column.bits()
-        cells ^= np.uint64(text_hash(key))
-        np.add(hashes, _mix(cells), out=hashes, where=~column.is_missing)
+    hashes = _sums(table, with_label=with_label)
     order = np.argsort(hashes, kind="stable")
     ordered = hashes[order]
     hashes[order] += (np.arange(table.rows) - np.searchsorted(ordered, ordered)).astype(np.uint64)
     return _mix(hashes)
+
+
+def pattern_hashes(table: Table) -> Hashes:
+    """(rows,) as `row_hashes`, but equal rows all have the hash of the first one."""
+    return _mix(_sums(table, with_label=False))
+
+
+def group_hashes(groups: Groups, hashes: Hashes) -> Hashes:
+    """(rows,) the hash of each row's group; a row without one keeps its own."""
+    return np.where(groups.bits == 0, hashes, groups.bits)
 
 
 def with_labels(table: Table, hashes: Hashes) -> Hashes:
@@ -56,6 +64,18 @@ def with_labels(table: Table, hashes: Hashes) -> Hashes:
 def is_held_out(hashes: Hashes, share: float) -> NDArray[np.bool_]:
     """(rows,) true for about that share of the rows."""
     return np.less(hashes, np.uint64(share * 2.0**64))
+
+
+def _sums(table: Table, *, with_label: bool) -> Hashes:
+    columns = dict(table.features)
+    if with_label and table.label is not None:
+        columns[""] = table.label
+    hashes = np.zeros(table.rows, np.uint64)
+    for key, column in columns.items():
+        cells = column.bits()
+        cells ^= np.uint64(text_hash(key))
+        np.add(hashes, _mix(cells), out=hashes, where=~column.is_missing)
+    return hashes
 
 
 def _mix(bits: Hashes) -> Hashes:

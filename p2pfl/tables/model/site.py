@@ -18,10 +18,11 @@ from p2pfl.config.configuring import explain
 from p2pfl.errors import TaskError
 from p2pfl.learning.numpy_learner import Floats
 from p2pfl.support.atomic_write import FileWatch
-from p2pfl.tables.cells.options import ReadOptions
+from p2pfl.support.text import printable
+from p2pfl.tables.cells.options import EDITION, ReadOptions
 from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import Categories, Numbers, Table, level_key, name_key
-from p2pfl.tables.model import holdout
+from p2pfl.tables.model import holdout, split
 from p2pfl.tables.model.encoding import Encoder
 from p2pfl.tables.model.network import Targets
 from p2pfl.tables.reading.reading import read_table
@@ -85,9 +86,11 @@ class Site:
         name: of the site.
         pinned: the spec that says what the columns are; without one they are guessed.
         is_private: nothing about one row may then depend on the others.
+        earlier: how the run held out rows before this start.
 
     Attributes:
         table: as it was read last.
+        split: which rows are held out together.
         summary: follows the table once `CELL_ROWS` rows have changed, so that two summaries do not
             give a single row away.
 
@@ -103,18 +106,31 @@ class Site:
         name: str = "",
         pinned: Spec | None = None,
         is_private: bool = False,
+        earlier: split.Split | None = None,
     ) -> None:
         self.config = config
         self.pinned = pinned
         self._source = source
         self._name = name
         self._is_private = is_private
-        self._options = replace(read_options(config), is_private=is_private)
+        self._options = replace(
+            read_options(config),
+            is_private=is_private,
+            edition=earlier.edition if earlier else EDITION,
+            earlier_group=earlier.group if earlier else None,
+        )
         self._watch = FileWatch(Path(source)) if isinstance(source, str | os.PathLike) else None
         self._changes_unread = 0
-        self._latest = self._read()
+        table, hashes = self._read()
+        self.split = split.choose_split(
+            table, config.group, earlier, pinned if is_private else None
+        )
+        self._options = replace(self._options, earlier_group=self.split.group)
+        is_held_out = self.split.is_held_out(table, hashes, config.holdout)
+        self._split_warnings = self._leaks(table, is_resumed=earlier is not None)
+        self._latest = self._explained(table, is_held_out, earlier), hashes, is_held_out
         self.summary = self._summarize(self.table)
-        self._summarized = holdout.with_labels(*self._latest)
+        self._summarized = holdout.with_labels(table, hashes)
 
     @property
     def table(self) -> Table:
@@ -141,7 +157,11 @@ class Site:
             self._summarized = labelled
         new = int(np.isin(hashes, self._latest[1], assume_unique=True, invert=True).sum())
         gone = self.table.rows + new - table.rows
-        self._latest = table, hashes
+        self._latest = table, hashes, self.split.is_held_out(table, hashes, self.config.holdout)
+        if not self._split_warnings:
+            self._split_warnings = self._leaks(table, is_resumed=True)
+            for warning in self._split_warnings:
+                log.warning("%s: %s", table.source, printable(warning))
         return f"{table.source} was read again: {table.rows:,} rows, {new:,} new, {gone:,} gone"
 
     def examples(self, spec: Spec) -> Examples:
@@ -150,26 +170,43 @@ class Site:
         Raises:
             TaskError: the table does not fit the spec.
         """
-        table, hashes = self._latest
+        table, hashes, is_held_out = self._latest
         if self.pinned is None and not self._is_read_as(table, spec):
             table = self._read_as(spec, table)
             if table.rows != len(hashes):
                 hashes = holdout.row_hashes(table)
+                is_held_out = self.split.is_held_out(table, hashes, self.config.holdout)
         targets = _targets(table, spec)
         is_known = targets != _UNKNOWN if spec.classes else np.ones(table.rows, bool)
         if not is_known.all():
             self._report_class(table, spec, np.flatnonzero(~is_known))
-        is_held_out = holdout.is_held_out(hashes, self._holdout_share(table.rows))
         train = np.flatnonzero(is_known & ~is_held_out)
         if not len(train):
             raise TaskError(f"{table.source} has no row left to train on; add rows, or --holdout 0")
         held_out = np.flatnonzero(is_known & is_held_out)
         return Examples(table, Encoder(spec, table), targets, train, held_out, hashes)
 
-    def _holdout_share(self, rows: int) -> float:
-        if self.config.holdout is not None:
-            return self.config.holdout
-        return holdout.SHARE if self._is_private else holdout.usual_share(rows)
+    def _leaks(self, table: Table, *, is_resumed: bool) -> list[str]:
+        if self.config.holdout == 0:
+            return []
+        is_given = self.config.group is not None
+        return list(split.leaks(self.split, table, is_given=is_given, is_resumed=is_resumed))
+
+    def _explained(
+        self, table: Table, is_held_out: NDArray[np.bool_], earlier: split.Split | None
+    ) -> Table:
+        """The table, with the notes and warnings on its hold-out."""
+        if self.config.holdout == 0:
+            return table
+        note = split.note(self.split, table, is_given=self.config.group is not None)
+        warnings = [*self._split_warnings]
+        if earlier is not None and (change := split.change(earlier, self.split, table)):
+            warnings.append(change)
+        if note and not is_held_out.any():
+            warnings.append("no group is held out, so there is no score; give a larger --holdout")
+        named = (printable(f"{table.source}: {warning}") for warning in warnings)
+        notes = (*table.notes, note) if note else table.notes
+        return replace(table, notes=notes, warnings=(*table.warnings, *named))
 
     def _read(self) -> tuple[Table, holdout.Hashes]:
         if self.pinned is None:
@@ -187,6 +224,11 @@ class Site:
             negative=self._options.negative or _negative(spec),
         )
         skipped = set(map(name_key, options.ignore))
+        if (
+            guessed is not None
+            and (group := name_key(self.split.group or "")) not in guessed.features
+        ):
+            skipped.add(group)  # another site has it in the spec, but its values stay here
         if optional := {key for key, column in spec.features.items() if column.optional}:
             guessed = guessed or read_table(self._source, options)
             skipped |= optional - {*guessed.features, *map(name_key, guessed.left_out)}

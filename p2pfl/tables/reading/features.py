@@ -22,6 +22,9 @@ from p2pfl.tables.readers.numbers import ParsedNumbers
 _SCALE_STEPS = 12
 """Numbers and words with so few values, such as 1, 2, 3 and "4+", are the levels of a scale."""
 
+_SUBJECTS_MIN = 10
+"""With so many values, a column called `patient` names persons, however often each repeats."""
+
 _PADDED = re.compile(r"\x00(0[0-9]+) *(?=\x00)")
 _VERSION = re.compile(r"\d+(\.\d+)+")
 _VERSION_WORDS = {"version", "ver", "firmware", "revision", "rev", "build", "section", "chapter"}
@@ -35,7 +38,7 @@ def guess(column: Field, converter: Converter) -> Column | str:
     Raises:
         ConfigError: a cell is a stray or ambiguous, or the column has too many levels.
     """
-    if converter.options.edition > 1 and (found := _by_spelling(column, converter)) is not None:
+    if converter.options.edition > 1 and (found := _special(column, converter)) is not None:
         return found
     if column.look == "number":
         parsed = converter.parse_numbers(column)
@@ -61,8 +64,11 @@ def guess(column: Field, converter: Converter) -> Column | str:
     return _category(levels)
 
 
-def _by_spelling(column: Field, converter: Converter) -> Column | str | None:
-    """Type stored categories, durations, and what only looks like a date; None for all else."""
+def _special(column: Field, converter: Converter) -> Column | str | None:
+    """Type persons, durations, stored categories and versions; None for all else."""
+    is_called_person = identifiers.names_subject(column.name)
+    if is_called_person and len(column.cells.distinct(_SUBJECTS_MIN)[0]) >= _SUBJECTS_MIN:
+        return identifiers.IDENTIFIER
     if column.has_durations:
         parsed = converter.parse_hours(column)
         return None if len(parsed.strays) else converter.hours(column, parsed)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import io
 import os
-import shlex
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
@@ -25,18 +24,19 @@ from p2pfl.tables.cells.conversion import PRIVATE_HINT, CellError, Converter, Fi
 from p2pfl.tables.cells.missing import Missing
 from p2pfl.tables.cells.options import ReadOptions
 from p2pfl.tables.columns import limits
-from p2pfl.tables.columns.table import Categories, Cells, Column, Kind, Numbers, Table
+from p2pfl.tables.columns.table import Categories, Cells, Column, Groups, Kind, Numbers, Table
 from p2pfl.tables.kinds import KINDS
 from p2pfl.tables.readers.delimited import read_csv
-from p2pfl.tables.readers.grid import Expected, Grid, quoted
+from p2pfl.tables.readers.grid import Expected, Grid, name_key, quoted
 from p2pfl.tables.reading import features
 from p2pfl.tables.reading.description import describe as describe
 from p2pfl.tables.reading.description import listed
 from p2pfl.tables.reading.doubtful_rows import skip_rows_without_data
 from p2pfl.tables.reading.frames import read_objects
+from p2pfl.tables.reading.groups import likeliest_first, read_groups, repeating_identifier
 from p2pfl.tables.reading.header import Header
 from p2pfl.tables.reading.label import read_label, two_classes
-from p2pfl.tables.reading.leaks import leaking
+from p2pfl.tables.reading.leaks import leak_warnings
 from p2pfl.tables.reading.sources import ENDINGS, read_file
 
 _KIND_OF_TASK: dict[str | None, Kind] = {"classification": "category", "regression": "number"}
@@ -69,11 +69,7 @@ def read_table(source: Any, options: ReadOptions, kinds: Mapping[str, Kind] | No
             raise ConfigError(
                 f"it has no column to learn from: {listed(left_out) or 'there is only the label'}"
             )
-        leaks = (
-            f"{name}: column {quoted(column)} alone predicts the label almost without error; if "
-            f"it is not known before the label is, give --ignore {shlex.quote(column)}"
-            for column in leaking(table)[:10]
-        )
+        leaks = (f"{name}: {warning}" for warning in leak_warnings(table))
         return replace(table, warnings=tuple(map(printable, (*table.warnings, *leaks))))
 
 
@@ -94,7 +90,7 @@ def read_for_prediction(
         TaskError: as `read_table`.
     """
     name = _name_of(source)
-    options = replace(options or ReadOptions(), label=None)
+    options = replace(options or ReadOptions(), label=None, group=None)
     with _errors_of(name):
         expected = replace(limits.expecting(kinds), keeps_doubtful_rows=True)
         grid = _read_grid(source, expected, options)
@@ -156,8 +152,12 @@ class _Reading:
         self._kinds = self._header.kinds(options.kind)
         self._left_out: dict[str, str] = {}
         self._warnings = list(grid.warnings)
+        self._group_at = None
+        if options.group:
+            self._group_at = self._header.index(options.group, "for --group")
         chosen = self._choose(kinds)
         self._fields = {at: self._field(at) for at in chosen}
+        self._identifiers = {at: self._field(at) for at in self._named_identifiers()}
         fields = [*self._fields.values()]
         if self._label_at is not None:
             fields.append(self._field(self._label_at))
@@ -186,6 +186,8 @@ class _Reading:
                 self._left_out[field.name] = column
             else:
                 found[key] = column
+            if column == identifiers.IDENTIFIER and self._options.group is None:
+                self._identifiers.setdefault(at, field)
         notes = [*self._grid.notes, *self._converter.notes]
         if not (encoding := self._grid.encoding or "utf").startswith("utf"):
             notes.insert(0, f"the text was read as {encoding}; --encoding names another encoding")
@@ -193,7 +195,31 @@ class _Reading:
             notes.append("--kind COLUMN=number or =category keeps a column that was left out")
         warnings = tuple(f"{source}: {warning}" for warning in self._warnings)
         numbers = self._grid.row_numbers
-        return Table(source, numbers, found, label, self._left_out, tuple(notes), warnings)
+        groups = self._groups()
+        return Table(source, numbers, found, label, self._left_out, tuple(notes), warnings, groups)
+
+    def _named_identifiers(self) -> list[int]:
+        """The places of the columns that may say, by their name, which rows belong together."""
+        if self._label_at is None or self._options.group is not None:
+            return [] if self._group_at is None else [self._group_at]
+        return [
+            at
+            for at, name in enumerate(self._grid.header)
+            if at != self._label_at and (identifiers.names_identifier(name) or self._is_group(name))
+        ]
+
+    def _is_group(self, name: str) -> bool:
+        known = self._options.group or self._options.earlier_group
+        return known is not None and name_key(name) == name_key(known)
+
+    def _groups(self) -> tuple[Groups, ...]:
+        found = []
+        while self._identifiers:
+            _, field = self._identifiers.popitem()
+            read = read_groups if self._is_group(field.name) else repeating_identifier
+            if (groups := read(field)) is not None:
+                found.append(groups)
+        return likeliest_first(found)
 
     def _choose(self, kinds: Mapping[str, Kind] | None) -> list[int]:
         """Return the places of the features, and note why the other columns are left out."""
@@ -202,6 +228,10 @@ class _Reading:
         if self._label_at is not None and header.keys[self._label_at] in ignored:
             raise ConfigError(
                 f"{quoted(str(self._options.label))} is the label; do not --ignore it"
+            )
+        if self._group_at is not None and self._group_at == self._label_at:
+            raise ConfigError(
+                f"{quoted(str(self._options.label))} is the label; --group names another column"
             )
         wanted = set()
         for name, kind in (kinds or {}).items():
@@ -212,7 +242,9 @@ class _Reading:
         for at, name in enumerate(self._grid.header):
             if at == self._label_at or _is_padding(self._grid, at):
                 continue
-            if at in wanted:
+            if at == self._group_at:
+                self._left_out[name] = "the group"
+            elif at in wanted:
                 chosen.append(at)
             elif not header.keys[at]:
                 self._left_out[f"column {at + 1}"] = "without a name"
@@ -287,7 +319,7 @@ class _Reading:
         )
         grid.columns.clear()
         grid.row_numbers = grid.row_numbers[is_kept]
-        for at, field in self._fields.items():
-            self._fields[at] = replace(
-                field, cells=field.cells.select(is_kept), row_numbers=grid.row_numbers
-            )
+        for fields in (self._fields, self._identifiers):
+            for at, field in fields.items():
+                cells = field.cells.select(is_kept)
+                fields[at] = replace(field, cells=cells, row_numbers=grid.row_numbers)

@@ -20,6 +20,7 @@ from p2pfl.tables.model.carry_over import carry_over
 from p2pfl.tables.model.learner import TableLearner
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.model.site import Site
+from p2pfl.tables.model.split import Split
 from p2pfl.tables.reading.description import describe, outline
 from p2pfl.tables.spec.fitting import fit_spec
 from p2pfl.tables.spec.spec import ClassLabel, Spec
@@ -38,6 +39,7 @@ class TableTask:
         config: of the node.
         seed: of the order of rows.
         found: the checkpoint, which may have the spec to go on with.
+        split: how the last start held out rows.
 
     Attributes:
         config: as given.
@@ -50,7 +52,9 @@ class TableTask:
 
     latest: TableLearner
 
-    def __init__(self, config: DeviceConfig, seed: int, found: StoredModel | None) -> None:
+    def __init__(
+        self, config: DeviceConfig, seed: int, found: StoredModel | None, split: Split | None = None
+    ) -> None:
         self.config = config
         self._seed = seed
         # as for torch, in the whole process: BLAS threads that wait for a busy core stall training
@@ -64,6 +68,7 @@ class TableTask:
             name=config.name,
             pinned=pinned,
             is_private=config.privacy.is_on,
+            earlier=split,
         )
         for warning in self.site.table.warnings:
             log.warning("%s", warning)

@@ -267,3 +267,22 @@ def test_one_row_is_enough_to_predict():
         read_for_prediction(row | {"age": "old"}, KINDS)
     with pytest.raises(TaskError, match="columns have no names"):
         read_for_prediction(np.ones((2, 4)), KINDS)
+
+
+def test_only_a_value_that_implies_an_unusual_class_gets_a_warning():
+    rng = np.random.default_rng(0)
+    kinds = rng.random((5, 4000)) < 0.01
+    failed = kinds.any(axis=0)
+    columns = {
+        "worn": kinds[0].astype(int),
+        "cause": np.where(kinds[1], "heat", rng.choice(["a", "b"], 4000)),
+        "repaired": np.where(kinds[2], "2024-01-31", ""),
+        "bill": kinds[3] * rng.uniform(1, 9, 4000),
+        "new": ~failed & (rng.random(4000) < 0.3),
+        "old": rng.random(4000) < np.where(failed, 0.6, 0.01),
+        "part": [f"p{part}" for part in rng.integers(900, size=4000)],
+        "failed": failed,
+    }
+    warnings = read_table(columns, ReadOptions(label="failed")).warnings
+    assert [text.split()[-1] for text in warnings] == ["worn", "cause", "repaired", "bill"]
+    assert f"where it is 1, that is 'True' in {kinds[0].sum()} of" in warnings[0]

@@ -1,0 +1,188 @@
+"""Decides which rows are held out together, once for a run, and says where that fails.
+
+A score is true only if no held-out row has a twin among the training rows: another visit of its
+patient, or a copy of itself. A run keeps its decision, since its model has learnt the rows of the
+other side. With privacy the decision does not depend on the rows, or one of them could move others.
+"""
+
+from __future__ import annotations
+
+import math
+import shlex
+from collections.abc import Iterator
+from typing import Literal
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.tables.cells.options import EDITION
+from p2pfl.tables.columns.schema import Record
+from p2pfl.tables.columns.table import Groups, Table, name_key, text_hash
+from p2pfl.tables.model import holdout
+from p2pfl.tables.readers.grid import quoted
+from p2pfl.tables.spec.spec import Spec
+
+_GROUPS_MIN = 10
+_LARGEST_SHARE = 0.25
+"""Fewer or larger groups than these cannot be split into a fifth and the rest."""
+_CHANCE_TWINS_MAX = 0.25
+"""Of a row. With more, equal rows are different cases, as in a table of three flags."""
+_PATTERNS_MIN = 10_000
+"""The same for privacy: different rows that the spec can tell apart."""
+_SAMPLE_ROWS = 50_000
+_COPIES_SHARE = 0.05
+"""Fewer copies hardly move a score, and get no warning."""
+
+
+class Split(Record):
+    """How a run holds out rows; it is stored in the state directory, and never published.
+
+    Attributes:
+        edition: of the rules with which the run began.
+        group: the column whose rows stay together.
+        joins_equal_rows: rows with equal features stay together; else each is drawn by itself.
+        is_private: it was decided without a look at the rows.
+        columns: a hash of the names and kinds of the features, by which rows are drawn; 0 if
+            they are not known.
+    """
+
+    version: Literal[1] = 1
+    edition: int = EDITION
+    group: str | None = None
+    joins_equal_rows: bool = False
+    is_private: bool = False
+    columns: int = 0
+
+    def groups(self, table: Table) -> Groups | None:
+        """Those of the table that stay together."""
+        key = name_key(self.group or "")
+        return next((one for one in table.groups if name_key(one.name) == key), None)
+
+    def is_held_out(
+        self, table: Table, hashes: holdout.Hashes, share: float | None
+    ) -> NDArray[np.bool_]:
+        """(rows,) whether each is held out.
+
+        Args:
+            hashes: its `holdout.row_hashes`.
+            share: None takes the usual one.
+        """
+        if self.joins_equal_rows:
+            hashes = holdout.pattern_hashes(table)
+        units = table.rows
+        if (groups := self.groups(table)) is not None:
+            hashes = holdout.group_hashes(groups, hashes)
+            units -= int(groups.sizes.sum()) - len(groups.sizes)
+        if share is None:
+            share = holdout.SHARE if self.is_private else holdout.usual_share(table.rows, units)
+        return holdout.is_held_out(hashes, share)
+
+
+def choose_split(
+    table: Table, group: str | None, earlier: Split | None, private_spec: Spec | None
+) -> Split:
+    """Decide for a new run, or take over the decision of a resumed one.
+
+    Args:
+        group: what `--group` says; empty for no groups.
+        earlier: that of the last start.
+        private_spec: the pinned spec, if the site is private.
+    """
+    is_private = private_spec is not None
+    if earlier is not None and (earlier.is_private or earlier.edition == 1 or not is_private):
+        split = earlier.model_copy(update={"is_private": is_private})
+    elif private_spec is not None:
+        patterns = math.prod(max(column.size, 1) for column in private_spec.columns)
+        split = Split(joins_equal_rows=patterns >= _PATTERNS_MIN)
+    else:
+        usable = (one.name for one in table.groups if _is_usable(one, table))
+        split = Split(group=next(usable, None), joins_equal_rows=_are_copies(table))
+    if group is not None:
+        split = split.model_copy(update={"group": group or None})
+    elif is_private:
+        split = split.model_copy(update={"group": None})
+    return split.model_copy(update={"is_private": is_private, "columns": _columns_hash(table)})
+
+
+def note(split: Split, table: Table, *, is_given: bool) -> str:
+    """A sentence on the groups that stay together; empty if there are none."""
+    groups = split.groups(table)
+    if groups is None:
+        return ""
+    hint = "" if is_given else "; --group names another column, --group '' none"
+    if split.is_private:
+        hint = "; epsilon still protects single rows, not groups"
+    return f"rows are held out by {quoted(groups.name)}, in {len(groups.sizes):,} groups{hint}"
+
+
+def leaks(split: Split, table: Table, *, is_given: bool, is_resumed: bool) -> Iterator[str]:
+    """Warnings of rows that belong together and lie on both sides.
+
+    Args:
+        is_given: the user has said what belongs together.
+        is_resumed: the run has trained with this split.
+    """
+    if split.groups(table) is not None:
+        return
+    if table.groups and not is_given:
+        name = table.groups[0].name
+        fix = f"give --group {shlex.quote(name)}"
+        if is_resumed:
+            fix = f"this run keeps its split; start a new one with --group {shlex.quote(name)}"
+        yield (
+            f"rows with the same {quoted(name)} lie on both sides of the hold-out, so the score "
+            f"may be too high; {fix}"
+        )
+    elif not split.joins_equal_rows and _has_many_copies(table) and _are_copies(table):
+        yield (
+            "equal rows lie on both sides of the hold-out, so the score may be too high; remove "
+            "the copies, or start a new run"
+        )
+
+
+def change(earlier: Split, split: Split, table: Table) -> str:
+    """A warning if a resumed run holds out other rows than before; else empty."""
+    if name_key(earlier.group or "") != name_key(split.group or ""):
+        cause = "the groups have changed"
+    elif split.group is not None:
+        cause = "" if split.groups(table) else f"the column {quoted(split.group)} is gone"
+    elif earlier.columns not in (0, split.columns):
+        cause = "the columns have changed"
+    else:
+        cause = ""
+    return cause and (
+        f"{cause}, so rows that the model has trained on are now in the hold-out, and its score "
+        "may be too high; a new run has a true one"
+    )
+
+
+def _is_usable(groups: Groups, table: Table) -> bool:
+    """A feature is not: the spec or the user wants it learnt, and its values are published."""
+    is_even = groups.sizes.max() <= _LARGEST_SHARE * table.rows
+    is_feature = name_key(groups.name) in table.features
+    return bool(is_even and len(groups.sizes) >= _GROUPS_MIN and not is_feature)
+
+
+def _has_many_copies(table: Table) -> bool:
+    return len(np.unique(holdout.pattern_hashes(table))) < (1 - _COPIES_SHARE) * table.rows
+
+
+def _are_copies(table: Table) -> bool:
+    """Whether rows would hardly be equal by chance, if the columns were independent."""
+    _, firsts, sizes = np.unique(
+        holdout.pattern_hashes(table), return_index=True, return_counts=True
+    )
+    if sizes.max() > max(_LARGEST_SHARE * table.rows, _GROUPS_MIN):
+        return False
+    twins = float(len(firsts))
+    sample = firsts[:_SAMPLE_ROWS]
+    for column in table.features.values():
+        counts = np.unique(column.take(sample).bits(), return_counts=True)[1]
+        twins *= float(np.square(counts / len(sample)).sum())
+        if twins < _CHANCE_TWINS_MAX:
+            return True
+    return False
+
+
+def _columns_hash(table: Table) -> int:
+    return text_hash(repr(sorted((key, column.kind) for key, column in table.features.items())))
