@@ -11,11 +11,11 @@ from p2pfl.cli.inspect import format_status
 from p2pfl.core.events import Exchanged
 from p2pfl.core.links.data_plan import DataPlan
 from p2pfl.core.links.links import PeerTimes, choose
-from p2pfl.core.wire.messages import Pull, Reason
+from p2pfl.core.wire.messages import Model, Pull, Reason
 from p2pfl.node.status import describe
 from p2pfl.testing import Swarm
 from tests.core.world import normal
-from tests.node.swarm import FAST, NAMES, Quadratic, virtual
+from tests.node.swarm import FAST, NAMES, Quadratic, override_reply, virtual
 
 
 def limit(node, rate):
@@ -204,6 +204,19 @@ async def test_a_download_goes_on_from_another_neighbour_and_repeats_one_part_at
     await asyncio.sleep(30)
     np.testing.assert_array_equal(new.state.x, model)
     assert new.transport.traffic.bytes_in < 1.1 * model.nbytes
+
+
+@pytest.mark.parametrize("failing", [0, 1])
+@virtual
+async def test_a_small_model_is_fetched_from_another_neighbour_too(swarm, failing):
+    model = normal(100)
+    still = {"train": {"cycle_min_s": 1000}}
+    sources = swarm.start_all_averaging([model, model], **still)
+    override_reply(sources[failing], Pull, Model(0, None))
+    await asyncio.sleep(1)
+    new = swarm.start("c3", Quadratic(0 * model, 0.0), **still)
+    await asyncio.sleep(3)
+    np.testing.assert_array_equal(new.state.x, model)
 
 
 @virtual

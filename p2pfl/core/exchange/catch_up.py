@@ -22,7 +22,7 @@ DOWNLOAD_FROM_AGE = 20
 
 
 class Transfer(Enum):
-    """How a model is fetched: whole, while mixing goes on, or part by part, while it stops."""
+    """Mixing goes on while a small model is pulled, and stops while a large one is downloaded."""
 
     PULL = auto()
     DOWNLOAD = auto()

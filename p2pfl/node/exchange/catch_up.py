@@ -1,6 +1,6 @@
 """Catching up: pulls a peer's model when ours is far behind, as after joining or a crash.
 
-A small model is pulled whole and a large one part by part (`download.py`). In robust mode a node
+`download.py` fetches it; while a large one arrives, the node mixes nothing. In robust mode a node
 takes the median of several models. `core/exchange/catch_up.py` holds the state.
 """
 
@@ -18,7 +18,7 @@ from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE, Transfer
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.wire.messages import Model, Pull
-from p2pfl.node.exchange.download import FIRST_VALUES, Download
+from p2pfl.node.exchange.download import FIRST_VALUES, Download, pull
 from p2pfl.node.exchange.uploads import Uploads
 from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.peers.trust import Trust
@@ -65,42 +65,31 @@ class Puller:
             return
         if self.state.mixes > self._mixes_at_download:
             self.download.drop()  # a node that mixes is no longer behind
-        older = self.state.catching_up.take_older()
-        if older and (addresses := self.members.addresses(older[0])):
-            self.spawn(self.catch_up(addresses[0], *older), name="catch up")
+        if older := self.state.catching_up.take_older():
+            self.spawn(self.catch_up(*older), name="catch up")
 
-    async def catch_up(self, address: str, node: str, age: int) -> None:
+    async def catch_up(self, node: str, age: int) -> None:
         """Pull the model of `node`, which has this age, if ours is far behind it."""
         state = self.state
         if self.trust.revocation_wait_s:
             await asyncio.sleep(self.trust.revocation_wait_s)
         if state.catching_up.is_fetching:
             return
-        is_large = state.x.size > FIRST_VALUES and state.robust is None
+        is_large = state.x.size > FIRST_VALUES and state.filter.trusts_one_peer
         if not state.should_catch_up(age) or (is_large and age < DOWNLOAD_FROM_AGE):
             state.catching_up.on_current()
             return
         if self.trust.is_blocked(node):
             return
-        if state.robust is not None:
+        if not state.filter.trusts_one_peer:
             # a single peer may be Byzantine, so wait for several
             self.spawn(self.resync(_GATHERING_S), name="catch up")
             return
         try:
-            if is_large:
-                with state.catching_up.fetching(Transfer.DOWNLOAD):
-                    await self.download.run(node, age)
-            else:
-                with state.catching_up.fetching(Transfer.PULL):
-                    await self._take_whole(address, node)
+            with state.catching_up.fetching(Transfer.DOWNLOAD if is_large else Transfer.PULL):
+                await self.download.run(node, age)
         finally:
             self._mixes_at_download = state.mixes
-
-    async def _take_whole(self, address: str, node: str) -> None:
-        model = await self._pull(address, node)
-        if model is not None and not self.trust.is_blocked(node):
-            await drive(self.state.catch_up(model))
-            log.info("pulled the model of %s, age %d", node[:8], model.age)
 
     async def resync(self, gathering_s: float = 0.0) -> None:
         """Replace the model with the median of several members' models (Byzantine fault model).
@@ -154,26 +143,18 @@ class Puller:
         others = self._pull_candidates()
         drawn = self.rng.choice(len(others), min(count, len(others)), replace=False)
         async with asyncio.TaskGroup() as tasks:
-            pulls = {
-                others[at]: tasks.create_task(self._pull(addresses[0], others[at]))
-                for at in drawn
-                if (addresses := self.members.addresses(others[at]))
-            }
+            pulls = {others[at]: tasks.create_task(self._pull(others[at])) for at in drawn}
         return [
             model
-            for peer, pull in pulls.items()
-            if (model := pull.result()) is not None and not self.trust.is_blocked(peer)
+            for peer, task in pulls.items()
+            if (model := task.result()) is not None and not self.trust.is_blocked(peer)
         ]
 
-    async def _pull(self, address: str, node: str) -> Model | None:
-        """Pull a member's model; return None if it has none or the reply is invalid."""
+    async def _pull(self, node: str) -> Model | None:
+        """Fetch a member's whole model, since robust mode judges no parts."""
         if node in self.peers.reachability.cannot_be_called():
             return await self.uploads.next_model(node)
-        limits = self.rpc.config.limits
-        request = Pull(standalone(self.rpc.config.gossip.codec))
-        timeout = 10.0 + 4 * self.state.x.size / limits.body_min_bytes_per_s
-        result = await self.rpc.send(address, self.rpc.packet(request, to=node), timeout)
-        model = result.body
-        if result.failure is not None or not isinstance(model, Model) or model.payload is None:
-            return None
+        config = self.rpc.config
+        timeout_s = 10.0 + 4 * self.state.x.size / config.limits.body_min_bytes_per_s
+        model, _ = await pull(self.rpc, node, Pull(standalone(config.gossip.codec)), timeout_s)
         return model

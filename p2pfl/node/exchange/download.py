@@ -1,12 +1,14 @@
-"""Catching up with a large model: it is pulled part by part, from whichever neighbour answers.
+"""Fetching a peer's model: part by part, from whichever neighbour answers.
 
-A broken connection costs the part in flight. Parts may be of different ages and neighbours, as the
-values of any model are after an exchange. They are kept in memory, so a restart begins anew.
+A small model is a single part. A broken connection costs the part in flight. Parts may be of
+different ages and neighbours, as the values of any model are after an exchange. They are kept in
+memory, so a restart begins anew.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Sequence
 
 import numpy as np
@@ -20,9 +22,23 @@ from p2pfl.core.parameters.parts import PART_VALUES, span, unit_of
 from p2pfl.core.wire.messages import Model, Pull
 from p2pfl.node.peers.rpc import Rpc
 
+log = logging.getLogger(__name__)
+
 FIRST_VALUES = 1 << 16
 """The first part; a model of this size is pulled whole."""
 _PART_S, _TIMEOUT_S, _RETRY_S, _FAILURES_MAX = 1.0, 10.0, 0.5, 6
+
+
+async def pull(rpc: Rpc, peer: str, request: Pull, timeout_s: float) -> tuple[Model | None, float]:
+    """Return a member's model or a part of it, and the seconds that took.
+
+    There is none if the member has not trained, or is blocked by the time it replies.
+    """
+    result = await rpc.call(peer, request, timeout_s)
+    model = result.body
+    if result.failure is not None or not isinstance(model, Model) or model.payload is None:
+        return None, result.seconds
+    return None if rpc.trust.is_blocked(peer) else model, result.seconds
 
 
 class Download:
@@ -44,7 +60,8 @@ class Download:
     def share(self) -> float | None:
         """How much has arrived; None if nothing is being downloaded."""
         size = self._state.x.size
-        return None if self._weights is None else self._next * unit_of(size) / size
+        has_begun = self._next or self._state.is_downloading
+        return self._next * unit_of(size) / size if has_begun else None
 
     def drop(self) -> None:
         """Forget what has arrived."""
@@ -56,19 +73,21 @@ class Download:
         weights = self._weights = np.empty_like(state.x) if self._weights is None else self._weights
         values, failures, is_fast = FIRST_VALUES, 0, True
         is_slow, least_age = False, max(age // 2, state.age)
-        while failures < _FAILURES_MAX and (sources := self._sources()):
+        while failures < _FAILURES_MAX and self._is_wanted(age) and (sources := self._sources()):
             sources = [one for one in sources if one not in self._peers.metered] or sources
             if failures or is_slow or peer not in sources:
                 peer = sources[(sources.index(peer) + 1) % len(sources) if peer in sources else 0]
             part, following = span(size, self._next, values)
+            if self._next == following == 0:
+                part = b""  # the whole model
             is_free = is_fast and not self._rpc.throttle.plan and peer not in self._peers.metered
             codec = configured if configured in CODECS else "float32" if is_free else "int8"
-            nbytes = CODECS[codec].nbytes(values)
+            nbytes = CODECS[codec].nbytes(min(values, size))
             if not self._rpc.throttle.can_afford(nbytes):
                 return
-            result = await self._rpc.call(peer, Pull(codec, part), _TIMEOUT_S * (1 + failures))
-            model = result.body if result.failure is None else None
-            if not isinstance(model, Model) or model.payload is None or model.age < least_age:
+            timeout_s = _TIMEOUT_S * (1 + failures)
+            model, seconds = await pull(self._rpc, peer, Pull(codec, part), timeout_s)
+            if model is None or model.payload is None or model.age < least_age:
                 values, failures, is_fast = max(values // 4, FIRST_VALUES // 4), failures + 1, False
                 await asyncio.sleep(_RETRY_S)
                 continue
@@ -77,14 +96,20 @@ class Download:
                 rest[at] = model.payload.values(at)
                 await asyncio.sleep(0)
             self._next, failures = following, 0
-            if result.seconds > SHORTEST_S:  # so that peers hear of a slow line before they fill it
-                state.times.on_transfer(peer, model.payload.nbytes, result.seconds)
-            is_slow = result.seconds > 3 * _PART_S
+            if seconds > SHORTEST_S:  # so that peers hear of a slow line before they fill it
+                state.times.on_transfer(peer, model.payload.nbytes, seconds)
+            is_slow = seconds > 3 * _PART_S
             self._rpc.throttle.on_download()
             if not following:
-                state.take_over(weights, model.age)
+                if self._is_wanted(model.age):
+                    state.take_over(weights, model.age)
+                    log.info("pulled the model of %s, age %d", peer[:8], model.age)
                 self.drop()
                 return
-            is_fast = result.seconds < max(nbytes / MEDIUM_BYTES_PER_S, 0.1)
-            values = int(min(values * _PART_S / max(result.seconds, _PART_S / 4), PART_VALUES))
+            is_fast = seconds < max(nbytes / MEDIUM_BYTES_PER_S, 0.1)
+            values = int(min(values * _PART_S / max(seconds, _PART_S / 4), PART_VALUES))
             values = max(values, FIRST_VALUES // 4)
+
+    def _is_wanted(self, age: int) -> bool:
+        """A node that goes on mixing meanwhile may catch up by an exchange."""
+        return self._state.is_downloading or self._state.should_catch_up(age)

@@ -64,7 +64,7 @@ class Peering:
     """Connects to peers and probes them; `spawn` starts tasks in the node's task group.
 
     Attributes:
-        catch_up: is told the address, id and model age of each peer that is met.
+        catch_up: is told the id and model age of each peer that is met.
     """
 
     me: str
@@ -73,7 +73,7 @@ class Peering:
     members: Membership
     trust: Trust
     incompatible: Incompatible
-    catch_up: Callable[[str, str, int], Awaitable[None]]
+    catch_up: Callable[[str, int], Awaitable[None]]
     one_way: OneWayLinks
     peers: PeerTable
     rpc: Rpc
@@ -351,7 +351,7 @@ class Peering:
             self._static[address] = None if sender == self.me else sender
         if isinstance(result.body, Ack):
             self.incompatible.unmark((address, *self._discovered.get(sender, ())))
-            await self.catch_up(address, sender, result.body.age)
+            await self.catch_up(sender, result.body.age)
 
     def _report_silence(self, address: str, why: str, pause: float) -> None:
         """Warn once of a static address that does not answer, unless another does its job.
