@@ -26,6 +26,8 @@ class LoadedTask(ABC):
         facts: what must be equal on all nodes besides the weights' shapes; see `Layout`.
         ids: (n,) hashes of the ids of the training records, if a private task gives them.
         revealing: why `facts` would reveal records; empty if they would not.
+        compares_outputs: its learners' settings tell what the model computes. Simulated nodes all
+            have one task, and do without.
     """
 
     task: Task
@@ -37,6 +39,7 @@ class LoadedTask(ABC):
     facts: Mapping[str, str]
     ids: Hashes | None = None
     revealing: str = ""
+    compares_outputs: bool = False
 
     @abstractmethod
     def learner(self, train: Data, seed: int) -> Learner:

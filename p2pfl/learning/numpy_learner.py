@@ -9,8 +9,9 @@ Initial weights: He, Zhang, Ren, Sun, ICCV 2015, arXiv:1502.01852.
 
 from __future__ import annotations
 
+import copy
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
@@ -20,10 +21,22 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Entry, Layout, Vector, chunks
+from p2pfl.core.parameters.settings import Setting, Settings
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.batches import Batches
 from p2pfl.learning.data.data import Data, as_arrays
 from p2pfl.learning.metrics import Scores
+from p2pfl.learning.outputs import (
+    VALUES_MAX,
+    Shape,
+    generated,
+    generated_weights,
+    outputs_setting,
+    saved_settings,
+    settings_entry,
+    warn_of_other_outputs,
+    with_generic_sizes,
+)
 from p2pfl.learning.private.private import Mechanism, Sum, clip_factors
 from p2pfl.learning.validation import Arrays, checked_update, labelled
 from p2pfl.ports import PROGRESS, Evaluation, Learner, State, Update, pack_json, unpack_json
@@ -247,6 +260,9 @@ class NumpyLearner(Learner):
         self._rng = np.random.default_rng(seed)
         self.use(train)
         self._test = self._check_data(parts.test, "test_data()")
+        if parts.compares_outputs and self.layout.size <= VALUES_MAX:
+            found = with_generic_sizes([self._test[0].shape], self._generated_outputs)
+            self.settings = Settings((found,) if found else ())
 
     def use(self, train: Data) -> None:
         """Train on these data from now on.
@@ -298,13 +314,26 @@ class NumpyLearner(Learner):
         return scores.result()
 
     def state(self) -> State:
-        """The position in the data."""
-        return {PROGRESS: pack_json({"order": self._batches.position()})}
+        """The position in the data, and the settings."""
+        progress = {"order": self._batches.position()}
+        return {PROGRESS: pack_json(progress), **settings_entry(self.settings)}
 
     def restore(self, state: State) -> None:
         """Continue from a saved `state`."""
+        warn_of_other_outputs(self.settings, saved_settings(state))
         if PROGRESS in state:
             self._batches.seek(unpack_json(state[PROGRESS])["order"])
+
+    def _generated_outputs(self, shapes: Sequence[Shape], jitter: float) -> Setting:
+        """Run a copy of the model without its own arrays, which may hold a site's statistics."""
+        copies: dict[int, Any] = {}
+        model = copy.deepcopy(self._model, copies)
+        arrays = [one for one in copies.values() if isinstance(one, np.ndarray)]
+        for array in arrays:
+            array[...] = 0.5  # 0 in integers
+        weights = self.layout.views(generated_weights(self.layout, jitter))
+        outputs = model.outputs(weights, 2 * generated("x", shapes[0], jitter))
+        return outputs_setting(f"{shapes[0]}; {len(arrays)} constants", outputs)
 
     def _private_steps(self, mechanism: Mechanism, weights: Vector, steps: int) -> Update:
         z, task = weights.copy(), self._task

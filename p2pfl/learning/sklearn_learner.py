@@ -13,12 +13,23 @@ from numpy.typing import NDArray
 from sklearn.base import is_classifier
 
 from p2pfl.core.parameters import Entry, Layout, Vector, chunks
+from p2pfl.core.parameters.settings import Setting, Settings
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.data.batches import Batches
 from p2pfl.learning.data.data import Data, as_arrays
 from p2pfl.learning.loaded_task import LoadedTask
 from p2pfl.learning.metrics import Scores
 from p2pfl.learning.numpy_learner import EVALUATION_ROWS, cross_entropy
+from p2pfl.learning.outputs import (
+    ROWS,
+    generated,
+    generated_weights,
+    outputs_setting,
+    repeatable,
+    saved_settings,
+    settings_entry,
+    warn_of_other_outputs,
+)
 from p2pfl.learning.validation import Arrays, checked_update, labelled
 from p2pfl.ports import (
     OPTIMIZER,
@@ -71,6 +82,10 @@ class SklearnLearner(Learner):
         self._rng = np.random.default_rng(seed)
         self._test = self._checked(test, "test_data()")
         self.use(train)
+        if parts.compares_outputs:
+            found = repeatable(self._generated_outputs)
+            self.settings = Settings((found,) if found else ())
+            self._load(self._initial)
 
     def use(self, train: Data) -> None:
         """Train on these data from now on.
@@ -126,10 +141,11 @@ class SklearnLearner(Learner):
         """The position in the estimator's schedule and in the data, and its solver's moments."""
         steps = getattr(self._solver, "t", 0)
         progress = {"t": float(self._model.t_), "steps": steps, "order": self._batches.position()}
-        return {PROGRESS: pack_json(progress), **self._moments()}
+        return {PROGRESS: pack_json(progress), **self._moments(), **settings_entry(self.settings)}
 
     def restore(self, state: State) -> None:
         """Continue from a saved `state`."""
+        warn_of_other_outputs(self.settings, saved_settings(state))
         if PROGRESS not in state:
             return
         progress, moments = unpack_json(state[PROGRESS]), self._moments()
@@ -156,6 +172,12 @@ class SklearnLearner(Learner):
         views = self.layout.views(weights)
         for name, array in self._arrays().items():
             array[...] = views[name]
+
+    def _generated_outputs(self, jitter: float) -> Setting:
+        self._load(generated_weights(self.layout, jitter))
+        x = 2 * generated("x", (ROWS, self._model.n_features_in_), jitter)
+        _, outputs = self._predict(x.astype(self._test[0].dtype), np.zeros(ROWS, np.int64))
+        return outputs_setting(str(x.shape), outputs, getattr(self._model, "activation", ""))
 
     def _predict(self, x: NDArray[Any], y: NDArray[Any]) -> tuple[float, NDArray[Any]]:
         """Return the mean loss, and the predicted numbers or the (n, classes) scores."""

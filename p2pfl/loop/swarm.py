@@ -155,6 +155,7 @@ def join(
         from p2pfl.loop.private import PrivateLoop
 
         weights = ModuleWeights(given, shared, facts, keeps_modes=mechanism is not None)
+        weights.compare_outputs()
         if mechanism is None:
             return LoopLearner(weights, optimizer, samples)
         train = as_data(data, tuple, schema, "join: data")

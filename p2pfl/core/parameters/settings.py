@@ -1,9 +1,9 @@
 """What gives a model's weights their meaning without being part of its `Layout`.
 
-The order of a head's labels, an adapter's scale and a fixed random projection change no shape, but
-weights that were trained under different ones must not be averaged. Unlike the layout's digest,
-settings are compared one by one, and only where both sides have them. So a node that knows of
-none, or of fewer, still mixes.
+An activation, the order of a head's labels, an adapter's scale and a fixed random projection change
+no shape, but weights that were trained under different ones must not be averaged. Unlike the
+layout's digest, settings are compared one by one, and only where both sides have them. So a node
+that knows of none, or of fewer, still mixes.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ _TEXT_MAX = 120
 _BYTES_MAX = 1 << 15
 _TOLERANCE = 0.03
 """Of a sketch's numbers: above the rounding of bfloat16, far below what another draw changes."""
+OUTPUTS_TOLERANCE = 0.01
+"""The same for outputs: above what GELU's approximation changes, below GELU in place of ReLU."""
 
 
 class Kind(StrEnum):
@@ -34,6 +36,8 @@ class Kind(StrEnum):
     """A tensor of random values; must be equal unless training changes it."""
     CONSTANT = "constant"
     """A tensor that may differ on purpose; a difference is only reported."""
+    OUTPUTS = "outputs"
+    """What the model computes from generated weights and inputs; must be equal."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,9 +45,10 @@ class Setting:
     """One thing that is compared.
 
     Attributes:
-        name: in words, such as "order of labels".
-        text: the value of an option or of names.
-        sketch: of a tensor: a few random projections, divided by its norm.
+        name: in words, such as "order of labels"; of outputs, a hash of how they were generated.
+        text: the value of an option or of names; of outputs, a hint that is not compared.
+        sketch: of a tensor: a few random projections, divided by its norm; of outputs also the
+            logarithm of that norm.
     """
 
     kind: Kind
@@ -54,6 +59,8 @@ class Setting:
     def agrees(self, other: Setting) -> bool:
         """Whether both have the same value, up to rounding."""
         pairs = zip(self.sketch, other.sketch, strict=False)
+        if self.kind is Kind.OUTPUTS:
+            return all(abs(a - b) <= OUTPUTS_TOLERANCE for a, b in pairs)
         return self.text == other.text and all(abs(a - b) <= _TOLERANCE for a, b in pairs)
 
 
@@ -62,7 +69,7 @@ class Settings:
     """All settings of a model.
 
     Attributes:
-        items: at most `SETTINGS_MAX`.
+        items: at most `SETTINGS_MAX`, and after them the outputs, which release 0.3 passes over.
         is_trained: the model has taken steps, and its tensors among `items` have not changed.
     """
 
@@ -72,7 +79,8 @@ class Settings:
     @cached_property
     def without_data(self) -> Settings:
         """Those that cannot depend on records, for a node with differential privacy."""
-        return replace(self, items=tuple(one for one in self.items if one.kind is Kind.OPTION))
+        public = Kind.OPTION, Kind.OUTPUTS
+        return replace(self, items=tuple(one for one in self.items if one.kind in public))
 
     @cached_property
     def encoded(self) -> bytes:
@@ -92,7 +100,7 @@ class Settings:
             fields = json.loads(data[:_BYTES_MAX])
             items = tuple(
                 Setting(Kind(kind), str(name), str(text), tuple(map(float, sketch)))
-                for kind, name, text, sketch, *_ in fields["items"][:SETTINGS_MAX]
+                for kind, name, text, sketch, *_ in fields["items"][: SETTINGS_MAX + 1]
                 if kind in list(Kind)
             )
             return cls(items, bool(fields["is_trained"]))
@@ -132,6 +140,9 @@ def compare(ours: Settings, theirs: Settings) -> Verdict:
         one, other = pair
         values = f"yours '{one.text}', theirs '{other.text[:_TEXT_MAX]}'"
         return Verdict(False, f"other {one.name}: {values}; build the model alike on both")
+    if pair := found.get(Kind.OUTPUTS):
+        fix = "build the model alike on both; what a site has of its own belongs in its data"
+        return Verdict(False, f"{other_outputs(*pair)}; {fix}")
     if not (ours.is_trained and theirs.is_trained):
         return Verdict(may_mix=Kind.DRAW not in found)
     if pair := found.get(Kind.DRAW) or found.get(Kind.CONSTANT):
@@ -141,6 +152,14 @@ def compare(ours: Settings, theirs: Settings) -> Verdict:
         )
         return Verdict(Kind.DRAW not in found, f"other values in {pair[0].name}; {fix}")
     return Verdict()
+
+
+def other_outputs(ours: Setting, theirs: Setting, both: str = "yours has {}, theirs {}") -> str:
+    """Say that two models compute differently; `both` names their activations, if those differ."""
+    text = "other outputs from equal weights and inputs"
+    if ours.text and theirs.text and ours.text != theirs.text:
+        return f"{text} ({both.format(ours.text, theirs.text[:_TEXT_MAX])})"
+    return text
 
 
 def brief(text: str) -> str:

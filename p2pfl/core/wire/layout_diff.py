@@ -17,6 +17,7 @@ from p2pfl.core.wire.messages import DESCRIPTION_BYTES_MAX
 _TEXT_BYTES_MAX = 1 << 20
 _SHOWN = 90
 _SHAPE, _SIZE = "shape of ", "number of shared values"
+_CLASSES = "classes"
 _HINTS = {"frozen base": " (if a frozen layer is new and random, build it under a fixed seed)"}
 
 
@@ -32,14 +33,7 @@ def describe(layout: Layout) -> bytes:
 
 def difference(layout: Layout, description: bytes) -> str:
     """The first difference to a peer's description; empty if that is unusable or shows none."""
-    try:
-        text = zlib.decompressobj().decompress(description, _TEXT_BYTES_MAX)
-        is_brief, theirs = json.loads(text)
-    except (zlib.error, ValueError, TypeError, RecursionError):
-        return ""
-    if not isinstance(theirs, dict) or not all(isinstance(one, str) for one in theirs.values()):
-        return ""
-    ours = _texts(layout, bool(is_brief))
+    ours, theirs = _both(layout, description)
     for key in sorted(ours | theirs, key=lambda key: key == _SIZE):
         yours, other = ours.get(key, ""), theirs.get(key, "")
         if yours == other:
@@ -52,6 +46,37 @@ def difference(layout: Layout, description: bytes) -> str:
         both = f"yours {_excerpt(yours, start)}, theirs {_excerpt(other, start)}"
         return f"other {key[:_SHOWN]}: {both}{_HINTS.get(key, '')}"
     return "" if list(ours) == list(theirs) else "other model: the same arrays in another order"
+
+
+def fix(layout: Layout, description: bytes) -> str:
+    """What to do if the sites may differ only in the classes that their data have; else empty."""
+    ours, theirs = _both(layout, description)
+    if any(ours.get(key) != theirs.get(key) for key in layout.facts.keys() - {_CLASSES}):
+        return ""
+    if ours.get(_CLASSES) != theirs.get(_CLASSES):
+        names = {name for one in (ours, theirs) for name in one.get(_CLASSES, "").split(", ")}
+        listed = json.dumps(sorted(names - {""}), ensure_ascii=False)
+        listed = listed if len(listed) <= _SHOWN and "... hash" not in listed else "[...]"
+        return f"list all classes alike on both, also those that a site lacks: classes = {listed}"
+    last = next((key for key in reversed(ours) if key.startswith(_SHAPE)), "")
+    if last in theirs and ours[last] != theirs[last]:
+        return (
+            "give the model the same outputs on both, also if a site lacks a class: "
+            "classes = [...] lists all of them"
+        )
+    return ""
+
+
+def _both(layout: Layout, description: bytes) -> tuple[dict[str, str], dict[str, str]]:
+    """Our texts and the peer's; none if its description is unusable."""
+    try:
+        text = zlib.decompressobj().decompress(description, _TEXT_BYTES_MAX)
+        is_brief, theirs = json.loads(text)
+    except (zlib.error, ValueError, TypeError, RecursionError):
+        return {}, {}
+    if not isinstance(theirs, dict) or not all(isinstance(one, str) for one in theirs.values()):
+        return {}, {}
+    return _texts(layout, bool(is_brief)), theirs
 
 
 def _texts(layout: Layout, is_brief: bool) -> dict[str, str]:

@@ -115,6 +115,8 @@ class TorchLearner(Learner):
         self.moments = shared_moments(lambda: [self._optimizer.inner], self._weights)
         self._rng = np.random.default_rng((seed, 1))
         self._order_rng = np.random.default_rng(seed)
+        if parts.compares_outputs:
+            self._weights.compare_outputs(partial(self._checked, parts.test, "test_data()"))
         self.use(train)
         self._batches = (batch for _ in count() for batch in self._next_batches())
         self._test, row_values, _ = self._checked(parts.test, "test_data()")

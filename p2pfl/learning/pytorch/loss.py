@@ -52,7 +52,7 @@ class Forward:
         """
         task, targets = self._task, targets_of(batch)
         loss, given = self._custom_step(batch) if task.step else self._call(batch, where)
-        outputs, axis = _scores(given), 1
+        outputs, axis = scores_of(given), 1
         if isinstance(outputs, Tensor) and isinstance(targets, Tensor):
             is_last = outputs.ndim > 2 and outputs.shape[:-1] == targets.shape
             is_second = (*outputs.shape[:1], *outputs.shape[2:]) == targets.shape
@@ -148,7 +148,8 @@ def _field(given: Any, name: str) -> Any:
     return given.get(name) if isinstance(given, Mapping) else getattr(given, name, None)
 
 
-def _scores(given: Any) -> Any:
+def scores_of(given: Any) -> Any:
+    """The `logits` or `out` of what a model gives; all of it if it has neither."""
     found = (_field(given, name) for name in ("logits", "out"))
     return next((one for one in found if one is not None), given)
 

@@ -3,6 +3,7 @@
     labels       `config.id2label` of transformers, if the head is shared
     options      the scale of adapters, the number of attention heads, the activation
     tensors      buffers that look like random draws, and the statistics of frozen norm layers
+    outputs      for generated weights and inputs; see `outputs.py`
 
 Of a tensor only three rounded projections leave the node. They differ between two draws, but not
 between processors that round differently.
@@ -14,7 +15,6 @@ import logging
 import math
 import re
 from collections.abc import Callable, Collection, Iterator
-from hashlib import shake_128
 
 import numpy as np
 import torch
@@ -24,6 +24,7 @@ from torch import Tensor, nn
 
 from p2pfl.core.parameters.settings import SETTINGS_MAX, Kind, Setting, Settings, brief
 from p2pfl.errors import StateError
+from p2pfl.learning.outputs import SAMPLED_VALUES, projections, warn_of_other_outputs
 from p2pfl.learning.pytorch.arrays import bytes_of, is_dense
 from p2pfl.learning.pytorch.norms import STATISTICS
 from p2pfl.learning.pytorch.tensors import named_layers
@@ -33,9 +34,6 @@ log = logging.getLogger(__name__)
 _OPTIONS = ("num_attention_heads", "hidden_act", "activation_function", "position_embedding_type")
 _MEASURED = re.compile(r"mean|std|var($|iance|_)|median|count|prior|(^|_)(mu|sigma|min|max)($|_)")
 _LEAST_VALUES = 16
-_SAMPLED_VALUES = 4096
-_SIGNS = np.frombuffer(shake_128(b"p2pfl settings").digest(3 * _SAMPLED_VALUES), np.uint8)
-_PROJECTIONS = np.where(_SIGNS & 1, 1.0, -1.0).reshape(3, _SAMPLED_VALUES)
 
 
 class ModuleSettings:
@@ -63,12 +61,18 @@ class ModuleSettings:
         self._is_compared = is_compared
         self._held = held
         self._texts = [*(_labels(module) if has_shared_head else ()), *_options(module)]
+        self._outputs: tuple[Setting, ...] = ()
         self._start()
 
     def _start(self) -> None:
         self._cycles = 0
         self._checksums = self._tensors()
-        self.current = Settings((*self._texts, *self._checksums)[:SETTINGS_MAX])
+        self.current = Settings((*self._texts, *self._checksums)[:SETTINGS_MAX] + self._outputs)
+
+    def add_outputs(self, outputs: Setting) -> None:
+        """Compare these too; call it before training."""
+        self._outputs = (outputs,)
+        self._start()
 
     def after_training(self) -> None:
         """Leave out the tensors that have changed; looks after cycles 1, 2, 4, 8 and so on."""
@@ -93,7 +97,10 @@ class ModuleSettings:
     def resume(self, saved: Settings) -> None:
         """Look again after the buffers were restored; warn of a draw that has not come back."""
         self._start()
+        warn_of_other_outputs(self.current, saved)
         for now, _ in self.current.differences(saved) if saved.is_trained else ():
+            if now.kind is Kind.OUTPUTS:
+                continue
             log.warning(
                 "%s is not saved and has other values than before the restart; make it a "
                 "persistent buffer, or give it a fixed seed",
@@ -116,7 +123,7 @@ class ModuleSettings:
         if self._held:
             parts = [getattr(layer, name).flatten() for layer in self._held for name in STATISTICS]
             values = torch.cat([part.float().cpu() for part in parts])
-            sketch = _sketch(_sample(values[:: math.ceil(len(values) / _SAMPLED_VALUES)]))
+            sketch = _sketch(_sample(values[:: math.ceil(len(values) / SAMPLED_VALUES)]))
             statistics = Setting(Kind.CONSTANT, "the statistics of frozen layers", sketch=sketch)
             found = {statistics: _checksum(values), **found}
         return dict(sorted(found.items(), key=lambda item: item[0].kind is not Kind.DRAW))
@@ -199,9 +206,8 @@ def _checksum(tensor: Tensor) -> bytes:
 
 
 def _sample(tensor: Tensor) -> NDArray[np.float64]:
-    return torch.real(tensor.detach().reshape(-1)[:_SAMPLED_VALUES].cpu()).double().numpy()
+    return torch.real(tensor.detach().reshape(-1)[:SAMPLED_VALUES].cpu()).double().numpy()
 
 
 def _sketch(values: NDArray[np.float64]) -> tuple[float, ...]:
-    projected = _PROJECTIONS[:, : len(values)] @ values / (np.linalg.norm(values) or 1.0)
-    return tuple(projected.round(2).tolist())
+    return tuple(projections(values).round(2).tolist())

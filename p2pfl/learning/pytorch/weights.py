@@ -25,20 +25,19 @@ from p2pfl.core.parameters import SQRT, Entry, Layout, Vector
 from p2pfl.core.parameters.settings import Settings
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.loader import as_tensor
+from p2pfl.learning.outputs import saved_settings, settings_entry
 from p2pfl.learning.pytorch.arrays import bytes_of, is_dense, to_arrays
 from p2pfl.learning.pytorch.distributed import check_single_process
 from p2pfl.learning.pytorch.frozen import FrozenWatch
 from p2pfl.learning.pytorch.local import LocalTensors
 from p2pfl.learning.pytorch.norms import STATISTICS, can_be_held, hold_in_eval_mode
+from p2pfl.learning.pytorch.outputs import module_outputs
 from p2pfl.learning.pytorch.settings import ModuleSettings
 from p2pfl.learning.pytorch.tensors import NamedTensors, abbreviated
 from p2pfl.ports import State
 
 FROZEN_BYTES_MAX = 512 << 20
 """A larger frozen base is not copied to the state directory, and so not into exported files."""
-
-SETTINGS = "settings"
-"""Entry of a `State`: the encoded settings under which the weights were trained."""
 
 
 class ModuleWeights:
@@ -77,6 +76,7 @@ class ModuleWeights:
         check_parameters(module)
         while isinstance(module, nn.DataParallel | nn.parallel.DistributedDataParallel):
             module = module.module
+        self._module = module
         self._tensors = NamedTensors(module)
         groups: dict[str, list[str]] = {"trained": [], "measured": [], "private": [], "frozen": []}
         for name, (layer, attribute) in self._tensors.places.items():
@@ -114,6 +114,16 @@ class ModuleWeights:
     def settings(self) -> Settings:
         """What gives the weights their meaning besides the layout; any thread may read it."""
         return self._settings.current
+
+    def compare_outputs(self, try_batch: Callable[[], object] | None = None) -> None:
+        """Add what the module computes to `settings`, if `module_outputs` can tell."""
+        if self._has_private_matrix(0):
+            return  # the inputs are each site's own
+        parameters = {n: self[n] for n in self._tensors.places if isinstance(self[n], nn.Parameter)}
+        common = {n: parameters[n] for n in (*self._trained, *self._frozen) if n in parameters}
+        private = [one for name, one in parameters.items() if name not in common and one.ndim > 1]
+        if outputs := module_outputs(self._module, common, private, try_batch):
+            self._settings.add_outputs(outputs)
 
     def after_training(self) -> None:
         """Call after each cycle, so that tensors which training changes are no `settings`."""
@@ -208,9 +218,7 @@ class ModuleWeights:
         """
         state = self._local.state(is_thorough=is_thorough)
         self._release_moving_layers()
-        if not self.settings.items:
-            return state
-        return {**state, SETTINGS: np.frombuffer(self.settings.encoded, np.uint8)}
+        return {**state, **settings_entry(self.settings)}
 
     def restore(self, state: State) -> None:
         """Set the values of a `state`; one that no longer fits starts anew, with a warning.
@@ -218,7 +226,7 @@ class ModuleWeights:
         Raises:
             StateError: it was trained with other labels or options; nothing was changed.
         """
-        saved = Settings.decode(state[SETTINGS].tobytes()) if SETTINGS in state else Settings()
+        saved = saved_settings(state)
         self._settings.check(saved)
         self._local.restore(state)
         self._settings.resume(saved)

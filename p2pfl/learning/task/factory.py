@@ -65,6 +65,7 @@ def build_learner(
             f"{task.name}: with privacy, reload_every_s cannot be combined with a shard"
         )
     parts = prepare(replace(task, is_private=mechanism is not None), swarm, threads)
+    parts = replace(parts, compares_outputs=True)
     train = shard_of(parts.train, shard)
     if mechanism is not None and shard is None:  # a shard's records depend on all the others
         mechanism.ids = parts.ids

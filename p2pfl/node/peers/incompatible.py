@@ -50,12 +50,16 @@ class IncompatiblePeer:
         text: a human-readable explanation.
         swarm: the name of its swarm, where that is known.
         digests: the text with both layout digests, if a description has replaced it.
+        name: what it calls itself, where that is known.
+        fix: for its very difference, in place of that in `FIXES`.
     """
 
     reason: Reason
     text: str
     swarm: str = ""
     digests: str = ""
+    name: str = ""
+    fix: str = ""
 
 
 @dataclass(kw_only=True)
@@ -119,17 +123,18 @@ class Incompatible:
             log.info("%s does not mix with us: %s", address, other.text)
             self.recorder.notice("incompatible", other.text, address)
 
-    def on_description(self, address: str, description: bytes) -> None:
+    def on_description(self, address: str, description: bytes, name: str = "") -> None:
         """Warn of another model in our swarm, in words if the peer's description allows it."""
         other = self.others.get(address)
         if other is None or other.reason is not Reason.LAYOUT or other.digests:
             return
         text = printable(layout_diff.difference(self.layout, description)) or other.text
-        self.others[address] = replace(other, text=text, digests=other.text)
+        fix = printable(layout_diff.fix(self.layout, description)) or FIXES[other.reason]
+        self.others[address] = replace(other, text=text, digests=other.text, name=name, fix=fix)
         if self.expects_other_layouts:
             return
         self.alone.reported.add(other.reason)
-        log.warning("%s does not mix with us: %s; %s", address, text, FIXES[other.reason])
+        log.warning("%s does not mix with us: %s; %s", named(name, address), text, fix)
         self.recorder.notice("incompatible", text, address)
 
     def unmark(self, addresses: Iterable[str]) -> None:
@@ -242,6 +247,11 @@ class AloneWarning:
         return is_new
 
 
+def named(name: str, address: str) -> str:
+    """A peer as messages call it: `'south' at 10.0.0.2:7000`."""
+    return f"'{printable(name)}' at {address}" if name else address
+
+
 def _likeliest_first(
     reasons: set[Reason], others: Mapping[str, IncompatiblePeer], swarm: str
 ) -> list[Reason]:
@@ -268,7 +278,7 @@ def _explain(
         similar = _similar_swarms(others, swarm)
         return f"no other node is in swarm '{swarm}'; other swarms here: {similar}; {fix}"
     address, other = next((a, o) for a, o in others.items() if o.reason is reason)
-    return f"{address}: {other.text}; {fix}"
+    return f"{named(other.name, address)}: {other.text}; {other.fix or fix}"
 
 
 def _similar_swarms(others: Mapping[str, IncompatiblePeer], swarm: str) -> str:

@@ -1,7 +1,9 @@
 """Compares the model's settings with those of each peer, and keeps differing models apart.
 
-Settings ride on every request to a peer that reads extensions. A peer whose settings differ stays a
-member, but no weights go to it or come from it. A node of release 0.2 is not compared.
+Settings ride on every request to a peer that reads extensions, and on the answer to a probe, for a
+peer behind a NAT. A peer whose settings differ stays a member, but no weights go to it or come from
+it. A member without data has the settings of those that train, so that differing models do not mix
+through it either. A node of release 0.2 is not compared.
 """
 
 from __future__ import annotations
@@ -11,9 +13,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from p2pfl.core.limits import put_bounded
+from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters.settings import Settings, Verdict, compare
+from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Packet
 from p2pfl.errors import WireError
+from p2pfl.node.peers.incompatible import named
 from p2pfl.node.recorder import Recorder
 from p2pfl.ports import Learner
 from p2pfl.support.text import printable
@@ -27,6 +32,8 @@ EXTENSION = "settings"
 class _Peer:
     incarnation: int
     address: str
+    name: str
+    has_data: bool
     encoded: bytes
     settings: Settings
     compared_with: Settings | None = None
@@ -38,12 +45,15 @@ class PeerSettings:
 
     Args:
         learner: has this node's settings, which change when it has trained or resumed.
+        table: tells who is a member.
         recorder: gets each difference once.
         limit: how many peers are remembered.
     """
 
-    def __init__(self, learner: Learner, recorder: Recorder, limit: int) -> None:
+    def __init__(self, learner: Learner, table: PeerTable, recorder: Recorder, limit: int) -> None:
         self._learner = learner
+        self._table = table
+        self._adopted = Settings()
         self._recorder = recorder
         self._limit = limit
         self._has_told = False
@@ -63,16 +73,42 @@ class PeerSettings:
             del self._peers[packet.sender]
             known = None
         encoded = packet.extensions.get(EXTENSION)
-        if encoded is None or (known is not None and known.encoded == encoded):
+        if encoded is None:
             return
+        if known is None or known.encoded != encoded:
+            self._note(packet, encoded)
+        elif self.differs(packet.sender):
+            self._adopt(packet.sender)
+
+    def _note(self, packet: Packet, encoded: bytes) -> None:
         try:
             settings = Settings.decode(encoded)
         except WireError as error:
             self._recorder.counters.count_peer_fault(packet.sender, str(error))
             return
-        peer = _Peer(packet.incarnation, packet.address, encoded, settings)
+        has_data = not packet.capabilities & Capability.NO_DATA.value
+        peer = _Peer(packet.incarnation, packet.address, packet.name, has_data, encoded, settings)
         put_bounded(self._peers, packet.sender, peer, self._limit)
+        self._adopt(packet.sender)
         self._verdict(packet.sender)
+
+    def _adopt(self, sender: str) -> None:
+        """Without data, keep to the settings of the first trainers for as long as one is left."""
+        if self._learner.has_data or not self._peers[sender].has_data:
+            return
+        trainers = [
+            peer.settings
+            for node, peer in self._peers.items()
+            if peer.has_data and (node == sender or self._table.is_member(node))
+        ]
+        if alike := [one for one in trainers if compare(self._adopted, one).may_mix]:
+            self._adopted = max(alike, key=lambda one: (one.is_trained, len(one.items)))
+            return
+        peer = self._peers[sender]
+        if text := compare(self._adopted, peer.settings).text:
+            text = f"{named(peer.name, peer.address)} takes over a model of earlier members: {text}"
+            log.warning("%s", printable(text))
+        self._adopted = peer.settings
 
     def differs(self, peer: str) -> bool:
         """Whether this peer's weights mean something else than ours, or may do so."""
@@ -89,6 +125,8 @@ class PeerSettings:
         return [self._sentence(self._peers[one]) for one in differing[:1]]
 
     def _ours(self) -> Settings:
+        if not self._learner.has_data:
+            return self._adopted
         settings = self._learner.settings
         return settings if self._learner.budget is None else settings.without_data
 
@@ -109,4 +147,4 @@ class PeerSettings:
     @staticmethod
     def _sentence(peer: _Peer) -> str:
         how = "mixes with us, but has" if peer.verdict.may_mix else "does not mix with us:"
-        return printable(f"{peer.address} {how} {peer.verdict.text}")
+        return printable(f"{named(peer.name, peer.address)} {how} {peer.verdict.text}")

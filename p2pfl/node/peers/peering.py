@@ -257,7 +257,8 @@ class Peering:
             self.incompatible.unmark((address,))  # it has taken our model meanwhile
             return
         description = result.body.description if isinstance(result.body, Refused) else b""
-        self.incompatible.on_description(address, description)
+        name = result.packet.name if result.packet else ""
+        self.incompatible.on_description(address, description, name)
 
     async def _introduce_model(self, address: str, reply: Packet) -> bool:
         """Tell a member without data of our model if it refused that; True if it had none."""

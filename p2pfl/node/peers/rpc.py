@@ -147,7 +147,9 @@ class Rpc:
     def __post_init__(self) -> None:
         self._tells_samples = self.config.tells_samples
         self._rate_limit = int(self.config.throttle.rate_bytes_per_s)
-        self.settings = PeerSettings(self.learner, self.recorder, self.config.limits.max_peers)
+        self.settings = PeerSettings(
+            self.learner, self.peers, self.recorder, self.config.limits.max_peers
+        )
         if not self.learner.has_data:
             self.announced |= Capability.NO_DATA.value
         if self.state.robust is not None:
@@ -168,7 +170,7 @@ class Rpc:
         The extensions are left out unless `to` is known to read them. `request` is the packet that
         `body` answers.
         """
-        if isinstance(body, Exchange | Pull | Probe):
+        if isinstance(body, Exchange | Pull | Probe | Ack):
             extensions = {**self.settings.extensions(), **(extensions or {})}
         if isinstance(body, Flow) and self.learner.budget is None:  # load may depend on records
             extensions = {**self.state.link_policy.meter.load.extensions(), **(extensions or {})}
@@ -409,6 +411,7 @@ class Rpc:
         self.on_message(reply, () if was_relayed else (reply.address,))
         if not was_relayed:
             self.peers.on_reply(reply)
+            self.settings.on_packet(reply)
             fault = self._fault_of(packet.body, reply.body)
             if fault is not None:
                 self.trust.record_fault(reply.sender, fault)

@@ -303,6 +303,7 @@ def test_large_samples_are_evaluated_in_training_batches_and_bounded_blocks(monk
     images = np.zeros((32, 1, 128, 128)), np.zeros((32, 128, 128), int)
     monkeypatch.setattr("p2pfl.learning.metrics.BLOCK_BYTES", 1 << 20)
     made = learner(lambda: module, lambda: images, batch_size=4, metrics=lambda o, _: {"n": len(o)})
+    rows.clear()  # of the runs on small generated inputs
     assert (measured(made).metrics["n"], max(rows)) == (8, 4)
 
 

@@ -7,8 +7,11 @@ from typing import Any
 
 import pytest
 
+from p2pfl.core.parameters import Entry, Layout
+from p2pfl.core.wire import layout_diff
 from p2pfl.core.wire.messages import Exchange, Packet, Reason
 from p2pfl.errors import PeerForeign, PeerUnreachable, PeerUntimely
+from p2pfl.learning.numpy_learner import MLP
 from p2pfl.node.peers.incompatible import AloneWarning, IncompatiblePeer
 from p2pfl.ports import PeerAnnouncement
 from tests.node.swarm import (
@@ -77,6 +80,31 @@ def test_another_model_is_logged_at_once_with_what_to_do_and_not_again(
     )
     (line,) = [line.message for line in caplog.records if "other model" in line.message]
     assert line.endswith("start both with the same TASK")
+
+
+@virtual
+async def test_a_site_that_lacks_a_class_is_told_the_fix_and_the_peers_name(swarm, caplog):
+    for name, classes in (("a1", "cat, dog"), ("b2", "bird, cat, dog")):
+        layout = Layout((Entry("w", TARGET.shape),), {"classes": classes})
+        swarm.start(name, type("Site", (Quadratic,), {"layout": layout})(TARGET))
+    await asyncio.sleep(60)
+    (warning,) = swarm.nodes["a1"].responder.status()["warnings"]
+    assert "'b2' at " in warning
+    assert warning.endswith('classes = ["bird", "cat", "dog"]')
+    assert caplog.text.count('classes = ["bird", "cat", "dog"]') == 2
+    assert "same TASK" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("hidden", "outputs", "facts", "is_named"),
+    [(4, 3, {}, True), (8, 2, {}, False), (4, 3, {"table-spec": "other"}, False)],
+)
+def test_classes_are_named_as_the_fix_only_if_the_last_layer_differs(
+    hidden, outputs, facts, is_named
+):
+    ours = Layout(MLP(6, hidden, outputs).layout.entries, facts)
+    fix = layout_diff.fix(ours, layout_diff.describe(MLP(6, 4, 2).layout))
+    assert ("classes = [...]" in fix) is is_named
 
 
 def test_a_node_that_sees_nobody_or_has_peers_does_not_warn(

@@ -8,7 +8,8 @@ import pytest
 from p2pfl.core.parameters.settings import Kind, Setting, Settings
 from p2pfl.core.wire.messages import Model, Pull, Refused
 from p2pfl.errors import WireError
-from tests.node.swarm import targets, virtual
+from tests.node.sites import GOAL, start_host, start_site
+from tests.node.swarm import Quadratic, targets, virtual
 
 
 def scale(text):
@@ -61,6 +62,41 @@ async def test_nodes_mix_as_soon_as_a_differing_tensor_turns_out_to_change(swarm
     await asyncio.sleep(5)
     assert second.state.mixes > 0
     assert "queue" not in caplog.text
+
+
+def site_with(swarm, name, settings, **options):
+    learner = Quadratic(GOAL, 0.02)
+    learner.settings = settings
+    return start_site(swarm, name, learner, **options)
+
+
+@virtual
+async def test_a_site_behind_a_nat_learns_why_and_with_whom_it_does_not_mix(swarm):
+    (host,) = swarm.start_all_averaging([GOAL])
+    host.trainer.learner.settings = scale("1")
+    site = site_with(swarm, "b2", scale("8"))
+    await asyncio.sleep(20)
+    assert site.state.mixes == 0
+    (warning,) = site.responder.status()["warnings"]
+    assert warning.startswith(f"'{host.config.name}' at ")
+    assert "yours '8', theirs '1'" in warning
+
+
+@virtual
+async def test_other_settings_do_not_mix_through_a_member_without_data(swarm, caplog):
+    host = start_host(swarm)
+    first = site_with(swarm, "a1", scale("1"))
+    await asyncio.sleep(5)
+    odd, same = site_with(swarm, "b2", scale("8")), site_with(swarm, "c3", scale("1"))
+    await asyncio.sleep(20)
+    assert (first.state.mixes > 0, same.state.mixes > 0, odd.state.mixes) == (True, True, 0)
+    assert "yours '8', theirs '1'" in odd.responder.status()["warnings"][0]
+    await swarm.stop("a1")
+    await swarm.stop("c3")
+    await asyncio.sleep(20)
+    assert host.rpc.settings.differs(odd.id) is False
+    assert odd.state.mixes > 0
+    assert "takes over a model of earlier members: other scale" in caplog.text
 
 
 @pytest.mark.parametrize("data", [b"", b"[]", b'{"items":[[1]]}', b"[" * 9999, b"\xff"])
