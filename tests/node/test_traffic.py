@@ -206,17 +206,19 @@ async def test_a_download_goes_on_from_another_neighbour_and_repeats_one_part_at
     assert new.transport.traffic.bytes_in < 1.1 * model.nbytes
 
 
-@pytest.mark.parametrize("failing", [0, 1])
 @virtual
-async def test_a_small_model_is_fetched_from_another_neighbour_too(swarm, failing):
+async def test_a_small_model_is_pulled_again_after_a_failure(swarm):
     model = normal(100)
-    still = {"train": {"cycle_min_s": 1000}}
-    sources = swarm.start_all_averaging([model, model], **still)
-    override_reply(sources[failing], Pull, Model(0, None))
+    source = swarm.start_averaging("a1", model, train={"cycle_min_s": 1000})
+    handle = source.responder.handle
+    override_reply(source, Pull, Model(0, None))
     await asyncio.sleep(1)
-    new = swarm.start("c3", Quadratic(0 * model, 0.0), **still)
-    await asyncio.sleep(3)
-    np.testing.assert_array_equal(new.state.x, model)
+    new = swarm.start("b2", Quadratic(0 * model, 0.0), step_s=1000)
+    await asyncio.sleep(0.3)
+    assert not new.state.x.any()
+    source.responder.handle = handle
+    await asyncio.sleep(0.5)
+    np.testing.assert_allclose(new.state.x, model, atol=0.05)
 
 
 @virtual
