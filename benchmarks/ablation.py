@@ -1,0 +1,172 @@
+"""What each stage and special case of the update rule gains: it is switched off, alone.
+
+    python benchmarks/ablation.py               all parts, about 15 minutes
+    python benchmarks/ablation.py correction    one of stages, momentum, correction, staleness
+
+Nodes train a perceptron on digits in the simulator. A run's score is the nodes' mean accuracy over
+its second half, in percent. `loss` is how much of it goes without the rule: the mean and standard
+error over five seeds that were not used for tuning, each compared with itself. `distance` is the
+factor by which the nodes' models are then farther apart.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from functools import cache
+from pathlib import Path
+from statistics import fmean, geometric_mean, stdev
+from tempfile import TemporaryDirectory
+from typing import Any, NamedTuple
+from unittest.mock import patch
+
+import numpy as np
+from _report import progress, run_parts
+from optimizer import OPTIMIZERS, SCENARIO, TASK
+
+from p2pfl.scenario.load import load
+from p2pfl.scenario.sim_engine.stage_sim import simulate
+
+SEEDS = (40, 41, 42, 43, 44)
+SHORT_CYCLES = "train.steps_max=5"
+ON_OFF = "churn={mode='on-off', offline=0.3, session_s=2}"
+LONG_SLEEP = "duration.seconds=10", "faults.events=[{at=0.5, until=7.5, pause=['n1-n2']}]"
+CASES = {
+    "AdamW": ("adamw", []),
+    "SGD": ("sgd", [SHORT_CYCLES]),
+    "crashes": ("adamw", [ON_OFF]),
+    "sleep": ("sgd", [ON_OFF, "churn.state=kept"]),
+    "slow nodes": ("adamw", ["compute={distribution='factors', factors=[1, 10]}"]),
+    "split": ("sgd", [SHORT_CYCLES, "faults.events=[{at=2, until=6, partition=0.4}]"]),
+    "parts": ("sgd", [SHORT_CYCLES, "gossip.codec=near", "gossip.part=0.1"]),
+    "round trips": ("sgd", [SHORT_CYCLES, "duration.seconds=14", "network.latency_s=0.3"]),
+    "jitter": ("sgd", [SHORT_CYCLES, "network.latency_s=0.05", "network.latency_sigma=1.5"]),
+    "return": ("sgd", [SHORT_CYCLES, "task.partition=dirichlet:0.5", *LONG_SLEEP]),
+    "unequal": ("sgd", [SHORT_CYCLES, "task.partition=quantity:0.3"]),
+}
+"""Changes of `optimizer.SCENARIO`, in which five nodes have two classes each."""
+UPDATE = "p2pfl.core.update."
+
+
+@dataclass(frozen=True)
+class Switch:
+    """Switches one rule off, by keys of the configuration or by replacing names in the code."""
+
+    cases: str
+    keys: tuple[str, ...] = ()
+    names: Mapping[str, Any] = field(default_factory=dict)
+
+
+class Score(NamedTuple):
+    """Of the second half of a run."""
+
+    accuracy: float
+    distance: float
+
+
+@cache
+def default_score(case: str, seed: int) -> Score:
+    """With nothing switched off."""
+    return score(case, seed, Switch(case))
+
+
+def score(case: str, seed: int, switch: Switch) -> Score:
+    """Simulate one run."""
+    optimizer, changes = CASES[case]
+    with TemporaryDirectory() as folder, ExitStack() as patches:
+        task = Path(folder, f"digits_{optimizer}.py")
+        task.write_text(TASK.format(data="digits", inputs=64) + OPTIMIZERS[optimizer])
+        path = Path(folder, "skewed.toml")
+        path.write_text(SCENARIO.format(task=task.name))
+        for name, value in switch.names.items():
+            patches.enter_context(patch(name, value))
+        keys = ["duration.seconds=8", *changes, *switch.keys]
+        trace = simulate(load(str(path), keys, seed, allow_code=True))
+    late = trace.times >= trace.times[-1] / 2
+    accuracy = 100 * float(np.nanmean(trace.accuracy[late]))
+    return Score(accuracy, float(np.nanmean(trace.distance[late])))
+
+
+def rows(switches: Mapping[str, Switch]) -> list[dict[str, Any]]:
+    """One row for each switch and each of its cases."""
+    found = []
+    for name, switch in switches.items():
+        progress(name)
+        for case in switch.cases.split(", "):
+            pairs = [(default_score(case, seed), score(case, seed, switch)) for seed in SEEDS]
+            losses = [on.accuracy - off.accuracy for on, off in pairs]
+            found.append(
+                {
+                    "without": name,
+                    "case": case,
+                    "default": fmean(on.accuracy for on, _ in pairs),
+                    "loss": round(fmean(losses), 2),
+                    "error": round(stdev(losses) / math.sqrt(len(losses)), 2),
+                    "distance": geometric_mean(off.distance / on.distance for on, off in pairs),
+                }
+            )
+    return found
+
+
+def stages() -> list[dict[str, Any]]:
+    """The stages that the simulator's tasks have."""
+    others = "drift_correction=true", "share_moments=true", "weighting=linear"
+    no_momentum = tuple(f"train.{key}" for key in ("momentum=0", *others))
+    return rows(
+        {
+            "data share": Switch("unequal", ("train.weighting=equal",)),
+            "momentum": Switch("SGD", no_momentum),
+            "correction": Switch("SGD", ("train.drift_correction=false",)),
+            "shared moments": Switch("AdamW", ("train.share_moments=false",)),
+        }
+    )
+
+
+def momentum() -> list[dict[str, Any]]:
+    """What is added to quasi-global momentum."""
+    bridge = UPDATE + "delay.Delay.is_between_flows"
+    return rows(
+        {
+            "beta by size": Switch("AdamW", ("train.momentum=0.9",)),
+            "gate": Switch("split", names={bridge: True}),
+            "clip": Switch("sleep", names={UPDATE + "momentum.JUMP": math.inf}),
+            "bridge": Switch("round trips", names={bridge: False}),
+            "damping": Switch("round trips", names={UPDATE + "delay.DAMPING": 0.0}),
+        }
+    )
+
+
+def correction() -> list[dict[str, Any]]:
+    """What is added to ProxSkip's control variate."""
+
+    def without(cases: str, **constants: float) -> Switch:
+        return Switch(cases, names={f"{UPDATE}correction.{n}": v for n, v in constants.items()})
+
+    return rows(
+        {
+            "leak": without("SGD, crashes", LEAK=0.0),
+            "clip": without("sleep, split", JUMP=math.inf),
+            "gap": without("parts", _GAP_SMOOTHING=0.0),
+            "rare blocks": without("parts", RARE_GAPS=math.inf),
+            "fading": without("split, parts", OVERDUE_GAPS=math.inf),
+            "pace": without("slow nodes", PACE_MIN=1.0),
+            "settling": without("sleep", SETTLING_CYCLES=0),
+        }
+    )
+
+
+def staleness() -> list[dict[str, Any]]:
+    """The rules of exchanges for late and old models."""
+    full_weight = {"p2pfl.core.exchange.exchange.mixing_weight": lambda tau, weight, **_: weight}
+    return rows(
+        {
+            "discount": Switch("jitter", names=full_weight),
+            "replacement": Switch("return", ("gossip.missed_cycles=0",)),
+        }
+    )
+
+
+if __name__ == "__main__":
+    run_parts(__doc__, [stages, momentum, correction, staleness], ["numpy"])
