@@ -23,7 +23,7 @@ nav:
       - Table formats: table-files.md
       - Models and task files: models.md
       - Your training loop: training-loop.md
-      - Non-IID data and stale models: optimizer.md
+      - The update rule: optimizer.md
       - Results and checkpoints: results.md
   - Running nodes:
       - Deployment: deployment.md
