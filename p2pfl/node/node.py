@@ -47,7 +47,8 @@ from p2pfl.node.status import describe, read_fields
 from p2pfl.node.throttle import SAMPLE_EVERY_S, Throttle
 from p2pfl.node.training.checkpointer import Checkpointer
 from p2pfl.node.training.keeper import Keeper
-from p2pfl.node.training.trainer import Finished, Trainer
+from p2pfl.node.training.stop import Finished, limit_s, stop_reason
+from p2pfl.node.training.trainer import Trainer
 from p2pfl.ports import (
     Checkpoint,
     Clock,
@@ -510,11 +511,11 @@ class Node:
             await asyncio.sleep(SAMPLE_EVERY_S)
 
     async def _deadline(self) -> None:
-        minutes = self.config.stop.minutes
-        if minutes is not None:
-            await asyncio.sleep(self.started_at + 60 * minutes - self.clock())
+        stop = self.config.stop
+        if stop.minutes is not None:
+            await asyncio.sleep(self.started_at + limit_s(stop) - self.clock())
             await self.initiator.mix_whole()
-            raise Finished(f"{minutes:g} minutes are over")
+            raise Finished(stop_reason(stop, seconds=limit_s(stop)))
 
     # --- evidence and shutdown -------------------------------------------------------------------
 

@@ -35,6 +35,7 @@ from p2pfl.node.recorder import Recorder
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.training.keeper import Keeper
 from p2pfl.node.training.privacy import Spending
+from p2pfl.node.training.stop import Finished, stop_reason
 from p2pfl.node.work import drive
 from p2pfl.ports import Clock, Evaluation, Executor, Learner, Update
 
@@ -61,10 +62,6 @@ class Periodic:
         """Record a run; the shorter of the last two counts, as the process may have been frozen."""
         took_s, self._took_s = min(self._took_s, now - began), now - began
         self.due = now + max(self._every_s, took_s * (1 / GUEST_SHARE - 1))
-
-
-class Finished(Exception):  # noqa: N818 (a way to end, not an error)
-    """A condition of `StopConfig` holds."""
 
 
 @dataclass(kw_only=True)
@@ -125,6 +122,11 @@ class Trainer:
         if self.learner.budget is not None:
             self.spending = Spending(self.learner.budget, self.config.train.cycle_min_s)
 
+    @property
+    def accuracy(self) -> float | None:
+        """That of `evaluation`."""
+        return self.evaluation.accuracy if self.evaluation else None
+
     async def train(self) -> None:
         """Run training cycles and periodic evaluations.
 
@@ -143,9 +145,8 @@ class Trainer:
                 await self._idle(wait_s)
             elif self.cycles_of_run != stop.cycles and await self._cycle():
                 self.after_cycle()
-            done = self.cycles_of_run
             is_spent = self.spending is not None and self.spending.is_over
-            over = stop.cycles is not None and (done >= stop.cycles or is_spent)
+            over = stop_reason(stop, cycles=self.cycles_of_run, is_spent=is_spent)
             if over:
                 await self.before_end()
             if self.learner.evaluation_steps is not None:
@@ -161,9 +162,10 @@ class Trainer:
                 elif evaluations.due == math.inf and now - began > _LATE_S:
                     self._announce_evaluation(expected_s, now - began)
             await self._reload(reloads)
-            await self._check_target()
-            if over:
-                raise Finished(f"{done} cycles are done")
+            if reached := stop_reason(stop, accuracy=self.accuracy):
+                await self.before_end()
+            if reason := reached or over:
+                raise Finished(reason)
             if self.spending is None:
                 await asyncio.sleep(self._pace.pause(clock() - started))
             await self._rest(reloads)
@@ -246,7 +248,7 @@ class Trainer:
         self.cycles += 1
         self.cycles_of_run += 1
         loss = math.nan if self.spending else update.loss
-        self.rest.on_cycle(loss, self.evaluation.accuracy if self.evaluation else None, now)
+        self.rest.on_cycle(loss, self.accuracy, now)
         self.loss = loss if math.isfinite(loss) else None
         self.recorder.record(
             events.Cycle(
@@ -406,12 +408,6 @@ class Trainer:
             found.metrics,
         )
         self.recorder.record(self.evaluation)
-
-    async def _check_target(self) -> None:
-        target, found = self.config.stop.target_accuracy, self.evaluation
-        if target is not None and found and found.accuracy is not None and found.accuracy >= target:
-            await self.before_end()
-            raise Finished(f"accuracy {found.accuracy:.3f} reached the target {target:g}")
 
 
 def _encode(weights: Vector, out: Encoded) -> None:
