@@ -20,9 +20,8 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from p2pfl.config import NodeConfig, RobustConfig
+from p2pfl.config import NodeConfig
 from p2pfl.core import events
-from p2pfl.core.aggregation import aggregate, is_enough
 from p2pfl.core.codecs import Encoded, Snapshot
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import StepController
@@ -33,6 +32,7 @@ from p2pfl.core.update.rest import Rest
 from p2pfl.errors import ConfigError, LearnerError, TaskError
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.throttle import Throttle
+from p2pfl.node.training.aggregator import Aggregator
 from p2pfl.node.training.keeper import Keeper
 from p2pfl.node.training.privacy import Spending
 from p2pfl.node.training.stop import Finished, stop_reason
@@ -46,7 +46,7 @@ _WAKE_S = 0.25
 _LARGE_GOOD_EVERY = 100
 """In cycles; and in steps while the model is young, so that a rollback costs at most half."""
 _TRIES_BEFORE_ROLL_BACK = 3
-_TOO_FEW_S, _LATE_S = 10.0, 30.0
+_LATE_S = 30.0
 _BRIEF_S = 0.5
 """A first evaluation that is expected to be shorter follows the first cycle."""
 GUEST_SHARE = 0.1
@@ -70,7 +70,7 @@ class Trainer:
 
     Attributes:
         executor: runs the learner off the event loop.
-        neighbours: returns the peers that can contribute models to robust aggregation.
+        neighbours: returns the peers with which the node exchanges.
         after_cycle: called after every cycle, to start exchanges.
         before_end: awaited before a stop condition ends the run.
         before_pause: awaited before training pauses, to write a checkpoint.
@@ -114,10 +114,13 @@ class Trainer:
     _has_announced: bool = False
     _step_s: float = 0.0
     _faults: dict[str, str] = field(default_factory=dict)
-    _too_few_since: float = field(init=False)
+    _aggregator: Aggregator = field(init=False)
 
     def __post_init__(self) -> None:
-        self.last_cycle_at = self._too_few_since = self.clock()
+        self.last_cycle_at = self.clock()
+        self._aggregator = Aggregator(
+            self.state, self.neighbours, self.executor, self.recorder, self.clock
+        )
         self._pace = StepController(self.config.train)
         if self.learner.budget is not None:
             self.spending = Spending(self.learner.budget, self.config.train.cycle_min_s)
@@ -213,7 +216,7 @@ class Trainer:
         await asyncio.sleep(min(pause_s, wait_s))
         if pause_s < wait_s:
             self.after_cycle()
-            await self._aggregate()
+            await self._aggregator.aggregate()
 
     async def _pause(self) -> None:
         await self.before_pause()
@@ -242,7 +245,7 @@ class Trainer:
         now = self.clock()
         self._step_s = seconds / update.steps
         await self._apply(update, lineage)
-        await self._aggregate()
+        await self._aggregator.aggregate()
         state.on_cycle(now - self.last_cycle_at, update.learning_rate, now)
         self.last_cycle_at = now
         self.cycles += 1
@@ -287,40 +290,6 @@ class Trainer:
             state.apply(update.delta, update.steps, learning_rate, lineage, scale), passes=3
         )
         self._pace.record_update(self.clock() - began)
-
-    async def _aggregate(self) -> None:
-        """Apply the robust aggregation rule once enough models are buffered."""
-        state, robust = self.state, self.state.robust
-        if robust is None or not robust.window:
-            return
-        neighbours = len(self.neighbours())
-        arrived = robust.take_window(neighbours)
-        if arrived is None:
-            self._warn_if_too_few(robust.config, neighbours)
-            return
-        lineage = state.lineage
-        with state.snapshot("float32", self.clock()) as snapshot:
-            await drive(snapshot.work)
-            own = read_only(snapshot.encoded.values())
-            moved = await self.executor(
-                _aggregation_delta, robust.config, own, tuple(arrived.values())
-            )
-        await drive(state.merge(moved, lineage))
-
-    def _warn_if_too_few(self, robust: RobustConfig, neighbours: int) -> None:
-        """Warn once if the rule has had too few neighbours for a while."""
-        now = self.clock()
-        if is_enough(robust, min(neighbours, robust.window - 1)):
-            self._too_few_since = now
-        elif now - self._too_few_since >= _TOO_FEW_S:
-            self._too_few_since = math.inf
-            self.recorder.fault(
-                "too-few",
-                f"{robust.rule} cannot aggregate the models of {neighbours} "
-                f"neighbour{'s' * (neighbours != 1)}, of which "
-                f"{robust.byzantine_fraction:.0%} may be "
-                'byzantine: nothing is mixed until more join (robust.rule = "clip" needs none)',
-            )
 
     async def _mark_good(self, weights: Vector, snapshot: Snapshot | None) -> None:
         """Keep weights that trained successfully as the target of a rollback."""
@@ -414,13 +383,6 @@ def _encode(weights: Vector, out: Encoded) -> None:
     rng = np.random.default_rng(0)
     for at in chunks(out.size):
         out.write(at, weights[at], rng)
-
-
-def _aggregation_delta(robust: RobustConfig, own: Vector, others: tuple[Vector, ...]) -> Vector:
-    """Return the aggregate minus our own model, (d,) float32; runs in the executor."""
-    f = math.ceil(robust.byzantine_fraction * len(others))
-    stack = np.stack(others)
-    return aggregate(robust.rule, own, stack, f=f, nnm=robust.nnm) - own
 
 
 def _step(learner: Learner, weights: Vector, steps: int, drift: Vector | None) -> Update:
