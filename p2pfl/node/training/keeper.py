@@ -132,6 +132,7 @@ class Keeper:
     def after_last_update(self) -> None:
         """Call when a loop with a large model has ended; a further update undoes this."""
         self._has_ended = True
+        self._observe()  # peers that have waited for this update may leave before the next tick
 
     def _ends_apart(self) -> bool:
         """Whether the model has over half a long cycle more of one side than of the other."""
