@@ -19,8 +19,9 @@ import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import CancelledError
 from contextlib import suppress
+from dataclasses import dataclass
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -41,6 +42,37 @@ if TYPE_CHECKING:
 
 Weights: TypeAlias = "ModuleWeights | ArrayWeights"
 
+T = TypeVar("T")
+
+
+class Channel(Protocol[T]):
+    """What is used of a `queue.SimpleQueue`."""
+
+    def put(self, item: T) -> None:
+        """Add an item."""
+        ...
+
+    def empty(self) -> bool:
+        """Whether there is no item."""
+        ...
+
+    def get(self, *, timeout: float | None = None) -> T:
+        """Wait for the oldest item; raises `queue.Empty` after `timeout` seconds."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class Timing:
+    """How a loop tells the time, and waits for its node; the defaults are those of a device.
+
+    Attributes:
+        cpu_clock: seconds for which the calling thread has computed.
+    """
+
+    clock: Clock = time.monotonic
+    cpu_clock: Clock = time.thread_time
+    channel: Callable[[], Channel[Any]] = SimpleQueue
+
 
 class LoopLearner(Learner):
     """Connects a training loop to a node; `advance`, `flush` and `load` run in the loop's thread.
@@ -50,7 +82,7 @@ class LoopLearner(Learner):
         optimizer: its torch optimizer or a list of them, for the learning rate and to save their
             moments; or None.
         samples: size of its data; 0 if it is not known.
-        clock: monotonic seconds.
+        timing: None is that of a device.
 
     Attributes:
         has_peers: kept up to date by the node's thread.
@@ -61,15 +93,17 @@ class LoopLearner(Learner):
     evaluation_steps = None
 
     def __init__(
-        self, weights: Weights, optimizer: Any, samples: int, clock: Clock = time.monotonic
+        self, weights: Weights, optimizer: Any, samples: int, timing: Timing | None = None
     ) -> None:
+        timing = timing or Timing()
         self.layout, self.summary, self.samples = weights.layout, weights.summary, samples
         self.has_peers = False
         self.notes: State = {}
         self.weights = weights
-        self._clock = clock
-        self._requests = SimpleQueue[Vector | None]()
-        self._updates = SimpleQueue[Update | Exception]()
+        self._clock = timing.clock
+        self._cpu_clock = timing.cpu_clock
+        self._requests: Channel[Vector | None] = timing.channel()
+        self._updates: Channel[Update | Exception] = timing.channel()
         self._is_asked = False
         self._descend: Callable[[float], None] | None = None
         self._start: Vector
@@ -165,7 +199,7 @@ class LoopLearner(Learner):
         if not self._is_asked and not self._requests.empty():
             self._await_request(0)
         if self._descend is not None and self.has_peers:
-            began = time.thread_time()
+            began = self._cpu_clock()
             # a large model gets it all at once, which is a single pass
             is_small = self.layout.size <= LARGE_VALUES
             rates = min(self._rates, self._usual_rates) if is_small else self._usual_rates
@@ -173,7 +207,7 @@ class LoopLearner(Learner):
             self._rates_pushed = rates
             if rates == self._usual_rates:
                 self._descend = None
-                self._pace.on_descent(time.thread_time() - began)
+                self._pace.on_descent(self._cpu_clock() - began)
         if not self._is_asked:
             return
         now = self._clock()
@@ -214,7 +248,7 @@ class LoopLearner(Learner):
         self.weights.wait()  # before the cost is timed
         loss = float(self._loss)
         began_at = self._clock()
-        began, x, is_current = time.thread_time(), mixed.x, self.is_current(mixed)
+        began, x, is_current = self._cpu_clock(), mixed.x, self.is_current(mixed)
         # the node has asked again, so it is done with the previous delta
         delta = self._delta = self.weights.read(self._delta)
         steps_in_company = self._steps if self.has_peers else 0
@@ -249,7 +283,7 @@ class LoopLearner(Learner):
             if not is_current:
                 self.weights.write(self._start, read_back=True)
             self._x, self._mixes = x, mixes
-        cpu_s = time.thread_time() - began
+        cpu_s = self._cpu_clock() - began
         self._pace.on_hand_over(steps_in_company, began_at, self._clock(), cpu_s)
 
     def _refresh(self, x: Vector) -> None:

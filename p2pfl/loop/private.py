@@ -14,14 +14,14 @@ from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.pytorch.device import Device
 from p2pfl.learning.pytorch.private import PrivateBackward
 from p2pfl.learning.task_type import Task
-from p2pfl.loop.learner import LoopLearner, Weights
+from p2pfl.loop.learner import LoopLearner, Timing, Weights
 
 
 class PrivateLoop(LoopLearner):
     """A joined loop that gets its gradients from here, one step whenever the node asks for it.
 
     Args:
-        weights, optimizer: see `LoopLearner`.
+        weights, optimizer, timing: see `LoopLearner`.
         module, train, loss: the model, its records and their loss.
         mechanism: adds the noise.
 
@@ -37,8 +37,9 @@ class PrivateLoop(LoopLearner):
         train: Data,
         loss: Any,
         mechanism: Mechanism,
+        timing: Timing,
     ) -> None:
-        super().__init__(weights, optimizer, 0)
+        super().__init__(weights, optimizer, 0, timing)
         task = Task(name="join", model=tuple, train_data=tuple, test_data=tuple, loss=loss)
         self._loader = Loader(train, tuple, "join: data") if isinstance(train, tuple) else train
         device = Device(module, str(next(module.parameters()).device), "float32")

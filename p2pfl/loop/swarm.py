@@ -10,7 +10,6 @@ import logging
 import math
 import os
 import sys
-import threading
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -33,6 +32,7 @@ from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.private.private_data import revealing_values
 from p2pfl.learning.task import is_module
 from p2pfl.loop.learner import ArrayWeights, LoopLearner, as_list
+from p2pfl.loop.runtime import RUNTIME, Runtime
 from p2pfl.loop.start import LoopStart
 from p2pfl.loop.thread import SYNC_TIMEOUT_S, WATCH_S, NodeThread
 from p2pfl.ports import Checkpoint, Evaluation
@@ -48,9 +48,6 @@ _LOAD_S = 120.0
 """How long a kept model may take to be written and read."""
 _DEFAULTS = {"task": "a training loop", "train": {"cycle_min_s": 0.04}}
 _FOR_TASKS = (*TASK_OPTIONS, "step_s", "nice")
-
-_joined: dict[Hashable, Swarm] = {}
-"""The running nodes of this process by state directory, so that a notebook cell can run again."""
 
 
 def join(
@@ -148,18 +145,20 @@ def join(
     if config.privacy.is_on and (why := revealing_values(classes, preprocessing)):
         raise ConfigError(f"join: {why}")
 
+    timing = RUNTIME.get().timing
+
     def make_learner(given: Any, mechanism: Mechanism | None) -> LoopLearner:
         if not is_module(given):
-            return LoopLearner(ArrayWeights(given, shared, facts), optimizer, samples)
+            return LoopLearner(ArrayWeights(given, shared, facts), optimizer, samples, timing)
         from p2pfl.learning.pytorch.weights import ModuleWeights
         from p2pfl.loop.private import PrivateLoop
 
         weights = ModuleWeights(given, shared, facts, keeps_modes=mechanism is not None)
         weights.compare_outputs()
         if mechanism is None:
-            return LoopLearner(weights, optimizer, samples)
+            return LoopLearner(weights, optimizer, samples, timing)
         train = as_data(data, tuple, schema, "join: data")
-        return PrivateLoop(weights, optimizer, given, train, loss, mechanism)
+        return PrivateLoop(weights, optimizer, given, train, loss, mechanism, timing)
 
     def connect(given: Any) -> Prepared:
         return prepare(config, key, join=join, make_learner=partial(make_learner, given))
@@ -202,6 +201,7 @@ class Swarm:
         result: str | None = None,
         classes: int = 0,
     ) -> None:
+        self._runtime = RUNTIME.get()
         self._make_start = start
         self._choice = result
         self._chance = 1 / classes if classes else None
@@ -224,7 +224,7 @@ class Swarm:
     @property
     def address(self) -> str:
         """The node's listening address, as `host:port`."""
-        return self._started().running.address
+        return self._started().node.transport.address
 
     @property
     def provenance(self) -> Provenance:
@@ -423,7 +423,7 @@ class Swarm:
                 self._thread.mix_whole()
                 self._result(None)
         finally:
-            del _joined[self._identity]
+            del self._runtime.joined[self._identity]
             self._thread.stop()
         is_latest = sync and self._shown is None and not self._learner.has_steps
         if is_latest and self._state.mixes:  # exchanges have gone on until the node stopped
@@ -472,6 +472,7 @@ class Swarm:
             )
 
     def _advance(self, steps: int, loss: Any) -> None:
+        self._runtime.on_steps(steps)
         self._may_wait = True
         self._learner.advance(self._state, steps, loss)
         if self._started().is_finished:
@@ -483,26 +484,27 @@ class Swarm:
         return self._thread
 
     def _start(self, model: Any) -> None:
-        if self._identity in _joined:
-            _joined[self._identity].close()
+        joined = self._runtime.joined
+        if self._identity in joined:
+            joined[self._identity].close()
         ready = self._connect(model)
         self._learner = cast(LoopLearner, ready.learner)
         self._weights = self._learner.weights
         start = self._make_start(self._learner)
-        thread = NodeThread(replace(ready, choose_start=start.choose), self._learner, start.check)
+        ready = replace(ready, choose_start=start.choose)
+        thread = NodeThread(self._runtime, ready, self._learner, start.check)
         self._thread = thread
         self._state = thread.state
-        _joined[self._identity] = self
-        # unlike atexit, this runs while threads can still write the checkpoint
-        threading._register_atexit(_close_all)  # type: ignore[attr-defined]
+        joined[self._identity] = self
+        self._runtime.at_exit(partial(_close_all, self._runtime))
         self._learner.load(self._state)
         self._has_unseen_weights = self._state.age > 0
         if not self._quiet:
             sys.stderr.write(f"{thread.banner}\n")
 
 
-def _close_all() -> None:
-    for swarm in list(_joined.values()):
+def _close_all(runtime: Runtime) -> None:
+    for swarm in list(runtime.joined.values()):
         if hasattr(sys, "last_value"):  # an exception has ended the program
             swarm._may_wait = False
         try:

@@ -1,31 +1,28 @@
-"""The background thread in which the node of a training loop runs."""
+"""What a training loop asks of its node, which runs in another thread."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import os
-import threading
 from collections.abc import Callable, Coroutine
-from concurrent.futures import CancelledError, Future
+from concurrent.futures import CancelledError
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar, cast
 
-from p2pfl.build import Prepared, RunningNode, banner, run_node
+from p2pfl.build import Prepared
 from p2pfl.config import StopConfig
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.parameters import LARGE_VALUES, Vector
 from p2pfl.loop.learner import LoopLearner
+from p2pfl.loop.runtime import Runtime
 from p2pfl.node import Node
+from p2pfl.node.status import describe
 from p2pfl.node.training.keeper import Keeper
 from p2pfl.node.training.privacy import Spending
 from p2pfl.ports import Checkpoint, Evaluation
-from p2pfl.support import system
-
-log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 SYNC_TIMEOUT_S = 10.0
@@ -37,15 +34,14 @@ _LULL_S = 0.3
 
 
 class NodeThread:
-    """Runs a node on an event loop in its own thread; the constructor waits until it is up.
+    """Starts a loop's node and calls into it; the constructor waits until it is up.
 
     Args:
-        watch: is called with the node several times a second, and before it stops.
+        watch: is called with the node several times a second, and when it stops.
 
     Attributes:
-        running: the node.
+        node: the node; only its own thread may change it.
         banner: describes it to the user.
-        is_running: it has not begun to stop.
         is_finished: a stop condition holds; the loop then closes the node, with its last steps.
         pid: of the process that it runs in.
 
@@ -53,51 +49,46 @@ class NodeThread:
         P2pflError: as `build.assemble`.
     """
 
-    running: RunningNode
-    banner: str
-
     def __init__(
-        self, ready: Prepared, learner: LoopLearner, watch: Callable[[Node], None]
+        self, runtime: Runtime, ready: Prepared, learner: LoopLearner, watch: Callable[[Node], None]
     ) -> None:
         self._watch = watch
-        self.is_running = False
         self.pid = os.getpid()
         self.is_finished = False
         self._learner = learner
         self._until = ready.config.stop
-        self._ready = replace(ready, config=ready.config.model_copy(update={"stop": StopConfig()}))
-        self._up = Future[None]()
-        self._stop = Future[None]()
-        self._thread = threading.Thread(target=self._main, name="p2pfl-node", daemon=True)
-        self._thread.start()
-        try:
-            self._up.result()
-        except BaseException:
-            self.stop()
-            raise
+        ready = replace(ready, config=ready.config.model_copy(update={"stop": StopConfig()}))
+        self._runner = runtime.start(ready, self._attend, learner.close)
+        self.node = self._runner.node
+        self.banner = self._runner.banner
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the node has not begun to stop."""
+        return self._runner.is_running
 
     @property
     def state(self) -> GossipState:
         """The node's model, which the loop's learner reads and updates."""
-        return self.running.node.state
+        return self.node.state
 
     @property
     def keeper(self) -> Keeper:
         """Keeps the shared, the best and earlier models."""
-        return cast(Keeper, self.running.node.keeper)
+        return cast(Keeper, self.node.keeper)
 
     @property
     def spending(self) -> Spending | None:
         """The schedule of private steps; None without privacy."""
-        return self.running.node.trainer.spending
+        return self.node.trainer.spending
 
     def status(self) -> dict[str, Any]:
         """The node's status, also after it has stopped."""
 
-        async def describe() -> dict[str, Any]:
-            return self.running.status()
+        async def status() -> dict[str, Any]:
+            return describe(self.node)
 
-        return self.call(describe) or self.running.status()
+        return self.call(status) or describe(self.node)
 
     def report(self, found: Evaluation, weights: Vector | None, kept: Checkpoint | None) -> None:
         """Record the loop's evaluation of the latest model, or of a `kept` one.
@@ -108,7 +99,7 @@ class NodeThread:
 
         async def record() -> None:
             age = self.state.age
-            self.running.node.trainer.record_evaluation(found, age)
+            self.node.trainer.record_evaluation(found, age)
             if kept is None:
                 self.keeper.on_evaluation(found, age, lambda: cast(Vector, weights))
             else:
@@ -118,21 +109,19 @@ class NodeThread:
 
     def mix_whole(self) -> None:
         """Mix whole models if exchanges are compressed, for at most `gossip.last_mix_s`."""
-        node = self.running.node
+        node = self.node
         self.call(node.initiator.mix_whole, node.config.gossip.last_mix_s)
 
     def call(self, function: Callable[[], Coroutine[Any, Any, T]], more_s: float = 0) -> T | None:
         """Run a coroutine on the node's loop; None if the node has stopped, or on a timeout."""
         if self.is_running:
             with suppress(CancelledError, TimeoutError):
-                return asyncio.run_coroutine_threadsafe(function(), self._loop).result(
-                    SYNC_TIMEOUT_S + more_s
-                )
+                return self._runner.call(function, SYNC_TIMEOUT_S + more_s)
         return None
 
     async def exchange(self) -> None:
         """Mix with some neighbours, and wait for the exchanges that are in flight."""
-        node = self.running.node
+        node = self.node
         for _ in range(_SYNC_ROUNDS):
             while node.state.open_exchanges.in_flight:  # noqa: ASYNC110 (the core has no events)
                 await asyncio.sleep(0.005)
@@ -153,7 +142,7 @@ class NodeThread:
         self.call(partial(self._await_updates, limit_s), 2 * limit_s)
 
     async def _await_updates(self, limit_s: float) -> None:
-        node = self.running.node
+        node = self.node
         self.keeper.after_last_update()
         members = node.members
         peers = [peer for peer in node.initiator.neighbours() if node.peers.has_data(peer)]
@@ -172,45 +161,23 @@ class NodeThread:
 
     def stop(self) -> None:
         """Shut the node down, and wait for that."""
-        self._stop.cancel()
-        self._thread.join()
+        self._runner.stop()
 
-    def _main(self) -> None:
-        try:
-            with suppress(asyncio.CancelledError):
-                system.run(self._run())
-        except Exception as error:
-            if self._up.done():
-                log.exception("the node has failed; training goes on alone")
-            else:
-                self._up.set_exception(error)
-        finally:
-            self._learner.close()
-
-    async def _run(self) -> None:
-        self._loop = asyncio.get_running_loop()
-        stop = asyncio.wrap_future(self._stop)
-        async with run_node(self._ready) as self.running:
-            self.banner = banner(self.running, self._ready)
-            self.is_running = True
-            self._up.set_result(None)
-            node = self.running.node
-            first_cycle = node.trainer.cycles
+    async def _attend(self, node: Node) -> None:
+        while True:
+            self._learner.has_peers = len(node.members.verified()) > 1
+            self.is_finished |= _is_met(self._until, node)
             try:
-                while not stop.done():
-                    self._learner.has_peers = len(node.members.verified()) > 1
-                    self.is_finished |= _is_met(self._until, node, first_cycle)
-                    await asyncio.wait([stop], timeout=WATCH_S)
-                    self._watch(node)
+                await asyncio.sleep(WATCH_S)
             finally:
-                self.is_running = False
+                self._watch(node)
 
 
-def _is_met(until: StopConfig, node: Node, first_cycle: int) -> bool:
+def _is_met(until: StopConfig, node: Node) -> bool:
     """The node itself gets no stop conditions, since it would end without the loop's last steps."""
     accuracy = getattr(node.trainer.evaluation, "accuracy", None) or 0.0
     return (
-        node.trainer.cycles - first_cycle >= (until.cycles or math.inf)
+        node.trainer.cycles_of_run >= (until.cycles or math.inf)
         or node.clock() - node.started_at >= 60 * (until.minutes or math.inf)
         or accuracy >= (until.target_accuracy or math.inf)
     )

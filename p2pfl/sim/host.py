@@ -22,6 +22,7 @@ from p2pfl.node import Node
 from p2pfl.ports import Learner
 from p2pfl.sim.disk import Disk
 from p2pfl.sim.loop import HostContext
+from p2pfl.sim.threads import in_thread
 
 if TYPE_CHECKING:
     from p2pfl.sim.network import MemoryTransport
@@ -59,14 +60,22 @@ class Device:
         step_s: median time of a local step.
         jitter: sigma of the lognormal spread from job to job.
         rng: source of the jitter.
+        has_blocking_steps: see `Program`.
 
     Attributes:
         is_off: the process was killed, so its remaining jobs take no virtual time.
     """
 
     def __init__(
-        self, learner: Learner, step_s: float, jitter: float, rng: np.random.Generator
+        self,
+        learner: Learner,
+        step_s: float,
+        jitter: float,
+        rng: np.random.Generator,
+        *,
+        has_blocking_steps: bool = False,
     ) -> None:
+        self._has_blocking_steps = has_blocking_steps
         self.is_off = False
         self._learner = learner
         self._batchable = learner if isinstance(learner, Batchable) else None
@@ -74,6 +83,8 @@ class Device:
 
     async def __call__(self, function: Callable[..., T], /, *args: Any) -> T:
         """Wait for the job's modelled duration, then run it."""
+        if self._has_blocking_steps and args and args[0] is self._learner:
+            return await in_thread(function, *args)
         if self.is_off:
             return function(*args)
         batchable, steps = self._batchable, 0
@@ -83,11 +94,15 @@ class Device:
                 batchable.begin(weights, steps, momentum)
         elif function == self._learner.evaluate:
             steps = EVALUATION_STEPS
+        await asyncio.sleep(self.seconds(steps))
+        return function(*args)
+
+    def seconds(self, steps: int) -> float:
+        """Draw the duration of a job of so many local steps."""
         seconds = steps * self._step_s
         if seconds and self._jitter:
             seconds *= float(np.exp(self._jitter * self._rng.standard_normal()))
-        await asyncio.sleep(seconds)
-        return function(*args)
+        return seconds
 
 
 async def at_once(function: Callable[..., T], /, *args: Any) -> T:

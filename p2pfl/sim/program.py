@@ -25,6 +25,7 @@ class Program:
         follower: replaces the node when the swarm agrees on another model.
         choose_start: returns what the node starts from in place of its checkpoint.
         services: run beside each node until it stops, by name.
+        has_blocking_steps: the learner's `step` waits for a thread, see `threads.py`.
     """
 
     learner: Learner
@@ -32,6 +33,7 @@ class Program:
     follower: Follower | None = None
     choose_start: Callable[[Checkpoint | None, KeptModels], Checkpoint | None] | None = None
     services: Mapping[str, Service] = field(default_factory=dict)
+    has_blocking_steps: bool = False
 
 
 @dataclass(frozen=True, slots=True)

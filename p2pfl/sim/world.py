@@ -168,8 +168,11 @@ class World:
 
     # --- host operations ------------------------------------------------------------------------
 
-    def start(self, host: Host) -> None:
+    def start(self, host: Host, program: Program | None = None) -> None:
         """Start a host's process, resuming from its checkpoint if there is one.
+
+        Args:
+            program: in place of what the world's `learner` gives.
 
         Raises:
             ConfigError: its task or its disk cannot be used.
@@ -178,9 +181,8 @@ class World:
             return
         disk = host.disk
         disk.node = disk.node or _identity(self.seed, host.place, host.wiped)
-        program = self._learner(host.place, host.starts)
-        if not isinstance(program, Program):
-            program = Program(program)
+        given = program or self._learner(host.place, host.starts)
+        program = given if isinstance(given, Program) else Program(given)
         transport = self.network.attach(host.address, host.context)
         transport.latency_s = host.latency_s
         transport.loss_probability = host.loss_probability
@@ -223,8 +225,14 @@ class World:
         if not learner.has_data:
             config = config.model_copy(update={"privacy": PrivacyConfig()})
         device_rng = self.rng("device", host.place, host.starts)
-        device = process.device = Device(learner, host.step_s, self._jitter, device_rng)
-        clock = self._clock(host)
+        device = process.device = Device(
+            learner,
+            host.step_s,
+            self._jitter,
+            device_rng,
+            has_blocking_steps=program.has_blocking_steps,
+        )
+        clock = self.clock(host)
         files = OpenDisk(disk, learner.layout, lambda: transport.is_unplugged)
         saved = None
         if program.follower is not None:
@@ -272,7 +280,8 @@ class World:
         else:
             self._recorder.record(place, event)
 
-    def _clock(self, host: Host) -> Callable[[], float]:
+    def clock(self, host: Host) -> Callable[[], float]:
+        """Return the monotonic clock of a host."""
         loop = self.loop
         return lambda: loop.now_s + host.clock_ahead_s
 

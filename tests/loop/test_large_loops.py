@@ -1,56 +1,114 @@
-"""How two loops with a large model end, with real nodes on loopback."""
+"""Loops with a large model and every default, in virtual time."""
 
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
-
+import numpy as np
 import pytest
 import torch
 from torch import nn
 
-import p2pfl
-from p2pfl.loop.thread import NodeThread
-from tests.loop.test_swarm import LOCAL, until
+from p2pfl.core.parameters import LARGE_VALUES
+from p2pfl.core.update.gain import GAIN
+from p2pfl.sim.threads import sleep
+from tests.loop.programs import Loops, join, meet
+
+RATE = 0.03
 
 
-@pytest.fixture
-def pair(tmp_path, monkeypatch):
-    """Two loops that have met, as (swarm, weight); they would wait for each other for a minute."""
-    monkeypatch.setattr(NodeThread, "last_updates_s", 30.0)
-    with ExitStack() as stack:
-        loops = []
-        for name in "ab":
-            model = nn.Linear(1100, 1000, bias=False)
-            options = {"train": {"momentum": 0}, "peers": [swarm.address for swarm, _ in loops]}
-            weight = nn.init.ones_(model.weight).detach()
-            swarm = p2pfl.join("large", model, state_dir=tmp_path / name, **LOCAL, **options)
-            stack.callback(swarm.close, sync=False)
-            loops.append((swarm, weight))
-        for swarm, _ in loops:
-            for _ in until(lambda swarm=swarm: swarm.status()["members"]):
-                pass
-            swarm.step()
-            swarm.sync()
-        yield loops
+class Large(nn.Module):
+    """A large model of which only two values learn, so that a step is cheap."""
+
+    def __init__(self):
+        super().__init__()
+        self.w = nn.Parameter(torch.zeros(2))
+        self.ballast = nn.Parameter(torch.zeros(LARGE_VALUES))
 
 
-def test_the_loop_that_ends_first_gets_the_last_update_of_the_other(pair):
-    (first, early), (second, late) = pair
-    early += 0.5
-    first.step()
-    with ThreadPoolExecutor(1) as pool:
-        ending = pool.submit(first.result)
-        for _ in until(lambda: second._state.x.min() > 1.2):
-            assert not ending.done()
-        late += 1
-        second.step()
-        second.sync()
-        ending.result()
-    assert torch.allclose(early, torch.tensor(1.75), atol=0.01)
+def train(model, optimizer, swarm, target, steps):
+    for _ in range(steps):
+        optimizer.zero_grad()
+        ((model.w - torch.tensor(target)) ** 2).sum().backward()
+        optimizer.step()
+        swarm.step()
 
 
-def test_a_loop_that_is_interrupted_waits_for_nobody(pair, monkeypatch):
-    monkeypatch.setattr(NodeThread, "await_updates", lambda *_: pytest.fail("it waited"))
-    swarm, _ = pair[0]
-    with pytest.raises(KeyboardInterrupt), swarm:
-        raise KeyboardInterrupt
-    assert not swarm.is_running
+def joined():
+    model = Large()
+    optimizer = torch.optim.Adam(model.parameters(), RATE)
+    swarm = join(model, optimizer)
+    meet(swarm)
+    return model, optimizer, swarm
+
+
+def test_loops_with_other_optima_meet_between_them_and_end_with_one_shared_model():
+    def program(target):
+        model, optimizer, swarm = joined()
+        train(model, optimizer, swarm, target, 120)
+        rule = swarm._state.rule
+        assert rule.factors.gain == GAIN
+        swarm.close()
+        return model.w.tolist(), swarm.provenance
+
+    loops = Loops()
+    (first, one), (second, other) = loops.together(
+        a=lambda: program([1.0, 0.5]), b=lambda: program([0.5, 1.0])
+    )
+    assert first == pytest.approx([0.75, 0.75], abs=0.1)
+    assert first == pytest.approx(second, abs=0.02)
+    for provenance in (one, other):
+        assert provenance.is_shared
+        assert sorted(provenance.contributors.values()) == ["a", "b"]
+
+
+def test_the_loop_that_ends_first_gets_the_last_update_of_the_other():
+    def program(is_late):
+        model, optimizer, swarm = joined()
+        train(model, optimizer, swarm, [0.0, 0.0], 60)
+        swarm.sync()
+        sleep(0.2 * is_late)
+        with torch.no_grad():
+            model.ballast += is_late
+        swarm.step()
+        return swarm.result().ballast.mean().item()
+
+    early, late = Loops().together(a=lambda: program(False), b=lambda: program(True))
+    assert early == pytest.approx(late, abs=0.01)
+    assert early >= 0.49
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_only_a_loop_that_is_interrupted_waits_for_nobody(is_interrupted):
+    loops = Loops()
+
+    def ending():
+        model, optimizer, swarm = joined()
+        train(model, optimizer, swarm, [0.0, 0.0], 60)
+        began, limit_s = loops.world.loop.time(), swarm._thread.last_updates_s
+        try:
+            if is_interrupted:
+                raise KeyboardInterrupt
+            swarm.close()
+        except KeyboardInterrupt:
+            swarm.close()
+        return loops.world.loop.time() - began, limit_s
+
+    def silent():
+        model, optimizer, swarm = joined()
+        train(model, optimizer, swarm, [0.0, 0.0], 40)
+        sleep(5)
+        swarm.close(sync=False)
+
+    (took_s, limit_s), _ = loops.together(a=ending, b=silent)
+    assert (took_s < limit_s) == is_interrupted
+
+
+def test_loops_learn_how_far_each_others_schedulers_have_decayed():
+    def program(factor):
+        model = Large()
+        optimizer = torch.optim.SGD(model.parameters(), RATE)
+        torch.optim.lr_scheduler.ConstantLR(optimizer, factor)
+        swarm = join(model, optimizer)
+        meet(swarm)
+        train(model, optimizer, swarm, [1.0, 1.0], 100)
+        return swarm._state.rule.factors.rate
+
+    rates = Loops().together(a=lambda: program(0.2), b=lambda: program(1.0))
+    assert np.allclose(rates, [3.0, 0.6], rtol=0.1)

@@ -8,10 +8,10 @@ import pytest
 import torch
 from torch import nn
 
-import p2pfl
 from p2pfl.build import config_from_options
 from p2pfl.lan.storage.kept_models import choose_model, list_models
-from tests.loop.test_swarm import LOCAL, Loop, until
+from tests.loop.programs import meet, polling, virtually
+from tests.loop.test_swarm import LOCAL, Loop
 from tests.loop.test_swarm import join as join
 
 
@@ -24,7 +24,7 @@ def vector(model):
 
 
 def test_a_table_of_options_keeps_the_defaults_of_its_other_keys(join):
-    config = join("a", np.ones(2), train={"momentum": 0})._thread.running.node.config
+    config = join("a", np.ones(2), train={"momentum": 0})._thread.node.config
     assert (config.train.momentum, config.train.cycle_min_s) == (0, 0.04)
     values = {"task": "t", "gossip": {"codec": "int8"}}
     assert config_from_options({"gossip": {"part": 0.5}}, values, where="").gossip.codec == "int8"
@@ -68,27 +68,29 @@ def test_a_program_that_merely_runs_again_continues(join, how):
 
 
 @pytest.mark.parametrize("is_trained", [False, True])
-def test_loaded_weights_that_a_peer_replaces_are_kept_and_named(join, tmp_path, caplog, is_trained):
+@virtually
+def test_loaded_weights_that_a_peer_replaces_are_kept_and_named(loops, caplog, is_trained):
     early, late = Loop(0), Loop(1)
-    early.train(30, peer := join("a", early.model))
+    early.train(30, peer := loops.join("a", early.model))
     peer.sync()
     late.train(30 * is_trained)
     loaded = vector(late.model)
-    with join("b", late.model, peers=[peer.address]) as swarm:
-        list(until(lambda: swarm.status()["age"]))
+    with loops.join("b", late.model) as swarm:
+        list(polling(lambda: swarm.status()["age"]))
     assert ("were replaced by those of a peer" in caplog.text) == is_trained
     if is_trained:
         name = caplog.text.partition("kept as model ")[2][:6]
-        assert choose_model(tmp_path / "b", name).saved.weights.tolist() == loaded.tolist()
+        assert loops.host("b").disk.choose(name).saved.weights.tolist() == loaded.tolist()
 
 
-def test_a_swarm_starts_from_weights_that_are_given_an_age(join):
+@virtually
+def test_a_swarm_starts_from_weights_that_are_given_an_age(loops):
     early, late = Loop(0), Loop(1)
-    early.train(30, peer := join("a", early.model, codec="float32"))
+    early.train(30, peer := loops.join("a", early.model, codec="float32"))
     peer.sync()
     loaded = copy.deepcopy(late.model)
-    swarm = join("b", late.model, age=1000, codec="float32", peers=[peer.address])
-    for _ in until(lambda: peer.status()["age"] >= 1000):
+    swarm = loops.join("b", late.model, age=1000, codec="float32")
+    for _ in polling(lambda: peer.status()["age"] >= 1000):
         swarm.sync()
     same(swarm.sync(), loaded)
     same(peer.sync(), loaded)
@@ -153,14 +155,12 @@ class Counter(nn.Module):
 class Peer:
     """A loop with arrays that takes a step whenever it is asked to."""
 
-    def __init__(self, folder):
+    def __init__(self, loops):
         self.weights = {"w": np.zeros(2)}
-        self.swarm = p2pfl.join(
-            "loop", self.weights, name="peer", state_dir=folder, **LOCAL, **PLAIN
-        )
+        self.swarm = loops.join("peer", self.weights, **PLAIN)
 
     def step(self, other):
-        list(until(lambda: other.status()["members"]))
+        meet(other)
         self.weights = self.swarm.mix({"w": self.weights["w"] + [0, 1]})
         self.swarm.sync()
         other.sync()
@@ -172,10 +172,11 @@ PLAIN = {
 }
 
 
-def test_a_loop_that_goes_on_alone_ends_with_the_shared_model(join, tmp_path, caplog):
-    peer, model = Peer(tmp_path / "peer"), Counter()
+@virtually
+def test_a_loop_that_goes_on_alone_ends_with_the_shared_model(loops, caplog):
+    peer, model = Peer(loops), Counter()
     optimizer = torch.optim.SGD(model.parameters(), 1.0)
-    swarm = join("a", model, peers=[peer.swarm.address], **PLAIN)
+    swarm = loops.join("a", model, **PLAIN)
 
     def train():
         optimizer.zero_grad()
@@ -197,9 +198,10 @@ def test_a_loop_that_goes_on_alone_ends_with_the_shared_model(join, tmp_path, ca
     assert "and may have forgotten" in caplog.text
     train()
     swarm.close()
-    assert model.w.tolist() == shared == choose_model(tmp_path / "a").saved.weights.tolist()
-    assert list_models(tmp_path / "a").shared.provenance.score.accuracy == 0.75
-    assert choose_model(tmp_path / "a", "latest").saved.weights[0] == pytest.approx(24, abs=1)
+    disk = loops.host("a").disk
+    assert model.w.tolist() == shared == disk.choose().saved.weights.tolist()
+    assert disk.listing().shared.provenance.score.accuracy == 0.75
+    assert disk.choose("latest").saved.weights[0] == pytest.approx(24, abs=1)
 
 
 def test_the_final_model_has_what_was_mixed_in_while_the_node_stopped(join, tmp_path, monkeypatch):
@@ -289,11 +291,15 @@ def test_the_checkpoint_that_a_trainer_resumes_from_wins(tmp_path, fit):
         (fit_lightning, {"weights_only": True}),
     ],
 )
-def test_a_trainers_last_save_has_not_forgotten_a_peer_that_ended_early(tmp_path, fit, options):
+@virtually
+def test_a_trainers_last_save_has_not_forgotten_a_peer_that_ended_early(
+    loops, tmp_path, fit, options
+):
     from safetensors.torch import load_file
 
-    peer = Peer(tmp_path / "peer")
-    callback = callback_of(fit, tmp_path, peers=[peer.swarm.address])
+    peer = Peer(loops)
+    loops.use("trainer")
+    callback = callback_of(fit, tmp_path)
 
     def before_step(done):
         if done < 6:

@@ -1,4 +1,4 @@
-"""`p2pfl.join`: training loops with real nodes on loopback."""
+"""`p2pfl.join`: training loops with real nodes on loopback; what waits, in virtual time."""
 
 import signal
 import subprocess
@@ -21,6 +21,7 @@ from p2pfl.lan.storage.checkpoint_file import newest
 from p2pfl.lan.storage.identity import LOCK
 from p2pfl.learning.datasets import digits
 from p2pfl.loop.learner import ArrayWeights, LoopLearner
+from tests.loop.programs import polling, virtually
 
 LOCAL = {"bind": "127.0.0.1", "mdns": False, "quiet": True}
 X, Y, X_TEST, Y_TEST = map(torch.tensor, (*digits().train, *digits().test))
@@ -35,7 +36,7 @@ def join(tmp_path):
 
 
 def until(condition):
-    """Iterate while the condition does not hold."""
+    """Iterate while the condition does not hold, in real time."""
     deadline = time.monotonic() + 120
     while not condition():
         assert time.monotonic() < deadline
@@ -59,11 +60,13 @@ class Loop:
                 swarm.step(loss)
 
 
-def test_two_loops_with_five_digits_each_learn_all_ten(join):
+@pytest.mark.slow
+@virtually
+def test_two_loops_with_five_digits_each_learn_all_ten(loops):
     low, high = Loop(0, Y < 5), Loop(1, Y >= 5)
-    one = join("a", low.model, low.optimizer, target_accuracy=0.9)
-    other = join("b", high.model, high.optimizer, peers=[one.address])
-    for _ in until(lambda: not one.is_running):
+    one = loops.join("a", low.model, low.optimizer, target_accuracy=0.9)
+    other = loops.join("b", high.model, high.optimizer)
+    for _ in polling(lambda: not one.is_running):
         for _ in range(100):
             low.train(1, one)
             high.train(1, other)
@@ -73,21 +76,12 @@ def test_two_loops_with_five_digits_each_learn_all_ten(join):
     low.train(1, one)
 
 
-def test_loops_learn_how_far_each_others_schedulers_have_decayed(join, monkeypatch):
-    monkeypatch.setattr("p2pfl.loop.learner.LARGE_VALUES", 1000)
-    early, late = Loop(0), Loop(1)
-    torch.optim.lr_scheduler.ConstantLR(early.optimizer, 0.2)
-    one = join("a", early.model, early.optimizer)
-    other = join("b", late.model, late.optimizer, peers=[one.address])
-    loops = [(early, one, 3.0), (late, other, 0.6)]
-
-    def has_factor(swarm, expected):
-        neighbours = [member["node"] for member in swarm.status()["members"]]
-        return swarm._learner.schedule.factor(neighbours) == pytest.approx(expected, rel=0.1)
-
-    for _ in until(lambda: all(has_factor(swarm, expected) for _, swarm, expected in loops)):
-        for loop, swarm, _ in loops:
-            loop.train(10, swarm)
+def test_two_real_loops_mix(join):
+    plain = {"train": {"momentum": 0}, "gossip": {"catch_up_ratio": 0}}
+    one = join("a", np.zeros(1), **plain)
+    other = join("b", np.zeros(1), peers=[one.address], **plain)
+    one.mix(np.full(1, 2.0))
+    list(until(lambda: np.allclose([one.sync(), other.sync()], 1, atol=0.05)))
 
 
 def test_a_loop_that_is_alone_trains_exactly_as_without_a_node(join):
@@ -154,11 +148,12 @@ def test_a_layer_unfrozen_later_is_saved_and_a_new_one_is_an_error(join, tmp_pat
     assert "0.* was frozen at the start" in caplog.text
 
 
-def test_a_stop_condition_loses_no_step(join, tmp_path):
-    swarm = join("a", weights := np.zeros(1), minutes=0.005)
-    for _ in until(lambda: not swarm.is_running):
+@virtually
+def test_a_stop_condition_loses_no_step(loops):
+    swarm = loops.join("a", weights := np.zeros(1), minutes=0.005)
+    for _ in polling(lambda: not swarm.is_running):
         weights = swarm.mix(weights + 1)
-    assert newest(tmp_path / "a").saved.weights == weights
+    assert loops.host("a").disk.checkpoint().saved.weights == weights
 
 
 def test_arrays_are_mixed_at_the_end_and_then_follow_the_loop(join):
@@ -169,19 +164,24 @@ def test_arrays_are_mixed_at_the_end_and_then_follow_the_loop(join):
     assert swarm.sync() == 7
 
 
-def test_every_change_of_arrays_reaches_the_swarm_exactly_once(join):
+@virtually
+def test_every_change_of_arrays_reaches_the_swarm_exactly_once(loops):
     plain = {"train": {"momentum": 0, "cycle_min_s": 0.05}, "gossip": {"catch_up_ratio": 0}}
     start = {"layers": [np.zeros(3)], "count": np.array(7)}
-    swarms = [one := join("a", start, **plain), join("b", peers=[one.address], **plain)]
+    swarms = [one := loops.join("a", start, **plain), loops.join("b", **plain)]
     trees, added = [swarm.mix(start) for swarm in swarms], 0
-    for _ in until(lambda: one.status()["exchanges"]["responder"].get("flow", 0) > 10):
+    for _ in polling(lambda: one.status()["exchanges"]["responder"].get("flow", 0) > 10):
         trees[0], added = trees[0] | {"layers": [trees[0]["layers"][0] + 1]}, added + 1
         trees = [swarm.mix(tree) for swarm, tree in zip(swarms, trees, strict=True)]
-    for _ in until(lambda: all(np.allclose(s.sync()["layers"], added / 2, 0, 0.1) for s in swarms)):
+    for _ in polling(
+        lambda: all(np.allclose(s.sync()["layers"], added / 2, 0, 0.1) for s in swarms)
+    ):
         pass
     assert (trees[1]["count"], trees[1]["layers"][0].dtype) == (7, np.float64)
     assert not start["layers"][0].any()
-    assert join("a", **plain).mix(start)["layers"][0] == pytest.approx([added / 2] * 3, abs=0.1)
+    assert loops.join("a", **plain).mix(start)["layers"][0] == pytest.approx(
+        [added / 2] * 3, abs=0.1
+    )
 
 
 @pytest.mark.parametrize("is_catch_up", [False, True])
@@ -219,9 +219,10 @@ def test_a_variable_that_keras_does_not_train_is_private():
     assert weights.summary == "2 values travel; private: 1"
 
 
-def test_weights_that_are_not_finite_are_replaced_and_never_shared(join):
-    swarm = join("a", np.ones(3))
-    for _ in until(lambda: np.isfinite(swarm.mix(np.full(3, np.nan))).all()):
+@virtually
+def test_weights_that_are_not_finite_are_replaced_and_never_shared(loops):
+    swarm = loops.join("a", np.ones(3))
+    for _ in polling(lambda: np.isfinite(swarm.mix(np.full(3, np.nan))).all()):
         pass
     assert swarm.sync().tolist() == [1, 1, 1]
     assert swarm.status()["faults"] == {"training": 1}

@@ -6,7 +6,7 @@ import torch
 from torch import nn
 
 from p2pfl.learning.pytorch.weights import ModuleWeights
-from p2pfl.loop.learner import LoopLearner
+from p2pfl.loop.learner import LoopLearner, Timing
 from tests.core.world import gossip_state
 
 
@@ -15,7 +15,7 @@ def test_a_peers_update_reaches_the_loop_and_is_not_handed_back(dtype, taken_in)
     model = nn.Sequential(nn.Linear(1100, 1000), nn.BatchNorm1d(2)).to(dtype)
     weight = nn.init.zeros_(model[0].weight).detach()
     now = 0.0
-    learner = LoopLearner(ModuleWeights(model), None, 0, clock=lambda: now)
+    learner = LoopLearner(ModuleWeights(model), None, 0, Timing(clock=lambda: now))
     learner.has_peers = True
     state = gossip_state(learner.initial())
     learner.load(state)

@@ -1,0 +1,148 @@
+"""Where `join` runs its node: on this device, unless the calling program is a simulated one."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections.abc import Callable, Coroutine, Hashable
+from concurrent.futures import Future
+from contextlib import suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any, Protocol, TypeAlias, TypeVar
+
+from p2pfl.build import Prepared, banner, run_node
+from p2pfl.lan.worker import background
+from p2pfl.loop.learner import Timing
+from p2pfl.node import Node
+from p2pfl.support import system
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+Attend: TypeAlias = Callable[[Node], Coroutine[Any, Any, None]]
+
+
+class Runner(Protocol):
+    """A node that runs beside a loop; its methods block the loop's thread.
+
+    Attributes:
+        banner: describes the node to the user.
+    """
+
+    node: Node
+    banner: str
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the node has not begun to stop."""
+        ...
+
+    def call(self, function: Callable[[], Coroutine[Any, Any, T]], timeout_s: float) -> T:
+        """Run a coroutine on the node's event loop.
+
+        Raises:
+            TimeoutError, concurrent.futures.CancelledError: it took too long, or the node stopped.
+        """
+        ...
+
+    def stop(self) -> None:
+        """Shut the node down, and wait for that."""
+        ...
+
+
+class ThreadRunner:
+    """Runs a node on an event loop in its own thread; the constructor waits until it is up.
+
+    Args:
+        attend: runs beside the node, and is cancelled when that stops.
+        on_end: is called when the node has stopped or failed.
+
+    Raises:
+        P2pflError: as `build.assemble`.
+    """
+
+    node: Node
+    banner: str
+
+    def __init__(self, ready: Prepared, attend: Attend, on_end: Callable[[], None]) -> None:
+        self.is_running = False
+        self._ready = ready
+        self._attend = attend
+        self._on_end = on_end
+        self._up = Future[None]()
+        self._stop = Future[None]()
+        self._thread = threading.Thread(target=self._main, name="p2pfl-node", daemon=True)
+        self._thread.start()
+        try:
+            self._up.result()
+        except BaseException:
+            self.stop()
+            raise
+
+    def call(self, function: Callable[[], Coroutine[Any, Any, T]], timeout_s: float) -> T:
+        """See `Runner`."""
+        return asyncio.run_coroutine_threadsafe(function(), self._loop).result(timeout_s)
+
+    def stop(self) -> None:
+        """See `Runner`."""
+        self._stop.cancel()
+        self._thread.join()
+
+    def _main(self) -> None:
+        try:
+            with suppress(asyncio.CancelledError):
+                system.run(self._run())
+        except Exception as error:
+            if self._up.done():
+                log.exception("the node has failed; training goes on alone")
+            else:
+                self._up.set_exception(error)
+        finally:
+            self._on_end()
+
+    async def _run(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        stop = asyncio.wrap_future(self._stop)
+        async with run_node(self._ready) as running:
+            self.node = running.node
+            self.banner = banner(running, self._ready)
+            async with background(attend=self._attend(running.node)):
+                self.is_running = True
+                self._up.set_result(None)
+                try:
+                    await asyncio.wait([stop])
+                finally:
+                    self.is_running = False
+
+
+def _at_exit(function: Callable[[], None]) -> None:
+    # unlike atexit, this runs while threads can still write the checkpoint
+    threading._register_atexit(function)  # type: ignore[attr-defined]
+
+
+@dataclass(frozen=True, slots=True)
+class Runtime:
+    """What `join` takes from the process of a program; the defaults are those of a real one.
+
+    Attributes:
+        start: starts a node; see `ThreadRunner`.
+        at_exit: has a function called when the program ends.
+        on_steps: is told of the loop's steps, which in a simulation take their time there.
+        joined: the program's open `Swarm`s by state directory, so that a notebook cell can run
+            again.
+    """
+
+    timing: Timing = field(default_factory=Timing)
+    start: Callable[[Prepared, Attend, Callable[[], None]], Runner] = ThreadRunner
+    at_exit: Callable[[Callable[[], None]], object] = _at_exit
+    on_steps: Callable[[int], None] = lambda steps: None
+    joined: dict[Hashable, Any] = field(default_factory=dict)
+
+
+_REAL = Runtime()
+
+RUNTIME = ContextVar("runtime", default=_REAL)
+"""Set by `simulated.py` alone. It is no argument of `join`, so that programs run unchanged."""

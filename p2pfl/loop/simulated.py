@@ -1,0 +1,152 @@
+"""Runs a program that calls `p2pfl.join` on a simulated host, unchanged and in virtual time.
+
+    await run_program(world, host, train)  # train() joins, calls swarm.step(), and returns
+
+Each step takes the host's `step_s`, and a hand-over is taken to cost one pass over the model. The
+node uses the host's address and disk, whatever the program says of peers and directories.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Callable, Coroutine
+from contextlib import ExitStack
+from functools import partial
+from typing import Any, TypeVar
+
+from p2pfl.build import Prepared
+from p2pfl.errors import StateError
+from p2pfl.loop.learner import Timing
+from p2pfl.loop.runtime import RUNTIME, Attend, Runtime
+from p2pfl.sim.host import Host
+from p2pfl.sim.program import Program
+from p2pfl.sim.threads import VirtualQueue, in_thread, sleep, wait
+from p2pfl.sim.world import World
+
+T = TypeVar("T")
+
+_PASS_S = 1e-4
+_PASS_S_PER_VALUE = 3e-9
+
+
+async def run_program(world: World, host: Host, program: Callable[[], T]) -> T | None:
+    """Run a program until it ends; None if its host was killed while it was joined.
+
+    It may let further time pass with `p2pfl.sim.threads.sleep`. Its exception is raised here.
+    """
+    task = world.loop.create_task(
+        in_thread(_main, world, host, program, lambda: task.cancel()),
+        name=f"program of {host.name}",
+        context=host.context.variables.copy(),
+    )
+    try:
+        await asyncio.wait([task])
+    finally:
+        if not task.done():
+            world.kill(host)
+            task.cancel()
+    return None if task.cancelled() else task.result()
+
+
+def _main(world: World, host: Host, program: Callable[[], T], kill: Callable[[], object]) -> T:
+    with ExitStack() as exits:
+        RUNTIME.set(runtime_of(world, host, exits, kill))
+        return program()
+
+
+def runtime_of(
+    world: World, host: Host, exits: ExitStack, kill: Callable[[], object] = lambda: None
+) -> Runtime:
+    """What `join` uses on a host, in a thread of `p2pfl.sim.threads`.
+
+    Args:
+        exits: is closed when the program ends.
+        kill: ends the program; called if the host is killed.
+    """
+    readings = itertools.count()
+
+    def cpu_clock() -> float:
+        size = host.node.layout.size if host.node else 0
+        return next(readings) * (_PASS_S + _PASS_S_PER_VALUE * size)
+
+    def take_steps(steps: int) -> None:
+        sleep(host.process.device.seconds(steps) if host.process else steps * host.step_s)
+
+    return Runtime(
+        timing=Timing(world.clock(host), cpu_clock, VirtualQueue),
+        start=partial(SimulatedRunner, world, host, kill),
+        at_exit=exits.callback,
+        on_steps=take_steps,
+    )
+
+
+class SimulatedRunner:
+    """The `Runner` of a simulated host.
+
+    Args:
+        kill: see `runtime_of`.
+        ready, attend, on_end: as for `ThreadRunner`.
+
+    Raises:
+        StateError: the host runs a node already, or its disk has another model.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        host: Host,
+        kill: Callable[[], object],
+        ready: Prepared,
+        attend: Attend,
+        on_end: Callable[[], None],
+    ) -> None:
+        if host.process is not None:
+            raise StateError(f"a node runs on the simulated host {host.name} already")
+
+        def end(_: object) -> None:
+            on_end()
+            if ready.budget is not None:
+                ready.budget.close()
+            if process.transport.is_unplugged:
+                kill()
+
+        async def start() -> None:
+            host.kept_models_bytes = ready.config.kept_models_bytes
+            program = Program(
+                ready.learner,
+                ready.config,
+                choose_start=ready.choose_start,
+                services={"attend": attend},
+                has_blocking_steps=True,
+            )
+            world.start(host, program)
+
+        wait(start)
+        process = self._process = host.process
+        assert process is not None
+        assert process.task is not None
+        process.task.add_done_callback(end)
+        self.node = process.node
+        self.banner = f"{host.name} is simulated at {host.address}"
+        self._world = world
+        self._host = host
+
+    @property
+    def is_running(self) -> bool:
+        """See `Runner`."""
+        return self._host.process is self._process and not self._process.is_stopping
+
+    def call(self, function: Callable[[], Coroutine[Any, Any, T]], timeout_s: float) -> T:
+        """See `Runner`."""
+
+        async def call() -> T:
+            async with asyncio.timeout(timeout_s):
+                return await function()
+
+        return wait(call)
+
+    def stop(self) -> None:
+        """See `Runner`."""
+        if self.is_running:
+            wait(partial(self._world.stop, self._host))
