@@ -81,3 +81,12 @@ def bytes_of(tensor: Tensor) -> Tensor:
 def _coordinates(tensor: Tensor) -> Tensor:
     tensor = tensor.detach()
     return (tensor if tensor.is_sparse else tensor.to_sparse(layout=torch.sparse_coo)).coalesce()
+
+
+def overwrite(tensor: Tensor, values: Tensor) -> None:
+    """Copy values into a tensor, also into one that was made under `torch.inference_mode()`."""
+    if tensor.is_inference():
+        with torch.inference_mode():
+            tensor.copy_(values)
+    else:
+        tensor.copy_(values)

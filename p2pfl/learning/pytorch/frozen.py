@@ -82,7 +82,8 @@ class FrozenWatch:
 
 def _mark(tensor: Tensor) -> tuple[int, int]:
     """Changes when a tensor is replaced, or written to other than through `.data`."""
-    return tensor._version, tensor.data_ptr() if is_dense(tensor) else id(tensor)
+    version = 0 if tensor.is_inference() else tensor._version  # those count no changes
+    return version, tensor.data_ptr() if is_dense(tensor) else id(tensor)
 
 
 def _checksums(tensor: Tensor) -> list[bytes]:

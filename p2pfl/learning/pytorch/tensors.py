@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.errors import TaskError
-from p2pfl.learning.pytorch.arrays import converted, is_dense
+from p2pfl.learning.pytorch.arrays import converted, is_dense, overwrite
 
 _COMPILED = re.compile(r"(?<![^.])_orig_mod\.")
 _NAMES_SHOWN = 4
@@ -71,7 +71,7 @@ class NamedTensors:
             else:  # a buffer that began as an integer 0, say
                 value = value.to(present.device)
             if is_dense(present) and (present.shape, present.dtype) == (value.shape, value.dtype):
-                present.copy_(value)
+                overwrite(present, value)
             elif isinstance(present, nn.Parameter):
                 present.data = value
             else:

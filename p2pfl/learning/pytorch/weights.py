@@ -26,7 +26,7 @@ from p2pfl.core.parameters.settings import Settings
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.loader import as_tensor
 from p2pfl.learning.outputs import saved_settings, settings_entry
-from p2pfl.learning.pytorch.arrays import bytes_of, is_dense, to_arrays
+from p2pfl.learning.pytorch.arrays import bytes_of, is_dense, overwrite, to_arrays
 from p2pfl.learning.pytorch.distributed import check_single_process
 from p2pfl.learning.pytorch.frozen import FrozenWatch
 from p2pfl.learning.pytorch.local import LocalTensors
@@ -165,7 +165,7 @@ class ModuleWeights:
         """Set the shared values from (d,) float32; `read_back` rounds it to what the module has."""
         for name, view in self._views(vector).items():
             tensor = self[name.removesuffix(SQRT)]
-            tensor.copy_(view.square() if name.endswith(SQRT) else view)
+            overwrite(tensor, view.square() if name.endswith(SQRT) else view)
             if read_back and tensor.dtype != view.dtype and not name.endswith(SQRT):
                 view.copy_(tensor)
 

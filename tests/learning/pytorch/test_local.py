@@ -201,3 +201,18 @@ def test_only_the_loops_thread_touches_its_moments_and_the_last_ones_are_saved(
     again = build()
     p2pfl.join("local", *again, state_dir=tmp_path, **LOCAL).close()
     torch.testing.assert_close(again[1].state_dict()["state"], optimizer.state_dict()["state"])
+
+
+@pytest.mark.parametrize("affine", [True, False])
+def test_a_frozen_part_that_was_built_in_inference_mode_joins_and_resumes(affine, tmp_path):
+    for _ in range(2):
+        with torch.inference_mode():
+            backbone = nn.Sequential(nn.Linear(6, 4), nn.BatchNorm1d(4, affine=affine))
+            nn.init.ones_(backbone[0].weight), nn.init.ones_(backbone[0].bias)
+        module = nn.Sequential(backbone.requires_grad_(False).eval(), nn.ReLU(), nn.Linear(4, 2))
+        optimizer = torch.optim.SGD(module[2].parameters(), 0.1)
+        with p2pfl.join("inference", module, optimizer, state_dir=tmp_path, **LOCAL) as swarm:
+            module(torch.ones(8, 6)).square().mean().backward()
+            optimizer.step()
+            swarm.step()
+    assert swarm.provenance.age == 2
