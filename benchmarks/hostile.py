@@ -50,7 +50,9 @@ from p2pfl.lan.transport.http import STALLED_BYTES
 
 ATTACKER = "127.0.0.66"
 WORKERS, TRIES_PER_S = 100, 1000
-_NODE = ("--set", "train.evaluate_every_s=1e9", "--topology", "edges:anna--boris")
+# by default a node whose timers run late starts fewer exchanges, which would pass for harm done
+_PACE = ("--set", "gossip.exchanges_per_cycle=2")
+_NODE = ("--set", "train.evaluate_every_s=1e9", "--topology", "edges:anna--boris", *_PACE)
 _SETTLE_S, _KNOWN_BYTES = 3.0, 8192
 _pause = Event().wait
 
