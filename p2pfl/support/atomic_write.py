@@ -1,7 +1,8 @@
 """Atomic replacement of files, and detection of replaced files.
 
 Data is written to an exclusively created temporary file with a random name, synced, and then
-renamed. A crash at any point leaves either the old file or the new one.
+renamed. A crash at any point leaves either the old file or the new one. What root writes in another
+user's folder belongs to that user.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
 
-from p2pfl.support.system import replace_file, sync_directory, sync_file
+from p2pfl.support.system import inherit_owner, replace_file, sync_directory, sync_file
 
 __all__ = ["TEMPORARY", "FileWatch", "atomic_write", "sync_directory"]
 
@@ -40,6 +41,7 @@ def atomic_write(
     mode = 0o600 if private else 0o666
     try:
         with open(temporary, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
+            inherit_owner(file.fileno(), path)
             yield file
             file.flush()
             sync_file(file.fileno())

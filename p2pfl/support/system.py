@@ -69,6 +69,7 @@ class LockFile:
             raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path))
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | getattr(os, "O_NOFOLLOW", 0), 0o600)
         self.file = os.fdopen(descriptor, "r+b", buffering=0)
+        inherit_owner(descriptor, path)
         self._path = path
         self._release: Callable[[], None] | None = None
 
@@ -121,6 +122,51 @@ class LockFile:
                 marker.acquire(timeout=_MARKER_S)
                 self._release = marker.release
         return self._release is not None
+
+
+def inherit_owner(descriptor: int, path: Path) -> None:
+    """Give an open file that root has made to the owner of `path`, or else to that of its folder.
+
+    A node that runs as a service's user can then read what `sudo p2pfl restore` wrote. Nothing is
+    given away in a folder that all may write to, such as /tmp.
+    """
+    if sys.platform != "win32" and hasattr(os, "geteuid") and os.geteuid() == 0:
+        with suppress(OSError):  # a file system without owners
+            made = os.fstat(descriptor)
+            folder = path.parent.stat()
+            is_linked = stat.S_ISREG(made.st_mode) and made.st_nlink > 1
+            if made.st_uid or is_linked or folder.st_mode & stat.S_IWOTH:
+                return
+            owners = [path.lstat(), folder] if os.path.lexists(path) else [folder]
+            if owner := next((one for one in owners if one.st_uid), None):
+                os.fchown(descriptor, owner.st_uid, owner.st_gid)
+
+
+def make_file(path: Path) -> None:
+    """Make an empty file with mode 0600 and `inherit_owner`, unless there is one.
+
+    Raises:
+        OSError: it cannot be made.
+    """
+    with suppress(FileExistsError):
+        descriptor = os.open(path, os.O_CREAT | os.O_EXCL, 0o600)
+        inherit_owner(descriptor, path)
+        os.close(descriptor)
+
+
+def make_folder(path: Path) -> None:
+    """Make a folder with mode 0700 and `inherit_owner`, unless there is one.
+
+    Raises:
+        OSError: it cannot be made.
+    """
+    if path.is_dir():
+        return
+    path.mkdir(mode=0o700, exist_ok=True)
+    if sys.platform != "win32" and hasattr(os, "O_DIRECTORY"):
+        descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+        inherit_owner(descriptor, path)
+        os.close(descriptor)
 
 
 def is_open_to_others(mode: int) -> bool:

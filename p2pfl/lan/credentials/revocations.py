@@ -31,6 +31,7 @@ from p2pfl.lan.credentials.keys import NODE_DIGITS, SIGNATURE_BYTES, NodeKey, Sw
 from p2pfl.support.atomic_write import FileWatch, atomic_write
 from p2pfl.support.files import read_user_text
 from p2pfl.support.formats import check_format
+from p2pfl.support.system import make_folder
 
 log = logging.getLogger(__name__)
 
@@ -232,7 +233,7 @@ class EvidenceFiles:
         node = evidence.first.node
         path = self.folder / f"{node}.json"
         try:
-            self.folder.mkdir(mode=0o700, exist_ok=True)
+            make_folder(self.folder)
             if path.exists():
                 return
             if len(list(self.folder.glob(_CASES))) >= CASES_MAX:

@@ -22,7 +22,6 @@ import asyncio
 import json
 import logging
 import math
-import os
 import re
 import sqlite3
 import time
@@ -41,6 +40,7 @@ from pydantic import BaseModel, Json, ValidationError, create_model
 from p2pfl.compat import journals as old_journals
 from p2pfl.core.events import Event, Fault
 from p2pfl.errors import ConfigError, StateError
+from p2pfl.support.system import make_file
 
 log = logging.getLogger(__name__)
 
@@ -240,7 +240,7 @@ def _connect(path: Path, *, check: bool) -> sqlite3.Connection:
     """
     with suppress(OSError):
         # create it with mode 0600, which SQLite would not; the WAL inherits the mode
-        os.close(os.open(path, os.O_CREAT | os.O_EXCL, 0o600))
+        make_file(path)
     db = sqlite3.connect(path, timeout=1.0, check_same_thread=False)
     try:
         (verdict,) = db.execute("PRAGMA quick_check(1)").fetchone() if check else ("ok",)

@@ -36,6 +36,7 @@ from p2pfl.lan.storage.checkpoint_file import (
 )
 from p2pfl.ports import Checkpoint, StoredModel
 from p2pfl.support.atomic_write import TEMPORARY, atomic_write
+from p2pfl.support.system import make_folder
 
 
 def list_models(state_dir: Path) -> Listing:
@@ -126,7 +127,7 @@ def keep_copy(state_dir: Path, found: CheckpointFile, model: Checkpoint, reason:
     Raises:
         OSError: it could not be written.
     """
-    (state_dir / MODELS).mkdir(mode=0o700, exist_ok=True)
+    make_folder(state_dir / MODELS)
     with atomic_write(model_path(state_dir, model.provenance), private=True) as file:
         found.write_as(file, model, {KEPT_AS: reason})
 
@@ -137,9 +138,13 @@ class ModelDirectory:
     Args:
         directory: the state directory, which this process has locked.
         checkpoints: writes the files.
+        unsaved: a checkpoint that is newer than those on the disk.
     """
 
-    def __init__(self, directory: Path, checkpoints: Checkpoints) -> None:
+    def __init__(
+        self, directory: Path, checkpoints: Checkpoints, unsaved: CheckpointFile | None = None
+    ) -> None:
+        self._unsaved = unsaved
         self.layout = checkpoints.layout
         self.lock: AbstractContextManager[object] = Lock()
         self._directory = directory
@@ -157,8 +162,9 @@ class ModelDirectory:
         self._checkpoints.save(saved)
 
     def checkpoint(self) -> StoredModel | None:
-        """See `newest`."""
-        found = newest(self._directory, training=False)
+        """See `newest`; an unsaved one is given once, so that its memory is freed."""
+        unsaved, self._unsaved = self._unsaved, None
+        found = unsaved or newest(self._directory, training=False)
         return None if found is None else _chosen(found, LATEST)
 
     def load(self, choice: str) -> StoredModel:
@@ -176,8 +182,9 @@ class ModelDirectory:
         keep_copy(self._directory, file, replace(found.saved, peers={}), reason)
 
     def delete(self, model: Listed) -> None:
-        """Delete a kept model, if it is still there."""
-        Path(model.path).unlink(missing_ok=True)
+        """Delete a kept model, if it is there; on Windows an open one stays until the next time."""
+        with suppress(PermissionError):
+            Path(model.path).unlink(missing_ok=True)
 
     def free_bytes(self) -> float:
         """Of the disk that holds the kept models."""
@@ -185,5 +192,5 @@ class ModelDirectory:
 
     def _make_folder(self) -> Path:
         folder = self._directory / MODELS
-        folder.mkdir(mode=0o700, exist_ok=True)
+        make_folder(folder)
         return folder

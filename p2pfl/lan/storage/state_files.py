@@ -21,6 +21,7 @@ from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage.identity import is_in_use
 from p2pfl.support.atomic_write import atomic_write
 from p2pfl.support.files import read_bounded
+from p2pfl.support.system import make_file
 
 log = logging.getLogger(__name__)
 
@@ -141,7 +142,8 @@ def request_export(directory: Path) -> None:
     request = directory / REQUEST
     with suppress(OSError):  # as when the request is gone
         if is_in_use(directory):
-            request.touch(0o600)
+            make_file(request)
+            request.touch()
             while abs(time.time() - request.stat().st_mtime) < _SILENT_S:
                 threading.Event().wait(0.05)
             log.warning("the node does not answer; its latest checkpoint is exported")

@@ -149,3 +149,18 @@ def test_task_and_data_plan_carry_a_format_and_open_without_one(tmp_path):
         state_files.load_task(tmp_path)
     with pytest.raises(StateError, match="has format 2"):
         state_files.load_plan(tmp_path, "1GB/month")
+
+
+def test_a_model_that_windows_cannot_delete_yet_is_no_failure_to_keep(tmp_path, monkeypatch):
+    def refuse(path, missing_ok=False):
+        if path.suffix == ".safetensors":
+            raise PermissionError(13, "The file is being used by another process")
+
+    disk = Disk(tmp_path, budget_bytes=12_000)
+    with monkeypatch.context() as patched:
+        patched.setattr("pathlib.Path.unlink", refuse)
+        for age in range(100, 600, 100):
+            disk.add("history", age)
+    assert len(list_models(tmp_path).models) == 5
+    disk.add("history", 600)
+    assert len(list_models(tmp_path).models) < 5
