@@ -1,8 +1,8 @@
 """The addresses that a node gives to others: in packets, and in its invitation.
 
-Packets carry IP addresses only, because a name from a peer would cause a lookup. An invitation may
-hold names, and so outlives a change of address. It lists members outside this LAN too, so that one
-from a site that nobody can reach still leads to the swarm.
+Packets carry IP addresses only, because a name from a peer would cause a lookup; but see
+`host_names.py`. An invitation may hold names, and so outlives a change of address. It lists members
+outside this LAN too, so that one from a site that nobody can reach still leads to the swarm.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ def seed_addresses(listening: str, config: DeviceConfig, peers: Sequence[str]) -
     """
     own = own_addresses(listening, config)
     peers = [join(*parse(address)) for address in peers]
-    public = [address for address in peers if _is_public(address)]
+    public = [address for address in peers if is_public(address)]
     networks = local_networks()
     far = [address for address in peers if not _is_local(address, networks)]
     far_public = [address for address in public if address in far]
@@ -115,7 +115,8 @@ def _is_local(address: str, networks: Sequence[Network]) -> bool:
     return _is_local_name(host) if ip is None else any(ip in network for network in networks)
 
 
-def _is_public(address: str) -> bool:
+def is_public(address: str) -> bool:
+    """Whether `host:port` means something outside this LAN."""
     host = parse(address)[0]
     ip = numeric_host(host)
     if ip is None:

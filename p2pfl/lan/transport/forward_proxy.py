@@ -7,11 +7,14 @@
 The route that worked is tried first the next time, so a proxy variable never cuts off a peer that
 can be reached without it. Only TLS is tunnelled: the proxy sees no model, and an open swarm never
 uses it. No message repeats the proxy's password.
+
+A tunnel may take longer to open than a request may wait. It then goes on opening, for the next one.
 """
 
 from __future__ import annotations
 
 import asyncio
+import copy
 import logging
 import ssl
 from base64 import b64encode
@@ -19,11 +22,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum
+from functools import partial
 from http import HTTPStatus
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import Any
 from urllib.parse import unquote
-from urllib.request import getproxies_environment
+from urllib.request import getproxies, getproxies_environment, proxy_bypass
 from weakref import WeakSet
 
 import aiohttp
@@ -44,8 +48,11 @@ _LOOKUP_S = 0.5
 """A name that takes longer to resolve is not one of the LAN."""
 _FALLBACK_S = 1.0
 """Limit on the second route, so that the first one's error arrives within a request's timeout."""
-_TUNNEL_S = 4.0
-"""Limit on connecting to the proxy, its reply and the handshake with the peer."""
+TUNNEL_S = 6.0
+"""How long a request waits for the proxy, its reply and the handshake with the peer."""
+_LATE_TUNNEL_S = 30.0
+"""How long a tunnel goes on opening."""
+_SYSTEM = "the system's proxy setting"
 _ADDRESSES_KEPT = 1024
 _EXPECTED = "expected http://HOST:PORT, with USER:PASSWORD@ before HOST if it needs a login"
 
@@ -62,14 +69,16 @@ class ForwardProxy:
         address: its `host:port`.
         authorization: the value of `Proxy-Authorization`; empty without a user.
         exceptions: the entries of `NO_PROXY`.
+        source: where it was set, for messages.
     """
 
     address: str
     authorization: str = field(default="", repr=False)
     exceptions: tuple[str, ...] = ()
+    source: str = "HTTPS_PROXY"
 
     @classmethod
-    def parse(cls, url: str, no_proxy: str = "") -> ForwardProxy:
+    def parse(cls, url: str, no_proxy: str = "", source: str = "HTTPS_PROXY") -> ForwardProxy:
         """Parse the values of `HTTPS_PROXY` and `NO_PROXY`.
 
         Raises:
@@ -77,7 +86,7 @@ class ForwardProxy:
         """
         scheme, _, rest = (url if "://" in url else f"http://{url}").strip().partition("://")
         if scheme.lower() != "http":
-            raise ConfigError(f"HTTPS_PROXY does not begin with http://, {_EXPECTED}")
+            raise ConfigError(f"{source} does not begin with http://, {_EXPECTED}")
         # split by hand: people rarely escape the #, / and @ of a password
         login, _, place = rest.rpartition("@")
         try:
@@ -86,24 +95,29 @@ class ForwardProxy:
         except ValueError:
             host = None
         if not host:
-            raise ConfigError(f"HTTPS_PROXY has no valid host and port, {_EXPECTED}")
+            raise ConfigError(f"{source} has no valid host and port, {_EXPECTED}")
         authorization = ""
         if login:
             user, _, password = login.partition(":")
             pair = f"{unquote(user)}:{unquote(password)}".encode(errors="surrogateescape")
             authorization = f"Basic {b64encode(pair).decode()}"
         exceptions = tuple(no_proxy.lower().replace(",", " ").split())
-        return cls(join(host, port), authorization, exceptions)
+        return cls(join(host, port), authorization, exceptions, source)
 
     @classmethod
     def from_environment(cls) -> ForwardProxy | None:
-        """The proxy of `HTTPS_PROXY` or `https_proxy`; None if neither is set.
+        """That of `HTTPS_PROXY`, of `ALL_PROXY`, or of the settings of Windows or macOS; or None.
 
         Raises:
             ConfigError: see `parse`.
         """
-        found = getproxies_environment()
-        return cls.parse(found["https"], found.get("no", "")) if "https" in found else None
+        variables = getproxies_environment()
+        found = variables or getproxies()
+        for scheme in ("https", "all"):
+            if scheme in found:
+                source = f"{scheme.upper()}_PROXY" if variables else _SYSTEM
+                return cls.parse(found[scheme], found.get("no", ""), source)
+        return None
 
     def is_excepted(self, host: str, port: int) -> bool:
         """Whether `NO_PROXY` has `*`, this host, its domain or its network; a port must match."""
@@ -111,7 +125,7 @@ class ForwardProxy:
         ip = numeric_host(host)
         for entry in self.exceptions:
             pattern = entry.removesuffix(f":{port}").strip("[]")
-            domain = pattern.lstrip("*.")
+            domain = pattern.lstrip("*.").rstrip(".")
             if pattern == "*" or host == domain or (ip is None and host.endswith(f".{domain}")):
                 return True
             with suppress(ValueError):
@@ -125,9 +139,9 @@ class ForwardProxy:
         if isinstance(error, aiohttp.ClientHttpProxyError):
             return f"{proxy} {self._explain_status(error, target)}"
         if isinstance(error, aiohttp.ClientProxyConnectionError | aiohttp.ClientConnectorDNSError):
-            return f"{proxy} takes no connection; check HTTPS_PROXY"
+            return f"{proxy} takes no connection; check {self.source}"
         if isinstance(error, TimeoutError):
-            return f"{proxy} opened no tunnel in time; check HTTPS_PROXY, and that the node runs"
+            return f"{proxy} opened no tunnel in time; check {self.source}, and that the node runs"
         if isinstance(error.__cause__, ssl.SSLError):
             return (
                 f"behind {proxy} it does not answer with this swarm's key; if the proxy inspects "
@@ -142,6 +156,8 @@ class ForwardProxy:
                 return "wants a login other than Basic (407); put a relay such as px in between"
             lacks = "refuses this password" if self.authorization else "wants a password"
             return f"{lacks} (407); put USER:PASSWORD@ before its host in HTTPS_PROXY"
+        if error.status < HTTPStatus.MULTIPLE_CHOICES:  # RFC 9110 allows it, aiohttp does not
+            return f"answers {error.status} in place of 200; put a relay such as px in between"
         if error.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
             return f"cannot reach it ({error.status}); check that the node runs there"
         return f"forbids it ({error.status}); have {target} allowed, most proxies allow port 443"
@@ -166,6 +182,8 @@ class Route(Enum):
 async def routes_to(host: str, port: int, proxy: ForwardProxy) -> list[Route]:
     """The routes to try, best first; see the module's table."""
     if proxy.is_excepted(host, port):
+        return [Route.DIRECT]
+    if proxy.source == _SYSTEM and await asyncio.to_thread(proxy_bypass, host):
         return [Route.DIRECT]
     ip = numeric_host(host)
     ips = [ip] if ip is not None else await _look_up(host)
@@ -217,6 +235,16 @@ class ProxyConnector(aiohttp.TCPConnector):
         self._proxy = proxy
         self._routes: dict[str, _Routes] = {}
         self._tunnels: WeakSet[ssl.SSLObject] = WeakSet()
+        self._opening: set[asyncio.Task[Connection]] = set()
+        self._late: set[str] = set()
+        """Targets of the tunnels for which no request waits any more; one each."""
+
+    async def close(self, *, abort_ssl: bool = False) -> None:
+        """Close all connections, also those that are still opening; overrides aiohttp."""
+        for opening in self._opening:
+            opening.cancel()
+        await asyncio.gather(*self._opening, return_exceptions=True)
+        await super().close(abort_ssl=abort_ssl)
 
     def is_tunnelled(self, tls: ssl.SSLObject | None) -> bool:
         """Whether a TLS session goes through the proxy."""
@@ -269,19 +297,53 @@ class ProxyConnector(aiohttp.TCPConnector):
             req.update_proxy(None, None, None)
             return await super().connect(req, traces, timeout)
         target = join(req.host, req.port or 0)
+        # no TaskGroup: the task may outlive the request, and `close` ends it
+        opening = self._loop.create_task(self._tunnel(copy.copy(req), traces, proxy))
+        self._opening.add(opening)
+        opening.add_done_callback(self._opening.discard)
+        try:
+            async with asyncio.timeout(TUNNEL_S):
+                try:
+                    return await asyncio.shield(opening)
+                except asyncio.CancelledError:
+                    self._abandon(target, opening)
+                    raise
+        except (aiohttp.ClientError, OSError) as error:
+            raise ProxyError(proxy.explain(error, target)) from None
+
+    async def _tunnel(
+        self, req: aiohttp.ClientRequest, traces: list[Trace], proxy: ForwardProxy
+    ) -> Connection:
         # aiohttp adds `Host` after it has made the pool's key from these headers
         headers = {hdrs.HOST: req.headers[hdrs.HOST]}
         if proxy.authorization:
             headers[hdrs.PROXY_AUTHORIZATION] = proxy.authorization
         req.update_proxy(URL(f"http://{proxy.address}"), None, headers)
-        try:
-            async with asyncio.timeout(_TUNNEL_S):
-                connection = await super().connect(req, traces, timeout)
-        except (aiohttp.ClientError, OSError) as error:
-            raise ProxyError(proxy.explain(error, target)) from None
+        async with asyncio.timeout(_LATE_TUNNEL_S):
+            # not the limits of a direct connection: some proxies answer first, and connect then
+            connection = await super().connect(req, traces, aiohttp.ClientTimeout())
         if connection.transport is not None:
             self._tunnels.add(connection.transport.get_extra_info("ssl_object"))
         return connection
+
+    def _abandon(self, target: str, opening: asyncio.Task[Connection]) -> None:
+        """Let a tunnel open into the pool, unless another one to its target already does."""
+        is_first = target not in self._late
+        if not is_first:
+            opening.cancel()
+        self._late.add(target)
+        opening.add_done_callback(partial(self._on_late_tunnel, target, is_first))
+
+    def _on_late_tunnel(
+        self, target: str, is_first: bool, opening: asyncio.Task[Connection]
+    ) -> None:
+        if is_first:
+            self._late.discard(target)
+        if opening.cancelled() or opening.exception() is not None:
+            return
+        opening.result().release()
+        if (routes := self._routes.get(target)) is not None:
+            routes.on_success(Route.PROXY)
 
 
 def _most_telling(errors: dict[Route, aiohttp.ClientError]) -> aiohttp.ClientError:

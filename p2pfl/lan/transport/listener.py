@@ -117,6 +117,11 @@ def listen(bind: str, port: int) -> socket.socket:
             raise NetworkError(
                 f"port {port} is in use; give another --port, or 0 for any free one"
             ) from None
+        if 0 < port < 1024 and error.errno == errno.EACCES:
+            raise NetworkError(
+                f"port {port} is not open to this user; give a --port from 1024 on, or the "
+                "capability CAP_NET_BIND_SERVICE (in a systemd unit: AmbientCapabilities)"
+            ) from None
         reason = str(error.strerror).partition(" (")[0]
         raise NetworkError(
             f"cannot listen on {join(host, port)}: {reason}; give another --bind or --port "

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 import aiohttp
 
 from p2pfl.errors import PeerForeign, PeerGone, PeerUnreachable, PeerUntimely
-from p2pfl.lan.transport.forward_proxy import ProxyConnector, ProxyError, configured_proxy
+from p2pfl.lan.transport.forward_proxy import TUNNEL_S, ProxyConnector, ProxyError, configured_proxy
 from p2pfl.lan.transport.outgoing import connection_error
 from p2pfl.support.text import printable
 
@@ -93,9 +93,10 @@ def session(credentials: Credentials | None, seconds: float) -> aiohttp.ClientSe
     proxy = None if credentials is None else configured_proxy()
     # a route that hangs must leave time for the other
     connect_s = None if proxy is None else seconds / 2
+    total_s = seconds if proxy is None else seconds + TUNNEL_S
     return aiohttp.ClientSession(
         connector=ProxyConnector(proxy, ssl=context),
-        timeout=aiohttp.ClientTimeout(total=seconds, sock_connect=connect_s),
+        timeout=aiohttp.ClientTimeout(total=total_s, sock_connect=connect_s),
         skip_auto_headers=("Accept-Encoding",),
         auto_decompress=False,
     )

@@ -43,6 +43,8 @@ GIVEN_AS_PEER = "given as a peer, but"
 """Begins what the status says of a static address that does not answer."""
 
 _HELLO_S = 2.0
+_LONGEST_HELLO_S = 8.0
+"""Later tries at a static address wait longer: it may lie behind a satellite or a slow proxy."""
 _DESCRIPTION_S = 5.0
 _RESTING_PROBE_S = 5.0
 _LEAVE_S = 0.5
@@ -324,9 +326,10 @@ class Peering:
         self, address: str, node: str | None, recipient: str | None, pause: float
     ) -> None:
         """Probe `address` in search of `node`; any node may reply if `recipient` is None."""
+        timeout_s = _HELLO_S if node else min(max(_HELLO_S, 2 * pause), _LONGEST_HELLO_S)
         try:
             packet = self.rpc.packet(Probe(), to=recipient)
-            result = await self.rpc.send(address, packet, _HELLO_S, is_sought=True)
+            result = await self.rpc.send(address, packet, timeout_s, is_sought=True)
         finally:
             now = self.clock()
             self._backoff[address] = min(2 * pause, _LONGEST_PAUSE_S), now + pause

@@ -16,12 +16,17 @@ from dataclasses import dataclass, field
 
 @dataclass
 class ConnectProxy:
-    """Tunnels to `allowed[target]`; `asked` has the target of every request."""
+    """Tunnels to `allowed[target]`; `asked` has the target of every request.
+
+    A tunnel opens only once `gate` is set, if there is one, and is answered with `status`.
+    """
 
     allowed: dict[str, str]
     login: str = ""
     scheme: str = "Basic"
     address: str = ""
+    gate: asyncio.Event | None = None
+    status: int = 200
     asked: list[str] = field(default_factory=list)
     _tunnels: set[asyncio.Task[None]] = field(default_factory=set)
 
@@ -53,12 +58,14 @@ class ConnectProxy:
     async def _tunnel(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, address: str
     ) -> None:
+        if self.gate is not None:
+            await self.gate.wait()
         try:
             far_reader, far_writer = await asyncio.open_connection(*address.rsplit(":", 1))
         except OSError:
             writer.write(_reply(502))
             return
-        writer.write(b"HTTP/1.1 200 Connection established\r\n\r\n")
+        writer.write(f"HTTP/1.1 {self.status} Connection established\r\n\r\n".encode())
         await asyncio.gather(_pipe(reader, far_writer), _pipe(far_reader, writer))
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from base64 import b64decode
 from contextlib import asynccontextmanager, closing
 from dataclasses import replace
@@ -32,8 +33,8 @@ LOGIN = "clinic:p@ss/w#rd"
 
 @pytest.fixture(autouse=True)
 def names(monkeypatch):
-    for variable in ("https_proxy", "HTTPS_PROXY", "no_proxy", "NO_PROXY"):
-        monkeypatch.delenv(variable, raising=False)
+    for variable in [name for name in os.environ if name.lower().endswith("_proxy")]:
+        monkeypatch.delenv(variable)
     return resolve_only(monkeypatch)
 
 
@@ -73,6 +74,22 @@ def test_an_unusable_variable_is_reported_without_its_password(url, monkeypatch,
     assert "secret" not in caplog.text
 
 
+def test_all_proxy_counts_unless_there_is_one_for_https(monkeypatch):
+    monkeypatch.setenv("ALL_PROXY", "all.corp:3128")
+    assert configured_proxy() == ForwardProxy("all.corp:3128", source="ALL_PROXY")
+    monkeypatch.setenv("HTTPS_PROXY", "https.corp:3128")
+    assert configured_proxy() == ForwardProxy("https.corp:3128")
+
+
+async def test_without_variables_the_systems_proxy_and_its_exceptions_count(monkeypatch):
+    monkeypatch.setattr(forward_proxy, "getproxies", lambda: {"https": "http://proxy.corp:8080"})
+    monkeypatch.setattr(forward_proxy, "proxy_bypass", lambda host: host == "near.test")
+    proxy = configured_proxy()
+    assert proxy.address == "proxy.corp:8080"
+    assert await routes_to("near.test", 443, proxy) == [DIRECT]
+    assert await routes_to("hub.test", 443, proxy) == [PROXY, DIRECT]
+
+
 DIRECT, PROXY = Route.DIRECT, Route.PROXY
 
 
@@ -89,6 +106,7 @@ DIRECT, PROXY = Route.DIRECT, Route.PROXY
         ("hub.test", "*", [DIRECT]),
         ("hub.test", "a.example, .TEST", [DIRECT]),
         ("hub.test", "*.test", [DIRECT]),
+        ("hub.test", "hub.test.", [DIRECT]),
         ("hub.test", "hub.test:443", [DIRECT]),
         ("hub.test", "hub.test:80,ub.test", [PROXY, DIRECT]),
         ("203.0.113.7", "203.0.113.0/24", [DIRECT]),
@@ -112,6 +130,33 @@ async def test_a_name_that_only_the_proxy_knows_is_reached_over_one_tunnel():
             assert (reply.address, type(reply.body)) == (HUB, Ack)
         await anna.request(hub.address, probe_from(ANNA))
     assert proxy.asked == [HUB], "one tunnel, and none for the peer on this device"
+
+
+async def test_a_tunnel_that_opens_too_late_for_its_request_serves_the_next():
+    gate = asyncio.Event()
+    async with (
+        keyed(member("boris")) as hub,
+        ConnectProxy({HUB: hub.address}, gate=gate).serving() as proxy,
+        anna_behind(proxy.address) as anna,
+    ):
+        async with asyncio.TaskGroup() as tasks:
+            first = tasks.create_task(anna.request(HUB, probe_from(ANNA)))
+            await come_true(lambda: proxy.asked)
+            first.cancel()
+        gate.set()
+        await come_true(lambda: not anna._outgoing._opening)
+        assert isinstance((await anna.request(HUB, probe_from(ANNA))).body, Ack)
+    assert proxy.asked == [HUB]
+
+
+async def test_a_success_other_than_200_is_not_called_a_refusal():
+    async with (
+        keyed(member("boris")) as hub,
+        ConnectProxy({HUB: hub.address}, status=204).serving() as proxy,
+        anna_behind(proxy.address) as anna,
+    ):
+        with pytest.raises(PeerUnreachable, match="answers 204 in place of 200; put a relay"):
+            await anna.request(HUB, probe_from(ANNA))
 
 
 async def test_a_large_model_is_mixed_through_the_tunnel():

@@ -11,7 +11,14 @@ import pytest
 from p2pfl.core.wire.messages import Revocation, Rumour, Status
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.ports import Checkpoint, PeerAnnouncement
-from tests.node.swarm import CountingTransport, ManualDiscovery, Quadratic, Swarm, virtual
+from tests.node.swarm import (
+    CountingTransport,
+    ManualDiscovery,
+    Quadratic,
+    Swarm,
+    TransportProxy,
+    virtual,
+)
 
 NIGHT_S = 900.0
 FORGETS = {"forget_dead_after_s": NIGHT_S / 2}
@@ -188,3 +195,20 @@ async def test_withdrawn_and_revoked_peers_are_not_contacted(swarm: Swarm) -> No
     before = node.transport.requests.copy()
     await asyncio.sleep(100)
     assert set(node.transport.requests - before) == {"10.7.0.9:1"}
+
+
+@virtual
+async def test_a_static_address_that_takes_seconds_to_connect_to_is_reached(swarm: Swarm) -> None:
+    class SlowToConnect(TransportProxy):
+        is_connected = False
+
+        async def request(self, *arguments):
+            if not self.is_connected:
+                await asyncio.sleep(3)
+                self.is_connected = True
+            return await self.inner.request(*arguments)
+
+    swarm.start("a1", learner(), discovery=NOBODY, train=SELDOM)
+    swarm.start("b2", learner(), discovery=FIRST_ONLY, train=SELDOM, around=SlowToConnect)
+    await asyncio.sleep(20)
+    assert A1 in verified(swarm, "b2")
