@@ -6,7 +6,7 @@ import asyncio
 import secrets
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -15,6 +15,7 @@ from typing import Any, TypeAlias
 import numpy as np
 
 from p2pfl.build.data_report import DataReport
+from p2pfl.build.lasting import Lasting
 from p2pfl.build.options import state_path
 from p2pfl.build.preparation import Prepared
 from p2pfl.compat.checkpoints import upgrade_checkpoint
@@ -29,7 +30,7 @@ from p2pfl.lan.credentials import revocations
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.lan.credentials.revocations import EVIDENCE, EvidenceFiles
-from p2pfl.lan.discovery import advertising
+from p2pfl.lan.discovery import advertising, host_names
 from p2pfl.lan.discovery.mdns import Mdns
 from p2pfl.lan.storage import state_files, tensorboard
 from p2pfl.lan.storage.checkpoint_file import Checkpoints
@@ -37,7 +38,6 @@ from p2pfl.lan.storage.documents_file import load_documents, save_documents
 from p2pfl.lan.storage.identity import (
     IDENTITY,
     JOURNAL,
-    StateDir,
     node_key,
 )
 from p2pfl.lan.storage.journal import SqliteJournal
@@ -85,13 +85,14 @@ class Assembled:
 
 @asynccontextmanager
 async def assemble(
-    ready: Prepared, wrap_transport: TransportWrapper | None = None
+    ready: Prepared, wrap_transport: TransportWrapper | None = None, lasting: Lasting | None = None
 ) -> AsyncIterator[Assembled]:
     """Open a node's socket and files and connect its parts; close them on exit.
 
     Args:
         ready: the result of `prepare`.
         wrap_transport: wraps the transport, for example to inject faults.
+        lasting: of a node that may be replaced; the caller closes its `stack`.
 
     Raises:
         ConfigError: the certificate, the deny list or TensorBoard's directory cannot be used.
@@ -105,11 +106,14 @@ async def assemble(
     services: dict[str, Job] = {}
     system.allow_open_files(config.limits.connections)
     async with AsyncExitStack() as stack:
+        if lasting is None:
+            lasting = Lasting(stack.enter_context(ExitStack()))
         if ready.budget is not None:
             stack.callback(ready.budget.close)
-        credentials: Credentials | None = None
-        if ready.access.tag is not None:
-            credentials = ready.access.credentials(node_key(path, swarm=config.swarm))
+        if ready.access.tag is not None and lasting.credentials is None:
+            lasting.credentials = ready.access.credentials(node_key(path, swarm=config.swarm))
+        credentials = lasting.credentials
+        if credentials is not None:
             services["certificate"] = partial(_renew_certificate, credentials)
         deny_list = revocations.RevocationFiles(
             path / revocations.DENIALS,
@@ -127,8 +131,9 @@ async def assemble(
         if config.advertise is not None:
             services["advertised"] = partial(advertising.follow_name, config.advertise, transport)
         fixed = learner.layout if ready.follower is None else None
-        state = stack.enter_context(StateDir.open(path, swarm=config.swarm, layout=fixed))
-        protected = protect(path, config, ready.access, ready.budget)
+        state = lasting.next_start(path, config.swarm, fixed)
+        protected = lasting.protected or protect(path, config, ready.access, ready.budget)
+        lasting.protected = protected
         if ready.budget is not None:
             ready.budget.record_start(learner.layout.facts, protected.history)
             if ready.analyst is not None:
@@ -139,7 +144,9 @@ async def assemble(
         invitation = Invitation.to(config.swarm, learner.layout, ready.access, seeds(config.peers))
         invitation.keep(path)
         services["invitation"] = partial(
-            invitation.keep_current, path, lambda: seeds(node.peering.seeds())
+            invitation.keep_current,
+            path,
+            lambda: seeds([*host_names.live_names(node), *node.peering.seeds()]),
         )
         checkpoints = Checkpoints(
             path,
@@ -150,7 +157,8 @@ async def assemble(
             privacy=protected.mark,
         )
         upgrade_checkpoint(path, learner, checkpoints)
-        files = ModelDirectory(path, checkpoints)
+        files = ModelDirectory(path, checkpoints, lasting.unsaved)
+        lasting.unsaved = None
         saved = None
         if ready.follower is not None:
             saved = convert_checkpoint(files, learner, ready.follower)
@@ -165,14 +173,19 @@ async def assemble(
         event_sink: Journal = dashboard
         if config.tensorboard is not None:
             folder = tensorboard.folder_of(Path(config.tensorboard), config.name, state.node)
-            event_sink = scalars = tensorboard.Scalars(dashboard, folder)
-            stack.callback(scalars.close)
+            if lasting.scalars is None:
+                lasting.scalars = tensorboard.Scalars(dashboard, folder)
+                lasting.stack.callback(lasting.scalars.close)
+            event_sink = scalars = lasting.scalars
+            scalars.journal = dashboard
             services["scalars"] = partial(scalars.run, lambda: describe(node))
         mdns: Discovery | None = None
         if config.mdns:
             ours = replace(ready.announcement, node=state.node)
             mdns = Mdns(ours, lambda: transport.listening, interfaces=config.interfaces)
         evidence = EvidenceFiles(path / EVIDENCE, config.swarm)
+        if config.throttle.data_plan and lasting.plan is None:
+            lasting.plan = state_files.load_plan(path, config.throttle.data_plan)
         worker = Worker()
         stack.callback(worker.close)
         node: Node = Node(
@@ -193,7 +206,7 @@ async def assemble(
             revocations=deny_list,
             evidence=evidence,
             monitor=device.Device(config.throttle),
-            plan=state_files.load_plan(path, text) if (text := config.throttle.data_plan) else None,
+            plan=lasting.plan,
             first_seq=secrets.randbits(31) * SEQS_PER_INCARNATION,
             home=str(path / IDENTITY),
         )
@@ -201,11 +214,16 @@ async def assemble(
         transport.is_banned = node.trust.is_banned
         for offender in await asyncio.to_thread(lambda: list(evidence.offenders())):
             node.trust.ban(offender)
-        node.documents.store.restore(load_documents(path))
+        node.documents.store.restore(lasting.documents or load_documents(path))
         node.documents.is_active = True
         services["documents"] = partial(
             keep_documents, node.documents.store, partial(save_documents, path), asyncio.to_thread
         )
+        if credentials is not None:
+            has_proxy = transport.proxy is not None
+            services["names"] = partial(
+                host_names.share_names, node, config.advertise, has_proxy=has_proxy
+            )
         dashboard.data = DataReport(node)
         if ready.analyst is not None:
             services["analytics"] = partial(ready.analyst.run, node, path)
@@ -213,6 +231,8 @@ async def assemble(
         if node.throttle.plan is not None:
             services["plan"] = partial(state_files.keep_plan, path, node.throttle.plan)
         yield Assembled(node, services)
+        lasting.documents = list(node.documents.store)
+        lasting.unsaved = checkpoints.unsaved
 
 
 def _open_transport(

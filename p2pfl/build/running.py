@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.build.assembly import Assembled, TransportWrapper, assemble
+from p2pfl.build.lasting import Lasting
 from p2pfl.build.options import config_from_options
 from p2pfl.build.preparation import Prepared, prepare
 from p2pfl.errors import ConfigError
@@ -116,12 +117,13 @@ async def run_node(
         nonlocal ready
         await stack.aclose()
         ready = ready.with_learner(learner)
-        parts = await stack.enter_async_context(assemble(ready, wrap_transport))
+        parts = await stack.enter_async_context(assemble(ready, wrap_transport, lasting))
         handle.node = parts.node
         return parts
 
-    async with AsyncExitStack() as stack:
-        first = await stack.enter_async_context(assemble(ready, wrap_transport))
+    async with AsyncExitStack() as outer, AsyncExitStack() as stack:
+        lasting = Lasting(outer.enter_context(ExitStack()))
+        first = await stack.enter_async_context(assemble(ready, wrap_transport, lasting))
         running = run_following(first, ready.follower, reopen, asyncio.to_thread)
         try:
             async with background(node=running) as (task,):

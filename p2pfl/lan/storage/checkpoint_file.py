@@ -128,6 +128,9 @@ class Checkpoints:
         swarm, node, incarnation, privacy: stored as metadata; see `privacy_mark.py` for the last.
         wall: returns Unix seconds.
 
+    Attributes:
+        unsaved: the checkpoint of a node that has stopped, if it could not be written.
+
     Raises:
         ConfigError: a parameter has a name that cannot be written.
     """
@@ -152,6 +155,7 @@ class Checkpoints:
         self._about |= {"incarnation": str(incarnation), "p2pfl": __version__, "privacy": privacy}
         self._about |= {name.replace(" ", "_"): text for name, text in layout.facts.items()}
         self._wall = wall
+        self.unsaved: CheckpointFile | None = None
         # a save cancelled at shutdown may still be running when the final save starts
         self._save_lock = Lock()
         self._is_newest_good: bool | None = None
@@ -207,8 +211,11 @@ class Checkpoints:
                     self._is_newest_good = False
             # a damaged newest file must not push the good previous one out
             keep = self._previous if self._is_newest_good else None
+            if saved.is_last:
+                self.unsaved = CheckpointFile(self._newest, self.layout, saved, about)
             with atomic_write(self._newest, keep=keep, private=True) as file:
                 write(file, arrays, about)
+            self.unsaved = None
             self._is_newest_good = True
 
     def save_as(self, path: Path, saved: Checkpoint, reason: str) -> None:

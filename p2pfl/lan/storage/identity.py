@@ -9,8 +9,9 @@
 
 The incarnation is incremented and synced before the node sends anything: peers trust the highest
 one (SWIM, Das et al., DSN 2002), and reusing one would sign two models with the same number. If
-identity.json is lost, the node therefore gets a new key. All files are private to their owner, even
-in a directory that already existed.
+identity.json is lost, the node therefore gets a new key. A node whose model may change takes
+incarnations in advance, since the disk may be full when it needs one, and gives back the unused
+ones when it ends. All files are private to their owner, even in a directory that already existed.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from __future__ import annotations
 import errno
 import hashlib
 import json
+import os
 import stat
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -47,6 +49,7 @@ FORMAT = 2
 NAME_BYTES_MAX = 200
 """Longest file name derived from a swarm or node name; file systems allow 255 bytes."""
 
+_INCARNATIONS_AHEAD = 1000
 _RESET_HINT = "delete {0}: the node then starts as a new one and keeps the model of its checkpoint"
 _PERMISSION = "no permission; change its owner, or give another with --state-dir"
 _FIXES = {
@@ -80,7 +83,7 @@ class Identity(BaseModel):
     values: Annotated[int, Field(ge=0)] = 0
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class StateDir:
     """An open, exclusively locked state directory.
 
@@ -94,6 +97,7 @@ class StateDir:
     key: NodeKey
     incarnation: int
     _lock: LockFile = field(repr=False)
+    _stored: Identity = field(repr=False)
 
     @classmethod
     def open(cls, path: Path, *, swarm: str, layout: Layout | None) -> StateDir:
@@ -120,23 +124,43 @@ class StateDir:
                 incarnation = 1 if stored is None else stored.incarnation + 1
                 identity = Identity(
                     node=key.node,
-                    incarnation=incarnation,
+                    incarnation=incarnation + (0 if layout else _INCARNATIONS_AHEAD),
                     swarm=swarm,
                     layout=layout.digest if layout else "",
                     values=layout.size if layout else 0,
                 )
                 _write(path, identity)
                 on_error.pop_all()
-        return cls(path, key, incarnation, lock)
+        return cls(path, key, incarnation, lock, identity)
 
     @property
     def node(self) -> str:
         """This node's id, 32 hex digits."""
         return self.key.node
 
+    def next_incarnation(self) -> None:
+        """Count a further start within this process.
+
+        Raises:
+            StateError: those taken in advance are used up, and the directory takes no more.
+        """
+        if self.incarnation == self._stored.incarnation:
+            with _as_state_error(self.path):
+                self._store(self.incarnation + _INCARNATIONS_AHEAD)
+        self.incarnation += 1
+
     def close(self) -> None:
         """Release the lock; idempotent."""
+        if not self._lock.file.closed and self._stored.incarnation > self.incarnation:
+            with suppress(OSError, StateError):
+                if _read_identity(self.path) == self._stored:  # not if the user has deleted it
+                    self._store(self.incarnation)
         self._lock.close()
+
+    def _store(self, incarnation: int) -> None:
+        identity = self._stored.model_copy(update={"incarnation": incarnation})
+        _write(self.path, identity)
+        self._stored = identity
 
     def __enter__(self) -> StateDir:
         return self
@@ -272,6 +296,12 @@ def _as_state_error(path: Path) -> Iterator[None]:
         yield
     except OSError as error:
         reason = _FIXES.get(error.errno or 0, f"{error.strerror}; give another --state-dir")
+        if (
+            reason == _PERMISSION
+            and error.filename
+            and os.access(path, os.R_OK | os.W_OK | os.X_OK)
+        ):
+            reason = f"no permission for {error.filename}; give it the directory's owner"
         raise StateError(f"state directory {path} cannot be used: {reason}") from error
 
 
