@@ -33,6 +33,8 @@ SEEDS = (40, 41, 42, 43, 44)
 SHORT_CYCLES = "train.steps_max=5"
 ON_OFF = "churn={mode='on-off', offline=0.3, session_s=2}"
 LONG_SLEEP = "duration.seconds=10", "faults.events=[{at=0.5, until=7.5, pause=['n1-n2']}]"
+LONG_SPLIT = "duration.seconds=12", "faults.events=[{at=1, until=7, partition=0.4}]"
+DEPARTURE = "duration.seconds=16", "churn.events=[{at=3, kill=['n1-n2']}]"
 CASES = {
     "AdamW": ("adamw", []),
     "SGD": ("sgd", [SHORT_CYCLES]),
@@ -42,6 +44,12 @@ CASES = {
     "split": ("sgd", [SHORT_CYCLES, "faults.events=[{at=2, until=6, partition=0.4}]"]),
     "parts": ("sgd", [SHORT_CYCLES, "gossip.codec=near", "gossip.part=0.1"]),
     "round trips": ("sgd", [SHORT_CYCLES, "duration.seconds=14", "network.latency_s=0.3"]),
+    "long trips": (
+        "sgd",
+        [SHORT_CYCLES, "nodes=10", "duration.seconds=25", "network.latency_s=0.5"],
+    ),
+    "departure": ("sgd", [SHORT_CYCLES, "task.partition=dirichlet:0.1", *DEPARTURE]),
+    "long split": ("sgd", LONG_SPLIT),
     "jitter": ("sgd", [SHORT_CYCLES, "network.latency_s=0.05", "network.latency_sigma=1.5"]),
     "return": ("sgd", [SHORT_CYCLES, "task.partition=dirichlet:0.5", *LONG_SLEEP]),
     "unequal": ("sgd", [SHORT_CYCLES, "task.partition=quantity:0.3"]),
@@ -133,7 +141,7 @@ def momentum() -> list[dict[str, Any]]:
             "gate": Switch("split", names={bridge: True}),
             "clip": Switch("sleep", names={UPDATE + "momentum.JUMP": math.inf}),
             "bridge": Switch("round trips", names={bridge: False}),
-            "damping": Switch("round trips", names={UPDATE + "delay.DAMPING": 0.0}),
+            "damping": Switch("round trips, long trips", names={UPDATE + "delay.DAMPING": 0.0}),
         }
     )
 
@@ -146,11 +154,11 @@ def correction() -> list[dict[str, Any]]:
 
     return rows(
         {
-            "leak": without("SGD, crashes", LEAK=0.0),
-            "clip": without("sleep, split", JUMP=math.inf),
+            "leak": without("crashes, departure", LEAK=0.0),
+            "clip": without("sleep, long split", JUMP=math.inf),
             "gap": without("parts", _GAP_SMOOTHING=0.0),
             "rare blocks": without("parts", RARE_GAPS=math.inf),
-            "fading": without("split, parts", OVERDUE_GAPS=math.inf),
+            "fading": without("parts", OVERDUE_GAPS=math.inf),
             "pace": without("slow nodes", PACE_MIN=1.0),
             "settling": without("sleep", SETTLING_CYCLES=0),
         }
