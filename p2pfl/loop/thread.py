@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import os
 from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError
@@ -22,6 +21,7 @@ from p2pfl.node import Node
 from p2pfl.node.status import describe
 from p2pfl.node.training.keeper import Keeper
 from p2pfl.node.training.privacy import Spending
+from p2pfl.node.training.stop import stop_reason
 from p2pfl.ports import Checkpoint, Evaluation
 
 T = TypeVar("T")
@@ -175,9 +175,7 @@ class NodeThread:
 
 def _is_met(until: StopConfig, node: Node) -> bool:
     """The node itself gets no stop conditions, since it would end without the loop's last steps."""
-    accuracy = getattr(node.trainer.evaluation, "accuracy", None) or 0.0
-    return (
-        node.trainer.cycles_of_run >= (until.cycles or math.inf)
-        or node.clock() - node.started_at >= 60 * (until.minutes or math.inf)
-        or accuracy >= (until.target_accuracy or math.inf)
+    trainer, seconds = node.trainer, node.clock() - node.started_at
+    return bool(
+        stop_reason(until, cycles=trainer.cycles_of_run, seconds=seconds, accuracy=trainer.accuracy)
     )
