@@ -25,6 +25,7 @@ nav:
       - Your training loop: training-loop.md
       - The update rule: optimizer.md
       - Results and checkpoints: results.md
+      - The report: report.md
   - Running nodes:
       - Deployment: deployment.md
       - Across sites: across-sites.md

@@ -52,6 +52,7 @@ _COMMANDS = {
     "samples": ("p2pfl.cli.tables", "Write sample tables for a first try."),
     "spec": ("p2pfl.cli.tables", "Write a file that pins how a table's columns are encoded."),
     "stats": ("p2pfl.cli.stats", "Show all sites' data, and whether the swarm beats each alone."),
+    "report": ("p2pfl.cli.report", "Write a report on the result, and check its signatures."),
     "predict": ("p2pfl.cli.tables", "Apply the model of a table to new rows."),
     "serve": ("p2pfl.cli.serve", "Answer requests for predictions over HTTP."),
     "export": ("p2pfl.cli.files", "Save a node's trained model for use elsewhere."),

@@ -12,7 +12,7 @@ Sections: TypeAlias = Mapping[str, str]
 
 COMMANDS: Sections = {
     "Get started": "demo samples node init spec invite",
-    "Use the result": "predict serve models export restore",
+    "Use the result": "report predict serve models export restore",
     "Watch and troubleshoot": "status stats page watch peers doctor",
     "Access and privacy": "key id cert evidence peek",
     "Experiments": "run sweep replay record topology",
@@ -21,7 +21,7 @@ COMMANDS: Sections = {
 NODE_OPTIONS: Sections = {
     "To begin with": "--swarm --join --name --minutes",
     "Tables": "--label --negative --ignore --missing --kind --spec --holdout --share-stats "
-    "--group --not-missing --decimal --dates --encoding --sheet",
+    "--subgroup --group --not-missing --decimal --dates --encoding --sheet",
     "Access and privacy": "--key-file --key --epsilon --cert --swarm-cert --deny --deny-list "
     "--fault-model --change-protection",
     "Network": "--peer --no-data --port --bind --advertise --interface --mdns --topology --codec",

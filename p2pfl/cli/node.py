@@ -88,6 +88,7 @@ _OPTIONS = (
 _TABLE_OPTIONS = (
     ("--spec", "FILE", ""),
     ("--holdout", "SHARE", ""),
+    ("--subgroup", "COLUMN", ""),
     ("--share-stats/--no-share-stats", "", ""),
 )
 _COMPLETE = {"swarm": swarms, "topology": rules, "codec": codecs, "partition": partitions}

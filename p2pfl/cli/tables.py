@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import shlex
 import sys
 from collections import Counter
@@ -14,6 +13,7 @@ import click
 
 from p2pfl.cli.config_options import FORMAT_OPTIONS, READING_OPTIONS, config_options
 from p2pfl.cli.models import choice_notes, describe_model, model_option
+from p2pfl.cli.new_files import check_new, overwrite_option, write_new
 from p2pfl.cli.options import json_option, quiet_option, saved_node_argument
 from p2pfl.cli.output import echo
 from p2pfl.config import TableConfig
@@ -23,7 +23,6 @@ from p2pfl.errors import ConfigError
 if TYPE_CHECKING:
     from p2pfl.tables.spec.spec import Spec
 
-_overwrite_option = click.option("--overwrite", is_flag=True, help="Replace files that exist.")
 _SHOWN_CLASSES = 6
 
 
@@ -41,7 +40,7 @@ Examples:
 )
 @model_option
 @config_options(*FORMAT_OPTIONS)
-@_overwrite_option
+@overwrite_option
 @json_option
 @quiet_option
 def predict(
@@ -69,7 +68,7 @@ def predict(
     if out is not None:
         if out.suffix.lower() not in (".csv", ".tsv"):
             raise ConfigError(f"--out {out}: predictions are written as .csv or .tsv")
-        _check_new(out, overwrite=overwrite, inputs=(table,))
+        check_new(out, overwrite=overwrite, inputs=(table,))
     saved = read_model(source, model)
     predictor = predictor_of(saved, source)
     rows, cells = predictor.read(table, read_options(_table_config(options)))
@@ -85,7 +84,7 @@ def predict(
     if out is None:
         _print_table(data)
         return
-    _write(out, data)
+    write_new(out, data)
     counts = Counter(classes[at] for at in outputs.argmax(axis=1)) if classes else Counter[str]()
     if as_json:
         facts = {"file": str(out), "rows": rows.rows, "label": predictor.label, "classes": counts}
@@ -123,7 +122,7 @@ Examples:
     is_flag=True,
     help="The small model that --epsilon trains; lets sites without --epsilon mix with those.",
 )
-@_overwrite_option
+@overwrite_option
 @json_option
 @quiet_option
 def spec(
@@ -143,10 +142,10 @@ def spec(
     """
     from p2pfl.tables.spec.spec_file import spec_text
 
-    _check_new(out, overwrite=overwrite, inputs=tuple(map(Path, sources)))
+    check_new(out, overwrite=overwrite, inputs=tuple(map(Path, sources)))
     config = _table_config(options)
     found, warnings = _spec_of(sources, config, private=private, quiet=quiet or as_json)
-    _write(out, spec_text(found.for_privacy() if private else found).encode())
+    write_new(out, spec_text(found.for_privacy() if private else found).encode())
     if as_json:
         facts = {"file": str(out), "label": found.label.name, "columns": found.kinds}
         echo(json.dumps(facts | {"warnings": warnings}))
@@ -158,7 +157,7 @@ def spec(
 
 @click.command(epilog="\b\nExample:\n  p2pfl samples clinics\n")
 @click.argument("folder", type=click.Path(file_okay=False, path_type=Path), default="samples")
-@_overwrite_option
+@overwrite_option
 @json_option
 @quiet_option
 def samples(folder: Path, overwrite: bool, as_json: bool, quiet: bool) -> None:
@@ -174,9 +173,9 @@ def samples(folder: Path, overwrite: bool, as_json: bool, quiet: bool) -> None:
     except OSError as error:
         raise ConfigError(f"cannot make the folder {folder}: {error.strerror}") from None
     for path in files:
-        _check_new(path, overwrite=overwrite)
+        check_new(path, overwrite=overwrite)
     for path, text in files.items():
-        _write(path, text.encode())
+        write_new(path, text.encode())
     if as_json:
         echo(json.dumps({"files": [*map(str, files)], "label": LABEL}))
     elif not quiet:
@@ -221,27 +220,6 @@ def _spec_of(
     if private:
         warnings += private_refusals(sites, config, found)
     return found, warnings
-
-
-def _check_new(path: Path, *, overwrite: bool, inputs: tuple[Path, ...] = ()) -> None:
-    if os.path.realpath(path) in map(os.path.realpath, inputs):
-        raise ConfigError(f"{path} is the input; give another --out")
-    if os.path.isdir(path):
-        raise ConfigError(f"{path} is a folder; give the name of a file")
-    if os.path.lexists(path) and not overwrite:
-        raise ConfigError(f"{path} exists; give another name, or --overwrite")
-    if not os.path.isdir(path.parent):
-        raise ConfigError(f"there is no folder {path.parent} to write {path.name} to; make it")
-
-
-def _write(path: Path, data: bytes) -> None:
-    from p2pfl.support.atomic_write import atomic_write
-
-    try:
-        with atomic_write(path) as file:
-            file.write(data)
-    except OSError as error:
-        raise ConfigError(f"cannot write {path}: {error.strerror}") from None
 
 
 def _print_table(data: bytes) -> None:

@@ -65,11 +65,16 @@ class TableConfig(Frozen):
         description="share of the rows that is kept out of training, to score the model; by "
         "default a fifth, and less of a large table",
     )
+    subgroup: tuple[str, ...] = Field(
+        (), description="columns, such as sex, for each of whose groups `p2pfl report` gives scores"
+    )
     share_stats: bool = Field(
         True, description="publish statistics of the table's columns to the swarm"
     )
 
-    @field_validator("negative", "ignore", "missing", "not_missing", "kind", mode="before")
+    @field_validator(
+        "negative", "ignore", "missing", "not_missing", "kind", "subgroup", mode="before"
+    )
     @classmethod
     def _as_list(cls, value: object) -> object:
         return (value,) if isinstance(value, str | int | float) else value

@@ -16,7 +16,7 @@ import numpy as np
 from p2pfl.compat.outputs import with_old_fields
 from p2pfl.core.parameters.sparse import densified
 from p2pfl.errors import ConfigError
-from p2pfl.lan.storage import privacy_mark, provenance_text
+from p2pfl.lan.storage import privacy_mark, provenance_text, sealed_arrays
 from p2pfl.lan.storage.checkpoint_file import (
     FROZEN,
     KEPT_AS,
@@ -101,6 +101,8 @@ def export_metadata(found: CheckpointFile) -> dict[str, str]:
     ours = ("blake2b", "format", "peers", "is_last", KEPT_AS, provenance_text.KEY)
     about = {name: text for name, text in found.about.items() if name not in ours}
     about.setdefault(privacy_mark.KEY, privacy_mark.UNKNOWN)
+    if found.saved.provenance.sealed is not None:
+        about[sealed_arrays.KEY] = sealed_arrays.encode(found.layout, found.saved.weights)
     return with_old_fields(about) | provenance_text.for_export(found.saved.provenance)
 
 

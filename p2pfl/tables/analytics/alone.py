@@ -8,10 +8,11 @@ from __future__ import annotations
 import numpy as np
 
 from p2pfl.core.parameters import Vector
-from p2pfl.tables.analytics.comparison import compare
+from p2pfl.tables.analytics.comparison import Predictions, compare
 from p2pfl.tables.analytics.findings import Scores
 from p2pfl.tables.model.carry_over import carry_over
 from p2pfl.tables.model.learner import TableLearner
+from p2pfl.tables.model.site import Examples
 from p2pfl.tables.spec.fitting import fit_spec
 from p2pfl.tables.spec.spec import Spec
 
@@ -55,6 +56,18 @@ class Alone:
         """
         self._weights = self._weights + self._learner.step(self._weights, steps, None).delta
         self.steps += steps
+
+    def predict(self, examples: Examples) -> Predictions | None:
+        """For the held-out rows of these or of earlier examples; None if one of them is gone."""
+        own = self._learner.examples
+        hashes = examples.hashes[examples.held_out]
+        order = np.argsort(own.hashes)
+        rows = order[np.searchsorted(own.hashes, hashes, sorter=order) % len(order)]
+        if not np.array_equal(own.hashes[rows], hashes):
+            return None
+        with np.errstate(all="ignore"):
+            predicted = self._learner.network.predict(self._weights, own.encoder, rows)
+        return predicted if np.isfinite(predicted).all() else None
 
     def score(self, swarm: Vector) -> Scores | None:
         """Compare with the swarm's weights; None if the file changed meanwhile, or one diverged."""

@@ -1,7 +1,8 @@
 """Runs beside the node of a table: scores the swarm at home, watches the data, and publishes.
 
-What leaves the site is decided in `Analyst.published` alone. The rest stays in the terminal and in
-the state directory. Scoring slows down from every few seconds to twice a minute.
+What leaves the site is decided in `Analyst.published`; a receipt, if the site shares statistics,
+also gets `gain` and `warnings`. The rest stays in the terminal and in the state directory. Scoring
+slows down from every few seconds to twice a minute.
 """
 
 from __future__ import annotations
@@ -9,7 +10,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from contextlib import suppress
 from pathlib import Path
+from threading import Lock
 
 from p2pfl.config import DeviceConfig
 from p2pfl.core.replication.documents import Document
@@ -18,7 +21,7 @@ from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.node import Node
 from p2pfl.tables.analytics.alone import STEPS_MIN, Alone
 from p2pfl.tables.analytics.checks import find_warnings
-from p2pfl.tables.analytics.comparison import main_name, scores_text
+from p2pfl.tables.analytics.comparison import Predictions, compare, main_name, scores_text
 from p2pfl.tables.analytics.drift import DriftWatch
 from p2pfl.tables.analytics.findings import FINDINGS, Findings, Noised, Profile
 from p2pfl.tables.analytics.label_profile import label_profile
@@ -26,7 +29,9 @@ from p2pfl.tables.analytics.noised import release_once
 from p2pfl.tables.analytics.own_findings import Saved, load_own, save_own, with_own
 from p2pfl.tables.analytics.report import worst_first
 from p2pfl.tables.analytics.sites import KnownSite, SiteReader
+from p2pfl.tables.model.figures.records import Gain
 from p2pfl.tables.model.learner import TableLearner
+from p2pfl.tables.model.site import Examples
 from p2pfl.tables.spec.summary import Summary, summarize
 from p2pfl.tables.task.task import TableTask
 
@@ -58,6 +63,9 @@ class Analyst:
         self._own = Findings(site=config.name)
         self._noised: Noised | None = None
         self._alone: Alone | None = None
+        self._training_alone = Lock()  # the examiner's thread may need that model first
+        self._compared: tuple[Examples, Predictions | None] | None = None
+        self._warnings: list[str] | None = None
         self._examined: Summary | None = None
         self._reader = SiteReader()
         self._warned: set[tuple[str, str]] = set()
@@ -89,9 +97,30 @@ class Analyst:
         self._told = news
         return lines
 
+    def gain(self, examples: Examples, predicted: Predictions) -> Gain | None:
+        """See `examiner.Analytics`; blocks until the model alone has taken `STEPS_MIN` steps."""
+        learner = self._task.latest
+        # a change of a few rows that the examiner does not follow must not show in the model alone
+        if examples is learner.examples or not (self._compared and self._compared[0] is examples):
+            self._compared = examples, None
+            with suppress(TaskError, LearnerError):
+                self._compared = examples, self._train_alone(learner, STEPS_MIN).predict(examples)
+        alone = self._compared[1]
+        if alone is None or alone.shape != predicted.shape:
+            return None
+        scores = compare(examples.truth, predicted, alone, learner.spec.classes)
+        if scores.alone is None or scores.margin is None:
+            return None
+        return Gain(together=scores.swarm.main, alone=scores.alone.main, margin=scores.margin)
+
+    def warnings(self) -> list[str] | None:
+        """See `examiner.Analytics`."""
+        return self._warnings
+
     async def run(self, node: Node, state_dir: Path) -> None:
         """Work for one node until cancelled."""
         learner = self._task.latest
+        learner.examiner.analytics = self
         saved = load_own(state_dir)
         if saved is not None and saved.layout == learner.layout.digest:
             self._update(scores=saved.findings.scores)
@@ -161,7 +190,7 @@ class Analyst:
         self._examined = site.summary
         examples = learner.examples
         reading = site.config.model_dump_json(
-            exclude={"share_stats", "holdout", "group", "not_missing"}
+            exclude={"share_stats", "holdout", "group", "not_missing", "subgroup"}
         )
         reading += "".join(site.config.not_missing)
         reading += learner.spec.label.model_dump_json(include={"kind", "negative"})
@@ -172,12 +201,11 @@ class Analyst:
 
     async def _score(self, node: Node, learner: TableLearner) -> None:
         try:
-            alone = self._alone
-            if alone is None or alone.examples is not learner.examples:
-                alone = self._alone = await asyncio.to_thread(Alone, learner, alone)
+            alone = await asyncio.to_thread(self._train_alone, learner, 0)
             wanted = min(max(node.state.own_steps, STEPS_MIN), _ALONE_STEPS_MAX)
             for _ in range(min(wanted - alone.steps, STEPS_MIN) // _BLOCK_STEPS):
-                await asyncio.to_thread(alone.train, _BLOCK_STEPS)
+                steps = alone.steps + _BLOCK_STEPS
+                alone = await asyncio.to_thread(self._train_alone, learner, steps)
             scores = await asyncio.to_thread(alone.score, node.state.x.copy())
         except (TaskError, LearnerError) as error:
             self._warn("alone", "", f"the swarm cannot be compared with training alone: {error}")
@@ -186,12 +214,23 @@ class Analyst:
             self._update(scores=scores)
             self._news["home"] = scores_text(scores)
 
+    def _train_alone(self, learner: TableLearner, steps: int) -> Alone:
+        """The model of the learner's present rows, after so many steps at least; blocks."""
+        with self._training_alone:
+            if self._alone is None or self._alone.examples is not learner.examples:
+                self._alone = Alone(learner, self._alone)
+            while self._alone.steps < steps:
+                self._alone.train(_BLOCK_STEPS)
+            return self._alone
+
     def _review(self, me: str, documents: list[Document]) -> float:
         """Warn of the mistakes that concern this site and rank all; return the CPU seconds."""
         began = time.thread_time()
         sites = with_own(self._reader.read(documents), me, self._own)
         name = next((site.name for site in sites if site.node == me), "")
-        for warning in find_warnings(sites):
+        warnings = find_warnings(sites)
+        self._warnings = [warning.text for warning in warnings if warning.site == name]
+        for warning in warnings:
             # of two sites that differ, either may be the wrong one
             may_be_ours = len(sites) == 2 and warning.kind in ("units", "coding", "label-coding")
             is_relevant = warning.site == name or may_be_ours or warning.kind == "label-inverted"

@@ -18,7 +18,7 @@ from p2pfl.tables.analytics.figures import figure
 from p2pfl.tables.analytics.findings import Metrics, Scores
 from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.schema import NUMBER_MAX
-from p2pfl.tables.model.scores import auc
+from p2pfl.tables.model.scores import auc, rankable
 
 Predictions: TypeAlias = NDArray[np.float64]
 """(n, classes) probabilities, or (n,) a quantity."""
@@ -53,7 +53,7 @@ def compare(
     margin = _Z * math.hypot(*differences)
     if classes:
         # two perfect scores show no variance, yet one more row could cost either of them this much
-        margin = max(margin, fmean(0.5 / _minority(truth == one) for one in _rankable(truth)))
+        margin = max(margin, fmean(0.5 / _minority(truth == one) for one in rankable(truth)))
     return scores.model_copy(update={"gain": gain, "margin": _rounded(margin)})
 
 
@@ -63,9 +63,14 @@ def verdict(scores: Scores) -> Verdict:
         return "too few rows"
     if scores.gain is None or scores.margin is None:
         return "withheld"
-    if abs(scores.gain) > max(scores.margin, _NEGLIGIBLE):
-        return "better" if scores.gain > 0 else "worse"
-    return "no better" if abs(scores.gain) + scores.margin < _WORTHWHILE else "unclear"
+    return verdict_of(scores.gain, scores.margin)
+
+
+def verdict_of(gain: float, margin: float) -> Verdict:
+    """As `verdict`, for a gain that is known."""
+    if abs(gain) > max(margin, _NEGLIGIBLE):
+        return "better" if gain > 0 else "worse"
+    return "no better" if abs(gain) + margin < _WORTHWHILE else "unclear"
 
 
 def verdict_text(scores: Scores) -> str:
@@ -127,7 +132,7 @@ def _class_metrics(truth: NDArray[Any], probabilities: Predictions) -> Metrics:
         if is_true.sum() >= CELL_ROWS:
             recalls.append(is_predicted[is_true].mean())
     return Metrics(
-        auc=_mean([auc(truth == one, probabilities[:, one]) for one in _rankable(truth)]),
+        auc=_mean([auc(truth == one, probabilities[:, one]) for one in rankable(truth)]),
         precision=_mean(precisions),
         recall=_mean(recalls),
         accuracy=_rounded(np.mean(predicted == truth)),
@@ -142,12 +147,6 @@ def _quantity_metrics(truth: NDArray[Any], predicted: Predictions) -> Metrics:
     return Metrics(rmse=min(float(f"{math.sqrt(error):.4g}"), NUMBER_MAX), r2=r2)
 
 
-def _rankable(truth: NDArray[Any]) -> list[int]:
-    """The classes with enough rows, and enough other rows, for an AUC against the rest."""
-    counts = np.bincount(truth)
-    return list(np.flatnonzero((counts >= CELL_ROWS) & (len(truth) - counts >= CELL_ROWS)))
-
-
 def _minority(is_positive: NDArray[np.bool_]) -> int:
     return int(min(is_positive.sum(), (~is_positive).sum()))
 
@@ -155,7 +154,7 @@ def _minority(is_positive: NDArray[np.bool_]) -> int:
 def _auc_influence(truth: NDArray[Any], probabilities: Predictions) -> NDArray[np.float64]:
     """(n,) how far each row moves the mean AUC."""
     influence = np.zeros(len(truth))
-    classes = _rankable(truth)
+    classes = rankable(truth)
     for one in classes:
         is_positive = truth == one
         for side, sign in ((is_positive, 1), (~is_positive, -1)):

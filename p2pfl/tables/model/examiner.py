@@ -11,23 +11,31 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
+from statistics import fmean
+from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector
+from p2pfl.core.results.seal import FIGURES_BYTES_MAX
 from p2pfl.errors import WireError
-from p2pfl.ports import Examination
+from p2pfl.ports import Evaluation, Examination
 from p2pfl.tables.columns.schema import Count, Number, Record
 from p2pfl.tables.model import scores
+from p2pfl.tables.model.figures.measuring import measure
+from p2pfl.tables.model.figures.records import WARNINGS_MAX, Figures, Gain
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.model.site import Examples, Site
+from p2pfl.tables.reading.leaks import leaking
 from p2pfl.tables.spec.spec import NumberLabel
 from p2pfl.tables.spec.summary import CELL_ROWS
 
 _TALLIED_ROWS = 2000
 _SHIFT_MAX = 4.0
 _SHARE_MIN = 1e-6
+_WARNING_MAX = 300
 
 
 class Tally(Record):
@@ -42,11 +50,26 @@ class Tally(Record):
     predicted: tuple[Number, ...]
 
 
+class Analytics(Protocol):
+    """What a site's analyst adds to the figures; it is asked off the event loop."""
+
+    def gain(self, examples: Examples, predicted: NDArray[np.float64]) -> Gain | None:
+        """Compare these predictions for the held-out rows with those of the site alone."""
+        ...
+
+    def warnings(self) -> Sequence[str] | None:
+        """What the published statistics show to be wrong here; None until they are reviewed."""
+        ...
+
+
 class TableExaminer:
     """The `Examiner` of a table.
 
     Args:
         examples: returns the rows that the learner has at present.
+
+    Attributes:
+        analytics: of the site, once an analyst runs.
     """
 
     def __init__(self, site: Site, network: Network, examples: Callable[[], Examples]) -> None:
@@ -55,6 +78,7 @@ class TableExaminer:
         self._latest = examples
         self._examples = examples()
         self._summary = site.summary
+        self.analytics: Analytics | None = None
 
     @property
     def rows(self) -> int:
@@ -66,9 +90,9 @@ class TableExaminer:
         examples = self._published()
         if len(examples.train) < CELL_ROWS:
             return b""
-        measure = self._class_means if self._network.spec.classes else self._quantity_means
+        means = self._class_means if self._network.spec.classes else self._quantity_means
         with np.errstate(all="ignore"):
-            true, predicted = measure(weights, examples)
+            true, predicted = means(weights, examples)
         if not np.isfinite(predicted).all():
             return b""
         return Tally(rows=self.rows, true=true.tolist(), predicted=predicted.tolist()).pack()
@@ -91,7 +115,36 @@ class TableExaminer:
         rows = examples.held_out if len(examples.held_out) >= CELL_ROWS else examples.held_out[:0]
         with np.errstate(all="ignore"):
             predicted = self._network.predict(weights, examples.encoder, rows)
-            return Examination(scores.evaluate(examples.truth[: len(rows)], predicted))
+            evaluation = _evaluate(examples.truth[: len(rows)], predicted)
+            if not (in_detail and np.isfinite(predicted).all()):
+                return Examination(evaluation)
+            return Examination(evaluation, self._figures(weights, examples, predicted))
+
+    def _figures(
+        self, weights: Vector, examples: Examples, predicted: NDArray[np.float64]
+    ) -> bytes:
+        figures = Figures()
+        gain = None
+        if len(predicted):
+            subgroups = self._site.config.subgroup
+            figures = measure(self._network, weights, examples, predicted, subgroups)
+            gain = self.analytics.gain(examples, predicted) if self.analytics else None
+        reviewed = self.analytics.warnings() if self.analytics else None
+        warnings = [
+            *(
+                f"'{column[:40]}' gives the answer away, wholly or in part; if it is not known "
+                "before the answer is, the scores are too good"
+                for column in leaking(examples.table)
+            ),
+            *(reviewed or ()),
+        ]
+        told = tuple(warning[:_WARNING_MAX] for warning in warnings[:WARNINGS_MAX])
+        more = {"gain": gain, "warnings": told, "is_reviewed": reviewed is not None}
+        more["is_grouped"] = bool(self._site.split.group)
+        figures = figures.model_copy(update=more)
+        while len(figures.pack()) > FIGURES_BYTES_MAX and figures.subgroups:
+            figures = figures.model_copy(update={"subgroups": figures.subgroups[:-1]})
+        return figures.pack()
 
     def _published(self) -> Examples:
         if self._site.summary is not self._summary:
@@ -143,6 +196,15 @@ class TableExaminer:
             return (true - predicted) / label.deviation
         gaps = np.log(true.clip(_SHARE_MIN) / predicted.clip(_SHARE_MIN))
         return gaps if len(gaps) > 2 else gaps[-1:] - gaps[:1]
+
+
+def _evaluate(truth: NDArray[Any], predicted: NDArray[np.float64]) -> Evaluation:
+    """As `scores.evaluate`, but the AUC is only of classes that have enough rows."""
+    evaluation = scores.evaluate(truth, predicted)
+    if "auc" not in evaluation.metrics:
+        return evaluation
+    aucs = [scores.auc(truth == one, predicted[:, one]) for one in scores.rankable(truth)]
+    return replace(evaluation, metrics={"auc": fmean(aucs)} if aucs else {})
 
 
 def _spread(rows: NDArray[np.intp], most: int) -> NDArray[np.intp]:

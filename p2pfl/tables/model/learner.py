@@ -90,7 +90,7 @@ class TableLearner(Learner):
         self._rate = learning_rate or (_private_rate(spec.rows) if mechanism else RATE)
         self._batch_rows = batch_size or BATCH_ROWS
         self._use(site.examples(spec))
-        self.examiner = TableExaminer(site, self.network, lambda: self.examples)
+        self.examiner: TableExaminer = TableExaminer(site, self.network, lambda: self.examples)
 
     def initial(self) -> Vector:
         """The weights all nodes of the swarm start from."""

@@ -68,11 +68,19 @@ class Network:
         outputs = np.empty((len(rows), self._mlp.widths[-1]))
         for at in chunks(len(rows), max(_INPUTS_AT_ONCE // self.inputs, 1)):
             outputs[at] = self._activations(views, encoder.encode(rows[at]))[-1]
+        return self._predictions(outputs)
+
+    def apply(self, weights: Vector, inputs: Floats) -> Sum:
+        """As `predict`, for rows that are encoded already: (n, inputs)."""
+        outputs = self._activations(self.layout.views(weights), inputs)[-1]
+        return self._predictions(outputs.astype(float))
+
+    def _predictions(self, outputs: Sum) -> Sum:
         label = self.spec.label
         if isinstance(label, NumberLabel):
             return outputs[:, 0] * label.deviation + label.mean
         if outputs.shape[1] == 1:
-            outputs = np.c_[np.zeros(len(rows)), outputs][:, : len(label.classes)]
+            outputs = np.c_[np.zeros(len(outputs)), outputs][:, : len(label.classes)]
         odds = np.exp(outputs - outputs.max(axis=1, keepdims=True))
         return np.asarray(odds / odds.sum(axis=1, keepdims=True))
 

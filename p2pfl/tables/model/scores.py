@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.ports import Evaluation
+from p2pfl.tables.columns.limits import CELL_ROWS
 
 
 def evaluate(truth: NDArray[Any], predicted: NDArray[np.float64]) -> Evaluation:
@@ -20,21 +21,33 @@ def evaluate(truth: NDArray[Any], predicted: NDArray[np.float64]) -> Evaluation:
     """
     if not len(truth):
         return Evaluation(math.nan, None, 0)
+    mean_loss = loss(truth, predicted)
     if predicted.ndim == 1:
-        loss = float(np.mean(np.square(predicted - truth)))
-        metrics = {"rmse": math.sqrt(loss)}
+        metrics = {"rmse": math.sqrt(mean_loss)}
         if variance := float(truth.var()):
-            metrics["r2"] = 1 - loss / variance
-        return Evaluation(loss, None, len(truth), metrics)
-    right = predicted[np.arange(len(truth)), truth]
-    loss = -float(np.log(right.clip(1e-15)).mean())
+            metrics["r2"] = 1 - mean_loss / variance
+        return Evaluation(mean_loss, None, len(truth), metrics)
     accuracy = float(np.mean(predicted.argmax(axis=1) == truth))
     metrics = {}
     if len(present := np.unique(truth)) > 1:
         # each class against the rest; both give the same where there are two
         metrics["auc"] = float(np.mean([auc(truth == one, predicted[:, one]) for one in present]))
     # no `chance`: where nearly all of a site's rows have one class, a good model can stay below it
-    return Evaluation(loss, accuracy, len(truth), metrics)
+    return Evaluation(mean_loss, accuracy, len(truth), metrics)
+
+
+def loss(truth: NDArray[Any], predicted: NDArray[np.float64]) -> float:
+    """The mean cross entropy, or squared error, of at least one row; arguments as in `evaluate`."""
+    if predicted.ndim == 1:
+        return float(np.mean(np.square(predicted - truth)))
+    right = predicted[np.arange(len(truth)), truth]
+    return -float(np.log(right.clip(1e-15)).mean())
+
+
+def rankable(truth: NDArray[Any]) -> list[int]:
+    """The classes with enough rows, and enough other rows, to publish an AUC against the rest."""
+    counts = np.bincount(truth)
+    return list(np.flatnonzero((counts >= CELL_ROWS) & (len(truth) - counts >= CELL_ROWS)))
 
 
 def auc(is_positive: NDArray[np.bool_], scores: NDArray[np.float64]) -> float:

@@ -41,14 +41,23 @@ _CLASS_SHARE_MAX = 0.6
 
 def leak_warnings(table: Table) -> list[str]:
     """Return a sentence for each feature that gives the label away; for the first ones of many."""
+    return [
+        f"column {quoted(name)} {seen}; if it is not known before the label is, "
+        f"give --ignore {shlex.quote(name)}"
+        for name, seen in leaking(table).items()
+    ][:_WARNINGS_MAX]
+
+
+def leaking(table: Table) -> dict[str, str]:
+    """The features that give the label away, with what was seen; that may quote their values."""
     if table.label is None:
-        return []
+        return {}
     # shuffled, as a file that is sorted by its label would make every constant column a leak
     count = min(table.rows, _COUNTED_ROWS)
     rows = np.random.default_rng(0).choice(table.rows, count, replace=False)
     label = table.label.take(rows)
     few = _unrelated(table, rows)[:_SAMPLE_ROWS]
-    found = []
+    found = {}
     for whole in table.features.values():
         if not isinstance(whole, Scalars):
             continue
@@ -59,11 +68,8 @@ def leak_warnings(table: Table) -> list[str]:
         elif isinstance(label, Categories):
             seen = _implication(column, label)
         if seen:
-            found.append(
-                f"column {quoted(column.name)} {seen}; if it is not known before the label is, "
-                f"give --ignore {shlex.quote(column.name)}"
-            )
-    return found[:_WARNINGS_MAX]
+            found[column.name] = seen
+    return found
 
 
 def _unrelated(table: Table, rows: NDArray[np.intp]) -> NDArray[np.intp]:

@@ -40,6 +40,7 @@ _REMEMBERED = (
     "kind",
     "spec",
     "holdout",
+    "subgroup",
     "share_stats",
 )
 """Not those that describe the form of one file, such as its encoding."""

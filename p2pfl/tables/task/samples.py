@@ -12,6 +12,9 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.tables.kinds.category import CategorySpec
+from p2pfl.tables.spec.spec import Spec
+
 LABEL = "diagnosis"
 CLINICS = ("north", "south", "west")
 NEW_PATIENTS = "new-patients.csv"
@@ -51,6 +54,14 @@ def sample_files() -> dict[str, str]:
         files[f"{clinic}.csv"] = _csv(clinic, columns)
     files[NEW_PATIENTS] = _csv("new", _findings(rng.choice(patterns, _NEW_ROWS), 55, rng))
     return files
+
+
+def is_sample(spec: Spec) -> bool:
+    """Whether a spec is that of these tables, by names that hardly any other has."""
+    pattern = spec.features.get("pattern")
+    levels = {f"P{number + 1:02}" for number in range(_PATTERNS)}
+    has_patterns = isinstance(pattern, CategorySpec) and bool(levels.intersection(pattern.levels))
+    return has_patterns and spec.label.name == LABEL and spec.features.keys() >= _SIGNS.keys()
 
 
 def _findings(patterns: NDArray[Any], mean_age: float, rng: np.random.Generator) -> _Columns:

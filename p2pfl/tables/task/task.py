@@ -17,6 +17,7 @@ from p2pfl.support.units import count_text
 from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.table import name_key
 from p2pfl.tables.model.carry_over import carry_over
+from p2pfl.tables.model.figures.subgroups import check_subgroups
 from p2pfl.tables.model.learner import TableLearner
 from p2pfl.tables.model.network import Network
 from p2pfl.tables.model.site import Site
@@ -70,6 +71,9 @@ class TableTask:
             is_private=config.privacy.is_on,
             earlier=split,
         )
+        check_subgroups(self.site.table, config.table.subgroup)
+        if config.table.subgroup and not self._shares:
+            log.warning("--subgroup has no effect: this site publishes no scores by subgroup")
         for warning in self.site.table.warnings:
             log.warning("%s", warning)
         resumed = None if pinned else earlier_spec(found, self.summary)
@@ -161,8 +165,8 @@ class TableTask:
             return (
                 f"with {readers}: the names of columns and classes, the number of rows, counts "
                 f"and means of groups of {CELL_ROWS} rows or more, each column's correlation with "
-                "the label, drift, and scores alone and in the swarm. That is no privacy "
-                "guarantee; --no-share-stats refuses"
+                "the label, drift, scores alone and in the swarm, and the figures of `p2pfl "
+                "report`. That is no privacy guarantee; --no-share-stats refuses"
             )
         if self.site.pinned is not None:
             return (

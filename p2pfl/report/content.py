@@ -1,0 +1,156 @@
+"""All that a report says, as data; `--json` prints it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Any, Literal
+
+from p2pfl import __version__
+from p2pfl.core.results.provenance import decode_seal
+from p2pfl.core.results.seal import Candidate, Seal
+from p2pfl.errors import ConfigError, StateError, WireError
+from p2pfl.lan.storage.model_file import SavedModel
+from p2pfl.lan.storage.provenance_text import SEAL, time_text
+from p2pfl.report.pooling import Overall, pool
+from p2pfl.report.sites import Missing, Site, read_sites
+from p2pfl.report.verification import Verification, verify
+from p2pfl.tables.spec.spec import ClassLabel, Spec
+from p2pfl.tables.spec.spec_file import spec_of_model
+from p2pfl.tables.task.samples import is_sample
+
+FORMAT = "p2pfl-report-1"
+
+
+@dataclass(frozen=True)
+class Subject:
+    """What the model predicts, and from what; a task file has no label.
+
+    Attributes:
+        negative: the values of the label that form the class `negative`, if that was asked for.
+        is_made_up: the tables are those of `p2pfl samples`.
+    """
+
+    kind: Literal["two classes", "classes", "quantity", "task"]
+    label: str = ""
+    classes: tuple[str, ...] = ()
+    columns: tuple[str, ...] = ()
+    negative: tuple[str, ...] = ()
+    is_made_up: bool = False
+
+
+@dataclass(frozen=True)
+class Run:
+    """The run that has sealed the model.
+
+    Attributes:
+        ending: why it ended with this model; empty if it goes on.
+        members: the sites that it was to have; 0 if it was to have no end.
+        is_chosen_by_score: of several models, the one with the lowest test loss was taken.
+        sealed_at: ISO 8601; empty if the clock was far off.
+    """
+
+    swarm: str
+    number: int
+    ending: str
+    members: int
+    is_chosen_by_score: bool
+    sealed_at: str
+    layout: str
+
+
+@dataclass(frozen=True)
+class Report:
+    """A report. If the verification has failed, it has no figures: they may be of anything."""
+
+    model_id: str
+    made_at: str
+    made_by: str
+    verification: Verification
+    subject: Subject
+    run: Run
+    sites: tuple[Site, ...]
+    missing: tuple[Missing, ...]
+    overall: Overall
+
+    def as_json(self) -> dict[str, Any]:
+        """Plain values only."""
+        values = asdict(self)
+        for entry, site in zip(values["sites"], self.sites, strict=True):
+            entry["figures"] = site.figures and site.figures.model_dump(mode="json")
+        return {"format": FORMAT, **values}
+
+
+def make_report(saved: SavedModel, path: Path, now: float) -> Report:
+    """The report on a model that was read from `path`, at `now` in Unix seconds.
+
+    Raises:
+        ConfigError: the model has no seal.
+        StateError: its seal or its spec cannot be read.
+    """
+    seal = _seal_of(saved, path)
+    spec = spec_of_model(saved.about, path)
+    verification = verify(saved, seal, spec)
+    sites, missing = read_sites(seal)
+    if verification.status == "failed":
+        sites = [replace(one, test_rows=0, loss=None, scores={}, figures=None) for one in sites]
+    return Report(
+        model_id=seal.model_id,
+        made_at=time_text(now),
+        made_by=f"p2pfl {__version__}",
+        verification=verification,
+        subject=_table(spec) if spec else _task(saved.about),
+        run=_run(seal.candidate, has_loss=seal.loss is not None),
+        sites=tuple(sites),
+        missing=tuple(missing),
+        overall=pool(sites, spec),
+    )
+
+
+def _seal_of(saved: SavedModel, path: Path) -> Seal:
+    if SEAL not in saved.about:
+        then = "try again" if saved.chosen else "export the model again"
+        raise ConfigError(
+            f"the model of {path} is not sealed, so there is nothing to report; run `p2pfl node` "
+            f"of 0.4 or later with --members N at all N sites until they end, then {then}"
+        )
+    try:
+        return decode_seal(saved.about[SEAL])
+    except WireError as error:
+        raise StateError(
+            f"the seal in {path} is damaged or was changed ({error}); do not rely on this model, "
+            "and get it again from one of the sites"
+        ) from None
+
+
+def _table(spec: Spec) -> Subject:
+    label = spec.label
+    subject = Subject("quantity", label.name, columns=tuple(spec.kinds), is_made_up=is_sample(spec))
+    if not isinstance(label, ClassLabel):
+        return subject
+    kind: Literal["two classes", "classes"] = (
+        "two classes" if len(label.classes) == 2 else "classes"
+    )
+    return replace(subject, kind=kind, classes=label.classes, negative=label.negative)
+
+
+def _task(about: Mapping[str, str]) -> Subject:
+    classes, columns = (about.get(key, "").split(", ") for key in ("classes", "columns"))
+    return Subject("task", "", tuple(filter(None, classes)), tuple(filter(None, columns)))
+
+
+def _run(candidate: Candidate, *, has_loss: bool) -> Run:
+    try:
+        sealed_at = time_text(candidate.at)
+    except (OverflowError, OSError, ValueError):
+        sealed_at = ""
+    return Run(
+        swarm=candidate.swarm,
+        number=candidate.run,
+        ending=candidate.ending,
+        members=candidate.members,
+        is_chosen_by_score=bool(candidate.members) and has_loss,
+        sealed_at=sealed_at,
+        layout=candidate.layout,
+    )

@@ -1,0 +1,97 @@
+"""Figures with their 95 % confidence intervals."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.tables.columns.limits import CELL_ROWS
+from p2pfl.tables.model.figures.records import Cell
+
+Z = 1.96
+_POINTS = 8
+_EVEN_SPREAD = math.sqrt(3) * ((2 * np.arange(_POINTS) + 1) / _POINTS - 1)
+"""Where a cell's rows are taken to lie, in deviations from its mean."""
+
+
+@dataclass(frozen=True)
+class Estimate:
+    """A figure, and the ends of its interval if that is known."""
+
+    value: float
+    low: float | None = None
+    high: float | None = None
+
+
+def share(value: float, rows: float) -> Estimate:
+    """A share of so many rows, with the interval of Wilson, JASA 22(158), 1927."""
+    if not (rows and 0 <= value <= 1):
+        return Estimate(value)
+    pull = Z**2 / rows
+    centre = (value + pull / 2) / (1 + pull)
+    margin = Z * math.sqrt(value * (1 - value) / rows + pull / (4 * rows)) / (1 + pull)
+    return Estimate(value, max(centre - margin, 0.0), min(centre + margin, 1.0))
+
+
+def weighted_mean(pairs: Iterable[tuple[float, float]]) -> float:
+    """Of (value, weight); some weight is positive."""
+    pairs = list(pairs)
+    return math.fsum(value * weight for value, weight in pairs) / sum(one for _, one in pairs)
+
+
+def pooled_auc(sites: Sequence[tuple[Sequence[Cell], float | None]]) -> Estimate | None:
+    """The AUC that the rows of all sites would have in one table; None if a class is too small.
+
+    Cells hide the order of their rows, which costs some AUC. That cost is known where a site has
+    stated its exact AUC, and is added again. The variance is that of DeLong, DeLong and
+    Clarke-Pearson, Biometrics 44(3), 1988; the interval is Wilson's for the number of rows that has
+    this variance, so that it is skewed near 1, and never empty.
+
+    Args:
+        sites: the cells of each, and its exact AUC.
+    """
+    cells = [cell for own, _ in sites for cell in own]
+    smaller = min(_class_rows(cells))
+    if smaller < CELL_ROWS:
+        return None
+    value, variance = _auc(cells)
+    costs = [
+        (exact - _auc(own)[0], math.prod(_class_rows(own)))
+        for own, exact in sites
+        if exact is not None and min(_class_rows(own)) >= CELL_ROWS
+    ]
+    rows = value * (1 - value) / variance if variance > 1e-12 else smaller
+    if costs:
+        value += weighted_mean(costs)
+    return share(min(max(value, 0.0), 1.0), rows)
+
+
+def _class_rows(cells: Sequence[Cell]) -> tuple[int, int]:
+    hits = sum(cell.hits for cell in cells)
+    return hits, sum(cell.rows for cell in cells) - hits
+
+
+def _auc(cells: Sequence[Cell]) -> tuple[float, float]:
+    """The AUC of cells with two rows of each class at least, and its variance."""
+    points = np.concatenate([cell.log_odds + cell.spread * _EVEN_SPREAD for cell in cells])
+    places = np.unique(points, return_inverse=True)[1]
+    hits = np.repeat([cell.hits / _POINTS for cell in cells], _POINTS)
+    rows = np.repeat([cell.rows / _POINTS for cell in cells], _POINTS)
+    positives = np.bincount(places, hits).astype(float)
+    negatives = np.bincount(places, rows - hits).astype(float)
+    beaten = _share_below(negatives)
+    value = float(np.average(beaten, weights=positives))
+    variance = sum(
+        np.average(np.square(placement - value), weights=side) / (side.sum() - 1)
+        for placement, side in ((beaten, positives), (1 - _share_below(positives), negatives))
+    )
+    return value, float(variance)
+
+
+def _share_below(counts: NDArray[np.float64]) -> NDArray[np.float64]:
+    """For each of ascending points; its own rows count half."""
+    return np.asarray((counts.cumsum() - counts / 2) / counts.sum())

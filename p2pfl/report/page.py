@@ -1,0 +1,162 @@
+"""The report as one HTML page, without scripts and without anything to load."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from importlib.resources import files
+from xml.etree.ElementTree import Element, tostring
+
+from p2pfl.lan.credentials.keys import group_digits
+from p2pfl.report import results, wording
+from p2pfl.report.content import Report
+from p2pfl.report.markup import Content, bullets, note, paragraph, section, table, tag
+from p2pfl.report.notation import day, names, quoted
+
+_POLICY = "default-src 'none'; style-src 'unsafe-inline'"
+_SIGNATURES = {"valid": "valid", "invalid": "NOT VALID", "none": "none"}
+
+
+def render(report: Report) -> str:
+    """The whole document."""
+    style = Element("style")
+    style.text = files(__package__).joinpath("report.css").read_text(encoding="utf-8")
+    head = tag(
+        "head",
+        tag("meta", charset="utf-8"),
+        tag("meta", http_equiv="Content-Security-Policy", content=_POLICY),
+        tag("meta", name="viewport", content="width=device-width, initial-scale=1"),
+        tag("title", f"Report on model {report.model_id}"),
+        style,
+    )
+    page = tag("html", head, tag("body", tag("main", *_parts(report))), lang="en")
+    return f"<!doctype html>\n{tostring(page, encoding='unicode', method='html')}\n"
+
+
+def _parts(report: Report) -> Iterator[Content]:
+    has_failed = report.verification.status == "failed"
+    about = f"Model {report.model_id} · {day(report.run.sealed_at)}"
+    if report.verification.status == "verified":
+        about += " · all signatures checked"
+    yield tag("header", tag("h1", wording.title(report)), tag("p", about, class_="about"))
+    for alert in wording.alerts(report):
+        kind = "alert failed" if has_failed else "alert"
+        yield tag("p", tag("strong", f"{alert.title}. "), alert.text, class_=kind)
+    if not has_failed:
+        yield from _first_screen(report)
+        yield from results.sections(report)
+        yield _warnings(report)
+        yield section("What this report does not show", bullets(wording.limits(report)))
+        yield _protection(report)
+    yield _checks(report)
+    yield tag(
+        "footer",
+        f"Report on model {report.model_id}, made by {report.made_by}, {day(report.made_at)}.",
+    )
+
+
+def _first_screen(report: Report) -> Iterator[Content]:
+    headline = wording.headline(report)
+    cards = [
+        tag("div", tag("span", name), tag("b", value), tag("small", remark))
+        for name, value, remark in headline
+    ]
+    yield tag("div", *cards, class_="cards") if cards else None
+    answers = wording.summary(report).items()
+    yield tag("dl", *(one for ask, say in answers for one in (tag("dt", ask), tag("dd", say))))
+    if any(estimate.low is not None for estimate in report.overall.scores.values()):
+        yield note(
+            "Ranges in this report are 95% confidence intervals: with very many test records of "
+            "the same kind, the figure would most likely lie within them."
+        )
+
+
+def _warnings(report: Report) -> Element | None:
+    found = wording.warnings(report)
+    reviewed = [site.name for site in report.sites if site.figures and site.figures.is_reviewed]
+    if not (found or reviewed):
+        return None
+    text = "This was found:" if found else "Nothing was found."
+    if reviewed:
+        text = (
+            f"The tables of {names(reviewed)} were checked automatically for differing units and "
+            "codes, for stand-ins for missing values, and for columns that give the answer away. "
+            f"{text}"
+        )
+    return section("Warnings about the data", paragraph(text), bullets(found) if found else None)
+
+
+def _protection(report: Report) -> Element:
+    alike: dict[tuple[str, str], list[str]] = defaultdict(list)
+    for site in report.sites:
+        left = wording.disclosure(site, is_table=report.subject.kind != "task")
+        alike[wording.protection(site), left].append(site.name)
+    rows = [[", ".join(sites), left, guard] for (guard, left), sites in alike.items()]
+    readers = "Connections were encrypted, and only members of the group could take part."
+    if report.verification.status == "unsigned":
+        readers = "Connections were not encrypted: anybody on the network could read all of this."
+    remarks = []
+    if not all(site.is_private for site in report.sites):
+        remarks.append(
+            "Without added noise, whoever receives weights and statistics may be able to learn "
+            "something about single records from them. That also holds for this model's file."
+        )
+    if any(site.is_private for site in report.sites):
+        remarks.append(
+            "Differential privacy adds noise in training, which limits what anybody can learn "
+            "about a single record. The smaller epsilon is, the stronger is that limit."
+        )
+    return section(
+        "How the data were protected",
+        paragraph(
+            "The records stayed at their sites. Each site trained the model on its own records, "
+            f"and exchanged the model's numbers (its weights) with the others. {readers}"
+        ),
+        table(["Sites", "What left the site", "Protection"], rows, "prose stacks"),
+        paragraph(" ".join(remarks)),
+    )
+
+
+def _checks(report: Report) -> Element:
+    verification = report.verification
+    run = report.run
+    finding = {
+        "verified": "The fingerprint of the weights in this file was computed anew, and is the one "
+        "that every site below has signed, together with its figures. A signature shows that the "
+        "holder of a site's id made the statement; ask each site whether that id is its own.",
+        "unsigned": "The fingerprint of the weights in this file was computed anew, and is the one "
+        "that the sites have named. That rules out damage, but not forgery: nothing is signed.",
+        "failed": "This file does not match what the sites have stated. Nothing below is certain.",
+    }[verification.status]
+    sites: list[list[Content]] = [
+        [
+            site.name,
+            _digits(site.id),
+            _SIGNATURES[site.signature],
+            site.facts.get("version", ""),
+            tag("code", site.facts["task"]) if "task" in site.facts else None,
+        ]
+        for site in report.sites
+    ]
+    facts: list[list[Content]] = [
+        ["Fingerprint that the sites state", _digits(verification.sealed_digest)],
+        ["Fingerprint of this file", _digits(verification.file_digest)],
+        ["Group of sites (swarm)", f"{quoted(run.swarm)}, run {run.number}"],
+        ["End of the run", run.ending or "not yet"],
+        ["Model fixed", day(run.sealed_at)],
+        ["Model's structure", tag("code", run.layout)],
+    ]
+    return section(
+        "Is this the model that the sites agreed on?",
+        paragraph(finding),
+        table(["Site", "Id", "Signature", "p2pfl", "Task digest"], sites, "prose stacks"),
+        table(["", ""], facts, "prose facts stacks"),
+        note(
+            "A page like this can be edited. To check it, run “p2pfl report” on the model's file "
+            "yourself. Fingerprints are BLAKE3 hashes, and signatures are Ed25519."
+        ),
+    )
+
+
+def _digits(digits: str) -> Element:
+    return tag("code", group_digits(digits) or "none")

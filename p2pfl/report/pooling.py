@@ -1,0 +1,361 @@
+"""Adds up the sites' scores and figures. No site is trusted to be consistent."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import TypeVar
+
+import numpy as np
+
+from p2pfl.report.estimates import Estimate, Z, pooled_auc, share, weighted_mean
+from p2pfl.report.sites import Site
+from p2pfl.support.text import printable
+from p2pfl.tables.analytics.comparison import Verdict, verdict_of
+from p2pfl.tables.columns.limits import CELL_ROWS
+from p2pfl.tables.columns.table import level_key, name_key
+from p2pfl.tables.model.figures.measuring import THRESHOLDS
+from p2pfl.tables.model.figures.records import Band, Cell, Errors, Figures, Subgroup
+from p2pfl.tables.model.figures.subgroups import level_order
+from p2pfl.tables.spec.spec import NumberLabel, Spec
+
+Part = TypeVar("Part", Cell, Band)
+
+RARE_SHARE = 0.3
+OTHER_CLASSES = "any other"
+_POINTS = 10
+_POINT_ROWS = 40
+_PERCENTILES = (5, 10, 25, 50, 75, 90, 95)
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """The AUC or R² of the shared model, against that of each site's own at that site."""
+
+    sites: tuple[str, ...]
+    together: float
+    alone: float
+    margin: float
+    verdict: Verdict
+
+
+@dataclass(frozen=True)
+class Point:
+    """Rows with about the same prediction, and what they turned out to be."""
+
+    rows: int
+    predicted: float
+    observed: Estimate
+
+
+@dataclass(frozen=True)
+class Matrix:
+    """Rows by true class, and then by the model's answer, of the sites that could tell."""
+
+    sites: tuple[str, ...]
+    counts: Mapping[str, Mapping[str, int]]
+
+
+@dataclass(frozen=True)
+class Threshold:
+    """What is found by flagging the rows above a probability; `flagged` is their share."""
+
+    probability: float
+    flagged: float
+    recall: float
+    precision: float
+
+
+@dataclass(frozen=True)
+class Group:
+    """A subgroup over all sites that could tell; see `records.Subgroup`."""
+
+    level: str
+    sites: int
+    rows: int
+    score: Estimate
+    true: float | None
+    predicted: float | None
+    auc: float | None
+
+
+@dataclass(frozen=True)
+class Grouping:
+    """The subgroups of a column, which `sites` have named."""
+
+    column: str
+    sites: tuple[str, ...]
+    groups: tuple[Group, ...]
+    withheld_rows: int
+
+
+@dataclass(frozen=True)
+class Overall:
+    """All sites together.
+
+    Attributes:
+        test_rows: of the sites that have scores.
+        scores: `mean_auc` is the mean of the sites' own; `auc` that of all rows in one table.
+        baseline: the accuracy of always answering the commonest class.
+        focus: of two classes, the one to which probabilities and shares refer.
+        error_percentiles: of the prediction minus the truth.
+        importance: by column, the mean growth of the loss if it is shuffled; descending.
+    """
+
+    test_rows: int = 0
+    scores: Mapping[str, Estimate] = field(default_factory=dict)
+    baseline: float | None = None
+    comparison: Comparison | None = None
+    focus: str = ""
+    calibration: tuple[Point, ...] = ()
+    confusion: Matrix | None = None
+    thresholds: tuple[Threshold, ...] = ()
+    error_percentiles: Mapping[int, float] = field(default_factory=dict)
+    subgroups: tuple[Grouping, ...] = ()
+    importance: Mapping[str, float] = field(default_factory=dict)
+
+
+def pool(sites: Sequence[Site], spec: Spec | None) -> Overall:
+    """Pool the sites that scored on rows of their own; `spec` is None for a task file."""
+    scored = [site for site in sites if site.test_rows and not site.has_public_test]
+    overall = Overall(sum(site.test_rows for site in scored), _scores(scored, spec))
+    detailed = [(site, site.figures) for site in scored if site.figures is not None]
+    if spec is None or not detailed:
+        return overall
+    if not spec.classes:
+        overall = _with_quantity(overall, [one.errors for _, one in detailed if one.errors])
+    elif len(spec.classes) == 2:
+        overall = _with_two_classes(overall, detailed, spec.classes)
+    else:
+        overall = _with_classes(overall, detailed, spec.classes)
+    is_flipped = spec.classes[:1] == (overall.focus,)
+    return replace(
+        overall,
+        comparison=comparison([site for site, _ in detailed]),
+        subgroups=_subgroups(detailed, spec, is_flipped=is_flipped),
+        importance=_importance(detailed, spec),
+    )
+
+
+def comparison(sites: Sequence[Site]) -> Comparison | None:
+    """The mean over those of these sites that could compare, by their test rows."""
+    gains = {
+        site.name: (site.figures.gain, site.test_rows)
+        for site in sites
+        if site.figures and site.figures.gain and site.test_rows
+    }
+    if not gains:
+        return None
+    total = sum(rows for _, rows in gains.values())
+    together = weighted_mean((gain.together, rows) for gain, rows in gains.values())
+    alone = weighted_mean((gain.alone, rows) for gain, rows in gains.values())
+    margin = math.hypot(*(gain.margin * rows / total for gain, rows in gains.values()))
+    return Comparison(tuple(gains), together, alone, margin, verdict_of(together - alone, margin))
+
+
+def _scores(sites: Sequence[Site], spec: Spec | None) -> dict[str, Estimate]:
+    """From the receipts' scores alone."""
+    scores = {}
+    for name in dict.fromkeys(name for site in sites for name in site.scores):
+        stated = [(site.scores[name], site.test_rows) for site in sites if name in site.scores]
+        rows = [count for _, count in stated]
+        mean = weighted_mean(stated)
+        if name == "accuracy":  # the sites of a task file may all have the same test data
+            scores[name] = share(mean, sum(rows) if spec else max(rows))
+        elif name == "rmse":
+            squares = weighted_mean((one * one, count) for one, count in stated)
+            scores[name] = Estimate(math.sqrt(squares))
+        else:
+            scores[f"mean_{name}" if spec else name] = Estimate(mean)
+    return scores
+
+
+# --- classes ------------------------------------------------------------------------------------
+
+
+def _with_two_classes(
+    overall: Overall, detailed: Sequence[tuple[Site, Figures]], classes: Sequence[str]
+) -> Overall:
+    cells = [cell for _, figures in detailed for cell in figures.cells]
+    if not cells:
+        return overall
+    auc = pooled_auc([(figures.cells, site.scores.get("auc")) for site, figures in detailed])
+    rate = weighted_mean((cell.hits / cell.rows, cell.rows) for cell in cells)
+    focus = classes[1]
+    if 1 - rate < RARE_SHARE:
+        focus, rate, cells = classes[0], 1 - rate, list(map(_flipped, cells))
+    return replace(
+        overall,
+        scores={**overall.scores, **({"auc": auc} if auc else {})},
+        baseline=max(rate, 1 - rate),
+        focus=focus,
+        calibration=_calibration(cells),
+        confusion=_two_by_two(detailed, classes),
+        thresholds=_thresholds(cells) if rate < RARE_SHARE else (),
+    )
+
+
+def _flipped(cell: Cell) -> Cell:
+    """As the first of two classes sees it."""
+    return Cell(cell.rows, 1 - cell.hit_share, 1 - cell.probability, -cell.log_odds, cell.spread)
+
+
+def _two_by_two(detailed: Sequence[tuple[Site, Figures]], classes: Sequence[str]) -> Matrix | None:
+    exact = {site.name: one.cells for site, one in detailed if one.is_cut_at_half and one.cells}
+    counts = {true: dict.fromkeys(classes, 0) for true in classes}
+    for cell in (cell for cells in exact.values() for cell in cells):
+        answer = classes[cell.probability > 0.5]
+        counts[classes[0]][answer] += cell.rows - cell.hits
+        counts[classes[1]][answer] += cell.hits
+    return Matrix(tuple(exact), counts) if exact else None
+
+
+def _thresholds(cells: Sequence[Cell]) -> tuple[Threshold, ...]:
+    """A cell with rows on both sides of a threshold goes by its mean."""
+    rows = sum(cell.rows for cell in cells)
+    hits = sum(cell.hits for cell in cells)
+    found: list[Threshold] = []
+    for probability in sorted(THRESHOLDS, reverse=True) if hits >= CELL_ROWS else ():
+        above = [cell for cell in cells if cell.probability > probability]
+        flagged = sum(cell.rows for cell in above)
+        right = sum(cell.hits for cell in above)
+        if flagged and not (
+            found and (found[-1].flagged == flagged / rows or found[-1].recall == 1)
+        ):
+            found.append(Threshold(probability, flagged / rows, right / hits, right / flagged))
+    return tuple(found)
+
+
+def _with_classes(
+    overall: Overall, detailed: Sequence[tuple[Site, Figures]], classes: Sequence[str]
+) -> Overall:
+    names = dict(enumerate(classes))
+    counts: dict[int, Counter[str]] = defaultdict(Counter)
+    for row in (row for _, figures in detailed for row in figures.confusion if row.true in names):
+        for answer, rows in row.answers.items():
+            counts[row.true][names.get(answer, OTHER_CLASSES)] += rows
+    sites = tuple(site.name for site, figures in detailed if figures.confusion)
+    matrix = Matrix(sites, {names[true]: dict(counts[true]) for true in sorted(counts)})
+    return replace(
+        overall,
+        calibration=_calibration([cell for _, figures in detailed for cell in figures.cells]),
+        confusion=matrix if counts else None,
+    )
+
+
+def _calibration(cells: Sequence[Cell]) -> tuple[Point, ...]:
+    points = []
+    for part in _merged(sorted(cells, key=lambda cell: cell.probability)):
+        rows = sum(cell.rows for cell in part)
+        predicted = weighted_mean((cell.probability, cell.rows) for cell in part)
+        points.append(Point(rows, predicted, share(sum(cell.hits for cell in part) / rows, rows)))
+    return tuple(points)
+
+
+def _merged(ascending: Sequence[Part]) -> list[list[Part]]:
+    """Neighbours, in a few parts of about equal rows."""
+    total = sum(one.rows for one in ascending)
+    count = min(max(total // _POINT_ROWS, 3), _POINTS)
+    parts: dict[int, list[Part]] = defaultdict(list)
+    before = 0
+    for one in ascending:
+        parts[(2 * before + one.rows) * count // (2 * total)].append(one)
+        before += one.rows
+    return list(parts.values())
+
+
+# --- a quantity ---------------------------------------------------------------------------------
+
+
+def _with_quantity(overall: Overall, sites: Sequence[Errors]) -> Overall:
+    if not sites:
+        return overall
+    rows = [sum(band.rows for band in site.bands) for site in sites]
+
+    def mean(values: Sequence[float]) -> float:
+        return weighted_mean(zip(values, rows, strict=True))
+
+    mae = mean([site.mae for site in sites])
+    squares = mean([site.rmse**2 for site in sites])
+    margin = Z * math.sqrt(max(squares - mae**2, 0) / max(sum(rows) - 1, 1))
+    scores = {**overall.scores, "mae": Estimate(mae, max(mae - margin, 0), mae + margin)}
+    centre = mean([site.mean for site in sites])
+    if variance := mean([site.deviation**2 + (site.mean - centre) ** 2 for site in sites]):
+        scores["r2"] = Estimate(max(1 - squares / variance, -1e100))
+    bands = sorted((band for site in sites for band in site.bands), key=lambda one: one.predicted)
+    calibration = tuple(
+        Point(
+            sum(band.rows for band in part),
+            weighted_mean((band.predicted, band.rows) for band in part),
+            Estimate(weighted_mean((band.true, band.rows) for band in part)),
+        )
+        for part in _merged(bands)
+    )
+    percentiles = _error_percentiles(sites)
+    return replace(overall, scores=scores, calibration=calibration, error_percentiles=percentiles)
+
+
+def _error_percentiles(sites: Sequence[Errors]) -> dict[int, float]:
+    """Each group's mean is taken for the error of its middle row."""
+    groups = sorted((one.error, one.rows) for site in sites for one in site.residuals)
+    errors, rows = np.array(groups).T
+    middles = 100 * (rows.cumsum() - rows / 2) / rows.sum()
+    known = (at for at in _PERCENTILES if middles[0] <= at <= middles[-1])
+    return {at: float(np.interp(at, middles, errors)) for at in known}
+
+
+# --- columns ------------------------------------------------------------------------------------
+
+
+def _subgroups(
+    detailed: Sequence[tuple[Site, Figures]], spec: Spec, *, is_flipped: bool
+) -> tuple[Grouping, ...]:
+    names: dict[str, str] = {}
+    sites: dict[str, dict[str, int]] = defaultdict(dict)
+    levels: dict[str, dict[str, list[Subgroup]]] = defaultdict(lambda: defaultdict(list))
+    for site, figures in detailed:
+        for column in figures.subgroups:
+            key = name_key(column.column)
+            names.setdefault(key, printable(column.column))
+            sites[key][site.name] = site.test_rows
+            for group in column.groups:
+                levels[key][level_key(group.level)].append(group)
+    found = []
+    for key, name in names.items():
+        groups = [_group(parts, spec, is_flipped=is_flipped) for parts in levels[key].values()]
+        groups.sort(key=lambda group: level_order(group.level))
+        withheld = sum(sites[key].values()) - sum(group.rows for group in groups)
+        found.append(Grouping(name, tuple(sites[key]), tuple(groups), max(withheld, 0)))
+    return tuple(found)
+
+
+def _group(parts: Sequence[Subgroup], spec: Spec, *, is_flipped: bool) -> Group:
+    def mean(name: str, *, flip: bool = False) -> float | None:
+        known = [(value, one.rows) for one in parts if (value := getattr(one, name)) is not None]
+        if not known:
+            return None
+        return 1 - weighted_mean(known) if flip else weighted_mean(known)
+
+    rows = sum(one.rows for one in parts)
+    score = weighted_mean((one.score, one.rows) for one in parts)
+    return Group(
+        level=printable(parts[0].level),
+        sites=len(parts),
+        rows=rows,
+        score=Estimate(score) if isinstance(spec.label, NumberLabel) else share(score, rows),
+        true=mean("true", flip=is_flipped),
+        predicted=mean("predicted", flip=is_flipped),
+        auc=mean("auc"),
+    )
+
+
+def _importance(detailed: Sequence[tuple[Site, Figures]], spec: Spec) -> dict[str, float]:
+    names = dict(enumerate(spec.kinds))
+    total = sum(site.test_rows for site, figures in detailed if figures.importance)
+    growth: dict[str, float] = defaultdict(float)
+    for site, figures in detailed:
+        for place in figures.importance.keys() & names.keys():
+            growth[names[place]] += figures.importance[place] * site.test_rows / total
+    return dict(sorted(growth.items(), key=lambda item: (-item[1], item[0])))

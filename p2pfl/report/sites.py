@@ -1,0 +1,104 @@
+"""Reads what each site has stated in its receipt."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from p2pfl.core.results.seal import Receipt, Seal
+from p2pfl.errors import WireError
+from p2pfl.report.verification import Signature, signature_of
+from p2pfl.tables.model.figures.records import Figures
+
+_ID_DIGITS = 8
+
+
+@dataclass(frozen=True)
+class Site:
+    """One receipt.
+
+    Attributes:
+        name: unlike that of any other site.
+        was_absent: it had signed this model earlier, and was away at the end.
+        rows, test_rows: that it trained and scored on; 0 if it does not tell.
+        figures: None if it gave none, or if `has_unreadable_figures`.
+    """
+
+    id: str
+    name: str
+    signature: Signature
+    was_absent: bool
+    rows: int
+    test_rows: int
+    loss: float | None
+    scores: Mapping[str, float]
+    facts: Mapping[str, str]
+    figures: Figures | None
+    has_unreadable_figures: bool
+
+    @property
+    def is_private(self) -> bool:
+        """Whether it trained with differential privacy."""
+        return "epsilon" in self.facts
+
+    @property
+    def shares_statistics(self) -> bool:
+        """Whether it published statistics, with privacy noised ones."""
+        return self.facts.get("statistics") == "shared"
+
+    @property
+    def has_public_test(self) -> bool:
+        """Whether it scored on public data in place of its own."""
+        return self.facts.get("test") == "public"
+
+
+@dataclass(frozen=True)
+class Missing:
+    """A site that trained, and has no receipt; `why` is a `seal.Why`."""
+
+    id: str
+    name: str
+    why: str
+
+
+def read_sites(seal: Seal) -> tuple[list[Site], list[Missing]]:
+    """The sites with a receipt and those without, each by name."""
+    candidate = seal.candidate
+    asked = {site.node for site in candidate.sites}
+    given = {one.node: one.name for one in candidate.unsigned}
+    given |= {one.node: one.name for one in seal.receipts}
+    uses = Counter(given.values())
+    names = {
+        node: name if name and uses[name] == 1 else f"{name} ({node[:_ID_DIGITS]})".strip()
+        for node, name in given.items()
+    }
+    sites = [_site(one, names[one.node], was_absent=one.node not in asked) for one in seal.receipts]
+    signed = {site.id for site in sites}
+    missing = [
+        Missing(one.node, names[one.node], one.why.value)
+        for one in candidate.unsigned
+        if one.node not in signed
+    ]
+    sites.sort(key=lambda site: site.name.casefold())
+    return sites, sorted(missing, key=lambda site: site.name.casefold())
+
+
+def _site(receipt: Receipt, name: str, *, was_absent: bool) -> Site:
+    try:
+        figures = Figures.unpack(receipt.figures) if receipt.figures else None
+    except WireError:
+        figures = None
+    return Site(
+        id=receipt.node,
+        name=name,
+        signature=signature_of(receipt),
+        was_absent=was_absent,
+        rows=receipt.rows,
+        test_rows=receipt.test_rows,
+        loss=receipt.loss,
+        scores={one.name: one.value for one in receipt.scores},
+        facts={one.name: one.value for one in receipt.facts},
+        figures=figures,
+        has_unreadable_figures=bool(receipt.figures) and figures is None,
+    )

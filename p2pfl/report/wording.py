@@ -1,0 +1,334 @@
+"""The sentences of a report: its alerts, its summary and its limits.
+
+Rows are "records" here, and held-out rows "test records". A term of the field is explained where
+it is first used.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from p2pfl.report.content import Report
+from p2pfl.report.notation import amount, names, percent, quoted, score, span
+from p2pfl.report.pooling import Comparison, comparison
+from p2pfl.report.sites import Site
+from p2pfl.support.units import count_text
+from p2pfl.tables.columns.limits import CELL_ROWS
+
+_FEW_TEST_ROWS = 200
+_WHY_MISSING = {
+    "unable": "it runs an earlier release of p2pfl or a training loop, which cannot sign",
+    "absent": "it was away",
+    "dropped": "it was away, and the others stopped waiting for it",
+}
+VERDICTS = {
+    "better": "better together",
+    "worse": "better alone",
+    "no better": "about the same",
+    "unclear": "too close to tell",
+}
+
+
+@dataclass(frozen=True)
+class Alert:
+    """What a reader must know before any figure."""
+
+    title: str
+    text: str
+
+
+def title(report: Report) -> str:
+    """The heading of the page."""
+    if report.subject.label:
+        return f"A model that predicts {quoted(report.subject.label)}"
+    return f"The model of {quoted(report.run.swarm)}"
+
+
+def alerts(report: Report) -> Iterator[Alert]:
+    """The gravest first."""
+    verification = report.verification
+    if verification.status == "failed":
+        problems = "; ".join(verification.problems)
+        yield Alert(
+            "Check failed: do not rely on this model",
+            f"{problems[:1].upper()}{problems[1:]}. No scores are shown. Get the file again from "
+            "one of the sites.",
+        )
+        return
+    if report.subject.is_made_up:
+        yield Alert("Made-up data", "These are p2pfl's sample clinics. No patient is real.")
+    if verification.status == "unsigned":
+        yield Alert(
+            "Nothing is signed",
+            "The sites trained without a key, so anybody on their network could have ended or "
+            "forged this run, and anybody could have changed this file.",
+        )
+    if not report.run.ending:
+        yield Alert("Interim result", "The run had not ended, so a later model may replace this.")
+    if found := warnings(report):
+        count = count_text(len(found), "warning")
+        yield Alert("The data may have flaws", f"The report lists {count} about them.")
+    absent = [site.name for site in report.sites if site.was_absent]
+    if report.missing or len(report.sites) < report.run.members:
+        yield Alert("Not all sites have scored this model", " ".join(_who_is_missing(report)))
+    elif absent:
+        text = f"Away at the end, after scoring this very model: {names(absent)}."
+        yield Alert("Not all sites stayed to the end", text)
+
+
+def warnings(report: Report) -> list[str]:
+    """What the sites have found in their data."""
+    return [
+        f"At {site.name}, {warning}."
+        for site in report.sites
+        for warning in (site.figures.warnings if site.figures else ())
+    ]
+
+
+def _who_is_missing(report: Report) -> Iterator[str]:
+    if len(report.sites) < report.run.members:
+        planned = count_text(report.run.members, "site")
+        yield f"The run was planned for {planned}, and has the scores of {len(report.sites)}."
+    for site in report.missing:
+        yield f"{quoted(site.name)} took part in training, but {_WHY_MISSING[site.why]}."
+
+
+# --- the summary --------------------------------------------------------------------------------
+
+
+def summary(report: Report) -> dict[str, str]:
+    """Answers by question; none if the check has failed."""
+    if report.verification.status == "failed":
+        return {}
+    answers = {
+        "What does it predict?": _purpose(report),
+        "Where did it learn?": _origin(report),
+        "How good is it?": " ".join(_quality(report)),
+        "Did working together help?": _gain(report),
+    }
+    return {question: answer for question, answer in answers.items() if answer}
+
+
+def _purpose(report: Report) -> str:
+    subject = report.subject
+    classes = names([*map(quoted, subject.classes)], 8)
+    if subject.kind == "task":
+        among = f" It chooses among {classes}." if classes else ""
+        return f"What the sites' own program, their task file, defines.{among}"
+    what = f"Which of {classes} a record's {quoted(subject.label)} is"
+    if subject.kind == "two classes":
+        first, second = map(quoted, subject.classes)
+        what = f"Whether a record's {quoted(subject.label)} is {first} or {second}"
+    elif subject.kind == "quantity":
+        what = f"The value of {quoted(subject.label)} in a record"
+    text = f"{what}, from {count_text(len(subject.columns), 'other column')}."
+    if subject.negative:
+        values = names([*map(quoted, subject.negative)])
+        text += f" “negative” stands for {values}, and “positive” for all other values."
+    return text
+
+
+def _origin(report: Report) -> str:
+    sites = report.sites
+    where = f"At {count_text(len(sites), 'site')} ({names([site.name for site in sites])})"
+    silent = [site.name for site in sites if not site.rows]
+    if len(silent) == len(sites):
+        return f"{where}, which do not state their numbers of records here. No records were sent."
+    rows = count_text(sum(site.rows for site in sites), "record")
+    more = f" and those of {names(silent)}, whose number is not stated" if silent else ""
+    return f"{where}, from {rows}{more}. No records were sent."
+
+
+def _quality(report: Report) -> Iterator[str]:
+    overall = report.overall
+    scores = overall.scores
+    if not scores:
+        yield _why_unscored(report)
+        return
+    if report.subject.kind == "task":
+        yield "Each site scored it on the test data that its task file names."
+    else:
+        rows = count_text(overall.test_rows, "record")
+        yield f"It was tested on {rows} that the sites had set aside and never trained on."
+    if accuracy := scores.get("accuracy"):
+        baseline = "."
+        if overall.baseline is not None:
+            baseline = f"; always giving the commoner answer would get {percent(overall.baseline)}."
+        yield f"It was right for {percent(accuracy.value)} of them{baseline}"
+    if report.subject.kind == "two classes" and (auc := scores.get("auc")):
+        other = next(one for one in report.subject.classes if one != overall.focus)
+        yield (
+            f"Given one {quoted(overall.focus)} and one {quoted(other)} record, it rates the right "
+            f"one as more likely {quoted(overall.focus)} in {percent(auc.value)} of such pairs "
+            "(the AUC; tossing a coin gets 50%)."
+        )
+    if report.subject.kind == "quantity" and (mae := scores.get("mae")):
+        yield f"Its predictions were off by {amount(mae.value)} on average."
+        if r2 := scores.get("r2"):
+            explained = percent(r2.value) if r2.value > 0 else "none"
+            yield f"It explains {explained} of the differences between records (R²)."
+    elif rmse := scores.get("rmse"):
+        yield f"Its typical error (RMSE) was {amount(rmse.value)}."
+    if unscored := [
+        site.name for site in report.sites if not site.test_rows or site.has_public_test
+    ]:
+        yield f"This leaves out the records of {names(unscored)}."
+
+
+def _why_unscored(report: Report) -> str:
+    if any(site.scores or site.loss is not None for site in report.sites):
+        return "There is no overall score; those of each site stand below."
+    reasons = names(list(dict.fromkeys(map(why_unscored, report.sites))))
+    return f"That is not known, since no site has given a score: {reasons}."
+
+
+def why_unscored(site: Site) -> str:
+    """Why a site has no scores."""
+    if site.is_private and not site.has_public_test:
+        return "differential privacy keeps scores at the site"
+    if not site.shares_statistics:
+        return "scores are withheld by choice (--no-share-stats)"
+    return f"there are no or too few test records (a table needs {CELL_ROWS})"
+
+
+def _gain(report: Report) -> str:
+    found = report.overall.comparison
+    if found is None:
+        return "That was not measured." if report.overall.scores and report.subject.label else ""
+    answer = {
+        "better": "Yes.",
+        "worse": "No: the sites do better alone.",
+        "no better": "It made no difference that matters.",
+        "unclear": "There are too few test records to tell.",
+    }[found.verdict]
+    text = (
+        f"{answer} Each site also trained a model on its own records alone. On the same test "
+        f"records, those models have a mean {main_score(report)} of {score(found.alone)}, and the "
+        f"shared one {score(found.together)} (difference {difference(found)})."
+    )
+    if left_out := [site.name for site in report.sites if site.name not in found.sites]:
+        text += f" No comparison comes from {names(left_out)}."
+    own = (comparison([site]) for site in report.sites)
+    if worse := [one.sites[0] for one in own if one and one.verdict == "worse"]:
+        text += f" At {names(worse)}, the site's own model is the better one."
+    return text
+
+
+def main_score(report: Report) -> str:
+    """The name of the score by which models are compared."""
+    return "R²" if report.subject.kind == "quantity" else "AUC"
+
+
+def difference(found: Comparison) -> str:
+    """Together minus alone, with its margin."""
+    return f"{found.together - found.alone:+.3f} ± {found.margin:.3f}"
+
+
+def headline(report: Report) -> list[tuple[str, str, str]]:
+    """The figures of the first screen: (name, value, interval or remark)."""
+    scores = report.overall.scores
+    shown = [
+        ("accuracy", "Right answers", percent),
+        ("auc", "Tells the two apart (AUC)" if report.subject.label else "AUC", score),
+        ("mae", "Average error", amount),
+        ("r2", "Explained (R²)", score),
+    ]
+    found = []
+    for key, name, style in shown:
+        if key in scores:
+            interval = span(scores[key], style)
+            found.append((name, style(scores[key].value), interval and f"likely {interval}"))
+    if gain := report.overall.comparison:
+        both = f"{main_score(report)} {score(gain.together)} together, {score(gain.alone)} alone"
+        found.append(("Together or alone", VERDICTS[gain.verdict].capitalize(), both))
+    return found
+
+
+# --- limits -------------------------------------------------------------------------------------
+
+
+def limits(report: Report) -> Iterator[str]:
+    """What the report does not show."""
+    sites = report.sites
+    if report.run.is_chosen_by_score:
+        yield (
+            "Of the models that arose in training, the one with the best result on these test "
+            "records was kept. Its scores are therefore somewhat too good."
+        )
+    yield (
+        "The model was not tested at any other site, nor on later records. Test it on such records "
+        "before it informs decisions."
+    )
+    if ungrouped := [site.name for site in sites if site.figures and not site.figures.is_grouped]:
+        where = "Test" if len(ungrouped) == len(sites) else f"At {names(ungrouped)}, test"
+        yield (
+            f"{where} records were drawn one by one. If a person has several records, some may "
+            "have been trained on and others tested, which makes the scores too good."
+        )
+    if any(site.figures and site.figures.is_grouped for site in sites):
+        yield (
+            "Some records belong together, as those of one person do. They were set aside "
+            "together, but the ranges count each by itself, and are therefore too narrow."
+        )
+    if 0 < report.overall.test_rows < _FEW_TEST_ROWS:
+        yield f"With only {report.overall.test_rows} test records, all figures are rough."
+    if report.subject.kind == "task" and report.overall.scores:
+        yield (
+            "Whether the test data are apart from the training data is up to the task file. Sites "
+            "may share the same test data, so the overall range is that of the largest site."
+        )
+    if len({site.facts.get("task") for site in sites}) > 1:
+        yield (
+            "The sites' task files are not identical. They may differ only in where they find "
+            "their data; compare them by the digests below."
+        )
+    if report.verification.unsealed_arrays:
+        arrays = count_text(report.verification.unsealed_arrays, "array")
+        yield (
+            f"The model also has {arrays} of values that the sites did not train together, such as "
+            "a pretrained base or a part for each site. The checks do not cover those."
+        )
+    if any(site.facts.get("fault_model") == "byzantine" for site in sites):
+        yield (
+            "Training was set up to withstand dishonest sites. The figures have no such guard: "
+            "they are as the sites state them."
+        )
+    else:
+        yield "Each site has measured its own figures, and nobody else has seen its records."
+    if unreadable := [site.name for site in sites if site.has_unreadable_figures]:
+        yield (
+            f"The detailed figures of {names(unreadable)} cannot be read, and are left out. A "
+            "newer p2pfl may read them."
+        )
+
+
+# --- protection ---------------------------------------------------------------------------------
+
+
+def protection(site: Site) -> str:
+    """What guarded a site's records, besides staying there."""
+    if not site.is_private:
+        return "No noise was added, so there is no mathematical guarantee."
+    delta = site.facts.get("delta", "not stated")
+    return f"Differential privacy, with epsilon at most {site.facts['epsilon']} and delta {delta}."
+
+
+def disclosure(site: Site, *, is_table: bool) -> str:
+    """What has left a site."""
+    left = ["the model's weights, with noise" if site.is_private else "the model's weights"]
+    if is_table and site.is_private:
+        left.append("the agreed description of the columns, which the guarantee does not cover")
+        if site.shares_statistics:
+            left.append("counts for each column, with noise")
+    elif is_table and site.shares_statistics:
+        left.append("the names of columns and classes")
+        left.append(f"counts, averages and scores of groups of {CELL_ROWS} records or more")
+    elif is_table:
+        left.append("the names of columns and classes")
+    if site.has_public_test:
+        left.append("scores on public test data")
+    elif not site.is_private:
+        left.append("the number of records, and the model's overall scores during training")
+    text = "; ".join(left)
+    return f"{text[0].upper()}{text[1:]}."

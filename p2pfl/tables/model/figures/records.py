@@ -1,0 +1,151 @@
+"""The form in which the figures travel. A later release may add keys, and keeps their meaning."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal, NamedTuple, TypeAlias
+
+from pydantic import Field
+
+from p2pfl.tables.columns.schema import Count, Number, Record, Text
+
+CLASSES_MAX = 20
+"""Of the confusion matrix."""
+COLUMNS_MAX = 24
+"""Whose importance is measured."""
+SUBGROUP_COLUMNS_MAX = 8
+LEVELS_MAX = 12
+"""Of one column of subgroups."""
+WARNINGS_MAX = 10
+LOG_ODDS_MAX = 20.0
+OTHER = -1
+"""In `Confusion.answers`: any class that has no row of its own in the matrix."""
+_CELLS_MAX = 64
+
+Rows: TypeAlias = Annotated[Count, Field(ge=1)]
+Share: TypeAlias = Annotated[float, Field(ge=0, le=1)]
+Size: TypeAlias = Annotated[Number, Field(ge=0)]
+Index: TypeAlias = Annotated[int, Field(ge=OTHER, le=2**20)]
+
+
+class Cell(NamedTuple):
+    """Rows to which the model gives about the same probability.
+
+    That is the probability of the second of two classes, or else of the likeliest class.
+
+    Attributes:
+        hit_share: of the rows that have that class.
+        probability: its mean.
+        log_odds, spread: the mean and the standard deviation of its log odds.
+    """
+
+    rows: Rows
+    hit_share: Share
+    probability: Share
+    log_odds: Annotated[float, Field(ge=-LOG_ODDS_MAX, le=LOG_ODDS_MAX)]
+    spread: Annotated[float, Field(ge=0, le=LOG_ODDS_MAX)]
+
+    @property
+    def hits(self) -> int:
+        """The rows that have the class."""
+        return round(self.rows * self.hit_share)
+
+
+class Confusion(NamedTuple):
+    """The rows of one class, counted by the class that the model answers."""
+
+    true: Index
+    answers: Annotated[dict[Index, Rows], Field(min_length=1, max_length=CLASSES_MAX + 1)]
+
+
+class Band(NamedTuple):
+    """Rows for which the model predicts about the same quantity; the figures are means."""
+
+    rows: Rows
+    predicted: Number
+    true: Number
+
+
+class Residual(NamedTuple):
+    """Rows with about the same error, the prediction minus the truth."""
+
+    rows: Rows
+    error: Number
+
+
+class Errors(Record):
+    """How a quantity is predicted.
+
+    Attributes:
+        mae, rmse: the mean absolute error, and the root of the mean squared one.
+        mean, deviation: of the label.
+        bands, residuals: ascending.
+    """
+
+    mae: Size
+    rmse: Size
+    mean: Number
+    deviation: Size
+    bands: Annotated[tuple[Band, ...], Field(min_length=1, max_length=_CELLS_MAX)]
+    residuals: Annotated[tuple[Residual, ...], Field(min_length=1, max_length=_CELLS_MAX)]
+
+
+class Subgroup(Record):
+    """The rows with one value of a column, or with one range of them.
+
+    Attributes:
+        score: the accuracy, or for a quantity the mean absolute error.
+        true, predicted: the mean of the quantity, or the share of the second of two classes.
+    """
+
+    level: Text
+    rows: Rows
+    score: Size
+    true: Number | None = None
+    predicted: Number | None = None
+    auc: Share | None = None
+
+
+class Subgroups(Record):
+    """The subgroups of one column that are large enough to be told."""
+
+    column: Text
+    groups: Annotated[tuple[Subgroup, ...], Field(max_length=LEVELS_MAX)] = ()
+
+
+class Gain(Record):
+    """The AUC or R² of this model, and of one that the site has trained alone.
+
+    Attributes:
+        margin: half the width of the 95 % confidence interval of their difference.
+    """
+
+    together: Number
+    alone: Number
+    margin: Size
+
+
+class Figures(Record):
+    """One site's figures, of its held-out rows.
+
+    Attributes:
+        cells: ascending; none for a quantity.
+        is_cut_at_half: of two classes, no cell has rows on both sides of the probability 0.5.
+        confusion: of more than two classes, those that have enough rows.
+        importance: by a column's place in the spec, how much the loss grows if it is shuffled; for
+            a quantity the loss is the squared error, in deviations of the label.
+        warnings: about the site's data.
+        is_reviewed: its statistics have been checked, and compared with those of the others.
+        is_grouped: the rows of one person, or other `--group`, are held out together.
+    """
+
+    version: Literal[1] = 1
+    cells: Annotated[tuple[Cell, ...], Field(max_length=_CELLS_MAX)] = ()
+    is_cut_at_half: bool = False
+    confusion: Annotated[tuple[Confusion, ...], Field(max_length=CLASSES_MAX)] = ()
+    errors: Errors | None = None
+    subgroups: Annotated[tuple[Subgroups, ...], Field(max_length=SUBGROUP_COLUMNS_MAX)] = ()
+    importance: Annotated[dict[Index, Number], Field(max_length=COLUMNS_MAX)] = Field({})
+    gain: Gain | None = None
+    warnings: Annotated[tuple[Text, ...], Field(max_length=WARNINGS_MAX)] = ()
+    is_reviewed: bool = False
+    is_grouped: bool = False
