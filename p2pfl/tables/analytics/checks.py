@@ -268,7 +268,12 @@ def _codings(columns: Mapping[str, ColumnSummary]) -> Iterator[DataWarning]:
             return False
         # a single level may be the site's own, such as its town
         has_few = min(len(levels[first]), len(levels[second])) < 2
-        return has_few or bool(levels[first] & levels[second])
+        return has_few or bool(levels[first] & levels[second]) or hides(first) or hides(second)
+
+    def hides(site: str) -> bool:
+        """Whether its levels that are too rare to be published may well be the others'."""
+        column = filled[site]
+        return isinstance(column, CategorySummary) and column.others > column.rows / 4
 
     def content(site: str) -> str:
         kind = filled[site].kind

@@ -175,3 +175,12 @@ def test_the_text_begins_with_a_summary_of_one_screen():
     assert "--column NAME" in pointer
     assert whole[: len(brief)] == brief
     assert "age (number)" in whole[len(brief) :]
+
+
+def test_levels_that_are_frequent_at_one_site_and_rare_at_the_other_are_no_other_coding():
+    def wards(own, other):
+        names = [f"{own}{at % 2}" for at in range(60)] + [f"{other}{at % 8}" for at in range(40)]
+        return [row | {"ward": name} for row, name in zip(patients(100), names, strict=True)]
+
+    report = report_on(documents("a", wards("x", "y")), documents("b", wards("y", "x")))
+    assert report.warnings == ()
