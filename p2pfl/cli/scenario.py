@@ -126,7 +126,7 @@ Examples:
     type=FloatRange(10, 3600),
     default=45.0,
     show_default=True,
-    help="Duration, counted from when the nodes have found each other.",
+    help="Duration, from when the nodes have found each other; a slow machine takes longer.",
 )
 @click.option(
     "--task",
@@ -195,14 +195,19 @@ def demo_scenario(
         del values["churn"], values["faults"]
         values["description"] = "Real nodes on one machine, without faults."
     if task in _BOUNDS:
+        values["duration"]["settle_steps"] = round(
+            values["duration"]["settle_steps"] * min(stretch, 1)
+        )
         expect["mean_accuracy"] = f">= {_BOUNDS[task]:g}"
         expect["worst_tenth_accuracy"] = f">= {_BOUNDS[task] - 0.03:g}"
     else:
         del expect["mean_accuracy"], expect["worst_tenth_accuracy"]
+        del values["duration"]["settle_steps"]  # its steps may take any time
     partition = _partition(task, count, seed)
     if partition == "iid":
         del expect["std_accuracy"]  # without classes there is no accuracy
-    values |= {"nodes": count, "seed": seed, "duration": {"seconds": seconds}}
+    values |= {"nodes": count, "seed": seed}
+    values["duration"]["seconds"] = seconds
     values["task"] = {"name": task, "partition": partition}
     return from_mapping(values, Scenario, where="the demo")
 

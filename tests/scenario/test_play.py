@@ -93,6 +93,21 @@ def test_a_run_is_extended_so_that_a_slow_start_stays_out_of_the_final_figures(
     assert any("waiting for n2" in note for note in trace.notes) == (seconds > SECONDS)
 
 
+@pytest.mark.parametrize(("step_s", "is_extended"), [(0.01, False), (0.5, True)])
+def test_a_slow_run_goes_on_until_it_has_its_steps_after_the_last_event(step_s, is_extended):
+    churn = {"events": [{"at": 3.5, "kill": ["n1"]}, {"at": 8.5, "start": ["n1"]}]}
+    duration = {"seconds": float(SECONDS), "settle_steps": 50}
+    trace, _ = run(scenario(churn=churn, duration=duration, compute={"step_s": step_s}))
+    assert (trace.seconds > SECONDS) == is_extended
+    assert trace.age[-1].min() >= trace.age[9].max() + 50
+
+
+def test_a_run_does_not_wait_for_steps_that_nobody_takes():
+    churn = {"events": [{"at": 3.5, "kill": 1.0}]}
+    trace, _ = run(scenario(churn=churn, duration={"seconds": 20.0, "settle_steps": 50}))
+    assert any("60 s longer, for 0 of 50 steps" in note for note in trace.notes)
+
+
 def test_a_count_or_share_is_drawn_from_running_nodes() -> None:
     events = [{"at": 3.5, "kill": 2}, {"at": 5.5, "kill": 1.0}, {"at": 7.5, "start": 2}]
     trace, _ = run(scenario(churn={"events": events}))

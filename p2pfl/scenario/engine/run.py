@@ -24,6 +24,8 @@ NODES_SHOWN = 16
 """Progress lists individual nodes for swarms up to this size."""
 OVERRUN_FACTOR = 20
 """A run measured in cycles is cut off after this multiple of its expected duration."""
+SETTLE_PATIENCE_S = 60.0
+"""A run stops waiting for `duration.settle_steps` if no step is gained for so long."""
 
 Show: TypeAlias = Callable[[Progress], None]
 
@@ -62,6 +64,7 @@ class Run:
         self._seconds = duration.seconds or expected_s(duration.cycles or 1, scenario.node, step_s)
         self._last: Sample | None = None
         self._starting_at: dict[str, float] = {}  # when each node was last seen starting
+        self._disturbed_at_age = 0.0  # of the oldest model, when a node last came or went
         self._has_begun = False
         privacy = scenario.node.privacy
         if privacy.is_on and 3600 * privacy.hours > self._seconds:
@@ -97,6 +100,7 @@ class Run:
                 self.notes.append(f"ended after {stage.now():.0f} s with {done}")
                 break
         await self._wait_for_starting(every_s)
+        await self._wait_for_steps(every_s)
         measure = self._scenario.measure
         if measure.pooled or measure.fedavg:
             self.announce("training the baselines, for comparison ...")
@@ -162,6 +166,32 @@ class Run:
                 self.samples.append(self._sample())
             self.notes.append(f"ran {stage.now() - planned_s:.0f} s longer, waiting for {names}")
 
+    async def _wait_for_steps(self, every_s: float) -> None:
+        """Extend the run until `duration.settle_steps` are taken, or training has stopped."""
+        wanted = self._scenario.duration.settle_steps
+        best = self._settled_steps()
+        if wanted is None or best >= wanted:
+            return
+        stage = self._stage
+        planned_s = gained_at = stage.now()
+        self.announce(f"training on until every model has {wanted:,} undisturbed steps")
+        while best < wanted and stage.now() - gained_at < SETTLE_PATIENCE_S:
+            await self._sleep_until(stage.now() + every_s)
+            self.samples.append(self._sample())
+            if (steps := self._settled_steps()) > best:
+                best = steps
+                gained_at = stage.now()
+        self.notes.append(
+            f"ran {stage.now() - planned_s:.0f} s longer, for {min(best, wanted):,.0f} of "
+            f"{wanted:,} steps after the last node came or went"
+        )
+
+    def _settled_steps(self) -> float:
+        """The steps that the youngest model has gained since a node last came or went."""
+        ages = self.samples[-1].age
+        known = ages[np.isfinite(ages)]
+        return max(float(known.min()) - self._disturbed_at_age, 0.0) if len(known) else 0.0
+
     async def _sleep_until(self, seconds: float) -> None:
         """Sleep until a time of the run, refreshing the progress display meanwhile."""
         while True:
@@ -172,7 +202,11 @@ class Run:
             self._sample()
 
     def _sample(self) -> Sample:
+        before = self._last
         self._last = self._stage.sample()
+        if before is not None and (before.presence != self._last.presence).any():
+            ages = self._last.age
+            self._disturbed_at_age = ages[np.isfinite(ages)].max(initial=self._disturbed_at_age)
         self._starting_at |= dict.fromkeys(self._stage.starting(), self._last.times)
         self._report()
         return self._last

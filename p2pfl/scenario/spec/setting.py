@@ -78,13 +78,18 @@ class TaskSpec(Table):
 
 
 class Duration(Table):
-    """The length of the run: exactly one of the two keys."""
+    """The length of the run: exactly one of `cycles` and `seconds`."""
 
     cycles: Count | None = Field(
         None, description="until the nodes have done so many training cycles on average"
     )
     seconds: Positive | None = Field(
         None, le=1e9, description="virtual time, or real time with processes"
+    )
+    settle_steps: Count | None = Field(
+        None,
+        description="run on until every model has so many more steps than when a node last came "
+        "or went; makes up for a slow machine",
     )
 
     @model_validator(mode="after")
