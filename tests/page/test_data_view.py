@@ -59,3 +59,10 @@ def test_the_data_view_shows_scores_warnings_and_columns_as_text(browser, width,
         assert page.evaluate(CONTRASTS)[1] == []
         page.fill("#filter", "PUL")
         assert texts(page, "#columns .warned th") == [MARKUP]
+        page.fill("#filter", "age")
+        assert page.is_visible("#columns table") == (width > 640)
+        if width < 640:
+            page.click("#columns summary")
+        edges = "rows => rows.map(row => [...row.cells].map(cell => cell.offsetLeft).join())"
+        assert len(set(page.eval_on_selector_all("#columns tr", edges))) == 1, "headers line up"
+        assert page.eval_on_selector("#columns .wide", "box => box.scrollWidth <= box.clientWidth")

@@ -11,8 +11,11 @@ import pytest
 
 import p2pfl.dashboard
 from p2pfl.core.wire.messages import Status
+from p2pfl.tables.analytics.findings import Metrics, Scores
 from tests.page.node import EVIL, NOW, Node, happened, member, merge, view
 from tests.page.visit import CONTRASTS, REFUSED, texts, visit, wait
+from tests.tables.analytics.published import documents, report_on
+from tests.tables.made_up import patients
 
 ASSETS = Path(p2pfl.dashboard.__file__).parent / "assets"
 WRONG = re.compile("NaN|undefined|null|Infinity")
@@ -23,6 +26,46 @@ def names(page: Any) -> list[str]:
 
 
 # --- content -------------------------------------------------------------------------------------
+
+
+def test_the_page_opens_on_the_run_and_has_the_protocol_one_click_away(browser: Any) -> None:
+    seen = view(3, label=EVIL, classes="benign, malignant")
+    with Node(seen) as node, visit(browser, node.url, fragment="") as page:
+        text = page.inner_text("body")
+        for shown in (
+            "This swarm is open",
+            f"Predicts {EVIL}",
+            "benign",
+            "Training",
+            "0.937",
+            "n3",
+        ):
+            assert shown in text
+        assert not re.search("incarnation|staleness|consensus|own steps", text, re.I)
+        result = {"id": "3fa91c0b22de", "sites": ["n1", EVIL], "score": "AUC 0.91", "ago_s": 4.0}
+        run = {"state": "ended", "text": "the run has ended", "members": 3, "result": result}
+        node.publish(progress=run, is_keyed=True)
+        wait(page, "progress", "the run has ended")
+        assert f"3fa91c0b22deAUC 0.91 · by n1, {EVIL}" in page.text_content("#headline")
+        assert not page.is_visible("#open")
+        assert page.locator("img").count() == 0
+        page.click("#protocol > summary")
+        page.wait_for_selector("#graph .node")
+        assert page.url.endswith("#protocol")
+
+
+def test_the_page_of_a_table_compares_each_site_with_itself_alone(browser: Any) -> None:
+    both = {"swarm": Metrics(auc=0.9), "alone": Metrics(auc=0.8), "gain": 0.1, "margin": 0.02}
+    scores = Scores(task="classification", rows=400, **both)
+    report = report_on(documents("n1", patients(200), scores)).model_dump(mode="json")
+    seen = view(2, swarm=report["swarm"])
+    report["sites"][0]["node"] = seen["node"]
+    with Node(seen) as node, visit(browser, node.url, fragment="") as page:
+        page.route("**/v1/data", lambda route: route.fulfill(json=report))
+        node.publish(has_tables=True)
+        wait(page, "headline", "together is clearly better at 1 of 1")
+        assert page.text_content("#purpose") == "Predicts state"
+        assert texts(page, "#members-body tr") == ["n1training2000.8000.900", "n2training–––"]
 
 
 def test_the_page_shows_nodes_exchanges_and_unknown_fields(browser: Any) -> None:
@@ -147,7 +190,7 @@ def test_timeouts_refusals_and_overload_are_distinguished(browser: Any) -> None:
 
 def test_throttling_and_warnings_are_shown_while_they_last(browser: Any) -> None:
     with Node(view()) as node, visit(browser, node.url) as page:
-        assert not page.is_visible(".held")
+        assert not page.is_visible("section.held")
         node.publish(throttled=["training paused"], warnings=["another runs as this node"])
         page.wait_for_selector("#throttled >> text=training paused")
         page.wait_for_selector("#warnings >> text=another runs as this node")

@@ -89,7 +89,7 @@ async def test_a_new_status_field_takes_two_entries_and_appears_everywhere(
             return (await asyncio.to_thread(CliRunner().invoke, cli, [*arguments, anna.url])).stdout
 
         page = (await tab(context)).page
-        await page.goto(anna.url)
+        await page.goto(f"{anna.url}#protocol")
         await page.wait_for_selector("td[data-key=battery] >> text=0.875")  # came by gossip
         column = ["battery", "0.125", "0.875"]
         assert await page.locator("[data-key=battery]").all_text_contents() == column

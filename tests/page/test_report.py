@@ -68,6 +68,14 @@ def test_traffic_is_steady_though_counters_move_in_steps_and_its_headline_is_the
     assert rates[-1][3] == pytest.approx(figures(trace)["bytes_per_node_per_s"], rel=1e-3)
 
 
+def test_a_report_has_one_mean_accuracy_and_something_to_compare_it_with(browser, tmp_path) -> None:
+    with opened(browser, replace(made(5), alone=0.4), tmp_path) as page:
+        assert page.locator("dt", has_text="mean accuracy").count() == 1
+        assert "0.400to compare with: each node by itself" in page.text_content("#checks")
+    without = recorded(replace(made(5), alone=np.nan, baselines={}))["facts"]["checks"]
+    assert ("to compare with", "not measured", "add --set measure.pooled=true") in without
+
+
 def test_notes_are_no_warnings_and_availability_rows_have_names(browser, tmp_path) -> None:
     trace = made(5, notes=("a note",))
     with opened(browser, trace, tmp_path) as page:

@@ -64,11 +64,14 @@ CONTRASTS = """(() => {
 
 
 @contextmanager
-def visit(browser: Any, url: str, *, ignore: str = "", **context: Any) -> Iterator[Any]:
+def visit(
+    browser: Any, url: str, *, ignore: str = "", fragment: str = "#protocol", **context: Any
+) -> Iterator[Any]:
     """The page at an address; fails at its end if anything went wrong in the browser.
 
     Args:
         ignore: text of the browser errors that the test itself provokes.
+        fragment: of the address; the default opens the protocol's figures.
         context: as of `browser.new_context`.
     """
     window = browser.new_context(**{"viewport": {"width": 1440, "height": 900}} | context)
@@ -82,8 +85,8 @@ def visit(browser: Any, url: str, *, ignore: str = "", **context: Any) -> Iterat
         page.on("console", lambda message: errors.append(message.text))
         page.on("pageerror", lambda error: errors.append(str(error)))
         page.on("request", lambda request: requested.append(request.url))
-        page.goto(url)
-        page.wait_for_selector("#glance div")
+        page.goto(url + fragment)
+        page.wait_for_selector("#glance div", state="attached")
         yield page
         errors += page.evaluate("window.violations")
         assert [text for text in errors if not ignore or ignore not in text] == []

@@ -6,6 +6,9 @@ import { isKnown, shortened, write } from "./format.js";
 const COLOURED_LEVELS = 6; // data.css has so many colours
 const LABELLED_BARS = 6;
 const DAY_MS = 86_400_000;
+const PHONE = matchMedia("(max-width: 40rem)");
+
+const opened = new Map(); // the reader's choice, which outlasts a card that is rebuilt
 
 const percent = (share) => (share > 0 && share < 0.005 ? "<1%" : `${Math.round(100 * share)}%`);
 
@@ -57,13 +60,13 @@ function axis(column, format) {
   return el("div", { class: is_each ? "axis each" : "axis" }, ...shown.map((tick) => el("span", {}, tick)));
 }
 
-// The cells of a table, as [heading, (figures) => content, class].
+// The cells of a table, as [heading, (figures) => content, class]. A phone omits the "minor" ones.
 function numberCells(column) {
   const format = column.kind === "date" ? day : figure;
-  const quantile = (at) => [`${at}%`, ({ quantiles }) => format(quantiles[`p${at}`])];
+  const quantile = (at) => [`${at}%`, ({ quantiles }) => format(quantiles[`p${at}`]), at === 50 ? "" : "minor"];
   const moments = [
-    ["mean", ({ mean }) => figure(mean)],
-    ["deviation", ({ deviation }) => figure(deviation)],
+    ["mean", ({ mean }) => figure(mean), "minor"],
+    ["deviation", ({ deviation }) => figure(deviation), "minor"],
   ];
   return [
     [axis(column, format), (figures) => histogram(column, figures, format), "chart"],
@@ -76,6 +79,7 @@ function levelCells(column) {
   const count = (level, at) => [
     named(shortened(level, 12)),
     ({ counts }) => (counts[at] === null ? "<10" : write.count(counts[at])),
+    at < 2 ? "" : "minor",
   ];
   return [["shares", (figures) => shares(column, figures), "chart text"], ...column.levels.slice(0, 3).map(count)];
 }
@@ -107,11 +111,14 @@ export function columnCard(column, warned, role = column.kind) {
   const [chart, ...figures] = is_category ? levelCells(column) : numberCells(column);
   const cells = [chart, ...(role === "label" ? [] : [missing]), ...figures];
   const rows = Object.entries(column.sites).map(([site, one]) => [site, one, warned.includes(site) ? "warned" : ""]);
-  return el(
-    "section",
-    { class: "card" },
-    el("h3", {}, named(shortened(column.name, 80)), el("span", { class: "soft" }, role)),
+  const is_open = opened.get(column.name) ?? (role === "label" || warned.length > 0 || !PHONE.matches);
+  const card = el(
+    "details",
+    { class: "card", ...(is_open ? { open: "" } : {}) },
+    el("summary", {}, el("h3", {}, named(shortened(column.name, 80)), el("span", { class: "soft" }, role))),
     siteTable(column.name, cells, [...rows, ["all sites", column.overall, "overall"]]),
     is_category ? legend(column) : "",
   );
+  card.firstChild.addEventListener("click", () => opened.set(column.name, !card.open));
+  return card;
 }

@@ -51,7 +51,8 @@ export class Figures {
   // `choose` gets the time that is clicked at in a chart
   constructor(swarm, choose) {
     this.swarm = swarm;
-    const shown = Object.keys(CHARTS).filter((name) => byId(`figure-${name}`).checkVisibility());
+    const is_run = document.documentElement.dataset.kind === "run";
+    const shown = Object.keys(CHARTS).filter((name) => is_run || !byId(`figure-${name}`).matches(".run"));
     this.charts = shown.map((name) => {
       return [name, new Chart(byId(`figure-${name}`), CHARTS[name], swarm, choose)];
     });
@@ -66,6 +67,7 @@ export class Figures {
     const begin = run ? 0 : Math.min(...first, until - SHORTEST_S);
     const from = Math.max(begin, until - (Number(byId("window").value) || Infinity));
     for (const [name, chart] of this.charts) {
+      if (!byId(`figure-${name}`).checkVisibility()) continue;
       const { of, lines: columns } = chart.about;
       // the last values hold until now
       const held = run ? [] : swarm[of].slice(-1).map((last) => last.with(0, now));

@@ -57,7 +57,7 @@ export class Graph {
     const me = Math.max(ids.indexOf(view.node), 0);
     const order = [...ids.slice(me), ...ids.slice(0, me)]; // this node stands on top
     this.size = [this.picture.clientWidth, this.picture.clientHeight];
-    if (this.size.includes(0)) return; // it is not laid out yet
+    if (Math.min(...this.size) < 100) return; // it is not laid out yet
     this.plan = places(order.length, ...this.size);
     this.at = new Map(order.map((id, at) => [id, this.plan.places[at]]));
     // colour shows the first field of format "ratio": the accuracy
@@ -71,7 +71,6 @@ export class Graph {
     setItems(this.nodes, order, (id) => id, make, (group, id) => this.drawNode(group, id));
     this.drawEdges();
     this.drawLegend([...nodes.values()].map(stateOf));
-    byId("no-nodes").hidden = nodes.size > 1;
   }
 
   drawNode(group, id) {
@@ -145,7 +144,7 @@ export class Graph {
 
   // Flash the edges of new exchanges; those from one view are spread over a second.
   light(links, kind = "good") {
-    if (document.hidden) return;
+    if (document.hidden || !byId("protocol").open) return;
     for (const link of links.slice(0, LIT)) {
       setTimeout(() => {
         const edge = svg("path", { class: kind, d: this.edgePath(link) });

@@ -5,6 +5,7 @@ import { byId } from "./dom.js";
 import { Figures } from "./figures.js";
 import { Graph } from "./graph.js";
 import { follow } from "./live.js";
+import { Overview } from "./overview.js";
 import { Panels } from "./panels.js";
 import { Playback } from "./playback.js";
 import { Swarm } from "./swarm.js";
@@ -13,14 +14,16 @@ import { followTheme } from "./theme.js";
 
 const swarm = new Swarm();
 const [graph, panels] = [new Graph(swarm), new Panels(swarm)];
-const parts = [panels, graph, new Figures(swarm, seek), new Table(swarm)];
+const parts = [panels, new Figures(swarm, seek)];
+const protocol = byId("protocol");
+const protocolParts = [graph, new Table(swarm)];
 let playback = null;
 let frame = 0;
 
 function draw() {
   frame ||= requestAnimationFrame(() => {
     frame = 0;
-    if (swarm.view) for (const part of parts) part.update();
+    if (swarm.view) for (const part of [...parts, ...(protocol.open ? protocolParts : [])]) part.update();
   });
 }
 
@@ -49,12 +52,17 @@ byId("timeline").addEventListener("click", (event) => {
 });
 byId("window").addEventListener("change", draw);
 addEventListener("resize", draw);
+protocol.addEventListener("toggle", draw);
 
 followTheme();
 
 const recorded = byId("recorded"); // only the report of a run has it
+protocol.open = Boolean(recorded) || location.hash === "#protocol";
 if (recorded) playback = new Playback(JSON.parse(recorded.textContent), swarm, draw);
 else {
+  parts.unshift(new Overview(swarm, draw));
+  // in the address, so that a reload or a bookmark opens it again
+  protocol.addEventListener("toggle", () => history.replaceState(null, "", protocol.open ? "#protocol" : location.pathname));
   follow({
     view(view) {
       graph.light(swarm.take(view));

@@ -67,12 +67,13 @@ export class Panels {
     ].filter(([count]) => count > 0).map(([count, what]) => `${write.count(count)} ${what}`);
     const lonely = up > 1 ? [] : ["nobody to mix with"];
     const { bytes_in_per_s: received = 0, bytes_out_per_s: sent, exchanges_per_s: often } = view.rates ?? {};
-    const when = run ? `at ${this.swarm.clock(now)}` : undefined;
+    // the mean of a run stands among its results; these are of one moment
+    const when = run ? ` at ${this.swarm.clock(now)}` : "";
     setFacts(byId("glance"), [
       ["nodes", write.count(up), run ? `of ${write.count(run.nodes)}` : [...lonely, ...besides].join(", ")],
-      ["mean accuracy", write.ratio(mean), when],
-      ["worst tenth", write.ratio(worst), when],
-      ["consensus distance", write.number(distance), when],
+      [run ? `accuracy${when}` : "mean accuracy", write.ratio(mean)],
+      [`worst tenth${when}`, write.ratio(worst)],
+      [`consensus distance${when}`, write.number(distance)],
       ["traffic", write.rate(received + sent), run ? "sent per node, mean so far" : "of this node"],
       ...(run ? [] : [["exchanges", `${write.number(often)}/s`, "of this node"]]),
     ]);

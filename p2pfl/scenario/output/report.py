@@ -27,6 +27,7 @@ from p2pfl.dashboard.view import FIELDS, FORMAT
 from p2pfl.scenario.checks import check_expectations
 from p2pfl.scenario.output.tables import series, summary
 from p2pfl.scenario.output.wording import (
+    UNKNOWN,
     baseline_curves,
     bound_text,
     figure_text,
@@ -45,7 +46,12 @@ PRESENCE = ("not there yet", "up", "paused", "down")
 """Labels of the values of `Presence`."""
 _RATE_SHARE = 0.1
 """The traffic curve is a moving average over this share of the run."""
-_MODULES = "dom format swarm chart figures graph table panels live playback theme main"
+_REFERENCES = {
+    "pooled_accuracy": "to compare with: all data in one place",
+    "fedavg_accuracy": "to compare with: rounds with a server",
+    "alone_accuracy": "to compare with: each node by itself",
+}
+_MODULES = "dom format swarm chart figures graph table panels overview live playback theme main"
 """The script's modules in dependency order; they are concatenated, so names must not clash."""
 
 
@@ -196,7 +202,7 @@ def _rate(times: Floats, total: Floats, window_s: float) -> Floats:
 
 
 def _checks(trace: Trace) -> list[Sequence[str]]:
-    """Rows for the verdicts, followed by the other figures."""
+    """Rows for the verdicts, the accuracies to compare with, and the other figures."""
     expected = [
         (
             title(one.name),
@@ -206,7 +212,15 @@ def _checks(trace: Trace) -> list[Sequence[str]]:
         )
         for one in check_expectations(trace)
     ]
-    return [*expected, *other_figures(trace).items()]
+    others = other_figures(trace)
+    references: list[Sequence[str]] = [
+        (name, others.pop(name), meaning)
+        for key, meaning in _REFERENCES.items()
+        if (name := title(key)) in others
+    ]
+    if not baseline_curves(trace) and np.isfinite(trace.accuracy).any():
+        references.append(("to compare with", UNKNOWN, "add --set measure.pooled=true"))
+    return [*expected, *references, *others.items()]
 
 
 def _run_facts(result: dict[str, Any]) -> list[tuple[str, str]]:

@@ -1,0 +1,141 @@
+// The top of a live page: what is predicted, how the run stands, who takes part, and the score.
+// In a swarm with tables it adds each site's rows and its score alone, from `/v1/data`.
+
+import { byId, el, named, setAttributes, setFacts, setItems, setText } from "./dom.js";
+import { isKnown, shortened, write } from "./format.js";
+import { isMet, stateOf } from "./swarm.js";
+
+const REPORT_EVERY_S = 5;
+const REPORT_TIMEOUT_MS = 20_000;
+const MEMBERS = 12;
+const MAIN_SCORE = { classification: ["AUC", "auc"], regression: ["R²", "r2"] };
+
+// For a node that does not say how its run stands, by its own state.
+const ACTIVITY = {
+  training: "training",
+  alone: "training alone, until another node joins",
+  starting: "starting",
+  throttled: "paused by this node's limits",
+  waiting: "waiting for enough nodes before it spends its privacy budget",
+  spent: "this node's private training has ended",
+  resting: "resting: no node learns anything new",
+  "no data": "this node has no data; it keeps the model of the others",
+  downloading: "downloading the swarm's model",
+  leaving: "shutting down",
+};
+
+const counted = (count, noun) => `${write.count(count)} ${noun}${count === 1 ? "" : "s"}`;
+const meanOf = (values) => values.reduce((sum, value) => sum + value, 0) / values.length;
+
+export class Overview {
+  // `draw` is called when the sites' report has arrived.
+  constructor(swarm, draw) {
+    Object.assign(this, { swarm, draw, report: null, due_s: 0 });
+    byId("overview-pair").append(byId("figure-accuracy"));
+  }
+
+  update() {
+    const { view, nodes } = this.swarm;
+    if (!view.has_tables || this.report?.swarm !== view.swarm) this.report = null;
+    if (view.has_tables) this.renewReport();
+    byId("open").hidden = view.is_keyed;
+    setText(byId("progress"), view.progress?.text || (ACTIVITY[nodes.get(view.node)?.state] ?? ""));
+    this.purpose();
+    this.headline();
+    this.members();
+  }
+
+  async renewReport() {
+    if (performance.now() / 1000 < this.due_s) return;
+    this.due_s = Infinity;
+    try {
+      const answer = await fetch("v1/data", { signal: AbortSignal.timeout(REPORT_TIMEOUT_MS) });
+      const report = answer.ok ? await answer.json() : null;
+      if (report?.format === 1) this.report = report;
+    } catch {
+      // the header says that the node is gone
+    }
+    this.due_s = performance.now() / 1000 + REPORT_EVERY_S;
+    this.draw();
+  }
+
+  purpose() {
+    const { view } = this.swarm;
+    const { label, columns = [], rows } = this.report ?? {};
+    const name = view.label ?? label?.name;
+    const classes = view.classes ?? (label?.kind === "category" ? label.levels.join(", ") : "");
+    const unnamed = view.parameters ? `Trains a model of ${counted(view.parameters, "weight")}` : "No model yet";
+    setText(byId("purpose"), name ? `Predicts ${name}` : unnamed);
+    const parts = [
+      classes && shortened(classes, 160),
+      columns.length && `from ${counted(columns.length, "column")}`,
+      rows && `${counted(rows, "row")} at all sites`,
+    ];
+    setText(byId("purpose-more"), parts.filter(Boolean).join(" · "));
+  }
+
+  // The sites that have a score in the swarm, as {site, verdict, together, alone}, and its name.
+  scores() {
+    const all = this.report?.scores ?? [];
+    const [title, key] = MAIN_SCORE[all[0]?.task] ?? [];
+    const pairs = all.map(({ site, verdict, swarm, alone }) => ({ site, verdict, together: swarm[key], alone: alone?.[key] }));
+    return [pairs.filter(({ together }) => isKnown(together)), title];
+  }
+
+  headline() {
+    const { view, there, overall, nodes } = this.swarm;
+    const { members, result } = view.progress ?? {};
+    const [scores, title] = this.scores();
+    const compared = scores.filter(({ alone }) => isKnown(alone));
+    const facts = [["taking part", counted(there.length, "node"), members ? `the run is for ${counted(members, "site")}` : ""]];
+    if (scores.length) {
+      const over = compared.length ? compared : scores;
+      const [together, alone] = ["together", "alone"].map((key) => write.ratio(meanOf(over.map((one) => one[key]))));
+      facts.push([`${title} together`, together, `mean of ${counted(over.length, "site")}, each on its held-out rows`]);
+      const better = compared.filter(({ verdict }) => verdict === "better").length;
+      if (compared.length) facts.push([`${title} alone`, alone, `together is clearly better at ${better} of ${compared.length}`]);
+    } else {
+      const [, mean] = overall.at(-1) ?? [];
+      const own = nodes.get(view.node);
+      if (isKnown(mean)) facts.push(["accuracy", write.ratio(mean), "mean of the nodes, each on its test data"]);
+      else facts.push(["score", own?.test || write.ratio(own?.accuracy), view.privacy ? "a private node shows it in its terminal" : "of this node"]);
+    }
+    if (result) {
+      const note = [result.score, `by ${shortened(result.sites.join(", "), 120)}`, write.ago(result.ago_s)];
+      facts.push(["result", result.id, note.filter(Boolean).join(" · ")]);
+    }
+    setFacts(byId("headline"), facts);
+    const commands = view.label ? "p2pfl predict, serve or export" : "p2pfl export";
+    setText(byId("use"), `To use the model, run ${commands} on this node's device.`);
+  }
+
+  members() {
+    const { swarm } = this;
+    const [scores, title] = this.scores();
+    const siteOf = ({ node }) => this.report?.sites.find((site) => site.node === node);
+    const scoreOf = (node) => scores.find(({ site }) => site === siteOf(node)?.name);
+    const met = [...swarm.nodes.values()].filter(isMet);
+    const here = new Set(swarm.there);
+    met.sort((a, b) => here.has(b) - here.has(a) || swarm.nameOf(a.node).localeCompare(swarm.nameOf(b.node), "en", { numeric: true }));
+    const columns = [
+      ["name", "node", (node) => swarm.nameOf(node.node)],
+      ["state", "state", stateOf],
+    ];
+    if (this.report) columns.push(["rows", "rows", (node) => write.count(siteOf(node)?.rows)]);
+    if (scores.length) {
+      for (const key of ["alone", "together"]) columns.push([key, key, (node) => write.ratio(scoreOf(node)?.[key])]);
+    } else columns.push(["score", "score", (node) => (isKnown(node.accuracy) ? write.ratio(node.accuracy) : node.test || "–")]);
+    setItems(byId("members-head"), columns, ([key]) => key, ([key, head]) => el("th", { scope: "col", "data-key": key }, head));
+    const make = () => el("tr", {}, ...columns.map(([key]) => el("td", { "data-key": key }, named(""))));
+    setItems(byId("members-body"), met.slice(0, MEMBERS), ({ node }) => [node, ...columns.map(([key]) => key)].join(), make, (row, node) => {
+      setAttributes(row, { "data-state": stateOf(node) });
+      row.querySelectorAll("bdi").forEach((cell, at) => setText(cell, columns[at][2](node)));
+    });
+    const notes = [
+      met.length > MEMBERS && `And ${write.count(met.length - MEMBERS)} more, listed in the details below.`,
+      scores.length && `${title} on each site's held-out rows; 1 is perfect. The Data view has the intervals.`,
+    ];
+    setText(byId("members-note"), notes.filter(Boolean).join(" "));
+    byId("no-nodes").hidden = met.length > 1;
+  }
+}
