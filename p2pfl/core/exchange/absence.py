@@ -63,6 +63,13 @@ class Absences:
         self._cycle_steps = max(self._cycle_steps, steps)
         self._is_learning = has_moved
 
+    def on_replaced(self) -> None:
+        """The model was replaced, and the update under way dropped; it has to train first.
+
+        Otherwise a node whose cycles last longer than many of a peer's would never finish one.
+        """
+        self._is_learning = False
+
     def on_flow(self, peer: str, age_gap: int, request: Exchange | None = None) -> None:
         """Record a flow and the difference of the ages; `request` if the peer initiated it."""
         last = self._flows.get(peer) or _LastFlow()

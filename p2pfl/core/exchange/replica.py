@@ -224,6 +224,7 @@ class Replica:
             self.distances.record_norm(math.sqrt(squared(weights)))
         self.lineage += 1
         self.catching_up.on_replaced()
+        self._absences.on_replaced()
         self.age = min(age, AGE_MAX)
         self.rule.reset(self.mixes)
         self._version += 1

@@ -79,3 +79,11 @@ def test_a_peer_that_declines_our_model_is_averaged_the_next_time():
     again = replace(request, seq=request.seq + 1)
     replies = [respond(awake, one, peer="peer")[0] for one in (request, again)]
     assert [type(reply) for reply in replies] == [CatchUp, Flow]
+
+
+def test_a_replaced_model_is_not_replaced_again_before_it_has_finished_a_cycle():
+    fast, slow = acquainted()
+    train(fast, 100)
+    assert isinstance(exchange(fast, slow), CaughtUp)
+    train(fast, 100)
+    assert isinstance(exchange(fast, slow), Flow)
