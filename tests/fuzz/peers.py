@@ -288,7 +288,7 @@ async def _initiate(fault_model: str, replies: _Replies) -> None:
             for pending in list(node.state.open_exchanges.in_flight)[:2]:
                 await initiator.resolve(pending)
             await peering._hello("10.0.0.2:4000", PEER, PEER, 1.0)
-            await peering.puller.resync()
+            await node.puller.resync()
     assert not node.recorder.counters.faults[BUG], "a task swallowed an exception"
     weights = node.state.x
     assert np.isfinite(weights).all(), "weights are not finite"
