@@ -651,7 +651,7 @@ class ModelStore(Protocol):
         ...
 
     def keep(self, model: Checkpoint, reason: str) -> None:
-        """Write a model as shared, best or history, and thin the rest; runs off the event loop.
+        """Write a sealed, shared, best or earlier model, and thin the rest; off the event loop.
 
         Raises:
             OSError: it could not be written.

@@ -170,7 +170,11 @@ def test_infinite_and_undefined_numbers_are_refused(value):
             "unknown key 'gossip.mixing_wieght', did you mean 'mixing_weight'?",
         ),
         ({"train": {"cycle_min": 0}}, "unknown key 'train.cycle_min', did you mean 'cycle_min_s'?"),
-        ({"stop": {"zzz": 1}}, "unknown key 'stop.zzz'; known: cycles, minutes, target_accuracy"),
+        (
+            {"stop": {"zzz": 1}},
+            "unknown key 'stop.zzz'; known: cycles, members, minutes, run_number, target_accuracy, "
+            "wait_minutes",
+        ),
     ],
 )
 def test_an_unknown_key_suggests_the_nearest_one(values, sentence):

@@ -227,7 +227,12 @@ async def assemble(
         dashboard.data = DataReport(node)
         if ready.analyst is not None:
             services["analytics"] = partial(ready.analyst.run, node, path)
-        services["exports"] = partial(state_files.serve_exports, path, node.prepare_export)
+        serve = state_files.serve_requests
+        services["exports"] = partial(serve, path / state_files.REQUEST, node.prepare_export)
+        if node.sealer is not None:
+            request = path / state_files.FINISH_REQUEST
+            request.unlink(missing_ok=True)  # of an earlier start, and so maybe of an earlier run
+            services["finish"] = partial(serve, request, node.sealer.finish)
         if node.throttle.plan is not None:
             services["plan"] = partial(state_files.keep_plan, path, node.throttle.plan)
         yield Assembled(node, services)

@@ -7,6 +7,7 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from p2pfl.core.replication.documents import Document
+from p2pfl.core.results.statement import DOCUMENT
 from p2pfl.lan.transport.cache import TTL_FACTOR
 
 if TYPE_CHECKING:
@@ -27,8 +28,8 @@ class DataReport:
 
     @property
     def has_sites(self) -> bool:
-        """Whether some member has published anything."""
-        return len(self._node.documents.store) > 0
+        """Whether some member has published anything of its data."""
+        return any(document.name != DOCUMENT for document in self._node.documents.store)
 
     async def json(self) -> bytes:
         """The `analytics.report.Report`."""

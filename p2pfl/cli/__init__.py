@@ -30,6 +30,7 @@ from p2pfl.support.text import one_line, printable
 _COMMANDS = {
     "demo": ("p2pfl.cli.scenario", "See six nodes find each other, train, fail and recover."),
     "node": ("p2pfl.cli.node", "Run one node on this device until stopped."),
+    "finish": ("p2pfl.cli.finish", "End the run now, with one model at every site."),
     "invite": ("p2pfl.cli.trust", "Print an invitation with which another device joins."),
     "key": ("p2pfl.cli.trust", "Create or identify a swarm's key."),
     "id": ("p2pfl.cli.trust:identify", "Show this node's id and its certificate request."),

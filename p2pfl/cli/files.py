@@ -13,6 +13,7 @@ from p2pfl.cli.models import choice_notes, describe_model, model_option, state_d
 from p2pfl.cli.options import allow_code, json_option, missing_packages, quiet_option
 from p2pfl.cli.output import echo, progress_note
 from p2pfl.compat.outputs import with_old_fields
+from p2pfl.core.generations import steps_of
 from p2pfl.errors import ConfigError
 from p2pfl.support.text import printable
 
@@ -154,7 +155,7 @@ def export(
             found = choose_model(state_dir, model)
             saved = run_task(found)
             exporting.write_provenance(out, exporting.fine_tuned(found, saved) if mine else found)
-    values, swarm, age = found.saved.weights.size, found.about["swarm"], found.saved.age
+    values, swarm, age = found.saved.weights.size, found.about["swarm"], steps_of(found.saved.age)
     facts = {"file": str(out), "parameters": values, "swarm": swarm, "age": age}
     text = f"wrote {out}: {values:,} weights of swarm '{printable(swarm)}', age {age}"
     facts["model"] = found.about["chosen_as"]

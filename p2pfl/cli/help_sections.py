@@ -11,7 +11,7 @@ Sections: TypeAlias = Mapping[str, str]
 """Title -> the names in that section, separated by spaces."""
 
 COMMANDS: Sections = {
-    "Get started": "demo samples node init spec invite",
+    "Get started": "demo samples node finish init spec invite",
     "Use the result": "report predict serve models export restore",
     "Watch and troubleshoot": "status stats page watch peers doctor",
     "Access and privacy": "key id cert evidence peek",
@@ -19,7 +19,7 @@ COMMANDS: Sections = {
 }
 
 NODE_OPTIONS: Sections = {
-    "To begin with": "--swarm --join --name --minutes",
+    "To begin with": "--swarm --join --name --members --minutes",
     "Tables": "--label --negative --ignore --missing --kind --spec --holdout --share-stats "
     "--subgroup --group --not-missing --decimal --dates --encoding --sheet",
     "Access and privacy": "--key-file --key --epsilon --cert --swarm-cert --deny --deny-list "
@@ -28,6 +28,7 @@ NODE_OPTIONS: Sections = {
     "Limits on this device": "--rate --data-plan --quiet-hours --only-on-ac "
     "--only-when-load-below --nice --threads",
     "Training": "--learning-rate --batch-size --device --precision --cycles --target-accuracy",
+    "The end of a run": "--wait-minutes --run-number",
     "State and output": "--state-dir --page --tensorboard --quiet --verbose",
     "Experiments": "--shard --partition --data-seed --seed --step-s",
     "Configuration": "--config --set --allow-code",

@@ -13,6 +13,7 @@ import click
 
 from p2pfl.cli.options import json_option, quiet_option, saved_node_argument
 from p2pfl.cli.output import echo, table_lines
+from p2pfl.core.generations import generation_of, steps_of
 from p2pfl.support.text import one_line
 from p2pfl.support.units import count_text, size_text
 
@@ -24,8 +25,8 @@ if TYPE_CHECKING:
 state_dir_argument = saved_node_argument("state_dir")
 model_option = click.option(
     "--model",
-    metavar="best|shared|latest|ID",
-    help="One of `p2pfl models`. Default: the latest, unless it may have forgotten the swarm.",
+    metavar="sealed|best|shared|latest|ID",
+    help="One of `p2pfl models`. Default: the swarm's result.",
 )
 
 
@@ -41,8 +42,9 @@ Examples:
 def models(state_dir: Path, as_json: bool) -> None:
     """List the models that a node has kept, newest first.
 
-    `latest` is its checkpoint, `shared` the last model that the whole swarm trained, and `best`
-    the best on its own test data. The others are a history that thins out with age.
+    `sealed` is the model that all sites have signed, `latest` this node's checkpoint, `shared` its
+    last copy while the whole swarm trained, and `best` the best on its own test data. The others
+    are a history that thins out with age.
     """
     from p2pfl.lan.storage.kept_models import choose_model, list_models
 
@@ -69,7 +71,9 @@ def _names(model: Listed, listing: Listing) -> list[str]:
 def _entry(model: Listed, listing: Listing) -> dict[str, Any]:
     from p2pfl.lan.storage.provenance_text import time_text
 
-    provenance = asdict(model.provenance)
+    age, sealed = model.provenance.age, model.provenance.sealed
+    provenance = asdict(model.provenance) | {"age": steps_of(age), "generation": generation_of(age)}
+    provenance["sealed"] = sealed and {"model_id": sealed.model_id, "is_final": sealed.is_final}
     return {
         "id": model.id,
         "names": _names(model, listing),
@@ -86,7 +90,7 @@ def _row(model: Listed, listing: Listing) -> dict[str, str]:
         "id": model.id,
         "name": ", ".join(_names(model, listing)),
         "time": f"{datetime.fromtimestamp(provenance.at, UTC).astimezone():%Y-%m-%d %H:%M:%S}",
-        "age": f"{provenance.age:,}",
+        "age": f"{steps_of(provenance.age):,}",
         "score": str(provenance.score or "-"),
         "trained by": _trained_by(provenance),
     }
@@ -109,6 +113,9 @@ def describe_model(found: CheckpointFile) -> str:
 
     provenance = found.saved.provenance
     parts = [f"model '{found.about[CHOSEN_AS]}'"]
+    if provenance.sealed is not None:
+        kind = "final" if provenance.sealed.is_final else "sealed"
+        parts = [f"{kind} model {provenance.sealed.model_id}"]
     if provenance.score is not None:
         parts.append(str(provenance.score))
     if provenance.contributors:
@@ -124,7 +131,8 @@ def choice_notes(state_dir: Path, found: CheckpointFile, choice: str | None) -> 
     if is_picked_privately(found):
         return ["private test data picked this model: epsilon does not cover that, so keep it here"]
     listing = list_models(state_dir)
-    if choice is not None or listing.latest is None:
+    sealed = found.saved.provenance.sealed
+    if choice is not None or listing.latest is None or (sealed and sealed.is_final):
         return []
     notes = []
     chosen, latest = found.saved.provenance, listing.latest.provenance
@@ -132,7 +140,8 @@ def choice_notes(state_dir: Path, found: CheckpointFile, choice: str | None) -> 
         notes.append("it may have forgotten what only the missing members knew")
         if listing.shared is not None:
             notes[0] += (
-                f"; --model shared takes the last of all, age {listing.shared.provenance.age}"
+                f"; --model shared takes the last of all, age "
+                f"{steps_of(listing.shared.provenance.age)}"
             )
     elif latest.steps_apart and latest.age > chosen.age:
         notes.append(
@@ -152,7 +161,7 @@ Example:
 """
 )
 @state_dir_argument
-@click.argument("model", metavar="best|shared|ID")
+@click.argument("model", metavar="sealed|best|shared|ID")
 @json_option
 @quiet_option
 def restore(state_dir: Path, model: str, as_json: bool, quiet: bool) -> None:
@@ -165,7 +174,7 @@ def restore(state_dir: Path, model: str, as_json: bool, quiet: bool) -> None:
 
     found, replaced = restore_model(state_dir, model)
     if as_json:
-        echo(json.dumps({"model": model, "age": found.saved.age, "replaced": replaced}))
+        echo(json.dumps({"model": model, "age": steps_of(found.saved.age), "replaced": replaced}))
     elif not quiet:
         echo(f"restored {describe_model(found)}")
         echo("start the node as before: the other nodes then take this model over")

@@ -219,4 +219,11 @@ class DeviceConfig(NodeConfig):
             )
         if self.swarm_cert is not None and self.cert is None:
             raise ValueError("swarm_cert does nothing without cert, what `p2pfl cert issue` made")
+        if self.stop.members and self.kept_models_bytes == 0:
+            raise ValueError("--members keeps a sealed model, so kept_models_bytes cannot be 0")
         return self
+
+    @property
+    def shares_stats(self) -> bool:
+        """Whether figures of this node's data are published."""
+        return self.table.share_stats

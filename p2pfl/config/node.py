@@ -62,6 +62,11 @@ class NodeConfig(Frozen):
         description="crash: members may fail but do not lie; byzantine: up to a fifth may be "
         "malicious, at some cost in accuracy and without momentum",
     )
+    seal: bool = Field(
+        True,
+        description="seal models with the other sites, so that all have the same result; "
+        "training loops never do",
+    )
     train: TrainConfig = TrainConfig()
     gossip: GossipConfig = GossipConfig()
     robust: RobustConfig = RobustConfig()
@@ -101,7 +106,19 @@ class NodeConfig(Frozen):
                 f"limits.max_unresolved is {self.limits.max_unresolved}, "
                 f"must be at least gossip.max_in_flight = {self.gossip.max_in_flight}"
             )
+        if self.stop.members and not self.seal:
+            raise ValueError("stop.members ends a run with a sealed model, so it needs seal = true")
+        if self.privacy.is_on and self.stop.members and self.stop.members < self.privacy.members:
+            raise ValueError(
+                f"--members is {self.stop.members}, but privacy takes no step with fewer than "
+                f"{self.privacy.members} sites; add --set privacy.members={self.stop.members}"
+            )
         return self
+
+    @property
+    def shares_stats(self) -> bool:
+        """Whether figures of this node's data are published."""
+        return True
 
     @property
     def hides_test_results(self) -> bool:

@@ -417,3 +417,16 @@ class StopConfig(Frozen):
     target_accuracy: float | None = Field(
         None, gt=0, le=1, description="stop once the test accuracy reaches this"
     )
+    members: int | None = Field(
+        None,
+        ge=1,
+        le=50,
+        description="end the run with one sealed model, once so many sites with data have met "
+        "and more training brings no gain; the other stop conditions then end it for all",
+    )
+    wait_minutes: Positive = Field(
+        30.0, description="how long a run with an end waits for a site that has gone"
+    )
+    run_number: int = Field(
+        1, ge=1, le=2**31, description="raise it at every site to train on after a run has ended"
+    )

@@ -24,3 +24,10 @@ def steps_of(age: int) -> int:
 def age_of(generation: int, steps: int) -> int:
     """The age of a model of this generation with so many local steps."""
     return generation << _STEP_BITS | steps
+
+
+def is_behind(age: int, others_age: int, ratio: float) -> bool:
+    """Whether a model is of an earlier generation, or has under this share of another's steps."""
+    if generation_of(age) != generation_of(others_age):
+        return age < others_age
+    return steps_of(age) < ratio * steps_of(others_age)

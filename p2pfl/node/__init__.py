@@ -8,6 +8,7 @@ and in the simulator.
     training/        the training cycle, checkpoints and kept models
     exchange/        both ends of an exchange, and fetching a peer's model
     peers/           requests, discovery, probes, trust, and what peers publish
+    results/         sealing a model with the other sites, and the end of a run
     status.py        the status shown to peers, users and tools
 """
 

@@ -18,6 +18,7 @@ from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.peers.shared_status import SharedStatus
 from p2pfl.node.peers.trust import Trust
 from p2pfl.node.recorder import Recorder
+from p2pfl.node.results.sealer import Sealer
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.training.keeper import Keeper
 from p2pfl.node.training.trainer import Trainer
@@ -49,3 +50,4 @@ class Components(Protocol):
     responder: Responder
     keeper: Keeper | None
     trainer: Trainer
+    sealer: Sealer | None

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import aclosing, suppress
 from typing import Any
 
@@ -20,6 +20,7 @@ from p2pfl.config import NodeConfig
 from p2pfl.core import events
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
+from p2pfl.core.generations import steps_of
 from p2pfl.core.limits import LOSS_S, CheckpointPace
 from p2pfl.core.links.data_plan import DataPlan
 from p2pfl.core.membership import Membership
@@ -28,6 +29,7 @@ from p2pfl.core.topology import parse_rule
 from p2pfl.core.trust import EquivocationProof, Reputation
 from p2pfl.core.update.rest import Rest
 from p2pfl.core.update.rule import choose_rule
+from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import AGE_MAX
 from p2pfl.errors import ConfigError
 from p2pfl.node.config_checks import check_config, check_throttle
@@ -43,12 +45,15 @@ from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.peers.shared_status import SharedStatus
 from p2pfl.node.peers.trust import Trust
 from p2pfl.node.recorder import Recorder
+from p2pfl.node.results.copies import Copies
+from p2pfl.node.results.sealer import Sealer
 from p2pfl.node.status import describe, read_fields
 from p2pfl.node.throttle import SAMPLE_EVERY_S, Throttle
 from p2pfl.node.training.checkpointer import Checkpointer
 from p2pfl.node.training.keeper import Keeper
 from p2pfl.node.training.stop import Finished, limit_s, stop_reason
 from p2pfl.node.training.trainer import Trainer
+from p2pfl.node.work import Serial
 from p2pfl.ports import (
     Checkpoint,
     Clock,
@@ -105,6 +110,7 @@ class Node:
     trainer: Trainer
     peering: Peering
     keeper: Keeper | None
+    sealer: Sealer | None
     puller: Puller
 
     def __init__(
@@ -137,6 +143,8 @@ class Node:
             raise ConfigError(
                 "privacy.epsilon needs a learner with a privacy budget, and vice versa"
             )
+        if config.stop.members and (models is None or learner.is_loop):
+            raise ConfigError("stop.members needs a task or a table, and a node that keeps models")
         check_throttle(config, learner.layout, monitor)
         self.id, self.incarnation, self.config = node_id, incarnation, config
         self.layout, self.clock, self.started_at = learner.layout, clock, clock()
@@ -307,7 +315,11 @@ class Node:
             rng=rng,
             spawn=self._spawn,
         )
+        copies = Copies(
+            layout=self.layout, peers=peers, rpc=rpc, throttle=throttle, spawn=self._spawn
+        )
         self.responder = Responder(
+            copies=copies,
             documents=self.documents,
             me=node_id,
             config=config,
@@ -354,14 +366,17 @@ class Node:
             cycles=lambda: self.trainer.cycles,
             peers=self.peering.remembered_peers,
         )
+        serial = Serial(executor)
         self.trainer = Trainer(
+            before_update=self._before_update,
+            is_halted=self._is_halted,
             config=config,
             learner=learner,
             peers=peers,
             rest=rest,
             before_end=self.initiator.mix_whole,
             rng=rng,
-            executor=executor,
+            executor=serial,
             state=state,
             throttle=throttle,
             recorder=recorder,
@@ -372,6 +387,27 @@ class Node:
             cycles=saved.cycles,
             keeper=self.keeper,
         )
+        self.sealer = None
+        can_seal = models is not None and models.is_enabled and not learner.is_loop
+        if config.seal and can_seal and self.keeper is not None:
+            rpc.announced |= Capability.SEALS.value
+            self.documents.is_active = True
+            self.sealer = Sealer(
+                me=node_id,
+                config=config,
+                state=state,
+                learner=learner,
+                peers=peers,
+                documents=self.documents.store,
+                copies=copies,
+                keeper=self.keeper,
+                signer=signer,
+                throttle=throttle,
+                traffic=transport.traffic,
+                serial=serial,
+                clock=clock,
+                finished=self.trainer.finished,
+            )
 
     async def run(self) -> str:
         """Run until cancelled or until a condition of `config.stop` holds; return the reason.
@@ -390,20 +426,22 @@ class Node:
                     self.layout.digest,
                     self.transport.address,
                     self.incarnation,
-                    self.state.age,
+                    steps_of(self.state.age),
                     self._resumed,
                 )
             )
             try:
                 async with asyncio.TaskGroup() as tasks:
                     self._tasks = tasks
-                    tasks.create_task(self.trainer.train(), name="train")
+                    tasks.create_task(self._until_stop(self.trainer.train), name="train")
                     tasks.create_task(self._discover(), name="watch")
                     tasks.create_task(self._upkeep(), name="upkeep")
                     tasks.create_task(self.checkpointer.run(), name="checkpoints")
-                    tasks.create_task(self._deadline(), name="deadline")
+                    tasks.create_task(self._until_stop(self._deadline), name="deadline")
                     if self.keeper is not None:
                         tasks.create_task(self.keeper.run(), name="keeper")
+                    if self.sealer is not None:
+                        tasks.create_task(self.sealer.run(), name="sealer")
                     if self.documents.is_active:
                         tasks.create_task(self.documents.run(), name="documents")
                     if self.status is not None:
@@ -428,6 +466,13 @@ class Node:
         await self.checkpointer.save(is_last=is_last)
         if self.keeper is not None:
             await self.keeper.flush()
+
+    def _before_update(self) -> None:
+        if self.sealer is not None:
+            self.sealer.before_update()
+
+    def _is_halted(self) -> bool:
+        return self.sealer is not None and self.sealer.departure.halts_training
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
         """Start a per-peer task in the node's TaskGroup; does nothing during shutdown."""
@@ -462,6 +507,15 @@ class Node:
             self.recorder.bug(name, error)
 
     # --- loops ----------------------------------------------------------------------------------
+
+    async def _until_stop(self, loop: Callable[[], Awaitable[None]]) -> None:
+        """Run a loop that watches stop conditions; the sealer may put the node's end off."""
+        try:
+            await loop()
+        except Finished as finished:
+            sealer = self.sealer
+            if sealer is None or not sealer.departure.on_stop(str(finished), self.clock()):
+                raise
 
     async def _discover(self) -> None:
         async with aclosing(self._discovery.events()) as seen:

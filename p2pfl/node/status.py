@@ -12,6 +12,7 @@ from typing import Any
 
 import p2pfl
 from p2pfl.core.events import STALENESS_EDGES, Evaluated
+from p2pfl.core.generations import generation_of, steps_of
 from p2pfl.core.links.links import Basis
 from p2pfl.core.privacy.privacy import round_up
 from p2pfl.core.replication.status import StatusEntry
@@ -19,6 +20,7 @@ from p2pfl.core.results.score_watch import CHANCE, FALL
 from p2pfl.core.wire import Value
 from p2pfl.node import member_status
 from p2pfl.node.components import Components
+from p2pfl.node.results.run_status import describe_run
 from p2pfl.ports import Evaluation
 from p2pfl.support.text import LINE_MAX
 from p2pfl.support.units import size_text
@@ -71,7 +73,7 @@ def _privacy(node: Components) -> dict[str, Any]:
 FIELDS: Mapping[str, Callable[[Components], Value]] = {
     "name": lambda node: node.config.name,
     "state": state_of,
-    "age": lambda node: node.state.age,
+    "age": lambda node: steps_of(node.state.age),
     "own_steps": lambda node: node.state.own_steps,
     "cycles": lambda node: node.trainer.cycles,
     "cycle_s": lambda node: node.state.cycle_s,
@@ -122,6 +124,8 @@ def describe(node: Components) -> dict[str, Any]:
         "update_rule": state.rule.names,
         "update_share": state.rule.factors.share,
         "privacy": _privacy(node) or None,
+        "run": describe_run(node.sealer) if node.sealer else None,
+        "generation": generation_of(state.age),
         "topology": node.config.topology,
         "codec": node.config.gossip.codec,
         "neighbours": list(node.initiator.neighbours()),

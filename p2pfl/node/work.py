@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Iterable
-from typing import Any, Protocol
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
+from contextlib import asynccontextmanager
+from typing import Any, Protocol, TypeVar
+
+from p2pfl.ports import Executor
+
+T = TypeVar("T")
 
 
 class Spawn(Protocol):
@@ -31,3 +36,22 @@ async def drive(work: Iterable[None] | None, passes: int = 1) -> None:
     finally:
         for _ in steps:
             pass
+
+
+class Serial:
+    """An executor for the methods of a learner, which must run one at a time."""
+
+    def __init__(self, executor: Executor) -> None:
+        self._executor = executor
+        self._lock = asyncio.Lock()
+
+    async def __call__(self, function: Callable[..., T], /, *args: Any) -> T:
+        """Await the function's result, once it is its turn."""
+        async with self.turn() as executor:
+            return await executor(function, *args)
+
+    @asynccontextmanager
+    async def turn(self) -> AsyncIterator[Executor]:
+        """Wait until no other call runs, and keep the others waiting."""
+        async with self._lock:
+            yield self._executor

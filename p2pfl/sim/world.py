@@ -124,6 +124,8 @@ class World:
         self._config = config
         if "status" not in config.model_fields_set:
             self._config = config.model_copy(update={"status": StatusConfig(enabled=False)})
+        if "seal" not in config.model_fields_set and not config.stop.members:
+            self._config = self._config.model_copy(update={"seal": False})
         self._learner = learner
         self._jitter = jitter
         self._recorder = recorder

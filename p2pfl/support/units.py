@@ -24,7 +24,7 @@ def size_text(nbytes: float) -> str:
     return f"{nbytes:.3g} TB"
 
 
-def list_text(texts: Sequence[str], most: int) -> str:
+def list_text(texts: Sequence[str], most: int = 5) -> str:
     """Join at most so many texts and count the rest, as in `anna, ben and 3 more`."""
     more = f" and {len(texts) - most:,} more" if len(texts) > most else ""
     return ", ".join(texts[:most]) + more

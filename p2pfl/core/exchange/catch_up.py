@@ -17,6 +17,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
 
+from p2pfl.core.generations import is_behind
+
 DOWNLOAD_FROM_AGE = 20
 """A younger model is so near the initial one that parts of it are mixed, and not downloaded."""
 
@@ -58,7 +60,7 @@ class CatchUpState:
 
     def is_due(self, age: int, others_age: int) -> bool:
         """Whether a model of this age should be replaced by one of `others_age`."""
-        return age < (1 if self._is_behind else self._ratio) * others_age
+        return is_behind(age, others_age, 1 if self._is_behind else self._ratio)
 
     def fall_behind(self) -> None:
         """A crash or an absence cost much training, or the model may stem from a revoked node."""

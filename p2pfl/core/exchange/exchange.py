@@ -18,6 +18,7 @@ import math
 import numpy as np
 
 from p2pfl.config import GossipConfig, LimitsConfig, RobustConfig
+from p2pfl.core import generations
 from p2pfl.core.codecs import (
     AUTO,
     NEAR,
@@ -393,7 +394,7 @@ class GossipState(Replica):
             # an untrained node has no reference to filter by; it pulls several models first
             cache.keep(peer, incarnation, Cancelled(request.seq), now)
             return Busy(_NO_HISTORY_RETRY_S), MixResult(Outcome.BUSY), None
-        is_ahead = request.age < self._config.catch_up_ratio * self.age
+        is_ahead = generations.is_behind(request.age, self.age, self._config.catch_up_ratio)
         is_whole = not request.payload.part and request.payload.codec != NEAR
         if is_whole:  # waiting for a download would cost more than averaging a stale part
             self._notice_absence(peer, request.age)

@@ -113,6 +113,16 @@ class PeerTable:
         steps = member.own_steps if member else 0
         return Peer(node, name or node[:8], steps, self.is_member(node))
 
+    def incarnation_of(self, peer: str) -> int:
+        """How often a peer has been started; negative if that is not known."""
+        member = self._members.member(peer)
+        return member.incarnation if member else -1
+
+    def has_left(self, peer: str) -> bool:
+        """Whether a peer has said that it shuts down, as opposed to having failed."""
+        member = self._members.member(peer)
+        return member is not None and member.left
+
     def claim_of(self, peer: str) -> Claim:
         """What a peer says of its data; by its voucher if it cannot be heard at present."""
         if (indirect := self.reachability.indirect.get(peer)) is not None:

@@ -100,6 +100,7 @@ class DocumentStore:
         self._whole: dict[Key, Document] = {}
         self._arriving: dict[Key, Document] = {}
         self._published: dict[str, bytes] = {}
+        self._excluded: set[str] = set()
 
     def __iter__(self) -> Iterator[Document]:
         return iter(self._whole.values())
@@ -124,10 +125,22 @@ class DocumentStore:
             raise ConfigError(
                 f"the {name} has {len(data):,} bytes, at most {DOCUMENT_BYTES_MAX:,} are allowed"
             )
+        if name in self._excluded:
+            return
         self._published[name] = data
         held = self._whole.get((self._me, name))
         if data != (held.data if held else b""):
             self._renew(name, now)
+
+    def exclude(self, name: str) -> bool:
+        """Drop all documents of this name, and take or publish none again; False if that is so."""
+        if name in self._excluded:
+            return False
+        self._excluded.add(name)
+        self._published.pop(name, None)
+        self._whole = {key: one for key, one in self._whole.items() if one.name != name}
+        self.changes += 1
+        return True
 
     def tick(self, now: float) -> None:
         """Renew own documents, and drop those that have expired or whose author is excluded."""
@@ -211,7 +224,10 @@ class DocumentStore:
         return new if self._is_kept(new, now) and self._has_room(new) else None
 
     def _is_kept(self, document: Document, now: float) -> bool:
-        return now - document.published_at < LIFETIME_S and self._is_wanted(document.author)
+        is_current = now - document.published_at < LIFETIME_S
+        return (
+            is_current and document.name not in self._excluded and self._is_wanted(document.author)
+        )
 
     def _has_room(self, new: Document) -> bool:
         keys = {*self._whole, *self._arriving, (new.author, new.name)}

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from os import PathLike
 
-from p2pfl.core.results.provenance import BEST, LATEST, SHARED, Provenance, default_choice
+from p2pfl.core.results.provenance import BEST, LATEST, SEALED, SHARED, Provenance, default_choice
 
 MODELS_MAX = 24
 
@@ -18,8 +18,8 @@ class Listed:
     """A model on the disk, known by its header.
 
     Attributes:
-        id: six hex digits; `LATEST` for the checkpoint.
-        reason: why it was written: `LATEST`, `SHARED`, `BEST` or `HISTORY`.
+        id: six hex digits, or the twelve of a sealed model; `LATEST` for the checkpoint.
+        reason: why it was written: `LATEST`, `SEALED`, `SHARED`, `BEST` or `HISTORY`.
         layout: the digest of its model.
     """
 
@@ -47,8 +47,13 @@ class Listing:
     @property
     def shared(self) -> Listed | None:
         """The last model of the whole swarm; never one that was picked for its score."""
-        shared = (m for m in self.fitting() if m.provenance.is_shared and m.reason != BEST)
-        return next(shared, None)
+        unpicked = (model for model in self.fitting() if model.reason not in (BEST, SEALED))
+        return next((model for model in unpicked if model.provenance.is_shared), None)
+
+    @property
+    def sealed(self) -> Listed | None:
+        """The model of the highest seal, whatever its layout: a node stores them in that order."""
+        return next((model for model in self.models if model.reason == SEALED), None)
 
     @property
     def best(self) -> Listed | None:
@@ -60,12 +65,13 @@ class Listing:
         """The name of the swarm's result."""
         if self.latest is None:
             return LATEST
-        shared, best = (model.provenance if model else None for model in (self.shared, self.best))
-        return default_choice(self.latest.provenance, shared, best)
+        named = self.shared, self.best, self.sealed
+        shared, best, sealed = (model.provenance if model else None for model in named)
+        return default_choice(self.latest.provenance, shared, best, sealed)
 
     def named(self) -> dict[str, Listed]:
         """The models that have a name."""
-        found = {LATEST: self.latest, SHARED: self.shared, BEST: self.best}
+        found = {LATEST: self.latest, SEALED: self.sealed, SHARED: self.shared, BEST: self.best}
         return {name: model for name, model in found.items() if model is not None}
 
     def find(self, choice: str) -> Listed | None:
@@ -80,22 +86,28 @@ class Listing:
 
 def model_id(provenance: Provenance) -> str:
     """The id of a kept model."""
+    if provenance.sealed is not None:
+        return provenance.sealed.model_id
     return blake2b(f"{provenance.at!r} {provenance.age}".encode(), digest_size=3).hexdigest()
 
 
 def surplus(listing: Listing, budget_bytes: float, now: float) -> list[Listed]:
-    """Choose the kept models to delete: beaten ones, then history, then the best."""
-    kept = Listing([model for model in listing.models if model.reason != LATEST])
+    """Choose the kept models to delete: beaten ones, then history, then the best.
+
+    The last two sealed ones always stay.
+    """
+    sealed = [model for model in listing.models if model.reason == SEALED][:2]
+    kept = Listing([m for m in listing.models if m.reason != LATEST and m not in sealed])
     fitting = Listing([model for model in listing.fitting() if model.reason != LATEST])
     essential = [model for model in (fitting.shared, fitting.best) if model is not None]
     others = [model for model in kept.models if model not in essential]
     history = [model for model in others if not _is_beaten(model, fitting.best)]
 
     def is_too_much() -> bool:
-        models = [*essential, *history]
+        models = [*sealed, *essential, *history]
         return len(models) > MODELS_MAX or sum(m.nbytes for m in models) > budget_bytes
 
-    while is_too_much():
+    while is_too_much() and (history or essential):
         if history:
             history.remove(_least_missed(history, now))
         else:

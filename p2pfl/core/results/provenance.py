@@ -1,7 +1,8 @@
 """Where a model comes from, and which of a node's models is the result of its swarm.
 
 A model that trains on after other members have stopped forgets what only they knew. So the result
-is the last *shared* model, unless a later one has plainly outgrown it.
+is the *sealed* model, which every site has signed. Without a current one, as beside training loops,
+it is the last *shared* model, unless a later one has plainly outgrown it.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from p2pfl.core.generations import generation_of, is_behind, steps_of
 from p2pfl.core.results.seal import Seal, pack, unpack_seal
 from p2pfl.errors import WireError
 from p2pfl.support.units import list_text
@@ -20,6 +22,8 @@ BEST = "best"
 HISTORY = "history"
 SEALED = "sealed"
 
+DAY_S = 86_400.0
+"""After so long without the missing members, those who are left are the swarm."""
 TOLERANCE = 0.02
 """A difference in accuracy that is not worth the risk of having forgotten something."""
 _NEGLIGIBLE_AGE = 0.05
@@ -129,14 +133,21 @@ class Provenance:
     @property
     def has_drifted(self) -> bool:
         """Whether it has trained apart for more than a moment, as while a peer evaluates."""
-        return self.steps_apart > min(_MOMENT_SHARE * self.age, _MOMENT_STEPS)
+        return self.steps_apart > min(_MOMENT_SHARE * steps_of(self.age), _MOMENT_STEPS)
 
 
 UNKNOWN = Provenance(0.0, 0)
 
 
-def default_choice(latest: Provenance, shared: Provenance | None, best: Provenance | None) -> str:
-    """Say which model is the swarm's result: `LATEST`, `SHARED` or `BEST`."""
+def default_choice(
+    latest: Provenance,
+    shared: Provenance | None,
+    best: Provenance | None,
+    sealed: Provenance | None = None,
+) -> str:
+    """Say which model is the swarm's result: `SEALED`, `LATEST`, `SHARED` or `BEST`."""
+    if sealed is not None and _is_current(sealed, latest, shared):
+        return SEALED
     if shared is None or supersedes(latest, shared):
         return LATEST
     if best is not None and best.at > shared.at and _is_proven_better(best, shared):
@@ -148,6 +159,19 @@ def default_choice(latest: Provenance, shared: Provenance | None, best: Provenan
     return SHARED
 
 
+def _is_current(sealed: Provenance, latest: Provenance, shared: Provenance | None) -> bool:
+    """Whether a sealed model still stands for the swarm: it was not restored, and seals on."""
+    if generation_of(sealed.age) < generation_of(latest.age):
+        return False
+    if shared is not None and shared.at > sealed.at + DAY_S:
+        return False
+    if sealed.sealed is not None and sealed.sealed.is_final:
+        return True
+    is_later = shared is not None and shared.at > sealed.at
+    has_grown = shared is not None and shared.contributors.keys() > sealed.contributors.keys()
+    return not (is_later and has_grown) and not is_negligible(sealed, latest)
+
+
 def supersedes(model: Provenance, shared: Provenance) -> bool:
     """Whether a model is a later shared one, or has been begun anew since."""
     return model.at >= shared.at and (model.is_shared or not model.contributors)
@@ -155,7 +179,7 @@ def supersedes(model: Provenance, shared: Provenance) -> bool:
 
 def is_negligible(shared: Provenance, later: Provenance) -> bool:
     """Whether the swarm parted before it had learnt much, as when a member only looked in."""
-    if shared.age >= _NEGLIGIBLE_AGE * later.age:
+    if not is_behind(shared.age, later.age, _NEGLIGIBLE_AGE):
         return False
     gained = gain(later, shared)
     return gained is None or gained > _LARGE_GAIN

@@ -9,8 +9,9 @@ later release adds goes into `Receipt.facts` or `Receipt.figures`.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import astuple, replace
+from dataclasses import astuple, dataclass, replace
 from enum import StrEnum
+from functools import cached_property
 from typing import Annotated, Any, TypeAlias, TypeVar
 
 import msgpack
@@ -81,7 +82,7 @@ class Unsigned:
     why: Annotated[Why, one_of(Why)]
 
 
-@frozen
+@dataclass(frozen=True)
 class Candidate:
     """A frozen model, and who has to sign it.
 
@@ -111,7 +112,7 @@ class Candidate:
     ending: Sentence
     at: Real
 
-    @property
+    @cached_property
     def digest(self) -> bytes:
         """What receipts refer to."""
         return blake3(pack(self)).digest()
@@ -124,8 +125,8 @@ class Candidate:
     @property
     def roster(self) -> dict[str, str]:
         """Names by id, of the sites that make up the swarm."""
-        expected = (one for one in self.unsigned if one.why is not Why.DROPPED)
-        return {one.node: one.name for one in (*self.sites, *expected)}
+        expected = {one.node: one.name for one in self.unsigned if one.why is not Why.DROPPED}
+        return {site.node: site.name for site in self.sites} | expected
 
 
 @frozen
@@ -173,7 +174,7 @@ class Receipt:
         return b"p2pfl-receipt-1" + pack(replace(self, proof=b""))
 
 
-@frozen
+@dataclass(frozen=True)
 class Seal:
     """A candidate with the receipts of all its sites.
 
@@ -200,7 +201,7 @@ class Seal:
         """The mean over the test rows of all sites that may be chosen by; None if there is none."""
         return _mean([(one.loss, one.test_rows) for one in self.receipts if one.loss is not None])
 
-    @property
+    @cached_property
     def rank(self) -> tuple[Any, ...]:
         """The higher is the result: a run with an end takes the lowest loss, others the newest."""
         candidate = self.candidate
@@ -215,7 +216,7 @@ class Seal:
         return _mean([(measure.value, rows) for measure, rows in scores if measure.name == name])
 
     def defect(self, is_signed: IsSigned | None) -> str:
-        """Say what is wrong with it; empty if it holds. Without `is_signed`, proofs are not read."""
+        """Say what is wrong with it; empty if it holds. Proofs are read only with `is_signed`."""
         candidate = self.candidate
         digest = candidate.digest
         receipts = {one.node: one for one in self.receipts}

@@ -48,9 +48,10 @@ class Proposal:
 
 @frozen
 class Answer:
-    """A site's answer to the candidate with this digest: a tally, a receipt, or neither for no."""
+    """A site's answer to the candidate with this digest and number: a tally or a receipt."""
 
     candidate: Digest
+    number: Age
     tally: Annotated[bytes | None, optional(packed(FIGURES_BYTES_MAX))] = None
     receipt: Annotated[Receipt | None, optional(parsed(Receipt))] = None
 

@@ -23,7 +23,9 @@ class Capability(IntFlag):
     """Answers `SwapMoments`; announced only while its optimizer's moments are shared."""
     ROBUST = 1 << 9
     """Runs under the byzantine fault model. Only such a node announces it."""
+    SEALS = 1 << 5
+    """Answers `CopyModel`; announced only by a node that takes part in sealing."""
 
 
-ALL = sum(Capability) - (Capability.NO_DATA | Capability.ROBUST).value
+ALL = sum(Capability) - (Capability.NO_DATA | Capability.ROBUST | Capability.SEALS).value
 """The capabilities of every node of this release."""

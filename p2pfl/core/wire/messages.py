@@ -16,6 +16,7 @@
     Probe(target=k)             ──►    Ack of k           indirect probe, relayed by j
     Pull()                      ──►    Model(x_j)         bootstraps a new node
     Sync(inventory, pieces)     ──►    Synced(the same)   spreads documents, across layouts
+    CopyModel(digest, part)     ──►    Copied(part)       moves a model that is being sealed
 
 A `Packet` wraps one body with the sender's identity, its ack floor and piggybacked gossip. Fields
 are serialised in declaration order, and their annotations validate them (`fields.py`).
@@ -58,6 +59,8 @@ DOCUMENTS_MAX = 256
 DOCUMENT_BYTES_MAX = 1 << 20
 SLICE_MAX = 1 << 20
 """Second moments in one message."""
+COPY_VALUES_MAX = 1 << 20
+"""Values of a frozen model in one message."""
 BITMAP = packed(UNITS_MAX // 8)
 
 Count: TypeAlias = Annotated[int, count]
@@ -302,6 +305,31 @@ class Moments:
 
 
 @frozen
+class CopyModel:
+    """Request to copy float32 values of a frozen model, in either direction.
+
+    Attributes:
+        model: its digest; see `seal.model_digest`.
+        start: the first value.
+        count: how many the sender asks for; 0 if it only asks how many the receiver holds.
+        payload: those that the sender gives instead.
+    """
+
+    model: Annotated[bytes, raw(32)]
+    start: Count
+    count: Annotated[int, count_to(20)]
+    payload: Encoded | None
+
+
+@frozen
+class Copied:
+    """Reply to `CopyModel`: how many values the responder holds, and those that were asked for."""
+
+    held: Count
+    payload: Encoded | None
+
+
+@frozen
 class Flow:
     """Reply: the responder added `payload` to its weights, and the initiator must subtract it."""
 
@@ -386,7 +414,7 @@ class Model:
     payload: Encoded | None
 
 
-Request: TypeAlias = Exchange | QueryOutcome | Probe | Pull | Sync | SwapMoments
+Request: TypeAlias = Exchange | QueryOutcome | Probe | Pull | Sync | SwapMoments | CopyModel
 Reply: TypeAlias = (
     Flow
     | ModelReply
@@ -399,6 +427,7 @@ Reply: TypeAlias = (
     | Model
     | Synced
     | Moments
+    | Copied
 )
 Body: TypeAlias = Request | Reply
 

@@ -35,6 +35,9 @@ from p2pfl.core.wire.messages import (
     STATUS_BYTES_MAX,
     Body,
     CatchUp,
+    COPY_VALUES_MAX,
+    Copied,
+    CopyModel,
     Exchange,
     Flow,
     Holding,
@@ -104,7 +107,10 @@ _FIELDS = {
 }
 assert list(_PACKET)[-3:] == ["rumours", "digests", "revocations"]
 _NAMES = {kind: name for name, kind in _KINDS.items()}
-_WITH_PAYLOAD = {kind for kind in _KINDS.values() if "payload" in {f.name for f in fields(kind)}}
+_WithPayload: TypeAlias = (
+    Exchange | Flow | ModelReply | CatchUp | Model | SwapMoments | Moments | CopyModel | Copied
+)
+_WITH_PAYLOAD = frozenset(get_args(_WithPayload))
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,12 +128,7 @@ class Head:
     def with_payload(self, data: Bytes) -> Packet:
         """Return the packet with validated `data`, (payload_bytes,) uint8, without copying it."""
         body = self.packet.body
-        if (
-            not isinstance(
-                body, Exchange | Flow | ModelReply | CatchUp | Model | SwapMoments | Moments
-            )
-            or body.payload is None
-        ):
+        if not isinstance(body, _WithPayload) or body.payload is None:
             return self.packet
         encoded = replace(body.payload, data=data)
         return replace(self.packet, body=replace(body, payload=encoded))
@@ -282,7 +283,7 @@ def check_finite(head: Head, data: Bytes) -> None:
 
 def _payload(kind: str, shape: Any) -> Encoded | None:
     if shape is None:
-        if kind == "model":
+        if kind in ("model", "copymodel", "copied"):
             return None
         raise WireError(f"{kind} has no payload")
     if not isinstance(shape, list) or len(shape) < 2:
@@ -292,6 +293,12 @@ def _payload(kind: str, shape: Any) -> Encoded | None:
         if shape[0] != MOMENTS or not 0 < size <= SLICE_MAX:
             raise WireError(f"payload is {brief_repr(shape)}, expected 1 to {SLICE_MAX} {MOMENTS}")
         return Encoded(MOMENTS, size, np.empty(0, np.uint8))
+    if kind in ("copymodel", "copied"):
+        size = count("size", shape[1])
+        if shape[0] != "float32" or not 0 < size <= COPY_VALUES_MAX:
+            expected = f"1 to {COPY_VALUES_MAX} float32"
+            raise WireError(f"payload is {brief_repr(shape)}, expected {expected}")
+        return Encoded("float32", size, np.empty(0, np.uint8))
     is_relative = (kind, shape[0]) in (("exchange", NEAR), ("flow", TERNARY))
     codec = shape[0] if is_relative else codec_name("codec", shape[0])
     size, part = count("size", shape[1]), BITMAP("part", shape[2]) if shape[2:] else b""

@@ -66,7 +66,8 @@ _CHECKSUM_SLICE = slice(8 + len(_HEADER_PREFIX), 8 + len(_HEADER_PREFIX) + len(_
 _COUNTS = ("age", "own_steps", "cycles")
 _REQUIRED = {"blake2b", "format", "swarm", "layout", *_COUNTS}
 _NO_FACTS = {*_REQUIRED, "node", "incarnation", "p2pfl", "is_last", "saved_at", "peers", "privacy"}
-_NO_FACTS |= {provenance_text.KEY, KEPT_AS, CHOSEN_AS}
+_OF_ONE_MODEL = (provenance_text.KEY, provenance_text.MODEL_ID, provenance_text.SEAL)
+_NO_FACTS |= {*_OF_ONE_MODEL, KEPT_AS, CHOSEN_AS}
 _LEARNER = f"{RESERVED}learner:"
 _DTYPES = {
     **{
@@ -92,7 +93,7 @@ class CheckpointFile(StoredModel):
 
     def write_as(self, file: BinaryIO, saved: Checkpoint, more: Mapping[str, str]) -> None:
         """Write `saved` with the metadata of this file, and `more`; raises as `write`."""
-        outdated = ("blake2b", "peers", KEPT_AS, CHOSEN_AS, provenance_text.KEY)
+        outdated = ("blake2b", "peers", KEPT_AS, CHOSEN_AS, *_OF_ONE_MODEL)
         about = {name: text for name, text in self.about.items() if name not in outdated}
         write(file, *_content(self.layout, saved, {**about, **more}))
 
@@ -426,6 +427,7 @@ def _read(path: Path, file: BinaryIO, total: int, *, training: bool) -> Checkpoi
     )
     if provenance_text.KEY in about:
         saved = replace(saved, provenance=provenance_text.decode(about))
+        about |= provenance_text.seal_entries(saved.provenance)
     return CheckpointFile(path, layout, saved, about)
 
 

@@ -93,7 +93,9 @@ def export(
 
 def fine_tuned(found: CheckpointFile, saved: Checkpoint) -> CheckpointFile:
     """The file with weights that were trained further, without noise."""
-    return replace(found, saved=saved, about={**found.about, privacy_mark.KEY: privacy_mark.NONE})
+    of_seal = provenance_text.seal_entries(found.saved.provenance)
+    about = {name: text for name, text in found.about.items() if name not in of_seal}
+    return replace(found, saved=saved, about={**about, privacy_mark.KEY: privacy_mark.NONE})
 
 
 def export_metadata(found: CheckpointFile) -> dict[str, str]:

@@ -17,6 +17,7 @@ from p2pfl.core.results.listing import Listed, Listing, model_id
 from p2pfl.core.results.provenance import (
     BEST,
     LATEST,
+    SEALED,
     SHARED,
     Provenance,
 )
@@ -83,8 +84,9 @@ def _choose(state_dir: Path, choice: str | None) -> CheckpointFile:
     if model is None:
         why = {
             SHARED: "its node has kept none from training with others",
+            SEALED: "its node has sealed none; that takes two sites, or --members 1",
             BEST: "its node has kept none that was evaluated (a loop calls swarm.report)",
-        }.get(name, "give latest, shared, best or an id")
+        }.get(name, "give sealed, latest, shared, best or an id")
         raise ConfigError(
             f"{state_dir} has no model '{choice}': {why}; `p2pfl models {state_dir}` lists all"
         )

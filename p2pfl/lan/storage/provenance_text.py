@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 
 from pydantic import TypeAdapter
 
+from p2pfl.core.generations import steps_of
 from p2pfl.core.results.provenance import Provenance
 
 KEY = "provenance"
@@ -47,15 +48,20 @@ def public(provenance: Provenance) -> Provenance:
     return provenance
 
 
+def seal_entries(provenance: Provenance) -> dict[str, str]:
+    """Return the entries that name a sealed model, and prove it."""
+    sealed = provenance.sealed
+    return {} if sealed is None else {MODEL_ID: sealed.model_id, SEAL: sealed.record}
+
+
 def for_export(provenance: Provenance) -> dict[str, str]:
     """Return the entries that an exported model carries."""
     about = {
         "trained_at": time_text(provenance.at),
+        "age": str(steps_of(provenance.age)),
         "contributors": json.dumps(dict(provenance.contributors)),
         "steps_apart": str(provenance.steps_apart),
     }
-    if provenance.sealed is not None:
-        about |= {MODEL_ID: provenance.sealed.model_id, SEAL: provenance.sealed.record}
     if (score := public(provenance).score) is not None:
         figures = ("accuracy", "loss", "samples", "is_exact")
         about["score"] = json.dumps({name: getattr(score, name) for name in figures})

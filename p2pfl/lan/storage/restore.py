@@ -1,8 +1,8 @@
 """Makes a kept model the checkpoint of a stopped node, so that its swarm continues from it.
 
-Mixing would average the restored model with those that it is meant to replace. So it is given an
-age beside which theirs is negligible, and every other node takes it over by catching up: also one
-that was off at the time, or runs an earlier release.
+Mixing would average the restored model with those that it is meant to replace. So it begins a new
+generation (`core/generations.py`), and every other node takes it over by catching up: also one that
+was off at the time, has trained for longer, or runs an earlier release.
 """
 
 from __future__ import annotations
@@ -12,10 +12,11 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from p2pfl.core.results.listing import model_id
-from p2pfl.core.results.provenance import HISTORY
+from p2pfl.core.generations import age_of, generation_of, steps_of
+from p2pfl.core.results.listing import Listing, model_id
+from p2pfl.core.results.provenance import HISTORY, decode_seal
 from p2pfl.core.wire.messages import AGE_MAX
-from p2pfl.errors import ConfigError, StateError
+from p2pfl.errors import ConfigError, StateError, WireError
 from p2pfl.lan.storage.checkpoint_file import (
     NEWEST,
     PREVIOUS,
@@ -31,8 +32,10 @@ from p2pfl.lan.storage.kept_models import (
 )
 from p2pfl.support.atomic_write import atomic_write
 
-AGE_FACTOR = 50
-"""Catching up needs 10 by default; the rest allows for what the others have trained meanwhile."""
+_OLD_RELEASE_FACTOR = 16
+"""Nodes before 0.4 know no generations, and take over a model of ten times their age."""
+_CONVERTIBLE = ("table-spec", "scaling")
+"""A node converts a checkpoint with one of these facts to the spec that its swarm has now."""
 
 
 def restore(state_dir: Path, choice: str) -> tuple[CheckpointFile, str | None]:
@@ -52,10 +55,11 @@ def restore(state_dir: Path, choice: str) -> tuple[CheckpointFile, str | None]:
             "reveal that choice; restore one by its time, as `p2pfl models` lists them"
         )
     latest = list_models(state_dir).latest
-    if latest is not None and latest.layout != chosen.about["layout"]:
+    is_convertible = any(fact in chosen.about for fact in _CONVERTIBLE)
+    if latest is not None and latest.layout != chosen.about["layout"] and not is_convertible:
         raise ConfigError(
-            f"model '{choice}' has other shapes or columns than this node now trains; it can be "
-            "exported, but not restored"
+            f"model '{choice}' has other shapes than this node now trains; it can be exported, but "
+            "not restored"
         )
     try:
         with suppress(FileNotFoundError):
@@ -69,10 +73,11 @@ def restore(state_dir: Path, choice: str) -> tuple[CheckpointFile, str | None]:
 
 
 def _replace_checkpoint(state_dir: Path, chosen: CheckpointFile) -> str | None:
-    models = [model.provenance for model in list_models(state_dir).models]
-    age = min(AGE_FACTOR * max(1, *(model.age for model in models)), AGE_MAX)
-    at = max(time.time(), *(model.at + 1e-3 for model in models))
-    provenance = replace(chosen.saved.provenance, at=at, age=age, steps_apart=0)
+    listing = list_models(state_dir)
+    steps = max(steps_of(chosen.saved.age), 1)
+    age = min(age_of(_next_generation(listing), steps), AGE_MAX)
+    at = max(time.time(), *(model.provenance.at + 1e-3 for model in listing.models))
+    provenance = replace(chosen.saved.provenance, at=at, age=age, steps_apart=0, sealed=None)
     saved = replace(chosen.saved, age=age, provenance=provenance, is_last=True)
     kept_id = None
     with suppress(StateError):  # a damaged checkpoint is a reason to restore
@@ -85,3 +90,21 @@ def _replace_checkpoint(state_dir: Path, chosen: CheckpointFile) -> str | None:
     with atomic_write(state_dir / NEWEST, keep=state_dir / PREVIOUS, private=True) as file:
         chosen.write_as(file, saved, {})
     return kept_id
+
+
+def _next_generation(listing: Listing) -> int:
+    generation = max(generation_of(model.provenance.age) for model in listing.models)
+    if _have_all_sealed(listing):
+        return generation + 1
+    return max(_OLD_RELEASE_FACTOR * generation, 1)
+
+
+def _have_all_sealed(listing: Listing) -> bool:
+    """Whether all who trained the latest model have signed a seal, and so know generations."""
+    signers: set[str] = set()
+    if listing.sealed is not None and listing.sealed.provenance.sealed is not None:
+        with suppress(WireError):
+            seal = decode_seal(listing.sealed.provenance.sealed.record)
+            signers = {receipt.node for receipt in seal.receipts}
+    trainers = listing.latest.provenance.contributors if listing.latest else {}
+    return bool(signers) and signers >= trainers.keys()

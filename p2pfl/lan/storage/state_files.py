@@ -1,4 +1,4 @@
-"""Small files of a state directory: the task, the data plan's account, and an export's request.
+"""Small files of a state directory: the task, the data plan's account, and requests to its node.
 
 Both JSON files carry a `format`. Those of p2pfl 0.2 have none, and its account is a bare list.
 """
@@ -28,6 +28,7 @@ log = logging.getLogger(__name__)
 TASK = "task.json"
 PLAN = "data-plan.json"
 REQUEST = "export-request"
+FINISH_REQUEST = "finish-request"
 FORMAT = 1
 _POLL_S, _SILENT_S = 0.5, 5.0
 _UNSAVED_SHARE = 0.001
@@ -121,9 +122,9 @@ async def keep_plan(directory: Path, plan: DataPlan) -> None:
         save()
 
 
-async def serve_exports(directory: Path, prepare: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    """Run `prepare` whenever the request appears; touch it meanwhile, and then remove it."""
-    request = directory / REQUEST
+async def serve_requests(request: Path, prepare: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    """Run `prepare` whenever the file appears; touch it meanwhile, and then remove it."""
+    directory = request.parent
     while True:
         await asyncio.sleep(_POLL_S)
         if os.access(request, os.F_OK) and os.access(directory, os.W_OK):
@@ -134,17 +135,27 @@ async def serve_exports(directory: Path, prepare: Callable[[], Coroutine[Any, An
                         os.utime(request)
                     await asyncio.wait([work], timeout=_POLL_S)
             with suppress(OSError):
-                request.unlink()
+                await asyncio.to_thread(request.unlink)
 
 
 def request_export(directory: Path) -> None:
     """Ask the node that runs in a directory to mix and save; wait while it shows signs of life."""
-    request = directory / REQUEST
-    with suppress(OSError):  # as when the request is gone
-        if is_in_use(directory):
-            make_file(request)
-            request.touch()
-            while abs(time.time() - request.stat().st_mtime) < _SILENT_S:
-                threading.Event().wait(0.05)
+    with suppress(OSError):
+        if is_in_use(directory) and not ask_node(directory / REQUEST):
             log.warning("the node does not answer; its latest checkpoint is exported")
-            request.unlink()
+
+
+def ask_node(request: Path) -> bool:
+    """Make a request, and wait while the node shows signs of life; False if it took none.
+
+    Raises:
+        OSError: the file cannot be made.
+    """
+    make_file(request)
+    request.touch()
+    with suppress(FileNotFoundError):
+        while abs(time.time() - request.stat().st_mtime) < _SILENT_S:
+            threading.Event().wait(0.05)
+        request.unlink()
+        return False
+    return True

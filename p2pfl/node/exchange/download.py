@@ -15,6 +15,7 @@ import numpy as np
 
 from p2pfl.core.codecs import CODECS
 from p2pfl.core.exchange import GossipState
+from p2pfl.core.generations import steps_of
 from p2pfl.core.links.links import MEDIUM_BYTES_PER_S, SHORTEST_S
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Vector, chunks
@@ -72,7 +73,7 @@ class Download:
         state, configured, size = self._state, self._rpc.config.gossip.codec, self._state.x.size
         weights = self._weights = np.empty_like(state.x) if self._weights is None else self._weights
         values, failures, is_fast = FIRST_VALUES, 0, True
-        is_slow, least_age = False, max(age // 2, state.age)
+        is_slow, least_age = False, max(age - (steps_of(age) + 1) // 2, state.age)
         while failures < _FAILURES_MAX and self._is_wanted(age) and (sources := self._sources()):
             sources = [one for one in sources if one not in self._peers.metered] or sources
             if failures or is_slow or peer not in sources:

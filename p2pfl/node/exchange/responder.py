@@ -30,6 +30,7 @@ from p2pfl.core.wire.messages import (
     Ack,
     Body,
     Busy,
+    CopyModel,
     Exchange,
     Packet,
     Probe,
@@ -52,6 +53,7 @@ from p2pfl.node.peers.one_way import OneWayLinks
 from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.peers.trust import Trust
 from p2pfl.node.recorder import Recorder
+from p2pfl.node.results.copies import Copies
 from p2pfl.node.throttle import Throttle
 from p2pfl.ports import Clock, HandlerResult, Relay, Response
 
@@ -84,6 +86,7 @@ class Responder:
     peers: PeerTable
     rpc: Rpc
     swaps: MomentSwaps
+    copies: Copies
     recorder: Recorder
     clock: Clock
     describe: Callable[[], dict[str, Any]]
@@ -173,6 +176,8 @@ class Responder:
                 return Refused(Reason.METERED, "this node's data plan is used up")
         if isinstance(body, SwapMoments):
             return self.swaps.refusal(body)
+        if isinstance(body, CopyModel):
+            return Busy(_BUSY_RETRY_S) if self.rpc.settings.differs(sender) else self.copies.refusal(body)
         payload = payload_of(body)
         if payload is None:
             return None
@@ -195,7 +200,7 @@ class Responder:
         trust, sender = self.trust, packet.sender
         if sender in trust.denied:
             return Refused(Reason.DENIED, "the sender is revoked or on the deny list")
-        is_about_models = isinstance(packet.body, Exchange | Pull | SwapMoments)
+        is_about_models = isinstance(packet.body, Exchange | Pull | SwapMoments | CopyModel)
         if trust.is_blocked(sender) if is_about_models else trust.is_banned(sender):
             return Refused(Reason.SUSPENDED, "the sender is suspended or banned for its faults")
         return None
@@ -302,6 +307,8 @@ class Responder:
             case SwapMoments():
                 reply, mixing = self.swaps.on_request(body)
                 mixing.on_done = lambda error: self._record_bug("the reply to", sender, error)
+            case CopyModel():
+                reply, mixing = self.copies.on_request(body)
             case Probe(target=None):
                 reply = Ack(state.age, state.own_steps)
             case Probe(target=str(target)) if (

@@ -4,6 +4,7 @@ Documents are how nodes agree on a layout, so they cross layouts, though never s
 request both pushes and pulls: it is enough that one of two nodes can connect to the other.
 
 A node syncs with each new peer, with a few peers after every change, and otherwise rarely.
+A host cannot call its members, so its packets to them say when it has a change.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import TypeVar
 import numpy as np
 
 from p2pfl.config import NodeConfig
+from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.replication.documents import Document, DocumentStore
@@ -32,7 +34,8 @@ _TICK_S = 0.25
 _FANOUT = 3
 _IDLE_S = 10.0
 _IDLE_WITHOUT_DOCUMENTS_S = 60.0
-_TIMEOUT_S = 10.0
+_TIMEOUTS_S = (2.0, 4.0, 10.0)
+"""Of a request to a member, by its failures in a row; after the last it waits for its turn."""
 _PAUSE_S = 0.05
 """Between two requests to one peer; keeps well below its rate limit."""
 _REQUESTS_MAX = 200
@@ -40,6 +43,7 @@ _PIECE_BYTES_MAX = 24_000
 _SAVE_POLL_S = 1.0
 _SAVE_PAUSE_MAX_S = 60.0
 _SAVE_BYTES_PER_S = 20_000
+_CHANGES = "changes"
 
 M = TypeVar("M", Sync, Synced)
 
@@ -70,11 +74,14 @@ class DocumentGossip:
     _syncing: set[str] = field(default_factory=set)
     _can_sync: dict[str, bool] = field(default_factory=dict)
     """Address of a peer with another layout -> whether it announced the capability."""
+    _changes_of_hosts: dict[str, bytes] = field(default_factory=dict)
+    _failures: dict[str, int] = field(default_factory=dict)
     _spread_changes: int = 0
     _idle_since: float = -math.inf
 
     def __post_init__(self) -> None:
         self.rng = self.rng.spawn(1)[0]  # so that syncs change no other draw of the node
+        self.rpc.riders.append(self)
         self.store = DocumentStore(
             self.me,
             self.incarnation,
@@ -101,10 +108,24 @@ class DocumentGossip:
             return Synced(digest)
         return self._message(Synced, request.inventory)
 
+    def extensions_for(self, peer: str) -> dict[str, bytes]:
+        """Tell a member that cannot be called how often the documents here have changed."""
+        if peer not in self.peers.reachability.outbound_only or not self.store:
+            return {}
+        return {_CHANGES: (self.store.changes % 65_536).to_bytes(2)}
+
+    def on_packet(self, packet: Packet) -> None:
+        """Sync with a host again, as if it were new, once it has a change."""
+        host, changes = packet.sender, packet.extensions.get(_CHANGES, b"")[:2]
+        if changes and changes != self._changes_of_hosts.get(host):
+            put_bounded(self._changes_of_hosts, host, changes, self.config.limits.max_peers)
+            self._contacted.discard(self.peers.last_addresses.get(host, ""))
+
     def _due_peers(self) -> list[tuple[str, str | None]]:
         """The peers to sync with now, as (address, id if it is a member)."""
         peers = self._peers()
         self._contacted.intersection_update(peers)
+        self._failures = {at: count for at, count in self._failures.items() if at in peers}
         free = [address for address in peers if address not in self._syncing]
         if not free:
             return []
@@ -173,7 +194,15 @@ class DocumentGossip:
 
     async def _request(self, address: str, body: Sync | Probe, member: str | None) -> Packet | None:
         packet = self.rpc.packet(body, to=member)
-        result = await self.rpc.send(address, packet, _TIMEOUT_S, expected=member)
+        failures = self._failures.get(address, 0) if member else len(_TIMEOUTS_S)
+        timeout_s = _TIMEOUTS_S[min(failures, len(_TIMEOUTS_S) - 1)]
+        result = await self.rpc.send(address, packet, timeout_s, expected=member)
+        if result.packet is None:
+            self._failures[address] = failures + 1
+            if failures + 1 < len(_TIMEOUTS_S):
+                self._contacted.discard(address)
+        elif result.seconds < _TIMEOUTS_S[0] / 2:  # a slow link keeps its longer timeout
+            self._failures.pop(address, None)
         is_of_swarm = result.packet is not None and result.packet.swarm == self.config.swarm
         return result.packet if is_of_swarm else None
 

@@ -11,6 +11,7 @@ import logging
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from typing import Protocol
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import Bytes, largest_nbytes
@@ -32,6 +33,8 @@ from p2pfl.core.wire.messages import (
     Cancelled,
     CatchUp,
     CaughtUp,
+    Copied,
+    CopyModel,
     Exchange,
     Flow,
     Model,
@@ -83,8 +86,21 @@ _VALID_REPLIES: Mapping[type[Body], tuple[type[Body], ...]] = {
     Pull: (Model, Refused),
     Sync: (Synced, Refused),
     SwapMoments: (Moments, Busy, Refused),
+    CopyModel: (Copied, Busy, Refused),
 }
 """Valid reply types per request type, in any mode; any other reply is the peer's fault."""
+
+
+class Rider(Protocol):
+    """Piggybacks on the packets between members."""
+
+    def extensions_for(self, peer: str) -> Mapping[str, bytes]:
+        """What a packet to this member is to carry."""
+        ...
+
+    def on_packet(self, packet: Packet) -> None:
+        """Read a member's packet."""
+        ...
 
 
 @dataclass(slots=True)
@@ -119,6 +135,7 @@ class Rpc:
     Attributes:
         me, incarnation: of this node.
         status: the status gossip; None if it is disabled.
+        riders: components that are built later, and have an extension of their own.
         announced: the capabilities that this node announces.
         settings: those of its peers' models.
     """
@@ -140,6 +157,7 @@ class Rpc:
     transport: Transport
     clock: Clock
     announced: int = ALL
+    riders: list[Rider] = field(default_factory=list)
     settings: PeerSettings = field(init=False)
     _addresses: ContactBackoff = field(init=False)
     _hosts: ContactBackoff = field(init=False)
@@ -180,6 +198,8 @@ class Rpc:
         }
         if to and self.peers.reads_extensions(to):
             extensions = {**self.peers.reachability.extensions_for(to), **extensions}
+            for rider in self.riders:
+                extensions |= rider.extensions_for(to)
         else:
             extensions = {}
         opened, trust = self.state.open_exchanges, self.trust
@@ -241,6 +261,8 @@ class Rpc:
         if isinstance(packet.body, Flow):
             link.load = claimed_load(packet.extensions)
         self.state.rule.on_packet(packet, now)
+        for rider in self.riders:
+            rider.on_packet(packet)
         # exchanges cannot be left to a slow peer that cannot start them
         is_host = packet.sender in self.peers.reachability.hosts
         link.claimed_bandwidth = math.inf if is_host else packet.bandwidth or math.inf
@@ -436,6 +458,8 @@ class Rpc:
         if isinstance(request, SwapMoments) and isinstance(reply, Moments):
             is_same = reply.start == request.start and payload.size == request.payload.size
             return None if is_same else Reason.SHAPE
+        if isinstance(request, CopyModel):
+            return None if payload.size == request.count else Reason.SHAPE
         size, part = self.layout.size, payload.part
         # a flow's part is compared with its open exchange
         is_asked = isinstance(reply, Flow) or part == getattr(request, "part", b"")

@@ -1,4 +1,4 @@
-"""Keeps models besides the latest: the last shared one, the best one, and a history.
+"""Keeps models besides the latest: sealed ones, the last shared, the best, and a history.
 
 The shared model is copied in memory whenever the swarm has trained together, right after an
 exchange and before this node adds its next update. It reaches the disk when the swarm parts; until
@@ -15,12 +15,14 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 
 import numpy as np
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.exchange import GossipState
+from p2pfl.core.generations import is_behind
 from p2pfl.core.limits import smoothed
 from p2pfl.core.membership.peer_table import Peer, PeerTable
 from p2pfl.core.parameters import Vector, chunks
@@ -28,15 +30,20 @@ from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.results.contributors import Contributors
 from p2pfl.core.results.provenance import (
     BEST,
+    DAY_S,
     HISTORY,
     LATEST,
+    SEALED,
     SHARED,
     Provenance,
     Score,
+    Sealed,
     default_choice,
     is_negligible,
 )
 from p2pfl.core.results.score_watch import ScoreWatch
+from p2pfl.core.results.seal import Seal, model_digest
+from p2pfl.errors import ConfigError
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.training.model_writer import ModelWriter
 from p2pfl.node.work import drive
@@ -45,13 +52,11 @@ from p2pfl.ports import Checkpoint, Clock, Evaluation, Executor, Learner, ModelS
 log = logging.getLogger(__name__)
 
 _TICK_S = 0.5
-_REGROUP_S = 86_400.0
-"""After so long without the missing members, those who are left are the swarm."""
 _USUAL_GAPS = 3
 """The swarm has parted when it is so many times overdue to have trained together."""
 _LONG_CYCLE_S = 3 * _TICK_S
 """Leaves room for a tick without exchanges."""
-_CATCH_UP_JUMP = 10
+_CATCH_UP_SHARE = 0.1
 _HISTORY_PER_UPTIME = 4
 _HISTORY_PAUSE_MAX_S = 3600.0
 
@@ -65,6 +70,7 @@ class Keeper:
 
     Attributes:
         watch: warns of a fall of the score.
+        sealed: the model of the highest seal that this node has stored; maybe of another layout.
     """
 
     def __init__(
@@ -92,6 +98,9 @@ class Keeper:
         self._clock = clock
         self._executor = executor
         self._shared, self._best = store.earlier(saved)
+        self.sealed: Checkpoint | None = None
+        with suppress(ConfigError):
+            self.sealed = store.load(SEALED) if store.is_enabled else None
         if not store.is_enabled and saved.provenance.contributors:
             self._shared = _without_weights(saved.provenance)
         self._contributors = Contributors(
@@ -115,8 +124,25 @@ class Keeper:
         )
         self._changes_at_update = self._changes_at_copy = self._changes()
         self._observed_age = self._history_age = state.age
-        self._started_at = self._updated_at = self._regrouped_at = clock()
+        self._started_at = self._updated_at = clock()
         self._history_due = clock() + config.checkpoint_every_s
+
+    def today(self) -> float:
+        """Return Unix seconds."""
+        return self._store.now()
+
+    async def keep_sealed(self, weights: Vector, seal: Seal, found: Evaluation | None) -> bool:
+        """Write a seal's model, with this node's evaluation of it; False if that failed."""
+        candidate = seal.candidate
+        score = None if found is None else self._score_of(found)
+        provenance = Provenance(
+            self.today(), candidate.age, candidate.roster, 0, score, Sealed.of(seal)
+        )
+        model = self._model(weights, provenance)
+        is_written = await self._writer.write(model, SEALED)
+        if is_written:
+            self.sealed = model
+        return is_written
 
     # --- the shared model -------------------------------------------------------------------------
 
@@ -169,7 +195,17 @@ class Keeper:
         if not self._store.is_enabled:
             return LATEST
         shared = self._shared.provenance if self._shared else None
-        return default_choice(self.latest(), shared, self._best)
+        sealed = self._fitting_sealed()
+        of_sealed = sealed.provenance if sealed else None
+        return default_choice(self.latest(), shared, self._best, of_sealed)
+
+    def _fitting_sealed(self) -> Checkpoint | None:
+        """The sealed model, if this node could hand it out as its own; a loop takes none."""
+        sealed = self.sealed
+        if sealed is None or sealed.provenance.sealed is None or self._learner.is_loop:
+            return None
+        digest = model_digest(self._learner.layout.digest, sealed.weights)
+        return sealed if digest.hex().startswith(sealed.provenance.sealed.model_id) else None
 
     def has(self, choice: str | None) -> bool:
         """Whether there is a model of this name yet."""
@@ -196,8 +232,8 @@ class Keeper:
     def final_weights(self) -> Vector:
         """Return the weights of the swarm's result, once the node has stopped; may read a file."""
         choice = self.default()
-        if choice == SHARED and self._shared is not None:
-            return self._shared.weights
+        if model := {SEALED: self.sealed, SHARED: self._shared}.get(choice):
+            return model.weights
         return self._store.load(choice).weights if choice == BEST else self._state.x
 
     def _changes(self) -> int:
@@ -220,8 +256,8 @@ class Keeper:
             self._is_shared_lent = True
             self._writer.pending.setdefault(HISTORY, shared)  # the newcomer may spoil the model
         if shared is not None and self._contributors.last:
-            is_replaced = age > _CATCH_UP_JUMP * self._observed_age
-            is_overdue = now - self._regrouped_at > _REGROUP_S
+            is_replaced = is_behind(self._observed_age, age, _CATCH_UP_SHARE)
+            is_overdue = self.today() - shared.provenance.at > DAY_S
             if is_replaced or is_overdue or is_negligible(shared.provenance, self.latest()):
                 self._contributors.regroup()
         self._observed_age = age
@@ -235,7 +271,6 @@ class Keeper:
             return
         self._contributors.advance()
         self._changes_at_copy = self._changes()
-        self._regrouped_at = self._clock()
         state = self._state
         before = self._shared
         if before is not None and self._is_together and self._usual_gap:

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from p2pfl.core.results.listing import Listing, surplus
-from p2pfl.core.results.provenance import LATEST, SHARED, Provenance, supersedes
+from p2pfl.core.results.provenance import LATEST, SEALED, SHARED, Provenance, supersedes
 from p2pfl.errors import ConfigError
 from p2pfl.ports import OPTIMIZER, Checkpoint, ModelFiles
 from p2pfl.support.units import size_text
@@ -88,7 +88,7 @@ class KeptModels:
         budget = self._budget_bytes
         if budget is None:
             budget = max(self._default_bytes, _BUDGET_MODELS * nbytes)
-        if nbytes > budget:
+        if nbytes > budget and reason != SEALED:
             if self.is_enabled and not self._has_warned:
                 log.warning(
                     "only the latest model is kept: one takes %s, and kept_models_bytes is %s",
@@ -99,7 +99,7 @@ class KeptModels:
             return
         files = self._files
         with files.lock:
-            if reason != SHARED and files.free_bytes() < _FREE_MODELS * nbytes:
+            if reason not in (SEALED, SHARED) and files.free_bytes() < _FREE_MODELS * nbytes:
                 raise OSError(errno.ENOSPC, "the rest of the disk is left to checkpoints")
             files.write(model, reason)
             for unwanted in surplus(files.listing(), budget, self.now()):

@@ -24,6 +24,7 @@ from p2pfl.config import NodeConfig
 from p2pfl.core import events
 from p2pfl.core.codecs import Encoded, Snapshot
 from p2pfl.core.exchange import GossipState
+from p2pfl.core.generations import steps_of
 from p2pfl.core.limits import StepController
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Vector, chunks, is_finite, read_only, squared
@@ -72,6 +73,8 @@ class Trainer:
         executor: runs the learner off the event loop.
         neighbours: returns the peers with which the node exchanges.
         after_cycle: called after every cycle, to start exchanges.
+        before_update: called before each update is added.
+        is_halted: returns whether the node is to mix without training, as at the end of a run.
         before_end: awaited before a stop condition ends the run.
         before_pause: awaited before training pauses, to write a checkpoint.
         cycles: completed cycles, including those of earlier incarnations.
@@ -98,6 +101,8 @@ class Trainer:
     clock: Clock
     neighbours: Callable[[], tuple[str, ...]]
     after_cycle: Callable[[], None]
+    before_update: Callable[[], None]
+    is_halted: Callable[[], bool]
     before_pause: Callable[[], Awaitable[None]]
     cycles: int
     keeper: Keeper | None = None
@@ -173,6 +178,12 @@ class Trainer:
                 await asyncio.sleep(self._pace.pause(clock() - started))
             await self._rest(reloads)
 
+    def finished(self) -> str:
+        """Say why this node has nothing more to learn; empty while it has."""
+        if self.spending is not None:
+            return "the privacy budget is spent" if self.spending.is_over else ""
+        return "no site learns anything new" if self.rest.pause_s(self.clock()) else ""
+
     def _announce_evaluation(self, expected_s: float, waited_s: float) -> None:
         """Say once why there is no accuracy yet."""
         if not self._has_announced:
@@ -199,6 +210,8 @@ class Trainer:
         if not self.learner.has_data:
             self.rest.is_learning = False
             self.state.distances.record_norm(math.sqrt(squared(self.state.x)))
+            return math.inf
+        if self.is_halted():
             return math.inf
         if self.spending is None:
             return 0.0
@@ -258,7 +271,7 @@ class Trainer:
                 now,
                 self.cycles,
                 update.steps,
-                state.age,
+                steps_of(state.age),
                 state.own_steps,
                 loss,
                 seconds,
@@ -281,6 +294,7 @@ class Trainer:
         state, rule = self.state, self.state.rule
         layout = self.learner.layout
         await drive(rule.scale(update.delta, layout, self.peers, self.neighbours(), state.mixes))
+        self.before_update()
         if self.keeper is not None:
             await self.keeper.before_update()
         began = self.clock()
@@ -370,7 +384,7 @@ class Trainer:
         self.evaluation = events.Evaluated(
             self.clock(),
             self.cycles,
-            age,
+            steps_of(age),
             found.loss,
             found.accuracy,
             found.samples,

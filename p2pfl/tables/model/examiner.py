@@ -30,7 +30,7 @@ from p2pfl.tables.model.network import Network
 from p2pfl.tables.model.site import Examples, Site
 from p2pfl.tables.reading.leaks import leaking
 from p2pfl.tables.spec.spec import NumberLabel
-from p2pfl.tables.spec.summary import CELL_ROWS
+from p2pfl.tables.columns.limits import CELL_ROWS
 
 _TALLIED_ROWS = 2000
 _SHIFT_MAX = 4.0
@@ -100,7 +100,9 @@ class TableExaminer:
     def shift(self, tallies: Sequence[bytes]) -> tuple[int, Vector]:
         """From untrusted tallies: where the output's bias lies in the weights, and what to add."""
         network = self._network
-        places = network.layout.views(np.arange(network.layout.size))[network.output_weights[-1]]
+        marked = np.zeros(network.layout.size, np.float32)
+        network.layout.views(marked)[network.output_weights[-1]][:] = 1
+        places = np.flatnonzero(marked)
         shift = np.zeros(len(places))
         if usable := self._usable(tallies):
             rows = [one.rows for one in usable]
@@ -194,7 +196,7 @@ class TableExaminer:
         label = self._network.spec.label
         if isinstance(label, NumberLabel):
             return (true - predicted) / label.deviation
-        gaps = np.log(true.clip(_SHARE_MIN) / predicted.clip(_SHARE_MIN))
+        gaps: NDArray[np.float64] = np.log(true.clip(_SHARE_MIN) / predicted.clip(_SHARE_MIN))
         return gaps if len(gaps) > 2 else gaps[-1:] - gaps[:1]
 
 

@@ -25,6 +25,8 @@ from p2pfl.core.wire.messages import (
     Cancelled,
     CatchUp,
     CaughtUp,
+    Copied,
+    CopyModel,
     Exchange,
     Flow,
     Holding,
@@ -83,6 +85,7 @@ DOCUMENT = NODE, st.just("summary"), COUNT
 INVENTORY = st.none() | st.lists(st.builds(Holding, *DOCUMENT, COUNT), max_size=3).map(tuple)
 PIECE = st.builds(Piece, *DOCUMENT, st.integers(0, 2**20), REAL, exactly(96), COUNT, st.binary())
 PIECES = st.lists(PIECE, max_size=2).map(tuple)
+VALUES = st.none() | payloads().filter(lambda payload: payload.codec == "float32")
 CODES = st.binary(min_size=1, max_size=40).map(
     lambda data: Encoded("moments", len(data), np.frombuffer(data, np.uint8))
 )
@@ -117,6 +120,8 @@ BODIES: dict[type, st.SearchStrategy[Body]] = {
     Synced: st.builds(Synced, exactly(16), INVENTORY, PIECES),
     SwapMoments: st.builds(SwapMoments, COUNT, CODES),
     Moments: st.builds(Moments, COUNT, CODES),
+    CopyModel: st.builds(CopyModel, exactly(32), COUNT, st.integers(0, 2**20), VALUES),
+    Copied: st.builds(Copied, COUNT, VALUES),
 }
 RUMOUR = st.builds(
     Rumour,

@@ -1,4 +1,4 @@
-"""A swarm has a result: nodes on digits in virtual time, with their models on a real disk."""
+"""A swarm that seals nothing has a result too: nodes in virtual time, models on a real disk."""
 
 import asyncio
 import json
@@ -47,7 +47,7 @@ def start(swarm, folder, name, model, incarnation=1, **options):
         directory, model.layout, swarm="default", node=name, incarnation=incarnation
     )
     models = KeptModels(ModelDirectory(directory, store), None, asyncio.get_running_loop().time)
-    options = {"train": PACE, "incarnation": incarnation} | options
+    options = {"train": PACE, "seal": False, "incarnation": incarnation} | options
     return swarm.start(name, model, store=store, models=models, saved=store.load(), **options)
 
 

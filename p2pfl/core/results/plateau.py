@@ -1,0 +1,43 @@
+"""Decides from the losses of successive seals that more training will bring nothing."""
+
+from __future__ import annotations
+
+import math
+
+GAIN = 0.002
+"""A smaller fall of the loss, as a share of the first, is no gain."""
+PATIENCE_STEPS = 2000
+"""Without a gain; or half of the steps before the last gain, if that is more."""
+PATIENCE_SEALS = 3
+
+
+class Plateau:
+    """Follows the seals of one era.
+
+    Args:
+        steps: this node's count when the era's sites came together.
+
+    Attributes:
+        is_reached: the loss has stopped falling.
+    """
+
+    def __init__(self, steps: int) -> None:
+        self.is_reached = False
+        self._began = steps
+        self._least_gain = math.nan
+        self._best = math.inf
+        self._gained_at = steps
+        self._seals_since = 0
+
+    def record(self, loss: float, steps: int) -> None:
+        """Take the loss of a seal, and this node's count of steps."""
+        if math.isnan(self._least_gain):
+            self._least_gain = GAIN * abs(loss)
+        self._seals_since += 1
+        if loss < self._best - self._least_gain:
+            self._best = loss
+            self._gained_at = steps
+            self._seals_since = 0
+        patience = max(PATIENCE_STEPS, (self._gained_at - self._began) / 2)
+        has_waited = steps - self._gained_at >= patience
+        self.is_reached = has_waited and self._seals_since >= PATIENCE_SEALS

@@ -1,0 +1,1 @@
+"""Sealing a model with the other sites, and ending a run with it."""

@@ -1,0 +1,202 @@
+"""Copies frozen models between members, by their digest and part by part.
+
+A node fetches what it wants from members that it can call, and offers it to its hosts, which cannot
+call it. A host needs to know nothing of the layout. Parts may come from several members; weights
+are handed out only once their digest is right.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from p2pfl.core.codecs import Encoded
+from p2pfl.core.exchange.mixing import Mixing
+from p2pfl.core.membership.peer_table import PeerTable
+from p2pfl.core.parameters import Layout, Vector, read_only
+from p2pfl.core.results.seal import model_digest
+from p2pfl.core.wire.capabilities import Capability
+from p2pfl.core.wire.messages import COPY_VALUES_MAX, Busy, Copied, CopyModel, Reason, Refused
+from p2pfl.node.peers.rpc import Rpc
+from p2pfl.node.throttle import Throttle
+from p2pfl.node.work import Spawn
+
+_FIRST_VALUES, _LEAST_VALUES = 1 << 16, 1 << 12
+_PART_S = 0.5
+"""Parts grow while they take less."""
+_RETRY_S = 0.2
+_RETRY_MAX_S = 10.0
+_HEADER_S = 5.0
+
+
+@dataclass(slots=True)
+class _Arriving:
+    weights: Vector
+    held: int = 0
+
+
+@dataclass(kw_only=True)
+class Copies:
+    """The frozen models that a node holds, and those that it is getting.
+
+    Attributes:
+        received_values: grows with every part that arrives.
+    """
+
+    layout: Layout
+    peers: PeerTable
+    rpc: Rpc
+    throttle: Throttle
+    spawn: Spawn
+    received_values: int = 0
+    _whole: dict[bytes, Vector] = field(default_factory=dict)
+    _arriving: dict[bytes, _Arriving] = field(default_factory=dict)
+    _wanted: Collection[bytes] = ()
+    _sources: dict[bytes, Sequence[str]] = field(default_factory=dict)
+    _offered: set[tuple[bytes, str, int]] = field(default_factory=set)
+
+    def get(self, digest: bytes) -> Vector | None:
+        """The weights with this digest, (d,) float32 read-only, if they are here."""
+        return self._whole.get(digest)
+
+    def add(self, weights: Vector) -> bytes:
+        """Hold weights that nobody changes any more; return their digest."""
+        digest = model_digest(self.layout.digest, weights)
+        self._whole[digest] = read_only(weights)
+        self._arriving.pop(digest, None)
+        return digest
+
+    def keep_only(self, wanted: Collection[bytes]) -> None:
+        """Drop all other models, and take parts of these."""
+        self._wanted = wanted
+        self._whole = {key: one for key, one in self._whole.items() if key in wanted}
+        self._arriving = {key: one for key, one in self._arriving.items() if key in wanted}
+        self._offered = {offer for offer in self._offered if offer[0] in wanted}
+
+    def spread(self, digest: bytes, holders: Sequence[str]) -> None:
+        """Fetch a wanted model, first from these members; or offer it to this node's hosts."""
+        if digest in self._whole:
+            for host in filter(self._copies, self.peers.reachability.hosts):
+                offer = digest, host, self.peers.incarnation_of(host)
+                if offer not in self._offered:
+                    self._offered.add(offer)
+                    self.spawn(self._offer(digest, host), name=f"offer to {host[:8]}")
+            return
+        is_fetching = digest in self._sources
+        self._sources[digest] = holders
+        if not is_fetching:
+            self.spawn(self._fetch(digest), name="fetch a sealed model")
+
+    # --- requests --------------------------------------------------------------------------------
+
+    def _copies(self, peer: str) -> bool:
+        return self.peers.is_member(peer) and self.peers.supports(peer, Capability.SEALS)
+
+    async def _fetch(self, digest: bytes) -> None:
+        pause_s = _RETRY_S / 2
+        try:
+            while digest in self._wanted and digest not in self._whole:
+                reachability = self.peers.reachability
+                closed = reachability.cannot_be_called() | reachability.indirect.keys()
+                holders = self._sources[digest]
+                vias = [reachability.indirect[n].via for n in holders if n in reachability.indirect]
+                for peer in dict.fromkeys([*holders, *vias, *reachability.hosts]):
+                    if peer not in closed and self._copies(peer):
+                        await self._fetch_from(peer, digest)
+                await asyncio.sleep(pause_s)
+                pause_s = min(1.5 * pause_s, _RETRY_MAX_S)
+        finally:
+            del self._sources[digest]
+
+    async def _fetch_from(self, peer: str, digest: bytes) -> None:
+        count = _FIRST_VALUES
+        while digest in self._wanted and digest not in self._whole and count >= _LEAST_VALUES:
+            start = self._held(digest)
+            request = CopyModel(digest, start, min(count, self.layout.size - start), None)
+            reply, count = await self._call(peer, request, count)
+            if reply is not None and reply.payload is None:
+                return
+            if reply is not None and reply.payload is not None:
+                self._take(digest, start, reply.payload)
+
+    async def _offer(self, digest: bytes, host: str) -> None:
+        count, pause_s = _FIRST_VALUES, _RETRY_S
+        request = CopyModel(digest, 0, 0, None)
+        while (weights := self.get(digest)) is not None and self._copies(host):
+            reply, count = await self._call(host, request, max(count, _LEAST_VALUES))
+            if reply is not None and reply.held >= weights.size:
+                return
+            if reply is not None and (request.payload is None or reply.held > request.start):
+                part = _encoded(weights[reply.held : reply.held + count])
+                request = CopyModel(digest, reply.held, 0, part)
+                continue
+            request = CopyModel(digest, 0, 0, None)
+            await asyncio.sleep(pause_s)
+            pause_s = min(1.5 * pause_s, _RETRY_MAX_S)
+        self._offered = {offer for offer in self._offered if offer[:2] != (digest, host)}
+
+    async def _call(self, peer: str, request: CopyModel, count: int) -> tuple[Copied | None, int]:
+        """Return the reply, and the size for the next part."""
+        nbytes = 4 * (request.payload.size if request.payload else request.count)
+        if not self.throttle.can_afford(nbytes):
+            return None, 0
+        timeout_s = self.rpc.timeout_s(peer, request, nbytes) + self.throttle.transfer_s(nbytes)
+        result = await self.rpc.call(peer, request, _HEADER_S + timeout_s)
+        if result.failure is not None:
+            return None, count // 4
+        if not isinstance(result.body, Copied):
+            return None, 0
+        is_quick = nbytes > 0 and result.seconds < _PART_S
+        return result.body, min(2 * count, COPY_VALUES_MAX) if is_quick else count
+
+    # --- replies ---------------------------------------------------------------------------------
+
+    def refusal(self, request: CopyModel) -> Refused | Busy | None:
+        """Check a request before its payload is read."""
+        count = request.payload.size if request.payload else request.count
+        if request.start + count > self.layout.size:
+            detail = f"values end at {request.start + count}, expected at most {self.layout.size}"
+            return Refused(Reason.SHAPE, detail)
+        is_known = request.model in self._wanted or request.model in self._whole
+        return None if is_known and self.throttle.can_afford(4 * count) else Busy(_RETRY_S)
+
+    def on_request(self, request: CopyModel) -> tuple[Copied, Mixing | None]:
+        """Hand out the values that are asked for, or take those that arrive."""
+        digest, start, payload = request.model, request.start, request.payload
+        held = self._held(digest)
+        if payload is not None and start == held and digest not in self._whole:
+
+            def finalize(is_whole: bool) -> None:
+                if is_whole:
+                    self._take(digest, start, payload)
+
+            return Copied(start + payload.size, None), Mixing(payload, None, finalize)
+        weights = self.get(digest)
+        if weights is None or not request.count:
+            return Copied(held, None), None
+        return Copied(held, _encoded(weights[start : start + request.count])), None
+
+    def _held(self, digest: bytes) -> int:
+        if digest in self._whole:
+            return self.layout.size
+        return self._arriving[digest].held if digest in self._arriving else 0
+
+    def _take(self, digest: bytes, start: int, part: Encoded) -> None:
+        if digest not in self._wanted or start != self._held(digest):
+            return
+        if digest not in self._arriving:
+            self._arriving[digest] = _Arriving(np.empty(self.layout.size, np.float32))
+        arriving = self._arriving[digest]
+        arriving.weights[start : start + part.size] = part.values()
+        arriving.held += part.size
+        self.received_values += part.size
+        if arriving.held == self.layout.size:
+            del self._arriving[digest]
+            self.add(arriving.weights)  # under another digest if a part was wrong, and soon dropped
+
+
+def _encoded(values: Vector) -> Encoded:
+    return Encoded("float32", values.size, values.view(np.uint8))

@@ -1,0 +1,316 @@
+"""Takes part in sealing (`core/results/sealing.py`): publishes, fetches, signs and stores.
+
+A node states a result only once that is on its disk, so no crash takes a result back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from p2pfl.config import NodeConfig
+from p2pfl.core.exchange import GossipState
+from p2pfl.core.generations import generation_of
+from p2pfl.core.membership.peer_table import PeerTable
+from p2pfl.core.parameters import LARGE_VALUES, Vector, is_finite, squared
+from p2pfl.core.replication.documents import DocumentStore
+from p2pfl.core.results.average import RunningAverage
+from p2pfl.core.results.ledger import Ledger
+from p2pfl.core.results.provenance import decode_seal
+from p2pfl.core.results.seal import SITES_MAX, Seal, pack
+from p2pfl.core.results.sealing import Sealing, Situation, Step
+from p2pfl.core.results.statement import DOCUMENT, Proposal, Statement, shifted, unpack_statement
+from p2pfl.errors import WireError
+from p2pfl.node.results.answers import Answers
+from p2pfl.node.results.copies import Copies
+from p2pfl.node.results.departure import Departure
+from p2pfl.node.throttle import Throttle
+from p2pfl.node.training.keeper import Keeper
+from p2pfl.node.training.stop import Finished
+from p2pfl.node.work import Serial
+from p2pfl.ports import Clock, Evaluation, Learner, Signer, Traffic
+from p2pfl.support.text import printable
+
+log = logging.getLogger(__name__)
+
+_TICK_S = 0.1
+_IDLE_TICK_S = 0.5
+_WRITE_RETRY_S = 10.0
+_ROUND_BYTES = 100_000
+"""What the requests that spread one round's statements cost a node, besides their content."""
+_STATEMENTS_PER_ROUND = 8
+
+
+@dataclass(kw_only=True)
+class Sealer:
+    """Seals models beside the training, and ends the node with its run.
+
+    Attributes:
+        documents: where statements are published and read.
+        serial: runs the learner between its steps.
+        finished: returns why the node has nothing more to learn; empty if it has.
+        sealing: the decisions.
+        departure: decides when the node may leave.
+    """
+
+    me: str
+    config: NodeConfig
+    state: GossipState
+    learner: Learner
+    peers: PeerTable
+    documents: DocumentStore
+    copies: Copies
+    keeper: Keeper
+    signer: Signer | None
+    throttle: Throttle
+    traffic: Traffic
+    serial: Serial
+    clock: Clock
+    finished: Callable[[], str]
+    sealing: Sealing = field(init=False)
+    departure: Departure = field(init=False)
+    _answers: Answers = field(init=False)
+    _average: RunningAverage = field(default_factory=RunningAverage)
+    _parsed: dict[bytes, Statement | None] = field(default_factory=dict)
+    _published: Statement | None = None
+    _evaluated: tuple[bytes, Evaluation] | None = None
+    _write_due: float = -math.inf
+
+    def __post_init__(self) -> None:
+        config, learner, signer = self.config, self.learner, self.signer
+        self._answers = Answers(me=self.me, config=config, learner=learner, signer=signer)
+        result = self._stored_result()
+        run, generation = result.candidate.epoch if result else (1, 0)
+        first = Statement(
+            name=printable(config.name),
+            layout=learner.layout.digest,
+            has_data=learner.has_data,
+            run=max(config.stop.run_number, run),
+            generation=max(generation_of(self.state.age), generation),
+            members=config.stop.members or 0,
+            result=result,
+        )
+        ledger = Ledger(
+            me=self.me,
+            swarm=config.swarm,
+            is_member=self.peers.is_member,
+            is_signed=signer.is_signed if signer else None,
+            is_robust=config.fault_model == "byzantine",
+            statements={self.me: first},
+        )
+        self.sealing = Sealing(
+            ledger,
+            self.peers,
+            self._situation(),
+            wait_s=60 * config.stop.wait_minutes,
+            is_costly=learner.layout.size > LARGE_VALUES,
+            result_at=self.keeper.sealed.provenance.at if self.keeper.sealed else math.inf,
+        )
+        self.departure = Departure(self.sealing, self.peers, config, self.clock())
+
+    def before_update(self) -> None:
+        """Call before the node adds an update of its own."""
+        self._average.add(self.state.x, self.state.age, self.state.lineage)
+
+    async def finish(self) -> None:
+        """Ask for the run to end now."""
+        self.sealing.finish(f"{self.config.name} asked for the end")
+
+    async def run(self) -> None:
+        """Work until cancelled.
+
+        Raises:
+            Finished: the run has ended, and this node may leave.
+        """
+        sealing = self.sealing
+        self._resume_requests()
+        while True:
+            if len(self.peers.trainers()) >= SITES_MAX:
+                self._withdraw()
+            sealing.observe(self._statements(), self._situation())
+            self._move_models()
+            await self._adopt()
+            self._propose()
+            await self._answer()
+            self._publish()
+            if reason := self.departure.reason(self.copies.received_values, self.clock()):
+                raise Finished(reason)
+            is_busy = sealing.ending or sealing.open_proposal() or self.departure.is_stopping
+            await asyncio.sleep(_TICK_S if is_busy else _IDLE_TICK_S)
+
+    # --- statements ------------------------------------------------------------------------------
+
+    def _situation(self) -> Situation:
+        return Situation(
+            age=self.state.age,
+            steps=self.state.own_steps,
+            traffic_bytes=self.traffic.bytes_in + self.traffic.bytes_out,
+            rows=self._answers.rows,
+            is_paused=self.throttle.is_paused,
+            finished=self.finished(),
+            now=self.clock(),
+            today=self.keeper.today(),
+        )
+
+    def _statements(self) -> dict[str, Statement]:
+        """The valid ones by author; each content is parsed once."""
+        documents = self.documents.named(DOCUMENT)
+        known = self._parsed
+        contents = (document.data for document in documents.values())
+        self._parsed = {data: known[data] if data in known else _parse(data) for data in contents}
+        parsed = {author: self._parsed[document.data] for author, document in documents.items()}
+        return {author: one for author, one in parsed.items() if one is not None}
+
+    def _resume_requests(self) -> None:
+        """Go on with what the node asked for before it was restarted."""
+        own = self.sealing.ledger.own
+        before = self._statements().get(self.me)
+        if before is None or before.epoch < own.epoch:
+            return
+        self.sealing.state(
+            run=before.run,
+            members=own.members or before.members,
+            ending=before.ending,
+            is_urgent=before.is_urgent,
+        )
+
+    def _publish(self) -> None:
+        own = self.sealing.ledger.own
+        if own is not self._published:
+            self._published = own
+            self.documents.publish(DOCUMENT, pack(own), self.clock())
+
+    def _withdraw(self) -> None:
+        """Leave the room of statements to the other documents of a large swarm."""
+        if self.documents.exclude(DOCUMENT) and self.config.stop.members:
+            log.warning("over %d sites seal no model, so --members has no effect", SITES_MAX)
+
+    # --- models ----------------------------------------------------------------------------------
+
+    def _stored_result(self) -> Seal | None:
+        stored = self.keeper.sealed
+        if stored is None or stored.provenance.sealed is None:
+            return None
+        try:
+            seal = decode_seal(stored.provenance.sealed.record)
+        except WireError as error:
+            log.warning("the seal of the stored result cannot be read: %s", error)
+            return None
+        if seal.candidate.layout == self.learner.layout.digest:
+            self.copies.add(stored.weights)
+        return seal
+
+    def _move_models(self) -> None:
+        """Get the weights of the open proposal and of a better seal, and pass on what is here."""
+        sealing, ledger, copies = self.sealing, self.sealing.ledger, self.copies
+        sources: dict[bytes, list[str]] = {}
+        for seal in [*filter(None, [ledger.result]), *sealing.better_seals()]:
+            if holders := [one for one in ledger.holders(seal) if one != self.me]:
+                sources[seal.candidate.model] = holders
+        if (opened := sealing.open_proposal()) is not None:
+            proposer, proposal = opened
+            sites = [site.node for site in proposal.candidate.sites]
+            sources[proposal.base] = [proposer, *sites]
+        held = [seal.candidate.model for seal in sealing.better_seals()]
+        records = (ledger.own.result, ledger.own.proposal, opened[1] if opened else None)
+        held += [record.candidate.model for record in records if record is not None]
+        if ledger.own.answer is not None and ledger.own.answer.receipt is not None:
+            held.append(ledger.own.answer.receipt.model)
+        copies.keep_only({*sources, *held})
+        if opened is not None:
+            self._weights_of(opened[1])  # a host needs them once the candidate is sealed
+        if ledger.result is not None and ledger.result.candidate.layout == ledger.own.layout:
+            sources.setdefault(ledger.result.candidate.model, [])
+        for digest, holders in sources.items():
+            copies.spread(digest, holders)
+
+    def _weights_of(self, proposal: Proposal) -> Vector | None:
+        """Those of a proposal's candidate, if its base is here and leads to them."""
+        model = proposal.candidate.model
+        if self.copies.get(model) is None and (base := self.copies.get(proposal.base)) is not None:
+            weights = shifted(base, proposal.shift_at, proposal.shift)
+            if is_finite(weights):
+                self.copies.add(weights)
+        return self.copies.get(model)
+
+    async def _adopt(self) -> None:
+        """Store the best seal whose model is here, if it ranks above the result."""
+        if self.clock() < self._write_due:
+            return
+        for seal in self.sealing.better_seals():
+            if (weights := self.copies.get(seal.candidate.model)) is None:
+                continue
+            evaluated = self._evaluated
+            found = evaluated[1] if evaluated and evaluated[0] == seal.candidate.model else None
+            if await self.keeper.keep_sealed(weights, seal, found):
+                self.sealing.state(result=seal)
+            else:
+                self._write_due = self.clock() + _WRITE_RETRY_S
+            return
+
+    # --- proposing and answering -----------------------------------------------------------------
+
+    def _propose(self) -> None:
+        step = self.sealing.to_propose()
+        own = self.sealing.ledger.own
+        if step is Step.FRESH:
+            self.sealing.state(proposal=self._fresh())
+        elif step is Step.NEXT_DRAFT and own.proposal is not None:
+            self.sealing.state(proposal=self._next_draft(own.proposal))
+        elif step is Step.FINAL and own.result is not None:
+            model = own.result.candidate.model
+            self.sealing.state(proposal=Proposal(self.sealing.candidate(step, model), model))
+
+    def _fresh(self) -> Proposal:
+        sealing, state = self.sealing, self.state
+        frozen = self._average.frozen(state.x, state.age, state.lineage, state.cycle_steps)
+        model = self.copies.add(frozen)
+        statements_bytes = sum(len(data) for data in self._parsed)
+        cost = 2 * frozen.nbytes + _ROUND_BYTES + _STATEMENTS_PER_ROUND * statements_bytes
+        sealing.pace.on_proposal(state.own_steps, self._situation().traffic_bytes, cost)
+        candidate = sealing.candidate(Step.FRESH, model)
+        return Proposal(candidate, model, drafts=self._answers.drafts_among(candidate.sites))
+
+    def _next_draft(self, draft: Proposal) -> Proposal:
+        examiner, base = self.learner.examiner, self.copies.get(draft.base)
+        assert examiner is not None
+        assert base is not None
+        answers = self.sealing.ledger.answers(draft.candidate).values()
+        at, values = examiner.shift([answer.tally or b"" for answer in answers])
+        if draft.shift:
+            values += np.frombuffer(draft.shift, "<f4")
+        shift = values.astype("<f4").tobytes()
+        model = self.copies.add(shifted(base, at, shift))
+        candidate = self.sealing.candidate(Step.NEXT_DRAFT, model)
+        return Proposal(candidate, draft.base, at, shift, draft.drafts - 1)
+
+    async def _answer(self) -> None:
+        proposal = self.sealing.to_answer()
+        weights = None if proposal is None else self._weights_of(proposal)
+        if proposal is None or weights is None or not self._is_near(proposal, weights):
+            return
+        self._publish()  # the others need not wait for this node's answer to its own proposal
+        async with self.serial.turn() as executor:
+            began = self.clock()
+            answer, evaluation = await executor(self._answers.answer, proposal, weights)
+            self.sealing.pace.on_work(began, self.clock())
+        self._evaluated = proposal.candidate.model, evaluation
+        self.sealing.state(answer=answer)
+
+    def _is_near(self, proposal: Proposal, weights: Vector) -> bool:
+        """In robust mode a site signs only a model that it would mix with, or has signed before."""
+        if self.config.fault_model != "byzantine" or proposal.candidate.ending:
+            return True
+        return math.sqrt(squared(weights - self.state.x)) <= self.state.distances.clip()
+
+
+def _parse(data: bytes) -> Statement | None:
+    with suppress(WireError):
+        return unpack_statement(data)
+    return None
