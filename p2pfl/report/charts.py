@@ -9,12 +9,13 @@ from xml.etree.ElementTree import Element
 from p2pfl.report.markup import tag
 from p2pfl.report.pooling import Point
 
-_LEFT = 72
+_LEFT = 80
 _TOP = 10
 _SIDE = 270
 _WIDTH = _LEFT + _SIDE + 28
 _HEIGHT = _TOP + _SIDE + 46
 _TICKS = 5
+_LABEL_MAX = 5
 
 
 def bar(share: float) -> Element:
@@ -47,10 +48,12 @@ def calibration_chart(
 
     low, high = ticks[0], ticks[-1]
     parts = []
-    for tick in ticks:
+    is_crowded = max(len(style(tick)) for tick in ticks) > _LABEL_MAX
+    for number, tick in enumerate(ticks):
         parts.append(_line(x(tick), y(low), x(tick), y(high), "grid"))
         parts.append(_line(x(low), y(tick), x(high), y(tick), "grid"))
-        parts.append(_text(style(tick), x(tick), y(low) + 17, "middle"))
+        if not (is_crowded and number % 2):
+            parts.append(_text(style(tick), x(tick), y(low) + 17, "middle"))
         parts.append(_text(style(tick), _LEFT - 6, y(tick) + 4, "end"))
     parts.append(_line(x(low), y(low), x(high), y(high), "ideal"))
     for point in points:

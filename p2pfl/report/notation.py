@@ -36,6 +36,11 @@ def amount(value: float | None) -> str:
     return "" if value is None else figure(value, 3)
 
 
+def error(value: float) -> str:
+    """The size of an error, of which more than three digits are chance."""
+    return amount(float(f"{value:.3g}"))
+
+
 def span(estimate: Estimate, style: Callable[[float], str]) -> str:
     """The interval, as in `81% to 88%`; empty if there is none."""
     if estimate.low is None or estimate.high is None:

@@ -25,6 +25,7 @@ Part = TypeVar("Part", Cell, Band)
 
 RARE_SHARE = 0.3
 OTHER_CLASSES = "any other"
+_NEARLY_ALL = 0.97
 _POINTS = 10
 _POINT_ROWS = 40
 _PERCENTILES = (5, 10, 25, 50, 75, 90, 95)
@@ -70,7 +71,11 @@ class Threshold:
 
 @dataclass(frozen=True)
 class Group:
-    """A subgroup over all sites that could tell; see `records.Subgroup`."""
+    """A subgroup over all sites that could tell; see `records.Subgroup`.
+
+    Attributes:
+        recall: the share of the rows of `Overall.focus` that the model recognises.
+    """
 
     level: str
     sites: int
@@ -79,6 +84,7 @@ class Group:
     true: float | None
     predicted: float | None
     auc: float | None
+    recall: Estimate | None
 
 
 @dataclass(frozen=True)
@@ -98,6 +104,7 @@ class Overall:
     Attributes:
         test_rows: of the sites that have scores.
         scores: `mean_auc` is the mean of the sites' own; `auc` that of all rows in one table.
+        label_mean: of a quantity.
         baseline: the accuracy of always answering the commonest class.
         focus: of two classes, the one to which probabilities and shares refer.
         error_percentiles: of the prediction minus the truth.
@@ -106,6 +113,7 @@ class Overall:
 
     test_rows: int = 0
     scores: Mapping[str, Estimate] = field(default_factory=dict)
+    label_mean: float | None = None
     baseline: float | None = None
     comparison: Comparison | None = None
     focus: str = ""
@@ -221,10 +229,10 @@ def _thresholds(cells: Sequence[Cell]) -> tuple[Threshold, ...]:
         above = [cell for cell in cells if cell.probability > probability]
         flagged = sum(cell.rows for cell in above)
         right = sum(cell.hits for cell in above)
-        if flagged and not (
-            found and (found[-1].flagged == flagged / rows or found[-1].recall == 1)
-        ):
+        if flagged and not (found and found[-1].flagged == flagged / rows):
             found.append(Threshold(probability, flagged / rows, right / hits, right / flagged))
+        if right >= _NEARLY_ALL * hits:
+            break
     return tuple(found)
 
 
@@ -293,8 +301,13 @@ def _with_quantity(overall: Overall, sites: Sequence[Errors]) -> Overall:
         )
         for part in _merged(bands)
     )
-    percentiles = _error_percentiles(sites)
-    return replace(overall, scores=scores, calibration=calibration, error_percentiles=percentiles)
+    return replace(
+        overall,
+        scores=scores,
+        label_mean=centre,
+        calibration=calibration,
+        error_percentiles=_error_percentiles(sites),
+    )
 
 
 def _error_percentiles(sites: Sequence[Errors]) -> dict[int, float]:
@@ -348,7 +361,17 @@ def _group(parts: Sequence[Subgroup], spec: Spec, *, is_flipped: bool) -> Group:
         true=mean("true", flip=is_flipped),
         predicted=mean("predicted", flip=is_flipped),
         auc=mean("auc"),
+        recall=_recall(parts, is_flipped=is_flipped),
     )
+
+
+def _recall(parts: Sequence[Subgroup], *, is_flipped: bool) -> Estimate | None:
+    known = [
+        (one.recalls[not is_flipped], one.rows * (1 - one.true if is_flipped else one.true))
+        for one in parts
+        if one.recalls is not None and one.true is not None and 0 < one.true < 1
+    ]
+    return share(weighted_mean(known), sum(rows for _, rows in known)) if known else None
 
 
 def _importance(detailed: Sequence[tuple[Site, Figures]], spec: Spec) -> dict[str, float]:

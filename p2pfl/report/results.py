@@ -10,7 +10,7 @@ from p2pfl.report.charts import bar, calibration_chart
 from p2pfl.report.content import Report
 from p2pfl.report.estimates import Estimate, share, weighted_mean
 from p2pfl.report.markup import Content, note, paragraph, section, table, tag
-from p2pfl.report.notation import amount, names, percent, quoted, score, span
+from p2pfl.report.notation import amount, error, names, percent, quoted, score, span
 from p2pfl.report.pooling import Comparison, Grouping, Matrix, comparison
 from p2pfl.report.sites import Site
 from p2pfl.tables.columns.limits import CELL_ROWS
@@ -18,8 +18,8 @@ from p2pfl.tables.columns.limits import CELL_ROWS
 _SCORES: Mapping[str, tuple[str, Callable[[float], str]]] = {
     "accuracy": ("Right answers", percent),
     "auc": ("AUC", score),
-    "mae": ("Average error", amount),
-    "rmse": ("RMSE", amount),
+    "mae": ("Average error", error),
+    "rmse": ("RMSE", error),
     "r2": ("R²", score),
 }
 _MEANINGS = {
@@ -29,6 +29,7 @@ _MEANINGS = {
 }
 _MATRIX_CLASSES_MAX = 10
 _COLUMNS_SHOWN = 12
+_NAMES_MAX = 40
 
 
 def sections(report: Report) -> Iterator[Element | None]:
@@ -123,16 +124,17 @@ def _by_gain(report: Report) -> Element | None:
 
     def row(name: str, found: Comparison | None) -> list[Content]:
         if found is None:
-            return [name, "", "", "", "not compared"]
-        verdict = wording.VERDICTS[found.verdict]
-        return [name, score(found.alone), score(found.together), wording.difference(found), verdict]
+            return [name, "", "", "not compared"]
+        difference = tag("small", f" {wording.difference(found)}")
+        verdict = tag("span", wording.VERDICTS[found.verdict], difference)
+        return [name, score(found.alone), score(found.together), verdict]
 
     rows = [row(site.name, comparison([site])) for site in report.sites]
     has_totals = len(overall.sites) > 1
     if has_totals:
         rows.append(row("Mean", overall))
     name = wording.main_score(report)
-    header = ["Site", f"{name} alone", f"{name} together", "Difference", "Verdict"]
+    header = ["Site", f"{name} alone", f"{name} together", "Difference"]
     return section(
         "Together or alone",
         table(header, rows, "totals" if has_totals else ""),
@@ -152,6 +154,7 @@ def _without_figures(report: Report) -> Element | None:
     return section(
         "Further figures",
         paragraph(f"There are none on kinds of mistakes, on subgroups or on columns. {why}"),
+        note(f"The model reads the columns {names(report.subject.columns, _NAMES_MAX)}."),
     )
 
 
@@ -164,7 +167,7 @@ def _mistakes(report: Report) -> Element:
     if matrix is None:
         parts.append(paragraph("No site has enough test records of each kind to count them."))
     else:
-        parts += [paragraph(_reading(report, matrix)), _matrix(report, matrix)]
+        parts += [paragraph(wording.recognition(report)), _matrix(report, matrix)]
         parts.append(note(_left_out_of(report, matrix)))
     if thresholds := report.overall.thresholds:
         focus = quoted(report.overall.focus)
@@ -184,18 +187,6 @@ def _mistakes(report: Report) -> Element:
             note(f"Estimated from groups of {CELL_ROWS} records or more."),
         ]
     return section("Which mistakes does it make?", *parts)
-
-
-def _reading(report: Report, matrix: Matrix) -> str:
-    totals = {true: sum(answers.values()) for true, answers in matrix.counts.items()}
-    right = {true: matrix.counts[true].get(true, 0) / n for true, n in totals.items() if n}
-    if report.subject.kind == "two classes":
-        parts = [f"{percent(one)} of the {quoted(true)} records" for true, one in right.items()]
-        is_whole = sum(totals.values()) >= report.overall.test_rows
-        who = "It" if is_whole else f"At {names(matrix.sites)}, it"
-        return f"{who} recognises {names(parts)}."
-    worst = min(right, key=right.__getitem__)
-    return f"It does worst on {quoted(worst)}, of which it recognises {percent(right[worst])}."
 
 
 def _matrix(report: Report, matrix: Matrix) -> Element:
@@ -250,8 +241,8 @@ def _errors(report: Report) -> Element | None:
     )
 
 
-def _off(error: float) -> str:
-    return f"{amount(abs(error))} too {'low' if error < 0 else 'high'}"
+def _off(by: float) -> str:
+    return f"{error(abs(by))} too {'low' if by < 0 else 'high'}"
 
 
 def _calibration(report: Report) -> Element:
@@ -260,7 +251,7 @@ def _calibration(report: Report) -> Element:
     observed = weighted_mean((point.observed.value, point.rows) for point in points)
     dots = "Each dot is a group of test records with similar predictions."
     if report.subject.kind == "quantity":
-        chart = calibration_chart(points, "Predicted", "True value", amount)
+        chart = calibration_chart(points, "Predicted", "True value", lambda at: f"{at:,.10g}")
         text = (
             f"{dots} Dots above the dashed line are predicted too low, those below it too high.",
             f"On average it predicted {amount(predicted)}, and the truth was {amount(observed)}.",
@@ -313,20 +304,27 @@ def _subgroups(report: Report) -> Element:
 
 def _grouping(report: Report, grouping: Grouping) -> Iterator[Content]:
     focus = quoted(report.overall.focus)
-    header = ["Right answers", "AUC", f"Are {focus}", "Model expected"]
-    style = percent
+    header = ["Right answers", f"{focus} found", "AUC", f"Are {focus}", "Model expected"]
+    style: Callable[[float | None], str] = percent
+    score_style: Callable[[float], str] = percent
     if report.subject.kind == "quantity":
-        header = ["Average error", "", "True average", "Predicted"]
-        style = amount
+        header = ["Average error", "", "", "True average", "Predicted"]
+        style, score_style = amount, error
     rows: list[list[Content]] = [
         [
-            *(group.level, _count(group.rows), _with_span(group.score, style)),
-            *(score(group.auc), style(group.true), style(group.predicted)),
+            group.level,
+            _count(group.rows),
+            _with_span(group.score, score_style),
+            _with_span(group.recall, percent),
+            score(group.auc),
+            style(group.true),
+            style(group.predicted),
         ]
         for group in grouping.groups
     ]
     yield tag("h3", f"By {quoted(grouping.column)}")
     if rows:
+        yield paragraph(finding) if (finding := _gap(grouping, focus)) else None
         yield table(["Group", "Tested on", *header], rows)
     remarks = []
     if grouping.withheld_rows:
@@ -336,9 +334,29 @@ def _grouping(report: Report, grouping: Grouping) -> Iterator[Content]:
         )
     if others := [site.name for site in report.sites if site.name not in grouping.sites]:
         remarks.append(f"No figures by this column come from {names(others)}.")
-    if len(grouping.sites) > 1 and any(group.auc is not None for group in grouping.groups):
-        remarks.append("The AUC is the mean over the sites that have enough records for one.")
+    if any(group.auc is not None for group in grouping.groups):
+        remarks.append(
+            "The share found and the AUC are means over the sites that have enough of both classes."
+        )
     yield note(" ".join(remarks))
+
+
+def _gap(grouping: Grouping, focus: str) -> str:
+    """Compares the worst group with the best; by recall, since accuracy follows a class's share."""
+    known = {group.level: group.recall for group in grouping.groups if group.recall is not None}
+    what = f"The share of {focus} records that it finds"
+    if len(known) < 2:
+        known = {one.level: one.score for one in grouping.groups if one.score.low is not None}
+        what = "Its share of right answers"
+    if len(known) < 2:
+        return ""
+    worst, *_, best = sorted(known, key=lambda level: known[level].value)
+    if (known[worst].high or 1) >= (known[best].low or 0):
+        return f"{what} has overlapping ranges in these groups, so differences may be chance."
+    return (
+        f"{what} is lower for {quoted(worst)} ({percent(known[worst].value)}) than for "
+        f"{quoted(best)} ({percent(known[best].value)}), by more than chance explains."
+    )
 
 
 def _importance(report: Report) -> Element | None:
@@ -357,8 +375,8 @@ def _importance(report: Report) -> Element | None:
         paragraph(
             "Each site shuffled one column at a time among its test records, and measured how much "
             "worse the predictions became. This shows what the model relies on, not what causes "
-            "the outcome."
+            "the outcome. The most important column is set to 100%."
         ),
-        table(["Column", "Against the first", ""], rows, "bars"),
-        note(f"Of less or no weight: {names(others, 40)}." if others else ""),
+        table(["Column", "Importance", ""], rows, "bars"),
+        note(f"Less or not at all important: {names(others, _NAMES_MAX)}." if others else ""),
     )

@@ -10,13 +10,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from p2pfl.report.content import Report
-from p2pfl.report.notation import amount, names, percent, quoted, score, span
+from p2pfl.report.notation import amount, error, names, percent, quoted, score, span
 from p2pfl.report.pooling import Comparison, comparison
 from p2pfl.report.sites import Site
 from p2pfl.support.units import count_text
 from p2pfl.tables.columns.limits import CELL_ROWS
 
 _FEW_TEST_ROWS = 200
+_FAR_APART = 0.1
 _WHY_MISSING = {
     "unable": "it runs an earlier release of p2pfl or a training loop, which cannot sign",
     "absent": "it was away",
@@ -134,10 +135,10 @@ def _origin(report: Report) -> str:
     where = f"At {count_text(len(sites), 'site')} ({names([site.name for site in sites])})"
     silent = [site.name for site in sites if not site.rows]
     if len(silent) == len(sites):
-        return f"{where}, which do not state their numbers of records here. No records were sent."
+        return f"{where}, which do not state their numbers of records here."
     rows = count_text(sum(site.rows for site in sites), "record")
     more = f" and those of {names(silent)}, whose number is not stated" if silent else ""
-    return f"{where}, from {rows}{more}. No records were sent."
+    return f"{where}, from {rows}{more}. The records stayed where they were."
 
 
 def _quality(report: Report) -> Iterator[str]:
@@ -155,25 +156,57 @@ def _quality(report: Report) -> Iterator[str]:
         baseline = "."
         if overall.baseline is not None:
             baseline = f"; always giving the commoner answer would get {percent(overall.baseline)}."
-        yield f"It was right for {percent(accuracy.value)} of them{baseline}"
+        yield f"It was right for {percent(accuracy.value)} of them{_spread(report)}{baseline}"
+    if text := recognition(report):
+        yield text
     if report.subject.kind == "two classes" and (auc := scores.get("auc")):
         other = next(one for one in report.subject.classes if one != overall.focus)
         yield (
-            f"Given one {quoted(overall.focus)} and one {quoted(other)} record, it rates the right "
-            f"one as more likely {quoted(overall.focus)} in {percent(auc.value)} of such pairs "
-            "(the AUC; tossing a coin gets 50%)."
+            f"Given one {quoted(overall.focus)} and one {quoted(other)} record, it tells which is "
+            f"which {percent(auc.value)} of the time (AUC {score(auc.value)}; a coin gets 0.50)."
         )
     if report.subject.kind == "quantity" and (mae := scores.get("mae")):
-        yield f"Its predictions were off by {amount(mae.value)} on average."
+        usual = f"the true values average {amount(overall.label_mean)}"
+        yield f"Its predictions were off by {error(mae.value)} on average; {usual}."
         if r2 := scores.get("r2"):
             explained = percent(r2.value) if r2.value > 0 else "none"
             yield f"It explains {explained} of the differences between records (R²)."
     elif rmse := scores.get("rmse"):
-        yield f"Its typical error (RMSE) was {amount(rmse.value)}."
+        yield f"Its typical error (RMSE) was {error(rmse.value)}."
     if unscored := [
         site.name for site in report.sites if not site.test_rows or site.has_public_test
     ]:
         yield f"This leaves out the records of {names(unscored)}."
+
+
+def _spread(report: Report) -> str:
+    """The sites with the lowest and the highest accuracy, if they are far apart."""
+    known = {
+        site.name: site.scores["accuracy"]
+        for site in report.sites
+        if "accuracy" in site.scores and not site.has_public_test
+    }
+    worst = min(known, key=known.__getitem__)
+    best = max(known, key=known.__getitem__)
+    if known[best] - known[worst] < _FAR_APART:
+        return ""
+    return f" (from {percent(known[worst])} at {worst} to {percent(known[best])} at {best})"
+
+
+def recognition(report: Report) -> str:
+    """What the confusion matrix says; empty without one."""
+    matrix = report.overall.confusion
+    if matrix is None:
+        return ""
+    totals = {true: sum(answers.values()) for true, answers in matrix.counts.items()}
+    right = {true: matrix.counts[true].get(true, 0) / n for true, n in totals.items() if n}
+    if report.subject.kind == "two classes":
+        parts = [f"{percent(one)} of the {quoted(true)} records" for true, one in right.items()]
+        is_whole = sum(totals.values()) >= report.overall.test_rows
+        who = "It" if is_whole else f"At {names(matrix.sites)}, it"
+        return f"{who} recognised {names(parts)}."
+    worst = min(right, key=right.__getitem__)
+    return f"It did worst on {quoted(worst)}, of which it recognised {percent(right[worst])}."
 
 
 def _why_unscored(report: Report) -> str:
@@ -231,14 +264,15 @@ def headline(report: Report) -> list[tuple[str, str, str]]:
     shown = [
         ("accuracy", "Right answers", percent),
         ("auc", "Tells the two apart (AUC)" if report.subject.label else "AUC", score),
-        ("mae", "Average error", amount),
+        ("mae", "Average error", error),
         ("r2", "Explained (R²)", score),
     ]
     found = []
     for key, name, style in shown:
         if key in scores:
             interval = span(scores[key], style)
-            found.append((name, style(scores[key].value), interval and f"likely {interval}"))
+            remark = f"likely {interval}" if interval else "1 is perfect" * (style is score)
+            found.append((name, style(scores[key].value), remark))
     if gain := report.overall.comparison:
         both = f"{main_score(report)} {score(gain.together)} together, {score(gain.alone)} alone"
         found.append(("Together or alone", VERDICTS[gain.verdict].capitalize(), both))
@@ -295,7 +329,7 @@ def limits(report: Report) -> Iterator[str]:
             "they are as the sites state them."
         )
     else:
-        yield "Each site has measured its own figures, and nobody else has seen its records."
+        yield "Each site has measured its own figures, and nobody else has checked them."
     if unreadable := [site.name for site in sites if site.has_unreadable_figures]:
         yield (
             f"The detailed figures of {names(unreadable)} cannot be read, and are left out. A "

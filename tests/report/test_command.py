@@ -14,7 +14,7 @@ from p2pfl.core.results.seal import Measure, Unsigned, Why
 from p2pfl.lan.credentials.keys import NodeKey
 from p2pfl.lan.storage.checkpoint_file import write
 from p2pfl.lan.storage.model_file import read_model
-from p2pfl.tables.model.figures.records import Figures, Gain
+from p2pfl.tables.model.figures.records import Figures, Gain, Subgroup, Subgroups
 from p2pfl.tables.task.samples import LABEL, sample_files
 from tests.cli.commands import json_output, output, p2pfl, refusal, written
 from tests.report.sealed import exported, seal_of, statement, trained_together
@@ -235,6 +235,23 @@ def test_a_site_that_loses_by_the_swarm_is_named_beside_the_mean_gain(tmp_path, 
     text = page_of(model_of(tmp_path, clinics, stated)).text
     assert "Did working together help?Yes." in text
     assert "At south, the site's own model is the better one." in text
+
+
+@pytest.mark.parametrize(
+    ("recall", "expected"),
+    [(0.5, "lower for “f” (50%) than for “m” (90%)"), (0.88, "differences may be chance")],
+)
+def test_it_says_whether_a_subgroup_is_served_worse(tmp_path, clinics, recall, expected):
+    groups = [
+        Subgroup(level=level, rows=200, score=0.9, true=0.5, recalls=(found, found))
+        for level, found in (("f", recall), ("m", 0.9))
+    ]
+    north = with_figures(
+        clinics.stated["north"], subgroups=(Subgroups(column="sex", groups=groups),)
+    )
+    text = page_of(model_of(tmp_path, clinics, clinics.stated | {"north": north})).text
+    assert expected in text
+    assert "No figures by this column come from south" in text
 
 
 def test_texts_of_sites_stay_text(tmp_path):

@@ -84,6 +84,10 @@ def test_two_classes(tmp_path):
     observed = sum(point.observed.value * point.rows for point in overall.calibration)
     assert (overall.focus, observed) == ("well", pytest.approx(truth.sum()))
     assert sum(group.rows for group in overall.subgroups[0].groups) == len(truth)
+    is_found = predicted.argmax(axis=1)[truth == 1] == 1
+    groups = overall.subgroups[0].groups
+    found = sum(group.recall.value * group.true * group.rows for group in groups)
+    assert found == pytest.approx(is_found.sum(), abs=1)
     assert list(overall.importance) == ["age", "ward", "pulse"]
     assert overall.thresholds == ()
 

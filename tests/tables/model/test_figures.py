@@ -62,6 +62,14 @@ def test_a_column_that_differs_from_another_in_a_few_rows_gets_no_subgroups():
     assert beds.groups == ()
 
 
+def test_no_subgroup_has_a_recall_if_that_of_a_few_other_rows_would_follow():
+    rows = patients(300, wards=("east",)) + patients(120, 1, wards=("north",), ages=(20, 54))
+    one = learner(site(rows, subgroup="ward", holdout=0.5))
+    east, north = figures_of(one, one.initial()).subgroups[0].groups
+    assert 0 < north.rows * (1 - north.true) < CELL_ROWS
+    assert (east.recalls, east.auc, north.recalls) == (None, None, None)
+
+
 def test_subgroups_are_levels_or_ranges_with_their_own_exact_scores():
     one = learner(site(patients(900), subgroup=["WARD", "pulse", "ward"], holdout=0.5))
     weights = trained(one, 200)

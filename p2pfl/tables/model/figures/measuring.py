@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector
+from p2pfl.tables.columns.limits import CELL_ROWS
 from p2pfl.tables.columns.schema import NUMBER_MAX
 from p2pfl.tables.columns.table import Scalars, name_key
 from p2pfl.tables.model import scores
@@ -149,11 +150,37 @@ def _subgroups(
         levels, partition = levels_of(column, spec, examples.held_out)
         kept = grouping.publishable(partition, published, records.LEVELS_MAX)
         published = [*published, grouping.as_published(partition, kept)]
-        groups = (
-            _subgroup(levels[at], examples.truth[partition == at], predicted[partition == at], spec)
-            for at in kept
-        )
+        truth = examples.truth
+        by_class = _divisible(partition, kept, truth) if len(spec.classes) == 2 else []
+        groups = []
+        for at in kept:
+            rows = partition == at
+            group = _subgroup(levels[at], truth[rows], predicted[rows], spec)
+            if at in by_class:
+                group = _with_classes(group, truth[rows], predicted[rows, 1])
+            groups.append(group)
         yield Subgroups(column=column.name[:_LEVEL_MAX], groups=tuple(groups))
+
+
+def _divisible(partition: Partition, kept: Sequence[int], truth: NDArray[Any]) -> list[int]:
+    """The subgroups in which both classes have enough rows, and leave enough or none outside."""
+    found = [at for at in kept if scores.rankable(truth[partition == at])]
+    found.sort(key=lambda at: -np.count_nonzero(partition == at))
+    while found:
+        outside = np.bincount(truth[~np.isin(partition, found)])
+        if not ((outside > 0) & (outside < CELL_ROWS)).any():
+            break
+        found.pop()
+    return found
+
+
+def _with_classes(
+    group: Subgroup, truth: NDArray[Any], probabilities: NDArray[np.float64]
+) -> Subgroup:
+    is_right = (probabilities > 0.5) == truth
+    recalls = tuple(_rounded(is_right[truth == one].mean(), 3) for one in (0, 1))
+    auc = _rounded(scores.auc(truth == 1, probabilities), 3)
+    return group.model_copy(update={"auc": auc, "recalls": recalls})
 
 
 def _subgroup(
@@ -166,8 +193,6 @@ def _subgroup(
     if len(spec.classes) == 2:
         means |= {"true": truth, "predicted": predicted[:, 1]}
     figures = {name: _rounded(values.mean(), _digits(spec)) for name, values in means.items()}
-    if len(spec.classes) == 2 and scores.rankable(truth):
-        figures["auc"] = _rounded(scores.auc(truth == 1, predicted[:, 1]), 3)
     return Subgroup(level=level[:_LEVEL_MAX], rows=len(truth), **figures)
 
 

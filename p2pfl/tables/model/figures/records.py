@@ -95,6 +95,7 @@ class Subgroup(Record):
     Attributes:
         score: the accuracy, or for a quantity the mean absolute error.
         true, predicted: the mean of the quantity, or the share of the second of two classes.
+        recalls: of each of two classes, the share that the model recognises.
     """
 
     level: Text
@@ -103,6 +104,7 @@ class Subgroup(Record):
     true: Number | None = None
     predicted: Number | None = None
     auc: Share | None = None
+    recalls: tuple[Share, Share] | None = None
 
 
 class Subgroups(Record):
