@@ -2,6 +2,8 @@
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
+LOWEST := .venv-lowest
+WITHOUT_TORCH := $(addprefix tests/,build cli core dashboard lan node scenario sim support tables)
 STAMP := $(VENV)/.installed
 # what the demo needs, which is little, and a part of the whole
 DEMO_STAMP := $(VENV)/.installed-demo
@@ -14,7 +16,7 @@ IS_WHOLE = $(BIN)/python -c 'import pip, shlex, sys; at = sys.prefix; \
 	text = open(at + "/bin/activate").read(); \
 	sys.exit(at not in text and shlex.quote(at) not in text)' 2>/dev/null
 
-.PHONY: install demo test test-extended check format fuzz bench docs dist clean
+.PHONY: install demo test test-slow test-lowest test-extended check format fuzz bench docs dist clean
 .PHONY: check-lint check-security check-types check-types-windows
 ifneq ($(wildcard $(STAMP) $(DEMO_STAMP)),)
 ifneq ($(shell $(IS_WHOLE) && echo whole),whole)
@@ -23,6 +25,7 @@ endif
 endif
 # only what is imported gets compiled, once: a tenth of what is installed
 unexport PYTHONDONTWRITEBYTECODE
+SLOWEST ?= 5
 SEEDS ?= 1000
 SECONDS ?= 600
 
@@ -60,11 +63,22 @@ $(DEMO_STAMP): pyproject.toml constraints.txt
 demo: $(DEMO_STAMP)  ## six real nodes on this machine, with faults, in a minute; installs little
 	@$(BIN)/p2pfl demo $(ARGS)
 
-test: install  ## all tests, three at a time as many wait; those with real processes come last
-	@if [ -n '$(ARGS)' ]; then $(BIN)/pytest $(ARGS); else \
-		echo "$(BIN)/pytest -n 3 --ignore=tests/integration && $(BIN)/pytest -n 3 tests/integration"; \
-		$(BIN)/pytest -n 3 --dist worksteal --ignore=tests/integration && \
-			$(BIN)/pytest -n 3 --dist worksteal tests/integration; fi
+# three at a time, as many tests wait
+PYTEST := $(BIN)/pytest -n 3 --dist worksteal --durations=$(SLOWEST)
+
+test: install  ## the quick tier, in five minutes; with ARGS, those tests of both tiers
+	$(if $(ARGS),$(BIN)/pytest $(ARGS),$(PYTEST) -m 'not slow')
+
+test-slow: install  ## all other tests; those with real processes come last, when the cores are free
+	$(PYTEST) -m slow --ignore=tests/integration; first=$$?; \
+		$(PYTEST) -m slow tests/integration && exit $$first
+
+test-lowest:  ## the quick tests that need no torch, with the lowest versions that pyproject.toml allows
+	$(PYTHON) -m venv --clear $(LOWEST)
+	$(PYTHON) tests/lowest.py > $(LOWEST)/lowest.txt
+	$(LOWEST)/bin/pip install --quiet --disable-pip-version-check -r $(LOWEST)/lowest.txt -e . \
+		hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
+	$(LOWEST)/bin/pytest -n 3 --dist worksteal -m 'not slow' $(WITHOUT_TORCH)
 
 test-extended: install  ## before a release, about an hour: all scenarios, JAX, Keras, pretrained models
 	@$(PIP_INSTALL) -c constraints.txt -e '.[frameworks]'
@@ -105,7 +119,7 @@ docs: install  ## the documentation as a site: site/index.html; asks nobody on t
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict && echo "site/index.html"
 
 clean:  ## remove everything that was made
-	rm -rf $(VENV) runs dist site .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	rm -rf $(VENV) $(LOWEST) runs dist site .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 dist: install  ## a wheel in dist/: all that a device needs besides Python and pip

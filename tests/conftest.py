@@ -1,10 +1,12 @@
-"""What holds for all tests: none fails because the machine is slow or busy."""
+"""What holds for all tests: each is in one of two tiers, and none fails on a slow machine."""
 
 from __future__ import annotations
 
 import gc
 import os
+from pathlib import Path
 
+import pytest
 from hypothesis import HealthCheck, settings
 
 # several tests run at a time, and threads of numpy that wait for a core spin; before numpy starts
@@ -18,6 +20,19 @@ settings.load_profile("p2pfl")
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
 gc.disable()  # importing torch and collecting make a million objects, and hardly any garbage
+
+
+_SLOW_FOLDERS = [Path(__file__).with_name(name) for name in ("integration", "page")]
+
+
+@pytest.hookimpl(tryfirst=True)  # before `-m` selects
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Mark what needs real processes or a browser as `slow`, unless it is a `smoke` test."""
+    for item in items:
+        is_costly = any(folder in item.path.parents for folder in _SLOW_FOLDERS)
+        is_costly |= "chromium" in getattr(item, "fixturenames", ())
+        if is_costly and not item.get_closest_marker("smoke"):
+            item.add_marker(pytest.mark.slow)
 
 
 def pytest_collection_finish() -> None:

@@ -21,6 +21,8 @@ from p2pfl.learning.task import build_learner, find_task
 from p2pfl.testing import Swarm
 from tests.loop.test_swarm import LOCAL, X, Y, until
 
+pytestmark = pytest.mark.slow
+
 EXAMPLES = Path(__file__).parents[1] / "examples"
 
 

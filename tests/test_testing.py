@@ -14,6 +14,8 @@ from p2pfl.cli import cli
 from p2pfl.errors import ConfigError
 from p2pfl.testing import Swarm, swarm  # noqa: F401 (the fixture)
 
+pytestmark = pytest.mark.slow
+
 TASK = """
 import numpy as np
 from p2pfl.learning.numpy_learner import SoftmaxRegression

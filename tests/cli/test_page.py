@@ -400,6 +400,7 @@ def test_a_node_says_where_its_page_is_or_how_to_open_it(tmp_path: Path, key_fil
     )
 
 
+@pytest.mark.slow
 def test_a_node_writes_scalars_for_tensorboard_and_says_where_its_page_is(tmp_path: Path) -> None:
     pytest.importorskip("torch", reason="torch is missing")
     pytest.importorskip("tensorboard", reason="tensorboard is missing")

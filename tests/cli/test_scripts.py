@@ -110,6 +110,7 @@ def test_json_goes_to_stdout_and_progress_to_stderr(scenario: Path, tmp_path: Pa
     assert quiet.stderr == ""
 
 
+@pytest.mark.slow
 def test_a_quiet_run_reports_only_by_its_exit_code(scenario: Path, tmp_path: Path) -> None:
     quiet = ("--no-report", "--quiet", "--out")
     done = run_into(subprocess.PIPE, tmp_path, "run", scenario, *quiet, "a")
@@ -132,6 +133,7 @@ SCRIPTED: Sequence[tuple[str, ...]] = (
 """One for each way in which commands write: tables, JSON, text, and what click writes itself."""
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="has no device that is always full")
 @pytest.mark.parametrize("arguments", SCRIPTED, ids=" ".join)
 def test_a_full_stdout_is_a_clear_error(arguments: tuple[str, ...], scenario: Path) -> None:
@@ -161,6 +163,7 @@ def test_run_and_replay_restore_the_log_level(
         assert logging.getLogger("p2pfl.node").level == logging.INFO
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", SCRIPTED, ids=" ".join)
 def test_a_closed_pipe_ends_a_command_quietly(arguments: tuple[str, ...], scenario: Path) -> None:
     ours, theirs = os.pipe()
@@ -175,6 +178,7 @@ def test_a_closed_pipe_ends_a_command_quietly(arguments: tuple[str, ...], scenar
 # --- tables in a pipe ----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_table_in_a_pipe_is_neither_wrapped_nor_cut_off(scenario: Path, tmp_path: Path) -> None:
     folder = tmp_path / ("long-" * 30)
     done = p2pfl("run", scenario, "--no-report", "--out", folder)

@@ -23,6 +23,8 @@ from p2pfl.scenario.load import load
 from p2pfl.scenario.play import play
 from tests.cli.commands import refusal
 
+pytestmark = pytest.mark.slow
+
 SCENARIO = """
 nodes = 4
 task = "averaging"
@@ -294,7 +296,6 @@ def test_a_mistake_is_a_clear_error(workspace: Path, options: list[str], sentenc
 # --- on Ray -------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(find_spec("ray") is None, reason="needs ray: pip install 'p2pfl-node[ray]'")
 def test_ray_gives_the_same_result_and_uses_only_loopback(workspace: Path) -> None:
     tasks = "task=averaging,stuck.py,broken.py"

@@ -16,6 +16,8 @@ from p2pfl.cli.watch_screen import ROWS_MAX, Nodes, WatchApp
 from p2pfl.cli.watch_view import View
 from tests.cli.watch_server import heard_of, id_of, node_row, view
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_S = 90.0
 SMALL, USUAL, LARGE = (30, 8), (80, 24), (200, 50)
 PANES = ("nodes", "accuracy", "distance", "happened", "merged")

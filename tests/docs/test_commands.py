@@ -40,6 +40,7 @@ RUNNABLE = [name for name in DOCUMENTS if steps(name) and name != "docs/extendin
 """`test_extending.py` runs that page, and removes what it registers."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("document", RUNNABLE)
 def test_a_documents_commands_run_and_print_the_documented_output(
     document: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -24,6 +24,8 @@ from p2pfl.cli import cli
 from tests.docs.reading import ROOT
 from tests.integration.netns import missing
 
+pytestmark = pytest.mark.slow
+
 CHROMIUM = Path("/usr/bin/chromium")
 TIMEOUT_S = 90
 LOADS = {"script": "src", "img": "src", "link": "href", "iframe": "src", "source": "src"}

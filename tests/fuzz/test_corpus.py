@@ -41,6 +41,7 @@ def test_every_past_finding_is_handled(path: Path, place: Path) -> None:
     assert not fails(path.parent.name, path.read_bytes(), place)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TARGETS)
 def test_whole_and_truncated_seeds_are_handled(name: str, place: Path) -> None:
     for seed in TARGETS[name].seeds():

@@ -16,6 +16,8 @@ from p2pfl.cli import main
 from p2pfl.lan.storage.identity import IDENTITY
 from tests.integration.nodes import PATIENCE_S, PROGRAM, TASK, Nodes, p2pfl
 
+pytestmark = pytest.mark.smoke
+
 LOOPBACK = ("--bind", "127.0.0.1", "--interface", "lo")
 
 GOOD_TASK = """

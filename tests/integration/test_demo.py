@@ -22,8 +22,6 @@ DEMO = (sys.executable, "-m", "p2pfl", "demo", "--nodes", "3")
 NAMES = ("n1", "n2", "n3", "n4")
 PATIENCE_S = 120.0
 
-pytestmark = pytest.mark.slow
-
 
 class Run:
     """A demo on its way; `family` is every process it was ever seen to have."""

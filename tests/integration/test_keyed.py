@@ -49,6 +49,7 @@ def key(tmp_path: Path) -> tuple[SwarmKey, str]:
     return drawn, str(file)
 
 
+@pytest.mark.smoke
 async def test_key_holders_mix_and_a_stranger_gets_nothing(
     nodes: Nodes, key: tuple[SwarmKey, str]
 ) -> None:

@@ -67,7 +67,6 @@ def are_equally_good(found: Sequence[Status]) -> bool:
     return sum(good) / len(good) >= 0.93 and max(good) - min(good) <= NEAR
 
 
-@pytest.mark.slow
 @needs_netns
 async def test_both_sides_of_a_partition_train_on_and_merge_again(nodes: Nodes, lan: Lan) -> None:
     """Three hosts first find each other by mDNS and learn; then one cable is pulled."""
@@ -111,40 +110,21 @@ def test_data():
 """
 
 
-@pytest.mark.slow
 @needs_netns
-async def test_a_host_on_a_slow_link_slows_nobody_else(
+async def test_all_hosts_still_mix_once_a_link_is_slow(
     nodes: Nodes, lan: Lan, tmp_path: Path
 ) -> None:
-    """A model of 600 kB takes half a second on 10 Mbit/s, longer than two training cycles."""
+    """A model of 600 kB takes half a second on 10 Mbit/s; tests/node/test_pace.py has the pace."""
     task = tmp_path / "large.py"
     task.write_text(LARGE_TASK, encoding="utf-8")
-    # most of a cycle is a pause, so that what else runs on this machine is not measured
     light = ("--set", "train.steps_max=2", "--set", "train.cycle_min_s=0.2")
-    anna, boris, chloe = settle(nodes, lan, *light, task=str(task))
-    fast = (anna, boris)
+    swarm = settle(nodes, lan, *light, task=str(task))
     await nodes.ready()
-    await until_all((anna, boris, chloe), lambda now: mixed(now) > 20)
-    without = await pace(fast)
+    await until_all(swarm, lambda now: mixed(now) > 20)
     lan.limit(2, "10mbit")
-    begun = mixed(await anna.status())
-    await anna.until(lambda now: mixed(now) > begun + 10)
-    # waiting for the slow host would show in every window, other load on the machine only in some
-    assert await pace(fast) >= 0.9 * without or await pace(fast) >= 0.9 * without
-    slow = mixed(await chloe.status())
-    await chloe.until(lambda now: mixed(now) > slow)
-
-
-async def pace(nodes: Sequence[NodeProcess]) -> float:
-    """Their training cycles a second, over eight seconds."""
-    before = [await node.status() for node in nodes]
-    until = before[0]["uptime_s"] + 8
-    await nodes[0].until(lambda now: now["uptime_s"] >= until)
-    after = [await node.status() for node in nodes]
-    return sum(
-        (now["cycles"] - was["cycles"]) / (now["uptime_s"] - was["uptime_s"])
-        for was, now in zip(before, after, strict=True)
-    )
+    for node, more in zip(swarm, (10, 10, 1), strict=True):
+        least = mixed(await node.status()) + more
+        await node.until(lambda now, least=least: mixed(now) >= least)
 
 
 # --- two networks --------------------------------------------------------------------------------
@@ -169,7 +149,6 @@ def networks() -> Iterator[tuple[Lan, Lan]]:
         yield lans[0], lans[1]
 
 
-@pytest.mark.slow
 @needs_netns
 async def test_two_networks_become_one_swarm_by_one_address(
     nodes: Nodes, networks: tuple[Lan, Lan]

@@ -64,8 +64,8 @@ def alone(nodes: Nodes, shard: str) -> float:
 
 async def go_on(nodes: Iterable[NodeProcess]) -> None:
     """Wait until each has trained and mixed twenty times more."""
-    for node in nodes:
-        before = await node.status()
+    earlier = {node: await node.status() for node in nodes}
+    for node, before in earlier.items():
         await node.until(
             lambda now, before=before: (
                 now["cycles"] > before["cycles"] + 20 and mixed(now) > mixed(before) + 20
@@ -73,81 +73,78 @@ async def go_on(nodes: Iterable[NodeProcess]) -> None:
         )
 
 
-# --- learning ------------------------------------------------------------------------------------
+# --- learning, joining, dying, freezing ----------------------------------------------------------
 
 
-@pytest.mark.slow
-async def test_five_nodes_learn_what_none_of_them_could_alone(nodes: Nodes) -> None:
+async def test_a_swarm_learns_and_outlives_a_late_node_a_kill_and_a_freeze(nodes: Nodes) -> None:
+    """One swarm goes through all four, since starting and learning are most of what each costs."""
     assert np.mean([alone(nodes, f"{at}/5") for at in range(1, 6)]) < 0.7
-    five = start(nodes, 5)
+    five = start(nodes, 5, *FREQUENT)
     await nodes.ready()
+    await learn_together(five)
+    await join_late(nodes, five)
+    anna, boris, chloe, *_ = five
+    await kill_and_restart(boris, [node for node in five if node is not boris])
+    await freeze(chloe, [node for node in five if node is not chloe])
     await until_mean(five, 0.93)
-    everybody = {node.id for node in five}
-    for node in five:
+    assert (await anna.status())["incarnation"] == 1
+
+
+async def learn_together(swarm: list[NodeProcess]) -> None:
+    """They learn what none of them could alone."""
+    await until_mean(swarm, 0.93)
+    everybody = {node.id for node in swarm}
+    for node in swarm:
         now = await node.until(lambda now, node=node: alive(now) == everybody - {node.id})
         assert now["state"] == "training"
         assert set(now["neighbours"]) <= everybody - {node.id}
 
 
-# --- dying, freezing, joining --------------------------------------------------------------------
+async def join_late(nodes: Nodes, early: list[NodeProcess]) -> None:
+    """A late node takes a model over, and is soon as good as the others."""
+    youngest = min(node.last["age"] for node in early)
+    fred = nodes.start("fred", "--shard", "1/5", "--partition", UNEVEN)
+    joined = await fred.until(lambda now: now["age"] >= youngest)
+    assert joined["own_steps"] < youngest / 2, "it trained all that way itself"
+    now = await fred.until(lambda now: accuracy(now) >= mean_accuracy(early) - NEAR)
+    assert now["own_steps"] < youngest
+    await until_all(early, lambda now: belief(now, fred.id) == "alive")
+    assert await fred.stop() == 0
 
 
-@pytest.mark.slow
-async def test_a_killed_node_goes_on_from_its_checkpoint_as_the_same_node(nodes: Nodes) -> None:
-    anna, boris, chloe = start(nodes, 3, *FREQUENT)
-    others = (anna, chloe)
-    await nodes.ready()
-    before = await boris.until(lambda now: now["age"] > 500 and (boris.state_dir / NEWEST).exists())
-    await boris.kill()
-    await until_all(others, lambda now: belief(now, boris.id) != "alive")
+async def kill_and_restart(victim: NodeProcess, others: list[NodeProcess]) -> None:
+    """A killed node goes on from its checkpoint, as the same node."""
+    before = await victim.until(lambda _: (victim.state_dir / NEWEST).exists())
+    await victim.kill()
+    await until_all(others, lambda now: belief(now, victim.id) != "alive")
     await go_on(others)
-    saved = newest(boris.state_dir)
+    saved = newest(victim.state_dir)
     assert saved is not None
-    boris.start()
-    again = await boris.ready()
+    victim.start()
+    again = await victim.ready()
     assert again["node"] == before["node"]
     assert again["incarnation"] == before["incarnation"] + 1
-    await boris.until(lambda _: len(boris.events(Started)) == 2)
-    started = boris.events(Started)[-1]
+    await victim.until(lambda _: len(victim.events(Started)) == 2)
+    started = victim.events(Started)[-1]
     assert started.resumed
     assert started.age == saved.saved.age > 0
-    await boris.until(lambda now: now["cycles"] > before["cycles"] and mixed(now) > 0)
-    await until_all(others, lambda now: belief(now, boris.id) == "alive")
-    await until_mean(others, 0.93)
-    await boris.until(lambda now: accuracy(now) >= mean_accuracy(others) - NEAR)
+    await victim.until(lambda now: now["cycles"] > before["cycles"] and mixed(now) > 0)
+    await until_all(others, lambda now: belief(now, victim.id) == "alive")
+    await until_mean([victim, *others], 0.93)
+    await victim.until(lambda now: accuracy(now) >= mean_accuracy(others) - NEAR)
 
 
-@pytest.mark.slow
-async def test_a_frozen_node_holds_nobody_up_and_is_welcome_again(nodes: Nodes) -> None:
-    anna, boris, chloe = start(nodes, 3)
-    others = (anna, chloe)
-    await nodes.ready()
-    await until_all(others, lambda now: belief(now, boris.id) == "alive" and mixed(now) > 20)
-    await boris.until(lambda now: mixed(now) > 20)
-    boris.send(signal.SIGSTOP)
-    await until_all(others, lambda now: belief(now, boris.id) != "alive")
+async def freeze(victim: NodeProcess, others: list[NodeProcess]) -> None:
+    """A frozen node holds nobody up, and is welcome again."""
+    await until_all(others, lambda now: belief(now, victim.id) == "alive")
+    victim.send(signal.SIGSTOP)
+    await until_all(others, lambda now: belief(now, victim.id) != "alive")
     await go_on(others)
-    boris.send(signal.SIGCONT)
-    before = mixed(await boris.status())
-    await boris.until(lambda now: len(alive(now)) == 2 and mixed(now) > before + 20)
-    await until_all(others, lambda now: belief(now, boris.id) == "alive")
-    await until_mean((anna, boris, chloe), 0.93)
-
-
-@pytest.mark.slow
-async def test_a_late_node_takes_a_model_over_and_is_soon_as_good_as_the_others(
-    nodes: Nodes,
-) -> None:
-    early = start(nodes, 3)
-    await nodes.ready()
-    await until_mean(early, 0.93)
-    youngest = min(node.last["age"] for node in early)
-    dora = nodes.start("dora", "--shard", "1/3", "--partition", UNEVEN)
-    joined = await dora.until(lambda now: now["age"] >= youngest)
-    assert joined["own_steps"] < youngest / 2, "it trained all that way itself"
-    now = await dora.until(lambda now: accuracy(now) >= mean_accuracy(early) - NEAR)
-    assert now["own_steps"] < youngest
-    await until_all(early, lambda now: belief(now, dora.id) == "alive")
+    victim.send(signal.SIGCONT)
+    before = mixed(await victim.status())
+    expected = {node.id for node in others}
+    await victim.until(lambda now: alive(now) == expected and mixed(now) > before + 20)
+    await until_all(others, lambda now: belief(now, victim.id) == "alive")
 
 
 # --- incompatible nodes --------------------------------------------------------------------------
@@ -175,6 +172,7 @@ async def test_other_models_and_other_swarms_are_left_out_and_named_by_both_side
     assert not alive(await torch.status())
 
 
+@pytest.mark.smoke
 async def test_static_peers_in_a_chain_learn_of_each_other(nodes: Nodes) -> None:
     anna = nodes.start("anna", "--no-mdns")
     await anna.ready()
@@ -280,7 +278,6 @@ async def test_a_long_training_step_does_not_hold_the_exit_up(nodes: Nodes, tmp_
     assert newest(anna.state_dir) is not None
 
 
-@pytest.mark.slow
 async def test_a_node_survives_a_closed_standard_output(nodes: Nodes) -> None:
     reader, writer = os.pipe()
     with os.fdopen(writer, "wb") as out, os.fdopen(reader) as lines:
@@ -297,7 +294,6 @@ async def test_a_node_survives_a_closed_standard_output(nodes: Nodes) -> None:
 # --- inspection ----------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 async def test_an_export_of_a_running_node_has_the_accuracy_of_its_status(
     nodes: Nodes, tmp_path: Path
 ) -> None:

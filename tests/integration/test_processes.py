@@ -64,7 +64,6 @@ def never_falls(values: Floats) -> bool:
     return all((np.diff(of_node[np.isfinite(of_node)]) >= 0).all() for of_node in values.T)
 
 
-@pytest.mark.slow
 def test_faults_reach_real_nodes_and_appear_in_the_trace(tmp_path: Path) -> None:
     shown: list[Progress] = []
     seconds: dict[str, float] = {}

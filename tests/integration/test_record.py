@@ -24,7 +24,6 @@ STEP_S = 0.01
 LIVE_S, AWAY_S = 3.0, 1.5
 
 
-@pytest.mark.slow
 async def test_a_recorded_scenario_matches_the_real_run(nodes: Nodes, tmp_path: Path) -> None:
     options = ("--partition", "dirichlet:0.1", "--set", "checkpoint_every_s=1")
     options += ("--set", f"step_s={STEP_S}", "--set", "train.steps_max=8", "--codec", "float16")

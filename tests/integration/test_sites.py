@@ -6,8 +6,6 @@ import asyncio
 import csv
 import io
 
-import pytest
-
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.invitation import INVITATION_FILE
 from p2pfl.lan.credentials.keys import SwarmKey
@@ -25,7 +23,6 @@ def via(now, node):
 
 
 @needs_nat
-@pytest.mark.slow
 async def test_sites_behind_nats_and_a_proxy_learn_though_a_host_is_killed(
     nodes, tmp_path, monkeypatch
 ):

@@ -7,6 +7,8 @@ import sys
 import zipfile
 from pathlib import Path
 
+import pytest
+
 import p2pfl
 
 ROOT = Path(__file__).parents[2]
@@ -15,6 +17,7 @@ BUILD = re.search(
 )
 
 
+@pytest.mark.smoke
 def test_a_wheel_runs_a_node_far_from_any_clone(tmp_path: Path) -> None:
     assert BUILD is not None
     build = [str(tmp_path) if word == "dist" else word for word in BUILD[1].split()]

@@ -21,6 +21,8 @@ import pytest
 
 from p2pfl.support.atomic_write import TEMPORARY
 
+pytestmark = pytest.mark.slow
+
 FILES = {
     "identity.json",
     "node.key",

@@ -7,6 +7,7 @@ import time
 from contextlib import AsyncExitStack
 
 import numpy as np
+import pytest
 
 from p2pfl.core.events import Exchanged, Fault, MemberChanged, Notice
 from p2pfl.lan.addresses import StaticPeers
@@ -25,6 +26,7 @@ QUICK = {
 }
 
 
+@pytest.mark.slow
 async def test_a_model_of_4_mb_takes_1_mb_a_second_and_arrives_whole() -> None:
     rng = np.random.default_rng(1)
     given = [rng.standard_normal(SIZE).astype(np.float32) for _ in range(2)]

@@ -123,6 +123,7 @@ def quick_disk(monkeypatch):
     monkeypatch.setattr("os.fsync", lambda _: None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_ids", [False, True])
 @pytest.mark.parametrize(
     ("model", "seed"), [*(("numpy", seed) for seed in range(12)), ("torch", 0), ("torch", 4)]

@@ -58,6 +58,7 @@ def test_loops_with_other_optima_meet_between_them_and_end_with_one_shared_model
         assert sorted(provenance.contributors.values()) == ["a", "b"]
 
 
+@pytest.mark.slow
 def test_the_loop_that_ends_first_gets_the_last_update_of_the_other():
     def program(is_late):
         model, optimizer, swarm = joined()

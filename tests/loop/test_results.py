@@ -273,6 +273,7 @@ def callback_of(fit, folder, **options):
     return module.SwarmCallback("loop", state_dir=folder / "node", **LOCAL, **PLAIN, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fit", [fit_transformers, fit_lightning])
 def test_the_checkpoint_that_a_trainer_resumes_from_wins(tmp_path, fit):
     fit(tmp_path, callback_of(fit, tmp_path))

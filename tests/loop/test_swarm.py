@@ -248,6 +248,7 @@ def test_a_mistake_is_one_sentence(join, mistake, message):
         mistake(join)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("end", "code"), [("pass", 0), ("1 / 0", 1), ("signal.raise_signal(2)", -signal.SIGINT)]
 )

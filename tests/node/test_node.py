@@ -16,6 +16,7 @@ from p2pfl.sim.network import MemoryDiscovery
 from tests.node.swarm import FAST, NAMES, TARGET, Quadratic, Swarm, targets, virtual
 
 
+@pytest.mark.slow
 @virtual
 async def test_nodes_with_different_data_end_near_the_mean_of_their_optima(swarm: Swarm) -> None:
     """PROTOCOL section 7.6: f_i = |x - b_i|^2 / 2, equal speeds, within 0.11 of the mean of b."""
@@ -193,6 +194,7 @@ async def test_a_restarted_node_resumes_from_its_checkpoint(swarm: Swarm) -> Non
     assert outcomes["catch-up"] == 0
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_node_with_a_stale_checkpoint_catches_up_before_it_mixes(swarm: Swarm) -> None:
     rare = {"checkpoint_bytes_per_day": 100.0, "train": FAST}
@@ -252,6 +254,7 @@ async def test_a_leave_is_noticed_at_once_and_a_crash_within_seconds(swarm: Swar
     assert [e.status for e in changes][-2:] == ["suspect", "dead"]
 
 
+@pytest.mark.slow
 @virtual
 async def test_two_partitions_keep_training_and_converge_after_the_repair(swarm: Swarm) -> None:
     b = targets(6)

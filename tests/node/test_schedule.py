@@ -22,6 +22,7 @@ class Decayed(Quadratic):
         return super().step(weights, steps, drift)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("train", "expected"),
     [

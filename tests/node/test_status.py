@@ -147,11 +147,13 @@ async def check_summaries_under_churn(swarm: Swarm, count: int) -> None:
     await until_summaries_correct(swarm, learners, 60)
 
 
+@pytest.mark.slow
 @virtual(loss_probability=0.2, duplicate_probability=0.1)
 async def test_all_summaries_become_correct_under_loss_duplicates_and_churn(swarm: Swarm) -> None:
     await check_summaries_under_churn(swarm, 13)
 
 
+@pytest.mark.slow
 @virtual
 async def test_the_consensus_distance_is_estimated_from_sketches(swarm: Swarm) -> None:
     rng = np.random.default_rng(8)
@@ -177,6 +179,7 @@ async def test_the_consensus_distance_is_estimated_from_sketches(swarm: Swarm) -
 # --- node statuses -------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @virtual
 async def test_every_status_reaches_every_node_with_its_age(swarm: Swarm) -> None:
     learners = {f"{place:02x}": FixedScore(place / 20, 1.0 + place) for place in range(14)}

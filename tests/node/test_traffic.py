@@ -71,6 +71,7 @@ async def test_lines_of_1_10_and_100_mbit_get_their_sizes_within_five_seconds(sw
     assert np.median(slow) < models[0].nbytes / 10 < max(fast)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slow_from_s", [0, 1])
 @virtual(latency_s=0.002)
 async def test_many_fast_peers_do_not_congest_one_slow_line(swarm, slow_from_s):
@@ -131,6 +132,7 @@ async def test_a_cautious_first_exchange_on_a_fast_link_calls_for_no_last_mixing
     assert not node.initiator.is_compressing
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_rate_limit_on_a_fast_link_is_spent_on_the_smallest_codec(swarm):
     node = swarm.start_averaging("a1", normal(400_000), throttle={"rate_bytes_per_s": 1e6})
@@ -148,6 +150,7 @@ async def test_peers_fit_their_requests_to_a_rate_limit_and_do_not_starve_the_no
     assert describe(peer)["members"][0]["link"].endswith("limited to 200 kB/s")
 
 
+@pytest.mark.slow
 @virtual(latency_s=0.15, latency_sigma=0.5, loss_probability=0.1, duplicate_probability=0.1)
 async def test_signing_nodes_of_different_codecs_agree_on_the_mean_under_delay_and_loss(swarm):
     ways = [{"codec": "near"}, {"codec": "near", "part": 0.25}, {"codec": "int8", "part": 0.5}, {}]
@@ -159,6 +162,7 @@ async def test_signing_nodes_of_different_codecs_agree_on_the_mean_under_delay_a
     assert not any(node.trust.reputation for node in swarm.nodes.values())
 
 
+@pytest.mark.slow
 @virtual(latency_s=0.02, latency_sigma=0.5)
 async def test_over_relaxed_parts_converge_while_exchanges_overlap(swarm):
     gossip = {"codec": "near", "part": 0.5, "staleness_exponent": 0}
@@ -181,6 +185,7 @@ async def test_a_robust_node_gets_whole_models_from_one_that_prefers_near(swarm)
     assert outcomes["refused: partial"] == 1 < outcomes["flow"]
 
 
+@pytest.mark.slow
 def test_private_nodes_learn_through_near():
     node = {"privacy": {"epsilon": 8, "steps": 100, "hours": 0}, "gossip": {"codec": "near"}}
     nodes = Swarm("digits-linear", 3, partition="dirichlet:0.5", node=node)
@@ -233,6 +238,7 @@ async def test_a_large_model_is_exchanged_in_parts_of_16_mib(swarm):
     assert max(event.bytes_in for event in swarm.memories["a1"].of(Exchanged)) <= 16 << 20
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_swarm_rests_when_nothing_is_left_and_a_newcomer_wakes_all(swarm):
     nodes = []
@@ -253,6 +259,7 @@ async def test_a_swarm_rests_when_nothing_is_left_and_a_newcomer_wakes_all(swarm
     assert swarm.vectors().mean() == pytest.approx(2, abs=0.1)
 
 
+@pytest.mark.slow
 def test_halves_that_rested_apart_wake_when_they_meet():
     node = {"train": {"rest_s": 120, "cycle_min_s": 0.3, "steps_max": 2}}
     nodes = Swarm("quadratic", 2, node=node)
@@ -271,6 +278,7 @@ async def test_a_node_whose_loss_still_falls_does_not_rest(swarm):
     assert node.trainer.cycles >= 1199
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_data_plan_is_kept_though_peers_have_none(swarm):
     options = {"train": {"cycle_min_s": 5, "rest_s": 0}}

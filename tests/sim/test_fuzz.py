@@ -20,6 +20,8 @@ from tests.sim.swarm_fuzz import (
     scenario_of,
 )
 
+pytestmark = pytest.mark.slow
+
 SEEDS = 8
 """`make test-extended` goes on from here."""
 REPLAYED = 12

@@ -111,6 +111,7 @@ def test_int8_rounding_is_unbiased_within_hoeffdings_bound():
 # --- the edges of float32 (a warning is an error here) -------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", CODECS)
 @given(vector=VECTORS)
 @example(vector=np.array([LARGEST, -LARGEST, 0, 1e-45], np.float32))
@@ -128,6 +129,7 @@ def test_any_finite_vector_is_encoded_without_a_warning_and_decodes_to_finite_va
 # --- finite --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("codec", "words"), [("float32", np.uint32), ("float16", np.uint16)])
 @given(data=st.data())
 def test_finite_says_exactly_whether_all_floats_are(codec, words, data):

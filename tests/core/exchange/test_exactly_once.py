@@ -100,7 +100,7 @@ class Adversary(RuleBasedStateMachine):
 
 
 Adversary.TestCase.settings = settings(max_examples=200, stateful_step_count=40)
-TestAdversary = Adversary.TestCase
+TestAdversary = pytest.mark.slow(Adversary.TestCase)
 
 
 def random_faults(

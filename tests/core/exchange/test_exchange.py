@@ -69,6 +69,7 @@ def exchanged(i: GossipState, j: GossipState, codec: str) -> float:
 # --- invariant 1: the sum of the two models is unchanged -----------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", CODECS)
 def test_ten_thousand_random_pairs_keep_their_sum_to_half_a_unit_of_each_result(codec):
     """Both ends add the same float32 numbers, so only the two roundings of x + f and x - f, half a
@@ -403,6 +404,7 @@ def bias_after(speeds: np.ndarray, *, scaled: bool = False) -> float:
     return float(np.linalg.norm(mean - b.mean(axis=0)))
 
 
+@pytest.mark.slow
 def test_equal_speeds_end_at_the_mean_of_all_optima_and_unequal_ones_beside_it():
     speeds = np.random.default_rng(0).lognormal(0, 0.8, 20)
     assert bias_after(np.ones(20)) < 0.11

@@ -221,6 +221,7 @@ def test_nothing_flows_where_the_own_model_is_not_finite(codec):
     assert norm.norm == pytest.approx(0.5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", CODECS)
 @given(
     st.lists(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -222,4 +223,4 @@ class CacheModel(RuleBasedStateMachine):
 
 
 CacheModel.TestCase.settings = settings(max_examples=150, stateful_step_count=40)
-TestCacheModel = CacheModel.TestCase
+TestCacheModel = pytest.mark.slow(CacheModel.TestCase)

@@ -125,6 +125,7 @@ def test_an_invalid_key_file_is_named_in_the_error(
         SwarmKey.load(file)
 
 
+@pytest.mark.slow
 @given(st.binary(min_size=32, max_size=32), st.text())
 def test_an_id_is_read_with_and_without_its_blanks_and_nothing_else_is_one(
     public: bytes, text: str

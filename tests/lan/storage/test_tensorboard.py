@@ -104,6 +104,7 @@ print('survived')
 """
 
 
+@pytest.mark.slow
 def test_a_disk_that_is_full_costs_one_warning_and_bounded_memory(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-c", FULL, tmp_path], capture_output=True, text=True, timeout=120

@@ -67,6 +67,7 @@ MODELS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", MODELS)
 def test_a_step_is_the_sum_of_the_records_clipped_gradients(model):
     def gradient(row):
@@ -95,6 +96,7 @@ def test_no_record_moves_a_step_by_more_than_the_clip_or_makes_it_fail(model, si
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [1, 0.5, 0])
 def test_audit_a_neighbour_who_knows_all_other_records_is_as_good_as_the_closed_form(share):
     """It holds the weights still and sums 2 steps; with less noise it would do better."""
@@ -144,6 +146,7 @@ def test_only_the_dataset_of_a_loader_is_used(caplog):
     assert "order and size are unused" in caplog.text
 
 
+@pytest.mark.slow
 def test_lora_trains_only_its_second_factor():
     from peft import LoraConfig, get_peft_model
 

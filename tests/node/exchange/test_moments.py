@@ -82,6 +82,7 @@ def test_a_diverged_peer_cannot_freeze_a_node():
     assert learner.second.max() < 0.1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [10, CHUNK + 300])
 @virtual
 async def test_moments_meet_in_the_middle(swarm, size):
@@ -137,6 +138,7 @@ async def test_a_node_of_release_0_2_gets_nothing_new_and_biases_nobody(swarm):
     assert np.linalg.norm(first + second) < 0.2 * np.linalg.norm(first)
 
 
+@pytest.mark.slow
 @virtual
 async def test_correction_brings_nodes_together_and_survives_a_restart(swarm):
     async def spread(names, **train):

@@ -396,6 +396,7 @@ def payload(value: float = 1.0) -> Any:
     return encode("float32", np.full(SIZE, value, np.float32), np.random.default_rng(0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault_model", ["crash", "byzantine"])
 @pytest.mark.parametrize(
     "reply",

@@ -55,6 +55,7 @@ def accuracy(directory, choice=None):
     return learner().evaluate(choose_model(directory, choice).saved.weights).accuracy
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("own_test", [False, True])
 @virtual
 async def test_nodes_that_end_one_after_another_all_keep_the_swarms_model(
@@ -114,6 +115,7 @@ async def test_a_last_update_that_a_leaving_peer_did_not_mix_is_not_the_result(s
     assert staying.keeper.default() == "shared"
 
 
+@pytest.mark.slow
 @virtual
 async def test_the_shared_model_outlives_a_restart_without_the_others(swarm, tmp_path):
     start(swarm, tmp_path, "a1", learner(range(5)))
@@ -130,6 +132,7 @@ async def test_the_shared_model_outlives_a_restart_without_the_others(swarm, tmp
     assert accuracy(tmp_path / "a1") == together
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_member_that_stops_training_but_stays_is_not_forgotten(swarm, tmp_path):
     start(swarm, tmp_path, "a1", learner(range(5)))
@@ -144,6 +147,7 @@ async def test_a_member_that_stops_training_but_stays_is_not_forgotten(swarm, tm
         assert accuracy(tmp_path / name) > together - 0.02
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_restart_beside_a_member_that_has_stopped_training_keeps_the_shared_model(
     swarm, tmp_path
@@ -162,6 +166,7 @@ async def test_a_restart_beside_a_member_that_has_stopped_training_keeps_the_sha
     assert choose_model(tmp_path / "a1", None).saved.age == together
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("own_test", "alone_s"), [(False, 8), (True, 40)])
 @virtual
 async def test_a_visitor_does_not_cost_the_training_after_it(swarm, tmp_path, own_test, alone_s):
