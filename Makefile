@@ -108,6 +108,8 @@ format: install  ## what `check` would complain about, where a tool can mend it
 
 fuzz: install  ## random faults over whole swarms, hostile bytes for every reader: make fuzz SEEDS=1000 SECONDS=1800
 	$(BIN)/python -m tests.sim.fuzz --seeds $(SEEDS) --jobs 2
+	$(BIN)/python -m tests.sim.fuzz --seeds $(SEEDS) --jobs 2 --of sites
+	$(BIN)/python -m tests.sim.fuzz --seeds $(SEEDS) --jobs 2 --of loops
 	$(BIN)/python -m tests.fuzz --seconds $(SECONDS)
 
 bench: install  ## the figures of docs/benchmarks.md that need no data of yours

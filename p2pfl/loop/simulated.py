@@ -19,7 +19,7 @@ from p2pfl.build import Prepared
 from p2pfl.errors import StateError
 from p2pfl.loop.learner import Timing
 from p2pfl.loop.runtime import RUNTIME, Attend, Runtime
-from p2pfl.sim.host import Host
+from p2pfl.sim.host import Host, Process
 from p2pfl.sim.program import Program
 from p2pfl.sim.threads import VirtualQueue, in_thread, sleep, wait
 from p2pfl.sim.world import World
@@ -35,7 +35,7 @@ async def run_program(world: World, host: Host, program: Callable[[], T]) -> T |
 
     It may let further time pass with `p2pfl.sim.threads.sleep`. Its exception is raised here.
     """
-    task = world.loop.create_task(
+    task: asyncio.Task[T] = world.loop.create_task(
         in_thread(_main, world, host, program, lambda: task.cancel()),
         name=f"program of {host.name}",
         context=host.context.variables.copy(),
@@ -101,17 +101,16 @@ class SimulatedRunner:
         attend: Attend,
         on_end: Callable[[], None],
     ) -> None:
-        if host.process is not None:
-            raise StateError(f"a node runs on the simulated host {host.name} already")
-
         def end(_: object) -> None:
             on_end()
             if ready.budget is not None:
                 ready.budget.close()
-            if process.transport.is_unplugged:
+            if self._process.transport.is_unplugged:
                 kill()
 
-        async def start() -> None:
+        async def start() -> Process | None:
+            if host.node is not None:
+                raise StateError(f"a node runs on the simulated host {host.name} already")
             host.kept_models_bytes = ready.config.kept_models_bytes
             program = Program(
                 ready.learner,
@@ -121,11 +120,12 @@ class SimulatedRunner:
                 has_blocking_steps=True,
             )
             world.start(host, program)
+            return host.process
 
-        wait(start)
-        process = self._process = host.process
+        process = wait(start)
         assert process is not None
         assert process.task is not None
+        self._process: Process = process
         process.task.add_done_callback(end)
         self.node = process.node
         self.banner = f"{host.name} is simulated at {host.address}"

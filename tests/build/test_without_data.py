@@ -1,4 +1,4 @@
-"""Which model a member without data holds: real nodes in this process, on loopback."""
+"""Which model a member without data holds: real nodes on loopback; see also `sim/test_sites.py`."""
 
 from __future__ import annotations
 
@@ -60,38 +60,6 @@ async def test_started_first_it_takes_the_first_model_keeps_it_and_refuses_anoth
             pass
 
 
-async def test_it_carries_a_tables_model_to_a_new_spec_for_a_laptop_that_comes_later(
-    tmp_path, caplog
-):
-    east = write(tmp_path / "east.csv", patients(200, 0, ["east"]))
-    west = write(tmp_path / "west.csv", patients(200, 1, ["west"]))
-    table = {"label": "state", "ignore": "cost"}
-    async with host(tmp_path) as relay:
-        async with site(tmp_path, east, "east", peers=relay.address, **table) as first:
-            await come_true(lambda: has_mixed(relay, first) and not relay.node.layout.is_opaque)
-        age = relay.node.state.age
-        async with site(tmp_path, west, "west", peers=relay.address, step_s=0.5, **table) as later:
-            await come_true(lambda: later.node.state.age >= age and has_mixed(relay, later))
-            assert later.node.state.own_steps < age
-            assert relay.node.layout.digest != first.node.layout.digest
-    assert "does not mix" not in caplog.text
-    export(tmp_path / "host", tmp_path / "model.npz")
-
-
-async def test_a_second_host_follows_the_spec_of_a_site_that_it_has_only_heard_of(tmp_path):
-    east = write(tmp_path / "east.csv", patients(200, 0, ["east"]))
-    west = write(tmp_path / "west.csv", patients(200, 1, ["west"]))
-    table = {"label": "state", "ignore": "cost"}
-    async with host(tmp_path) as relay:
-        async with site(tmp_path, east, "east", peers=relay.address, **table) as first:
-            await come_true(lambda: has_mixed(relay, first) and not relay.node.layout.is_opaque)
-        async with host(tmp_path / "second", join=invitation(tmp_path, "host")) as second:
-            await come_true(lambda: second.node.state.age)
-            async with site(tmp_path, west, "west", peers=relay.address, **table) as later:
-                await come_true(lambda: has_mixed(relay, second, later))
-            assert second.node.layout.digest != first.node.layout.digest
-
-
 async def test_the_options_of_a_site_are_ignored_or_refused(tmp_path, caplog):
     with pytest.raises(ConfigError, match="would never stop it; use --minutes"):
         async with host(tmp_path, cycles=5):
@@ -114,27 +82,9 @@ def test_an_invitation_is_enough_and_torch_is_not_imported(tmp_path):
     assert printed.split() == ["ab" * 8, "1234", "False"]
 
 
-SCALED_TASK = """
-import numpy as np
-from p2pfl.learning.numpy_learner import MLP
-swarm_scaling = True
-def model(): return MLP(2, 4, 2)
-def train_data():
-    x = np.random.default_rng(0).normal({mean}, 10, (100, 2))
-    return x, (x[:, 0] > x[:, 1]).astype(int)
-test_data = train_data
-"""
-
-
-async def test_it_follows_the_scaling_that_task_files_agree_on(tmp_path):
-    for mean in (0, 100):
-        (tmp_path / f"task{mean}.py").write_text(SCALED_TASK.format(mean=mean))
-    async with (
-        host(tmp_path) as relay,
-        site(tmp_path, tmp_path / "task0.py", "east", peers=relay.address) as east,
-    ):
-        await come_true(lambda: has_mixed(relay, east))
-        alone = east.node.layout.digest
-        async with site(tmp_path, tmp_path / "task100.py", "west", peers=relay.address) as west:
-            await come_true(lambda: has_mixed(relay, east, west))
-        assert relay.node.layout.digest != alone
+async def test_a_tables_model_can_be_exported_from_it(tmp_path):
+    east = write(tmp_path / "east.csv", patients(200))
+    table = {"label": "state", "ignore": "cost"}
+    async with host(tmp_path) as relay, site(tmp_path, east, peers=relay.address, **table) as one:
+        await come_true(lambda: has_mixed(relay, one) and not relay.node.layout.is_opaque)
+    export(tmp_path / "host", tmp_path / "model.npz")

@@ -11,29 +11,48 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import nullcontext
+from functools import partial
 
-from tests.sim.swarm_fuzz import Result, failure_report, play, scenario_of
+from tests.sim import loop_fuzz, site_fuzz, swarm_fuzz
+from tests.sim.mishaps import Result
+
+OWN_WORLDS = {"sites": site_fuzz.play, "loops": loop_fuzz.play}
+"""The fuzzers of what no scenario describes."""
 
 
-def run(seed: int) -> tuple[int, Result]:
-    """Run one seed; drop the trace, which would have to be sent to the parent process."""
+def run(kind: str, seed: int) -> tuple[int, str]:
+    """Run one seed; return it with the report of its failure, which is empty if there was none."""
     logging.disable(logging.WARNING)
-    result = play(scenario_of(seed))
-    return seed, Result(result.failures, result.event_hash)
+    if kind == "swarms":
+        result = swarm_fuzz.play(swarm_fuzz.scenario_of(seed))
+        return seed, swarm_fuzz.failure_report(seed, result) if result.failures else ""
+    return seed, report(kind, seed, OWN_WORLDS[kind](seed))
+
+
+def report(kind: str, seed: int, result: Result) -> str:
+    """What broke, what had happened, and how to run it again; empty if nothing broke."""
+    lines = [
+        f"seed {seed} failed:",
+        *(f"  - {failure}" for failure in result.failures),
+        *(f"  {line}" for line in result.story),
+        f"replay: python -m tests.sim.fuzz --of {kind} --from {seed} --seeds 1",
+    ]
+    return "\n".join(lines) if result.failures else ""
 
 
 def main(argv: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.sim.fuzz", description=__doc__)
+    parser.add_argument("--of", choices=["swarms", *OWN_WORLDS], default="swarms")
     parser.add_argument("--seeds", type=int, default=1000, help="how many")
     parser.add_argument("--from", type=int, default=0, dest="first", help="the first one")
     parser.add_argument("--jobs", type=int, default=1, help="processes that share the work")
     parser.add_argument("--every", type=int, default=100, help="seeds between progress lines")
     args = parser.parse_args(argv)
     failed, began = [], time.monotonic()
-    for done, (seed, result) in enumerate(_results(args), start=1):
-        if result.failures:
+    for done, (seed, failure) in enumerate(_results(args), start=1):
+        if failure:
             failed.append(seed)
-            print(failure_report(seed, result), end="\n\n", flush=True)
+            print(failure, end="\n\n", flush=True)
         if done % args.every == 0 or done == args.seeds:
             took = time.monotonic() - began
             print(f"{done} seeds in {took:.0f} s, {len(failed)} failed", flush=True)
@@ -42,10 +61,11 @@ def main(argv: list[str] | None = None) -> int:
     return 1 if failed else 0
 
 
-def _results(args: argparse.Namespace) -> Iterator[tuple[int, Result]]:
+def _results(args: argparse.Namespace) -> Iterator[tuple[int, str]]:
     seeds = range(args.first, args.first + args.seeds)
+    one = partial(run, args.of)
     with ProcessPoolExecutor(args.jobs) if args.jobs > 1 else nullcontext() as pool:
-        yield from (map(run, seeds) if pool is None else pool.map(run, seeds, chunksize=4))
+        yield from (map(one, seeds) if pool is None else pool.map(one, seeds, chunksize=4))
 
 
 if __name__ == "__main__":

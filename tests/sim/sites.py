@@ -21,15 +21,18 @@ from dataclasses import dataclass
 import numpy as np
 
 from p2pfl.build.options import config_from_options
+from p2pfl.build.preparation import load_task
 from p2pfl.build.without_data import ModelFollower
 from p2pfl.config import NodeConfig
 from p2pfl.core.privacy.budget import Budget
+from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.isolation import outside
 from p2pfl.sim.program import Program
 from p2pfl.sim.world import World
 from p2pfl.tables.spec.spec_file import spec_of_model
+from p2pfl.tables.task.scaled_task import ScaledTask
 from p2pfl.tables.task.task import TableTask
 from tests.tables.made_up import write
 
@@ -69,6 +72,7 @@ class _Member:
     options: dict
     task: TableTask | None = None
     budget: Budget | None = None
+    invitation: Invitation | None = None
 
 
 class Sites:
@@ -100,11 +104,14 @@ class Sites:
         self._members = []
 
     def add(self, name, rows=None, *, behind_nat=False, step_s=STEP_S, **options):
-        """Add a host with these rows and further options; it is not started."""
+        """Add a host with these rows and further options; it is not started.
+
+        Without rows, it has no data, or a `task` file with `swarm_scaling`.
+        """
         host = self.world.add_host(name, step_s)
         host.site = name if behind_nat else ""
         if rows is None:
-            options = {"no_data": True} | options
+            options = ({} if "task" in options else {"no_data": True}) | options
         else:
             options = {"task": self.write(host, rows)} | self._options | options
         self._members.append(_Member({"name": name} | options))
@@ -117,6 +124,10 @@ class Sites:
     def options(self, host):
         """A site's options; a change counts from its next start."""
         return self._members[host.place].options
+
+    def invite(self, host, invitation):
+        """Tell a member without data which model it starts with."""
+        self._members[host.place].invitation = invitation
 
     def task(self, host):
         """The `TableTask` of a site's latest start."""
@@ -150,9 +161,13 @@ class Sites:
         host.kept_models_bytes = config.kept_models_bytes
         found = host.disk.checkpoint()
         if config.no_data:
-            follower = ModelFollower(config, found, None)
+            follower = ModelFollower(config, found, member.invitation)
             return Program(follower.first_learner(), config, follower)
         seed = int(self.world.rng("table", place, starts).integers(2**31))
+        if config.task.endswith(".py"):
+            loaded = load_task(config, allow_code=True)
+            scaled = ScaledTask(*loaded, config, seed, found, host.disk.documents)
+            return Program(scaled.first_learner(None), config, scaled.follower)
         mechanism = None
         if config.privacy.is_on:
             member.budget = member.budget or Budget(config.privacy)

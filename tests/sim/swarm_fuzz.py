@@ -6,6 +6,7 @@
 While it runs: nobody dies, nothing deadlocks or escapes, cached replies stay inside their budget.
 After the quiet period: no exchange is left over, everybody knows exactly who is there, models are
 finite and have come together, and their mean is where it was if nothing could have moved it.
+Every disk gives a result, and every node holds the document that each other has published.
 
 The seed determines everything. `quiet_s` is read off the scenario itself
 (`churn.ends_s`), so a scenario printed as TOML says all that is needed.
@@ -29,6 +30,7 @@ from p2pfl.scenario.spec import Scenario, names
 from p2pfl.scenario.trace import Trace
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.host import Host, Presence
+from tests.sim.mishaps import check_disk
 
 CALM_S = 32.0
 """From the last repair to the end: members that were dead are asked again within 30 s."""
@@ -285,6 +287,8 @@ class _Checker:
             host.disk.is_full = host.disk.is_torn = False
             world.resume(host)
             world.start(host)
+            if (node := host.node) is not None:
+                node.documents.store.publish("note", host.name.encode(), node.clock())
 
     def check_limits(self) -> None:
         for host in self._hosts:
@@ -309,11 +313,13 @@ class _Checker:
         for host in self._hosts:
             if host.node is not None:
                 self._check(host, nodes)
+                self.failures += check_disk(host)
         if self._scenario.network.sees is None:
             # with limited discovery, a node whose few contacts all time out stays isolated
             for host in self._hosts:
                 if host.node is not None:
                     self._check_members(host, nodes)
+                    self._check_documents(host, nodes)
         self._check_models()
 
     def _check(self, host: Host, nodes: Mapping[str, Any]) -> None:
@@ -338,6 +344,11 @@ class _Checker:
         wiped = sum(host.wiped for host in self._hosts)
         if missing or len(ghosts) > wiped / 4:
             self._fail(f"{host.name} lacks {missing}, and believes in {ghosts}")
+
+    def _check_documents(self, host: Host, nodes: Mapping[str, Any]) -> None:
+        held = nodes[host.disk.node].documents.store.named("note")
+        if missing := [other.name for other in self._hosts if other.disk.node not in held]:
+            self._fail(f"{host.name} lacks the documents of {missing}")
 
     def _check_models(self) -> None:
         models = np.stack([m.node.state.x for m in self._hosts if m.node is not None])

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl.scenario.spec import Scenario
+from tests.sim.fuzz import OWN_WORLDS, report
 from tests.sim.swarm_fuzz import (
     CALM_S,
     Result,
@@ -71,6 +72,16 @@ def test_invariants_hold_under_random_faults(seed: int) -> None:
 )
 def test_regression_seeds_pass(seed: int) -> None:
     _checked_run(seed)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("kind", OWN_WORLDS)
+def test_invariants_of_table_sites_and_of_loops_hold(kind: str, seed: int) -> None:
+    result = OWN_WORLDS[kind](seed)
+    assert not result.failures, report(kind, seed, result)
+    if seed == 0:
+        assert OWN_WORLDS[kind](seed).event_hash == result.event_hash, "it is not deterministic"
 
 
 def test_the_fuzzer_generates_every_kind_of_fault() -> None:

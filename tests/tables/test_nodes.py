@@ -21,15 +21,6 @@ from tests.tables.made_up import patients, write
 
 LOCAL = {"bind": "127.0.0.1", "mdns": False, "page": False}
 STATE = {"label": "state", "ignore": "cost"}
-SCALED_TASK = """
-import numpy as np
-from p2pfl.learning.numpy_learner import MLP
-swarm_scaling = True
-x = np.random.default_rng(0).normal({mean}, 1, (100, 2))
-def model(): return MLP(2, 2)
-def train_data(): return x, (x[:, 0] > 1000).astype(int)
-test_data = train_data
-"""
 
 
 @pytest.fixture(autouse=True)
@@ -125,37 +116,6 @@ def test_a_site_that_becomes_private_holds_nothing_from_before_that_it_could_sen
             return list(node.node.documents.store)
 
     assert not asyncio.run(first_documents())
-
-
-def test_the_shared_model_stays_the_result_when_a_site_left_alone_takes_a_new_spec(tmp_path):
-    east = write(tmp_path / "east.csv", patients(100))
-    west = write(tmp_path / "west.csv", patients(100, 1))
-    asyncio.run(mix(east, west, until=lambda node: node.keeper.has("shared"), **STATE))
-    before = train(east, **STATE)
-    shared = list_models(tmp_path / "east").shared
-    write(east, patients(100) + patients(100, 2, wards=["north"]))
-
-    async def change_spec():
-        async with start(east) as node, asyncio.timeout(60):
-            while node.node.layout == before.layout:  # noqa: ASYNC110
-                await asyncio.sleep(0.05)
-            return node.node.layout
-
-    layout = asyncio.run(change_spec())
-    after = list_models(tmp_path / "east").shared
-    assert (after.layout, after.provenance.age) == (layout.digest, shared.provenance.age)
-    assert after.provenance.contributors == shared.provenance.contributors
-
-
-def test_python_tasks_agree_on_one_scaling_and_resume_with_it(tmp_path):
-    tasks = tmp_path / "low_site.py", tmp_path / "high_site.py"
-    for task, mean in zip(tasks, (990, 1010), strict=True):
-        task.write_text(SCALED_TASK.format(mean=mean))
-    first, _ = asyncio.run(mix(*tasks))
-    scaling = json.loads(first.layout.facts["scaling"])
-    assert scaling["mean"] == pytest.approx([1000, 1000], abs=0.3)
-    assert scaling["deviation"] == pytest.approx([10, 10], abs=0.3)
-    assert train(tasks[0]).layout == first.layout
 
 
 def test_a_private_site_needs_a_pinned_spec_and_publishes_no_summary(tmp_path):
