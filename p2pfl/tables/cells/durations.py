@@ -23,7 +23,7 @@ _ISO = re.compile(
 
 def parse_hours(cell: str) -> float | None:
     """Read one cell; None if it is no duration."""
-    text = cell.strip()
+    text = " ".join(cell.split())
     found = _CLOCK.fullmatch(text) or _ISO.fullmatch(text)
     if found is None or not text:
         return None

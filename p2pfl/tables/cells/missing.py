@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import copy
+from collections.abc import Callable, Iterable
 
 from p2pfl.tables.columns.table import level_key
 from p2pfl.tables.readers.numbers import parse_number
@@ -34,6 +35,12 @@ class Missing:
         self.blanks = ((_EVERYWHERE | _AMONG_NUMBERS) - values) | set(texts)
         self.numbers = [value for value in map(parse_number, texts) if value is not None]
         self._keys = (set(map(level_key, _EVERYWHERE)) - self._kept) | set(map(level_key, texts))
+
+    def without_levels(self, is_level: Callable[[str], bool]) -> Missing:
+        """The same, but a word such as "none" that a model knows is a level in any company."""
+        found = copy.copy(self)
+        found._kept = self._kept | {level_key(text) for text in _AMONG_NUMBERS if is_level(text)}
+        return found
 
     def is_blank(self, cell: str) -> bool:
         """Whether a cell among numbers or dates has no value, by its text alone."""

@@ -128,7 +128,7 @@ def leaks(split: Split, table: Table, *, is_given: bool, is_resumed: bool) -> It
         name = table.groups[0].name
         fix = f"give --group {shlex.quote(name)}"
         if is_resumed:
-            fix = f"this run keeps its split; start a new one with --group {shlex.quote(name)}"
+            fix = f"this run keeps its split; for a true score {fix} and a new --state-dir"
         yield (
             f"rows with the same {quoted(name)} lie on both sides of the hold-out, so the score "
             f"may be too high; {fix}"
@@ -136,7 +136,7 @@ def leaks(split: Split, table: Table, *, is_given: bool, is_resumed: bool) -> It
     elif not split.joins_equal_rows and _has_many_copies(table) and _are_copies(table):
         yield (
             "equal rows lie on both sides of the hold-out, so the score may be too high; remove "
-            "the copies, or start a new run"
+            "the copies"
         )
 
 
@@ -152,7 +152,7 @@ def change(earlier: Split, split: Split, table: Table) -> str:
         cause = ""
     return cause and (
         f"{cause}, so rows that the model has trained on are now in the hold-out, and its score "
-        "may be too high; a new run has a true one"
+        "may be too high; a run in a new --state-dir has a true one"
     )
 
 

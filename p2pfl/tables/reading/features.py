@@ -28,6 +28,8 @@ _SUBJECTS_MIN = 10
 _PADDED = re.compile(r"\x00(0[0-9]+) *(?=\x00)")
 _VERSION = re.compile(r"\d+(\.\d+)+")
 _VERSION_WORDS = {"version", "ver", "firmware", "revision", "rev", "build", "section", "chapter"}
+_NO_DATE = re.compile(r"^(?!.*\bdate\b).+ at \w")
+"""Quantities such as `weight_at_birth`, whose 3400 is no spreadsheet's date."""
 _TIME_WORDS = {"time", "ts", "epoch", "unix", "created", "updated"}
 _QUANTITY = re.compile(r"[-+]?\d[\d.,]* ?([^\W\d_][^\d]{0,7}|°.?)")
 
@@ -65,13 +67,16 @@ def guess(column: Field, converter: Converter) -> Column | str:
 
 
 def _special(column: Field, converter: Converter) -> Column | str | None:
-    """Type persons, durations, stored categories and versions; None for all else."""
+    """Type persons, durations, stored categories and false dates; None for all else."""
     is_called_person = identifiers.names_subject(column.name)
     if is_called_person and len(column.cells.distinct(_SUBJECTS_MIN)[0]) >= _SUBJECTS_MIN:
         return identifiers.IDENTIFIER
     if column.has_durations:
         parsed = converter.parse_hours(column)
         return None if len(parsed.strays) else converter.hours(column, parsed)
+    if column.look == "date" and _NO_DATE.search(" ".join(identifiers.name_words(column.name))):
+        parsed = converter.parse_numbers(column)
+        return None if len(parsed.strays) else Numbers(column.name, parsed.values)
     is_coded = column.look == "number" and column.is_category
     is_version = column.look == "date" and not column.is_called_date and _has_versions(column)
     return _category(count_levels(column)) if is_coded or is_version else None

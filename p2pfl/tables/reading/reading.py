@@ -11,6 +11,7 @@ import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -258,7 +259,10 @@ class _Reading:
 
     def _field(self, at: int) -> Field:
         grid = self._grid
-        missing = self._missing[self._header.keys[at]]
+        key = self._header.keys[at]
+        missing = self._missing[key]
+        if self._kinds.get(key) == "category":
+            missing = missing.without_levels(partial(self._options.trained.has_level, key))
         is_category = at in grid.categories
         return Field(grid.header[at], grid.columns[at], grid.row_numbers, missing, is_category)
 

@@ -15,6 +15,7 @@ COLUMNS = {
     "dose": {"kind": "number", "range": [0.5, 2]},
     "pay": {"kind": "number", "range": [500, 5000]},
     "health": {"kind": "category", "levels": ["average", "good", "notes"]},
+    "stage": {"kind": "category", "levels": ["1", "2", "none", "late"]},
     "seen": {"kind": "date", "range": [19000, 21000]},
     "left": {"kind": "date", "range": [19000, 21000]},
 }
@@ -114,3 +115,8 @@ def test_the_user_has_the_last_word_on_the_mark(saved):
 def test_what_a_file_proves_goes_before_the_order_of_training(saved, other, day):
     table, _ = model("seen", "left", dates="dmy").read(saved(f"seen,left\n01/02/2024,{other}\n"))
     assert values(table.features["seen"]) == [JANUARY_31 - 31 + day]
+
+
+def test_a_level_of_the_model_is_not_missing_for_standing_among_numbers():
+    table, _ = model("stage").read({"stage": ["1", "2", "none", "unknown"]})
+    assert values(table.features["stage"]) == ["1", "2", "none", None]

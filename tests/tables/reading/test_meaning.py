@@ -103,10 +103,12 @@ def test_a_colon_alone_is_hours_only_where_a_number_is_asked_for():
     [
         ("firmware", ["2.1.10", "2.2.11"], "category"),
         ("app", ["2.1.10", "2.2.11", "2.0.1"], "category"),
+        ("weight_at_birth", ["3400", "4100"], "number"),
+        ("seen_at", ["45322", "45323"], "date"),
         ("visit", ["2.1.10", "13.2.11"], "date"),
     ],
 )
-def test_versions_are_no_dates(name, cells, kind):
+def test_what_only_looks_like_a_date_is_none(name, cells, kind):
     assert with_column(name, cells).features[name].kind == kind
 
 
