@@ -31,6 +31,7 @@ def test_a_name_that_is_not_there_is_an_attribute_error():
         p2pfl.nope  # noqa: B018
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("make") is None, reason="needs make")
 @pytest.mark.parametrize("was_installed", [False, True])
 @pytest.mark.parametrize("has_python", [False, True])

@@ -48,6 +48,7 @@ NEIGHBOURS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("neighbour", NEIGHBOURS)
 def test_a_neighbour_reads_images_and_with_privacy_none(neighbour, tmp_path):
     model, changes = NEIGHBOURS[neighbour]
@@ -62,6 +63,7 @@ def test_a_neighbour_reads_images_and_with_privacy_none(neighbour, tmp_path):
     assert twin.records_read > 50
 
 
+@pytest.mark.slow
 def test_the_example_learns_images_at_epsilon_3():
     node = {"privacy": {"epsilon": 3, "steps": 40, "hours": 0}}
     nodes = Swarm(str(EXAMPLES / "private_images.py"), 4, partition="iid", node=node)
@@ -155,6 +157,7 @@ async def test_a_private_node_reveals_no_loss_accuracy_or_count(tmp_path):
     assert not list(journal_entries(journal, Evaluated))
 
 
+@pytest.mark.slow
 def test_a_loop_learns_from_private_gradients_and_from_no_others(join, tmp_path):  # noqa: F811
     loop, plan = Loop(0), {"epsilon": 8, "members": 1, "hours": 0, "steps": 20, "data": "digits"}
     loop.optimizer.param_groups[0]["lr"], plan["directory"] = 2.0, str(tmp_path / "budgets")

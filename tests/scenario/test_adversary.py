@@ -93,6 +93,7 @@ def test_poisoning_changes_only_the_data_of_byzantine_nodes() -> None:
         assert np.array_equal(a, b) is same
 
 
+@pytest.mark.slow
 def test_the_success_of_a_backdoor_is_measured_and_can_be_bounded() -> None:
     bounded = {"expect": {"backdoor_success": "<= 0.3"}, "duration": {"cycles": 20}}
     trace = simulate(scenario(bounded, attack="backdoor", who=2, strength=1))
@@ -104,6 +105,7 @@ def test_the_success_of_a_backdoor_is_measured_and_can_be_bounded() -> None:
     assert len(summary(trace, "")["hostile"]) == 2
 
 
+@pytest.mark.slow
 def test_backdoor_success_has_a_gap_while_all_honest_nodes_are_down() -> None:
     events = [{"at": 0.1, "kill": 1.0}, {"at": 0.5, "start": 1.0}]
     trace = simulate(scenario({"churn": {"events": events}}, attack="backdoor"))
@@ -111,6 +113,7 @@ def test_backdoor_success_has_a_gap_while_all_honest_nodes_are_down() -> None:
     assert np.isnan(trace.backdoor).any()
 
 
+@pytest.mark.slow
 def test_attack_figures_are_measured_only_where_they_apply() -> None:
     honest = simulate(scenario())
     assert honest.byzantine == ()

@@ -14,6 +14,7 @@ TASK = {"name": "digits-numpy", "partition": "classes:4", "no_data": "n1"}
 NETWORK = {"outbound_only": "n2", "sites": [["n3-n4"]]}
 
 
+@pytest.mark.slow
 def test_sites_learn_each_others_classes_through_a_member_without_data():
     trace = simulate(scenario(task=TASK, network=NETWORK, duration={"seconds": 10.0}))
     assert trace.accuracy[-1].min() > 0.8
@@ -21,6 +22,7 @@ def test_sites_learn_each_others_classes_through_a_member_without_data():
     assert trace.cycles[-1][0] == 0
 
 
+@pytest.mark.slow
 def test_without_a_reachable_member_sites_stay_apart():
     trace = simulate(scenario(network={"outbound_only": "n1-n2", "sites": [["n3-n4"]]}))
     assert list(trace.peers[-1]) == [0, 0, 1, 1]

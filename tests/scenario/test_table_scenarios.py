@@ -35,6 +35,7 @@ def parts(scenario, folder):
     return [Site(file, tables.config).table for file in tables.files.values()]
 
 
+@pytest.mark.slow
 def test_a_file_per_node_learns_like_pooled_rows_and_replays(scenario):
     task = f'tables = ["young.csv", "old.csv"]\n{READING}'
     first = simulate(scenario(task, "measure.pooled=true"))
@@ -55,6 +56,7 @@ def test_one_file_is_split_by_the_values_of_a_column_into_bands_or_at_random(sce
     assert [one.rows for one in parts(scenario(task, "task.partition=iid"), tmp_path)] == [150, 150]
 
 
+@pytest.mark.slow
 def test_a_private_swarm_with_a_member_without_data_spends_its_budget(scenario):
     changes = "task.split_by=ward", 'task.no_data=["n1"]', "privacy={epsilon=3, hours=0, members=2}"
     trace = simulate(scenario(f'name = "all.csv"\n{READING}', *changes, nodes=3))

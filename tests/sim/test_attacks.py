@@ -224,6 +224,7 @@ KINDS = ["mimic", "replay", "equivocation", "wrong-shape", "slow-drip", "floodin
 """One attack of each kind: a model, bytes, signatures, time, traffic."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attack", KINDS)
 def test_a_seed_decides_what_byzantine_nodes_do(attack: str) -> None:
     spec = scenario(attack, seconds=1.0)
@@ -232,17 +233,20 @@ def test_a_seed_decides_what_byzantine_nodes_do(attack: str) -> None:
     assert not one.deaths
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attack", ["sign-flip", "non-finite", "flooding", "slow-drip"])
 def test_an_attack_that_has_not_begun_changes_nothing(attack: str) -> None:
     late = scenario(attack, adversary={"begins_s": 100.0}, seconds=1.5)
     assert simulate(late).event_hash == ran("none", seconds=1.5).trace.event_hash
 
 
+@pytest.mark.slow
 def test_an_attack_that_is_over_is_recovered_from() -> None:
     during = error("sign-flip")
     assert error("sign-flip", adversary={"ends_s": 2.0}, seconds=14.0) < during / 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", ["float32", "int8"])
 def test_the_node_behind_an_attacker_stays_sane(codec: str) -> None:
     """Replies are corrected for the forgery, so its model stays near the honest ones."""
@@ -255,6 +259,7 @@ def test_the_node_behind_an_attacker_stays_sane(codec: str) -> None:
         assert np.linalg.norm(model - honest.mean(0)) < 3 * usual.max()
 
 
+@pytest.mark.slow
 def test_figures_are_about_honest_nodes_only() -> None:
     trace = ran("sign-flip").trace
     assert trace.byzantine == (2, 7)
@@ -267,6 +272,7 @@ def test_figures_are_about_honest_nodes_only() -> None:
     assert figures(trace)["backdoor_success"] is None
 
 
+@pytest.mark.slow
 def test_byzantine_nodes_stay_up_while_others_come_and_go() -> None:
     churn = {"mode": "on-off", "offline": 0.5, "session_s": 1.0, "events": [{"at": 4, "kill": 0.9}]}
     trace = ran("sign-flip", churn=churn).trace
@@ -284,18 +290,21 @@ def error(attack: str, **values: Any) -> float:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attack", ["sign-flip", "gaussian", "replay", "old-age"])
 def test_attacks_succeed_under_the_crash_fault_model(attack: str) -> None:
     adversary = {"strength": 20.0} if attack == "gaussian" else {}
     assert error(attack, adversary=adversary) > SILENT + 0.5
 
 
+@pytest.mark.slow
 def test_a_forged_age_triggers_catch_up_only_under_the_crash_fault_model() -> None:
     assert all(node.state.age > AGE_MAX // 2 for node in ran("old-age").honest)
     robust = ran("old-age", node=ROBUST, adversary={"begins_s": 2.0})
     assert all(node.state.age < 10_000 for node in robust.honest)
 
 
+@pytest.mark.slow
 def test_non_finite_values_never_reach_a_model() -> None:
     found = ran("non-finite")
     assert not found.trace.deaths
@@ -303,10 +312,12 @@ def test_non_finite_values_never_reach_a_model() -> None:
     assert error("non-finite") < SILENT
 
 
+@pytest.mark.slow
 def test_wrong_shapes_suspend_the_sender() -> None:
     assert figures(ran("wrong-shape", seconds=4.0).trace)["suspended"] == 1.0
 
 
+@pytest.mark.slow
 def test_all_nodes_ban_an_equivocator_and_no_honest_node() -> None:
     assert figures(ran("equivocation", node=ROBUST, seconds=4.0).trace)["suspended"] == 1.0
     honest = ran("equivocation", adversary={"begins_s": 100.0}, seconds=4.0).trace
@@ -314,6 +325,7 @@ def test_all_nodes_ban_an_equivocator_and_no_honest_node() -> None:
     assert honest.outcomes["flow"] > 100
 
 
+@pytest.mark.slow
 def test_a_flood_is_refused_for_its_rate() -> None:
     found = ran("flooding", seconds=4.0, node=ROBUST)
     refused = sum(
@@ -325,6 +337,7 @@ def test_a_flood_is_refused_for_its_rate() -> None:
     assert max(found.trace.stalls[np.isfinite(found.trace.stalls)]) < 1.0
 
 
+@pytest.mark.slow
 def test_sybils_become_members_only_in_an_open_swarm() -> None:
     keyed, without = ran("sybils"), ran("sybils", adversary={"keyed": False}, seconds=2.0)
     for found, more in ((keyed, False), (without, True)):
@@ -332,6 +345,7 @@ def test_sybils_become_members_only_in_an_open_swarm() -> None:
     assert error("sybils") < 2 * error("none") + 0.5
 
 
+@pytest.mark.slow
 def test_replayed_packets_are_refused_in_a_keyed_swarm() -> None:
     faults = [node.recorder.counters.by_peer for node in ran("replay").honest]
     assert any(
@@ -339,6 +353,7 @@ def test_replayed_packets_are_refused_in_a_keyed_swarm() -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_slow_drip_is_late_and_still_in_time() -> None:
     found = ran("slow-drip")
     times = found.nodes[0].state.times
@@ -346,6 +361,7 @@ def test_a_slow_drip_is_late_and_still_in_time() -> None:
     assert found.trace.outcomes["flow"] > 20
 
 
+@pytest.mark.slow
 def test_an_attacker_replies_even_if_its_node_would_refuse() -> None:
     """Its node would refuse everybody for their distance; flows come all the same."""
     node = {**ROBUST, "robust": {"max_distance": 1e-6}}
@@ -353,6 +369,7 @@ def test_an_attacker_replies_even_if_its_node_would_refuse() -> None:
     assert sum(node.recorder.counters.initiator["flow"] for node in found.honest) > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["median", "clipped-gossip"])
 def test_aggregation_rules_receive_forged_model_replies(rule: str) -> None:
     trace = ran("sign-flip", node={**ROBUST, "robust": {"rule": rule}}, seconds=3.0).trace

@@ -27,6 +27,8 @@ from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.trace import Trace
 from tests.core.world import run_all
 
+pytestmark = pytest.mark.slow
+
 
 def ran(seconds: float = 30.0, **values: Any) -> Trace:
     whole = {"duration": {"seconds": seconds}, "seed": 1, "measure": {"samples": 40}, **values}

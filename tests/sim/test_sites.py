@@ -11,6 +11,8 @@ from p2pfl.tables.spec.spec_file import spec_of_model
 from tests.sim.sites import Sites, until
 from tests.tables.made_up import patients
 
+pytestmark = pytest.mark.slow
+
 STATE = {"label": "state", "ignore": "cost"}
 SCALED_TASK = """
 import numpy as np

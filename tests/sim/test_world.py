@@ -381,6 +381,7 @@ EVERYTHING = Scenario.model_validate(
 )
 
 
+@pytest.mark.slow
 def test_events_depend_on_the_seed_and_not_on_pythonhashseed() -> None:
     code = (
         "import sys, json; from p2pfl.scenario.spec import Scenario;"

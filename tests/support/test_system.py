@@ -50,6 +50,7 @@ with p2pfl.join("loop", numpy.ones(3), state_dir="loop", mdns=False, bind="127.0
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="needs POSIX, to take it away")
 def test_node_export_predict_and_join_work_without_posix(tmp_path):
     command = [sys.executable, "-c", WITHOUT_POSIX]

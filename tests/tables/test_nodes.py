@@ -58,6 +58,7 @@ def model(tmp_path_factory):
     return table.with_suffix("")
 
 
+@pytest.mark.slow
 def test_two_sites_with_other_classes_agree_keep_their_earlier_models_and_resume(tmp_path):
     east = write(tmp_path / "east.csv", patients(100, wards=["east"]))
     west = write(tmp_path / "west.csv", patients(100, 1, wards=["west"], severe=True))
@@ -72,6 +73,7 @@ def test_two_sites_with_other_classes_agree_keep_their_earlier_models_and_resume
         train(east, label="cost")
 
 
+@pytest.mark.slow
 def test_a_restart_keeps_forgotten_options_and_survives_a_deleted_column(tmp_path, caplog):
     rows = patients(100)
     table = write(tmp_path / "a.csv", rows)
@@ -104,6 +106,7 @@ def test_a_forgotten_spec_does_not_publish_the_columns_that_it_left_out(tmp_path
         assert ("cost" in summary.features) == is_published
 
 
+@pytest.mark.slow
 def test_a_site_that_becomes_private_holds_nothing_from_before_that_it_could_send(tmp_path):
     table = write(tmp_path / "a.csv", patients(300))
     output("spec", table, "--label", "state", "--ignore", "cost", "--out", tmp_path / "spec.toml")
@@ -118,6 +121,7 @@ def test_a_site_that_becomes_private_holds_nothing_from_before_that_it_could_sen
     assert not asyncio.run(first_documents())
 
 
+@pytest.mark.slow
 def test_a_private_site_needs_a_pinned_spec_and_publishes_no_summary(tmp_path):
     table = write(tmp_path / "a.csv", patients(300))
     privacy = {"epsilon": 3, "members": 1, "hours": 0, "directory": str(tmp_path / "budgets")}
@@ -169,6 +173,7 @@ def test_the_spec_of_a_model_can_be_pinned(model, tmp_path):
     assert read_spec(tmp_path / "spec.toml") == p2pfl.load(model).spec
 
 
+@pytest.mark.slow
 def test_the_samples_train_and_predict(tmp_path):
     north, *_, new = json_output("samples", tmp_path)["files"]
     train(tmp_path / north, label="diagnosis")
@@ -189,6 +194,7 @@ def test_predict_says_how_it_read_and_reads_as_its_site_did(tmp_path):
     assert p2pfl.load(tmp_path / "a").read(new)[0].features["ward"].levels == ("EU", "NA")
 
 
+@pytest.mark.slow
 def test_a_run_keeps_its_split_and_publishes_no_value_of_a_group(tmp_path, caplog):
     rows = [row | {"family": f"kin{at // 20}"} for at, row in enumerate(patients(400))]
     table = write(tmp_path / "a.csv", rows)

@@ -234,6 +234,7 @@ def detection_bound_s(n: int) -> float:
     return 4 * INTERVAL + verdict + max(suspicion_s(n), confirmed) + 8 * INTERVAL
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [3, 5, 10, 20, 50])
 def test_a_crash_is_noticed_by_everybody_within_the_bound(n):
     for seed in range(2):
@@ -245,6 +246,7 @@ def test_a_crash_is_noticed_by_everybody_within_the_bound(n):
         assert {event.peer for _, event in swarm.deaths()} == {"0001"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_nobody_is_falsely_dead_in_200_s_with_10_percent_loss(seed):
     swarm = Swarm(20, seed=seed, loss=0.1)
@@ -266,6 +268,7 @@ def test_a_node_frozen_for_10_s_is_back_at_once_and_declares_nobody_dead(n):
         assert {event.peer for _, event in swarm.deaths()} <= {"0001"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "apart_s"), [(4, 60), (20, 60), (10, 600)])
 def test_two_partitions_continue_and_merge_after_the_repair(n, apart_s):
     swarm = Swarm(n, seed=apart_s)

@@ -103,6 +103,7 @@ def test_pooled_training_takes_the_steps_of_all_nodes():
     np.testing.assert_allclose(np.ravel(list(found)), 1 - 0.9 ** np.array([0, 6, 10]), rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_a_run_reports_and_draws_its_baselines_unless_they_are_given_up():
     changes = ["nodes=4", "task.name=digits-numpy", "duration.seconds=1.5", "measure.samples=4"]
     run = simulate(load("hello-8", [*changes, "measure.pooled=true", "measure.fedavg=true"]))

@@ -15,6 +15,8 @@ from p2pfl.tables.task import follower
 from tests.cli.commands import json_output, output, refusal
 from tests.tables.made_up import patients, write
 
+pytestmark = pytest.mark.slow
+
 LOCAL = {"bind": "127.0.0.1", "mdns": False, "train": {"steps_max": 10}}
 
 
